@@ -160,15 +160,17 @@ impl Registry {
     /// Whether a write keeps health current without adding to the registry, and so must not wait for space.
     ///
     /// Once the allowance is used up, only two kinds remain essential: a write that takes the instance out of service,
-    /// and one that brings its endpoint record up to date.
-    fn is_essential(&self, change: &Change, current: Option<&Instance>, next: &Instance) -> bool {
+    /// and one that applies a new health of its node. Restoring a deleted endpoint record is neither, because a client
+    /// could delete the record any number of times.
+    pub(crate) fn is_essential(&self, change: &Change, current: Option<&Instance>, next: &Instance) -> bool {
         let has_allowance = self.has_allowance();
         // The only essential new record is one that puts a node into maintenance.
         let Some(current) = current else { return has_allowance && next.is_node() && next.maintenance.is_some() };
 
         let leaves_service = current.health().is_healthy() && !next.health().is_healthy();
-        next.text_bytes() <= current.text_bytes()
-            && (has_allowance || leaves_service || matches!(change, Change::UpdateRecord))
+        let follows_node =
+            matches!(change, Change::UpdateRecord) && current.published_node_health != next.published_node_health;
+        next.text_bytes() <= current.text_bytes() && (has_allowance || leaves_service || follows_node)
     }
 
     /// Whether an instance that recovers is sure to be stored as healthy.

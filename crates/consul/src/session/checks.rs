@@ -3,7 +3,7 @@
 use conclave_registry::{Catalog, Health, consul_records::Session};
 
 /// Consul's check that a node's agent is running, which sessions have by default. Conclave has no agents, so this check
-/// may be missing. It counts only if a client has registered it.
+/// may be missing. It counts only if a client has registered it as a check of the node itself.
 pub(super) const AGENT_CHECK: &str = "serfHealth";
 
 fn ids(session: &Session) -> impl Iterator<Item = &str> {
@@ -32,7 +32,9 @@ pub(super) fn first_failure(catalog: &Catalog, session: &Session) -> Option<Stri
 
 /// The status of a check on the session's node, or `None` if it is not registered.
 fn status(catalog: &Catalog, session: &Session, id: &str) -> Option<Health> {
-    let mut instances = catalog.find_by_check(&session.check_node, id);
+    // Sessions have the agent check by default. If an instance's check could stand in for it, a user who may write one
+    // service could end the sessions of all other users on the node.
+    let mut instances = if id == AGENT_CHECK { Vec::new() } else { catalog.find_by_check(&session.check_node, id) };
     instances.extend(catalog.node_record(&session.node));
     instances.iter().flat_map(|instance| &instance.checks).find(|check| &*check.id == id).map(|check| check.status)
 }

@@ -27,8 +27,8 @@ use conclave_wire::{
 use serde::Deserialize;
 
 use crate::{
-    CHECKS_PREFIX, InstanceKey, Registry, checked_record, is_reserved, probe::InvalidCheck, propose_essential, store,
-    system_caller,
+    CHECKS_PREFIX, InstanceKey, Registry, checked_record, is_reserved, probe::InvalidCheck, propose_essential, record,
+    store, system_caller,
 };
 
 /// The feature level needed to publish. Below it, a member that never withdraws records could become the leader.
@@ -116,10 +116,13 @@ impl Publication {
     pub(super) async fn withdraw(&self, handle: &Handle) -> Result<(), Error> {
         // A record on another lease belongs to a live registration of the same address.
         let Some(published) = self.stored(handle).filter(|kv| kv.lease == self.definition.lease) else { return Ok(()) };
-        // A healthy instance that was registered through the registry keeps its key. The leader would only restore it.
+        // A healthy instance that was registered through the registry may have the same key. Its own record stays,
+        // because the leader would only restore it. Any other value may name the address that has failed.
         let managed =
             InstanceKey::from_endpoint(&self.key).and_then(|key| store::registration(&handle.read_view(), &key));
-        if managed.is_some_and(|instance| instance.health().is_healthy()) {
+        if managed
+            .is_some_and(|instance| instance.health().is_healthy() && published.value == record::encode(&instance))
+        {
             return Ok(());
         }
         propose(handle, self.guarded(Some(&published), delete(&self.key))).await

@@ -6,7 +6,7 @@ use super::{instance, pb, tcp, ttl};
 use crate::{
     Change, CheckKind,
     Health::{Critical, Maintenance, Passing, Warning},
-    Instance, Opinion,
+    Instance, Opinion, Options, Registry,
     monitor::{confirmation::Confirmation, isolation::Isolation, thresholds::Streak},
     notes::Notes,
     probe::{Outcome, Probe},
@@ -136,4 +136,17 @@ fn a_changing_note_is_stored_every_few_minutes_or_with_a_new_status() {
         },
     );
     assert_eq!(stored, ["0", "1", "1", "181", "181", "183"]);
+}
+
+#[test]
+fn restoring_a_deleted_record_needs_the_allowance_but_following_a_node_does_not() {
+    let mut registry = Registry::new(Options::default());
+    let next = instance([]);
+    let deleted = Instance { lacks_record: true, ..next.clone() };
+    let on_recovered_node = Instance { published_node_health: Some(Critical), ..next.clone() };
+    assert!(registry.is_essential(&Change::UpdateRecord, Some(&deleted), &next));
+
+    registry.written_during_alarm = usize::MAX.into();
+    assert!(!registry.is_essential(&Change::UpdateRecord, Some(&deleted), &next));
+    assert!(registry.is_essential(&Change::UpdateRecord, Some(&on_recovered_node), &next));
 }

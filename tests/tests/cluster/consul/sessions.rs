@@ -119,6 +119,21 @@ async fn a_session_follows_its_node_and_checks_in_the_catalog() -> Result<()> {
 }
 
 #[tokio::test]
+async fn the_default_check_of_a_session_is_never_that_of_a_service() -> Result<()> {
+    let member = Member::start().await?;
+    let registration = json!({
+        "Node": "shared",
+        "Address": "127.0.0.8",
+        "Service": { "Service": "web" },
+        "Check": { "CheckID": "serfHealth", "Name": "serfHealth", "ServiceID": "web", "Status": "critical" },
+    });
+    member.consul.json("PUT", "catalog/register", &registration.to_string())?;
+    let session = member.consul.create_session(r#"{"Node":"shared"}"#)?;
+    assert!(member.consul.renew(&session)?);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_session_may_be_on_the_node_of_a_voter() -> Result<()> {
     let member = Member::start().await?;
     let consul = &member.consul;

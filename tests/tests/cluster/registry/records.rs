@@ -10,7 +10,7 @@ use conclave_tests::{
 };
 use serde_json::json;
 
-use super::{assert_rejected, health, start, wait_for_health, web};
+use super::{ALLOW_PROBES, assert_rejected, health, start, wait_for_health, web};
 
 const ETCD_RECORD: &str = r#"{"Op":0,"Addr":"127.0.0.1:81","Metadata":null}"#;
 
@@ -60,6 +60,28 @@ async fn the_deleted_record_of_a_managed_instance_returns() -> Result<()> {
         .await?;
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn a_failed_address_is_withdrawn_from_the_key_of_a_managed_instance() -> Result<()> {
+    let (_cluster, client) = start(1, &[ALLOW_PROBES]).await?;
+    client.registry().register(web("a", [])).await?;
+    let managed_record = client.get("web/a").await?.map(|kv| kv.value);
+
+    // The socket never listens, so the probe fails.
+    let socket = tokio::net::TcpSocket::new_v4()?;
+    socket.bind("127.0.0.1:0".parse()?)?;
+    let address = socket.local_addr()?.to_string();
+    let record = json!({ "Addr": address });
+    client.put("web/a", record.to_string()).await?;
+    let check = json!({ "tcp": address, "every_ms": 100, "withdraw_after_ms": 0, "record": record });
+    client.put("conclave/checks/web/a", check.to_string()).await?;
+
+    eventually("record of the managed instance", async || {
+        ensure!(client.get("web/a").await?.map(|kv| kv.value) == managed_record);
+        Ok(())
+    })
+    .await
 }
 
 #[tokio::test]
