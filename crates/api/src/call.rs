@@ -177,7 +177,7 @@ impl Call {
         if let Some(tally) = &self.tally {
             tally.received(message.len());
         }
-        if let Some(record) = &self.metadata.record {
+        if let Some(record) = &self.metadata.audit_record {
             record.record_request(&message);
         }
         self.check_not_overtaken(&message).inspect_err(|status| self.fail(status))?;
@@ -304,15 +304,15 @@ impl Api {
             is_sign_of_life: method == Method::RegistrySetCheck,
             is_for_services: method.is_registry(),
             // A unary call counts once towards its user's rate limit, however often it is authorized.
-            counts_once: method.shape() == Shape::Unary,
+            charges_rate_once: method.shape() == Shape::Unary,
             certificate_user,
             certificate,
             needs_auth: is_served_only_with_auth,
             watcher_count,
-            record,
+            audit_record: record,
             ..Metadata::read(&parts.headers)?
         };
-        if let Some(record) = &metadata.record {
+        if let Some(record) = &metadata.audit_record {
             record.record_credentials(&metadata);
         }
 

@@ -7,7 +7,7 @@ use conclave_state::memory::{Budget, Charge, Exhausted, Pool, attach};
 use serde::Serialize;
 
 use super::Admitted;
-use crate::Status;
+use crate::{Status, policy::budget::UNKNOWN_REPLY_BYTES};
 
 /// The charge grows in steps, which keeps the budget's lock out of the encoder's loop.
 const STEP_BYTES: usize = 32 << 10;
@@ -77,8 +77,10 @@ impl Admitted {
     /// # Errors
     /// `ResourceExhausted` if the reply does not fit the budget in time.
     pub async fn json_reply(&self, write: impl Fn(&mut JsonReply) + Send + Sync + 'static) -> Result<Bytes, Status> {
-        // The reply's size is unknown, so the first attempt waits for 0 free bytes.
-        let (bytes, charge) = self.api.build(0, move |memory| Ok(JsonReply::build(memory, &write)?)).await?;
+        let (bytes, charge) = self
+            .api
+            .build_on_reader_pool(UNKNOWN_REPLY_BYTES, move |memory| Ok(JsonReply::build(memory, &write)?))
+            .await?;
         Ok(attach(bytes, charge))
     }
 }

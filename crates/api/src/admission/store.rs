@@ -26,6 +26,7 @@ use serde::Serialize;
 use super::{Admitted, JsonReply};
 use crate::{
     Api, Status,
+    policy::budget::UNKNOWN_REPLY_BYTES,
     services::inline_reads::with_bounded_scans,
     wait_queue::watcher::{EventFilter, InternalWatcher},
 };
@@ -120,10 +121,8 @@ impl Admitted {
             }
         }
 
-        // `build` runs the closure on a reader thread, and repeats it once more memory is free. The 0 means that there
-        // is no estimate of the memory to wait for first.
         let view = Arc::clone(view);
-        Box::pin(self.api.build(0, move |memory| {
+        Box::pin(self.api.build_on_reader_pool(UNKNOWN_REPLY_BYTES, move |memory| {
             let mut meter = ReadMeter::new(memory, usize::MAX);
             let result = read(&view, &mut meter)?;
             match meter.exhausted {

@@ -30,9 +30,11 @@ use crate::{
     inspect::lock_clients::Listing,
     pipeline::status::Status,
     wait_queue::{
-        acquire::{AcquireKind, AcquireOptions},
         attempt,
-        waiter_key::{Entered, Entry, WaiterKey, queue_prefix, retry_transient},
+        entry::{Entered, Entry},
+        errors::retry_transient,
+        options::{AcquireKind, AcquireOptions},
+        waiter_key::{OwnWrite, WaiterKey, queue_prefix},
     },
 };
 
@@ -80,7 +82,7 @@ impl Acquisition {
             // A slice would keep the connection's read buffer alive.
             value: Bytes::copy_from_slice(&request.value),
             // `start` chooses the number.
-            kind: AcquireKind::WaiterKey { number: 0, rule, wait_mode },
+            kind: AcquireKind::NumberedLock { number: 0, rule, wait_mode },
             releases: Vec::new(),
             // With this set, the lock can be granted before the previous holder's key is deleted. etcd's clients expect
             // the holder's key to be the oldest, so a key in their format must wait for that deletion.
@@ -111,7 +113,7 @@ impl Acquisition {
         }
         if wait_mode == WaitMode::None {
             // Otherwise the lock could be busy only because of a key that this client has already released.
-            context.released_through(last_release).await;
+            context.wait_for_releases_through(last_release).await;
         }
 
         // A stream may write only a limited number of keys at a time.
@@ -123,8 +125,8 @@ impl Acquisition {
         self.authorize().await?;
 
         let place = context.take_place()?;
-        let numbered = AcquireKind::WaiterKey { number: place, rule, wait_mode };
-        self.options.kind = if self.has_etcd_key { AcquireKind::Lock } else { numbered };
+        let numbered = AcquireKind::NumberedLock { number: place, rule, wait_mode };
+        self.options.kind = if self.has_etcd_key { AcquireKind::EtcdLock } else { numbered };
         let key = self.options.key(context.session.0);
         // Places are unique, so only etcd's key can be in use already.
         let is_new_key = context.keys_in_use.borrow_mut().insert(key.clone());
@@ -140,7 +142,7 @@ impl Acquisition {
                 if queue_was_empty {
                     self.grant(&waiter, waiter.revision);
                 } else if wait_mode != WaitMode::None {
-                    self.announce(&waiter, waiter.revision);
+                    self.report_state(&waiter, waiter.revision);
                 }
                 self.wait_and_hold(&waiter).await?
             }
@@ -173,7 +175,7 @@ impl Acquisition {
         // The insert fails if the client has listed the same key for another acquisition.
         let is_adopted = self.context.keys_in_use.borrow_mut().insert(key.clone());
         let revision = Revision(last.token);
-        is_adopted.then_some(WaiterKey { prefix, key, revision, lease, written: None, is_creator: false })
+        is_adopted.then_some(WaiterKey { prefix, key, revision, lease, own_write: OwnWrite::Nothing })
     }
 
     /// Continues from the last event that an earlier stream delivered.
@@ -262,7 +264,7 @@ impl Acquisition {
         let api = Rc::clone(&self.context.api);
         let deleted = async {
             tokio::time::sleep(WATCH_DELAY).await;
-            retry_transient(async || attempt::deleted(&api, &waiter.key, waiter.revision).await).await
+            retry_transient(async || attempt::wait_for_deletion(&api, &waiter.key, waiter.revision).await).await
         };
         let release = tokio::select! {
             biased;
@@ -307,11 +309,11 @@ impl Acquisition {
         self.waiter_permit = None;
         self.is_held = true;
         self.since_unix_us = chrono::Utc::now().timestamp_micros();
-        self.announce(waiter, revision);
+        self.report_state(waiter, revision);
     }
 
     /// Tells the client and operators of the current state.
-    fn announce(&mut self, waiter: &WaiterKey, revision: Revision) {
+    fn report_state(&mut self, waiter: &WaiterKey, revision: Revision) {
         self.update_listing(waiter);
         let event = LockEvent {
             id: self.id,

@@ -28,7 +28,10 @@ use crate::{
     inspect::lock_clients,
     pipeline::metadata::Metadata,
     services::session::HeldSession,
-    wait_queue::waiter_key::{self, RETRY_DELAY, has_unknown_outcome},
+    wait_queue::{
+        errors::{RETRY_DELAY, has_unknown_outcome},
+        waiter_key,
+    },
 };
 
 /// A place is `stream number << PLACE_BITS | counter`, so two streams of a session never choose the same place.
@@ -56,7 +59,8 @@ pub(super) struct Context {
     pub(super) client: Arc<LockClient>,
     /// The keys of the running acquisitions, which the sweep spares.
     pub(super) keys_in_use: RefCell<BTreeSet<Bytes>>,
-    /// The releases that have not committed, numbered in order of arrival.
+    /// The releases that have not committed, numbered in order of arrival. A number is added when the client's request
+    /// arrives, and removed with its acquisition's final event. A try-lock first waits for all earlier releases.
     pub(super) pending_releases: watch::Sender<BTreeSet<u64>>,
     pub(super) offered_release: RefCell<Option<OfferedRelease>>,
     /// Notified if a delayed write of this stream could still create a key.
@@ -122,7 +126,7 @@ impl Context {
     }
 
     /// Waits until all releases up to number `last` have committed.
-    pub(super) async fn released_through(&self, last: u64) {
+    pub(super) async fn wait_for_releases_through(&self, last: u64) {
         let mut pending = self.pending_releases.subscribe();
         // `self` owns the sender, so this cannot fail.
         let _ = pending.wait_for(|pending| pending.first().is_none_or(|first| *first > last)).await;
@@ -131,13 +135,13 @@ impl Context {
     /// Deletes a key, and keeps retrying for as long as the cluster is unavailable.
     /// Returns `false` if it is certain that something else deleted it.
     pub(super) async fn delete(&self, release: &ReleaseRequest) -> Result<bool, Error> {
-        let mut was_unknown = false;
+        let mut had_unknown_outcome = false;
         loop {
-            match retry_write(&mut was_unknown, async || self.try_delete(release).await).await {
+            match retry_write(&mut had_unknown_outcome, async || self.try_delete(release).await).await {
                 // A rate quota or a corruption alarm may pass. Giving up would leave the key to block the lock.
                 Err(Error::PrefixBusy | Error::Corrupt) => tokio::time::sleep(RETRY_DELAY).await,
                 // If the key is gone after an attempt with an unknown outcome, that attempt may have deleted it.
-                deleted => return Ok(deleted? || was_unknown),
+                deleted => return Ok(deleted? || had_unknown_outcome),
             }
         }
     }
@@ -160,14 +164,15 @@ impl Context {
     }
 }
 
-/// Repeats a write until it succeeds or fails for good. Sets `was_unknown` if a failed attempt may have been applied.
+/// Repeats a write until it succeeds or fails for good.
+/// Sets `had_unknown_outcome` if a failed attempt may have been applied.
 pub(super) async fn retry_write<T>(
-    was_unknown: &mut bool,
+    had_unknown_outcome: &mut bool,
     mut write: impl AsyncFnMut() -> Result<T, Error>,
 ) -> Result<T, Error> {
     loop {
         match write().await {
-            Err(error) if has_unknown_outcome(error) => *was_unknown = true,
+            Err(error) if has_unknown_outcome(error) => *had_unknown_outcome = true,
             Err(Error::RequestTooManyRequests | Error::AuthOldRevision) => {}
             outcome => return outcome,
         }

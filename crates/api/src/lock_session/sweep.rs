@@ -17,7 +17,7 @@ use conclave_wire::conclave::v1::ReleaseRequest;
 use tokio::task::JoinSet;
 
 use super::context::{Context, FIRST_SWEEP, PLACE_BITS};
-use crate::wait_queue::waiter_key::{hexadecimal, retry_transient};
+use crate::wait_queue::{errors::retry_transient, waiter_key::hexadecimal};
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Keeps the cost per second constant for a session with very many keys.

@@ -20,7 +20,7 @@ use super::{
     context::{Context, FIRST_SWEEP},
     sweep,
 };
-use crate::{Api, pipeline::status::Status, services::session::HeldSession, wait_queue::waiter_key::retry_transient};
+use crate::{Api, pipeline::status::Status, services::session::HeldSession, wait_queue::errors::retry_transient};
 
 pub(super) const MAX_ACQUISITIONS: usize = 10_000;
 /// The maximum size of all names and values.
@@ -82,9 +82,9 @@ impl Table {
     pub(super) fn resume(&mut self, resumed: Vec<AcquireLock>) -> Result<Vec<LockEvent>, Status> {
         let mut events = Vec::new();
         for mut request in resumed {
-            // `last` is the last event that the client received. Its token is the create revision of the lock key.
+            // The token of the client's last event is the create revision of the lock key.
             // Without a token, the client knows of no key, so the acquisition starts anew.
-            let Some(last) = request.last.take().filter(|last| last.token != 0) else {
+            let Some(last_event) = request.last.take().filter(|event| event.token != 0) else {
                 events.extend(self.acquire(request)?);
                 continue;
             };
@@ -92,12 +92,12 @@ impl Table {
             let (release, released) = oneshot::channel();
             let acquisition = Acquisition::new(&self.context, &request, released);
             // If that key still exists, adopting it protects it from the sweep.
-            if let Some(waiter) = acquisition.adopt_key(&last) {
+            if let Some(waiter) = acquisition.adopt_key(&last_event) {
                 // The client may already hold this lock, so it is charged even beyond the budget.
                 let memory =
                     self.bytes_to_charge(&request).map(|bytes| self.context.api.memory.force(Pool::Watches, bytes));
                 self.insert(&request, release, memory);
-                self.tasks.spawn_local(acquisition.resume(waiter, last));
+                self.tasks.spawn_local(acquisition.resume(waiter, last_event));
             } else {
                 events.push(final_event(request.id, State::Lost));
             }
@@ -162,7 +162,7 @@ impl Table {
         self.entries.insert(id, Entry { bytes: 0, release: Release::Pending(FIRST_SWEEP), _memory: None });
         let context = Rc::clone(&self.context);
         self.tasks.spawn_local(async move {
-            context.released_through(FIRST_SWEEP).await;
+            context.wait_for_releases_through(FIRST_SWEEP).await;
             Ok(released)
         });
         Ok(None)

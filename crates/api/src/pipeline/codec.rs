@@ -40,7 +40,7 @@ pub(crate) struct Encoded {
     charged: Option<Box<Charged>>,
 }
 
-/// A message's share of the memory budget and, after [`Encoded::pending_in`], of its connection's backlog.
+/// A message's share of the memory budget and, after [`Encoded::counted_in_backlog`], of its connection's backlog.
 struct Charged {
     charge: Charge,
     pending: Option<Pending>,
@@ -61,7 +61,7 @@ impl Encoded {
     }
 
     /// Counts the charge as waiting for this connection's client.
-    pub(crate) fn pending_in(mut self, backlog: &Backlog) -> Self {
+    pub(crate) fn counted_in_backlog(mut self, backlog: &Backlog) -> Self {
         if let Some(charged) = &mut self.charged {
             charged.pending = Some(backlog.add(charged.charge.bytes()));
         }

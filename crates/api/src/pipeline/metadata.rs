@@ -51,7 +51,7 @@ pub(crate) struct Metadata {
     pub(crate) is_nested: bool,
     /// The call counts as one request for its user's rate limit, however often it is authorized. This is set for
     /// unary calls. A stream carries many requests, so each of its authorization checks counts.
-    pub(crate) counts_once: bool,
+    pub(crate) charges_rate_once: bool,
     /// The call keeps a lease, session or health check alive, so it is exempt from rate limits and from the
     /// connection's limit on in-flight writes.
     pub(crate) is_sign_of_life: bool,
@@ -64,8 +64,8 @@ pub(crate) struct Metadata {
     pub(crate) watcher_count: Option<WatcherCount>,
     /// The connection's in-flight writes.
     pub(crate) connection_state: Option<ConnectionState>,
-    /// The call's audit record, if auditing is enabled.
-    pub(crate) record: Option<Rc<Record>>,
+    /// `None` if auditing is disabled.
+    pub(crate) audit_record: Option<Rc<Record>>,
 }
 
 impl Metadata {

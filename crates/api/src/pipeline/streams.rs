@@ -1,7 +1,7 @@
 //! The requests and responses of a call, as streams of encoded messages.
 //!
 //! A *charge* reserves bytes from the member's memory budget until it is dropped. A connection's *backlog* counts the
-//! charges that only its client can free (`pending_in`), and the bytes that the client has moved (`record_transfer`).
+//! charges that only its client can free, and the bytes that the client has moved (`record_transfer`).
 //! A [`Tally`] records one call in the metrics.
 
 use std::{
@@ -150,7 +150,7 @@ impl Outgoing {
     /// Sends a message of bounded size, and charges it even if it does not fit the budget.
     pub(crate) async fn send(&self, message: Bytes) {
         let charge = (message.len() > UNCHARGED_BYTES).then(|| self.memory.force(Pool::Replies, message.len()));
-        self.send_encoded(Encoded::from(message).with_charge(charge).pending_in(&self.backlog)).await;
+        self.send_encoded(Encoded::from(message).with_charge(charge).counted_in_backlog(&self.backlog)).await;
     }
 
     /// Sends a message that carries its own charge.

@@ -9,8 +9,7 @@
 //!
 //! With authentication disabled, the cost is one load of the published view, with no lock or allocation.
 //!
-//! In a call's `Metadata`, `record` is the call's audit entry,
-//! and `ticket` collects its sender and cost for *load reports*, which show the busiest clients and keys.
+//! A call's `ticket` collects its sender and cost for *load reports*, which show the busiest clients and keys.
 
 use std::{sync::Arc, time::Instant};
 
@@ -29,6 +28,22 @@ use crate::{
     admission::activity::{Client, accessed_key},
     pipeline::{metadata::Metadata, status::Status},
 };
+
+/// How recent the view of a read must be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Consistency {
+    /// It includes every write that was acknowledged before the read.
+    Linearizable,
+    /// It is this member's current view, which may be stale.
+    Serializable,
+}
+
+impl Consistency {
+    /// Converts the `serializable` field of a request.
+    pub(crate) fn serializable_if(serializable: bool) -> Self {
+        if serializable { Self::Serializable } else { Self::Linearizable }
+    }
+}
 
 /// The authorization that a method requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,7 +136,7 @@ impl Api {
             }
             Ok(caller)
         });
-        if let Some(record) = &metadata.record {
+        if let Some(record) = &metadata.audit_record {
             record.record_authorization(request, caller.as_ref().err().copied());
         }
         caller
@@ -181,8 +196,8 @@ impl Api {
         // health checks (signs of life) and writes to leases are exempt, so that a throttled user keeps them.
         let is_exempt = metadata.is_nested || metadata.is_sign_of_life || matches!(request, Request::WriteLease(_));
         if !is_exempt && let Some((caller, ticket)) = caller.as_ref().zip(metadata.ticket.as_ref()) {
-            // A unary call (`counts_once`) is charged only at its first authorization, and a stream at each.
-            let is_already_charged = metadata.counts_once && ticket.is_rate_charged.get();
+            // A unary call is charged only at its first authorization, and a stream at each.
+            let is_already_charged = metadata.charges_rate_once && ticket.is_rate_charged.get();
             if !is_already_charged {
                 // This does not wait. It fails if the user has exceeded its rate.
                 self.admission.charge_user_rate(ticket.sender().protocol, &caller.user)?;
@@ -232,7 +247,7 @@ impl Api {
 
         // The local view may be stale, so confirm its denial against a linearizable view.
         let decision = check(self.handle.linearizable().await?);
-        if let Some(record) = &metadata.record {
+        if let Some(record) = &metadata.audit_record {
             record.record_authorization(&request, decision.err());
         }
         decision
@@ -242,12 +257,12 @@ impl Api {
     pub(crate) async fn permit_read(
         &self,
         metadata: &Metadata,
-        serializable: bool,
+        consistency: Consistency,
         request: &Request<'_>,
     ) -> Result<Arc<ReadView>, Error> {
-        let view = self.authorized_view(metadata, serializable, request).await;
+        let view = self.authorized_view(metadata, consistency, request).await;
         self.count_activity(metadata, request);
-        if let Some(record) = &metadata.record {
+        if let Some(record) = &metadata.audit_record {
             record.record_authorization(request, view.as_ref().err().copied());
         }
         view
@@ -256,9 +271,10 @@ impl Api {
     async fn authorized_view(
         &self,
         metadata: &Metadata,
-        serializable: bool,
+        consistency: Consistency,
         request: &Request<'_>,
     ) -> Result<Arc<ReadView>, Error> {
+        let serializable = consistency == Consistency::Serializable;
         let view = if serializable { self.handle.read_view() } else { self.handle.linearizable().await? };
         if !view.is_auth_enabled {
             return without_auth(metadata).map(|_| view);
@@ -283,7 +299,7 @@ impl Api {
         request: &Request<'_>,
     ) -> Result<Option<Caller>, Error> {
         let caller = self.caller(view, metadata)?;
-        if let Some(record) = &metadata.record {
+        if let Some(record) = &metadata.audit_record {
             record.record_caller(caller.as_ref());
         }
         if let Some((caller, ticket)) = caller.as_ref().zip(metadata.ticket.as_ref()) {

@@ -1,8 +1,8 @@
 //! Makes reads wait for the memory of their responses.
 //!
 //! The *budget* limits the memory that a member holds for clients. A *charge* reserves part of it until dropped.
-//! Handlers produce large responses with [`Api::build`], which retries while memory is short. The budget wakes no task
-//! when memory is freed, so [`MemoryWait`] polls with a growing pause.
+//! Handlers produce large responses with [`Api::build_on_reader_pool`], which retries while memory is short.
+//! The budget wakes no task when memory is freed, so [`MemoryWait`] polls with a growing pause.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,6 +24,9 @@ use crate::{
 const MAX_WAIT: Duration = Duration::from_secs(30);
 const FIRST_BACKOFF: Duration = Duration::from_millis(2);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
+
+/// Stands for the size of a response that cannot be estimated. Its first attempt starts without waiting for memory.
+pub(crate) const UNKNOWN_REPLY_BYTES: usize = 0;
 
 /// Why one attempt to build a response failed.
 #[derive(Debug)]
@@ -102,16 +105,18 @@ impl<'a> MemoryWait<'a> {
     }
 }
 
-/// The outcome of one round of [`Api::build`].
+/// The outcome of one round of [`Api::build_on_reader_pool`].
 enum Attempt<T> {
     /// The estimated memory was not free, so no work was done.
     NotStarted(Exhausted),
+    /// The reader pool could not run the job.
+    PoolFailed(Error),
     Ran(Result<T, BuildError>),
 }
 
-/// Checks that a response of `bytes` would fit. 0 stands for an unknown size, and always passes.
+/// Checks that a response of `bytes` would fit.
 fn check_free(memory: &Budget, bytes: usize) -> Result<(), Exhausted> {
-    if bytes == 0 { Ok(()) } else { memory.check(Pool::Replies, bytes) }
+    if bytes == UNKNOWN_REPLY_BYTES { Ok(()) } else { memory.check(Pool::Replies, bytes) }
 }
 
 impl Api {
@@ -121,10 +126,10 @@ impl Api {
     }
 
     /// Runs `build` on a reader thread once `needed` bytes are free. If it runs out of memory, waits for more and runs it again.
-    /// A caller that cannot estimate the size passes 0.
+    /// A caller that cannot estimate the size passes [`UNKNOWN_REPLY_BYTES`].
     ///
     /// It holds no memory while it waits, so waiting reads cannot block each other.
-    pub(crate) async fn build<T: Send + 'static>(
+    pub(crate) async fn build_on_reader_pool<T: Send + 'static>(
         &self,
         mut needed: usize,
         build: impl Fn(&Budget) -> Result<T, BuildError> + Send + Sync + 'static,
@@ -132,9 +137,8 @@ impl Api {
         let build = Arc::new(build);
         let mut wait = MemoryWait::new(self);
         loop {
-            // `attempt` is an `Err` only if the pool of reader threads failed to run the job.
             let attempt = match check_free(&self.memory, needed) {
-                Err(exhausted) => Ok(Attempt::NotStarted(exhausted)),
+                Err(exhausted) => Attempt::NotStarted(exhausted),
                 Ok(()) => {
                     let build = Arc::clone(&build);
                     let memory = self.memory.clone();
@@ -143,27 +147,27 @@ impl Api {
                         Ok(()) => Attempt::Ran(build(&memory)),
                         Err(exhausted) => Attempt::NotStarted(exhausted),
                     };
-                    self.readers.run(job).await
+                    self.readers.run(job).await.unwrap_or_else(Attempt::PoolFailed)
                 }
             };
 
             // An arm that does not return leads to a retry. It yields the error to report if the wait lasts too long.
             let failure: Status = match attempt {
-                Ok(Attempt::Ran(Ok(built))) => return Ok(built),
-                Ok(Attempt::Ran(Err(BuildError::Failed(status)))) => return Err(status),
-                Ok(Attempt::Ran(Err(BuildError::Memory(exhausted)))) => {
+                Attempt::Ran(Ok(built)) => return Ok(built),
+                Attempt::Ran(Err(BuildError::Failed(status))) => return Err(status),
+                Attempt::Ran(Err(BuildError::Memory(exhausted))) => {
                     if exhausted.permanent {
                         return Err(exhausted.into());
                     }
                     // Doubling keeps the work of all failed attempts proportional to the result.
                     let doubled = exhausted.requested.saturating_mul(2);
-                    needed = doubled.min(largest_guess(&self.memory)).max(exhausted.requested);
+                    needed = doubled.min(max_speculative_bytes(&self.memory)).max(exhausted.requested);
                     exhausted.into()
                 }
-                Ok(Attempt::NotStarted(exhausted)) => exhausted.into(),
+                Attempt::NotStarted(exhausted) => exhausted.into(),
                 // The pool's queue is full.
-                Err(error @ Error::RequestTooManyRequests) => error.into(),
-                Err(error) => return Err(error.into()),
+                Attempt::PoolFailed(error @ Error::RequestTooManyRequests) => error.into(),
+                Attempt::PoolFailed(error) => return Err(error.into()),
             };
             wait.pause(failure).await?;
         }
@@ -184,12 +188,12 @@ impl Api {
             })?;
             reply = reply.with_charge(Some(charge));
         }
-        Ok(reply.pending_in(backlog))
+        Ok(reply.counted_in_backlog(backlog))
     }
 }
 
 /// The most that a read asks for before it knows its size. A busy member never has the whole pool free.
-pub(crate) fn largest_guess(memory: &Budget) -> usize {
+pub(crate) fn max_speculative_bytes(memory: &Budget) -> usize {
     memory.largest(Pool::Replies) / 4 * 3
 }
 

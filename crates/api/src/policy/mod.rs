@@ -6,7 +6,7 @@
 
 pub(crate) mod all_services;
 pub(crate) mod audit;
-mod authz;
+pub(crate) mod authz;
 pub(crate) mod budget;
 mod fair_queue;
 pub(crate) mod fairness;

@@ -16,6 +16,7 @@ use super::kv::encoded_response;
 use crate::{
     Api,
     pipeline::{codec, metadata::Metadata, status::Status},
+    policy::authz::Consistency,
 };
 
 pub(crate) async fn alarm(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
@@ -36,7 +37,7 @@ pub(crate) async fn alarm(api: &Api, message: Bytes, metadata: Metadata) -> Resu
 /// Lists the alarms of one type, or all. As in etcd, the request's member ID is ignored. The read is linearizable, so a
 /// cleared alarm is never listed.
 async fn list(api: &Api, metadata: &Metadata, kind: Kind) -> Result<Bytes, Status> {
-    let view = api.permit_read(metadata, /* serializable */ false, &Request::AnyUser).await?;
+    let view = api.permit_read(metadata, Consistency::Linearizable, &Request::AnyUser).await?;
     let wanted = |alarm: &Alarm| kind == Kind::NONE || alarm.kind == kind;
     let alarms = alarm::all(&view.view).into_iter().filter(wanted);
     let response = pb::AlarmResponse {

@@ -23,7 +23,7 @@ use conclave_wire::{
 use crate::{
     Api, Method,
     pipeline::{codec, metadata::Metadata, status::Status},
-    policy::tokens,
+    policy::{authz::Consistency, tokens},
 };
 
 /// etcd's error for a missing password, or a password given for a user without one.
@@ -199,7 +199,7 @@ async fn status(api: &Api, message: Bytes) -> Result<Bytes, Status> {
 
 async fn user_get(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::AuthUserGetRequest = codec::decode(message)?;
-    let view = api.permit_read(&metadata, /* serializable */ false, &Request::User(&request.name)).await?;
+    let view = api.permit_read(&metadata, Consistency::Linearizable, &Request::User(&request.name)).await?;
     let user = auth::user(&view.view, &request.name).ok_or(Error::UserNotFound)?;
     let header = Some(api.header(view.position.revision, api.handle.status().term));
     Ok(codec::encode(&pb::AuthUserGetResponse { header, roles: user.roles }))
@@ -207,7 +207,7 @@ async fn user_get(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes
 
 async fn role_get(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::AuthRoleGetRequest = codec::decode(message)?;
-    let view = api.permit_read(&metadata, /* serializable */ false, &Request::Role(&request.role)).await?;
+    let view = api.permit_read(&metadata, Consistency::Linearizable, &Request::Role(&request.role)).await?;
     let mut perm = auth::role(&view.view, &request.role).ok_or(Error::RoleNotFound)?;
     if request.role == ROOT {
         // The root role has full access regardless of its grants.
@@ -220,7 +220,7 @@ async fn role_get(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes
 
 async fn user_list(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let _: pb::AuthUserListRequest = codec::decode(message)?;
-    let view = api.permit_read(&metadata, /* serializable */ false, &Request::Root).await?;
+    let view = api.permit_read(&metadata, Consistency::Linearizable, &Request::Root).await?;
     let header = Some(api.header(view.position.revision, api.handle.status().term));
     let users = api.readers.run(move || auth::users(&view.view)).await?;
     Ok(codec::encode(&pb::AuthUserListResponse { header, users }))
@@ -228,7 +228,7 @@ async fn user_list(api: &Api, message: Bytes, metadata: Metadata) -> Result<Byte
 
 async fn role_list(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let _: pb::AuthRoleListRequest = codec::decode(message)?;
-    let view = api.permit_read(&metadata, /* serializable */ false, &Request::Root).await?;
+    let view = api.permit_read(&metadata, Consistency::Linearizable, &Request::Root).await?;
     let header = Some(api.header(view.position.revision, api.handle.status().term));
     let roles = api.readers.run(move || auth::roles(&view.view)).await?;
     Ok(codec::encode(&pb::AuthRoleListResponse { header, roles }))

@@ -25,8 +25,11 @@ use crate::{
         streams::{Outgoing, Requests},
     },
     wait_queue::{
-        acquire::{self, AcquireKind, AcquireOptions},
-        waiter_key::{self, WaiterKey, etcd_status, retry_transient},
+        acquire,
+        errors::{etcd_status, retry_transient},
+        options::{AcquireKind, AcquireOptions},
+        reads,
+        waiter_key::{self, WaiterKey},
         watcher::{EventFilter, InternalWatcher},
     },
 };
@@ -35,12 +38,12 @@ use crate::{
 /// out when it proclaims.
 pub(crate) async fn campaign(api: &Rc<Api>, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let CampaignRequest { name, lease, value } = codec::decode(message)?;
-    let metadata = waiter_key::authorize_queue(api, metadata, &name).await.map_err(etcd_status)?;
+    let metadata = reads::authorize_queue(api, metadata, &name).await.map_err(etcd_status)?;
     let options = AcquireOptions {
         name: name.clone(),
         lease,
         value,
-        kind: AcquireKind::Proclaim,
+        kind: AcquireKind::Election,
         releases: Vec::new(),
         client_cleans_up: false,
     };
@@ -69,12 +72,10 @@ pub(crate) async fn resign(api: &Api, message: Bytes, metadata: Metadata) -> Res
 
 pub(crate) async fn leader(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: LeaderRequest = codec::decode(message)?;
-    let view = waiter_key::permit_queue_read(api, &metadata, &request.name).await.map_err(etcd_status)?;
+    let view = reads::permit_queue_read(api, &metadata, &request.name).await.map_err(etcd_status)?;
     let header = api.header(view.position.revision, api.handle.status().term);
-    let kv = waiter_key::head(api, &metadata, view, &request.name)
-        .await
-        .map_err(etcd_status)?
-        .ok_or(Error::ElectionNoLeader)?;
+    let kv =
+        reads::head(api, &metadata, view, &request.name).await.map_err(etcd_status)?.ok_or(Error::ElectionNoLeader)?;
     Ok(codec::encode(&LeaderResponse { header: Some(header), kv: Some(kv) }))
 }
 
@@ -87,7 +88,7 @@ pub(crate) async fn observe(
 ) -> Result<(), Status> {
     let message = messages.next().await?.ok_or(Status::new(conclave_state::error::Code::Internal, "EOF"))?;
     let request: LeaderRequest = codec::decode_streamed(message)?;
-    let metadata = &waiter_key::authorize_queue(api, metadata.clone(), &request.name).await.map_err(etcd_status)?;
+    let metadata = &reads::authorize_queue(api, metadata.clone(), &request.name).await.map_err(etcd_status)?;
     loop {
         let (header, kv) = wait_for_leader(api, metadata, &request.name).await.map_err(etcd_status)?;
         let key = kv.key.clone();
@@ -116,7 +117,7 @@ async fn wait_for_leader(api: &Api, metadata: &Metadata, name: &Bytes) -> Result
     loop {
         let check = async || {
             let view = api.handle.linearizable().await?;
-            Ok((view.position.revision, waiter_key::head(api, metadata, view, name).await?))
+            Ok((view.position.revision, reads::head(api, metadata, view, name).await?))
         };
         let (seen, head) = retry_transient(check).await?;
         if let Some(kv) = head {

@@ -17,8 +17,9 @@ use crate::{
     Api,
     pipeline::{codec, metadata::Metadata, status::Status},
     wait_queue::{
-        acquire::{self, AcquireKind, AcquireOptions},
-        waiter_key,
+        acquire,
+        options::{AcquireKind, AcquireOptions},
+        reads, waiter_key,
     },
 };
 
@@ -31,14 +32,14 @@ pub(crate) async fn acquire(api: &Rc<Api>, message: Bytes, metadata: Metadata) -
     if number == 0 {
         return Err(Error::NotAPlace.into());
     }
-    let metadata = waiter_key::authorize_queue(api, metadata, &name).await?;
+    let metadata = reads::authorize_queue(api, metadata, &name).await?;
     let rule = if shared { Rule::Shared } else { Rule::Holders(holders.max(1) as usize) };
     let wait_mode = if now { WaitMode::None } else { WaitMode::WhileKeyExists };
     let options = AcquireOptions {
         name,
         lease: session,
         value,
-        kind: AcquireKind::WaiterKey { number, rule, wait_mode },
+        kind: AcquireKind::NumberedLock { number, rule, wait_mode },
         releases,
         client_cleans_up: metadata.client_cleans_up,
     };

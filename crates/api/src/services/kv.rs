@@ -33,7 +33,10 @@ use crate::{
         metadata::Metadata,
         status::Status,
     },
-    policy::budget::{BuildError, largest_guess},
+    policy::{
+        authz::Consistency,
+        budget::{BuildError, max_speculative_bytes},
+    },
 };
 
 /// The most bytes that an inline txn may read. They are charged only afterwards, once the response is encoded.
@@ -119,14 +122,15 @@ pub(crate) async fn txn(api: &Api, message: Bytes, metadata: Metadata) -> Result
     let _in_flight = metadata.admit_write(api, size)?;
     let reply = api.handle.propose_for(caller, command::Kind::Txn(request), metadata.idempotency).await?;
     let response = response_with_header!(api, reply, Txn);
-    if let Some(record) = &metadata.record {
+    if let Some(record) = &metadata.audit_record {
         record.record_txn_branch(response.succeeded);
     }
     Ok(codec::encode(&response).into())
 }
 
 async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> Result<Encoded, Status> {
-    let view = api.permit_read(metadata, state::is_serializable(&request), &Request::Txn(&request)).await?;
+    let consistency = Consistency::serializable_if(state::is_serializable(&request));
+    let view = api.permit_read(metadata, consistency, &Request::Txn(&request)).await?;
     let term = api.handle.status().term;
     let header = Some(api.header(view.position.revision, term));
     let encode = move |response| Encoded::from(codec::encode(&pb::TxnResponse { header, ..response }));
@@ -146,9 +150,8 @@ async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> R
     Box::pin(slices::run(api, None, move |memory, paused: Option<LongTxn>| {
         let txn = match paused {
             Some(txn) => txn,
-            // `largest_guess` is the most memory that a read of unknown size may reserve. Starting at 1/64 of it lets
-            // `LongTxn::step` quadruple the allowance three times.
-            None => LongTxn::start(memory, &view, &request, largest_guess(memory) / 64)?,
+            // Starting at 1/64 of the maximum lets `LongTxn::step` quadruple the allowance three times.
+            None => LongTxn::start(memory, &view, &request, max_speculative_bytes(memory) / 64)?,
         };
         txn.step(memory, &published, &view, &request, encode)
     }))
@@ -191,7 +194,7 @@ impl LongTxn {
                 Ok(Slice::Paused { held_bytes: self.charge.bytes(), state: self })
             }
             // Start again with four times the allowance, unless that would exceed what a read may ask for.
-            Err(Error::TxnReplyTooLarge) if (1..=largest_guess(memory) / 4).contains(&self.allowance) => {
+            Err(Error::TxnReplyTooLarge) if (1..=max_speculative_bytes(memory) / 4).contains(&self.allowance) => {
                 Ok(Slice::Paused { held_bytes: 0, state: Self::start(memory, view, request, 4 * self.allowance)? })
             }
             Err(Error::TxnReplyTooLarge) => Err(memory.too_large(Pool::Replies).into()),

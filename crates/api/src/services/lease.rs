@@ -30,12 +30,11 @@ use crate::{
         metadata::Metadata,
         status::Status,
     },
-    policy::budget::BuildError,
+    policy::{
+        authz::Consistency,
+        budget::{BuildError, UNKNOWN_REPLY_BYTES},
+    },
 };
-
-/// `Api::build` builds a reply on a reader thread once this much memory is free. With 0 it starts at once, and tries
-/// again later if the memory runs out.
-const UNKNOWN_REPLY_BYTES: usize = 0;
 
 /// Grants a lease. The pipeline has already authorized the call and set `metadata.caller`.
 pub(crate) async fn grant(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
@@ -124,8 +123,8 @@ pub(crate) async fn time_to_live(api: &Api, message: Bytes, metadata: Metadata) 
     let lease = api.handle.lease_remaining(id).await?;
     // Listing the keys needs a linearizable view. Authorize again in that view, because keys that the caller may not
     // read could have been attached since the check above.
-    let serializable = !request.keys;
-    let view = api.permit_read(&metadata, serializable, &requested).await?;
+    let consistency = if request.keys { Consistency::Linearizable } else { Consistency::Serializable };
+    let view = api.permit_read(&metadata, consistency, &requested).await?;
 
     let mut response = pb::LeaseTimeToLiveResponse {
         header: Some(api.header(view.position.revision, api.handle.status().term)),
@@ -138,7 +137,9 @@ pub(crate) async fn time_to_live(api: &Api, message: Bytes, metadata: Metadata) 
         response.ttl = lease.remaining_ms / 1000;
         response.granted_ttl = lease.granted_ms / 1000;
         if request.keys {
-            return api.build(UNKNOWN_REPLY_BYTES, move |memory| with_keys(response.clone(), &view, memory)).await;
+            return api
+                .build_on_reader_pool(UNKNOWN_REPLY_BYTES, move |memory| with_keys(response.clone(), &view, memory))
+                .await;
         }
     }
     Ok(codec::encode(&response).into())
@@ -184,7 +185,7 @@ pub(crate) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Res
     let handle = api.handle.clone();
     let header = Some(api.current_header());
     // All lists are made on the reader thread, so that a waiting call holds none.
-    api.build(UNKNOWN_REPLY_BYTES, move |memory| {
+    api.build_on_reader_pool(UNKNOWN_REPLY_BYTES, move |memory| {
         // Only the leader knows which expires first; etcd's followers list them in no order.
         let by_time = handle.leases_by_time().unwrap_or_default();
         let ids = in_order(by_time, lease::all(&view.view).into_iter().map(|(id, _)| id).collect());

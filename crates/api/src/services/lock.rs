@@ -15,19 +15,21 @@ use crate::{
     Api,
     pipeline::{codec, metadata::Metadata, status::Status},
     wait_queue::{
-        acquire::{self, AcquireKind, AcquireOptions},
-        waiter_key::{self, etcd_status},
+        acquire,
+        errors::etcd_status,
+        options::{AcquireKind, AcquireOptions},
+        reads,
     },
 };
 
 pub(crate) async fn lock(api: &Rc<Api>, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: LockRequest = codec::decode(message)?;
-    let metadata = waiter_key::authorize_queue(api, metadata, &request.name).await.map_err(etcd_status)?;
+    let metadata = reads::authorize_queue(api, metadata, &request.name).await.map_err(etcd_status)?;
     let options = AcquireOptions {
         name: request.name,
         lease: request.lease,
         value: Bytes::new(),
-        kind: AcquireKind::Lock,
+        kind: AcquireKind::EtcdLock,
         releases: Vec::new(),
         client_cleans_up: false,
     };

@@ -30,7 +30,7 @@ use crate::{
         status::Status,
         streams::Outgoing,
     },
-    policy::budget::BuildError,
+    policy::{authz::Consistency, budget::BuildError},
 };
 
 /// The response to a unary call.
@@ -55,7 +55,7 @@ pub(crate) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     }
 
     let requested = Request::Range { key: &request.key, range_end: &request.range_end };
-    let view = api.permit_read(&metadata, request.serializable, &requested).await?;
+    let view = api.permit_read(&metadata, Consistency::serializable_if(request.serializable), &requested).await?;
     let query = state::query(&request)?;
     let header = api.header(view.position.revision, status.term);
 
@@ -166,7 +166,7 @@ impl LargeRange {
             // Measuring may occupy only one thread of the reader pool at a time. It builds no response.
             let _permit = api.measuring.acquire().await;
             let needed_bytes = 0;
-            let slice = api.build(needed_bytes, move |_| {
+            let slice = api.build_on_reader_pool(needed_bytes, move |_| {
                 let mut bytes = 0;
                 let next = cursor.advance(|version| {
                     bytes += range_encoder::field_len(version);
@@ -195,14 +195,14 @@ impl LargeRange {
         let max_bytes = api.chunk_bytes();
         loop {
             let backlog = out.backlog.clone();
-            let chunk = api.build(max_bytes, move |memory| {
+            let chunk = api.build_on_reader_pool(max_bytes, move |memory| {
                 let mut chunk = RangeReply::new(memory, max_bytes);
                 let next = cursor.fill(&mut chunk, usize::MAX)?;
                 if let Next::Done(summary) = next {
                     chunk.write_summary(summary);
                 }
                 // Until the client reads the chunk, its memory counts towards the connection's backlog.
-                Ok((chunk.finish_part().pending_in(&backlog), next))
+                Ok((chunk.finish_part().counted_in_backlog(&backlog), next))
             });
             let (chunk, next) = chunk.await?;
 

@@ -22,7 +22,7 @@ use crate::{
         status::Status,
         streams::{Outgoing, Requests},
     },
-    policy::budget::BuildError,
+    policy::{authz::Consistency, budget::BuildError},
 };
 
 /// Keys in the first chunk (etcd's `initialStreamChunkLimit`). Every chunk also ends at a byte count.
@@ -37,7 +37,7 @@ pub(crate) async fn range_stream(
     let request: pb::RangeRequest = codec::decode_streamed(messages.only().await?)?;
     state::check_range_stream(&request)?;
     let requested = Request::Range { key: &request.key, range_end: &request.range_end };
-    let view = api.permit_read(metadata, request.serializable, &requested).await?;
+    let view = api.permit_read(metadata, Consistency::serializable_if(request.serializable), &requested).await?;
     let header = api.header(view.position.revision, api.handle.status().term);
     let query = state::query(&request)?;
     let published = api.handle.published().clone();
@@ -52,8 +52,8 @@ pub(crate) async fn range_stream(
                 paused.unwrap_or_else(|| (Chunks::new(memory, max_bytes), RangeRead::new(query.clone())));
             chunks.step(read, &published, &view, &header)
         });
-        // `pending_in` counts a chunk as memory that only this client can free, by reading it.
-        let chunks: Vec<_> = Box::pin(chunks).await?.into_iter().map(|chunk| chunk.pending_in(&out.backlog)).collect();
+        let chunks: Vec<_> =
+            Box::pin(chunks).await?.into_iter().map(|chunk| chunk.counted_in_backlog(&out.backlog)).collect();
         for chunk in chunks {
             out.send_encoded(chunk).await;
         }
@@ -66,8 +66,7 @@ pub(crate) async fn range_stream(
     let mut max_keys = FIRST_CHUNK;
     loop {
         let backlog = out.backlog.clone();
-        // `build` runs the closure on a reader thread once memory is free, and again if it runs out of memory.
-        let chunk = api.build(max_bytes, move |memory| {
+        let chunk = api.build_on_reader_pool(max_bytes, move |memory| {
             let mut chunk = RangeReply::new(memory, max_bytes);
             let next = cursor.fill(&mut chunk, max_keys)?;
             if let Next::Done(summary) = next {
@@ -77,7 +76,7 @@ pub(crate) async fn range_stream(
                 // The read paused before it found a key, so there is nothing to send yet.
                 return Ok((None, next));
             }
-            Ok((Some(chunk.finish_streamed()?.pending_in(&backlog)), next))
+            Ok((Some(chunk.finish_streamed()?.counted_in_backlog(&backlog)), next))
         });
         let (chunk, next) = chunk.await?;
         if let Some(chunk) = chunk {

@@ -14,6 +14,7 @@ use crate::{
     Api, Method,
     admission::Principal,
     pipeline::{codec, metadata::Metadata, registry_request::decode, status::Status},
+    policy::authz::Consistency,
 };
 
 const MAX_PAGE_ITEMS: usize = 1_000;
@@ -67,7 +68,7 @@ fn page_size(limit: u32) -> usize {
 }
 
 async fn list_services(api: &Api, request: pb::ListServicesRequest, metadata: &Metadata) -> Result<Bytes, Status> {
-    let view = api.permit_read(metadata, request.serializable, &Request::AnyUser).await?;
+    let view = api.permit_read(metadata, Consistency::serializable_if(request.serializable), &Request::AnyUser).await?;
     let reader = match api.authorize_in_view(&view, metadata, &Request::AnyUser)? {
         // `None` if the user was deleted or has a new password. No service is listed then.
         Some(caller) => Principal::load(&view, caller),
@@ -106,7 +107,8 @@ async fn list_instances(
 
     let key = service_prefix(&request.service);
     let permission = Request::Range { key: &key, range_end: &prefix_end(&key) };
-    let revision = api.permit_read(metadata, request.serializable, &permission).await?.position.revision;
+    let consistency = Consistency::serializable_if(request.serializable);
+    let revision = api.permit_read(metadata, consistency, &permission).await?.position.revision;
     let catalog = api.registry.catalog_at(revision).await?;
     let header = Some(api.header(Revision(catalog.revision()), api.handle.status().term));
 

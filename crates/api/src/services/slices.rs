@@ -3,7 +3,7 @@
 //! A *turn* is one job on the pool. Three nested loops drive a read, from the outside in:
 //!
 //! 1. The loop at the end of [`run`] queues a new turn after each pause, until the read is done.
-//! 2. The loop in [`Api::build`] waits and retries a turn that ran out of memory or found the pool's queue full.
+//! 2. [`Api::build_on_reader_pool`] retries a turn that ran out of memory or found the pool's queue full.
 //! 3. The loop in a turn runs slices until the read is done or may give up its thread.
 
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,11 @@ use conclave_state::{
 };
 use conclave_storage::sync::lock;
 
-use crate::{Api, pipeline::status::Status, policy::budget::BuildError};
+use crate::{
+    Api,
+    pipeline::status::Status,
+    policy::budget::{BuildError, UNKNOWN_REPLY_BYTES},
+};
 
 /// The work of one slice: a few milliseconds.
 pub(super) const SLICE: Effort = Effort::new(4096);
@@ -29,6 +33,12 @@ pub(super) enum Slice<S, T> {
         state: S,
         held_bytes: usize,
     },
+    Done(T),
+}
+
+/// The outcome of one turn.
+enum Turn<T> {
+    Paused,
     Done(T),
 }
 
@@ -52,7 +62,7 @@ pub(super) async fn run<S: Send + 'static, T: Send + 'static>(
     step: impl Fn(&Budget, Option<S>) -> Result<Slice<S, T>, BuildError> + Send + Sync + 'static,
 ) -> Result<T, Status> {
     let saved = Mutex::new(Saved::Resumable(started));
-    let turn = Arc::new(move |memory: &Budget| -> Result<Option<T>, BuildError> {
+    let turn = Arc::new(move |memory: &Budget| -> Result<Turn<T>, BuildError> {
         let mut saved = lock(&saved);
         // `step` consumes the state. Store `Lost` first, so that a retry finds it if `step` fails.
         let (mut previous, may_pause) = match std::mem::replace(&mut *saved, Saved::Lost) {
@@ -61,22 +71,19 @@ pub(super) async fn run<S: Send + 'static, T: Send + 'static>(
         };
         loop {
             match step(memory, previous)? {
-                Slice::Done(result) => return Ok(Some(result)),
+                Slice::Done(result) => return Ok(Turn::Done(result)),
                 Slice::Paused { state, held_bytes } if may_pause && can_spare(memory, held_bytes) => {
                     *saved = Saved::Resumable(Some(state));
-                    return Ok(None);
+                    return Ok(Turn::Paused);
                 }
                 Slice::Paused { state, .. } => previous = Some(state),
             }
         }
     });
 
-    // The result's size is unknown, so a turn's first attempt does not wait for free memory.
-    let needed_bytes = 0;
     loop {
-        // A turn that returns `None` has paused, and the read queues for another.
         let turn = Arc::clone(&turn);
-        if let Some(result) = api.build(needed_bytes, move |memory| turn(memory)).await? {
+        if let Turn::Done(result) = api.build_on_reader_pool(UNKNOWN_REPLY_BYTES, move |memory| turn(memory)).await? {
             return Ok(result);
         }
     }

@@ -33,14 +33,13 @@ pub(crate) async fn stream(
     let version = api.handle.agreed_versions().cluster.map_or(String::new(), |version| version.to_string());
     let mut header = Some(api.header(backup.revision, api.handle.status().term));
 
-    // `transfer` only records this backup's progress, for the console.
-    let mut transfer = api.inspector.backups.begin(kind, backup.revision);
+    let mut console_progress = api.inspector.backups.begin(kind, backup.revision);
     while let Some((blob, remaining_bytes)) = backup.chunks.recv().await {
-        transfer.add(blob.len());
+        console_progress.add(blob.len());
         let response = pb::SnapshotResponse { header: header.take(), remaining_bytes, blob, version: version.clone() };
         out.send(codec::encode(&response)).await;
     }
-    transfer.complete();
+    console_progress.complete();
     Ok(())
 }
 
@@ -54,9 +53,9 @@ pub(crate) async fn log(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         return Err(Status::new(Code::OutOfRange, "conclave: the log of this member does not have that entry"));
     };
 
-    let mut transfer = api.inspector.backups.begin(Kind::Log, view.position.revision);
-    transfer.add(entries.iter().map(|entry| entry.data.len()).sum());
-    transfer.complete();
+    let mut console_progress = api.inspector.backups.begin(Kind::Log, view.position.revision);
+    console_progress.add(entries.iter().map(|entry| entry.data.len()).sum());
+    console_progress.complete();
 
     let entry = |LogEntry { index, term, kind, data }| admin::LogEntry {
         index: index.0,

@@ -302,13 +302,12 @@ async fn send_stored(
         let events = Arc::clone(stored);
         let published = api.handle.published().clone();
         let backlog = out.backlog.clone();
-        // Record that the stream now waits for the store, and not for a slow client. `build` runs the read on a reader
-        // thread once `max_bytes` of memory are free.
+        // Record that the stream now waits for the store, and not for a slow client.
         outbox.set_reading_store(true);
-        let read = api.build(max_bytes, move |memory| {
+        let read = api.build_on_reader_pool(max_bytes, move |memory| {
             let (chunk, next) = events.read(&published, at, max_bytes)?;
             let charge = memory.charge(Pool::Replies, chunk.len().max(max_bytes))?;
-            Ok((Encoded::from(chunk).with_charge(Some(charge)).pending_in(&backlog), next))
+            Ok((Encoded::from(chunk).with_charge(Some(charge)).counted_in_backlog(&backlog), next))
         });
         // On `Unavailable`, clients watch again after their last event. If a compaction made the read fail, the hub
         // reports it to that new watcher.

@@ -14,20 +14,24 @@
 
 use std::{rc::Rc, sync::Arc, time::Instant};
 
-use bytes::Bytes;
 use conclave_state::{
     error::Error,
     lease,
-    session::{Rule, WaitMode, WaitOutcome, suffix},
+    session::{WaitMode, WaitOutcome},
 };
 use conclave_storage::{
     mutants::{self, Mutant},
     types::LeaseId,
 };
-use conclave_wire::{conclave::v1::ReleaseRequest, etcdserverpb as pb};
+use conclave_wire::etcdserverpb as pb;
 use tokio::sync::{Semaphore, oneshot};
 
-use super::waiter_key::{self, Entered, Entry, WaiterKey, etcd_status, has_unknown_outcome, lease_or_new};
+use super::{
+    entry::{Entered, Entry},
+    errors::{etcd_status, has_unknown_outcome},
+    options::{AcquireKind, AcquireOptions},
+    waiter_key::{self, WaiterKey, lease_or_new},
+};
 use crate::{
     Api,
     pipeline::{metadata::Metadata, status::Status},
@@ -40,58 +44,6 @@ pub(crate) const MAX_WAITING: usize = 10_000;
 #[must_use]
 pub fn waiter_permits() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(MAX_WAITING))
-}
-
-/// A request to enter a wait queue.
-pub(crate) struct AcquireOptions {
-    pub(crate) name: Bytes,
-    /// If 0, the server grants a lease.
-    pub(crate) lease: i64,
-    /// The value of the waiter's key.
-    pub(crate) value: Bytes,
-    pub(crate) kind: AcquireKind,
-    /// Waiter keys to release in the same request.
-    pub(crate) releases: Vec<ReleaseRequest>,
-    /// The client releases the key if it abandons the acquisition. All attempts of one acquisition agree on this.
-    pub(crate) client_cleans_up: bool,
-}
-
-impl AcquireOptions {
-    /// Returns the waiter's key on `lease`.
-    pub(crate) fn key(&self, lease: i64) -> Bytes {
-        [&self.name[..], b"/", waiter_key::hexadecimal(lease).as_bytes(), self.kind.suffix().as_bytes()].concat().into()
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AcquireKind {
-    /// A lock of Conclave's own API. A session can have several keys in one queue, which `number` tells apart. `rule`
-    /// says which older keys block the waiter, and so makes the lock a mutex, a semaphore or a shared lock.
-    WaiterKey { number: u64, rule: Rule, wait_mode: WaitMode },
-    /// An etcd lock, which is acquired only if the key still exists.
-    Lock,
-    /// An election. An existing key gets the new value. As in etcd, a candidate whose lease has ended is still answered.
-    Proclaim,
-}
-
-impl AcquireKind {
-    pub(crate) fn rule(self) -> Rule {
-        if let Self::WaiterKey { rule, .. } = self { rule } else { Rule::Holders(1) }
-    }
-
-    /// Returns the part of the waiter key after the lease ID.
-    fn suffix(self) -> String {
-        if let Self::WaiterKey { number, rule, .. } = self { suffix(number, rule) } else { String::new() }
-    }
-
-    /// Converts an error in the style of the calling service, etcd's or Conclave's.
-    fn status(self, error: Error) -> Status {
-        if matches!(self, Self::WaiterKey { .. }) { error.into() } else { etcd_status(error) }
-    }
-
-    pub(crate) fn wait_mode(self) -> WaitMode {
-        if let Self::WaiterKey { wait_mode, .. } = self { wait_mode } else { WaitMode::Endless }
-    }
 }
 
 /// A successful acquisition.
@@ -116,7 +68,7 @@ pub(crate) async fn enter_and_wait(
     let Ok(permit) = Arc::clone(&api.waiter_permits).try_acquire_owned() else {
         // Release these keys anyway, because the current waiters may be blocked on them. Each release is a
         // proposal of its own here, so each counts against the user's rate limit.
-        let metadata = Metadata { counts_once: false, ..metadata };
+        let metadata = Metadata { charges_rate_once: false, ..metadata };
         for release in &options.releases {
             waiter_key::release(api, &metadata, release).await?;
         }
@@ -153,9 +105,7 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
             Ok(entered) => entered,
             Err(error) => {
                 let _ = response.send(Err(options.kind.status(error)));
-                // The key may have been written, and would then block the queue, so `take_back` removes it. A proposal
-                // that fails with `NoLeader` or `LeaderChanged` was never sent or is known to be lost, and left no key.
-                if has_unknown_outcome(error) && !matches!(error, Error::NoLeader | Error::LeaderChanged) {
+                if may_have_written_key(error) {
                     entry.take_back(api, metadata, &options).await;
                 }
                 return;
@@ -182,7 +132,7 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
                 api.calls.lock_waits.observe(started.elapsed());
                 if response.send(Ok(acquisition)).is_err() {
                     waiter.clean_up(api, metadata, &options).await;
-                } else if matches!(options.kind, AcquireKind::Lock | AcquireKind::Proclaim) {
+                } else if matches!(options.kind, AcquireKind::EtcdLock | AcquireKind::Election) {
                     // Remember the grant, so that `claim` needs no write if the holder asks again.
                     api.queue_watchers.grants.insert(waiter.revision);
                 }
@@ -199,18 +149,24 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
     }
 }
 
+/// Returns whether a failed write may have left a key, which would block the queue. A proposal that fails with
+/// `NoLeader` or `LeaderChanged` was never sent or is known to be lost.
+fn may_have_written_key(error: Error) -> bool {
+    has_unknown_outcome(error) && !matches!(error, Error::NoLeader | Error::LeaderChanged)
+}
+
 /// Protects a key that an earlier attempt created, by writing it again. That attempt's clean-up deletes the key only if
 /// it is unchanged. An election's candidate writes its new value, and a lock keeps the value that it found.
 ///
 /// Returns `false` if the key has changed since it was found. The caller must then enter the queue again.
 async fn claim(api: &Api, metadata: &Metadata, options: &AcquireOptions, entered: &mut Entered) -> Result<bool, Error> {
     // Entering has already written the key, unless a call of etcd's Lock or Election service found an existing one.
-    if entered.waiter.written.is_some() {
+    if entered.waiter.own_write.revision().is_some() {
         return Ok(true);
     }
     let Some(found) = &entered.found else { return Ok(true) };
 
-    let value = if options.kind == AcquireKind::Proclaim { &options.value } else { found };
+    let value = if options.kind == AcquireKind::Election { &options.value } else { found };
     // No clean-up deletes a key that this member has granted, so a holder that asks again needs no write.
     if value == found && api.queue_watchers.grants.contains(entered.waiter.revision) {
         return Ok(true);
@@ -274,12 +230,12 @@ async fn wait_for_grant(
         // `LockOfTheDead` is a defect planted for tests: it grants the lock although the key is gone.
         WaitOutcome::Granted if waiter.exists_in(&view) || mutants::is(Mutant::LockOfTheDead) => {}
         // In the remaining cases the key is gone. A candidate whose lease still exists has lost the election.
-        WaitOutcome::Granted if options.kind == AcquireKind::Proclaim && has_lease() => {
+        WaitOutcome::Granted if options.kind == AcquireKind::Election && has_lease() => {
             return Err(etcd_status(Error::ElectionNotLeader));
         }
         // As in etcd, a candidate whose lease has ended succeeds here, and finds out when it proclaims.
-        WaitOutcome::Granted if options.kind == AcquireKind::Proclaim => {}
-        WaitOutcome::Granted if options.kind == AcquireKind::Lock => return Err(Error::SessionExpired.into()),
+        WaitOutcome::Granted if options.kind == AcquireKind::Election => {}
+        WaitOutcome::Granted if options.kind == AcquireKind::EtcdLock => return Err(Error::SessionExpired.into()),
         WaitOutcome::Granted | WaitOutcome::KeyDeleted => return Err(Error::PlaceLost.into()),
     }
     granted(api.header(view.position.revision, api.handle.status().term))

@@ -50,8 +50,10 @@ use conclave_wire::{
 use prost::Message as _;
 
 use super::{
-    acquire::AcquireOptions,
-    waiter_key::{self, WaiterKey, retry_transient},
+    errors::retry_transient,
+    options::AcquireOptions,
+    reads,
+    waiter_key::{OwnWrite, WaiterKey},
     watcher::{EventFilter, InternalWatcher},
 };
 use crate::{Api, pipeline::metadata::Metadata, services::kv::response_with_header};
@@ -98,7 +100,10 @@ impl WaiterKey {
         let idempotency_key = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
         let reply =
             retry_transient(async || propose(api, metadata, txn.clone(), idempotency_key.clone()).await).await?;
-        self.written = if reply.succeeded { reply.header.map(|header| Revision(header.revision)) } else { None };
+        self.own_write = match reply.header {
+            Some(header) if reply.succeeded => OwnWrite::Rewrote(Revision(header.revision)),
+            _ => OwnWrite::Nothing,
+        };
         Ok(reply.succeeded)
     }
 
@@ -113,11 +118,11 @@ impl WaiterKey {
 
     async fn try_clean_up(&self, api: &Api, metadata: &Metadata, options: &AcquireOptions) -> Result<(), Error> {
         // Rule 1: an attempt that never wrote the key leaves it alone.
-        let Some(written) = self.written else { return Ok(()) };
+        let Some(written) = self.own_write.revision() else { return Ok(()) };
         let unchanged = is(&self.key, CompareTarget::Mod, TargetUnion::ModRevision(written.0));
 
         // Rule 2. `CleanupDeletesGrantedKey` is a defect planted for tests: it applies this rule to every attempt.
-        if self.is_creator || mutants::is(Mutant::CleanupDeletesGrantedKey) {
+        if matches!(self.own_write, OwnWrite::Created(_)) || mutants::is(Mutant::CleanupDeletesGrantedKey) {
             return propose(api, metadata, delete_if(&self.key, vec![unchanged]), Bytes::new()).await.map(drop);
         }
         if options.client_cleans_up {
@@ -131,7 +136,7 @@ impl WaiterKey {
             let current = mvcc::get(&api.handle.read_view().view, &self.key);
             let Some(current) = current.filter(|kv| kv.mod_revision == written.0) else { return Ok(()) };
             let latest = Revision(0);
-            let older = waiter_key::older_keys(api, &self.prefix, Revision(current.create_revision), latest).await?;
+            let older = reads::older_keys(api, &self.prefix, Revision(current.create_revision), latest).await?;
             // If no older keys block this one, an earlier attempt may hold the lock, so the key must stay.
             let Some(blockers) = options.kind.rule().blockers(&older) else { return Ok(()) };
             let blocked = blockers.iter().map(|(key, created)| created_at(key, *created));
@@ -145,7 +150,7 @@ impl WaiterKey {
     /// It replays the key's history since this attempt's write. Such a clean-up appears as at least one put (rule 1),
     /// followed by a deletion at a revision at which older keys still blocked this one.
     pub(crate) async fn was_cleaned_up(&self, api: &Api, rule: Rule) -> Result<bool, Error> {
-        let Some(written) = self.written else { return Ok(false) };
+        let Some(written) = self.own_write.revision() else { return Ok(false) };
         let mut history = InternalWatcher::open(api, KeyRange::One(self.key.clone()), written, EventFilter::Both)?;
         let mut was_rewritten = false;
         while let Some((_, event)) = history.next().await? {
@@ -158,7 +163,7 @@ impl WaiterKey {
             }
 
             let Some(deleted) = event.kv else { break };
-            let older = waiter_key::older_keys(api, &self.prefix, self.revision, Revision(deleted.mod_revision)).await;
+            let older = reads::older_keys(api, &self.prefix, self.revision, Revision(deleted.mod_revision)).await;
             return Ok(older.is_ok_and(|older| rule.blockers(&older).is_some()));
         }
         Ok(false)
@@ -166,7 +171,7 @@ impl WaiterKey {
 }
 
 /// Waits until this member has applied the deletion of a key.
-pub(crate) async fn deleted(api: &Api, key: &Bytes, created: Revision) -> Result<(), Error> {
+pub(crate) async fn wait_for_deletion(api: &Api, key: &Bytes, created: Revision) -> Result<(), Error> {
     loop {
         let view = api.handle.read_view();
         if mvcc::get(&view.view, key).is_none_or(|kv| kv.create_revision != created.0) {

@@ -1,7 +1,7 @@
 //! The wait queues of locks and elections.
 //!
-//! A call writes a [`waiter_key`] and waits for its turn ([`acquire`]). The [`registry`] follows each queue with one
-//! [`watcher`] and wakes the next waiter.
+//! A call writes a [`waiter_key`] ([`entry`]) and waits for its turn ([`acquire`]). The [`registry`] loads each queue
+//! ([`reads`]), follows it with one [`watcher`] and wakes the next waiter.
 //!
 //! # Invariants
 //!
@@ -9,6 +9,10 @@
 
 pub(crate) mod acquire;
 pub(crate) mod attempt;
+pub(crate) mod entry;
+pub(crate) mod errors;
+pub(crate) mod options;
+pub(crate) mod reads;
 pub(crate) mod registry;
 pub(crate) mod waiter_key;
 pub(crate) mod watcher;

@@ -34,18 +34,18 @@ use tokio::{
 };
 
 use super::{
-    acquire::AcquireOptions,
     attempt::{self, RecentGrants},
-    waiter_key::{self, WaiterKey, retry_transient},
+    errors::retry_transient,
+    options::AcquireOptions,
+    reads::{self, MAX_KEYS},
+    waiter_key::{self, WaiterKey},
     watcher::{EventFilter, InternalWatcher},
 };
 use crate::Api;
 
-/// Maximum keys tracked for all queues of a runtime, at about 200 bytes each.
-pub(crate) const MAX_KEYS: usize = 100_000;
 /// Maximum release notifications that a runtime has not processed yet.
 const MAX_RELEASED: usize = 1_024;
-/// How long an idle queue stays watched, so that two alternating clients do not reload it each time.
+/// How long an idle queue stays followed, so that two alternating clients do not reload it each time.
 const LINGER: Duration = Duration::from_secs(2);
 
 /// [`WaitQueues::batch_delay`] applies only to a queue with at least this many waiters on the runtime. A shorter queue
@@ -53,10 +53,10 @@ const LINGER: Duration = Duration::from_secs(2);
 const LONG_QUEUE_WAITERS: usize = 3;
 const BATCH_DELAY: Duration = Duration::from_millis(1);
 
-/// The wait queues watched by one runtime.
+/// The wait queues followed by one runtime.
 #[derive(Default)]
 pub(crate) struct WaitQueues {
-    followed: RefCell<BTreeMap<Bytes, Rc<WatchedQueue>>>,
+    followed: RefCell<BTreeMap<Bytes, Rc<FollowedQueue>>>,
     /// The number of keys in all followed queues.
     keys: Cell<usize>,
     /// The end of the current batching window, if any.
@@ -66,7 +66,7 @@ pub(crate) struct WaitQueues {
 type Notifier = oneshot::Sender<Result<WaitOutcome, Error>>;
 
 #[derive(Default)]
-struct WatchedQueue(RefCell<Waiters<Notifier>>);
+struct FollowedQueue(RefCell<Waiters<Notifier>>);
 
 /// A released key and its create revision.
 type Released = (Bytes, Revision);
@@ -102,7 +102,7 @@ impl QueueWatchers {
     }
 
     /// Announces a release, best effort. A watcher that misses it sees the deletion later.
-    pub(crate) fn release(&self, key: &Bytes, created: Revision) {
+    pub(crate) fn announce_release(&self, key: &Bytes, created: Revision) {
         let Some(prefix) = queue_prefix(key) else { return };
         for follower in self.lock().get(prefix).into_iter().flatten() {
             let _ = follower.try_send((key.clone(), created));
@@ -120,7 +120,7 @@ fn notify(notifications: Vec<(Notifier, WaitOutcome)>) {
 impl WaitQueues {
     /// Waits until the queue's rule admits `waiter`.
     ///
-    /// There is no timeout. The task that watches the queue sends the outcome: `Granted` at the waiter's turn,
+    /// There is no timeout. The task that follows the queue sends the outcome: `Granted` at the waiter's turn,
     /// `Blocked` if a try-lock is blocked, or `KeyDeleted` if the waiter's key is gone.
     ///
     /// # Errors
@@ -151,7 +151,7 @@ impl WaitQueues {
             // deletions.
             let released = followed.0.borrow().released_before(waiter.revision);
             for (key, created) in released {
-                attempt::deleted(api, &key, created).await?;
+                attempt::wait_for_deletion(api, &key, created).await?;
             }
         }
         Ok(outcome)
@@ -170,17 +170,17 @@ impl WaitQueues {
         }
     }
 
-    /// Returns whether the queue of `name` is watched.
+    /// Returns whether the queue of `name` is followed.
     pub(crate) fn is_followed(&self, name: &[u8]) -> bool {
         self.followed.borrow().contains_key(&waiter_key::queue_prefix(name))
     }
 
-    /// Returns the queue with this prefix, after starting the task that watches it if there is none.
-    fn follow(&self, api: &Rc<Api>, prefix: &Bytes) -> Rc<WatchedQueue> {
+    /// Returns the queue with this prefix, after starting the task that follows it if there is none.
+    fn follow(&self, api: &Rc<Api>, prefix: &Bytes) -> Rc<FollowedQueue> {
         if let Some(followed) = self.followed.borrow().get(prefix) {
             return Rc::clone(followed);
         }
-        let followed = Rc::<WatchedQueue>::default();
+        let followed = Rc::<FollowedQueue>::default();
         self.followed.borrow_mut().insert(prefix.clone(), Rc::clone(&followed));
 
         let api = Rc::clone(api);
@@ -209,7 +209,7 @@ impl WaitQueues {
 
 /// Deregisters a waiter when dropped.
 struct WaiterGuard<'f> {
-    followed: &'f WatchedQueue,
+    followed: &'f FollowedQueue,
     waiter_id: WaiterId,
 }
 
@@ -219,14 +219,14 @@ impl Drop for WaiterGuard<'_> {
     }
 }
 
-impl WatchedQueue {
+impl FollowedQueue {
     /// Keeps the queue up to date until it has been idle for `LINGER`.
     async fn keep_up(&self, api: &Api, prefix: &Bytes, mut released: mpsc::Receiver<Released>) -> Result<(), Error> {
         loop {
             let view = api.handle.read_view();
             let at = view.position.revision;
             let mut watcher = InternalWatcher::open(api, waiter_key::all_below(prefix), at, EventFilter::Both)?;
-            let keys = retry_transient(async || waiter_key::keys(api, view.clone(), prefix, MAX_KEYS).await).await?;
+            let keys = retry_transient(async || reads::keys(api, view.clone(), prefix, MAX_KEYS).await).await?;
             self.change(&api.wait_queues, |waiters| waiters.read(keys, at))?;
             loop {
                 tokio::select! {

@@ -12,17 +12,27 @@ use crate::codec::{Opcode, Request};
 const MAX_READS: usize = 1_000;
 const MAX_READ_BYTES: usize = 256 << 10;
 
+pub(super) enum Queued {
+    Read(Request),
+    Write,
+}
+
+impl Queued {
+    pub(super) fn is_write(&self) -> bool {
+        matches!(self, Self::Write)
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Queue {
-    /// Each request's header, with `Some(request)` for a read and `None` for a write.
-    requests: VecDeque<(Call, Option<Request>)>,
+    requests: VecDeque<(Call, Queued)>,
     reads: usize,
     read_bytes: usize,
     pings: usize,
 }
 
 impl Queue {
-    pub(super) fn front(&self) -> Option<&(Call, Option<Request>)> {
+    pub(super) fn front(&self) -> Option<&(Call, Queued)> {
         self.requests.front()
     }
 
@@ -44,23 +54,26 @@ impl Queue {
 
     /// Returns the reads after the last write, in order.
     pub(super) fn last_reads(&self) -> impl Iterator<Item = &Request> {
-        let start = self.requests.iter().rposition(|(_, read)| read.is_none()).map_or(0, |write| write + 1);
-        self.requests.range(start..).filter_map(|(_, read)| read.as_ref())
+        let start = self.requests.iter().rposition(|(_, queued)| queued.is_write()).map_or(0, |write| write + 1);
+        self.requests.range(start..).filter_map(|(_, queued)| match queued {
+            Queued::Read(read) => Some(read),
+            Queued::Write => None,
+        })
     }
 
     pub(super) fn push_write(&mut self, call: Call) {
-        self.requests.push_back((call, None));
+        self.requests.push_back((call, Queued::Write));
     }
 
     pub(super) fn push_read(&mut self, call: Call, read: Request) {
         self.reads += 1;
         self.read_bytes += call.bytes;
         self.pings += usize::from(call.opcode == Opcode::Ping);
-        self.requests.push_back((call, Some(read)));
+        self.requests.push_back((call, Queued::Read(read)));
     }
 
-    /// Removes the first request, and returns it if it is a read.
-    pub(super) fn pop(&mut self) -> Option<Request> {
+    /// Removes the first request.
+    pub(super) fn pop(&mut self) -> Option<Queued> {
         self.remove(0)
     }
 
@@ -70,12 +83,13 @@ impl Queue {
         index.and_then(|index| self.remove(index)).is_some()
     }
 
-    fn remove(&mut self, index: usize) -> Option<Request> {
-        let (call, read) = self.requests.remove(index)?;
-        let read = read?;
-        self.reads -= 1;
-        self.read_bytes -= call.bytes;
-        self.pings -= usize::from(call.opcode == Opcode::Ping);
-        Some(read)
+    fn remove(&mut self, index: usize) -> Option<Queued> {
+        let (call, queued) = self.requests.remove(index)?;
+        if !queued.is_write() {
+            self.reads -= 1;
+            self.read_bytes -= call.bytes;
+            self.pings -= usize::from(call.opcode == Opcode::Ping);
+        }
+        Some(queued)
     }
 }

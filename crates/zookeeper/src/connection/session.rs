@@ -1,11 +1,11 @@
 //! Executes the requests of an established session in order.
 //!
+//! The *registry* is this member's table of ZooKeeper connections and their watches. A request can start only with a
+//! *permit* from the admission layer, which enforces the user's rate limit.
+//!
 //! A request is *started* as soon as there is space, and *answered* when it reaches the front of the queue. Take the
 //! requests W1, R, W2. W2 is proposed without waiting for W1, so both can share a log sync. R must see W1 but not W2: the
 //! registry keeps the tree as it was just before W2, and sets R's watch there. That state is R's *read point*.
-//!
-//! The *registry* is this member's table of ZooKeeper connections and their watches. A request can start only with a
-//! *permit* from the admission layer, which enforces the user's rate limit.
 //!
 //! A client that *awaits login* has a provisional session, in which it can only authenticate. Nothing renews such a session.
 //!
@@ -32,7 +32,7 @@ use super::{
     buffer::Buffer,
     liveness::Liveness,
     output::Output,
-    queue::Queue,
+    queue::{Queue, Queued},
     reads::{Answer, watch_change},
     responder::{Call, NO_ZXID, Responder},
     writes::{Completed, Pipeline},
@@ -68,6 +68,10 @@ struct LargeRead {
 }
 
 /// One connection's side of a session. `registration` is the connection's entry in the registry.
+///
+/// The unanswered requests are, oldest first, `large_read`, those in `queue`, and `next_request`. A write keeps its
+/// place in `queue` while `writes` proposes it. When the oldest write completes, `completed_write` and `read_point` are
+/// set together. The reads before it are answered from `read_point`, and then the write's own reply clears both.
 pub(super) struct Session {
     worker: Rc<Worker>,
     registration: Registration,
@@ -76,15 +80,11 @@ pub(super) struct Session {
     liveness: Liveness,
     /// The handshake, until it is answered.
     handshake: Option<Connect>,
-    /// The request before those in `queue`.
     large_read: Option<LargeRead>,
     queue: Queue,
     writes: Pipeline,
-    /// The result of the first write in `queue`, until the reads before it are answered.
     completed_write: Option<Completed>,
-    /// The read point of the reads that are queued before `completed_write`.
     read_point: Option<ReadPoint>,
-    /// The request after those in `queue`.
     next_request: Option<(Call, Request)>,
     /// When to ask again for the admission of `next_request`.
     throttled_until_ms: u64,
@@ -422,23 +422,13 @@ impl Session {
             self.completed_write = Some(completed);
         }
 
-        if let Some(mut read) = self.large_read.take() {
-            let Poll::Ready(body) = read.body.as_mut().poll(cx)? else {
-                self.large_read = Some(read);
-                return Ok(false);
-            };
-            // The time since a permit was issued is recorded as work. This read spent that time waiting, and the reader
-            // pool has reported the real work, so it is recorded without its permit.
-            let call = Call { permit: None, ..read.call };
-            self.record(call, Access::Read, Some(Ok(())), body.len(), || audit::describe(call.opcode, &read.request));
-            self.responder(output).reply_large(call, read.zxid, body)?;
-            return Ok(true);
+        if let Some(read) = self.large_read.take() {
+            return self.answer_large_read(cx, read, output);
         }
 
-        // The queue has only the header of a write, because `writes` holds the request.
-        let Some((call, read)) = self.queue.front() else { return Ok(false) };
+        let Some((call, queued)) = self.queue.front() else { return Ok(false) };
         let call = *call;
-        let is_write = read.is_none();
+        let is_write = queued.is_write();
         let is_ready = if self.queue.has_write() {
             // A later write also does the work of a `sync`.
             self.sync = None;
@@ -450,21 +440,41 @@ impl Session {
             return Ok(false);
         }
 
-        match self.queue.pop() {
+        match self.queue.pop().expect("the queue has a first request") {
             // The write after this read has been applied, but the read point is missing. Answering from the current
             // tree would show that write to the read, so close the connection instead.
-            Some(_) if self.completed_write.is_some() && self.read_point.is_none() => return Err(Close::EventsLost),
-            Some(read) => {
+            Queued::Read(_) if self.completed_write.is_some() && self.read_point.is_none() => {
+                return Err(Close::EventsLost);
+            }
+            Queued::Read(read) => {
                 let permit = call.permit.map(|permit| self.worker.reissue(permit));
                 self.answer(Call { permit, ..call }, read, output)?;
             }
-            // The first request was the write.
-            None => {
+            Queued::Write => {
                 self.read_point = None;
                 let completed = self.completed_write.take().expect("a write is ready once it has completed");
                 self.finish_write(completed, output)?;
             }
         }
+        Ok(true)
+    }
+
+    /// Answers `read` if its body is ready, and otherwise puts it back. Returns whether it was answered.
+    fn answer_large_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut read: LargeRead,
+        output: &mut Output,
+    ) -> Result<bool, Close> {
+        let Poll::Ready(body) = read.body.as_mut().poll(cx)? else {
+            self.large_read = Some(read);
+            return Ok(false);
+        };
+        // The time since a permit was issued is recorded as work. This read spent that time waiting, and the reader
+        // pool has reported the real work, so it is recorded without its permit.
+        let call = Call { permit: None, ..read.call };
+        self.record(call, Access::Read, Some(Ok(())), body.len(), || audit::describe(call.opcode, &read.request));
+        self.responder(output).reply_large(call, read.zxid, body)?;
         Ok(true)
     }
 
@@ -558,8 +568,8 @@ impl Session {
 
         let reply_bytes = output.total_bytes() - bytes_before;
         self.record(call, Access::Write, Some(result), reply_bytes, || audit::describe_writes(&write.ops));
-        // Fail only now, so that the write is recorded even without a reply. `_code` is what the client was told.
-        let _code = sent?;
+        // Fail only now, so that the write is recorded even without a reply.
+        let _code_in_reply = sent?;
         if call.opcode == Opcode::CloseSession { Err(Close::SessionEnded) } else { Ok(()) }
     }
 

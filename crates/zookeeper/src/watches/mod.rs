@@ -278,7 +278,7 @@ impl Subscriber for Registry {
 
             let before = self.tree().advanced_to(zxid - 1, Arc::clone(&*recent));
             let watches_before = state.table.watches;
-            client.push_read_point(ReadPoint::reach(before, &mut state.table, id, watch_changes));
+            client.push_read_point(ReadPoint::capture(before, &mut state.table, id, watch_changes));
             if state.table.watches > watches_before
                 && let Err(reason) = self.check_limits(state, id)
             {

@@ -4,7 +4,7 @@
 //! must fire for the write. But the write is proposed at once, and may be applied before the read is answered.
 //!
 //! So the connection first describes the read's effect on watches as a [`WatchChange`]. When the apply thread comes to
-//! the write's events, it calls [`ReadPoint::reach`] with the tree as it was just before the write. The connection
+//! the write's events, it calls [`ReadPoint::capture`] with the tree as it was just before the write. The connection
 //! later answers the read from that *read point*.
 
 use std::{collections::VecDeque, sync::Arc};
@@ -32,8 +32,13 @@ pub(crate) struct ReadPoint {
 }
 
 impl ReadPoint {
-    /// Makes the changes. `table` must have fired exactly the events that lead to `tree`.
-    pub(super) fn reach(tree: Tree, table: &mut Table, client: ClientId, changes: Vec<(String, WatchChange)>) -> Self {
+    /// Applies `changes` to the watches. `table` must have fired exactly the events that lead to `tree`.
+    pub(super) fn capture(
+        tree: Tree,
+        table: &mut Table,
+        client: ClientId,
+        changes: Vec<(String, WatchChange)>,
+    ) -> Self {
         let mut found = VecDeque::new();
         for (path, change) in changes {
             match change {
