@@ -18,7 +18,7 @@ use crate::{
     json::{AgentHealth, Array, Check, Object, Service},
     params::Params,
     reply::{self, Reply},
-    sieve::Sieve,
+    reply_filter::ReplyFilter,
 };
 
 /// How long `agent/health` waits for a current catalog before it uses this member's.
@@ -91,14 +91,13 @@ impl Consul {
 
         let index = query.catalog.index();
         let found = self.with_latest_notes(&route.select(query.catalog, &caller, argument, &principal));
-        // A `Sieve` is the request's filter expression. `sieved` runs this closure on a reader thread.
-        let body = self.sieved(Sieve::parse(&params.expression)?, move |out, sieve| {
+        let body = self.encode_filtered(ReplyFilter::parse(&params.expression)?, move |out, filter| {
             let found = found.iter().map(Arc::as_ref);
             if route == AgentRoute::Services {
-                let services = found.map(Service::of).filter(|service| sieve.keeps(service));
+                let services = found.map(Service::of).filter(|service| filter.keeps(service));
                 out.encode(&Object(services.map(|service| (service.id, service))));
             } else {
-                let checks = found.flat_map(Check::all).filter(|check| sieve.keeps(check));
+                let checks = found.flat_map(Check::all).filter(|check| filter.keeps(check));
                 out.encode(&Object(checks.map(|check| (check.id.clone(), check))));
             }
         });

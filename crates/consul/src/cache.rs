@@ -18,7 +18,7 @@ use quick_cache::{Weighter, unsync::Cache};
 
 use crate::{
     listing::{Criteria, ServiceView},
-    sieve::Sieve,
+    reply_filter::ReplyFilter,
 };
 
 const CAPACITY_BYTES: u64 = 16 << 20;
@@ -85,8 +85,9 @@ impl ReplyCache {
             return Ok(attach(entry.body.clone(), charge));
         }
 
-        let (body, charge) =
-            JsonReply::build(&self.memory, |out| view.write(out, service, criteria, &Sieve::default(), datacenter))?;
+        let (body, charge) = JsonReply::build(&self.memory, |out| {
+            view.write(out, service, criteria, &ReplyFilter::default(), datacenter)
+        })?;
         let charge = Arc::new(charge);
         entries.insert(key, Entry { snapshot, body: body.clone(), charge: Arc::downgrade(&charge).into() });
         Ok(attach(body, charge))

@@ -57,7 +57,7 @@ impl Caller {
             return self;
         }
         let Some(catalog) = catalog else { return self };
-        if catalog.has_node(&self.address) {
+        if catalog.has_node_exact_case(&self.address) {
             // The caller already has registrations under its address, and would lose them under another name.
             return self;
         }

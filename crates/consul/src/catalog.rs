@@ -18,7 +18,7 @@ use crate::{
     listing::{List, Listing, ServiceView},
     params::Params,
     reply::{Error, Reply},
-    sieve::Sieve,
+    reply_filter::ReplyFilter,
 };
 
 /// A query that has started. It may block before it reads the catalog.
@@ -47,7 +47,7 @@ impl Consul {
         params: &Params,
         mut principal: Principal,
     ) -> Reply {
-        let sieve = Sieve::parse(&params.expression)?;
+        let filter = ReplyFilter::parse(&params.expression)?;
         let query = self.start_catalog_query(params).await?;
 
         // Block if the client already has the current data.
@@ -66,15 +66,17 @@ impl Consul {
         let datacenter = &self.options.datacenter;
         let body = match service {
             None => Bytes::from_static(b"[]"),
-            // `sieve` is the `?filter` expression, and only replies without one are cached. `params.criteria` holds the
-            // simple selectors, such as `?tag`, and is part of the cache key.
-            Some(service) if sieve.keeps_all() => {
+            // The cache key includes simple selectors such as `?tag`, but no `?filter` expression.
+            Some(service) if filter.keeps_all() => {
                 self.access.retry_for_memory(|| self.cache.get(&service, view, &params.criteria, datacenter)).await?
             }
             Some(service) => {
                 let criteria = params.criteria.clone();
                 let datacenter = datacenter.clone();
-                self.sieved(sieve, move |out, sieve| view.write(out, &service, &criteria, sieve, &datacenter)).await?
+                self.encode_filtered(filter, move |out, filter| {
+                    view.write(out, &service, &criteria, filter, &datacenter)
+                })
+                .await?
             }
         };
         Ok(self.indexed(body, index))
@@ -88,7 +90,7 @@ impl Consul {
         params: &Params,
         mut principal: Principal,
     ) -> Reply {
-        let sieve = Sieve::parse(&params.expression)?;
+        let filter = ReplyFilter::parse(&params.expression)?;
         let query = self.start_catalog_query(params).await?;
 
         // The list of service names shows no health, so its index ignores changes of health.
@@ -117,7 +119,7 @@ impl Consul {
             criteria: params.criteria.clone(),
             datacenter: self.options.datacenter.clone(),
         };
-        let body = self.sieved(sieve, move |out, sieve| listing.write(list, out, sieve)).await?;
+        let body = self.encode_filtered(filter, move |out, filter| listing.write(list, out, filter)).await?;
         Ok(self.indexed(body, index))
     }
 

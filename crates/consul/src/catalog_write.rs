@@ -180,8 +180,7 @@ fn in_removal_order(catalog: &Catalog, node: &str) -> Vec<Arc<Instance>> {
 ///
 /// The key of an instance contains its node's name, so another case would add a second instance with the same ID.
 fn keep_known_spelling(catalog: &Catalog, request: &mut Registration) {
-    // `has_node` needs the exact spelling, whereas `on_node` ignores case.
-    if catalog.has_node(&request.node_name) {
+    if catalog.has_node_exact_case(&request.node_name) {
         return;
     }
     let Some(known) = catalog.on_node(&request.node_name).into_iter().find(|one| !one.node.is_empty()) else { return };

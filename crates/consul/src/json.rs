@@ -311,7 +311,7 @@ impl<'a> Check<'a> {
 
     /// Like [`Self::all`], with a passing check for an instance that has none. Traefik's watch mode reloads only when the list
     /// of all checks differs, and would miss such instances.
-    pub(crate) fn at_least_one(instance: &'a Instance) -> impl Iterator<Item = Self> + Clone {
+    pub(crate) fn all_or_placeholder(instance: &'a Instance) -> impl Iterator<Item = Self> + Clone {
         // `MEMBERS_SERVICE` is the built-in service `consul`, which lists the cluster's members.
         let needs_placeholder = instance.checks.is_empty() && *instance.service != *MEMBERS_SERVICE;
         let unchecked = needs_placeholder.then_some(instance).into_iter();

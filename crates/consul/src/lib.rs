@@ -30,9 +30,9 @@ mod params;
 mod redirect;
 mod registration;
 mod reply;
+mod reply_filter;
 mod route;
 mod session;
-mod sieve;
 mod status;
 mod store_routes;
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Selects and encodes the results of catalog and health queries.
 //!
-//! [`Criteria`] are the simple selectors, such as `?tag`, and apply to instances. A [`Sieve`] holds the `?filter`
-//! expression, and applies to the JSON entries. A node's record is stored as an [`Instance`] too (`is_node`).
+//! [`Criteria`] are the simple selectors, such as `?tag`, and apply to instances. A [`ReplyFilter`] holds the
+//! `?filter` expression, and applies to the JSON entries. A node's record is stored as an [`Instance`] too (`is_node`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +13,7 @@ use conclave_registry::{Health, Instance, Service, UUID_BYTES};
 
 use crate::{
     json::{self, Array, CatalogEntry, Check, HealthEntry, Node, NodeServices, Object},
-    sieve::Sieve,
+    reply_filter::ReplyFilter,
 };
 
 /// The parameters `?tag`, `?passing` and `?node-meta`, which select instances.
@@ -47,7 +47,7 @@ impl ServiceView {
         out: &mut JsonReply,
         service: &Service,
         criteria: &Criteria,
-        sieve: &Sieve,
+        filter: &ReplyFilter,
         datacenter: &str,
     ) {
         let all = service.instances().iter().map(Arc::as_ref).filter(|instance| criteria.selects_node(instance));
@@ -56,13 +56,13 @@ impl ServiceView {
             Self::Health => {
                 let selected = tagged.filter(|instance| !criteria.passing || instance.health() == Health::Passing);
                 out.encode(&Array(
-                    selected.map(|instance| HealthEntry::of(instance, datacenter)).filter(|entry| sieve.keeps(entry)),
+                    selected.map(|instance| HealthEntry::of(instance, datacenter)).filter(|entry| filter.keeps(entry)),
                 ));
             }
             Self::Catalog => out.encode(&Array(
-                tagged.map(|instance| CatalogEntry::of(instance, datacenter)).filter(|entry| sieve.keeps(entry)),
+                tagged.map(|instance| CatalogEntry::of(instance, datacenter)).filter(|entry| filter.keeps(entry)),
             )),
-            Self::Checks => out.encode(&Array(all.flat_map(Check::all).filter(|check| sieve.keeps(check)))),
+            Self::Checks => out.encode(&Array(all.flat_map(Check::all).filter(|check| filter.keeps(check)))),
         }
     }
 }
@@ -106,7 +106,7 @@ impl Listing {
         Some(found.node_name().into_owned())
     }
 
-    pub(crate) fn write(&self, list: List, out: &mut JsonReply, sieve: &Sieve) {
+    pub(crate) fn write(&self, list: List, out: &mut JsonReply, filter: &ReplyFilter) {
         let Self { services, argument, criteria, datacenter } = self;
         let node_name = self.node_named_by_id(list).unwrap_or_else(|| argument.clone());
 
@@ -118,16 +118,16 @@ impl Listing {
             .clone()
             .filter(|instance| !instance.is_node())
             .map(json::Service::on_node)
-            .filter(|service| sieve.keeps(service));
+            .filter(|service| filter.keeps(service));
 
         match list {
             // Both arms map service names to tags. With a filter, only the tags of the matching instances count.
-            List::Services if sieve.keeps_all() && criteria.node_meta.is_empty() => {
+            List::Services if filter.keeps_all() && criteria.node_meta.is_empty() => {
                 out.encode(&Object(services.iter().map(|service| (service.name(), service.tags()))));
             }
             List::Services => {
                 let mut tags = BTreeMap::<&str, BTreeSet<&str>>::new();
-                for instance in selected.filter(|instance| sieve.keeps(&CatalogEntry::of(instance, datacenter))) {
+                for instance in selected.filter(|instance| filter.keeps(&CatalogEntry::of(instance, datacenter))) {
                     tags.entry(&instance.service).or_default().extend(instance.tags.iter().map(|tag| &**tag));
                 }
                 out.encode(&tags);
@@ -137,7 +137,7 @@ impl Listing {
                     nodes(selected)
                         .iter()
                         .map(|instance| Node::of(instance, datacenter))
-                        .filter(|node| sieve.keeps(node)),
+                        .filter(|node| filter.keeps(node)),
                 ));
             }
             List::NodeServiceMap => {
@@ -148,18 +148,17 @@ impl Listing {
             List::NodeChecks => {
                 let service_checks = on_node.clone().filter(|instance| !instance.is_node()).flat_map(Check::all);
                 out.encode(&Array(
-                    node_checks(on_node.clone()).chain(service_checks).filter(|check| sieve.keeps(check)),
+                    node_checks(on_node.clone()).chain(service_checks).filter(|check| filter.keeps(check)),
                 ));
             }
             List::ChecksInState => {
-                // `at_least_one` adds a passing check for an instance without checks. Traefik reloads only when this
-                // list changes, and would otherwise miss that instance.
+                // Traefik reloads only when this list changes, so an instance without checks must appear too.
                 let service_checks =
-                    selected.clone().filter(|instance| !instance.is_node()).flat_map(Check::at_least_one);
+                    selected.clone().filter(|instance| !instance.is_node()).flat_map(Check::all_or_placeholder);
                 let checks = node_checks(selected)
                     .chain(service_checks)
                     .filter(|check| argument == "any" || check.status == argument);
-                out.encode(&Array(checks.filter(|check| sieve.keeps(check))));
+                out.encode(&Array(checks.filter(|check| filter.keeps(check))));
             }
         }
     }

@@ -57,33 +57,20 @@ impl<'a> Writer<'a> {
         let heartbeat =
             |status, output: &str| Change::Heartbeat { check: id.into(), status, output: truncated(output) };
         match route {
-            WriteRoute::Register => {
-                let mut instance = registration::agent_service(body, &self.caller)?;
-                instance.checks.iter_mut().try_for_each(|check| self.authorize_alias(catalog, check))?;
-                let same_id = catalog.find_instances(&instance.node, &instance.id);
-                // At another address, the instance is another process, whose health is unknown.
-                let former =
-                    same_id.iter().find(|one| one.key() == instance.key() && one.address() == instance.address());
-                if let Some(former) = former {
-                    instance.checks.iter_mut().for_each(|check| keep_healthy_status(check, former));
-                }
-                let keep_other_checks = !params.replace_checks;
-                self.send(&instance, register(instance.clone(), keep_other_checks)).await?;
-                self.remove_replaced(catalog, &instance).await?;
-            }
-            WriteRoute::Deregister => self.change(catalog, id, Change::Deregister).await?,
+            WriteRoute::Register => self.register_instance(catalog, params, body).await?,
+            WriteRoute::Deregister => self.change_by_id(catalog, id, Change::Deregister).await?,
             WriteRoute::Maintenance => {
-                self.change(catalog, id, Change::Maintenance(maintenance(params, "service")?)).await?
+                self.change_by_id(catalog, id, Change::Maintenance(maintenance(params, "service")?)).await?
             }
             WriteRoute::NodeMaintenance => {
                 self.change_node(catalog, Change::Maintenance(maintenance(params, "node")?)).await?
             }
             WriteRoute::AddCheck => self.add_check(catalog, body).await?,
             WriteRoute::RemoveCheck => self.remove_check(catalog, id).await?,
-            WriteRoute::SetCheck(status) => self.change(catalog, id, heartbeat(status, &params.note)).await?,
+            WriteRoute::SetCheck(status) => self.change_by_id(catalog, id, heartbeat(status, &params.note)).await?,
             WriteRoute::UpdateCheck => {
                 let (status, output) = registration::check_update(body)?;
-                self.change(catalog, id, heartbeat(status, &output)).await?;
+                self.change_by_id(catalog, id, heartbeat(status, &output)).await?;
             }
             WriteRoute::CatalogRegister => {
                 self.catalog_register(catalog, Registration::parse(body, datacenter)?).await?;
@@ -121,19 +108,35 @@ impl<'a> Writer<'a> {
         if found.is_empty() { catalog.find_by_check(&self.caller.node_name, id) } else { found }
     }
 
+    async fn register_instance(&self, catalog: &Catalog, params: &Params, body: &[u8]) -> Result<(), Error> {
+        let mut instance = registration::agent_service(body, &self.caller)?;
+        instance.checks.iter_mut().try_for_each(|check| self.authorize_alias(catalog, check))?;
+        let same_id = catalog.find_instances(&instance.node, &instance.id);
+
+        // At another address, the instance is another process, whose health is unknown.
+        let former = same_id.iter().find(|one| one.key() == instance.key() && one.address() == instance.address());
+        if let Some(former) = former {
+            instance.checks.iter_mut().for_each(|check| keep_healthy_status(check, former));
+        }
+
+        let keep_other_checks = !params.replace_checks;
+        self.commit_change(&instance, register(instance.clone(), keep_other_checks)).await?;
+        self.remove_replaced(catalog, &instance).await
+    }
+
     /// After `instance` was registered, removes older instances of other services that have its node and ID.
     ///
     /// In Consul, an ID is unique on its node, so registering it for another service replaces the old instance. The
     /// registry stores instances by service, and would keep both. An old instance that the caller may not write stays.
     pub(crate) async fn remove_replaced(&self, catalog: &Catalog, instance: &Instance) -> Result<(), Error> {
-        // `catalog` is updated in place. If the new instance is not in it, `registered_at` is 0 and nothing is removed.
+        // The catalog is updated in place, so it may list the new instance by now.
         let same_id = catalog.find_instances(&instance.node, &instance.id);
-        let registered_at =
-            same_id.iter().find(|one| one.service == instance.service).map_or(0, |one| one.create_revision);
-        for old in
-            same_id.iter().filter(|old| old.create_revision < registered_at && self.principal.may_write(&old.service))
+        let Some(new) = same_id.iter().find(|one| one.service == instance.service) else { return Ok(()) };
+        for old in same_id
+            .iter()
+            .filter(|old| old.create_revision < new.create_revision && self.principal.may_write(&old.service))
         {
-            match self.send(old, Change::Deregister).await {
+            match self.commit_change(old, Change::Deregister).await {
                 Err(error) if error.status == StatusCode::NOT_FOUND => {}
                 result => result?,
             }
@@ -142,13 +145,13 @@ impl<'a> Writer<'a> {
     }
 
     /// Changes the caller's instance with this service ID or check ID.
-    async fn change(&self, catalog: &Catalog, id: &str, change: Change) -> Result<(), Error> {
+    async fn change_by_id(&self, catalog: &Catalog, id: &str, change: Change) -> Result<(), Error> {
         let (kind, found) = match change {
             Change::RemoveCheck(_) | Change::Heartbeat { .. } => ("check", self.find_by_check(catalog, id)),
             _ => ("service", catalog.find_instances(self.caller.node(), id)),
         };
         for instance in self.write_targets(found).ok_or_else(|| self.caller.unknown_id_error(kind, id))? {
-            self.send(&instance, change.clone()).await?;
+            self.commit_change(&instance, change.clone()).await?;
         }
         Ok(())
     }
@@ -171,7 +174,7 @@ impl<'a> Writer<'a> {
 
         let found = self.write_targets(catalog.find_instances(self.caller.node(), &service_id));
         for instance in found.ok_or_else(|| self.caller.unknown_id_error("service", &service_id))? {
-            self.send(&instance, addition(&instance)?).await?;
+            self.commit_change(&instance, addition(&instance)?).await?;
         }
         Ok(())
     }
@@ -202,10 +205,10 @@ impl<'a> Writer<'a> {
     /// Clients see maintenance as a check, and may end it by removing that check.
     async fn remove_check(&self, catalog: &Catalog, id: &str) -> Result<(), Error> {
         if !self.find_by_check(catalog, id).is_empty() {
-            return self.change(catalog, id, Change::RemoveCheck(id.into())).await;
+            return self.change_by_id(catalog, id, Change::RemoveCheck(id.into())).await;
         }
         match id.strip_prefix(SERVICE_MAINTENANCE) {
-            Some(service_id) => self.change(catalog, service_id, Change::Maintenance(None)).await,
+            Some(service_id) => self.change_by_id(catalog, service_id, Change::Maintenance(None)).await,
             None if id == NODE_MAINTENANCE => self.change_node(catalog, Change::Maintenance(None)).await,
             None => Err(self.caller.unknown_id_error("check", id)),
         }
@@ -214,7 +217,7 @@ impl<'a> Writer<'a> {
     /// Changes the caller's node, which gets a record when it first needs one.
     async fn change_node(&self, catalog: &Catalog, change: Change) -> Result<(), Error> {
         if let Some(record) = catalog.node_record(&self.caller.node_name) {
-            return self.send(&record, change).await;
+            return self.commit_change(&record, change).await;
         }
 
         let mut node = self.new_node_record()?;
@@ -225,7 +228,7 @@ impl<'a> Writer<'a> {
             _ => return Ok(()),
         }
         let keep_other_checks = true;
-        self.send(&node, register(node.clone(), keep_other_checks)).await
+        self.commit_change(&node, register(node.clone(), keep_other_checks)).await
     }
 
     fn new_node_record(&self) -> Result<Instance, Error> {
@@ -244,7 +247,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Makes the change through the Registry service, which authorizes and audits it.
-    async fn send(&self, instance: &Instance, change: Change) -> Result<(), Error> {
+    async fn commit_change(&self, instance: &Instance, change: Change) -> Result<(), Error> {
         Ok(Box::pin(self.consul.access.write(&self.principal, instance, change)).await?)
     }
 }

@@ -88,7 +88,7 @@ impl Change {
                 find(&mut next, id)?;
                 next.checks = next.checks.iter().filter(|check| check.id != *id).cloned().collect();
             }
-            Self::Heartbeat { check, status, output } => find_ttl(&mut next, check)?.set_status(*status, output),
+            Self::Heartbeat { check, status, output } => find_ttl_check(&mut next, check)?.set_status(*status, output),
             Self::Probed { check, probe, status, output } => {
                 let check = find(&mut next, check)?;
                 if check.target() == Some(probe) {
@@ -192,8 +192,7 @@ fn with_status_of(check: &Check, former: &Check) -> Check {
         return check.clone();
     }
 
-    // `running_ttl_ms` is `Some` only for a TTL check with a healthy status.
-    let claims_new_status = check.running_ttl_ms().is_some() && check.status != former.status;
+    let claims_new_status = check.ttl_ms_if_healthy().is_some() && check.status != former.status;
     let has_new_target = check.target() != former.target() && !is_set_externally(former);
     if has_new_target || claims_new_status {
         return Check { transitions: former.transitions.wrapping_add(1), ..check.clone() };
@@ -208,7 +207,7 @@ fn find<'a>(instance: &'a mut Instance, id: &str) -> Result<&'a mut Check, Regis
 }
 
 /// Finds the check that a heartbeat is for. An empty `id` means the instance's only TTL check.
-fn find_ttl<'a>(instance: &'a mut Instance, id: &str) -> Result<&'a mut Check, RegistryError> {
+fn find_ttl_check<'a>(instance: &'a mut Instance, id: &str) -> Result<&'a mut Check, RegistryError> {
     let is_ttl = |check: &&mut Check| matches!(check.kind, CheckKind::Ttl { .. });
     if !id.is_empty() {
         let check = find(instance, id)?;

@@ -46,6 +46,9 @@ const LOG_CHUNK_BYTES: usize = 256 << 10;
 /// A larger revision is not read into memory; the store is scanned instead.
 const MAX_REVISION_BYTES: usize = 16 << 20;
 
+/// The change log cannot bring the catalog up to date, so the whole store must be scanned.
+struct ScanNeeded;
+
 pub(crate) async fn run(registry: &Registry, handle: &Handle) {
     loop {
         wait_until_needed(registry, handle).await;
@@ -85,7 +88,7 @@ async fn follow(registry: &Registry, handle: &Handle) {
         }
 
         let index_before = catalog.index();
-        let must_scan = advance(registry, handle, &sources).await.is_none();
+        let must_scan = advance(registry, handle, &sources).await.is_err();
         if must_scan || has_space_for_ignored(registry) {
             sources = load(registry, &handle.read_view()).await;
         }
@@ -144,8 +147,8 @@ async fn load(registry: &Registry, view: &ReadView) -> Sources {
     sources
 }
 
-/// Applies the changes since the catalog's revision. Returns `None` if the store must be scanned instead.
-async fn advance(registry: &Registry, handle: &Handle, sources: &Sources) -> Option<()> {
+/// Applies the changes since the catalog's revision.
+async fn advance(registry: &Registry, handle: &Handle, sources: &Sources) -> Result<(), ScanNeeded> {
     let view = handle.read_view();
     let catalog = &registry.catalog;
     let first = Revision(catalog.revision()).next();
@@ -155,7 +158,7 @@ async fn advance(registry: &Registry, handle: &Handle, sources: &Sources) -> Opt
     // A compaction at exactly `first` counts too: it drops the values that `first` overwrote or deleted, and those
     // values tell which instances have disappeared.
     if handle.read_view().position.compacted >= first {
-        return None;
+        return Err(ScanNeeded);
     }
 
     let mut batch = Batch {
@@ -177,7 +180,7 @@ async fn advance(registry: &Registry, handle: &Handle, sources: &Sources) -> Opt
         }
     }
     catalog.apply(view.position.revision.0, batch.updates);
-    Some(())
+    Ok(())
 }
 
 /// Adds the instances that run on each changed node, because an instance holds its node's record.
@@ -196,25 +199,24 @@ fn add_instances_of_nodes(catalog: &Catalog, changed: &mut BTreeMap<InstanceKey,
 }
 
 /// Returns the instances that may have changed from revision `next` on, each with the revision of its last change.
-/// Returns `None` if the store must be scanned instead.
 async fn changed_instances(
     view: &ReadView,
     sources: &Sources,
     mut next: Revision,
     max_instances: usize,
-) -> Option<BTreeMap<InstanceKey, i64>> {
+) -> Result<BTreeMap<InstanceKey, i64>, ScanNeeded> {
     let mut changed = BTreeMap::new();
     loop {
-        // Read the next chunk of the change log. `needs` selects the parts of a change that `instances_of` uses.
+        // Read the next chunk of the change log.
         let chunk = mvcc::feed_matching(&view.view, view.position, next, LOG_CHUNK_BYTES, MAX_REVISION_BYTES, &|key| {
-            sources.needs(key)
+            sources.parts_to_read(key)
         })
-        .ok()?;
+        .map_err(|_| ScanNeeded)?;
 
         for change in chunk.changes.iter().flat_map(|(_, changes)| changes) {
             // The set of exposed prefixes has changed, which can affect keys that the log does not mention.
             if change.kv.key.starts_with(EXPOSED) {
-                return None;
+                return Err(ScanNeeded);
             }
             // The previous value shows which instance a deleted or overwritten record described.
             let versions = change.prev.iter().chain([&change.kv]);
@@ -224,11 +226,11 @@ async fn changed_instances(
 
         let revision_is_too_large = chunk.next == next;
         if revision_is_too_large || changed.len() > max_instances {
-            return None;
+            return Err(ScanNeeded);
         }
         next = chunk.next;
         if next > view.position.revision {
-            return Some(changed);
+            return Ok(changed);
         }
         yield_now().await;
     }
@@ -271,19 +273,21 @@ impl Batch<'_> {
 
         if let Some(instance) = &mut instance {
             if let Some(node) = &mut instance.node_record {
-                // Each read decodes its own copy of the node. Share the batch's instead, or an equal one of the
-                // catalog.
-                let in_catalog = || self.registry.catalog.instance(&node.key()).filter(|record| record == &*node);
-                let shared = self
-                    .nodes
-                    .entry(node.suffix.clone())
-                    .or_insert_with(|| in_catalog().unwrap_or_else(|| Arc::clone(node)));
-                *node = Arc::clone(shared);
+                *node = self.shared_node_record(node);
             }
             self.totals.add(instance);
         }
         if known.is_some() || instance.is_some() {
             self.updates.insert(key, revision, instance.map(Arc::new));
         }
+    }
+
+    /// Each read of an instance decodes its own copy of its node's record. Returns one copy for all of them to share,
+    /// which is the catalog's if that is equal.
+    fn shared_node_record(&mut self, node: &Arc<Instance>) -> Arc<Instance> {
+        let in_catalog = || self.registry.catalog.instance(&node.key()).filter(|record| record == node);
+        let shared =
+            self.nodes.entry(node.suffix.clone()).or_insert_with(|| in_catalog().unwrap_or_else(|| Arc::clone(node)));
+        Arc::clone(shared)
     }
 }

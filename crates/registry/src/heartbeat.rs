@@ -28,7 +28,7 @@ use conclave_state::{
 use conclave_storage::types::{LeaseId, Revision};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::{Change, NODES_LEVEL, Registry, Write, store, transaction::running_ttls};
+use crate::{Change, NODES_LEVEL, Registry, Write, store, transaction::healthy_ttl_checks};
 
 /// How long a heartbeat waits for a current view before it relies on this member's own view.
 ///
@@ -47,7 +47,7 @@ impl Registry {
     /// at the same time, because this may never complete.
     ///
     /// Returns the local view's revision if the check already has the reported status. The heartbeat's output text is
-    /// then not written to the store, which is left to a later heartbeat (`notes`).
+    /// then not written to the store, which is left to a later heartbeat (`outputs`).
     ///
     /// Returns `None` if the write is no heartbeat, or if the local view denies the caller or lacks the check.
     pub(crate) async fn renew_while_waiting(
@@ -66,7 +66,7 @@ impl Registry {
             let current = store::registration(&view, key)?;
             // Apply the heartbeat to a copy of the instance, only to learn which check it renews and with which TTL.
             let Ok(Some(next)) = change.apply(key, Some(&current)) else { return None };
-            let (id, ttl_ms) = running_ttls(Some(&next)).find(|(id, _)| change.renews(id))?;
+            let (id, ttl_ms) = healthy_ttl_checks(Some(&next)).find(|(id, _)| change.renews(id))?;
             let check = current.check(id)?;
             let stored_lease = LeaseId(mvcc::get(&view.view, &key.heartbeat(id))?.lease);
             let revision = view.position.revision;
@@ -87,7 +87,7 @@ impl Registry {
                 // This member keeps the output in memory, filed under the check's latest change of status. If the local
                 // view still has the old status, the output would be shown with that status, so it is dropped.
                 if check.status == *status {
-                    self.notes.remember(&current, check, output, Instant::now().into_std());
+                    self.deferred_outputs.remember(&current, check, output, Instant::now().into_std());
                 }
                 return Some(revision);
             }

@@ -42,7 +42,7 @@ pub fn is_reserved(key: &[u8]) -> bool {
 #[must_use]
 pub fn service_of(key: &[u8], value: &[u8]) -> Option<Box<str>> {
     if let Some(name) = key.strip_prefix(EXPOSED) {
-        return str::from_utf8(name).ok().filter(|name| is_service_name(name)).map(Box::from);
+        return str::from_utf8(name).ok().filter(|name| is_plain_record_name(name)).map(Box::from);
     }
     if let Some(instance) = InstanceKey::from_internal(key) {
         return Some(instance.service).filter(|service| **service != *NODES);
@@ -55,14 +55,14 @@ pub fn service_of(key: &[u8], value: &[u8]) -> Option<Box<str>> {
     record::decode(&instance, value).map(|_| instance.service)
 }
 
-/// Whether a managed instance can have this service name. Consul allows more than [`is_service_name`].
+/// Whether a managed instance can have this service name. Consul allows more than [`is_plain_record_name`].
 pub(crate) fn is_managed_name(name: &str) -> bool {
     let is_initial = |first: char| first.is_alphanumeric() || matches!(first, '_' | '@' | '/');
     name.len() <= MAX_SERVICE_BYTES && name.starts_with(is_initial) && !name.contains(char::is_control) && name != NODES
 }
 
 /// Whether plain records can have this service name. Such a name needs no escaping.
-pub(crate) fn is_service_name(name: &str) -> bool {
+pub(crate) fn is_plain_record_name(name: &str) -> bool {
     name.len() <= MAX_SERVICE_BYTES
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
@@ -98,7 +98,7 @@ impl InstanceKey {
 
     pub(crate) fn from_parts(service: &str, suffix: &[u8]) -> Option<Self> {
         let suffix = str::from_utf8(suffix).ok().filter(|suffix| (1..=MAX_SUFFIX_BYTES).contains(&suffix.len()))?;
-        is_service_name(service).then(|| Self { service: service.into(), suffix: suffix.into() })
+        is_plain_record_name(service).then(|| Self { service: service.into(), suffix: suffix.into() })
     }
 
     /// Parses `SERVICE/SUFFIX`.

@@ -37,7 +37,7 @@ mod members;
 mod metrics;
 mod model;
 mod monitor;
-mod notes;
+mod outputs;
 pub mod probe;
 mod record;
 mod second_opinion;
@@ -75,7 +75,7 @@ pub use model::{Check, CheckKind, ConsulFields, Health, Instance, ProbeSpec, Tag
 pub use record::checked_record;
 pub use second_opinion::{Opinion, PeerClient, Question};
 pub use wire::{PROBE_TIMES_MS, TTL_MS, Write, check_service_name, truncated};
-pub use writer::{NODES_LEVEL, system_caller};
+pub use writer::{NODES_LEVEL, Transition, system_caller};
 
 /// How long a request waits for the catalog to load or to catch up.
 const CATALOG_WAIT: Duration = Duration::from_secs(10);
@@ -121,7 +121,7 @@ pub struct Registry {
     watchers: Arc<Semaphore>,
     counters: metrics::Counters,
     /// The texts of heartbeats that are held back, because storing each would wake every watcher of the service.
-    notes: notes::Notes,
+    deferred_outputs: outputs::DeferredOutputs,
     /// Measures how stale this member's data may be.
     freshness: freshness::Freshness,
     /// Lets the leader ask the other voters to repeat a probe that got no answer.
@@ -142,7 +142,7 @@ impl Registry {
             used: AtomicBool::new(false),
             demand: Notify::new(),
             counters: metrics::Counters::default(),
-            notes: notes::Notes::default(),
+            deferred_outputs: outputs::DeferredOutputs::default(),
             freshness: freshness::Freshness::default(),
             opinions: second_opinion::Opinions::default(),
             written_during_alarm: AtomicUsize::new(0),

@@ -202,7 +202,7 @@ impl Instance {
 
     /// Whether a member at feature level 3 would skip or misread the registration.
     pub(crate) fn needs_level_4(&self) -> bool {
-        !keys::is_service_name(&self.service)
+        !keys::is_plain_record_name(&self.service)
             || self.checks.len() > MAX_CHECKS_AT_LEVEL_3
             || self.checks.iter().any(|check| match &check.kind {
                 CheckKind::Reported { .. } | CheckKind::Alias(_) => true,
@@ -309,7 +309,7 @@ impl Check {
     }
 
     /// The TTL, if this is a TTL check that needs heartbeats to keep its status.
-    pub(crate) fn running_ttl_ms(&self) -> Option<u64> {
+    pub(crate) fn ttl_ms_if_healthy(&self) -> Option<u64> {
         match self.kind {
             CheckKind::Ttl { ms } if self.status.is_healthy() => Some(ms),
             _ => None,

@@ -55,6 +55,15 @@ pub enum Opinion {
     Abstained,
 }
 
+/// How urgent a question is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Priority {
+    /// The check is stored as healthy, so the answer decides whether its instance leaves service.
+    High,
+    /// The check has already failed. Such questions are asked less often, and fewer of them at once.
+    Low,
+}
+
 /// Carries questions to other members.
 pub trait PeerClient: Send + Sync {
     fn ask(&self, cluster: ClusterId, member: Member, question: Question) -> Pin<Box<dyn Future<Output = Opinion>>>;
@@ -65,7 +74,7 @@ pub(crate) struct Opinions {
     /// Limits the questions that this member has open as the leader. Holding a permit is called a *turn*.
     asking: Semaphore,
     /// A share of `asking`. Dead targets hold their turns for a whole timeout, and must leave some for healthy checks.
-    asking_about_critical: Semaphore,
+    asking_at_low_priority: Semaphore,
     /// Limits the probes that this member runs for the leader.
     answering: Semaphore,
 }
@@ -75,16 +84,16 @@ impl Default for Opinions {
         Self {
             peers: None,
             asking: Semaphore::new(MAX_QUESTIONS),
-            asking_about_critical: Semaphore::new(MAX_QUESTIONS / 2),
+            asking_at_low_priority: Semaphore::new(MAX_QUESTIONS / 2),
             answering: Semaphore::new(4 * MAX_QUESTIONS),
         }
     }
 }
 
 impl Opinions {
-    /// Returns the permits to hold during one question. `is_healthy` is the stored status of its check.
-    async fn wait_for_turn(&self, is_healthy: bool) -> [Option<SemaphorePermit<'_>>; 2] {
-        let share = if is_healthy { None } else { self.asking_about_critical.acquire().await.ok() };
+    /// Returns the permits to hold during one question.
+    async fn wait_for_turn(&self, priority: Priority) -> [Option<SemaphorePermit<'_>>; 2] {
+        let share = if priority == Priority::High { None } else { self.asking_at_low_priority.acquire().await.ok() };
         [share, self.asking.acquire().await.ok()]
     }
 }
@@ -102,7 +111,7 @@ impl Registry {
         handle: &Handle,
         question: &Question,
         time_limit: Duration,
-        is_healthy: bool,
+        priority: Priority,
     ) -> Opinion {
         let status = handle.status();
         let members = members::all(&handle.read_view().view);
@@ -111,7 +120,7 @@ impl Registry {
         if others.is_empty() {
             return Opinion::Abstained;
         }
-        let Ok(_turn) = timeout(MAX_DELAY, self.opinions.wait_for_turn(is_healthy)).await else {
+        let Ok(_turn) = timeout(MAX_DELAY, self.opinions.wait_for_turn(priority)).await else {
             return Opinion::Unknown;
         };
 

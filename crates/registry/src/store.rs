@@ -54,14 +54,24 @@ pub(crate) fn registration(view: &ReadView, key: &InstanceKey) -> Option<Instanc
         .ok()?;
 
     // A heartbeat key is on the check's lease, so it disappears when the TTL runs out.
-    for check in instance.checks.iter_mut().filter(|check| check.running_ttl_ms().is_some()) {
+    for check in instance.checks.iter_mut().filter(|check| check.ttl_ms_if_healthy().is_some()) {
         check.overdue = mvcc::get(&view.view, &key.heartbeat(&check.id)).is_none();
     }
 
-    // Below feature level 4, a store that is out of space cannot record that a check has failed. Only the endpoint
-    // record is deleted. So if the record of a healthy instance on a healthy node is missing, a check has failed. It is
-    // unknown which, so all of them count as critical.
-    let should_have_record = keys::is_service_name(&key.service)
+    detect_missing_record(view, key, &mut instance);
+    instance.node_record = node_of(view, &instance);
+    Some(with_revisions(instance, &kv))
+}
+
+/// Marks an instance that is stored as healthy, on a healthy node, but has no endpoint record.
+///
+/// Below feature level 4, a store that is out of space cannot record that a check has failed, and only the endpoint
+/// record is deleted. It is then unknown which check failed, so all of them count as critical.
+///
+/// Call this before setting `node_record`. The endpoint record reflects the node's health at the instance's last write
+/// (`published_node_health`), which may differ from its current health.
+fn detect_missing_record(view: &ReadView, key: &InstanceKey, instance: &mut Instance) {
+    let should_have_record = keys::is_plain_record_name(&key.service)
         && instance.health().is_healthy()
         && instance.published_node_health.is_none_or(Health::is_healthy);
     let is_record_missing = should_have_record && mvcc::get(&view.view, &key.endpoint()).is_none();
@@ -75,9 +85,6 @@ pub(crate) fn registration(view: &ReadView, key: &InstanceKey) -> Option<Instanc
             check.overdue = false;
         }
     }
-
-    instance.node_record = node_of(view, &instance);
-    Some(with_revisions(instance, &kv))
 }
 
 /// Reads the record of the node that an instance is on.
@@ -126,7 +133,7 @@ impl Sources {
         let rest = scan(view, prefix_range(EXPOSED), MAX_EXPOSED, &mut |kv| {
             let service = String::from_utf8_lossy(&kv.key[EXPOSED.len()..]);
             match serde_json::from_slice(record::without_bom(kv.value)) {
-                Ok(Exposed { prefix }) if !prefix.is_empty() && keys::is_service_name(&service) => {
+                Ok(Exposed { prefix }) if !prefix.is_empty() && keys::is_plain_record_name(&service) => {
                     exposed.push((service.into(), prefix.into()));
                 }
                 _ => tracing::warn!(key = %kv.key.escape_ascii(), "ignoring invalid exposed service"),
@@ -147,7 +154,7 @@ impl Sources {
 
     /// Returns how much of a change to `key` must be read for [`Self::instances_of`]. An endpoint record is recognized
     /// by its value, so both the old and the new value are needed. For any other key, the name is enough.
-    pub(crate) fn needs(&self, key: &[u8]) -> mvcc::Needs {
+    pub(crate) fn parts_to_read(&self, key: &[u8]) -> mvcc::Needs {
         let is_exposed = self.exposed.iter().any(|(_, prefix)| key.starts_with(prefix));
         if is_exposed || InstanceKey::from_endpoint(key).is_some() {
             mvcc::Needs::BothValues
@@ -194,8 +201,7 @@ impl Sources {
             Some(Instance { checks: record::failing("the health check is not passing"), ..instance })
         };
 
-        // `is_service_name` accepts the names that plain records can have. Managed instances may have others too.
-        if !keys::is_service_name(&key.service) {
+        if !keys::is_plain_record_name(&key.service) {
             return registration(view, key);
         }
         registration(view, key).or_else(|| record_at(&key.endpoint())).or_else(exposed).or_else(withdrawn)

@@ -80,7 +80,10 @@ impl<'a> Transaction<'a> {
     }
 
     /// Takes an instance out of service with deletes alone, which need no space.
-    pub(crate) async fn withdraw(mut self, current: Option<&Instance>) -> Result<Revision, RegistryError> {
+    pub(crate) async fn delete_endpoint_and_heartbeats(
+        mut self,
+        current: Option<&Instance>,
+    ) -> Result<Revision, RegistryError> {
         self.read_guarded(&self.key.registration());
         self.set_endpoint(None);
         self.set_heartbeats(&Change::Deregister, current, None).await?;
@@ -135,7 +138,7 @@ impl<'a> Transaction<'a> {
         is_ours
     }
 
-    /// Gives each running TTL check a key on a lease, and deletes the keys of the others.
+    /// Gives each healthy TTL check a key on a lease, and deletes the keys of the others.
     ///
     /// A check that `change` renews keeps its lease if that is still alive, and neither its TTL nor its status changes.
     /// Otherwise it gets a new lease.
@@ -146,14 +149,16 @@ impl<'a> Transaction<'a> {
         next: Option<&Instance>,
     ) -> Result<(), Error> {
         // These checks were removed or have turned critical, and need no more heartbeats.
-        for (id, _) in running_ttls(current).filter(|(id, _)| running_ttls(next).all(|(kept, _)| kept != *id)) {
+        for (id, _) in
+            healthy_ttl_checks(current).filter(|(id, _)| healthy_ttl_checks(next).all(|(kept, _)| kept != *id))
+        {
             let key = self.key.heartbeat(id);
             let stored = self.read_guarded(&key);
             self.freed.extend(stored.as_ref().map(|kv| LeaseId(kv.lease)));
             self.set(key, stored, None, NO_LEASE);
         }
 
-        for (id, ttl_ms) in running_ttls(next).filter(|(id, _)| change.renews(id)) {
+        for (id, ttl_ms) in healthy_ttl_checks(next).filter(|(id, _)| change.renews(id)) {
             let key = self.key.heartbeat(id);
             let stored = self.read_guarded(&key);
             let former = stored.as_ref().map(|kv| LeaseId(kv.lease));
@@ -240,7 +245,7 @@ impl<'a> Transaction<'a> {
 }
 
 /// The ID and TTL of each check that needs heartbeats.
-pub(crate) fn running_ttls(instance: Option<&Instance>) -> impl Iterator<Item = (&str, i64)> {
+pub(crate) fn healthy_ttl_checks(instance: Option<&Instance>) -> impl Iterator<Item = (&str, i64)> {
     let checks = instance.into_iter().flat_map(|instance| &instance.checks);
-    checks.filter_map(|check| Some((&*check.id, i64::try_from(check.running_ttl_ms()?).ok()?)))
+    checks.filter_map(|check| Some((&*check.id, i64::try_from(check.ttl_ms_if_healthy()?).ok()?)))
 }

@@ -40,7 +40,7 @@ impl TryFrom<pb::RegisterRequest> for Write {
         let given = request.instance.ok_or_else(|| invalid("instance is required"))?;
         // This is stricter than `check_service_name`. The client libraries watch the key prefix `SERVICE/`, so a name
         // that is registered through this API must need no escaping in a key.
-        if !keys::is_service_name(&given.service) {
+        if !keys::is_plain_record_name(&given.service) {
             return Err(invalid(format!(
                 "a service name must be 1 to {MAX_SERVICE_BYTES} letters, digits, '-', '_' or '.', and start with a letter or digit"
             )));

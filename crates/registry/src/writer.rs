@@ -1,12 +1,12 @@
 //! Validates a change to an instance against the cluster's state and limits, and commits it.
 //!
-//! Health must stay current in a full store. A write that adds nothing is therefore *essential*: it is exempt from
-//! quotas and from the NOSPACE alarm. Each member has an *allowance* of bytes that it may write during an alarm.
+//! Health must stay current in a full store. So some writes are *essential*: exempt from quotas and from the NOSPACE
+//! alarm. The module `essential` decides which, and limits them to an *allowance* of bytes.
 //!
 //! A *node* is a machine in Consul's catalog. It is stored as an [`Instance`] too, and its health affects the instances
 //! that run on it. An *endpoint record* is the key from which clients read an instance's address.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Instant};
+use std::time::Instant;
 
 use conclave_node::handle::Handle;
 use conclave_state::{auth, error::Error, mvcc::ReadView};
@@ -23,10 +23,12 @@ pub const NODES_LEVEL: u32 = 4;
 /// A leader of an older level would not run the checks.
 const REQUIRED_LEVEL: u32 = 3;
 const MAX_ATTEMPTS: usize = 32;
-/// How much one member writes during an alarm to keep health current. After that, instances can only leave service.
-const ALARM_ALLOWANCE_BYTES: usize = 64 << 20;
-/// An estimate for the keys and the fixed fields that one change writes.
-const CHANGE_OVERHEAD_BYTES: usize = 2 << 10;
+
+/// An instance before and after a write. `None` means that it is not registered at that point.
+pub struct Transition {
+    pub current: Option<Instance>,
+    pub next: Option<Instance>,
+}
 
 /// Returns the user as which the server writes registry keys, or `None` while authentication is off.
 ///
@@ -86,20 +88,16 @@ impl Registry {
         Err(RegistryError::Conflict)
     }
 
-    /// Returns an instance's state before and after `write`, without storing anything. `None` means that the instance
-    /// is not registered at that point. A request of several writes calls this first for each of them.
+    /// Computes the effect of `write` without storing it. A request of several writes first calls this for each.
     ///
     /// # Errors
     /// Fails if the change does not fit the instance, this member's settings or the registry's limits.
-    pub async fn plan(
-        &self,
-        handle: &Handle,
-        view: &ReadView,
-        write: &Write,
-    ) -> Result<[Option<Instance>; 2], RegistryError> {
+    pub async fn plan(&self, handle: &Handle, view: &ReadView, write: &Write) -> Result<Transition, RegistryError> {
         let Write { key, change } = write;
         let current = store::registration(view, key);
-        let Some(mut next) = change.apply(key, current.as_ref())? else { return Ok([current, None]) };
+        let Some(mut next) = change.apply(key, current.as_ref())? else {
+            return Ok(Transition { current, next: None });
+        };
 
         if matches!(change, Change::Register { .. } | Change::AddCheck(_)) {
             // Reject probes of forbidden targets, which include this machine and the cluster's own ports.
@@ -117,7 +115,7 @@ impl Registry {
         }
         // Remember which health of the node the endpoint record will reflect after this write.
         next.published_node_health = next.node_health();
-        Ok([current, Some(next)])
+        Ok(Transition { current, next: Some(next) })
     }
 
     async fn attempt(
@@ -128,12 +126,11 @@ impl Registry {
         started: Instant,
     ) -> Result<Revision, RegistryError> {
         let Write { key, change } = write;
-        let [current, mut next] = self.plan(handle, view, write).await?;
+        let Transition { current, mut next } = self.plan(handle, view, write).await?;
         let current = current.as_ref();
         if let (Change::Heartbeat { .. }, Some(current), Some(next)) = (change, current, &mut next) {
-            // A heartbeat can carry a note, the output of its check. If the status is unchanged and a note was stored
-            // recently, this keeps the new note in memory and puts the stored note back into `next`.
-            self.notes.defer_frequent(change, current, next, Instant::now());
+            // Storing the output text of every heartbeat would keep waking the service's watchers.
+            self.deferred_outputs.revert_output_unless_due(change, current, next, Instant::now());
         }
         let next = next.as_ref();
 
@@ -142,53 +139,19 @@ impl Registry {
         let outcome = new_transaction().store(change, current, next).await;
         let Some(next) = next else { return outcome };
 
-        match outcome {
-            // A transaction with nothing to write returns the view's revision.
-            Ok(revision) if revision != view.position.revision => self.charge_allowance(handle, next.text_bytes()),
-            // Below feature level 4, no put is exempt from quotas, so a full store cannot record a failed check.
-            // `withdraw` takes the instance out of service anyway, by deleting its endpoint record.
-            Err(RegistryError::Store(Error::NoSpace | Error::PrefixFull))
-                if change.is_failure() && !next.health().is_healthy() =>
-            {
-                return new_transaction().withdraw(current).await;
-            }
-            _ => {}
+        // Below feature level 4, no put is exempt from quotas, so a full store cannot record a failed check. The
+        // instance must leave service anyway.
+        let is_full = matches!(outcome, Err(RegistryError::Store(Error::NoSpace | Error::PrefixFull)));
+        if is_full && change.is_failure() && !next.health().is_healthy() {
+            return new_transaction().delete_endpoint_and_heartbeats(current).await;
+        }
+
+        // A transaction with nothing to write returns the view's revision.
+        let has_written = matches!(outcome, Ok(revision) if revision != view.position.revision);
+        if has_written {
+            self.charge_or_reset_allowance(handle, next.text_bytes());
         }
         outcome
-    }
-
-    /// Whether a write keeps health current without adding to the registry, and so must not wait for space.
-    ///
-    /// Once the allowance is used up, only two kinds remain essential: a write that takes the instance out of service,
-    /// and one that applies a new health of its node. Restoring a deleted endpoint record is neither, because a client
-    /// could delete the record any number of times.
-    pub(crate) fn is_essential(&self, change: &Change, current: Option<&Instance>, next: &Instance) -> bool {
-        let has_allowance = self.has_allowance();
-        // The only essential new record is one that puts a node into maintenance.
-        let Some(current) = current else { return has_allowance && next.is_node() && next.maintenance.is_some() };
-
-        let leaves_service = current.health().is_healthy() && !next.health().is_healthy();
-        let follows_node =
-            matches!(change, Change::UpdateRecord) && current.published_node_health != next.published_node_health;
-        next.text_bytes() <= current.text_bytes() && (has_allowance || leaves_service || follows_node)
-    }
-
-    /// Whether an instance that recovers is sure to be stored as healthy.
-    pub(crate) fn can_store_recovery(&self, handle: &Handle) -> bool {
-        handle.alarms().is_empty() || (self.has_allowance() && handle.agreed_versions().level >= NODES_LEVEL)
-    }
-
-    pub(crate) fn has_allowance(&self) -> bool {
-        self.written_during_alarm.load(Relaxed) < ALARM_ALLOWANCE_BYTES
-    }
-
-    /// Counts a write during an alarm. A write without an alarm restores the whole allowance.
-    pub(crate) fn charge_allowance(&self, handle: &Handle, written_bytes: usize) {
-        if handle.alarms().is_empty() {
-            self.written_during_alarm.store(0, Relaxed);
-        } else {
-            self.written_during_alarm.fetch_add(CHANGE_OVERHEAD_BYTES + written_bytes, Relaxed);
-        }
     }
 
     /// Writes that are in flight are not counted, so concurrent registrations can exceed a limit by their number.

@@ -201,7 +201,7 @@ impl Consul {
 
 /// Finds a node that `catalog/nodes` lists, which may be a voter's. Ignores case, and returns the catalog's spelling.
 fn listed_node_name(catalog: &Catalog, name: &str) -> Option<String> {
-    if catalog.has_node(name) {
+    if catalog.has_node_exact_case(name) {
         return Some(name.to_owned());
     }
     if let Some(instance) = catalog.on_node(name).first() {

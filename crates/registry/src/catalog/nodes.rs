@@ -1,5 +1,5 @@
 //! Lookups by node. A node exists if it has a record or an instance. `node_record` and `on_node` ignore the case of a
-//! node's name, while `find_instances`, `find_by_check` and `has_node` need the exact name.
+//! node's name, while `find_instances`, `find_by_check` and `has_node_exact_case` need the exact name.
 //!
 //! The index `by_node` lists each instance under several search terms ([`Term`]). It stores only their hashes, so each
 //! lookup also checks that a candidate really matches. `Term::Id` covers the IDs of both instances and checks.
@@ -74,7 +74,7 @@ impl Catalog {
 
     /// Whether anything was registered under exactly this node name.
     #[must_use]
-    pub fn has_node(&self, name: &str) -> bool {
+    pub fn has_node_exact_case(&self, name: &str) -> bool {
         self.read().by_node.candidates(&Term::Node(name.to_ascii_lowercase())).any(|instance| *instance.node == *name)
     }
 }

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::{Opinion, probe::Outcome};
+use crate::{Opinion, probe::Outcome, second_opinion::Priority};
 
 /// How often the others are asked about a critical check after they have confirmed its failure.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(10);
@@ -21,14 +21,9 @@ pub(crate) struct Confirmation {
 }
 
 impl Confirmation {
-    /// Records the leader's result, and returns whether to ask the others. `is_healthy` is the check's stored status.
-    pub(crate) fn is_needed(&mut self, outcome: &Outcome, is_healthy: bool, now: Instant) -> bool {
-        // The others would get the same result, as when the target has answered.
-        if !outcome.may_be_local() {
-            *self = Self::default();
-            return false;
-        }
-        is_healthy || self.confirmed_at.is_none_or(|confirmed_at| now - confirmed_at >= ASK_AGAIN_AFTER)
+    /// Whether to ask the others about a failure. The priority is low if the check is already critical.
+    pub(crate) fn is_due(&self, priority: Priority, now: Instant) -> bool {
+        priority == Priority::High || self.confirmed_at.is_none_or(|confirmed_at| now - confirmed_at >= ASK_AGAIN_AFTER)
     }
 
     /// Returns the result that counts, or `None` if this round has none.

@@ -12,10 +12,10 @@ use std::{
 
 use tokio::time::sleep;
 
-use super::{Leadership, prober::Prober, slots::Slots, thresholds::Streak};
+use super::{Leadership, isolation::Origin, prober::Prober, slots::Slots, thresholds::Streak};
 use crate::{
     Alias, Catalog, Change, Check, CheckKind, Health, Instance, InstanceKey, Opinion, ProbeSpec, Question, Write,
-    probe::{Guard, Outcome},
+    probe::Guard, second_opinion::Priority,
 };
 
 /// The time that instances get to find a new leader, in addition to their TTL.
@@ -63,8 +63,6 @@ impl Job {
             CheckKind::Ttl { ms } => check.overdue.then_some(Work::Expire { ttl_ms: *ms }),
             CheckKind::Record | CheckKind::Reported { .. } => None,
         };
-        // `may_be_reaped` exempts nodes, instances in maintenance, and instances whose checks all read as critical
-        // because a full store could not record which check failed.
         let reap = (check.status == Health::Critical && check.deregister_after_ms > 0 && instance.may_be_reaped())
             .then_some(Work::Reap { after_ms: check.deregister_after_ms, transitions: check.transitions });
         let create_revision = instance.create_revision;
@@ -85,11 +83,11 @@ impl Job {
     pub(super) async fn run(self, leader: Rc<Leadership>, slots: Rc<Slots>) {
         let check = self.check.clone();
         // An inherited instance registered before this member began to lead, and may not have found it yet.
-        let inherited = self.create_revision <= leader.first_revision;
-        let grace = if inherited { RECONNECT_GRACE } else { Duration::ZERO };
+        let origin = if self.create_revision <= leader.first_revision { Origin::Inherited } else { Origin::New };
+        let grace = if origin == Origin::Inherited { RECONNECT_GRACE } else { Duration::ZERO };
         let (delay, change) = match self.work {
             // Boxed, because most jobs only sleep.
-            Work::Probe(ref spec) => return Box::pin(self.probe(&leader, &slots, spec, inherited)).await,
+            Work::Probe(ref spec) => return Box::pin(self.probe(&leader, &slots, spec, origin)).await,
             Work::Alias(ref alias) => return Box::pin(self.follow_alias(&leader, alias)).await,
             Work::UpdateRecord(_) => (Duration::ZERO, Change::UpdateRecord),
             Work::Expire { ttl_ms } => {
@@ -128,8 +126,7 @@ impl Job {
         // Only a probe can be repeated by the other voters.
         let Some(spec) = instance.check(&self.check).and_then(Check::probe) else { return true };
         let time_limit = Duration::from_millis(spec.timeout_ms);
-        let is_healthy = false;
-        let others = leader.ask_others(&self.question(&instance), time_limit, is_healthy).await;
+        let others = leader.ask_others(&self.question(&instance), time_limit, Priority::Low).await;
         // `Abstained` means that no other member can run the probe, so this leader's result stands.
         matches!(others, Opinion::Failed | Opinion::Abstained)
     }
@@ -143,9 +140,10 @@ impl Job {
         }
     }
 
-    fn is_healthy(&self, leader: &Leadership) -> bool {
-        let instance = leader.registry.catalog.instance(&self.key);
-        instance.is_some_and(|instance| instance.check(&self.check).is_some_and(|check| check.status.is_healthy()))
+    /// The check's status in the catalog, or `None` if the check is gone.
+    fn stored_status(&self, leader: &Leadership) -> Option<Health> {
+        let instance = leader.registry.catalog.instance(&self.key)?;
+        instance.check(&self.check).map(|check| check.status)
     }
 
     async fn follow_alias(&self, leader: &Rc<Leadership>, alias: &Alias) {
@@ -175,7 +173,7 @@ impl Job {
     }
 
     /// Repeats the probe and stores each change of status. `slots` limits how many probes run at once.
-    async fn probe(&self, leader: &Rc<Leadership>, slots: &Slots, spec: &ProbeSpec, inherited: bool) {
+    async fn probe(&self, leader: &Rc<Leadership>, slots: &Slots, spec: &ProbeSpec, origin: Origin) {
         let guard = || Guard::strict(&leader.registry.options, &leader.handle.read_view());
         // The member that accepted the check may allow targets that this leader does not. That says nothing about the
         // instance's health, so the check keeps its status.
@@ -189,15 +187,16 @@ impl Job {
         let time_limit = Duration::from_millis(spec.timeout_ms);
         let mut prober = Prober::new(leader, Some(slots), time_limit);
         let mut streak = Streak::default();
-        let mut reachability = leader.isolation.track(inherited);
+        let mut reachability = leader.isolation.track(origin);
         // A new leader spreads its first probes over the interval.
-        if inherited {
+        if origin == Origin::Inherited {
             sleep(interval.mul_f64(rand::random())).await;
         }
 
         loop {
-            let is_healthy = self.is_healthy(leader);
-            reachability.begin(is_healthy);
+            let stored_status = self.stored_status(leader).unwrap_or(Health::Critical);
+            reachability.record_probe_start(stored_status);
+            let priority = if stored_status.is_healthy() { Priority::High } else { Priority::Low };
             let probe = || {
                 let guard = guard();
                 async move { spec.probe.run(&spec.options, &guard, time_limit).await }
@@ -205,7 +204,7 @@ impl Job {
             let question = || leader.registry.catalog.instance(&self.key).map(|instance| self.question(&instance));
             // If the target does not answer, the other voters repeat the probe. The outcome may be `None` while they do
             // not answer either.
-            let outcome = prober.round(is_healthy, probe, question).await;
+            let outcome = prober.round(priority, probe, question).await;
 
             let instance = leader.registry.catalog.instance(&self.key);
             if let Some(outcome) = outcome
@@ -213,13 +212,15 @@ impl Job {
             {
                 // The status changes only after as many consecutive results as `spec` requires.
                 let status = streak.record(spec, check.status, &outcome);
-                let reached = !matches!(outcome, Outcome::Unreachable(_));
-                // The status is kept for a while if this leader, and not the target, may be cut off (`isolation`).
-                let keeps_status = reachability.holds(reached, check.status.is_healthy(), Instant::now());
+                let now = Instant::now();
+                reachability.record_outcome(&outcome, check.status, now);
+
                 let output = outcome.reason().unwrap_or_default();
                 // A new check starts critical, so its first failure is stored although it changes no status.
                 let is_first_failure = status == Health::Critical && check.output.is_empty() && !output.is_empty();
-                if !keeps_status && (status != check.status || is_first_failure) {
+                let needs_write = status != check.status || is_first_failure;
+                // A leader that is cut off from the targets must not mark them all critical.
+                if needs_write && !reachability.leader_may_be_isolated(now) {
                     let change = Change::Probed {
                         check: self.check.clone(),
                         probe: spec.probe.clone(),

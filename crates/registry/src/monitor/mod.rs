@@ -36,7 +36,7 @@ use conclave_state::error::Error;
 use conclave_storage::types::Term;
 use tokio::{sync::Semaphore, task::AbortHandle, time::sleep};
 
-use crate::{Change, NODES, Opinion, Question, Registry, RegistryError, Service, Write};
+use crate::{Change, NODES, Opinion, Question, Registry, RegistryError, Service, Write, second_opinion::Priority};
 use isolation::Isolation;
 use job::Job;
 use plain::PlainJobs;
@@ -80,11 +80,10 @@ impl Leadership {
     /// Asks the other voters to run the probe that `question` names, and returns their best result. They may reach an
     /// instance that the leader cannot.
     ///
-    /// `time_limit` is the probe's timeout. `is_healthy` is the check's stored status: questions about critical checks
-    /// may take only a share of the permits for concurrent questions.
-    async fn ask_others(&self, question: &Question, time_limit: Duration, is_healthy: bool) -> Opinion {
+    /// `time_limit` is the probe's timeout.
+    async fn ask_others(&self, question: &Question, time_limit: Duration, priority: Priority) -> Opinion {
         // Boxed, because most checks never ask.
-        Box::pin(self.registry.ask_others(&self.handle, question, time_limit, is_healthy)).await
+        Box::pin(self.registry.ask_others(&self.handle, question, time_limit, priority)).await
     }
 
     /// Writes the result of a job. If that fails, the job tries again in its next round.

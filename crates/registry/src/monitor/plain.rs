@@ -24,6 +24,7 @@ use super::{IDLE_TICK, Leadership, Running, prober::Prober, publication::Publica
 use crate::{
     CHECKS_PREFIX, Opinion, Question,
     probe::{Definition, InvalidCheck, Outcome},
+    second_opinion::Priority,
 };
 
 /// Beyond this number, only the first checks in key order run.
@@ -129,8 +130,9 @@ impl PlainCheck {
 
         loop {
             let is_healthy = self.publication.as_ref().is_none_or(|record| record.is_published(&leader.handle));
+            let priority = if is_healthy { Priority::High } else { Priority::Low };
             let probe = || self.definition.check(&leader.registry.options);
-            let outcome = prober.round(is_healthy, probe, || Some(self.question.clone())).await;
+            let outcome = prober.round(priority, probe, || Some(self.question.clone())).await;
             // The round's time is capped, so that a pause of this process does not count as a failure of the instance.
             let round_started = last_round;
             last_round = Instant::now();
@@ -188,8 +190,7 @@ impl PlainCheck {
 
         // The removal is permanent, so the other voters repeat the probe first. `Unknown` means that none answered in
         // time, and the next failure asks again. `Abstained` means that none can probe, so the leader's result stands.
-        let is_healthy = false;
-        match leader.ask_others(&self.question, self.definition.time_limit(), is_healthy).await {
+        match leader.ask_others(&self.question, self.definition.time_limit(), Priority::Low).await {
             Opinion::Passed | Opinion::Unknown => Ok(()),
             Opinion::Warned | Opinion::Failed | Opinion::Abstained => publication.remove(&leader.handle).await,
         }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::{Leadership, confirmation::Confirmation, slots::Slots};
-use crate::{Question, probe::Outcome};
+use crate::{Question, probe::Outcome, second_opinion::Priority};
 
 pub(super) struct Prober<'a> {
     leader: &'a Leadership,
@@ -23,10 +23,10 @@ impl<'a> Prober<'a> {
     /// Returns the result that counts, or `None` if this round has none. `question` is `None` if the check is gone.
     ///
     /// If the target does not answer, the fault may be the leader's, so the other voters get `question` and repeat the
-    /// probe. While they do not answer either, a round may have no result. `is_healthy` is the check's stored status.
+    /// probe. While they do not answer either, a round may have no result.
     pub(super) async fn round<F: Future<Output = Outcome>>(
         &mut self,
-        is_healthy: bool,
+        priority: Priority,
         probe: impl Fn() -> F,
         question: impl FnOnce() -> Option<Question>,
     ) -> Option<Outcome> {
@@ -35,11 +35,17 @@ impl<'a> Prober<'a> {
             None => Box::pin(probe()).await,
         };
         self.leader.probe_counters.ended(own == Outcome::Passed);
-        if !self.confirmation.is_needed(&own, is_healthy, Instant::now()) {
+
+        // The others would get the same result, as when the target has answered.
+        if !own.may_be_local() {
+            self.confirmation = Confirmation::default();
+            return Some(own);
+        }
+        if !self.confirmation.is_due(priority, Instant::now()) {
             return Some(own);
         }
 
-        let others = self.leader.ask_others(&question()?, self.time_limit, is_healthy).await;
+        let others = self.leader.ask_others(&question()?, self.time_limit, priority).await;
         self.confirmation.decide(own, others, Instant::now())
     }
 }

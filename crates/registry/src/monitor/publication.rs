@@ -108,8 +108,7 @@ impl Publication {
             }
             outcome => outcome?,
         }
-        // During an alarm, this counts the write against the allowance. Otherwise it restores the whole allowance.
-        registry.charge_allowance(handle, self.record.len());
+        registry.charge_or_reset_allowance(handle, self.record.len());
         Ok(())
     }
 

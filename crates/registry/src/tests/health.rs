@@ -7,9 +7,14 @@ use crate::{
     Change, CheckKind,
     Health::{Critical, Maintenance, Passing, Warning},
     Instance, Opinion, Options, Registry,
-    monitor::{confirmation::Confirmation, isolation::Isolation, thresholds::Streak},
-    notes::Notes,
+    monitor::{
+        confirmation::Confirmation,
+        isolation::{Isolation, Origin, Reachability},
+        thresholds::Streak,
+    },
+    outputs::DeferredOutputs,
     probe::{Outcome, Probe},
+    second_opinion::Priority,
 };
 
 fn apply(change: &Change, current: &Instance) -> Option<Instance> {
@@ -67,20 +72,31 @@ fn outdated_results_of_the_leader_change_nothing() {
     }
 }
 
+fn silent() -> Outcome {
+    Outcome::Unreachable(String::new())
+}
+
+/// Records an outcome of a passing check, and returns whether the leader must ignore it.
+fn is_ignored(check: &mut Reachability<'_>, outcome: &Outcome, now: Instant) -> bool {
+    check.record_outcome(outcome, Passing, now);
+    check.leader_may_be_isolated(now)
+}
+
 #[test]
 fn a_leader_that_reaches_few_targets_keeps_their_status_for_a_minute() {
-    for (probes, unreachable, inherited, expected) in [
-        (20, 11, false, [11, 11, 0]),
-        (20, 10, false, [10, 0, 0]),
-        (3, 3, false, [0, 0, 0]),
-        (3, 3, true, [3, 3, 0]),
-        (3, 2, true, [2, 0, 0]),
+    for (probes, unreachable, origin, expected) in [
+        (20, 11, Origin::New, [11, 11, 0]),
+        (20, 10, Origin::New, [10, 0, 0]),
+        (3, 3, Origin::New, [0, 0, 0]),
+        (3, 3, Origin::Inherited, [3, 3, 0]),
+        (3, 2, Origin::Inherited, [2, 0, 0]),
     ] {
         let (isolation, start) = (Isolation::default(), Instant::now());
-        let mut checks: Vec<_> = (0..probes).map(|_| isolation.track(inherited)).collect();
+        let mut checks: Vec<_> = (0..probes).map(|_| isolation.track(origin)).collect();
         let held = [0, 10, 60].map(|seconds| {
             let now = start + Duration::from_secs(seconds);
-            (0..probes).filter(|n| checks[*n].holds(*n >= unreachable, true, now)).count()
+            let outcome = |n: usize| if n < unreachable { silent() } else { Outcome::Passed };
+            (0..probes).filter(|n| is_ignored(&mut checks[*n], &outcome(*n), now)).count()
         });
         assert_eq!(held, expected, "{unreachable} of {probes}");
         drop(checks);
@@ -91,46 +107,45 @@ fn a_leader_that_reaches_few_targets_keeps_their_status_for_a_minute() {
 #[test]
 fn an_unreachable_target_keeps_its_status_while_most_healthy_checks_wait_for_a_result() {
     let (isolation, now) = (Isolation::default(), Instant::now());
-    let mut unreachable = isolation.track(false);
-    let mut others: Vec<_> = (0..20).map(|_| isolation.track(false)).collect();
-    assert!(unreachable.holds(false, true, now));
-    for are_healthy in [false, true] {
+    let mut unreachable = isolation.track(Origin::New);
+    let mut others: Vec<_> = (0..20).map(|_| isolation.track(Origin::New)).collect();
+    assert!(is_ignored(&mut unreachable, &silent(), now));
+    for status in [Critical, Passing] {
         for check in &mut others {
-            check.begin(are_healthy);
+            check.record_probe_start(status);
         }
-        assert_eq!(unreachable.holds(false, true, now), are_healthy);
+        assert_eq!(is_ignored(&mut unreachable, &silent(), now), status == Passing);
     }
-    assert!(others.iter_mut().all(|check| !check.holds(true, true, now)));
-    assert!(!unreachable.holds(false, true, now));
+    assert!(others.iter_mut().all(|check| !is_ignored(check, &Outcome::Passed, now)));
+    assert!(!is_ignored(&mut unreachable, &silent(), now));
 }
 
 #[test]
 fn a_failure_without_an_answer_needs_a_second_opinion() {
     let start = Instant::now();
     let at = |seconds| start + Duration::from_secs(seconds);
-    let silent = || Outcome::Unreachable(String::new());
     let mut confirmation = Confirmation::default();
 
-    assert!(!confirmation.is_needed(&Outcome::Failed("HTTP status 500".into()), true, at(0)));
+    assert!(!Outcome::Failed("HTTP status 500".into()).may_be_local() && silent().may_be_local());
     assert_eq!(confirmation.decide(silent(), Opinion::Passed, at(0)), Some(Outcome::Passed));
     assert_eq!(
         [1, 5, 11].map(|seconds| confirmation.decide(silent(), Opinion::Unknown, at(seconds))),
         [None, None, Some(silent())]
     );
     assert_eq!(confirmation.decide(silent(), Opinion::Failed, at(20)), Some(silent()));
-    assert_eq!([21, 30].map(|seconds| confirmation.is_needed(&silent(), false, at(seconds))), [false, true]);
+    assert_eq!([21, 30].map(|seconds| confirmation.is_due(Priority::Low, at(seconds))), [false, true]);
 }
 
 #[test]
-fn a_changing_note_is_stored_every_few_minutes_or_with_a_new_status() {
-    let notes = Notes::default();
+fn a_changing_output_is_stored_every_few_minutes_or_with_a_new_status() {
+    let outputs = DeferredOutputs::default();
     let start = Instant::now();
     let mut current = instance([ttl()]);
     let stored = [(0, Passing), (1, Passing), (2, Passing), (181, Passing), (182, Passing), (183, Warning)].map(
         |(seconds, status)| {
             let heartbeat = Change::Heartbeat { check: "".into(), status, output: format!("{seconds}").into() };
             let mut next = apply(&heartbeat, &current).unwrap();
-            notes.defer_frequent(&heartbeat, &current, &mut next, start + Duration::from_secs(seconds));
+            outputs.revert_output_unless_due(&heartbeat, &current, &mut next, start + Duration::from_secs(seconds));
             current = next;
             current.checks[0].output.to_string()
         },

@@ -11,14 +11,14 @@ use crate::{Consul, filter::Filter, reply::Error};
 
 /// The `?filter` expression of one request. The default keeps every entry.
 #[derive(Default)]
-pub(crate) struct Sieve {
+pub(crate) struct ReplyFilter {
     filter: Option<Filter>,
     /// The first error from evaluating the filter. `keeps` runs inside iterators and cannot return it, so
-    /// [`Consul::sieved`] reports it after the encoding.
+    /// [`Consul::encode_filtered`] reports it after the encoding.
     failure: OnceLock<String>,
 }
 
-impl Sieve {
+impl ReplyFilter {
     pub(crate) fn parse(expression: &str) -> Result<Arc<Self>, Error> {
         let filter = (!expression.is_empty()).then(|| Filter::parse(expression)).transpose();
         Ok(Arc::new(Self {
@@ -48,13 +48,13 @@ impl Sieve {
 
 impl Consul {
     /// Encodes a reply on a reader thread. It fails if the filter does not fit one of the entries.
-    pub(crate) async fn sieved(
+    pub(crate) async fn encode_filtered(
         &self,
-        sieve: Arc<Sieve>,
-        write: impl Fn(&mut JsonReply, &Sieve) + Send + Sync + 'static,
+        filter: Arc<ReplyFilter>,
+        write: impl Fn(&mut JsonReply, &ReplyFilter) + Send + Sync + 'static,
     ) -> Result<Bytes, Error> {
-        let shared = Arc::clone(&sieve);
+        let shared = Arc::clone(&filter);
         let body = self.access.json_reply(move |out| write(out, &shared)).await?;
-        sieve.failure.get().map_or(Ok(body), |failure| Err(Error::internal(failure)))
+        filter.failure.get().map_or(Ok(body), |failure| Err(Error::internal(failure)))
     }
 }
