@@ -35,19 +35,22 @@ mod conversion;
 mod corruption;
 mod descriptors;
 mod dns;
+mod first_start;
 mod forced;
 mod front_ends;
 mod http1;
 mod http2;
+mod initial_members;
 mod listen;
 mod logging;
 mod members;
+mod node_setup;
 mod notify;
 mod parking;
 mod pings;
+mod prefixed;
 mod proxied;
 mod recovering;
-mod resumed;
 mod routing;
 mod services;
 mod shutdown;
@@ -92,7 +95,8 @@ use crate::{
 use connection::{Settings, Wire};
 use front_ends::FrontEndSockets;
 use listen::{Port, non_client_limits};
-use services::{Services, node_config};
+use node_setup::{memory_budget, node_config};
+use services::Services;
 use socket::Schemes;
 use starting::Probes;
 use tls_setup::TlsSetup;
@@ -289,9 +293,11 @@ impl Opened {
         // This does nothing without `--force-new-cluster`.
         forced::new_cluster(&config)?;
         probes.set_phase("looking for the other members");
-        let Some(mut config) = main_runtime.block_on(members::discover(config, stop_signals))? else { return Ok(None) };
+        let Some(mut config) = main_runtime.block_on(initial_members::discover(config, stop_signals))? else {
+            return Ok(None);
+        };
 
-        let memory = services::memory_budget(&config);
+        let memory = memory_budget(&config);
         let opening = Node::open(node_config(&config, &memory), &RocksDb)?;
         conversion::block_etcd_if_replacing_it(&config.data_dir)?;
         let tls_setup = match tls_setup {
@@ -343,9 +349,9 @@ impl Server {
 
         probes.set_phase("opening the Raft log and the store");
         let prepared = opening.prepare()?;
-        let peers = members::start(&config, std::mem::take(&mut sockets.peer), Arc::clone(&dialer), &prepared)?;
+        let peers = members::connect(&config, std::mem::take(&mut sockets.peer), Arc::clone(&dialer), &prepared)?;
         probes.set_phase("waiting for the other members");
-        let may_start = main_runtime.block_on(members::check_first_start(&prepared, &peers, &mut stop_signals))?;
+        let may_start = main_runtime.block_on(first_start::check(&prepared, &peers, &mut stop_signals))?;
         if !may_start {
             peers.stop();
             return Ok(None);

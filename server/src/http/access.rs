@@ -20,7 +20,7 @@ pub struct Access {
 
 impl Access {
     /// Runs `response` only if the request is allowed, and adds the CORS headers.
-    pub async fn serve<T: From<Bytes>>(
+    pub async fn serve_if_allowed<T: From<Bytes>>(
         &self,
         parts: &Parts,
         response: impl Future<Output = Response<T>>,

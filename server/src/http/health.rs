@@ -12,7 +12,7 @@ use conclave_state::{
 };
 use http::{Response, StatusCode};
 
-use super::{Http, plain, reply};
+use super::{Consistency, Http, plain, reply};
 
 /// One check under `/livez` or `/readyz`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,13 +113,16 @@ impl Http {
                 Err("alarm activated: CORRUPT".to_owned())
             }
             Check::DataCorruption => Ok(()),
-            // The argument of `read` says whether the read is serializable.
-            Check::SerializableRead => self.read(true).await.map_err(|error| error.to_string()),
+            Check::SerializableRead => {
+                self.test_read(Consistency::Serializable).await.map_err(|error| error.to_string())
+            }
             // Without a leader, the read would outlast the probe's timeout.
             Check::LinearizableRead if self.handle.status().leader.is_none() => Err(Error::NoLeader.to_string()),
             // Load balancers that use this check must stop sending clients here.
             Check::LinearizableRead if self.handle.is_draining() => Err(Error::Stopped.to_string()),
-            Check::LinearizableRead => self.read(false).await.map_err(|error| error.to_string()),
+            Check::LinearizableRead => {
+                self.test_read(Consistency::Linearizable).await.map_err(|error| error.to_string())
+            }
             // A read replica is a learner too, but it serves clients and so passes.
             Check::NonLearner if !self.handle.status().serves_clients() => Err("not supported for learner".to_owned()),
             Check::NonLearner => Ok(()),
@@ -148,7 +151,8 @@ impl Http {
             // The serializable form is used as a liveness probe, so it ignores whether clients are served.
             Some(cause.to_owned())
         } else {
-            self.read(serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))
+            let consistency = if serializable { Consistency::Serializable } else { Consistency::Linearizable };
+            self.test_read(consistency).await.err().map(|error| format!("RANGE ERROR:{error}"))
         };
 
         let Some(reason) = reason else {

@@ -44,10 +44,10 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     znodes(&mut text, handle);
     feature_gates(&mut text, shared);
 
-    if let Some(counts) = &shared.audited {
+    if let Some(counts) = &shared.audit_counters {
         audit_log(&mut text, counts);
     }
-    if let Some(counts) = &shared.checked {
+    if let Some(counts) = &shared.check_counters {
         service_health_checks(&mut text, counts);
     }
     shared.registry.write_metrics(&mut text);

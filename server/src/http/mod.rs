@@ -85,13 +85,20 @@ pub struct Shared {
     pub pools: Vec<Arc<conclave_api::Readers>>,
     pub admission: Arc<conclave_api::Admission>,
     /// The audit log's counters, if it is enabled.
-    pub audited: Option<Arc<AuditCounters>>,
+    pub audit_counters: Option<Arc<AuditCounters>>,
     /// The counters of service health checks, if they are enabled.
-    pub checked: Option<Arc<CheckCounters>>,
+    pub check_counters: Option<Arc<CheckCounters>>,
     pub registry: Arc<conclave_registry::Registry>,
     /// The ZooKeeper front end, once it runs.
     pub zookeeper: std::sync::OnceLock<Arc<conclave_zookeeper::Frontend>>,
     pub front_ends: FrontEndMetrics,
+}
+
+/// The kind of read that a health check tests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Consistency {
+    Serializable,
+    Linearizable,
 }
 
 /// Limits the hashes that this member computes for others, each of which reads all keys. A request fails if its lock is
@@ -154,7 +161,11 @@ impl Http {
     pub async fn call<B>(&self, endpoint_set: EndpointSet, request: Request<B>) -> Response<Bytes> {
         let (parts, _) = request.into_parts();
         let response = self.respond(endpoint_set, &parts);
-        if endpoint_set == EndpointSet::Client { self.access().serve(&parts, response).await } else { response.await }
+        if endpoint_set == EndpointSet::Client {
+            self.access().serve_if_allowed(&parts, response).await
+        } else {
+            response.await
+        }
     }
 
     /// Returns the origin and host checks for all HTTP on the client port.
@@ -268,8 +279,8 @@ impl Http {
     }
 
     /// Tests for a health check whether this member can serve a serializable or linearizable read.
-    async fn read(&self, serializable: bool) -> Result<(), Error> {
-        let view = if serializable {
+    async fn test_read(&self, consistency: Consistency) -> Result<(), Error> {
+        let view = if consistency == Consistency::Serializable {
             self.handle.read_view()
         } else {
             tokio::time::timeout(READ_TIMEOUT, self.handle.linearizable()).await.unwrap_or(Err(Error::Timeout))?

@@ -41,10 +41,8 @@ impl Starting {
     #[must_use]
     pub fn call<B>(&self, request: &Request<B>) -> Response<Bytes> {
         let path = request.uri().path();
-        let probe = path.strip_prefix('/').unwrap_or("");
-        // This is `Some` for the health probes under `/livez` and `/readyz`.
-        let selection = Selection::parse(probe);
-        if selection.is_none() && !matches!(path, "/version" | "/health" | "/metrics") {
+        let probes = Selection::parse(path.strip_prefix('/').unwrap_or(""));
+        if probes.is_none() && !matches!(path, "/version" | "/health" | "/metrics") {
             return not_found();
         }
         if request.method() != Method::GET {
@@ -72,7 +70,7 @@ impl Starting {
                 plain(StatusCode::SERVICE_UNAVAILABLE, format!("{{\"health\":\"false\",\"reason\":{reason}}}\n"))
             }
             // A failed liveness probe would restart the member, and its work with it.
-            _ if selection.is_some_and(|selection| selection.kind == "livez") => plain(StatusCode::OK, "ok\n"),
+            _ if probes.is_some_and(|probes| probes.kind == "livez") => plain(StatusCode::OK, "ok\n"),
             _ => {
                 let check = if self.is_recovering() { "recovering" } else { "starting" };
                 plain(StatusCode::SERVICE_UNAVAILABLE, format!("[-]{check} failed: {}\n\n", self.reason()))

@@ -46,8 +46,8 @@ fn on_a_member(test: impl AsyncFnOnce(&Http)) {
             hashing: Default::default(),
             pools: Vec::new(),
             admission: Arc::default(),
-            audited: None,
-            checked: None,
+            audit_counters: None,
+            check_counters: None,
             front_ends: super::FrontEndMetrics::default(),
             registry: Arc::new(conclave_registry::Registry::new(Default::default())),
             zookeeper: Default::default(),
@@ -56,7 +56,7 @@ fn on_a_member(test: impl AsyncFnOnce(&Http)) {
         shared.calls[1].started(0);
         let http = Http::new(node.handle(), Arc::new(shared));
         // A linearizable read waits until there is a leader.
-        http.read(false).await.unwrap();
+        http.test_read(super::Consistency::Linearizable).await.unwrap();
         while http.handle.agreed_versions().cluster.is_none() {
             tokio::task::yield_now().await;
         }
@@ -152,8 +152,8 @@ fn host_and_origin_allowlists_are_enforced() {
             hashing: Default::default(),
             pools: Vec::new(),
             admission: Arc::default(),
-            audited: None,
-            checked: None,
+            audit_counters: None,
+            check_counters: None,
             front_ends: super::FrontEndMetrics::default(),
             registry: Arc::new(conclave_registry::Registry::new(Default::default())),
             zookeeper: Default::default(),

@@ -94,8 +94,7 @@ impl Inbound {
             }
             Wire::Secure(mut stream, first) => {
                 // The listener did the TLS handshake on its own thread, and has already read the bytes in `first`.
-                // `adopt` registers the socket with this thread's runtime.
-                stream::adopt(stream.get_mut().0)?;
+                stream::move_to_this_runtime(stream.get_mut().0)?;
                 let (read, write) = stream::secure(*stream);
                 (Reader::with_buffered(read, first), write)
             }
@@ -145,15 +144,16 @@ impl Inbound {
     /// Responds to a join request. The cluster decides on it, and no connection is admitted until the new member runs.
     async fn handle_join(&mut self, context: &PeerContext, hello: &pb::Hello) -> Result<(), WireError> {
         let decision = if hello.protocol == PROTOCOL { Ok(()) } else { Err(Rejection::Protocol) };
-        let response = match (decision, hello.join.clone().and_then(join::request_in), context.join_handler.get()) {
-            (Ok(()), Some(request), Some(handler)) => handler(request).await,
-            _ => JoinResponse::Unavailable,
-        };
+        let response =
+            match (decision, hello.join.clone().and_then(join::request_from_proto), context.join_handler.get()) {
+                (Ok(()), Some(request), Some(handler)) => handler(request).await,
+                _ => JoinResponse::Unavailable,
+            };
 
         let local = context.gate.identity();
         let mut out = BytesMut::from(&MAGIC[..]);
         let reply = handshake::reply(local, context.transport.last(), decision, None);
-        wire::put(&mut out, &pb::HelloReply { join: Some(join::response_out(response)), ..reply });
+        wire::put(&mut out, &pb::HelloReply { join: Some(join::response_to_proto(response)), ..reply });
         self.write.send(&out).await?;
         Ok(())
     }
@@ -224,7 +224,8 @@ impl Inbound {
         match frame {
             frame::Kind::Messages(batch) => {
                 for message in batch.messages {
-                    let message = convert::message_in(message).ok_or(WireError::Unexpected("unknown message type"))?;
+                    let message =
+                        convert::message_from_proto(message).ok_or(WireError::Unexpected("unknown message type"))?;
                     if !is_valid_route(&message, from.member(), context.gate.identity().member) {
                         return Err(WireError::Unexpected("wrong sender or recipient"));
                     }

@@ -9,8 +9,6 @@
 //! | ticket | token | Matches a lease query with its response |
 //! | life | boot | How many times the proposer has opened its Raft log |
 //! | stretch | digest range | A range of log entries whose results members compare |
-//!
-//! Functions named `*_out` convert to the wire form, and those named `*_in` from it.
 
 use conclave_replica::{
     log::{EntryKind, LogEntry},
@@ -66,7 +64,7 @@ const ENTRY_KINDS: [(EntryKind, pb::EntryKind); 3] = [
 
 /// Converts a message to its wire form.
 #[must_use]
-pub fn message_out(message: Message) -> pb::Message {
+pub fn message_to_proto(message: Message) -> pb::Message {
     let (_, kind) = KINDS.into_iter().find(|(kind, _)| *kind == message.kind).expect("the table has every kind");
     pb::Message {
         kind: kind.into(),
@@ -75,7 +73,7 @@ pub fn message_out(message: Message) -> pb::Message {
         term: message.term.0,
         log_term: message.log_term.0,
         index: message.index.0,
-        entries: message.entries.into_iter().map(entry_out).collect(),
+        entries: message.entries.into_iter().map(entry_to_proto).collect(),
         commit: message.commit.0,
         commit_term: message.commit_term.0,
         reject: message.reject,
@@ -83,12 +81,12 @@ pub fn message_out(message: Message) -> pb::Message {
         request_snapshot: message.request_snapshot.0,
         context: message.context,
         priority: message.priority,
-        archive: message.snapshot.map(snapshot_meta_out),
-        aside: message.extension.map(|extension| extension_out(*extension)),
+        archive: message.snapshot.map(snapshot_meta_to_proto),
+        aside: message.extension.map(|extension| extension_to_proto(*extension)),
     }
 }
 
-fn snapshot_meta_out(meta: SnapshotMeta) -> pb::ArchiveMeta {
+fn snapshot_meta_to_proto(meta: SnapshotMeta) -> pb::ArchiveMeta {
     pb::ArchiveMeta {
         cluster: meta.cluster.0,
         index: meta.index.0,
@@ -98,17 +96,17 @@ fn snapshot_meta_out(meta: SnapshotMeta) -> pb::ArchiveMeta {
     }
 }
 
-fn extension_out(extension: Extension) -> pb::message::Aside {
+fn extension_to_proto(extension: Extension) -> pb::message::Aside {
     match extension {
         Extension::Forward(Forward { boot, number }) => pb::message::Aside::Forward(pb::Forward { life: boot, number }),
         Extension::DigestRange { after, sum } => pb::message::Aside::Stretch(pb::Stretch { after: after.0, sum }),
         Extension::Installing => pb::message::Aside::Installing(pb::Installing {}),
         Extension::MayRest => pb::message::Aside::MayRest(pb::MayRest {}),
-        Extension::LeaseQueries(queries) => {
-            pb::message::Aside::LeaseAsks(pb::LeaseAsks { asks: queries.into_iter().map(lease_query_out).collect() })
-        }
+        Extension::LeaseQueries(queries) => pb::message::Aside::LeaseAsks(pb::LeaseAsks {
+            asks: queries.into_iter().map(lease_query_to_proto).collect(),
+        }),
         Extension::LeaseResponses(answers) => {
-            let answers = answers.into_iter().map(lease_response_out).collect();
+            let answers = answers.into_iter().map(lease_response_to_proto).collect();
             pb::message::Aside::LeaseAnswers(pb::LeaseAnswers { answers })
         }
         Extension::Recover(Recover { nonce, state }) => {
@@ -119,7 +117,7 @@ fn extension_out(extension: Extension) -> pb::message::Aside {
     }
 }
 
-fn lease_query_out(query: LeaseQuery) -> pb::LeaseAsk {
+fn lease_query_to_proto(query: LeaseQuery) -> pb::LeaseAsk {
     let (stream, remaining_ms) = match query.op {
         LeaseOp::Nothing | LeaseOp::RenewZooKeeper => (0, 0),
         LeaseOp::Renew { stream } => (stream, 0),
@@ -135,19 +133,19 @@ fn lease_query_out(query: LeaseQuery) -> pb::LeaseAsk {
     }
 }
 
-fn lease_response_out(response: LeaseQueryResponse) -> pb::LeaseAnswer {
+fn lease_response_to_proto(response: LeaseQueryResponse) -> pb::LeaseAnswer {
     let LeaseTime { remaining_ms, granted_ms } = response.lease.unwrap_or(LeaseTime { remaining_ms: 0, granted_ms: 0 });
     pb::LeaseAnswer { ticket: response.token.0, lives: response.lease.is_some(), remaining_ms, granted_ms }
 }
 
-fn entry_out(entry: LogEntry) -> pb::Entry {
+fn entry_to_proto(entry: LogEntry) -> pb::Entry {
     let (_, kind) = ENTRY_KINDS.into_iter().find(|(kind, _)| *kind == entry.kind).expect("the table has every kind");
     pb::Entry { kind: kind.into(), term: entry.term.0, index: entry.index.0, data: entry.data }
 }
 
 /// Converts a message from its wire form. Returns `None` for an unknown kind.
 #[must_use]
-pub fn message_in(message: pb::Message) -> Option<Message> {
+pub fn message_from_proto(message: pb::Message) -> Option<Message> {
     // Compare numbers, because a kind added by a later version would decode as unspecified.
     let (kind, _) = KINDS.into_iter().find(|(_, kind)| i32::from(*kind) == message.kind)?;
     Some(Message {
@@ -157,7 +155,7 @@ pub fn message_in(message: pb::Message) -> Option<Message> {
         term: Term(message.term),
         log_term: Term(message.log_term),
         index: LogIndex(message.index),
-        entries: message.entries.into_iter().map(entry_in).collect::<Option<_>>()?,
+        entries: message.entries.into_iter().map(entry_from_proto).collect::<Option<_>>()?,
         commit: LogIndex(message.commit),
         commit_term: Term(message.commit_term),
         reject: message.reject,
@@ -165,15 +163,15 @@ pub fn message_in(message: pb::Message) -> Option<Message> {
         request_snapshot: LogIndex(message.request_snapshot),
         context: message.context,
         priority: message.priority,
-        snapshot: message.archive.map(snapshot_meta_in),
+        snapshot: message.archive.map(snapshot_meta_from_proto),
         extension: match message.aside {
-            Some(extension) => Some(Box::new(extension_in(extension)?)),
+            Some(extension) => Some(Box::new(extension_from_proto(extension)?)),
             None => None,
         },
     })
 }
 
-fn extension_in(extension: pb::message::Aside) -> Option<Extension> {
+fn extension_from_proto(extension: pb::message::Aside) -> Option<Extension> {
     Some(match extension {
         pb::message::Aside::Forward(pb::Forward { life: boot, number }) => Extension::Forward(Forward { boot, number }),
         pb::message::Aside::Stretch(pb::Stretch { after, sum }) => {
@@ -183,10 +181,10 @@ fn extension_in(extension: pb::message::Aside) -> Option<Extension> {
         // Only leaders of older releases send this extension, and it is ignored.
         pb::message::Aside::MayRest(_) => Extension::MayRest,
         pb::message::Aside::LeaseAsks(all) => {
-            Extension::LeaseQueries(all.asks.into_iter().map(lease_query_in).collect())
+            Extension::LeaseQueries(all.asks.into_iter().map(lease_query_from_proto).collect())
         }
         pb::message::Aside::LeaseAnswers(all) => {
-            Extension::LeaseResponses(all.answers.into_iter().map(lease_response_in).collect())
+            Extension::LeaseResponses(all.answers.into_iter().map(lease_response_from_proto).collect())
         }
         pb::message::Aside::Recover(recover) => {
             let (state, _) = RECOVER_STATES.into_iter().find(|(_, state)| i32::from(*state) == recover.state)?;
@@ -195,7 +193,7 @@ fn extension_in(extension: pb::message::Aside) -> Option<Extension> {
     })
 }
 
-fn snapshot_meta_in(meta: pb::ArchiveMeta) -> SnapshotMeta {
+fn snapshot_meta_from_proto(meta: pb::ArchiveMeta) -> SnapshotMeta {
     SnapshotMeta {
         cluster: ClusterId(meta.cluster),
         index: LogIndex(meta.index),
@@ -205,7 +203,7 @@ fn snapshot_meta_in(meta: pb::ArchiveMeta) -> SnapshotMeta {
     }
 }
 
-fn lease_query_in(query: pb::LeaseAsk) -> LeaseQuery {
+fn lease_query_from_proto(query: pb::LeaseAsk) -> LeaseQuery {
     let pb::LeaseAsk { ticket, lease, renew, stream, left_ms: remaining_ms, zookeeper } = query;
     // `stream` numbers a session's client stream, from 1. Without `renew`, it means that this stream broke.
     let op = match (renew, stream) {
@@ -217,12 +215,12 @@ fn lease_query_in(query: pb::LeaseAsk) -> LeaseQuery {
     LeaseQuery { token: RequestToken(ticket), id: LeaseId(lease), op }
 }
 
-fn lease_response_in(response: pb::LeaseAnswer) -> LeaseQueryResponse {
+fn lease_response_from_proto(response: pb::LeaseAnswer) -> LeaseQueryResponse {
     let pb::LeaseAnswer { ticket, lives, remaining_ms, granted_ms } = response;
     LeaseQueryResponse { token: RequestToken(ticket), lease: lives.then_some(LeaseTime { remaining_ms, granted_ms }) }
 }
 
-fn entry_in(entry: pb::Entry) -> Option<LogEntry> {
+fn entry_from_proto(entry: pb::Entry) -> Option<LogEntry> {
     let (kind, _) = ENTRY_KINDS.into_iter().find(|(_, kind)| i32::from(*kind) == entry.kind)?;
     Some(LogEntry { index: LogIndex(entry.index), term: Term(entry.term), kind, data: entry.data })
 }
@@ -233,10 +231,10 @@ pub(super) fn is_valid_route(message: &Message, peer: MemberId, local_id: Member
 }
 
 /// Converts a snapshot sender's frame to its wire form.
-pub(super) fn to_receiver_out(frame: ToReceiver) -> frame::Kind {
+pub(super) fn snapshot_part_to_proto(frame: ToReceiver) -> frame::Kind {
     match frame {
         ToReceiver::Begin { meta, term } => {
-            frame::Kind::ArchiveBegin(pb::ArchiveBegin { meta: Some(snapshot_meta_out(meta)), term: term.0 })
+            frame::Kind::ArchiveBegin(pb::ArchiveBegin { meta: Some(snapshot_meta_to_proto(meta)), term: term.0 })
         }
         ToReceiver::Chunk(Chunk { number, bytes, last }) => {
             frame::Kind::ArchiveChunk(pb::ArchiveChunk { number, last, data: bytes })
@@ -245,10 +243,10 @@ pub(super) fn to_receiver_out(frame: ToReceiver) -> frame::Kind {
 }
 
 /// Returns `None` if the frame is incomplete or not a snapshot frame.
-pub(super) fn to_receiver_in(frame: frame::Kind) -> Option<ToReceiver> {
+pub(super) fn snapshot_part_from_proto(frame: frame::Kind) -> Option<ToReceiver> {
     match frame {
         frame::Kind::ArchiveBegin(pb::ArchiveBegin { meta, term }) => {
-            meta.map(|meta| ToReceiver::Begin { meta: snapshot_meta_in(meta), term: Term(term) })
+            meta.map(|meta| ToReceiver::Begin { meta: snapshot_meta_from_proto(meta), term: Term(term) })
         }
         frame::Kind::ArchiveChunk(pb::ArchiveChunk { number, last, data: bytes }) => {
             Some(ToReceiver::Chunk(Chunk { number, bytes, last }))
@@ -258,7 +256,7 @@ pub(super) fn to_receiver_in(frame: frame::Kind) -> Option<ToReceiver> {
 }
 
 /// Converts a snapshot receiver's response to its wire form.
-pub(super) fn to_sender_out(response: ToSender) -> frame::Kind {
+pub(super) fn snapshot_response_to_proto(response: ToSender) -> frame::Kind {
     let (state, have) = match response {
         ToSender::Have(have) => (State::Have, have),
         ToSender::Staged => (State::Staged, 0),
@@ -271,7 +269,7 @@ pub(super) fn to_sender_out(response: ToSender) -> frame::Kind {
 }
 
 /// Returns `None` for an unknown state.
-pub(super) fn to_sender_in(response: &pb::ArchiveAnswer) -> Option<ToSender> {
+pub(super) fn snapshot_response_from_proto(response: &pb::ArchiveAnswer) -> Option<ToSender> {
     Some(match State::try_from(response.state).ok()? {
         State::Have => ToSender::Have(response.have),
         State::Staged => ToSender::Staged,

@@ -1,7 +1,6 @@
 //! Fuzzes the hellos and frames of peer connections.
 //!
-//! A *hello* is the first message of the peer handshake. The `*_in` functions convert from protobuf, and the `*_out`
-//! functions convert back. `to_sender` and `to_receiver` are the two directions of a snapshot (archive) transfer.
+//! A *hello* is the first message of the peer handshake.
 
 use bytes::{Bytes, BytesMut};
 use conclave_node::peers::handshake::{self, LocalIdentity, Membership};
@@ -11,7 +10,10 @@ use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use prost::Message as _;
 
 use super::{
-    convert::{message_in, message_out, to_receiver_in, to_receiver_out, to_sender_in, to_sender_out},
+    convert::{
+        message_from_proto, message_to_proto, snapshot_part_from_proto, snapshot_part_to_proto,
+        snapshot_response_from_proto, snapshot_response_to_proto,
+    },
     wire::{self, Reader},
 };
 
@@ -41,28 +43,30 @@ pub(crate) fn frames(mut input: &[u8]) {
 fn assert_round_trip(frame: frame::Kind) {
     match frame {
         frame::Kind::Messages(messages) => {
-            for message in messages.messages.into_iter().filter_map(message_in) {
+            for message in messages.messages.into_iter().filter_map(message_from_proto) {
                 let mut sent = BytesMut::new();
                 wire::put_kind(
                     &mut sent,
-                    frame::Kind::Messages(pb::Messages { messages: vec![message_out(message.clone())] }),
+                    frame::Kind::Messages(pb::Messages { messages: vec![message_to_proto(message.clone())] }),
                 );
                 let mut reader = Reader::with_buffered(tokio::io::empty(), sent);
                 let Ok(Some(frame::Kind::Messages(mut again))) = reader.ready_frame() else {
                     panic!("{message:?} cannot be read")
                 };
-                assert_eq!(again.messages.pop().and_then(message_in), Some(message));
+                assert_eq!(again.messages.pop().and_then(message_from_proto), Some(message));
             }
         }
         frame::Kind::ArchiveAnswer(response) => {
-            if let Some(response) = to_sender_in(&response) {
-                let frame::Kind::ArchiveAnswer(again) = to_sender_out(response) else { panic!("{response:?}") };
-                assert_eq!(to_sender_in(&again), Some(response));
+            if let Some(response) = snapshot_response_from_proto(&response) {
+                let frame::Kind::ArchiveAnswer(again) = snapshot_response_to_proto(response) else {
+                    panic!("{response:?}")
+                };
+                assert_eq!(snapshot_response_from_proto(&again), Some(response));
             }
         }
         other => {
-            if let Some(part) = to_receiver_in(other) {
-                assert_eq!(to_receiver_in(to_receiver_out(part.clone())), Some(part));
+            if let Some(part) = snapshot_part_from_proto(other) {
+                assert_eq!(snapshot_part_from_proto(snapshot_part_to_proto(part.clone())), Some(part));
             }
         }
     }
@@ -97,7 +101,7 @@ pub(crate) fn messages(input: &[u8]) {
     while let Some((length, after)) = rest.split_first_chunk() {
         let (message, after) = after.split_at(after.len().min(usize::from(u16::from_le_bytes(*length))));
         rest = after;
-        let Some(message) = pb::Message::decode(message).ok().and_then(message_in) else { continue };
+        let Some(message) = pb::Message::decode(message).ok().and_then(message_from_proto) else { continue };
         group.drive(local, vec![Input::Message(message)]);
         group.persist(local, usize::MAX);
         group.apply(local, usize::MAX);

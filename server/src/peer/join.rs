@@ -60,12 +60,12 @@ pub async fn request_join(tls: &Dialer, url: &str, request: &JoinRequest) -> Res
     if let Some(rejection) = rejected {
         return Err(format!("{url} rejected the request: {}", rejection.text()));
     }
-    let response = reply.join.map_or(JoinResponse::Unavailable, response_in);
+    let response = reply.join.map_or(JoinResponse::Unavailable, response_from_proto);
     Ok((peer.cluster, response))
 }
 
 /// Decodes a received request. Returns `None` if it has an incomplete claim or no address.
-pub(super) fn request_in(request: pb::JoinAsk) -> Option<JoinRequest> {
+pub(super) fn request_from_proto(request: pb::JoinAsk) -> Option<JoinRequest> {
     let pb::JoinAsk { peer_urls, member, incarnation } = request;
     let claim = match (member, incarnation) {
         (0, 0) => None,
@@ -76,7 +76,7 @@ pub(super) fn request_in(request: pb::JoinAsk) -> Option<JoinRequest> {
 }
 
 /// Encodes a response for sending.
-pub(super) fn response_out(response: JoinResponse) -> pb::JoinAnswer {
+pub(super) fn response_to_proto(response: JoinResponse) -> pb::JoinAnswer {
     use pb::join_answer::State;
     let addresses = |all: Vec<(MemberId, Vec<String>)>| {
         all.into_iter().map(|(member, peer_urls)| pb::Address { member: member.0, peer_urls }).collect()
@@ -107,7 +107,7 @@ pub(super) fn response_out(response: JoinResponse) -> pb::JoinAnswer {
 }
 
 /// Decodes a received response. Treats an unknown state from a later version as `Unavailable`.
-pub(super) fn response_in(response: pb::JoinAnswer) -> JoinResponse {
+pub(super) fn response_from_proto(response: pb::JoinAnswer) -> JoinResponse {
     use pb::join_answer::State;
     let state = State::try_from(response.state).unwrap_or(State::Unavailable);
     let addresses =

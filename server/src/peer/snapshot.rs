@@ -8,8 +8,7 @@
 //!   remote receiver, so it holds the pipe's `ReceiverEnd`.
 //! - On the receiving member, [`receive`] gets the connection after its handshake, and opens a pipe to `node`.
 //!
-//! `convert::to_receiver_*` converts a snapshot frame, and `convert::to_sender_*` a response. The suffix `_out` means
-//! to the wire format, and `_in` from it. The peer's `outbox` is used here only for its traffic counters.
+//! The peer's `outbox` is used here only for its traffic counters.
 
 use std::{rc::Rc, time::Instant};
 
@@ -78,7 +77,7 @@ async fn send(
         loop {
             tokio::select! {
                 frame = frames.recv() => match frame {
-                    Some(frame) => wire::put_kind(&mut out, convert::to_receiver_out(frame)),
+                    Some(frame) => wire::put_kind(&mut out, convert::snapshot_part_to_proto(frame)),
                     None => return Ok(()),
                 },
                 _ = ticker.tick() => {
@@ -101,7 +100,8 @@ async fn send(
                 frame = reader.frame() => match frame? {
                     frame::Kind::Pong(_) => {}
                     frame::Kind::ArchiveAnswer(response) => {
-                        let response = convert::to_sender_in(&response).ok_or(WireError::Unexpected("unknown response"))?;
+                        let response = convert::snapshot_response_from_proto(&response)
+                            .ok_or(WireError::Unexpected("unknown response"))?;
                         if responses.try_send(response).is_err() {
                             return Err(WireError::Unexpected("more responses than chunks"));
                         }
@@ -143,7 +143,7 @@ pub(super) async fn receive(
             frame = reader.frame() => match frame? {
                 frame::Kind::Ping(ping) => wire::put_kind(&mut out, frame::Kind::Pong(pb::Pong { number: ping.number })),
                 other => {
-                    let frame = convert::to_receiver_in(other)
+                    let frame = convert::snapshot_part_from_proto(other)
                         .ok_or(WireError::Unexpected("expected a snapshot frame"))?;
                     match frames.try_send(frame) {
                         Ok(()) => {}
@@ -153,7 +153,7 @@ pub(super) async fn receive(
                         Err(mpsc::error::TrySendError::Closed(_)) => {
                             // `node` has closed the pipe. Send its remaining responses.
                             while let Ok(response) = responses.try_recv() {
-                                wire::put_kind(&mut out, convert::to_sender_out(response));
+                                wire::put_kind(&mut out, convert::snapshot_response_to_proto(response));
                             }
                             write.send(&out).await?;
                             return Ok(());
@@ -162,7 +162,7 @@ pub(super) async fn receive(
                 }
             },
             response = responses.recv() => match response {
-                Some(response) => wire::put_kind(&mut out, convert::to_sender_out(response)),
+                Some(response) => wire::put_kind(&mut out, convert::snapshot_response_to_proto(response)),
                 None => return Ok(()),
             },
             _ = ticker.tick() => {

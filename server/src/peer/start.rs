@@ -96,7 +96,7 @@ pub struct PeersConfig {
     /// The members and their addresses. May include this member.
     pub members: BTreeMap<MemberId, Vec<String>>,
     /// Members from the join response that are not in the local table yet.
-    pub named: BTreeMap<MemberId, Vec<String>>,
+    pub members_at_join: BTreeMap<MemberId, Vec<String>>,
     pub timing: Timing,
     /// Used for `https` peer URLs.
     pub tls: Arc<tls::Dialer>,
@@ -341,7 +341,7 @@ impl Peers {
                 .block_on(&accept_runtime, listener::run(listeners, to_peer_thread, http_handler, listener_stopped));
         })?;
 
-        let gate = Arc::new(Gate::new(config.identity, config.role, initial_members, config.named, known));
+        let gate = Arc::new(Gate::new(config.identity, config.role, initial_members, config.members_at_join, known));
         let shared_join_handler = Arc::clone(&join_handler);
         let shared_gate = Arc::clone(&gate);
         let shared_transport = transport.clone();

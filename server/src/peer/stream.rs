@@ -37,7 +37,7 @@ pub(super) fn secure(stream: tls::Stream) -> (ReadEnd, WriteEnd) {
 }
 
 /// Registers a socket from another thread with the current runtime.
-pub(super) fn adopt(socket: &mut TcpStream) -> io::Result<()> {
+pub(super) fn move_to_this_runtime(socket: &mut TcpStream) -> io::Result<()> {
     let same = std::net::TcpStream::from(socket.as_fd().try_clone_to_owned()?);
     *socket = TcpStream::from_std(same)?;
     Ok(())

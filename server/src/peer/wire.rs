@@ -215,7 +215,7 @@ pub(super) fn put_messages(out: &mut BytesMut, messages: &mut Vec<Message>) {
     let mut batch = pb::Messages::default();
     let mut bytes = 0;
     for message in messages.drain(..).flat_map(split) {
-        let message = convert::message_out(message);
+        let message = convert::message_to_proto(message);
         bytes += message.encoded_len();
         batch.messages.push(message);
         if bytes >= SPLIT_BYTES {

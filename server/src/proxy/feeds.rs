@@ -54,9 +54,10 @@ const MAX_BYTES: usize = 1 << 30;
 const MAX_WATCHERS: usize = 1_000_000;
 /// Maximum concurrent non-main feeds; others wait. By default, a member allows 80,000 watchers per connection.
 const MAX_CATCH_UP_FEEDS: usize = 1_024;
-/// Intervals between progress requests, for non-main and main feeds respectively.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// How often a feed requests progress until it becomes the main feed or merges into it.
+const CATCH_UP_PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a main feed requests progress.
+const MAIN_PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 /// Backoff after a member was unreachable or rejected a feed.
 const BACKOFF: std::ops::RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(1);
 
@@ -97,14 +98,14 @@ pub(super) struct Feed {
     member_revision: Cell<i64>,
     /// The feed has caught up with the member.
     synced: Cell<bool>,
-    /// May include watchers that were canceled.
+    /// A canceled watcher stays listed until `record_departure` prunes the list, so filter by `delivers_to`.
     watchers: RefCell<Vec<Rc<Watcher>>>,
     /// The number of `watchers` that this feed still delivers to.
     active_count: Cell<usize>,
     /// Sends on the current upstream stream.
     requests: RefCell<Option<mpsc::Sender<Bytes>>>,
-    /// The number of progress notifications received, and the last one's revision.
-    progress: watch::Sender<(u64, i64)>,
+    /// The revision of the last progress notification. Each one wakes the receivers, even if it repeats the revision.
+    progress: watch::Sender<i64>,
     task: RefCell<Option<AbortHandle>>,
 }
 
@@ -177,7 +178,7 @@ impl Feeds {
             watchers: RefCell::default(),
             active_count: Cell::new(0),
             requests: RefCell::default(),
-            progress: watch::Sender::new((0, 0)),
+            progress: watch::Sender::new(0),
             task: RefCell::default(),
         });
         feed.add_watcher(watcher);
@@ -220,13 +221,13 @@ impl Feeds {
             watcher.closed.set(true);
             self.watcher_count.set(self.watcher_count.get() - 1);
             if let Some(feed) = watcher.feed.borrow().upgrade() {
-                self.release(&feed);
+                self.record_departure(&feed);
             }
         }
     }
 
     /// Records that a watcher has left the feed, and stops the feed if that was the last one.
-    fn release(&self, feed: &Rc<Feed>) {
+    fn record_departure(&self, feed: &Rc<Feed>) {
         feed.active_count.set(feed.active_count.get() - 1);
         if feed.active_count.get() == 0 {
             self.remove_if_main(feed);
@@ -239,10 +240,13 @@ impl Feeds {
         }
     }
 
+    fn is_main(&self, feed: &Rc<Feed>) -> bool {
+        self.main.borrow().get(&feed.options).is_some_and(|main| Rc::ptr_eq(main, feed))
+    }
+
     fn remove_if_main(&self, feed: &Rc<Feed>) {
-        let mut main = self.main.borrow_mut();
-        if main.get(&feed.options).is_some_and(|main| Rc::ptr_eq(main, feed)) {
-            main.remove(&feed.options);
+        if self.is_main(feed) {
+            self.main.borrow_mut().remove(&feed.options);
         }
     }
 
@@ -286,7 +290,7 @@ impl Feeds {
         let compacted = response.compact_revision;
         let affected = |watcher: &Rc<Watcher>| match compacted {
             0 => Rc::ptr_eq(watcher, first),
-            _ => watcher.next_revision.get().max(feed.next_revision.get()) < compacted,
+            _ => feed.next_revision_for(watcher) < compacted,
         };
         let canceled: Vec<_> = feed
             .watchers
@@ -338,12 +342,12 @@ impl Feeds {
         }
 
         let mut messages = UpstreamResponse::messages(response.into_body(), MAX_BYTES);
-        let mut ticker = interval(POLL_INTERVAL);
-        let mut slow_ticker = interval(SLOW_POLL_INTERVAL);
-        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        slow_ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut catch_up_ticker = interval(CATCH_UP_PROGRESS_INTERVAL);
+        let mut main_ticker = interval(MAIN_PROGRESS_INTERVAL);
+        catch_up_ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        main_ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let is_main = self.main.borrow().get(&feed.options).is_some_and(|main| Rc::ptr_eq(main, feed));
+            let is_main = self.is_main(feed);
             if is_main {
                 permit.take();
             }
@@ -351,8 +355,8 @@ impl Feeds {
             // also merges while its range has no events.
             let message = tokio::select! {
                 message = messages.next() => message,
-                _ = ticker.tick(), if !is_main => { feed.request_progress(); continue }
-                _ = slow_ticker.tick(), if is_main => { feed.request_progress(); continue }
+                _ = catch_up_ticker.tick(), if !is_main => { feed.request_progress(); continue }
+                _ = main_ticker.tick(), if is_main => { feed.request_progress(); continue }
             };
 
             let response = match message {
@@ -367,8 +371,15 @@ impl Feeds {
             self.deliver(feed, response);
             // Delivery may have paused the last watcher. That aborts this task, but only once it has to wait, so it
             // would first go on to handle all the responses that have already arrived.
-            if feed.active_count.get() == 0 || self.try_merge(feed) {
+            if feed.active_count.get() == 0 {
                 return Ended::Unused;
+            }
+            if let Some(main) = self.merge_target(feed) {
+                feed.move_watchers_to(&main);
+                return Ended::Unused;
+            }
+            if self.may_become_main(feed) {
+                self.main.borrow_mut().insert(feed.options.clone(), Rc::clone(feed));
             }
         }
     }
@@ -394,7 +405,7 @@ impl Feeds {
             // A progress notification: the member has sent all events up to `revision`.
             feed.synced.set(true);
             feed.next_revision.set(feed.next_revision.get().max(revision + 1));
-            feed.progress.send_modify(|(count, last)| (*count, *last) = (*count + 1, revision));
+            feed.progress.send_replace(revision);
             // The answer to a progress request has ID -1. Only periodic notifications go on to the clients.
             if response.watch_id >= 0 {
                 response.watch_id = 0;
@@ -437,7 +448,7 @@ impl Feeds {
                 watcher.next_revision.set(next.max(feed.next_revision.get()));
                 *watcher.feed.borrow_mut() = Weak::new();
                 watcher.stream.pause(Rc::clone(&watcher));
-                self.release(feed);
+                self.record_departure(feed);
             }
         }
 
@@ -448,34 +459,24 @@ impl Feeds {
         feed.next_revision.set(response.events.last().map_or(0, revision) + 1);
     }
 
-    /// Merges a synced feed into the main feed, or makes it the main feed if there is none.
-    /// Returns whether its watchers moved.
-    fn try_merge(&self, feed: &Rc<Feed>) -> bool {
-        if !feed.synced.get() || feed.active_count.get() == 0 {
-            return false;
+    /// Returns the main feed, if the watchers of `feed` can move to it now.
+    fn merge_target(&self, feed: &Rc<Feed>) -> Option<Rc<Feed>> {
+        if !feed.synced.get() {
+            return None;
         }
-        let main = self.main.borrow().get(&feed.options).cloned();
-        let Some(main) = main else {
-            // A main feed that starts at a future revision would keep others from joining.
-            let starts_in_future = feed.next_revision.get() > feed.member_revision.get() + 1;
-            if !starts_in_future {
-                self.main.borrow_mut().insert(feed.options.clone(), Rc::clone(feed));
-            }
-            return false;
-        };
-
+        let main = self.main.borrow().get(&feed.options).cloned()?;
         // The watchers would miss the revisions that the main feed has delivered and this feed has not.
         let is_behind_main = feed.next_revision.get() < main.next_revision.get();
-        if Rc::ptr_eq(&main, feed) || is_behind_main {
+        if Rc::ptr_eq(&main, feed) || is_behind_main { None } else { Some(main) }
+    }
+
+    fn may_become_main(&self, feed: &Feed) -> bool {
+        if !feed.synced.get() || self.main.borrow().contains_key(&feed.options) {
             return false;
         }
-
-        for watcher in feed.active_watchers() {
-            watcher.next_revision.set(watcher.next_revision.get().max(feed.next_revision.get()));
-            main.add_watcher(watcher);
-        }
-        feed.watchers.take();
-        true
+        // A main feed that starts at a future revision would keep others from joining.
+        let starts_in_future = feed.next_revision.get() > feed.member_revision.get() + 1;
+        !starts_in_future
     }
 }
 
@@ -498,6 +499,19 @@ impl Feed {
         *watcher.feed.borrow_mut() = Rc::downgrade(self);
         self.active_count.set(self.active_count.get() + 1);
         self.watchers.borrow_mut().push(watcher);
+    }
+
+    fn move_watchers_to(self: &Rc<Self>, main: &Rc<Self>) {
+        for watcher in self.active_watchers() {
+            watcher.next_revision.set(self.next_revision_for(&watcher));
+            main.add_watcher(watcher);
+        }
+        self.watchers.take();
+    }
+
+    /// Returns the first revision that a watcher of this feed still needs.
+    fn next_revision_for(&self, watcher: &Watcher) -> i64 {
+        watcher.next_revision.get().max(self.next_revision.get())
     }
 
     fn delivers_to(self: &Rc<Self>, watcher: &Watcher) -> bool {
@@ -529,8 +543,7 @@ impl Feed {
         self.request_progress();
         // The sender lives as long as this feed.
         let _ = progress.changed().await;
-        let (_, revision) = *progress.borrow();
-        revision
+        *progress.borrow()
     }
 }
 

@@ -23,7 +23,7 @@ use tokio::{
 use super::{
     http1, http2,
     pings::{ActiveCalls, Monitored},
-    resumed::Resumed,
+    prefixed::Prefixed,
     shutdown::ShutdownSignal,
 };
 use crate::{
@@ -134,8 +134,7 @@ async fn serve(
     shutdown: ShutdownSignal,
 ) -> Ended {
     let (first, is_http2) = Box::pin(tokio::time::timeout(settings.header_timeout, first_bytes(&mut stream))).await??;
-    // `Resumed` returns the bytes in `first` again, so the HTTP server reads the connection from its start.
-    let stream = Resumed { first, stream };
+    let stream = Prefixed { prefix: first, stream };
     // All streams share this count, for the limit on watchers per connection.
     let watcher_count = WatcherCount::default();
     let handler_with_extensions = move |mut request: Request<Incoming>| {

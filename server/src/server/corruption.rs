@@ -51,12 +51,11 @@ pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
     tracing::info!(?result, revision = revision.0, "compared the key space with the other members");
     let local = handle.status().member;
     match result {
-        Decision::Same => {
+        Decision::AllAgree => {
             tracing::info!("initial corruption checking passed; no corruption");
             Ok(())
         }
-        // Some voters could not be compared, and the rest do not differ.
-        Decision::Partly | Decision::TooFew => Ok(()),
+        Decision::MajorityAgrees | Decision::TooFewCompared => Ok(()),
         Decision::Corrupt(members) if !members.contains(&local) => Ok(()),
         Decision::Corrupt(_) | Decision::NoMajority => Err(Failure {
             code: EXIT_IDENTITY,
@@ -91,8 +90,8 @@ async fn check_periodically(handle: Handle, tls: Arc<Dialer>, interval: Duration
             continue;
         }
 
-        let is_finished = compare_members(&handle, &tls, CURRENT_REVISION, &mut non_voter_check).await;
-        if is_finished {
+        let is_conclusive = compare_members(&handle, &tls, CURRENT_REVISION, &mut non_voter_check).await;
+        if is_conclusive {
             tracing::info!("finished peer corruption check");
         }
     }
@@ -110,8 +109,8 @@ async fn check_compactions(handle: Handle, tls: Arc<Dialer>, interval: Duration)
             continue;
         }
 
-        let is_finished = compare_members(&handle, &tls, compacted, &mut non_voter_check).await;
-        if is_finished {
+        let is_conclusive = compare_members(&handle, &tls, compacted, &mut non_voter_check).await;
+        if is_conclusive {
             tracing::info!(revision = compacted.0, "finished compaction hash check");
             checked = compacted;
         }
@@ -145,8 +144,8 @@ async fn compare_members(
     }
 
     let corrupt = match result {
-        Decision::Same => return true,
-        Decision::Partly | Decision::TooFew => {
+        Decision::AllAgree => return true,
+        Decision::MajorityAgrees | Decision::TooFewCompared => {
             tracing::warn!(revision = revision.0, "not all members could be compared");
             return false;
         }

@@ -260,7 +260,7 @@ impl Threads<'_> {
                         // `serve_on_this_thread` attached the connection's `Backlog` to the request. Recording there
                         // how much the client reads keeps the connection from being closed as stalled.
                         let backlog = request.extensions().get().cloned().unwrap_or_default();
-                        handler(request).map(move |response| response.map(|body| body.with_progress(backlog)))
+                        handler(request).map(move |response| response.map(|body| body.record_reads_in(backlog)))
                     }
                 };
                 let limits = Arc::clone(&limits);

@@ -17,7 +17,7 @@ use super::{
     coalesce::BufferedConnection,
     connection::{Ended, Handler, Settings},
     parking,
-    resumed::Resumed,
+    prefixed::Prefixed,
     shutdown::{ShutdownSignal, poll_until_closed},
 };
 use crate::{
@@ -25,9 +25,18 @@ use crate::{
     transport::Incoming,
 };
 
+enum Phase {
+    /// hyper is answering requests.
+    Requests,
+    /// The last request was answered, and the stream is being closed.
+    Closing,
+    /// The last request opened a WebSocket, so the stream stays open. Holds the pipe to the WebSocket task.
+    Upgraded(DuplexStream),
+}
+
 /// Serves HTTP/1 requests. Then closes the connection, unless the last request upgraded it to a WebSocket.
 pub(super) async fn serve<S>(
-    stream: Resumed<S>,
+    stream: Prefixed<S>,
     handler: Handler<'_>,
     settings: &Settings,
     shutdown: ShutdownSignal,
@@ -46,32 +55,25 @@ where
     let stream = BufferedConnection::new(stream);
     let mut connection = parking::Connection::new(stream.clone(), &respond, settings);
 
-    // `serve_then_close` is polled many times, and keeps its state in these three variables.
     let mut stream_to_close = stream.clone();
-    // Set after the last request. Closing the stream may take further polls, which must not poll hyper again.
-    let mut requests_done = false;
-    // The pipe from `upgrade`, if the last request left one. The stream then stays open for the relay.
-    let mut upgraded = None;
-    let serve_then_close =
-        |connection: &mut parking::Connection<'_, Resumed<S>>, cx: &mut Context<'_>| -> Poll<Ended> {
-            if !requests_done {
-                ready!(connection.poll_requests(cx))?;
-                requests_done = true;
-                upgraded = upgrade.take();
+    let mut phase = Phase::Requests;
+    let advance = |connection: &mut parking::Connection<'_, Prefixed<S>>, cx: &mut Context<'_>| -> Poll<Ended> {
+        loop {
+            match phase {
+                Phase::Requests => {
+                    ready!(connection.poll_requests(cx))?;
+                    phase = upgrade.take().map_or(Phase::Closing, Phase::Upgraded);
+                }
+                Phase::Closing => return Pin::new(&mut stream_to_close).poll_shutdown(cx).map_err(Into::into),
+                Phase::Upgraded(_) => return Poll::Ready(Ok(())),
             }
-            if upgraded.is_some() {
-                Poll::Ready(Ok(()))
-            } else {
-                Pin::new(&mut stream_to_close).poll_shutdown(cx).map_err(Into::into)
-            }
-        };
-    // This sends the buffered output after each poll, and calls `finish` when the server starts to shut down.
-    poll_until_closed(&mut connection, serve_then_close, parking::Connection::finish, &stream, shutdown.clone())
-        .await?;
+        }
+    };
+    poll_until_closed(&mut connection, advance, parking::Connection::begin_shutdown, &stream, shutdown.clone()).await?;
 
-    if let Some(upgraded) = upgraded {
-        // `stop_hyper` returns the bytes that were read beyond the last request. They belong to the WebSocket.
-        Box::pin(relay(&stream, &connection.stop_hyper(), upgraded, shutdown)).await?;
+    if let Phase::Upgraded(pipe) = phase {
+        let unparsed_input = connection.stop_hyper();
+        Box::pin(relay(&stream, &unparsed_input, pipe, shutdown)).await?;
     }
     Ok(())
 }

@@ -23,7 +23,7 @@ use super::{
     coalesce::BufferedConnection,
     connection::{Ended, Settings},
     pings::{ActiveCalls, Monitored},
-    resumed::Resumed,
+    prefixed::Prefixed,
     shutdown::{ShutdownSignal, poll_until_closed},
 };
 use crate::transport::{Body, Incoming};
@@ -33,7 +33,7 @@ const SEND_BUFFER: usize = 128 * 1024;
 
 /// Serves the connection with `conclave-http2`, which runs all calls in the connection's task.
 pub(super) async fn serve<S, R>(
-    stream: Monitored<Resumed<S>>,
+    stream: Monitored<Prefixed<S>>,
     calls: ActiveCalls,
     handler: impl Fn(Request<Incoming>) -> R,
     settings: Settings,
@@ -59,7 +59,7 @@ where
 
 /// Serves the connection with hyper, which spawns a task for each call.
 pub(super) async fn serve_with_hyper<S, R>(
-    stream: Monitored<Resumed<S>>,
+    stream: Monitored<Prefixed<S>>,
     calls: ActiveCalls,
     handler: impl Fn(Request<Incoming>) -> R,
     settings: Settings,

@@ -1,22 +1,24 @@
-//! Starts the `peer` module from the configuration and data directory, and waits for other members on a first start.
+//! Follows this member's membership of its cluster, from joining to removal.
 //!
-//! A new data directory may stand in for a wiped one, whose votes and acknowledgements are lost. So each directory has
-//! a random *incarnation*, which the other members record in the handshake. The *gate* (`node::peers::admission`)
-//! collects their replies, and decides whether a first start may run Raft.
+//! 1. [`join`] obtains an ID from an existing cluster, if this member was added to one.
+//! 2. [`connect`] starts the connections to the other members, and [`persist_addresses`] saves their addresses.
+//! 3. [`wait_until_expelled`] completes when they no longer accept this member.
+//!
+//! An *incarnation* is a random number that identifies a data directory. Members record each other's, to recognize one
+//! that has lost its directory, and with it its votes.
 
 use std::{sync::Arc, time::Duration};
 
 use conclave_net::{
-    initial_cluster::{InitialClusterError, same_urls, url_mismatch},
+    initial_cluster::same_urls,
     tls::{self, Dialer},
     url::Endpoint,
 };
 use conclave_node::{
-    datadir::{has_member, save_members},
-    peers::{admission::HandshakeStatus, bootstrap::GRACE_PERIOD, handshake::LocalIdentity, membership::MemberList},
+    datadir::save_members,
+    peers::{admission::HandshakeStatus, handshake::LocalIdentity, membership::MemberList},
     startup::{
         Opening, Prepared,
-        bootstrap::StartRole,
         join::{Claim, JoinRequest, JoinResponse},
     },
 };
@@ -30,72 +32,19 @@ use tokio::sync::watch;
 
 use super::{StopSignals, causes};
 use crate::{
-    config::{Config, Discovery, Mode},
-    discovery,
+    config::{Config, Mode},
     listener::ListenSocket,
     peer::{self, Peers, PeersConfig, Timing},
 };
 
-/// How often a first start logs the members that it is waiting for.
-const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
-
-/// How often a waiting first start checks whether it may continue.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Delay between join attempts: about one election. Failed lookups of this member's URLs use the same delay.
+/// Delay between join attempts: about one election.
 const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// etcd's delay between a member's removal and its exit.
 const REMOVAL_EXIT_DELAY: Duration = Duration::from_secs(1);
 
-/// Discovers the initial members if discovery is configured and the data directory holds no member. Returns `None` if a
-/// signal arrives first.
-pub(super) async fn discover(mut config: Config, stop_signals: &mut StopSignals) -> Result<Option<Config>, Failure> {
-    if has_member(&config.data_dir) {
-        return Ok(Some(config));
-    }
-    let Some(discovery) = config.discovery.take() else {
-        tokio::select! {
-            checked = check_own_urls(&config) => checked.map_err(String::from)?,
-            _ = stop_signals.next() => return Ok(None),
-        }
-        return Ok(Some(config));
-    };
-
-    let found = tokio::select! {
-        found = discovery::members(&config, &discovery) => found?,
-        signal = stop_signals.next() => {
-            tracing::info!(signal, "stopping before the members of the new cluster were found");
-            return Ok(None);
-        }
-    };
-    config.initial_cluster = Ok(found);
-    if let Discovery::Registry(registry) = discovery {
-        config.initial_cluster_token = registry.token;
-    }
-    Ok(Some(config))
-}
-
-/// Checks that this member's entry in `--initial-cluster` resolves to the advertised addresses. A name may appear in DNS only after
-/// the member has started, so failed lookups are repeated for 30 seconds, as in etcd.
-async fn check_own_urls(config: &Config) -> Result<(), InitialClusterError> {
-    // An invalid `--initial-cluster` is reported later, where start-up needs the list.
-    let Ok(members) = &config.initial_cluster else { return Ok(()) };
-    let listed = sorted_urls(&members[&config.name]);
-    let advertised = sorted_urls(&config.advertise_peer);
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
-    loop {
-        match same_urls(&listed, &advertised) {
-            Ok(true) => return Ok(()),
-            Ok(false) => return Err(url_mismatch(&config.name, &listed, &advertised)),
-            Err(error) if tokio::time::Instant::now() >= deadline => return Err(error),
-            Err(error) => tracing::warn!(error = error.to_string(), "failed to resolve URL Host"),
-        }
-        tokio::time::sleep(JOIN_RETRY_DELAY).await;
-    }
-}
-
 /// Starts the connections to other members. Their addresses come from the stored member table and, if this member has
-/// just joined, from the newer list in the join response (`PeersConfig::named`).
-pub(super) fn start(
+/// just joined, from the newer list in the join response.
+pub(super) fn connect(
     config: &Config,
     listeners: Vec<(ListenSocket, Option<Arc<tls::Server>>)>,
     tls: Arc<Dialer>,
@@ -113,8 +62,14 @@ pub(super) fn start(
     let members = prepared.members();
     warn_of_ignored_peer_urls(config, identity.member, &members);
     let members = members.iter().map(Member::address).collect();
-    let config =
-        PeersConfig { identity: local, role: prepared.role(), members, named: prepared.members_at_join(), timing, tls };
+    let config = PeersConfig {
+        identity: local,
+        role: prepared.role(),
+        members,
+        members_at_join: prepared.members_at_join(),
+        timing,
+        tls,
+    };
     let known = prepared.known_peers()?;
     Peers::start(config, listeners, prepared.transport(), known).map_err(|error| super::thread_failed(error).into())
 }
@@ -139,106 +94,6 @@ fn warn_of_ignored_peer_urls(config: &Config, local_id: MemberId, members: &[Mem
     };
     let stored = local.peer_urls.join(",");
     tracing::warn!(stored, hint, "--initial-advertise-peer-urls differs from the stored URLs, which other members use");
-}
-
-/// Checks that a new data directory does not replace one that other members know. Returns false if a signal arrives
-/// first.
-///
-/// A first start with peers waits until they admit it. One that would create a cluster of one has no peers to ask. But
-/// the cluster may have grown before this member lost its data, and those members would still dial it. So it listens
-/// for them during `--bootstrap-delay`. Any other start continues at once.
-pub(super) async fn check_first_start(
-    prepared: &Prepared,
-    peers: &Peers,
-    stop_signals: &mut StopSignals,
-) -> Result<bool, Failure> {
-    if prepared.needs_handshake() {
-        return wait_for_admission(prepared.role(), peers, stop_signals).await;
-    }
-
-    // Only a start that would create a cluster of one has a delay.
-    let Some(delay) = prepared.bootstrap_delay().filter(|delay| !delay.is_zero()) else { return Ok(true) };
-    tracing::info!(?delay, "listening for members of an existing cluster before creating a new one");
-    tokio::select! {
-        biased;
-        failure = wait_until_expelled(peers) => return Err(failure),
-        signal = stop_signals.next() => {
-            tracing::info!(signal, "stopping before the first start was finished");
-            return Ok(false);
-        }
-        () = tokio::time::sleep(delay) => {}
-    }
-
-    // An objection is a refused handshake with a member that has data, which shows that the cluster exists.
-    let began_empty = prepared.identity().origin.is_none();
-    if began_empty && let Some(objection) = peers.gate().objection() {
-        return Err(causes::cluster_exists(&objection));
-    }
-    // A new cluster of one has no peers, so any member that connected during the delay also proves that the cluster
-    // exists. Such a member causes no objection if the connection back to it failed, or if it never met the old
-    // directory.
-    if let Some(peer) = prepared.former_peer() {
-        return Err(causes::rejected(format!(
-            "cannot create a new cluster: member {:x} of an existing cluster with the same ID connected, so this member \
-             has lost its data directory. Remove it from that cluster and add it again with an empty directory",
-            peer.0
-        )));
-    }
-    Ok(true)
-}
-
-/// Waits until enough initial members have admitted this one. Returns false if a signal arrives first.
-async fn wait_for_admission(role: StartRole, peers: &Peers, stop_signals: &mut StopSignals) -> Result<bool, Failure> {
-    let mut handshake = peers.handshake_status();
-    let started = tokio::time::Instant::now();
-    let mut next_log = WAITING_LOG_INTERVAL;
-    loop {
-        let absent: Vec<_> = match &*handshake.borrow_and_update() {
-            HandshakeStatus::All => Vec::new(),
-            HandshakeStatus::Emptied { by, known } => return Err(causes::emptied(by.0, *known)),
-            HandshakeStatus::Removed { by } => return Err(causes::removed(peers.member(), *by)),
-            HandshakeStatus::Waiting(members) => members.iter().map(|member| format!("{:x}", member.0)).collect(),
-        };
-        if role == StartRole::Initial
-            && let Some(objection) = peers.gate().objection()
-        {
-            return Err(causes::cluster_exists(&objection));
-        }
-
-        let members = absent.join(",");
-        let waited = started.elapsed();
-        let may_start = peers
-            .gate()
-            .try_start(waited)
-            .map_err(|error| format!("cannot write known-peers in the data directory: {error}"))?;
-        if may_start {
-            // `GRACE_PERIOD` is how long a first start waits for all initial members.
-            if !absent.is_empty() && waited >= GRACE_PERIOD {
-                tracing::info!(members, "starting without some initial members; they can join later");
-            }
-            return Ok(true);
-        }
-
-        if waited >= next_log {
-            next_log = waited + WAITING_LOG_INTERVAL;
-            let hint = "start them; if they were removed, start this member with --initial-cluster-state=existing";
-            tracing::info!(members, hint, "first start is waiting for more initial members");
-            for member in peers.gate().unidentified() {
-                let member = format_args!("{:x}", member.0);
-                let hint = "it may hold the cluster's data; correct the connection error, or stop that member";
-                tracing::warn!(%member, hint, "first start is waiting for a member that answers but fails the handshake");
-            }
-        }
-
-        tokio::select! {
-            changed = handshake.changed() => changed.map_err(|_| "the peer thread has stopped".to_owned())?,
-            signal = stop_signals.next() => {
-                tracing::info!(signal, "stopping during the first start");
-                return Ok(false);
-            }
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-        }
-    }
 }
 
 /// Completes when a peer reports that this member was removed or has a different incarnation.
@@ -311,11 +166,10 @@ pub(super) async fn join(
     let mut own_urls = sorted_urls(&config.advertise_peer);
     let seed_urls = join_urls(config)?;
     let mut logged_reason = String::new();
-    // Selects the seed URL, so that requests move on to the next member only after a failure.
-    let mut failures = 0_usize;
+    let mut seed_index = 0_usize;
     while let Some(claim) = opening.claim() {
-        let url = &seed_urls[failures % seed_urls.len()];
-        let (cluster, claimed) = match claim {
+        let url = &seed_urls[seed_index];
+        let (own_cluster, claimed) = match claim {
             Claim::Unknown => (None, None),
             Claim::Known { cluster, member, incarnation } => (Some(cluster), Some((member, incarnation))),
         };
@@ -328,7 +182,7 @@ pub(super) async fn join(
             }
         };
 
-        if let (Some(own_cluster), Ok((their_cluster, _))) = (cluster, &response) {
+        if let (Some(own_cluster), Ok((their_cluster, _))) = (own_cluster, &response) {
             check_same_cluster(own_cluster, *their_cluster, url)?;
         }
         let reason = match response {
@@ -358,7 +212,7 @@ pub(super) async fn join(
             Err(reason) => reason,
         };
 
-        failures += 1;
+        seed_index = (seed_index + 1) % seed_urls.len();
         if reason != logged_reason {
             tracing::warn!(target: "conclave", reason, "waiting to join the cluster");
             logged_reason = reason;
@@ -378,7 +232,7 @@ fn check_same_cluster(own: ClusterId, theirs: ClusterId, url: &str) -> Result<()
     )))
 }
 
-fn sorted_urls(urls: &[Endpoint]) -> Vec<String> {
+pub(super) fn sorted_urls(urls: &[Endpoint]) -> Vec<String> {
     let mut urls: Vec<_> = urls.iter().map(Endpoint::to_string).collect();
     urls.sort_unstable();
     urls

@@ -27,10 +27,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::{
     coalesce::BufferedConnection,
     connection::{Ended, Handler, PendingResponse, Settings},
-    resumed::Resumed,
+    prefixed::Prefixed,
 };
 use crate::transport::{Body, Incoming};
 
+/// hyper sends a response only after it has read a request, so this one replaces the parked request.
 const STAND_IN: &[u8] = b"GET / HTTP/1.1\r\n\r\n";
 /// The stand-in during a shutdown. It makes hyper close the connection after the response.
 const LAST_STAND_IN: &[u8] = b"GET / HTTP/1.1\r\nConnection: close\r\n\r\n";
@@ -98,7 +99,7 @@ impl hyper::service::Service<Request<hyper::body::Incoming>> for Responder<'_> {
     }
 }
 
-type Hyper<'a, S> = http1::Connection<TokioIo<Resumed<BufferedConnection<S>>>, Responder<'a>>;
+type Hyper<'a, S> = http1::Connection<TokioIo<Prefixed<BufferedConnection<S>>>, Responder<'a>>;
 
 pub(super) struct Connection<'a, S> {
     stream: BufferedConnection<S>,
@@ -121,17 +122,13 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + 'static> Connection<'a, S> {
 
     /// Serves requests until the last one is answered. Leaves the stream open.
     pub(super) fn poll_requests(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
-        if self.hyper.is_none() {
-            // The connection is parked, so poll the query without hyper.
+        let is_parked = self.hyper.is_none();
+        if is_parked {
             self.stream.release_buffer();
-            self.check_client(cx)?;
+            self.fail_if_client_closed(cx)?;
             let response = ready!(self.responder.query.poll_response(cx));
 
-            // Store the response as a finished query, which hyper picks up when it handles the stand-in.
-            self.responder.query.start(Box::pin(ready(response)));
-            let stand_in = if self.is_closing { LAST_STAND_IN } else { STAND_IN };
-            let unread = std::mem::take(&mut self.unread);
-            self.start_hyper([stand_in, &unread[..]].concat().into());
+            self.unpark(response);
         }
 
         if let Some(hyper) = &mut self.hyper
@@ -149,8 +146,17 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + 'static> Connection<'a, S> {
         Poll::Pending
     }
 
+    /// Starts hyper again, to send the parked query's `response`.
+    fn unpark(&mut self, response: Response<Body>) {
+        // Store the response as a finished query, which hyper picks up when it handles the stand-in.
+        self.responder.query.start(Box::pin(ready(response)));
+        let stand_in = if self.is_closing { LAST_STAND_IN } else { STAND_IN };
+        let unread = std::mem::take(&mut self.unread);
+        self.start_hyper([stand_in, &unread[..]].concat().into());
+    }
+
     /// Ends the connection after the current request.
-    pub(super) fn finish(&mut self) {
+    pub(super) fn begin_shutdown(&mut self) {
         self.is_closing = true;
         if let Some(hyper) = &mut self.hyper {
             Pin::new(&mut **hyper).graceful_shutdown();
@@ -163,19 +169,19 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + 'static> Connection<'a, S> {
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(self.settings.header_timeout);
         builder.max_buf_size(max_bytes).title_case_headers(true);
-        let stream = TokioIo::new(Resumed { first, stream: self.stream.clone() });
+        let stream = TokioIo::new(Prefixed { prefix: first, stream: self.stream.clone() });
         self.hyper = Some(Box::new(builder.serve_connection(stream, self.responder.clone())));
     }
 
-    /// Returns the input that was read but not parsed.
+    /// Drops hyper, and returns the input that it has not parsed.
     pub(super) fn stop_hyper(&mut self) -> Vec<u8> {
         let Some(hyper) = self.hyper.take() else { return Vec::new() };
         let parts = hyper.into_parts();
-        [&parts.read_buf[..], &parts.io.inner().first[..]].concat()
+        [&parts.read_buf[..], &parts.io.inner().prefix[..]].concat()
     }
 
     /// Fails if the client has closed the connection. Like hyper, it stops reading once a further request has begun.
-    fn check_client(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+    fn fail_if_client_closed(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let mut byte = [0];
         let mut input = ReadBuf::new(&mut byte);
         if !self.unread.is_empty() {

@@ -71,9 +71,9 @@ pub(super) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-fn start_log(debug: bool) -> Result<(), String> {
+fn start_log(level: tracing::Level) -> Result<(), String> {
     logging::start(&LogConfig {
-        level: if debug { tracing::Level::DEBUG } else { tracing::Level::INFO },
+        level,
         json: true,
         outputs: vec![LogOutput::Stderr],
         rotation: None,
@@ -86,12 +86,12 @@ fn start_log(debug: bool) -> Result<(), String> {
 
 fn gateway(flags: &GatewayFlags) -> Result<(), String> {
     let MainRuntime { runtime, mut stop_signals } = MainRuntime::new().map_err(|failure| failure.text)?;
-    start_log(/* debug */ false)?;
+    start_log(tracing::Level::INFO)?;
     let listener = listen(&flags.listen_addr)?;
     let limits = descriptors::proxy_limits();
 
     runtime.block_on(LocalSet::new().run_until(async {
-        let member_urls = members(&flags.discover, /* tls */ false).await?;
+        let member_urls = members(&flags.discover, "http").await?;
         let Discover { discovery_srv, insecure_discovery, .. } = &flags.discover;
         let member_urls = if discovery_srv.is_empty() || *insecure_discovery {
             member_urls
@@ -136,10 +136,10 @@ fn listen(address: &str) -> Result<TcpListener, String> {
     socket::bind_network(&Url::parse(&format!("http://{address}"))?, "listen-addr", /* reuse_port */ false)
 }
 
-/// Returns the members' priorities and URLs. `tls` applies to endpoints without a scheme.
+/// Returns the members' priorities and URLs.
 ///
 /// A priority comes from an SRV record, and the lowest is tried first. All of `--endpoints` have priority 0.
-async fn members(discover: &Discover, tls: bool) -> Result<Vec<(u16, Url)>, String> {
+async fn members(discover: &Discover, default_scheme: &str) -> Result<Vec<(u16, Url)>, String> {
     let Discover { endpoints, discovery_srv, discovery_srv_name, insecure_discovery } = discover;
     if !discovery_srv.is_empty() {
         let mut member_urls = conclave_net::dns::for_clients(discovery_srv, discovery_srv_name).await?;
@@ -154,8 +154,7 @@ async fn members(discover: &Discover, tls: bool) -> Result<Vec<(u16, Url)>, Stri
     }
 
     let url = |text: &String| {
-        let scheme = if tls { "https" } else { "http" };
-        let text = if text.contains("://") { text.clone() } else { format!("{scheme}://{text}") };
+        let text = if text.contains("://") { text.clone() } else { format!("{default_scheme}://{text}") };
         let port_is_missing = text.rsplit(':').next().is_none_or(|port| port.parse::<u16>().is_err());
         Url::parse(&if port_is_missing { format!("{text}:2379") } else { text }).map(|url| (0, url))
     };
@@ -168,7 +167,7 @@ async fn verified_members(
     domain: &str,
     ca_file: &Path,
 ) -> Result<Vec<(u16, Url)>, String> {
-    let policy = trust_policy(ca_file, "--trusted-ca-file", /* skip_verify */ false);
+    let policy = trust_policy(ca_file, "--trusted-ca-file");
     let tls = TlsConnector::from(Arc::new(tls::client_config(&TlsFlags::default(), &policy, None)?));
     let name = ServerName::try_from(domain.to_owned()).map_err(|error| format!("{domain}: {error}"))?;
 
@@ -187,14 +186,8 @@ async fn verified_members(
     if verified.is_empty() { Err("no endpoints found".to_owned()) } else { Ok(verified) }
 }
 
-fn trust_policy(ca_file: &Path, flag: &str, skip_verify: bool) -> TrustPolicy {
-    if skip_verify {
-        TrustPolicy::Any
-    } else if ca_file.as_os_str().is_empty() {
-        TrustPolicy::System
-    } else {
-        TrustPolicy::File(tls::File::new(flag, ca_file))
-    }
+fn trust_policy(ca_file: &Path, flag: &str) -> TrustPolicy {
+    if ca_file.as_os_str().is_empty() { TrustPolicy::System } else { TrustPolicy::File(tls::File::new(flag, ca_file)) }
 }
 
 /// Rejects endpoints that resolve to the listener, which would relay in an endless loop.
@@ -217,7 +210,7 @@ async fn reject_self_loop(listener: &TcpListener, member_urls: &[(u16, Url)]) ->
 
 fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
     let MainRuntime { runtime, mut stop_signals } = MainRuntime::new().map_err(|failure| failure.text)?;
-    start_log(flags.debug)?;
+    start_log(if flags.debug { tracing::Level::DEBUG } else { tracing::Level::INFO })?;
     for (name, is_set) in [
         ("endpoints-auto-sync-interval", !flags.others.endpoints_auto_sync_interval.is_zero()),
         ("experimental-enable-grpc-logging", flags.others.experimental_enable_grpc_logging),
@@ -232,7 +225,8 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
     let limits = descriptors::proxy_limits();
     runtime.block_on(LocalSet::new().run_until(async {
         let tls = member_tls(flags)?;
-        let member_urls = members(&flags.discover, tls.is_some()).await?;
+        let default_scheme = if tls.is_some() { "https" } else { "http" };
+        let member_urls = members(&flags.discover, default_scheme).await?;
         let pings = Some(flags.pings.dial_keepalive_time).filter(|interval| !interval.is_zero());
         let pings = pings.map(|interval| Pings {
             interval,
@@ -252,10 +246,9 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
 
         let (stop, shutdown) = watch::channel(false);
         let mut servers = tokio::task::JoinSet::new();
-        // Only the first listener serves gRPC: the second, for metrics, may not check client certificates.
-        for (listener, serves_grpc) in listeners.into_iter().zip([true, false]) {
+        for (role, listener) in listeners {
             let proxy = Rc::clone(&proxy);
-            let new_responder = move || responder(&proxy, serves_grpc);
+            let new_responder = move || responder(&proxy, role);
             servers.spawn_local(serve_on_this_thread(
                 listener,
                 settings(flags),
@@ -281,12 +274,19 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
     }))
 }
 
-/// Binds the port for clients, followed by that for metrics if there is one.
-fn grpc_proxy_ports(flags: &ProxyFlags) -> Result<Vec<Port>, String> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PortRole {
+    Client,
+    /// Serves no gRPC, because this port can be configured without the check of client certificates.
+    Metrics,
+}
+
+/// Binds the port for clients, and that for metrics if there is one.
+fn grpc_proxy_ports(flags: &ProxyFlags) -> Result<Vec<(PortRole, Port)>, String> {
     let socket = ListenSocket::Tcp(listen(&flags.listen_addr)?);
     let clients = Port { socket, tls: client_tls(flags)?, tls_optional: false };
     if flags.metrics_addr.is_empty() {
-        return Ok(vec![clients]);
+        return Ok(vec![(PortRole::Client, clients)]);
     }
 
     let endpoint = Endpoint::parse(&flags.metrics_addr)?;
@@ -296,18 +296,18 @@ fn grpc_proxy_ports(flags: &ProxyFlags) -> Result<Vec<Port>, String> {
     let tls = if endpoint.tls() { clients.tls.clone() } else { None };
     let metrics =
         Port { socket: socket::bind(&endpoint, "metrics-addr", /* reuse_port */ false)?, tls, tls_optional: false };
-    Ok(vec![clients, metrics])
+    Ok(vec![(PortRole::Client, clients), (PortRole::Metrics, metrics)])
 }
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>>>>;
 
 /// Handles the requests of one connection.
-fn responder(proxy: &Rc<Proxy>, serves_grpc: bool) -> impl Fn(Request<Incoming>) -> ResponseFuture + Unpin + use<> {
+fn responder(proxy: &Rc<Proxy>, role: PortRole) -> impl Fn(Request<Incoming>) -> ResponseFuture + Unpin + use<> {
     let proxy = Rc::clone(proxy);
     let highest_seen_revision = HighestRevision::default();
     move |request| {
         let proxy = Rc::clone(&proxy);
-        if serves_grpc && for_grpc(&request) {
+        if role == PortRole::Client && for_grpc(&request) {
             return Box::pin(proxy.call(request, highest_seen_revision.clone()));
         }
         Box::pin(async move { proxy.page(request.method(), request.uri().path()).await })
@@ -392,6 +392,10 @@ fn member_tls(flags: &ProxyFlags) -> Result<Option<ClientConfig>, String> {
     if cert.is_none() && member_flags.cacert.as_os_str().is_empty() && !member_flags.insecure_skip_tls_verify {
         return Ok(None);
     }
-    let policy = trust_policy(&member_flags.cacert, "--cacert", member_flags.insecure_skip_tls_verify);
+    let policy = if member_flags.insecure_skip_tls_verify {
+        TrustPolicy::Any
+    } else {
+        trust_policy(&member_flags.cacert, "--cacert")
+    };
     Ok(Some(tls::client_config(&TlsFlags::default(), &policy, cert.as_ref())?))
 }

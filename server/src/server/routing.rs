@@ -58,13 +58,11 @@ impl Service {
         match &self.gateway {
             Some(gateway) if gateway::is_path(request.uri().path()) => {
                 let (parts, body) = request.into_parts();
-                // `serve` runs the call only if the HTTP access rules allow it, and adds the CORS headers.
-                Box::pin(self.http.access().serve(&parts, gateway.call(&parts, body))).await
+                Box::pin(self.http.access().serve_if_allowed(&parts, gateway.call(&parts, body))).await
             }
-            // `with_progress` records in the backlog how much of the page the client has read.
             _ => Box::pin(self.serve_page(request))
                 .await
-                .map(|body| body.with_progress(connection_state.backlog().clone())),
+                .map(|body| body.record_reads_in(connection_state.backlog().clone())),
         }
     }
 

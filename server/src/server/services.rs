@@ -6,8 +6,6 @@
 //!
 //! An *API thread* serves etcd's clients. A *front-end thread* serves the service registry over xDS, Consul's HTTP API
 //! or DNS.
-//!
-//! [`memory_budget`] and [`node_config`] run earlier, to open the *node*: the member's Raft, log and store.
 
 use std::{rc::Rc, sync::Arc};
 
@@ -15,146 +13,21 @@ use conclave_api::{
     Admission, Api, Audit, Busy, Common, Gate, Inspector, Jwt, Limits, Method, Passwords, Readers, Signals, ZnodeRules,
     traces::Traces, waiter_permits,
 };
-use conclave_net::{
-    tls::{Certificates, Dialer},
-    url::Endpoint,
-};
+use conclave_net::tls::{Certificates, Dialer};
 use conclave_node::{
     handle::Handle,
-    maintenance::{history::ReclaimThrottle, integrity::IntegrityOptions},
     metrics::{AuditCounters, Calls, CheckCounters},
-    stages::reclaim::KeepLog,
-    startup::{InitialMember, Mode, NodeConfig},
 };
 use conclave_registry::Registry;
-use conclave_replica::{
-    host::Host, housekeeping::compactor::AutoCompaction, raft::driver::Elections, throttle::ThrottleRates,
-};
-use conclave_state::{
-    memory::{Budget, Pool},
-    watch::MaxWatchers,
-};
-use conclave_storage::{
-    engine::EngineOptions,
-    types::{ClusterId, MemberId},
-};
+use conclave_state::memory::Budget;
 
 use super::{front_ends, logging, routing::Service, thread_failed, worker::MakeService, zookeeper};
 use crate::{
-    config::{self, AuditConfig, Config, RaftLogConfig},
+    config::{AuditConfig, Config},
     console::{Console, ConsoleSettings},
     gateway::{Gateway, Routes},
     http::{Access, Checks, EndpointSet, Http, MethodLabels, Shared, StatusProbe},
 };
-
-/// Creates the memory budget that the node and the services share.
-pub(super) fn memory_budget(config: &Config) -> Budget {
-    let total = config
-        .limits
-        .client_memory_bytes
-        .unwrap_or_else(|| conclave_state::memory::default_budget(config.block_cache_bytes));
-    tracing::info!(max_client_memory_bytes = total, "set the memory budget for clients");
-    Budget::new(total, config.limits.incomplete_bytes, config.limits.reply_bytes)
-}
-
-/// Derives the node's configuration.
-pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
-    let url_strings = |urls: &[Endpoint]| urls.iter().map(Endpoint::to_string).collect();
-    let client_urls = config.advertise_client.iter().map(Endpoint::to_string).collect();
-    NodeConfig {
-        data_dir: config.data_dir.clone(),
-        log_dir: config.log_dir.clone(),
-        unsafe_no_sync: config.forced.no_sync,
-        name: config.name.clone(),
-        client_urls,
-        mode: mode(&config.mode),
-        initial: config.initial_cluster.clone().map(|members| {
-            members
-                .iter()
-                .map(|(name, urls)| InitialMember { name: name.clone(), peer_urls: url_strings(urls) })
-                .collect()
-        }),
-        token: config.initial_cluster_token.clone(),
-        join_grant: None,
-        bootstrap_delay: config.bootstrap_delay,
-        host: Host::default(),
-        engine: EngineOptions {
-            block_cache_bytes: config.block_cache_bytes,
-            memtable_bytes: config.memtable_bytes,
-            // -1 keeps all files open.
-            max_open_files: config.max_open_files.map_or(-1, |files| i32::try_from(files).expect("checked by config")),
-            format_guard: None,
-        },
-        log_segment_bytes: config.raft_log.segment_bytes,
-        // Reserve disk space in a file that is released when the disk is full.
-        hold_ballast: true,
-        keep_log: keep_log(config.raft_log),
-        reclaim_throttle: ReclaimThrottle {
-            batch: config.compaction.batch,
-            pause_ms: milliseconds(config.compaction.pause),
-        },
-        throttle: ThrottleRates {
-            recovery_bytes: config.throttle.recovery_bytes,
-            background_bytes: config.throttle.background_bytes,
-            expired_leases: config.throttle.expired_leases,
-            exempt_idle_backups: config.throttle.exempt_idle_backups,
-        },
-        integrity: IntegrityOptions { scrub: config.checks.scrub, heals: config.checks.heals },
-        watch_progress_interval_ms: milliseconds(config.watch_progress_interval),
-        memory: memory.clone(),
-        max_watchers: MaxWatchers {
-            total: config.limits.watchers,
-            per_connection: config.limits.watchers_per_connection,
-        },
-        heartbeat_ms: milliseconds(config.heartbeat),
-        election_ms: milliseconds(config.election_timeout),
-        max_request_bytes: config.max_request_bytes,
-        max_reply_bytes: memory.largest(Pool::Replies),
-        max_writes: config.limits.writes,
-        // A negative quota means unlimited.
-        quota_bytes: u64::try_from(config.quota_bytes).ok(),
-        auto_compaction: config.compaction.automatic.map(|mode| match mode {
-            config::AutoCompaction::Periodic(retention) => {
-                AutoCompaction::Periodic { retention_ms: milliseconds(retention) }
-            }
-            config::AutoCompaction::Revisions(retention) => AutoCompaction::Revisions { retention },
-        }),
-        token_ttl_ms: milliseconds(config.token_ttl),
-        downgrade_check_ms: milliseconds(config.downgrade_check),
-        elections: Elections { early: config.early_election, pre_vote: config.pre_vote },
-        slow_apply_ms: milliseconds(config.log.slow_apply),
-    }
-}
-
-fn mode(mode: &config::Mode) -> Mode {
-    match mode {
-        config::Mode::New => Mode::New,
-        config::Mode::Bootstrap => Mode::Bootstrap,
-        config::Mode::Existing | config::Mode::Join(_) => Mode::Join,
-        config::Mode::Resume { cluster, member } => Mode::Resume {
-            cluster: cluster.map(ClusterId),
-            member: member.map(MemberId),
-            missing_hint: "--resume requires an existing member: restore the directory, or remove the member from its \
-                 cluster and add a new one",
-        },
-    }
-}
-
-/// Decides how much of the Raft log is kept. An explicit `keep_entries` sets both the number of entries that are
-/// normally kept and the maximum that is kept for a lagging follower.
-fn keep_log(config: RaftLogConfig) -> KeepLog {
-    let KeepLog { entries, follower_entries, flush_entries, .. } = KeepLog::DEFAULT;
-    KeepLog {
-        entries: config.keep_entries.unwrap_or(entries),
-        follower_entries: config.keep_entries.unwrap_or(follower_entries),
-        bytes: config.keep_bytes,
-        flush_entries: config.flush_entries.unwrap_or(flush_entries),
-    }
-}
-
-fn milliseconds(duration: std::time::Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
 
 fn api_limits(config: &Config) -> Limits {
     Limits {
@@ -197,6 +70,15 @@ fn method_labels(method: &Method) -> MethodLabels {
     MethodLabels { service: method.service(), name: method.name(), shape: method.shape().label() }
 }
 
+/// A port that serves etcd's clients.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ApiPort {
+    /// Serves gRPC, and also HTTP unless that has a separate port.
+    Client,
+    /// Serves only HTTP: the JSON gateway, the console and pages such as `/health`.
+    SeparateHttp,
+}
+
 /// State shared by all workers.
 pub(super) struct Services {
     common: Common,
@@ -211,8 +93,7 @@ pub(super) struct Services {
     /// `None` with `--console=off`.
     console: Option<Arc<ConsoleSettings>>,
     http: Arc<Shared>,
-    /// The HTTP endpoints served on the client port.
-    endpoint_set: EndpointSet,
+    has_separate_http_port: bool,
 }
 
 impl Services {
@@ -247,9 +128,9 @@ impl Services {
             pools: vec![Arc::clone(&readers), passwords.pool()],
             certificates: Arc::clone(&certificates),
             admission: start_admission(config, audit_counters.as_ref())?,
-            audited: audit_counters,
+            audit_counters,
             zookeeper: Default::default(),
-            checked: (!config.health_checks.is_empty()).then(Arc::default),
+            check_counters: (!config.health_checks.is_empty()).then(Arc::default),
             registry: front_ends::registry(config, dialer)?,
             front_ends: front_ends::metrics(config),
         });
@@ -277,15 +158,14 @@ impl Services {
             registry: Arc::clone(&http.registry),
             certificates,
         };
-        // If HTTP has a port of its own, the client port serves only gRPC.
-        let endpoint_set = if config.listen_client_http.is_empty() { EndpointSet::Client } else { EndpointSet::Grpc };
+        let has_separate_http_port = !config.listen_client_http.is_empty();
         let routes = config.http.gateway.then(|| Arc::new(Routes::load()));
-        Ok(Self { common, calls, http_port_calls, front_end_calls, routes, console, http, endpoint_set })
+        Ok(Self { common, calls, http_port_calls, front_end_calls, routes, console, http, has_separate_http_port })
     }
 
     /// Returns the health check counters, if checks are enabled.
     pub(super) fn check_counters(&self) -> Option<Arc<CheckCounters>> {
-        self.http.checked.clone()
+        self.http.check_counters.clone()
     }
 
     pub(super) fn http(&self) -> &Shared {
@@ -309,22 +189,23 @@ impl Services {
 
     /// Returns gRPC and HTTP services, one per API thread.
     pub(super) fn for_clients(&self) -> Vec<MakeService> {
-        let serves_grpc = true;
-        self.calls.iter().map(|calls| self.api_service(calls, self.endpoint_set, serves_grpc)).collect()
+        self.calls.iter().map(|calls| self.api_service(calls, ApiPort::Client)).collect()
     }
 
     /// Returns the service for the separate HTTP port.
     pub(super) fn for_http(&self) -> Vec<MakeService> {
-        let serves_grpc = false;
-        vec![self.api_service(&self.http_port_calls, EndpointSet::Client, serves_grpc)]
+        vec![self.api_service(&self.http_port_calls, ApiPort::SeparateHttp)]
     }
 
-    /// Serves the JSON gateway if `endpoint_set` includes it, and gRPC if `serves_grpc` is set.
-    fn api_service(&self, calls: &Arc<Calls>, endpoint_set: EndpointSet, serves_grpc: bool) -> MakeService {
+    /// Returns the constructor of one thread's service for `port`.
+    fn api_service(&self, calls: &Arc<Calls>, port: ApiPort) -> MakeService {
+        let serves_grpc = port == ApiPort::Client;
+        let serves_http = port == ApiPort::SeparateHttp || !self.has_separate_http_port;
+        let endpoint_set = if serves_http { EndpointSet::Client } else { EndpointSet::Grpc };
+
         let common = self.common.clone();
         let calls = Arc::clone(calls);
         let http = Arc::clone(&self.http);
-        let serves_http = endpoint_set == EndpointSet::Client;
         let routes = if serves_http { self.routes.clone() } else { None };
         let console = if serves_http { self.console.clone() } else { None };
 

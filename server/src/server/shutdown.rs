@@ -60,14 +60,15 @@ impl ShutdownSignal {
 
 /// Polls a connection until it closes. On shutdown, it finishes active calls and accepts no new ones.
 ///
-/// `advance` polls the connection, and `finish` starts its graceful shutdown. Buffered output is sent after each poll.
+/// `advance` polls the connection, and `begin_shutdown` starts its graceful shutdown. Buffered output is sent after
+/// each poll.
 ///
 /// After a shutdown, remaining input is discarded, because closing a socket with unread bytes resets the connection
 /// (RFC 1122, 4.2.2.13) and the client could lose responses in flight.
 pub(super) async fn poll_until_closed<C, T, S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut C,
     mut advance: impl FnMut(&mut C, &mut Context<'_>) -> Poll<T>,
-    finish: impl FnOnce(&mut C),
+    begin_shutdown: impl FnOnce(&mut C),
     stream: &BufferedConnection<S>,
     shutdown: ShutdownSignal,
 ) -> T {
@@ -82,7 +83,7 @@ pub(super) async fn poll_until_closed<C, T, S: AsyncRead + AsyncWrite + Unpin>(
         () = shutdown.wait_in_task() => {}
     }
 
-    finish(connection);
+    begin_shutdown(connection);
     let outcome = poll_fn(|cx| advance_and_send(connection, cx)).await;
     _ = tokio::time::timeout(CLOSE_TIMEOUT, tokio::io::copy(&mut stream.clone(), &mut tokio::io::sink())).await;
     outcome

@@ -95,8 +95,7 @@ impl codec::Decoder for Codec {
     type Error = tonic::Status;
 
     fn decode(&mut self, source: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, tonic::Status> {
-        // `complete` decompresses the message and attaches its reservation from the memory budget.
-        let message = self.0.borrow_mut().complete(source.copy_to_bytes(source.remaining()));
+        let message = self.0.borrow_mut().finish_message(source.copy_to_bytes(source.remaining()));
         message.map(Some).map_err(|status| self.fail(status))
     }
 
@@ -151,7 +150,7 @@ impl Messages {
         let message = ready!(self.stream.poll_next_unpin(cx)).transpose();
         self.codec.take_failure()?;
         // tonic would keep the buffer of a large message. It holds no unread bytes here, so it can be replaced.
-        if self.codec.0.borrow().last_length() > UNCHARGED_BYTES {
+        if self.codec.0.borrow().announced_length() > UNCHARGED_BYTES {
             self.stream = self.codec.streaming();
         }
         Poll::Ready(message.map_err(|status| Status::with(Code::Internal, status.message().to_owned())))

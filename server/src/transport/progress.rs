@@ -2,7 +2,7 @@
 //!
 //! When memory is short, a member closes connections that hold much of it and transfer nothing. It learns of transfers
 //! from the connection's [`Backlog`]. A large body that is handed to the HTTP server in one frame would show no
-//! progress while the client reads it. [`Body::with_progress`] therefore hands it over in slices, and records each.
+//! progress while the client reads it. [`Body::record_reads_in`] therefore hands it over in slices, and records each.
 
 use std::{
     convert::Infallible,
@@ -28,7 +28,7 @@ struct Sliced {
 
 impl Body {
     /// Records in `backlog` how much of the body the client has taken.
-    pub(crate) fn with_progress(self, backlog: Backlog) -> Self {
+    pub(crate) fn record_reads_in(self, backlog: Backlog) -> Self {
         if self.size_hint().exact().is_some_and(|bytes| bytes <= SLICE_BYTES as u64) {
             return self;
         }
@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn each_slice_of_a_long_response_counts_as_progress() {
         let backlog = Backlog::default();
-        let mut body = Body::full(vec![0; 2 * SLICE_BYTES + 1]).with_progress(backlog.clone());
+        let mut body = Body::full(vec![0; 2 * SLICE_BYTES + 1]).record_reads_in(backlog.clone());
         assert_eq!(body.size_hint().exact(), Some(2 * SLICE_BYTES as u64 + 1));
 
         for bytes in [SLICE_BYTES, SLICE_BYTES, 1] {

@@ -47,12 +47,21 @@ pub(super) struct Reader {
     pub(super) failure: Option<Status>,
 }
 
+/// Completes with a message's charge once the budget has room for it.
+type Reservation = LocalBoxFuture<'static, Result<RequestCharge, Status>>;
+
+/// When a message's payload may be read.
+enum Admission {
+    Now,
+    After(Reservation),
+}
+
 enum State {
     Prefix {
         received: usize,
     },
     /// The prefix was read, and the message waits for memory.
-    Waiting(LocalBoxFuture<'static, Result<RequestCharge, Status>>),
+    Waiting(Reservation),
     Payload {
         remaining: usize,
     },
@@ -94,7 +103,7 @@ impl Reader {
         let Some((prefix, payload)) = self.chunk.split_first_chunk() else { return Ok(None) };
         self.prefix = *prefix;
         let length = payload.len();
-        let is_one_message = self.last_length() == length;
+        let is_one_message = self.announced_length() == length;
         if !is_one_message || length > self.max_bytes {
             return Ok(None);
         }
@@ -105,21 +114,22 @@ impl Reader {
 
         let mut payload = std::mem::take(&mut self.chunk);
         payload.advance(PREFIX_BYTES);
-        let message = self.complete(payload)?;
+        let message = self.finish_message(payload)?;
         if !self.body.is_end_stream() {
             self.drain().await;
         }
         Ok(Some(message))
     }
 
-    /// Polls for the next bytes for tonic. After the last bytes of a message, the caller must call [`Self::complete`].
+    /// Polls for the next bytes for tonic. After the last bytes of a message, the caller must call
+    /// [`Self::finish_message`].
     ///
     /// A message passes through these states:
     ///
     /// 1. `Prefix` collects the five bytes, and returns them once the message is charged.
     /// 2. `Waiting` delays that return if the budget has no room yet.
     /// 3. `Payload` returns the message's bytes as they arrive.
-    /// 4. `complete` goes back to `Prefix` if the client streams its requests, and on to `Draining` otherwise.
+    /// 4. `finish_message` goes back to `Prefix` if the client streams its requests, and on to `Draining` otherwise.
     pub(super) fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         loop {
             if matches!(self.state, State::Prefix { .. } | State::Payload { .. }) {
@@ -135,8 +145,11 @@ impl Reader {
                     self.prefix[received..][..bytes.len()].copy_from_slice(&bytes);
                     if received + bytes.len() < PREFIX_BYTES {
                         self.state = State::Prefix { received: received + bytes.len() };
-                    } else if self.admit()? {
-                        return Poll::Ready(Ok(Some(self.start_payload())));
+                        continue;
+                    }
+                    match self.admit()? {
+                        Admission::Now => return Poll::Ready(Ok(Some(self.start_payload()))),
+                        Admission::After(reservation) => self.state = State::Waiting(reservation),
                     }
                 }
                 State::Waiting(ref mut reservation) => {
@@ -160,10 +173,9 @@ impl Reader {
         }
     }
 
-    /// Checks the size of a message and charges it in full, because tonic allocates its buffer at once. Returns false
-    /// if the message has to wait for memory, in which case the state is now `Waiting`.
-    fn admit(&mut self) -> Result<bool, Status> {
-        let length = self.last_length();
+    /// Checks the size of a message and charges it in full, because tonic allocates its buffer at once.
+    fn admit(&mut self) -> Result<Admission, Status> {
+        let length = self.announced_length();
         if length > self.max_bytes {
             let text = format!("grpc: received message larger than max ({length} vs. {})", self.max_bytes);
             return Err(Status::with(Code::ResourceExhausted, text));
@@ -173,28 +185,27 @@ impl Reader {
         // follow this message on the same call.
         if self.shape == Shape::BidiStream {
             self.grow_charge(length)?;
-            return Ok(true);
+            return Ok(Admission::Now);
         }
 
         let is_charged = self.try_grow_charge(length);
         if !is_charged && let Some((api, connection)) = self.account.clone() {
-            self.state = State::Waiting(Box::pin(async move {
+            return Ok(Admission::After(Box::pin(async move {
                 let mut charge = RequestCharge::new(api.memory(), connection.backlog());
                 charge.reserve_in_window(&api, length).await.map(|()| charge)
-            }));
-            return Ok(false);
+            })));
         }
-        Ok(true)
+        Ok(Admission::Now)
     }
 
-    /// Returns the prefix without the compression flag, which [`Self::complete`] handles.
+    /// Returns the prefix without the compression flag, which [`Self::finish_message`] handles.
     fn start_payload(&mut self) -> Bytes {
-        self.state = State::Payload { remaining: self.last_length() };
-        with_prefix(self.last_length(), &[])
+        self.state = State::Payload { remaining: self.announced_length() };
+        with_prefix(self.announced_length(), &[])
     }
 
     /// Decompresses an assembled message and attaches its charge.
-    pub(super) fn complete(&mut self, payload: Bytes) -> Result<Bytes, Status> {
+    pub(super) fn finish_message(&mut self, payload: Bytes) -> Result<Bytes, Status> {
         let message = self.decompress(self.prefix[0], payload)?;
         self.grow_charge(message.len())?;
         self.state = match self.shape {
@@ -208,7 +219,7 @@ impl Reader {
     }
 
     /// Returns the length in the last prefix.
-    pub(super) fn last_length(&self) -> usize {
+    pub(super) fn announced_length(&self) -> usize {
         let [_, length @ ..] = self.prefix;
         u32::from_be_bytes(length) as usize
     }

@@ -26,7 +26,7 @@ use rand_chacha::ChaCha8Rng;
 use tokio::io::{AsyncRead, ReadBuf};
 
 use crate::peer::{
-    convert::{is_valid_route, message_in, message_out},
+    convert::{is_valid_route, message_from_proto, message_to_proto},
     wire::{self, Reader, WireError},
 };
 
@@ -224,7 +224,7 @@ fn messages_round_trip() {
             })
             .map(|message| {
                 assert!(message.encoded_len() < 2 << 20, "a part is not much longer than a mebibyte");
-                message_in(message).unwrap()
+                message_from_proto(message).unwrap()
             })
             .collect();
         cut += chunks.len() - sent.len();
@@ -279,7 +279,7 @@ fn random_bytes_do_not_panic_the_reader() {
         } else {
             // A frame with damaged content and a valid checksum.
             let mut message = pb::Frame {
-                kind: Some(frame::Kind::Messages(pb::Messages { messages: vec![message_out(message(&mut rng))] })),
+                kind: Some(frame::Kind::Messages(pb::Messages { messages: vec![message_to_proto(message(&mut rng))] })),
             }
             .encode_to_vec();
             message.truncate(rng.random_range(0..300));
@@ -294,7 +294,7 @@ fn random_bytes_do_not_panic_the_reader() {
         }
         for frame in read_all(bytes, seed).0 {
             if let frame::Kind::Messages(batch) = frame {
-                decoded += batch.messages.into_iter().filter_map(message_in).count();
+                decoded += batch.messages.into_iter().filter_map(message_from_proto).count();
             }
         }
     }

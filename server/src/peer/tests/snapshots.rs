@@ -66,7 +66,7 @@ fn start(config: NodeConfig, listener: &TcpListener) -> Running {
     let config = PeersConfig {
         identity: local,
         role: prepared.role(),
-        named: Default::default(),
+        members_at_join: Default::default(),
         members: others.map(|member| (member.id, member.peer_urls)).collect(),
         timing: Timing { election: Duration::from_secs(1), read: long_timeout, write: long_timeout },
         tls: Default::default(),

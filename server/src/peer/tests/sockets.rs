@@ -88,7 +88,7 @@ impl TestPeer {
             identity: identity(member),
             role: StartRole::Established,
             members: others,
-            named: BTreeMap::new(),
+            members_at_join: BTreeMap::new(),
             timing,
             tls: Default::default(),
         };
@@ -193,7 +193,7 @@ fn two_members_connect_and_exchange_messages() {
     let config = PeersConfig {
         role: StartRole::Established,
         identity: LocalIdentity { incarnation: 0x99, ..identity(2) },
-        named: BTreeMap::new(),
+        members_at_join: BTreeMap::new(),
         members: [(MemberId(1), vec![format!("http://{at_a}")])].into(),
         timing: Timing { election: Duration::from_millis(100), read: TIMEOUT, write: TIMEOUT },
         tls: Default::default(),
@@ -364,7 +364,7 @@ fn a_stall_is_reported_before_the_messages_that_it_delayed() {
     scripted.read_magic();
     scripted.receive::<pb::HelloReply>().unwrap();
     let mut request_vote = |index| {
-        let messages = vec![crate::peer::message_out(message(MessageKind::RequestVote, 2, 1, index, &[]))];
+        let messages = vec![crate::peer::message_to_proto(message(MessageKind::RequestVote, 2, 1, index, &[]))];
         scripted.send(&pb::Frame { kind: Some(frame::Kind::Messages(pb::Messages { messages })) });
     };
     request_vote(1);
@@ -386,7 +386,7 @@ fn a_stall_is_reported_before_the_messages_that_it_delayed() {
 #[test]
 fn unexpected_frames_close_the_connection() {
     let mut peer = TestPeer::start(1, listener(), &[(2, reserved_address())]);
-    let heartbeat = |from, to| crate::peer::message_out(message(MessageKind::Heartbeat, from, to, 1, &[]));
+    let heartbeat = |from, to| crate::peer::message_to_proto(message(MessageKind::Heartbeat, from, to, 1, &[]));
     let messages = |messages| frame::Kind::Messages(pb::Messages { messages });
     let cases = [
         None,

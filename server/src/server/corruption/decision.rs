@@ -21,11 +21,11 @@ pub(super) struct Sample {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
     /// All voters could be compared, and no member differs.
-    Same,
+    AllAgree,
     /// A majority of the voters could be compared, and no member differs.
-    Partly,
+    MajorityAgrees,
     /// No voter differs from this member, but only a minority could be compared.
-    TooFew,
+    TooFewCompared,
     /// These members differ from the majority of the voters.
     Corrupt(Vec<MemberId>),
     /// A voter differs from this member, and no majority agrees.
@@ -47,7 +47,7 @@ pub(super) fn decide(voters: &Voters, own: Sample, samples: &BTreeMap<MemberId, 
     let hash_of = |id| samples.get(&id).filter(|sample| sample.compacted == own.compacted).map(|sample| sample.hash);
     let Some(majority_hash) = voters.agreed(hash_of) else {
         let is_disputed = voters.iter().filter_map(hash_of).any(|hash| hash != own.hash);
-        return if is_disputed { Decision::NoMajority } else { Decision::TooFew };
+        return if is_disputed { Decision::NoMajority } else { Decision::TooFewCompared };
     };
 
     let differing: Vec<_> =
@@ -55,9 +55,9 @@ pub(super) fn decide(voters: &Voters, own: Sample, samples: &BTreeMap<MemberId, 
     if !differing.is_empty() {
         Decision::Corrupt(differing)
     } else if voters.iter().all(|voter| hash_of(voter).is_some()) {
-        Decision::Same
+        Decision::AllAgree
     } else {
-        Decision::Partly
+        Decision::MajorityAgrees
     }
 }
 
@@ -93,11 +93,11 @@ mod tests {
     #[test]
     fn the_majority_hash_identifies_corrupt_members() {
         for (voters, expected) in [
-            (&[7, 7, 7][..], Decision::Same),
-            (&[7], Decision::Same),
-            (&[7, 7, SILENT], Decision::Partly),
-            (&[7, SILENT, SILENT], Decision::TooFew),
-            (&[7, COMPACTED], Decision::TooFew),
+            (&[7, 7, 7][..], Decision::AllAgree),
+            (&[7], Decision::AllAgree),
+            (&[7, 7, SILENT], Decision::MajorityAgrees),
+            (&[7, SILENT, SILENT], Decision::TooFewCompared),
+            (&[7, COMPACTED], Decision::TooFewCompared),
             (&[7, 7, 8], corrupt(&[3])),
             (&[7, 8, 8], corrupt(&[1])),
             (&[7, 8, 9], Decision::NoMajority),
@@ -117,7 +117,7 @@ mod tests {
         assert_eq!(decision(1, &[7], &[8, 8]), corrupt(&[2, 3]));
         assert_eq!(decision(1, &[7, 8], &[8]), Decision::NoMajority, "they break no tie");
         assert_eq!(decision(1, &[7, 7, 8], &[SILENT; 4]), corrupt(&[3]), "they do not enlarge the quorum");
-        assert_eq!(decision(1, &[7, SILENT, SILENT], &[8]), Decision::TooFew, "they start no dispute");
-        assert_eq!(decision(4, &[7, SILENT, SILENT], &[7, 7]), Decision::TooFew);
+        assert_eq!(decision(1, &[7, SILENT, SILENT], &[8]), Decision::TooFewCompared, "they start no dispute");
+        assert_eq!(decision(4, &[7, SILENT, SILENT], &[7, 7]), Decision::TooFewCompared);
     }
 }

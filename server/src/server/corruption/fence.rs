@@ -117,12 +117,12 @@ async fn until_outvoted(handle: &Handle, tls: &Arc<Dialer>) {
         let comparison = Comparison::with_voters(handle, tls, CURRENT_REVISION, REQUEST_TIMEOUT).await;
         match comparison.as_ref().map(Comparison::decision) {
             Some(Decision::Corrupt(members)) if members.contains(&alarm.member) => return,
-            // `Partly` means that only a majority could be compared, and it agrees. `Corrupt` names only others here.
-            Some(Decision::Same | Decision::Partly | Decision::Corrupt(_)) => {
+            // In each of these cases a majority agrees, and this member does not differ from it.
+            Some(Decision::AllAgree | Decision::MajorityAgrees | Decision::Corrupt(_)) => {
                 tracing::warn!("this member was reported as corrupt, but its keys match the majority's");
                 is_suspect = false;
             }
-            Some(Decision::TooFew | Decision::NoMajority) | None => {
+            Some(Decision::TooFewCompared | Decision::NoMajority) | None => {
                 tokio::time::sleep(Duration::from_millis(rand::random_range(RETRY_MS))).await;
             }
         }

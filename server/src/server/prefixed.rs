@@ -1,7 +1,7 @@
 //! Puts bytes back in front of a stream.
 //!
 //! Detecting the HTTP version consumes a connection's first bytes, which the HTTP server must still parse. Reads from a
-//! [`Resumed`] stream return those bytes first. Writes pass through unchanged.
+//! [`Prefixed`] stream return those bytes first. Writes pass through unchanged.
 
 use std::{
     io,
@@ -12,26 +12,26 @@ use std::{
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A stream whose first bytes were read already.
-pub(super) struct Resumed<S> {
-    pub(super) first: Bytes,
+/// Reads `prefix`, and then `stream`.
+pub(super) struct Prefixed<S> {
+    pub(super) prefix: Bytes,
     pub(super) stream: S,
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Resumed<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for Prefixed<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.first.is_empty() {
+        if self.prefix.is_empty() {
             return Pin::new(&mut self.stream).poll_read(cx, buffer);
         }
-        let length = self.first.len().min(buffer.remaining());
-        buffer.put_slice(&self.first[..length]);
+        let length = self.prefix.len().min(buffer.remaining());
+        buffer.put_slice(&self.prefix[..length]);
         // Unlike `advance`, this frees the buffer at its end.
-        self.first = if length == self.first.len() { Bytes::new() } else { self.first.slice(length..) };
+        self.prefix = if length == self.prefix.len() { Bytes::new() } else { self.prefix.slice(length..) };
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Resumed<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for Prefixed<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
