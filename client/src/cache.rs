@@ -248,8 +248,8 @@ impl Shared {
     /// Applies changes until a permanent error occurs.
     async fn follow(&self) -> Error {
         loop {
-            // `after_listing` makes the watcher detect a cluster that was restored since the range was read.
-            let mut watcher = self.client.watch(self.keys.clone(), locked(&self.data).revision + 1).after_listing();
+            let next_revision = locked(&self.data).revision + 1;
+            let mut watcher = self.client.watch(self.keys.clone(), next_revision).detect_restore_since_listing();
             loop {
                 match self.next_changes(&mut watcher).await {
                     Ok(changes) => {
@@ -264,7 +264,7 @@ impl Shared {
                         Ok(()) => break,
                         Err(error) => return error,
                     },
-                    Err(error) if is_final(&error) => return error,
+                    Err(error) if is_permanent(&error) => return error,
                     Err(error) => tracing::warn!(%error, "cache watch failed; retrying"),
                 }
                 self.changed.send_replace(());
@@ -305,7 +305,7 @@ impl Shared {
                     self.changed.send_replace(());
                     return Ok(());
                 }
-                Err(error) if is_final(&error) => return Err(error),
+                Err(error) if is_permanent(&error) => return Err(error),
                 Err(error) => tracing::warn!(%error, "cache cannot read its range; retrying"),
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -314,7 +314,7 @@ impl Shared {
 }
 
 /// Returns whether a retry would fail the same way.
-fn is_final(error: &Error) -> bool {
+fn is_permanent(error: &Error) -> bool {
     matches!(error, Error::Refused { .. } | Error::Login(_) | Error::TooLarge { .. })
 }
 

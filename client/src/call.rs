@@ -130,7 +130,8 @@ impl Client {
                     std::future::pending::<()>().await;
                 }
             };
-            let status = match timeout_at(until, attempt(unary(link.channel.clone(), path, request), abandon)).await {
+            let attempt = unavailable_on(abandon, unary(link.channel.clone(), path, request));
+            let status = match timeout_at(until, attempt).await {
                 Ok(Ok(mut response)) => {
                     self.namespace.strip_from(&mut response);
                     return Ok(response);
@@ -214,7 +215,7 @@ impl Client {
                 "/conclave.admin.v1.Admin/Info",
                 self.request(InfoRequest {}),
             );
-            match timeout_at(until, attempt(info, self.switch_when_unhealthy(&link))).await {
+            match timeout_at(until, unavailable_on(self.switch_when_unhealthy(&link), info)).await {
                 Err(_) => return false,
                 Ok(Err(status)) if matches!(classify(&status), AttemptOutcome::Lost | AttemptOutcome::NotDone) => {
                     self.switch_member(&link, &status);
@@ -303,7 +304,7 @@ impl Client {
             let link = self.link(until).await?;
             let (messages, sender) = begin();
             let opening = self.stream_at(&link, path, messages);
-            let status = match timeout_at(until, attempt(opening, self.switch_when_unhealthy(&link))).await {
+            let status = match timeout_at(until, unavailable_on(self.switch_when_unhealthy(&link), opening)).await {
                 Err(_) => return Err(Error::Deadline),
                 Ok(Ok(responses)) => return Ok((responses, sender, link)),
                 Ok(Err(status)) => status,
@@ -341,9 +342,9 @@ impl Client {
 }
 
 /// Runs one attempt, and fails it as unavailable if `abandon` completes first.
-pub(crate) async fn attempt<T>(
-    response: impl Future<Output = Result<T, Status>>,
+pub(crate) async fn unavailable_on<T>(
     abandon: impl Future<Output = ()>,
+    response: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     tokio::select! {
         biased;

@@ -250,8 +250,7 @@ impl Client {
         self.shared.current_index.store(index, Relaxed);
         let link = Link { channel, index };
 
-        // `before` cancels the login and returns `None` if the client switches to another member first.
-        let why = match store::before(self.switch_when_unhealthy(&link), self.log_in(&link.channel)).await {
+        let why = match store::cancel_on(self.switch_when_unhealthy(&link), self.log_in(&link.channel)).await {
             Some(Ok(())) => {
                 *locked(&self.shared.channels[index]) = Some(link.channel.clone());
                 return Ok(link);

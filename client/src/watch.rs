@@ -132,7 +132,7 @@ impl Watcher {
 
     /// Declares that the caller has read the range at the revision before the first watched one, so that even the first
     /// connection detects a cluster that was restored or replaced.
-    pub(crate) fn after_listing(mut self) -> Self {
+    pub(crate) fn detect_restore_since_listing(mut self) -> Self {
         self.observed = Some(Observed::at(self.next_revision - 1));
         self
     }

@@ -186,7 +186,7 @@ fn a_scheduled_backup_is_named_by_its_time() {
         "spec": { "schedule": "0 2 * * *", "cluster": "orders", "place": { "claim": "backups" }, "keep": { "days": 14 } },
     }))
     .unwrap();
-    let created = manifest::scheduled(&schedule, ENDED_S);
+    let created = manifest::backup_for_schedule(&schedule, ENDED_S);
     assert_eq!(created.metadata.name.as_deref(), Some("nightly-29833333"));
     assert_eq!((created.spec.keep, &created.spec.place), (schedule.spec.keep, &schedule.spec.place));
 }

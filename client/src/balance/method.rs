@@ -70,9 +70,9 @@ pub(super) trait Chooser: Send {
     /// Replaces `former` with `members`.
     fn update(&mut self, former: &[Member], members: &[Member], rng: &mut SmallRng);
 
-    /// Returns the index of the chosen instance, or `None` if none is eligible. `position` is the key's hash, or random if
-    /// there is no key.
-    fn pick(&mut self, candidates: &Candidates<'_>, position: u64, rng: &mut SmallRng) -> Option<usize>;
+    /// Returns the index of the chosen instance, or `None` if none is eligible. A call without a key has a random
+    /// `key_hash`.
+    fn pick(&mut self, candidates: &Candidates<'_>, key_hash: u64, rng: &mut SmallRng) -> Option<usize>;
 }
 
 /// The current instances, and those already tried for this call.

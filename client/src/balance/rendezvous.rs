@@ -22,9 +22,9 @@ impl Chooser for Rendezvous {
         self.seeds = members.iter().map(|member| xxh64(member.id().as_bytes(), 0)).collect();
     }
 
-    fn pick(&mut self, candidates: &Candidates<'_>, position: u64, _rng: &mut SmallRng) -> Option<usize> {
-        let key = position.to_le_bytes();
-        let score = |seed: u64, weight: u32| -f64::from(weight) / ln(fraction(xxh64(&key, seed)));
+    fn pick(&mut self, candidates: &Candidates<'_>, key_hash: u64, _rng: &mut SmallRng) -> Option<usize> {
+        let hash_bytes = key_hash.to_le_bytes();
+        let score = |seed: u64, weight: u32| -f64::from(weight) / ln(fraction(xxh64(&hash_bytes, seed)));
         let scores = candidates.eligible().map(|(index, member)| (index, score(self.seeds[index], member.weight)));
         scores.max_by(|(_, a), (_, b)| a.total_cmp(b)).map(|(index, _)| index)
     }

@@ -73,11 +73,11 @@ impl Chooser for Ring {
         self.points.sort_unstable();
     }
 
-    fn pick(&mut self, candidates: &Candidates<'_>, position: u64, _rng: &mut SmallRng) -> Option<usize> {
+    fn pick(&mut self, candidates: &Candidates<'_>, key_hash: u64, _rng: &mut SmallRng) -> Option<usize> {
         let has_capacity = self.has_capacity(candidates.members);
         // Avoid a full walk of the ring when no instance is eligible.
         candidates.eligible().find(|(_, member)| has_capacity(member))?;
-        let start = self.points.partition_point(|(point, _)| *point < position);
+        let start = self.points.partition_point(|(point, _)| *point < key_hash);
         let mut onwards = self.points[start..].iter().chain(&self.points[..start]).map(|(_, owner)| *owner as usize);
         onwards.find(|owner| candidates.is_eligible(*owner) && has_capacity(&candidates.members[*owner]))
     }

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     Error,
-    store::{BoxFuture, KeyPrefix, Lease, MAX_BATCH, Store, before, encode, millis, require},
+    store::{BoxFuture, KeyPrefix, Lease, MAX_BATCH, Store, cancel_on, encode, millis, require},
 };
 
 const RECIPE: &str = "saga";
@@ -235,8 +235,8 @@ impl Saga {
             };
 
             // The attempt is cancelled at its timeout, or as soon as another process may have taken over the saga.
-            let attempt = before(store.pause(millis(self.options.patience)), attempt);
-            let Some(outcome) = before(session.unprotected(), attempt).await else { return Err(Error::SessionLost) };
+            let attempt = cancel_on(store.pause(millis(self.options.patience)), attempt);
+            let Some(outcome) = cancel_on(session.unprotected(), attempt).await else { return Err(Error::SessionLost) };
             let (reason, is_final) = match outcome {
                 Some(Ok(output)) if encode(&output).len() <= MAX_OUTPUT_BYTES => return Ok(Some(output)),
                 Some(Ok(_)) => (format!("its output has more than {MAX_OUTPUT_BYTES} bytes"), true),

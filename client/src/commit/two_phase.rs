@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     Error,
-    store::{BoxFuture, KeyPrefix, Lease, Store, before, millis, require},
+    store::{BoxFuture, KeyPrefix, Lease, Store, cancel_on, millis, require},
 };
 
 const RECIPE: &str = "two-phase";
@@ -247,7 +247,7 @@ impl TwoPhase {
     }
 
     async fn with_timeout<T>(&self, response: BoxFuture<'_, Result<T, String>>) -> Result<T, ParticipantError> {
-        let response = before(self.journal.0.store.pause(millis(self.options.patience)), response).await;
+        let response = cancel_on(self.journal.0.store.pause(millis(self.options.patience)), response).await;
         let answer = response.ok_or(ParticipantError::TimedOut)?;
         answer.map_err(|reason| ParticipantError::Reported(truncate_message(&reason)))
     }

@@ -88,7 +88,7 @@ impl Entered {
     /// [`Error::SessionLost`] if the others continued without this member, or any request error. The member leaves
     /// regardless.
     pub async fn leave(mut self) -> Result<(), Error> {
-        let (revision, existed) = self.member_key.release().await?;
+        let Deleted { revision, existed } = self.member_key.release().await?;
         // The key is also missing on a retry after a lost response, but then the session is alive.
         if !existed && self.member_key.session.state() != State::Alive {
             return Err(Error::SessionLost);
@@ -107,6 +107,12 @@ struct MemberKey {
     needs_release: bool,
     /// An abandoned request may create the key again after its deletion.
     may_reappear: bool,
+}
+
+/// The result of deleting a [`MemberKey`].
+struct Deleted {
+    revision: i64,
+    existed: bool,
 }
 
 impl MemberKey {
@@ -130,11 +136,11 @@ impl MemberKey {
         Bytes::from(round::member(&self.name, &self.id))
     }
 
-    /// Deletes the key. Returns the revision and whether the key existed.
-    async fn release(&mut self) -> Result<(i64, bool), Error> {
+    /// Deletes the key.
+    async fn release(&mut self) -> Result<Deleted, Error> {
         let response = self.session.client().txn_with_retry(self.deletion()).await?;
         self.needs_release = false;
-        Ok((response.header.unwrap_or_default().revision, response.succeeded))
+        Ok(Deleted { revision: response.header.unwrap_or_default().revision, existed: response.succeeded })
     }
 
     fn deletion(&self) -> TxnRequest {
@@ -148,8 +154,7 @@ impl Drop for MemberKey {
         // Without a runtime nothing can be sent; the session ends with its task.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         if self.may_reappear {
-            // Watches the key, and deletes it whenever it reappears.
-            self.session.retire(self.key());
+            self.session.keep_deleted(self.key());
         }
         if !self.needs_release {
             return;

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use super::{Member, check_slots, table::Table};
 use crate::{
     Error, State,
-    store::{KeyPrefix, Lease, Store, before, decode, until_lost},
+    store::{KeyPrefix, Lease, Store, cancel_on, decode, either, until_lost},
     txn,
 };
 
@@ -199,7 +199,7 @@ impl Shard {
     /// # Errors
     /// [`Error::Fenced`] if the work was cancelled.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
-        before(self.unprotected(), work).await.ok_or(Error::Fenced)
+        cancel_on(self.unprotected(), work).await.ok_or(Error::Fenced)
     }
 
     /// Completes when the shard may have passed to another worker.
@@ -211,8 +211,7 @@ impl Shard {
                 self.is_lost.store(true, Relaxed);
             }
         };
-        // `before` ends when either of its futures does. Wait for the first of three events: the worker releases the
-        // shard, the session may have expired, or the owner key is deleted or overwritten.
-        before(before(self.held.clone().changed(), self.lease.unprotected()), taken).await;
+        // The worker releases the shard, the session may have expired, or the owner key is deleted or overwritten.
+        either(either(self.held.clone().changed(), self.lease.unprotected()), taken).await;
     }
 }

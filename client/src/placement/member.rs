@@ -55,8 +55,9 @@ pub struct Member {
     id: String,
     /// The shards that the application was given and may still be using.
     held: BTreeMap<u32, HeldShard>,
-    /// The last released token of each shard.
-    released_tokens: BTreeMap<u32, i64>,
+    /// The last token of each shard that this worker gave up, recorded when it revokes the shard or prepares a release.
+    /// An owner key that still has this token must be deleted, even if the plan has returned the shard to this worker.
+    spent_tokens: BTreeMap<u32, i64>,
 }
 
 impl Member {
@@ -68,8 +69,8 @@ impl Member {
     ) -> Result<Self, Error> {
         check_name("the name of a worker", name)?;
         let id = format!("{name}#{:016x}", assigner.prefix.store.random());
-        let member = Self { assigner, lease, id, held: BTreeMap::new(), released_tokens: BTreeMap::new() };
-        member.announce(Vec::new(), weight).await?;
+        let member = Self { assigner, lease, id, held: BTreeMap::new(), spent_tokens: BTreeMap::new() };
+        member.put_worker_key(Vec::new(), weight).await?;
         Ok(member)
     }
 
@@ -78,11 +79,11 @@ impl Member {
     /// # Errors
     /// [`Error::SessionLost`], or any request error.
     pub async fn set_weight(&self, weight: u32) -> Result<(), Error> {
-        self.announce(vec![txn::exists(Keys::one(self.key()))], weight).await
+        self.put_worker_key(vec![txn::exists(Keys::one(self.worker_key()))], weight).await
     }
 
-    async fn announce(&self, conditions: Vec<Compare>, weight: u32) -> Result<(), Error> {
-        let put = txn::put_on(self.lease.id(), self.key(), encode(&weight));
+    async fn put_worker_key(&self, conditions: Vec<Compare>, weight: u32) -> Result<(), Error> {
+        let put = txn::put_on(self.lease.id(), self.worker_key(), encode(&weight));
         self.assigner.prefix.write(conditions, vec![put]).await?.map(drop).ok_or(Error::SessionLost)
     }
 
@@ -131,19 +132,19 @@ impl Member {
 
             // Release and acquire shards. The next round reads which of these writes took effect.
             let writes: Vec<_> =
-                (0..self.assigner.shards).filter_map(|shard| self.ownership_write(shard, &view)).collect();
+                (0..self.assigner.shards).filter_map(|shard| self.prepare_ownership_write(shard, &view)).collect();
             if writes.is_empty() {
                 return Ok((self.update_held(&view), view.revision));
             }
             for batch in writes.chunks(MAX_BATCH) {
-                self.assigner.prefix.write(vec![txn::exists(Keys::one(self.key()))], batch.to_vec()).await?;
+                self.assigner.prefix.write(vec![txn::exists(Keys::one(self.worker_key()))], batch.to_vec()).await?;
             }
         }
         Err(Error::Contended)
     }
 
-    /// Returns the write that releases or acquires the shard, if the plan calls for one.
-    fn ownership_write(&mut self, shard: u32, view: &View) -> Option<RequestOp> {
+    /// Returns the write that releases or acquires the shard, if the plan calls for one. A release spends the token.
+    fn prepare_ownership_write(&mut self, shard: u32, view: &View) -> Option<RequestOp> {
         // Even if the plan has moved it, a shard in use is first revoked (`update_held`), and released in the next step.
         if self.held.contains_key(&shard) {
             return None;
@@ -153,10 +154,9 @@ impl Member {
         let (owner, token) = view.owners.get(&shard).map_or(("", 0), |(id, token)| (id, *token));
         let is_planned = view.plan.node(shard) == Some(&self.id);
         let key = || self.assigner.owner_key(shard);
-        // A token that was given up is never used again, even if the plan has returned the shard to this worker.
-        let is_token_spent = self.released_tokens.get(&shard) == Some(&token);
+        let is_token_spent = self.spent_tokens.get(&shard) == Some(&token);
         let write = if owner == self.id && (!is_planned || is_token_spent) {
-            self.released_tokens.insert(shard, token);
+            self.spent_tokens.insert(shard, token);
             txn::delete(Keys::one(key()))
         } else if is_planned && !view.workers.contains_key(owner) {
             // The shard has no owner, or its owner has left.
@@ -175,7 +175,7 @@ impl Member {
             if !is_still_owned || view.plan.node(*number) != Some(&self.id) {
                 held.is_revoked = true;
                 held.shard.is_lost.fetch_or(!is_still_owned, Relaxed);
-                self.released_tokens.insert(*number, held.shard.token);
+                self.spent_tokens.insert(*number, held.shard.token);
                 moves.revoked.push(held.shard.clone());
             }
         }
@@ -198,7 +198,7 @@ impl Member {
         moves
     }
 
-    fn key(&self) -> Bytes {
+    fn worker_key(&self) -> Bytes {
         self.assigner.prefix.key(format_args!("worker/{}", self.id))
     }
 }
@@ -207,7 +207,7 @@ impl Drop for Member {
     fn drop(&mut self) {
         self.held.clear();
         // The owner keys can stay: other workers take over the shards of an owner that has no worker key.
-        let success = vec![txn::delete(Keys::one(self.key()))];
+        let success = vec![txn::delete(Keys::one(self.worker_key()))];
         // `give_back` sends the write in the background. If it is lost, the key still expires with the lease.
         self.assigner.prefix.store.give_back(TxnRequest { success, ..Default::default() });
     }

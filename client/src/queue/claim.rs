@@ -17,7 +17,7 @@ use conclave_proto::etcdserverpb::{Compare, RequestOp, compare::CompareResult};
 use super::{Queue, record::JobRecord};
 use crate::{
     Error, Keys, State,
-    store::{Lease, before, encode, millis, until_lost},
+    store::{Lease, cancel_on, either, encode, millis, until_lost},
     txn,
 };
 
@@ -71,7 +71,7 @@ impl Claim {
     /// # Errors
     /// [`Error::Fenced`] if the work was cancelled.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
-        before(self.unprotected_within(Duration::ZERO), work).await.ok_or(Error::Fenced)
+        cancel_on(self.unprotected_within(Duration::ZERO), work).await.ok_or(Error::Fenced)
     }
 
     /// Completes when at most `notice` is left of the visibility timeout, the session is in jeopardy, or the claim was
@@ -87,8 +87,7 @@ impl Claim {
             until_lost(&*self.queue.prefix.store, self.key(), |kv| kv.create_revision == self.token).await;
             self.is_lost.store(true, Relaxed);
         };
-        // `before` races two futures, so this ends with whichever of the three comes first.
-        before(self.lease.unprotected(), before(timed_out, deleted)).await;
+        either(self.lease.unprotected(), either(timed_out, deleted)).await;
     }
 
     /// Restarts the visibility timeout.

@@ -22,7 +22,7 @@ pub(super) struct Outgoing {
     /// The part of the body that is not buffered, until `request` takes it.
     rest: Option<Body>,
     /// Whether `data` is the whole body.
-    is_complete: bool,
+    is_fully_buffered: bool,
 }
 
 impl Outgoing {
@@ -33,12 +33,12 @@ impl Outgoing {
         let mut bytes = 0;
         loop {
             if bytes > MAX_BUFFERED_BYTES {
-                return Ok(Self { parts, data, rest: Some(body), is_complete: false });
+                return Ok(Self { parts, data, rest: Some(body), is_fully_buffered: false });
             }
             // Poll exactly once: the outer `Ready` keeps the `await` from waiting for a frame.
             match poll_fn(|context| Poll::Ready(Pin::new(&mut body).poll_frame(context))).await {
-                Poll::Ready(None) => return Ok(Self { parts, data, rest: None, is_complete: true }),
-                Poll::Pending => return Ok(Self { parts, data, rest: Some(body), is_complete: false }),
+                Poll::Ready(None) => return Ok(Self { parts, data, rest: None, is_fully_buffered: true }),
+                Poll::Pending => return Ok(Self { parts, data, rest: Some(body), is_fully_buffered: false }),
                 Poll::Ready(Some(frame)) => {
                     // A gRPC request has no trailers.
                     if let Ok(frame) = frame?.into_data() {
@@ -54,8 +54,8 @@ impl Outgoing {
         &self.parts
     }
 
-    pub(super) fn is_complete(&self) -> bool {
-        self.is_complete
+    pub(super) fn is_fully_buffered(&self) -> bool {
+        self.is_fully_buffered
     }
 
     /// Builds the request. For a stream, call it only once: the unbuffered part cannot be replayed.
@@ -132,11 +132,11 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_fully_buffered_request_can_be_sent_again() -> Result<(), Status> {
-        for (first_bytes, is_complete) in [(1, true), (MAX_BUFFERED_BYTES + 1, false)] {
+        for (first_bytes, is_fully_buffered) in [(1, true), (MAX_BUFFERED_BYTES + 1, false)] {
             let body = Resumed { data: [vec![0; first_bytes].into(), "end".into()].into(), rest: None };
             let mut call = Outgoing::buffer(Request::new(Body::new(body))).await?;
             drop(call.request());
-            assert_eq!(call.is_complete(), is_complete);
+            assert_eq!(call.is_fully_buffered(), is_fully_buffered);
         }
         Ok(())
     }

@@ -98,7 +98,7 @@ struct Shared {
     state: Mutex<State>,
     repeatable: Repeatable,
     key: Option<&'static str>,
-    links: TransportOptions,
+    transport_options: TransportOptions,
 }
 
 struct State {
@@ -109,11 +109,11 @@ struct State {
     breaker: Option<CircuitBreaker>,
     hedge: Option<HedgeDelay>,
     /// By instance ID.
-    links: BTreeMap<String, Link>,
+    connections: BTreeMap<String, Connection>,
 }
 
 /// The connection to one instance.
-struct Link {
+struct Connection {
     address: String,
     /// If the address is unusable, the status with which calls fail.
     channel: Result<transport::Channel, Status>,
@@ -140,10 +140,10 @@ impl Channel {
             budget: RetryBudget::new(retry_ratio, min_retries_per_second, Duration::from_secs(10), now)?,
             breaker: options.breaker.map(CircuitBreaker::new).transpose()?,
             hedge: options.hedge.map(|(quantile, range)| HedgeDelay::new(quantile, range)).transpose()?,
-            links: BTreeMap::new(),
+            connections: BTreeMap::new(),
         };
         let ChannelOptions { repeatable, key, links, .. } = options;
-        let shared = Arc::new(Shared { state: Mutex::new(state), repeatable, key, links });
+        let shared = Arc::new(Shared { state: Mutex::new(state), repeatable, key, transport_options: links });
 
         // Subscribe before the first read, so that no change is missed.
         let mut changes = service.subscribe();
@@ -161,7 +161,7 @@ impl Channel {
                 }
             };
             // Runs until the last clone of the channel is dropped.
-            crate::store::before(dropped, maintain(follow, || locked(&task.state).sweep())).await;
+            crate::store::cancel_on(dropped, maintain(follow, || locked(&task.state).sweep())).await;
         });
         Ok(Self { shared, _stop_on_drop: Arc::new(stop) })
     }
@@ -197,6 +197,18 @@ impl State {
         if self.outliers.sweep(now) {
             self.update(now);
         }
+    }
+
+    /// Earns the call's fraction of a retry, and asks the breaker for a permit. Returns `None` if there is no breaker.
+    fn admit_call(&mut self) -> Result<Option<Permit>, Status> {
+        let now = Instant::now();
+        self.budget.deposit(now);
+        self.breaker.as_mut().map(|breaker| breaker.admit(now)).transpose().map_err(reject)
+    }
+
+    /// Records a failed attempt whose call continues at another instance.
+    fn record_superseded_attempt(&mut self, id: &str) {
+        self.record_outcome(id, None, Code::Unavailable);
     }
 
     /// Records an attempt for outlier detection. The breaker counts whole calls, so only a call's last attempt passes
@@ -250,47 +262,43 @@ impl Shared {
         }
 
         let mut state = locked(&self.state);
-        let mut former = std::mem::take(&mut state.links);
+        let mut former = std::mem::take(&mut state.connections);
         for instance in &found {
-            let known = former.remove(&instance.id).filter(|link| link.address == instance.record.address);
-            let link = known.unwrap_or_else(|| {
+            let known = former.remove(&instance.id).filter(|connection| connection.address == instance.record.address);
+            let connection = known.unwrap_or_else(|| {
                 let address = instance.record.address.clone();
-                let channel = Endpoint::parse(&address).and_then(|endpoint| self.links.dial_lazy(&endpoint));
-                Link { address, channel: channel.map_err(Status::unavailable) }
+                let channel =
+                    Endpoint::parse(&address).and_then(|endpoint| self.transport_options.dial_lazy(&endpoint));
+                Connection { address, channel: channel.map_err(Status::unavailable) }
             });
-            state.links.insert(instance.id.clone(), link);
+            state.connections.insert(instance.id.clone(), connection);
         }
         state.discovered = found.iter().map(super::DiscoveredInstance::instance).collect();
         state.update(Instant::now());
+    }
+
+    fn is_idempotent(&self, path: &str) -> bool {
+        match &self.repeatable {
+            Repeatable::Unsent => false,
+            Repeatable::Calls(is_idempotent) => is_idempotent(path),
+            Repeatable::All => true,
+        }
     }
 
     /// Makes one call, with retries and hedging.
     async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, Status> {
         let mut call = Outgoing::buffer(request).await?;
         let key = self.key.and_then(|name| call.parts().headers.get(name)).map(|key| key.as_bytes().to_vec());
-        // A request is "complete" if its whole body is buffered. A streamed or large body can be sent only once.
-        let may_repeat = call.is_complete()
-            && match &self.repeatable {
-                Repeatable::Unsent => false,
-                Repeatable::Calls(is_idempotent) => is_idempotent(call.parts().uri.path()),
-                Repeatable::All => true,
-            };
-        let permit = {
-            let mut state = locked(&self.state);
-            let now = Instant::now();
-            // Each call earns a fraction of a retry.
-            state.budget.deposit(now);
-            state.breaker.as_mut().map(|breaker| breaker.admit(now)).transpose().map_err(reject)?
-        };
+        let may_repeat = call.is_fully_buffered() && self.is_idempotent(call.parts().uri.path());
+        let permit = locked(&self.state).admit_call()?;
 
         let mut tried = Vec::new();
-        let mut channel = self.choose(key.as_deref(), &mut tried)?;
+        let mut channel = self.pick_untried(key.as_deref(), &mut tried)?;
         loop {
             let started = Instant::now();
             let first = send_request(channel, call.request());
             let delay = if may_repeat { locked(&self.state).hedge.as_ref().map(HedgeDelay::delay) } else { None };
-            // `index` is the position in `tried` of the instance that produced the response.
-            let (index, response) = match delay {
+            let (responder_index, response) = match delay {
                 None => (tried.len() - 1, first.await),
                 Some(delay) => self.hedged(first, delay, key.as_deref(), &mut call, &mut tried).await,
             };
@@ -300,27 +308,27 @@ impl Shared {
 
             let should_retry = match classify(&response) {
                 AttemptOutcome::Responded => false,
-                AttemptOutcome::Unsent => call.is_complete(),
+                AttemptOutcome::Unsent => call.is_fully_buffered(),
                 AttemptOutcome::Lost => may_repeat,
             };
             // A retry also needs to be paid for from the budget, and an instance that has not been tried.
             if should_retry
                 && locked(&self.state).budget.withdraw(Instant::now())
-                && let Ok(other) = self.choose(key.as_deref(), &mut tried)
+                && let Ok(other) = self.pick_untried(key.as_deref(), &mut tried)
             {
-                locked(&self.state).record_outcome(tried[index].id(), None, Code::Unavailable);
+                locked(&self.state).record_superseded_attempt(tried[responder_index].id());
                 channel = other;
                 continue;
             }
-            return self.finish(tried.swap_remove(index), permit, response);
+            return self.finish(tried.swap_remove(responder_index), permit, response);
         }
     }
 
     /// Picks an untried instance, appends it to `tried`, and returns its channel.
-    fn choose(&self, key: Option<&[u8]>, tried: &mut Vec<Pick>) -> Result<transport::Channel, Status> {
+    fn pick_untried(&self, key: Option<&[u8]>, tried: &mut Vec<Pick>) -> Result<transport::Channel, Status> {
         let mut state = locked(&self.state);
         let pick = state.balancer.pick_other(key, tried).map_err(reject)?;
-        let channel = state.links.get(pick.id()).map(|link| link.channel.clone());
+        let channel = state.connections.get(pick.id()).map(|connection| connection.channel.clone());
         tried.push(pick);
         channel.unwrap_or_else(|| Err(Status::unavailable("the instance was just deregistered")))
     }
@@ -334,23 +342,23 @@ impl Shared {
         call: &mut Outgoing,
         tried: &mut Vec<Pick>,
     ) -> (usize, CallResult) {
-        let index = tried.len() - 1;
+        let first_index = tried.len() - 1;
         tokio::pin!(first);
         tokio::select! {
             biased;
-            response = &mut first => return (index, response),
+            response = &mut first => return (first_index, response),
             () = tokio::time::sleep(delay) => {}
         }
 
         if !locked(&self.state).budget.withdraw(Instant::now()) {
-            return (index, first.await);
+            return (first_index, first.await);
         }
-        let Ok(channel) = self.choose(key, tried) else { return (index, first.await) };
+        let Ok(channel) = self.pick_untried(key, tried) else { return (first_index, first.await) };
         let second = send_request(channel, call.request());
         tokio::pin!(second);
         let hedge_index = tried.len() - 1;
         let (finished, response) = tokio::select! {
-            response = &mut first => (index, response),
+            response = &mut first => (first_index, response),
             response = &mut second => (hedge_index, response),
         };
         if classify(&response) == AttemptOutcome::Responded {
@@ -358,8 +366,8 @@ impl Shared {
         }
 
         // A dead instance fails faster than a slow one responds, so a failure does not win the race.
-        locked(&self.state).record_outcome(tried[finished].id(), None, Code::Unavailable);
-        if finished == index { (hedge_index, second.await) } else { (index, first.await) }
+        locked(&self.state).record_superseded_attempt(tried[finished].id());
+        if finished == first_index { (hedge_index, second.await) } else { (first_index, first.await) }
     }
 
     /// Returns the reply to the caller, and records its outcome as soon as its status is known.
@@ -417,10 +425,10 @@ mod tests {
     fn dead_service(consecutive_failures: u32) -> Arc<Shared> {
         let now = Instant::now();
         let links = TransportOptions::default();
-        let link = |id: &str| {
+        let connection = |id: &str| {
             let address = format!("unix:///dev/null/{id}");
             let channel = links.dial_lazy(&Endpoint::parse(&address).expect("a valid address"));
-            (id.to_owned(), Link { address, channel: channel.map_err(Status::unavailable) })
+            (id.to_owned(), Connection { address, channel: channel.map_err(Status::unavailable) })
         };
         let settings = OutlierSettings { consecutive_failures, ..OutlierSettings::default() };
         let mut state = State {
@@ -430,10 +438,10 @@ mod tests {
             budget: RetryBudget::new(0.2, 10, Duration::from_secs(10), now).expect("a valid budget"),
             breaker: None,
             hedge: None,
-            links: [link("a"), link("b")].into(),
+            connections: [connection("a"), connection("b")].into(),
         };
         state.update(now);
-        Arc::new(Shared { state: Mutex::new(state), repeatable: Repeatable::All, key: None, links })
+        Arc::new(Shared { state: Mutex::new(state), repeatable: Repeatable::All, key: None, transport_options: links })
     }
 
     fn has_ejected(shared: &Shared) -> bool {
@@ -455,7 +463,7 @@ mod tests {
         let shared = dead_service(1);
         let mut call = Outgoing::buffer(Request::new(Body::empty())).await.expect("an empty body");
         let mut tried = Vec::new();
-        shared.choose(None, &mut tried).expect("a first instance");
+        shared.pick_untried(None, &mut tried).expect("a first instance");
         let responds_after_the_hedge_fails = async {
             while !has_ejected(&shared) {
                 tokio::task::yield_now().await;

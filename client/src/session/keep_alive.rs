@@ -3,6 +3,9 @@
 //! A session uses one stream at a time. The cluster ends the session `options.grace` after that stream closes, or
 //! `options.ttl` after it falls silent, unless the task opens a new one in time.
 //!
+//! Each acknowledged heartbeat extends the period in which the session's locks are *safe*: the session cannot expire,
+//! so no other client can get them.
+//!
 //! The task prefers the server's `LockSession` stream. If the server lacks it, the client emulates the locks
 //! (`fallback`). If the server has no sessions either, as in etcd, the session is a plain lease.
 
@@ -26,12 +29,12 @@ use tonic::{Code, Status};
 use super::{SessionOptions, SessionShared, stream::Stream};
 use crate::{
     Client, Error,
-    call::{AttemptOutcome, Link, Repeat, attempt, classify},
+    call::{AttemptOutcome, Link, Repeat, classify, unavailable_on},
     locked,
-    store::before,
+    store::{cancel_on, either},
 };
 
-/// How long a stream may be silent before the task moves to another member. `send_heartbeats` clamps this to between
+/// How long a stream may be silent before the task moves to another member. `heartbeat_timing` clamps this to between
 /// half and twice the grace period. A member can vanish without closing the connection, and the session needs a new
 /// stream before its locks stop being safe.
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(1_200);
@@ -62,6 +65,7 @@ struct KeepAliveTask {
     stream_number: u64,
     /// The server does not support sessions, so a lease is used.
     is_lease: bool,
+    /// Notified when the application closes the session.
     closing: Arc<Notify>,
 }
 
@@ -69,6 +73,11 @@ struct KeepAliveTask {
 enum StreamKind {
     Native,
     Emulated,
+}
+
+struct HeartbeatTiming {
+    interval: Duration,
+    response_timeout: Duration,
 }
 
 enum StreamEnd {
@@ -102,8 +111,8 @@ pub(super) async fn begin(
     };
     let (stream, link) = loop {
         let link = task.client.link(until).await?;
-        // `attempt` fails as unavailable if the client leaves this member as unhealthy before the stream has opened.
-        let status = match timeout_at(until, attempt(task.open(&link), client.switch_when_unhealthy(&link))).await {
+        let opening = unavailable_on(client.switch_when_unhealthy(&link), task.open(&link));
+        let status = match timeout_at(until, opening).await {
             Err(_) => return Err(Error::Deadline),
             Ok(Ok(Some(stream))) => break (stream, link),
             Ok(Ok(None)) => return Err(Error::SessionLost),
@@ -165,9 +174,7 @@ impl KeepAliveTask {
         let start = StartSession { open: Some(open), key_prefix, process: Some(PROCESS.clone()), resumed: 0 };
 
         self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.open(now_ms));
-        // `locks` is the table of this session's locks. `attach` returns the new stream's queue of requests. That
-        // begins with `start`, with `resumed` filled in, and continues with the session's current acquisitions.
-        let requests = locked(&self.shared.locks).attach(start);
+        let requests = locked(&self.shared.locks).replay_on_new_stream(start);
         let mut stream = if is_emulated {
             Stream::emulated(&self.client, link, requests, self.is_lease).await?
         } else {
@@ -176,25 +183,26 @@ impl KeepAliveTask {
 
         let first = stream.next_response().await?;
         self.shared.is_emulated.store(is_emulated, Relaxed);
-        let is_alive = self.apply(first);
-        Ok(is_alive.then_some(stream))
+        let has_ended = reports_session_end(&first);
+        self.apply(first);
+        Ok(if has_ended { None } else { Some(stream) })
     }
 
-    /// Applies a response's lock events and heartbeat status. Returns `false` if the session has ended.
-    fn apply(&mut self, response: LockSessionResponse) -> bool {
+    /// Applies a response's lock events and heartbeat status.
+    fn apply(&mut self, response: LockSessionResponse) {
         let status = response.status;
         // Events come first, so that the status never makes a lost lock look safe again.
         locked(&self.shared.locks).apply(response);
 
-        let Some(status) = status else { return true };
-        if !status.ended {
+        if let Some(status) = status
+            && !status.ended
+        {
             self.session = status.session;
             // The session will not expire within `safe_ms` of when the acknowledged heartbeat was sent.
             let safe_ms = u64::try_from(status.safe_ms).unwrap_or(0);
             self.shared.with_heartbeat(|heartbeat, _| heartbeat.acknowledge(status.beat, safe_ms));
             self.shared.changed.send_replace(());
         }
-        !status.ended
     }
 
     /// Replaces each failed stream, until the session is closed or lost.
@@ -216,9 +224,8 @@ impl KeepAliveTask {
             tokio::time::sleep_until(opened + RETRY_DELAY).await;
             // Keep the old stream open until it is replaced: closing it would make the session expire sooner.
             let closing = Arc::clone(&self.closing);
-            // `closed` completes when the application closes or drops the session, and then cancels the reconnection.
-            let closed = before(closing.notified(), &mut dropped);
-            let Some(reopened) = before(closed, self.reopen()).await else {
+            let closed_by_application = either(closing.notified(), &mut dropped);
+            let Some(reopened) = cancel_on(closed_by_application, self.reopen()).await else {
                 self.revoke().await;
                 break;
             };
@@ -233,17 +240,22 @@ impl KeepAliveTask {
         self.shared.changed.send_replace(());
     }
 
+    /// With the default grace of 600 ms, a session sends a heartbeat every 200 ms, and waits 1 s for its response.
+    fn heartbeat_timing(&self) -> HeartbeatTiming {
+        let grace = self.options.grace;
+        let interval = if self.is_lease { grace / 6 } else { grace / 3 };
+        let max_response_gap = if self.is_lease {
+            // etcd's proxy responds only after its own next renewal: a third of the TTL, and up to half a second more.
+            grace / 2 + Duration::from_millis(600)
+        } else {
+            FAILOVER_TIMEOUT.max(grace / 2).min(grace * 2)
+        };
+        HeartbeatTiming { interval, response_timeout: max_response_gap.saturating_sub(interval) }
+    }
+
     /// Sends heartbeats until the session or stream ends.
     async fn send_heartbeats(&mut self, stream: &mut Stream, dropped: &mut oneshot::Receiver<()>) -> StreamEnd {
-        let grace = self.options.grace;
-        // `max_silence` is how long the stream may go without a response. It includes the interval before a heartbeat.
-        // With the default grace of 600 ms, a session sends a heartbeat every 200 ms, and waits 1 s for its response.
-        let (interval, max_silence) = if self.is_lease {
-            // etcd's proxy responds only after its own next renewal: a third of the TTL, and up to half a second more.
-            (grace / 6, grace / 2 + Duration::from_millis(600))
-        } else {
-            (grace / 3, FAILOVER_TIMEOUT.max(grace / 2).min(grace * 2))
-        };
+        let HeartbeatTiming { interval, response_timeout } = self.heartbeat_timing();
 
         // The start of the stream counts as the first heartbeat.
         let since_start =
@@ -262,7 +274,7 @@ impl KeepAliveTask {
                 _ = heartbeats.tick() => {
                     let number = self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.beat(now_ms));
                     stream.send(Request::Beat(Beat { number }));
-                    response_due.get_or_insert(Instant::now() + max_silence.saturating_sub(interval));
+                    response_due.get_or_insert(Instant::now() + response_timeout);
                 }
                 response = stream.next_response() => match response {
                     Ok(response) => {
@@ -271,7 +283,9 @@ impl KeepAliveTask {
                         if response.status.is_some() || !self.shared.is_emulated.load(Relaxed) {
                             response_due = None;
                         }
-                        if !self.apply(response) {
+                        let has_ended = reports_session_end(&response);
+                        self.apply(response);
+                        if has_ended {
                             return StreamEnd::Lost;
                         }
                     }
@@ -325,7 +339,7 @@ impl KeepAliveTask {
             stream.send(Request::Close(Close {}));
             let confirmed = async {
                 while let Ok(response) = stream.next_response().await {
-                    if response.status.is_some_and(|status| status.ended) {
+                    if reports_session_end(&response) {
                         return true;
                     }
                 }
@@ -351,4 +365,8 @@ impl KeepAliveTask {
         });
         let _ = timeout(CLOSE_TIMEOUT, revocation).await;
     }
+}
+
+fn reports_session_end(response: &LockSessionResponse) -> bool {
+    response.status.is_some_and(|status| status.ended)
 }

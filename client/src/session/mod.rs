@@ -60,7 +60,7 @@ struct Inner {
     shared: Arc<SessionShared>,
     /// Tells the keep-alive task to close the session.
     closing: Arc<Notify>,
-    /// Tasks that delete a released key again if a delayed write recreates it ([`Session::retire`]).
+    /// Tasks that delete a released key again if a delayed write recreates it ([`Session::keep_deleted`]).
     retired: StdMutex<Vec<tokio::task::AbortHandle>>,
     /// Dropped with the last clone: then the session is closed.
     _close_on_drop: tokio::sync::oneshot::Sender<()>,

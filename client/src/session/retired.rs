@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::Session;
 use crate::{
     Client, Error, Keys, locked,
-    store::{Store, before},
+    store::{Store, cancel_on},
     txn,
 };
 
@@ -25,7 +25,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Session {
     /// Keeps `key` deleted, for as long as it is one of the last [`MAX_RETIRED`] such keys. Needs a runtime.
-    pub(crate) fn retire(&self, key: Bytes) {
+    pub(crate) fn keep_deleted(&self, key: Bytes) {
         // The task must not hold the session, because dropping its last clone closes it.
         let shared = Arc::clone(&self.inner.shared);
         let client = self.client().clone();
@@ -37,7 +37,7 @@ impl Session {
                     }
                 }
             };
-            let _ = timeout(MAX_WRITE_DELAY, before(shared.ended(), keep_deleted)).await;
+            let _ = timeout(MAX_WRITE_DELAY, cancel_on(shared.ended(), keep_deleted)).await;
         });
 
         let mut retired = locked(&self.inner.retired);

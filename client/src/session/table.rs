@@ -83,7 +83,7 @@ impl LockTable {
 
     /// Switches to a new stream, and queues `start` and the whole table for it. No response of an earlier stream may be
     /// applied afterwards.
-    pub(super) fn attach(&mut self, start: StartSession) -> Requests {
+    pub(super) fn replay_on_new_stream(&mut self, start: StartSession) -> Requests {
         let (sender, receiver) = mpsc::unbounded_channel();
         self.stream = Some(sender.clone());
 

@@ -137,11 +137,20 @@ impl Lease for Session {
 }
 
 /// Runs `work`, or cancels it and returns `None` if `end` completes first.
-pub(crate) async fn before<T>(end: impl Future, work: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn cancel_on<T>(end: impl Future, work: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
         _ = end => None,
         done = work => Some(done),
+    }
+}
+
+/// Waits until one of two futures completes, and cancels the other.
+pub(crate) async fn either(first: impl Future, second: impl Future) {
+    tokio::select! {
+        biased;
+        _ = first => {}
+        _ = second => {}
     }
 }
 
@@ -162,7 +171,7 @@ pub(crate) async fn until_lost(store: &dyn Store, key: Bytes, is_ours: impl Fn(&
             if !txn::found(response).first().is_some_and(&is_ours) {
                 return;
             }
-            let watched = before(store.pause(REREAD_MS), store.changed(key.clone(), revision)).await;
+            let watched = cancel_on(store.pause(REREAD_MS), store.changed(key.clone(), revision)).await;
             let has_watch_failed = matches!(watched, Some(Err(_)));
             if !has_watch_failed {
                 continue;

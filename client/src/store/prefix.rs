@@ -12,7 +12,7 @@ use conclave_proto::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::{Lease, Store, before};
+use super::{Lease, Store, cancel_on};
 use crate::{Error, Keys, txn};
 
 /// Version of the layouts in `docs/clients/recipe-keys.md`.
@@ -120,9 +120,8 @@ impl KeyPrefix {
 
     /// Waits until one of the keys changes after revision `after`, or `ms` elapses. Fails if the lease ends first.
     pub(crate) async fn wait(&self, lease: &dyn Lease, keys: Keys, after: i64, ms: Option<u64>) -> Result<(), Error> {
-        // `before(end, work)` returns the result of `work`, or `None` if `end` completes first.
-        let waited = before(self.store.pause(ms.unwrap_or(MAX_MS)), self.store.changed(keys, after));
-        let Some(changed) = before(lease.ended(), waited).await else { return Err(Error::SessionLost) };
+        let waited = cancel_on(self.store.pause(ms.unwrap_or(MAX_MS)), self.store.changed(keys, after));
+        let Some(changed) = cancel_on(lease.ended(), waited).await else { return Err(Error::SessionLost) };
         // `None` is the timeout, which is no error.
         changed.unwrap_or(Ok(()))
     }

@@ -34,7 +34,7 @@ impl Extent {
     }
 
     /// Applies retention and appends records. New records are kept even if they alone exceed a limit.
-    pub(super) fn grow(&mut self, records: u64, bytes: u64, now_ms: u64, limits: &TopicOptions) {
+    pub(super) fn append_and_apply_retention(&mut self, records: u64, bytes: u64, now_ms: u64, limits: &TopicOptions) {
         let age_ms = |segment: &Segment| now_ms.saturating_sub(segment.began_ms);
 
         // Drop the oldest segments until the new records fit and no segment has expired.
@@ -86,11 +86,11 @@ mod tests {
         ] {
             let mut extent = Extent::default();
             for now_ms in 1..=1_000 {
-                extent.grow(1, 10, now_ms, &keep);
+                extent.append_and_apply_retention(1, 10, now_ms, &keep);
                 assert!(extent.offsets().end == now_ms && extent.segments.len() <= 17, "{extent:?}");
                 assert!(now_ms < 200 || kept.contains(&extent.offsets().count()), "{keep:?}: {extent:?}");
             }
-            extent.grow(0, 0, u64::MAX, &keep);
+            extent.append_and_apply_retention(0, 0, u64::MAX, &keep);
             assert_eq!(extent.offsets(), 1_000..1_000);
         }
     }

@@ -154,8 +154,12 @@ impl Topic {
             let (extent, mod_revision) = prefix.get::<Extent>(&key).await?;
             let mut extent = extent.unwrap_or_default();
             let before = extent.offsets();
-            // `grow` also applies retention, so it can advance both ends of the offsets.
-            extent.grow(records.len() as u64, bytes as u64, prefix.store.wall_ms(), &self.options);
+            extent.append_and_apply_retention(
+                records.len() as u64,
+                bytes as u64,
+                prefix.store.wall_ms(),
+                &self.options,
+            );
             if extent.offsets() == before {
                 // Nothing to append or to drop.
                 return Ok(before.end);

@@ -16,7 +16,7 @@
 
 mod recreation;
 
-pub(crate) use recreation::Reminder;
+pub(crate) use recreation::ReminderRole;
 pub use recreation::recreate_user;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -192,8 +192,8 @@ pub fn changes(desired: &DesiredAccess, current: &ObservedAccess) -> Vec<Change>
         ensure_user_with_role(&mut changes, current, user, &role);
     }
 
-    // `recreate_user` deletes a user and adds it again. If it was interrupted, give the user its roles back.
-    recreation::finish_interrupted(&mut changes, desired, current);
+    // A user loses its roles if the operator is interrupted between deleting it and granting them again.
+    recreation::regrant_lost_roles(&mut changes, desired, current);
 
     // A declared user no longer counts as restored, and has the ZooKeeper role only if its resource allows that.
     let users = || desired.users.keys();

@@ -16,17 +16,17 @@ use super::{Change, DesiredAccess, ObservedAccess, PASSWORD_ROLE, RESTORED_ROLE,
 
 const REMINDER_PREFIX: &str = "conclave.dev-regrant ";
 
-/// Records that `user` must get `role` back.
-pub(crate) struct Reminder<'a> {
+/// Records that `user` must get `role_to_grant` back.
+pub(crate) struct ReminderRole<'a> {
     user: &'a str,
-    pub(crate) role: &'a str,
+    pub(crate) role_to_grant: &'a str,
 }
 
-impl<'a> Reminder<'a> {
+impl<'a> ReminderRole<'a> {
     /// Returns `None` if the role called `name` is not a reminder.
     pub(crate) fn parse(name: &'a str) -> Option<Self> {
-        let (user, role) = name.strip_prefix(REMINDER_PREFIX)?.split_once(' ')?;
-        Some(Self { user, role })
+        let (user, role_to_grant) = name.strip_prefix(REMINDER_PREFIX)?.split_once(' ')?;
+        Some(Self { user, role_to_grant })
     }
 }
 
@@ -51,9 +51,9 @@ pub fn recreate_user(user: &str, roles: &[String]) -> Vec<Change> {
 
 /// Grants the roles that an interrupted recreation left out, and deletes the reminders. `changes` must already create
 /// every declared user that is missing.
-pub(super) fn finish_interrupted(changes: &mut Vec<Change>, desired: &DesiredAccess, current: &ObservedAccess) {
+pub(super) fn regrant_lost_roles(changes: &mut Vec<Change>, desired: &DesiredAccess, current: &ObservedAccess) {
     for name in current.roles.keys() {
-        let Some(Reminder { user, role }) = Reminder::parse(name) else { continue };
+        let Some(ReminderRole { user, role_to_grant: role }) = ReminderRole::parse(name) else { continue };
         // The role or the user's resource may have been deleted since. The root role can be granted without existing.
         let can_be_granted = role == ROOT || current.roles.contains_key(role);
         if can_be_granted && desired.users.contains_key(user) && !current.has_role(user, role) {

@@ -4,7 +4,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 
 use crate::{
-    manifest::scheduled,
+    manifest::backup_for_schedule,
     resource::{ConclaveBackup, ConclaveBackupSchedule},
 };
 
@@ -24,8 +24,8 @@ pub fn failure(backups: &[ConclaveBackup]) -> Option<String> {
 /// Returns whether the backup has a problem, and its schedule now has settings that may solve it.
 #[must_use]
 pub fn is_superseded(backup: &ConclaveBackup, schedule: &ConclaveBackupSchedule) -> bool {
-    // `scheduled` builds the backup that the schedule would create now. Its time, 0 here, affects only the name.
-    !is_stored(backup) && problem(backup).is_some() && backup.spec != scheduled(schedule, 0).spec
+    // The time, 0 here, affects only the backup's name.
+    !is_stored(backup) && problem(backup).is_some() && backup.spec != backup_for_schedule(schedule, 0).spec
 }
 
 fn is_stored(backup: &ConclaveBackup) -> bool {

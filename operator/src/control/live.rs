@@ -28,9 +28,12 @@ pub async fn read(client: &Client, namespace: &str, name: &str) -> Result<Option
 pub(super) async fn secrets(client: &Client, objects: &Objects) -> Result<Vec<Secret>, kube::Error> {
     let api: Api<Secret> = Api::namespaced(client.clone(), &objects.cluster.namespace().unwrap_or_default());
     // A Secret that is referred to by name may carry another cluster's label. The bare label name `CLUSTER` selects the
-    // Secrets of all clusters in the namespace. Most clusters refer to none, and select only their own with `query()`.
-    let selector =
-        if objects.named_secrets().next().is_some() { CLUSTER.to_owned() } else { Names::of(&objects.cluster).query() };
+    // Secrets of all clusters in the namespace. Most clusters refer to none, and select only their own.
+    let selector = if objects.named_secrets().next().is_some() {
+        CLUSTER.to_owned()
+    } else {
+        Names::of(&objects.cluster).label_query()
+    };
     let mut secrets = api.list(&ListParams::default().labels(&selector)).await?.items;
     secrets.retain(|secret| objects.uses(secret));
     Ok(secrets)
@@ -43,7 +46,7 @@ pub(super) async fn secrets(client: &Client, objects: &Objects) -> Result<Vec<Se
 pub async fn read_namespaced(client: &Client, namespace: &str, name: &str) -> Result<Option<Objects>, kube::Error> {
     let clusters: Api<ConclaveCluster> = Api::namespaced(client.clone(), namespace);
     let Some(cluster) = clusters.get_opt(name).await? else { return Ok(None) };
-    let ours = ListParams::default().labels(&Names::of(&cluster).query());
+    let ours = ListParams::default().labels(&Names::of(&cluster).label_query());
     let pods = Api::namespaced(client.clone(), namespace).list(&ours).await?.items;
     let claims = Api::namespaced(client.clone(), namespace).list(&ours).await?.items;
     let mut operations: Vec<ConclaveOperation> =

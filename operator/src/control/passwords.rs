@@ -41,7 +41,7 @@ impl Passwords {
     /// leaves the password as it is.
     ///
     /// `applied` holds the entries that earlier calls have applied. They are skipped, and each success is added.
-    pub(super) async fn apply(
+    pub(super) async fn apply_changed(
         &self,
         applied: &mut Self,
         url: &str,

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     backup::{Times, failure, is_superseded, last_success, surplus},
-    manifest::{SCHEDULE, scheduled},
+    manifest::{SCHEDULE, backup_for_schedule},
     metrics::ScheduleHealth,
     report::{self, ConditionState, Readiness, condition},
     resource::{
@@ -186,7 +186,7 @@ async fn create_backup(
     created: &[ConclaveBackup],
     due_s: u64,
 ) -> Result<bool, ReconcileError> {
-    let desired = scheduled(schedule, due_s);
+    let desired = backup_for_schedule(schedule, due_s);
     // An operator created it but stopped before recording that.
     if created.iter().any(|backup| backup.name_any() == desired.name_any()) {
         return Ok(true);

@@ -1,7 +1,7 @@
 //! Executes one step as a call to the API server or the leader.
 //!
 //! A *revision* is a set of Pod settings. A new Pod gets the *working* revision, the last one on which all voters were
-//! ready, until a rollout *moves* its member to the desired one (`plan::rollout`).
+//! ready, until a rollout *moves* its member to the desired one (`plan::trial`).
 //!
 //! `pass` calls [`Observation::execute`] after it has read the cluster again and checked the step's preconditions. A
 //! *serial* is the sequence number that names a member's Pod and disk. A *stamp* is an object's UID and resource
@@ -58,15 +58,15 @@ impl Observation {
             Step::MarkDisk { serial, cluster, member } => {
                 let labels = json!({ MEMBER: write_id(member.0), CLUSTER_ID: write_id(cluster.0) });
                 let metadata = json!({ "labels": labels, "annotations": { PEER_URL: names.peer_url(serial) } });
-                self.change_disk(&claims, serial, json!({ "metadata": metadata })).await?;
+                self.patch_disk(&claims, serial, json!({ "metadata": metadata })).await?;
             }
             Step::KeepDisk { serial } => {
-                self.change_disk(&claims, serial, json!({ "metadata": { "labels": { RETAINED_LABEL: "true" } } }))
+                self.patch_disk(&claims, serial, json!({ "metadata": { "labels": { RETAINED_LABEL: "true" } } }))
                     .await?
             }
             Step::GrowDisk { serial, bytes } => {
                 let size = json!({ "spec": { "resources": { "requests": { "storage": bytes.to_string() } } } });
-                self.change_disk(&claims, serial, size).await?;
+                self.patch_disk(&claims, serial, size).await?;
             }
             Step::DeleteDisk { serial } => {
                 let stamp = self.observed.disks.get(&serial).ok_or(ReconcileError::Stale)?.stamp;
@@ -86,24 +86,24 @@ impl Observation {
             }
             Step::ResizePod { serial } => self.resize(&pods, serial).await?,
             Step::DeletePod { serial, force } => {
-                self.check_replacement(client, platform, serial).await?;
+                self.dry_run_replacement(client, platform, serial).await?;
                 let stamp = self.observed.pods.get(&serial).ok_or(ReconcileError::Stale)?.stamp;
                 let params = conditional_delete(stamp);
                 let params = if force { params.grace_period(0) } else { params };
                 pods.delete(&names.member(serial), &params).await?;
             }
             Step::AddLearner { serial } => {
-                self.change_cluster(Change::AddLearner { peer_url: names.peer_url(serial) }).await?;
+                self.send_to_leader(Change::AddLearner { peer_url: names.peer_url(serial) }).await?;
             }
             Step::AddReadReplica { serial } => {
-                self.change_cluster(Change::AddReadReplica { peer_url: names.peer_url(serial) }).await?;
+                self.send_to_leader(Change::AddReadReplica { peer_url: names.peer_url(serial) }).await?;
             }
-            Step::Promote { member } => self.change_cluster(Change::Promote(member)).await?,
-            Step::Replace { old, new } => self.change_cluster(Change::Replace { old, new }).await?,
-            Step::RemoveMember { member } => self.change_cluster(Change::Remove(member)).await?,
-            Step::MoveLeader { to } => self.change_cluster(Change::MoveLeader { to }).await?,
-            Step::Compact { revision } => self.change_cluster(Change::Compact { revision }).await?,
-            Step::FinalizeUpgrade => self.change_cluster(Change::FinalizeUpgrade).await?,
+            Step::Promote { member } => self.send_to_leader(Change::Promote(member)).await?,
+            Step::Replace { old, new } => self.send_to_leader(Change::Replace { old, new }).await?,
+            Step::RemoveMember { member } => self.send_to_leader(Change::Remove(member)).await?,
+            Step::MoveLeader { to } => self.send_to_leader(Change::MoveLeader { to }).await?,
+            Step::Compact { revision } => self.send_to_leader(Change::Compact { revision }).await?,
+            Step::FinalizeUpgrade => self.send_to_leader(Change::FinalizeUpgrade).await?,
         }
         Ok(())
     }
@@ -153,7 +153,7 @@ impl Observation {
 
     /// Dry-runs the creation of a replacement Pod before the old one is deleted. If the API server rejects it (invalid
     /// resources, a quota), the member keeps running.
-    async fn check_replacement(
+    async fn dry_run_replacement(
         &self,
         client: &Client,
         platform: Platform,
@@ -201,7 +201,7 @@ impl Observation {
         Ok(())
     }
 
-    async fn change_cluster(&self, change: Change) -> Result<(), ReconcileError> {
+    async fn send_to_leader(&self, change: Change) -> Result<(), ReconcileError> {
         let leader_view = self.responses.leader_view.as_ref().ok_or(ReconcileError::Stale)?;
         Ok(members::change(&leader_view.url, credentials(&self.objects, self.observed.now_s).as_ref(), change).await?)
     }
@@ -227,7 +227,7 @@ impl Observation {
     }
 
     /// Patches the claim, provided its UID and resource version are unchanged.
-    async fn change_disk(
+    async fn patch_disk(
         &self,
         claims: &Api<PersistentVolumeClaim>,
         serial: Serial,

@@ -65,15 +65,12 @@ impl Operator {
             *applied = None;
         }
 
-        // `state` applies to every user that has no entry in `failures`.
         let mut failures = BTreeMap::new();
-        let state = match &responses.leader_view {
+        let default_state = match &responses.leader_view {
             _ if objects.cluster.spec.paused || objects.cluster.spec.hibernate => UserState::Suspended,
             Some(leader_view) if is_running => {
                 match self.apply_access(observation, leader_view, applied, &mut failures).await {
-                    // `true` means that authentication is enabled. Without it, nothing checks the user's permissions.
-                    Ok(true) => UserState::Known,
-                    Ok(false) => UserState::Unchecked,
+                    Ok(state) => state,
                     Err(error) => {
                         if objects.cluster.spec.auth != Auth::Unmanaged {
                             failures.insert(ROOT.to_owned(), format!("cannot apply `auth`: {error}"));
@@ -96,7 +93,7 @@ impl Operator {
             }
             let secret = Names::of(&objects.cluster).user_secret(&name);
             let secret = objects.secret(&secret).map(ResourceExt::name_any);
-            let state = failures.remove(&name).map_or_else(|| state.clone(), UserState::Rejected);
+            let state = failures.remove(&name).map_or_else(|| default_state.clone(), UserState::Rejected);
             write_status(&self.client, user, &state, secret).await?;
         }
 
@@ -104,7 +101,7 @@ impl Operator {
         failures.remove(ROOT).map_or(Ok(()), |reason| Err(ReconcileError::Auth(reason)))
     }
 
-    /// Applies the missing changes, and returns whether auth is enabled afterwards.
+    /// Applies the missing changes, and returns the resulting state of the users.
     /// `failures` receives, by user name, why a password could not be set.
     async fn apply_access(
         &self,
@@ -112,7 +109,7 @@ impl Operator {
         leader_view: &LeaderView,
         applied: &mut Option<AppliedAccess>,
         failures: &mut BTreeMap<String, String>,
-    ) -> Result<bool, ReconcileError> {
+    ) -> Result<UserState, ReconcileError> {
         let cluster = &observation.objects.cluster;
         let now_s = observation.observed.now_s;
         // Without authentication, some Pods would serve every client or none. It stays on until they are replaced.
@@ -132,7 +129,7 @@ impl Operator {
             && last.desired == desired
             && (!last.auth_enabled || last.passwords == declared_passwords)
         {
-            return Ok(last.auth_enabled);
+            return Ok(state_of_applied_user(last.auth_enabled));
         }
 
         // If a request below fails, `applied` stays empty and the next pass starts over.
@@ -154,22 +151,27 @@ impl Operator {
 
         let auth_enabled = desired.auth_enabled.unwrap_or(current.auth_enabled);
         let recheck_at_s = last.as_ref().map_or(now_s + RECHECK_INTERVAL_S, |last| last.recheck_at_s);
-        // `passwords` holds those that are already set. `apply` sends only the others, and adds them to it.
-        let mut passwords = last.map(|last| last.passwords).unwrap_or_default();
+        let mut already_set = last.map(|last| last.passwords).unwrap_or_default();
         if auth_enabled {
-            *failures = declared_passwords.apply(&mut passwords, &leader_view.url, tls.as_ref(), &current).await;
+            *failures =
+                declared_passwords.apply_changed(&mut already_set, &leader_view.url, tls.as_ref(), &current).await;
         }
         let undeclared_users = current.undeclared_users(&desired);
         *applied = Some(AppliedAccess {
             cluster: leader_view.cluster,
             desired,
-            passwords,
+            passwords: already_set,
             auth_enabled,
             undeclared_users,
             recheck_at_s,
         });
-        Ok(auth_enabled)
+        Ok(state_of_applied_user(auth_enabled))
     }
+}
+
+/// Without authentication, the user exists, but nothing checks its permissions.
+fn state_of_applied_user(auth_enabled: bool) -> UserState {
+    if auth_enabled { UserState::Known } else { UserState::Unchecked }
 }
 
 /// Writes the status if it has changed.

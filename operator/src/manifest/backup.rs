@@ -245,7 +245,7 @@ pub fn attempt_of(pod: &Pod) -> Option<i32> {
 
 /// Builds the backup due at `time_s`. Its name is deterministic, which prevents duplicates.
 #[must_use]
-pub fn scheduled(schedule: &ConclaveBackupSchedule, time_s: u64) -> ConclaveBackup {
+pub fn backup_for_schedule(schedule: &ConclaveBackupSchedule, time_s: u64) -> ConclaveBackup {
     let spec = BackupSpec {
         cluster: schedule.spec.cluster.clone(),
         place: schedule.spec.place.clone(),

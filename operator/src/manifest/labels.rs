@@ -182,7 +182,7 @@ impl<'c> Names<'c> {
 
     /// Formats the selector for the API server and `kubectl --selector`.
     #[must_use]
-    pub fn query(self) -> String {
+    pub fn label_query(self) -> String {
         let labels: Vec<_> = self.selector().iter().map(|(name, value)| format!("{name}={value}")).collect();
         labels.join(",")
     }

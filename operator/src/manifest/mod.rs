@@ -21,7 +21,7 @@ mod service;
 mod storage;
 
 pub use auth_guard::{has_needless_auth_guard, pods_rely_on_auth};
-pub use backup::{BACKUP, SCHEDULE, attempt_of, backup, continuous, scheduled};
+pub use backup::{BACKUP, SCHEDULE, attempt_of, backup, backup_for_schedule, continuous};
 pub(crate) use backup::{MAX_DURATION_S, PRUNE, RESTORE, STORE};
 pub(crate) use labels::owned_by;
 pub use labels::{CLUSTER, Names, READ_REPLICA, cluster_of, serial_of};

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     access::{
-        Change, ObservedAccess, Permissions, RESTORED_ROLE, ROOT, Range, Reminder, ZOOKEEPER_ROLE, is_managed_role,
+        Change, ObservedAccess, Permissions, RESTORED_ROLE, ROOT, Range, ReminderRole, ZOOKEEPER_ROLE, is_managed_role,
     },
     resource::Access,
 };
@@ -23,7 +23,12 @@ pub(super) async fn auth_client(leader_url: &str, tls: Option<&Credentials>) -> 
     channel.map(AuthClient::new).ok_or_else(|| Status::unavailable("cannot connect to the leader"))
 }
 
-/// Returns the current users and roles.
+/// Returns all users, and the roles that matter to the operator:
+///
+/// - *Managed* roles, each of which holds the permissions of one `ConclaveUser`. Only their permissions are read.
+/// - The roles that mark a user as restored from a backup, or as allowed on the ZooKeeper port.
+/// - *Reminder* roles, and the existing roles that they name. Before the operator deletes and recreates a user, it adds
+///   an empty role whose name says "grant this user that role again". An interrupted recreation leaves it behind.
 ///
 /// # Errors
 /// Fails if the leader returns an error or does not respond.
@@ -37,24 +42,28 @@ pub async fn permissions(leader_url: &str, tls: Option<&Credentials>) -> Result<
     }
 
     let roles = client.role_list(pb::AuthRoleListRequest {}).await?.into_inner().roles;
-    // A reminder is left by an interrupted recreation of a user. It names a role to grant again, if that still exists.
     for name in &roles {
-        let Some(reminder) = Reminder::parse(name) else { continue };
-        current.roles.insert(name.clone(), Permissions::new());
-        if roles.iter().any(|role| role == reminder.role) {
-            current.roles.insert(reminder.role.to_owned(), Permissions::new());
+        let Some(reminder) = ReminderRole::parse(name) else { continue };
+        record_existence(&mut current, name.clone());
+        if roles.iter().any(|role| role == reminder.role_to_grant) {
+            record_existence(&mut current, reminder.role_to_grant.to_owned());
         }
     }
+    // This comes second so that a managed role keeps its permissions even if a reminder names it.
     for role in roles {
         if is_managed_role(&role) {
-            let permits = client.role_get(pb::AuthRoleGetRequest { role: role.clone() }).await?.into_inner().perm;
-            current.roles.insert(role, permits.into_iter().map(range_and_access).collect::<Permissions>());
+            let granted = client.role_get(pb::AuthRoleGetRequest { role: role.clone() }).await?.into_inner().perm;
+            current.roles.insert(role, granted.into_iter().map(range_and_access).collect::<Permissions>());
         } else if [ZOOKEEPER_ROLE, RESTORED_ROLE].contains(&role.as_str()) {
-            // These roles only mark users, and have no permissions to read.
-            current.roles.insert(role, Permissions::new());
+            record_existence(&mut current, role);
         }
     }
     Ok(current)
+}
+
+/// Lists a role without reading its permissions, which the operator neither compares nor changes.
+fn record_existence(current: &mut ObservedAccess, role: String) {
+    current.roles.insert(role, Permissions::new());
 }
 
 fn range_and_access(permission: authpb::Permission) -> (Range, Access) {

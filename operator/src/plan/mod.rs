@@ -34,7 +34,7 @@
 //!   deleted. Missing Pods are still created, all at once, so that a leader can be elected.
 //! - *Quorum is preserved.* Just before a member is stopped or removed, the leader confirms that the quorum does not
 //!   need it.
-//! - *A bad change costs at most one voter.* Only the rollout takes a member off the working revision (`rollout`), and a
+//! - *A bad change costs at most one voter.* Only the rollout takes a member off the working revision (`trial`), and a
 //!   serving Pod is removed only while the others are ready.
 //! - *A member never moves to another disk.* A member that lost its disk is replaced under a new serial.
 //! - *One [`Operation`] runs at a time, and is recorded before it starts.* If it is abandoned, the planner waits for
@@ -49,7 +49,7 @@
 //! 2. Members are added one at a time (`scaling`): recorded, added as a learner, given a disk and Pod, labelled and
 //!    promoted (`operation`).
 //! 3. Missing Pods are recreated (`maintenance`), members with lost disks are replaced (`repair`), and outdated Pods are
-//!    replaced, followers first (`restart`), with the revision that `rollout` chooses.
+//!    replaced, followers first (`restart`), with the revision that `trial` chooses.
 //! 4. A lost quorum is recovered only when a user names the survivor (`recovery`).
 //! 5. One-off operations run alongside, one at a time (`requests`).
 //! 6. The cluster hibernates or is deleted (`shutdown`). Disks are deleted only on request.
@@ -63,6 +63,7 @@
 
 mod observed;
 mod step;
+mod trial;
 mod trust;
 
 mod adoption;

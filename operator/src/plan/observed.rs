@@ -408,7 +408,7 @@ impl Observed {
     }
 
     /// Returns whether the Pod has been ready for `min_ready_s`.
-    pub(super) fn has_been_ready(&self, pod: &Pod) -> bool {
+    pub(super) fn has_met_min_ready_seconds(&self, pod: &Pod) -> bool {
         pod.state == PodState::Running
             && pod.ready_since_s.is_some_and(|since_s| self.has_passed(since_s, self.desired.min_ready_s))
     }

@@ -138,7 +138,7 @@ fn restart(context: &Context<'_>, serial: Serial, recorded: Stamp, overdue: bool
         let is_back = member.is_reachable() && pod.is_some_and(|pod| pod.state == PodState::Running);
         return if is_back {
             context.end_operation(format!("{serial} has rejoined"))
-        } else if context.observed.is_off_revision(serial) {
+        } else if context.observed.new_pod_would_differ(serial) {
             // The successor already differs from the Pod that would be created now, so waiting for it is pointless.
             context.end_operation(format!("the specification changed while {serial} restarted"))
         } else {
@@ -155,14 +155,17 @@ fn restart(context: &Context<'_>, serial: Serial, recorded: Stamp, overdue: bool
         return context
             .end_operation(format!("the Pod of {serial} changed after its restart was planned; planning again"));
     }
+    delete_when_safe(context, id, serial, recorded, overdue)
+}
 
+/// Deletes the recorded Pod of a restart, once neither the quorum nor the clients need it.
+fn delete_when_safe(context: &Context<'_>, id: MemberId, serial: Serial, recorded: Stamp, overdue: bool) -> Plan {
     // The old Pod is deleted only if a dry run of its successor passes, and the API server may keep rejecting that.
     // Give up then if another voter is unreachable, because its repair cannot start during this operation.
     if overdue && context.member_list.voters().any(|(other, voter)| other != id && !voter.is_reachable()) {
         return abandon(context, "another member is unreachable");
     }
 
-    // The recorded Pod still runs. Delete it once neither the quorum nor the clients need it.
     match context.member_list.may_stop(id) {
         Ok(()) if !context.others_can_cover(id) && overdue => abandon(context, "another member is not ready"),
         Ok(()) if !context.others_can_cover(id) => {

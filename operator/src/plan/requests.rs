@@ -57,9 +57,9 @@ pub fn request_status(observed: &Observed, request: &Request, started: bool) -> 
 fn is_done(member_list: &MemberList, operation: Option<&Operation>, request: &Request) -> bool {
     match request {
         Request::Lead(serial) => member_list.find(*serial).is_some_and(|(id, _)| id == member_list.leader),
-        Request::Restart(old) => {
-            // `old` holds the Pods that predate the request. When it is empty, the last member may still be rejoining.
-            old.is_empty()
+        Request::Restart(remaining_pods) => {
+            // After the last Pod has been replaced, its member may still be rejoining.
+            remaining_pods.is_empty()
                 && !operation.is_some_and(|operation| matches!(operation.kind, OperationKind::Restart { .. }))
         }
         Request::Replace(serial) => member_list.find(*serial).is_none(),

@@ -1,7 +1,7 @@
 //! Chooses the next Pod of a rolling restart, and records the operation that replaces it.
 //!
 //! A *revision* is a set of Pod settings. The new Pod gets the last *working* revision, unless the status says that its
-//! member has *moved* to the desired one (`rollout`).
+//! member has *moved* to the desired one (`trial`).
 
 use std::cmp::Reverse;
 
@@ -74,11 +74,9 @@ fn due_restart<'a>(context: &'a Context<'_>, id: MemberId, member: &'a ListedMem
 
     // This is set if the Pod is outdated and the rollout allows its member to be updated now.
     let updated_status = if context.needs_new_pod(pod) { observed.status_after_moving(serial) } else { None };
-    // The Pod has neither the working nor the desired revision, because the spec changed again after it was updated.
-    // A restart would return it to the working one.
-    let has_abandoned_revision = observed.status.working == Some(observed.revision_for(serial))
-        && observed.is_off_revision(serial)
-        && !pod.has(observed.desired.revision());
+    // If the spec changed again after the Pod was updated, a restart returns the Pod to the working revision.
+    let would_roll_back =
+        observed.status.working == Some(observed.revision_for(serial)) && observed.has_abandoned_revision(serial);
 
     let reason = if pod.mode == Mode::Bootstrap {
         // This cannot be deferred: no member or client is admitted until the restart.
@@ -87,7 +85,7 @@ fn due_restart<'a>(context: &'a Context<'_>, id: MemberId, member: &'a ListedMem
         "restarts on request"
     } else if updated_status.is_some() {
         "restarts because its Pod is outdated"
-    } else if has_abandoned_revision && !context.is_serving(member) {
+    } else if would_roll_back && !context.is_serving(member) {
         "is not ready, and returns to the last working specification"
     } else {
         return None;

@@ -1,128 +1,22 @@
-//! Decides which revision (set of Pod settings) each member's Pod gets, so that a bad change costs at most one Pod.
+//! Plans the steps of a rollout other than its restarts: replacing broken Pods, resizing, and recording its completion.
 //!
-//! The status holds the *working* revision: the last one on which all voters were ready. A new Pod gets that revision,
-//! unless the rollout has *moved* its member to the desired one. A member is *on trial* once its Pod has the desired
-//! revision, or once it has moved and its old Pod no longer runs. The trial ends when the desired revision becomes the
-//! working one. The next member moves only while those on trial are healthy.
-//!
-//! For example, three members run A, and the spec changes to a broken B. One member moves and fails, so the others stay
-//! on A, even if they are evicted. When the spec changes again, the move no longer applies and that member returns to A.
-//! B is then *abandoned*: it is neither the working revision nor the desired one.
+//! A *revision* is a set of Pod settings. A new Pod gets the *working* revision, the last one on which all voters were
+//! ready, unless the status says that its member has *moved* to the desired one. A moved member is *on trial*, and the
+//! module `trial` decides when the next one may move. A revision is *abandoned* if the spec changes during its rollout.
 //!
 //! A member is *serving* if it is reachable and its Pod is ready now. It is *steadily ready* if that Pod has also been
-//! ready for `update.minReadySeconds`, which `has_been_ready` tests. A *retained* disk is kept, but has no member.
-
-use std::collections::BTreeSet;
+//! ready for `update.minReadySeconds`. A *serial* is the number that names a member's Pod and disk.
 
 use super::{
-    observed::{DiskState, Moved, Observed, PodState, Revision, Rollout, Serial, Status},
+    observed::{Observed, PodState, Rollout, Serial, Status},
     running::Context,
     step::{Guard, Plan, Reason, Step},
 };
 
 /// A Pod that has not started in this time is failing. Some causes, such as a missing volume, are not in its status.
 const START_TIMEOUT_S: u64 = 120;
-/// Without a leader no Pod is ready. A server that has run for this long has at least accepted its flags and data.
-const STARTED_AFTER_S: u64 = 10;
 /// After this long without a leader, a running Pod with an abandoned revision is suspected of preventing the election.
 const LEADERLESS_TIMEOUT_S: u64 = 10;
-
-impl Observed {
-    /// Returns the revision that a new Pod of this member gets.
-    #[must_use]
-    pub fn revision_for(&self, serial: Serial) -> Revision {
-        match self.status.working {
-            Some(working) if !self.is_moved(serial) => working,
-            _ => self.desired.revision(),
-        }
-    }
-
-    /// Returns whether recreating the member's Pod would give it another revision.
-    pub(super) fn is_off_revision(&self, serial: Serial) -> bool {
-        self.pods.get(&serial).is_some_and(|pod| !pod.has(self.revision_for(serial)))
-    }
-
-    fn is_moved(&self, serial: Serial) -> bool {
-        let moved = self.status.moved.as_ref();
-        moved.is_some_and(|moved| moved.to == self.desired.revision() && moved.members.contains(&serial))
-    }
-
-    fn is_rolling_out(&self) -> bool {
-        self.status.working.is_some_and(|working| working != self.desired.revision())
-    }
-
-    /// Returns whether the member is trying out the desired revision during a rollout.
-    fn is_on_trial(&self, serial: Serial) -> bool {
-        self.is_rolling_out()
-            && match self.pods.get(&serial) {
-                Some(pod) if pod.has(self.desired.revision()) => true,
-                // Its old Pod still runs. Even if the member has moved, another one can still go first instead.
-                Some(pod) if pod.state == PodState::Running => false,
-                // Its old Pod is gone or has stopped, so the revision of its next Pod counts.
-                _ => self.is_moved(serial),
-            }
-    }
-
-    /// Returns whether the member has been healthy for long enough that the next one may move.
-    fn passes_trial(&self, serial: Serial) -> bool {
-        self.pods.get(&serial).is_some_and(|pod| match self.member_list() {
-            Some(list) => {
-                self.has_been_ready(pod) && list.find(serial).is_some_and(|(_, member)| member.is_reachable())
-            }
-            // There is no member list because no leader has responded.
-            None => pod.state == PodState::Running && !pod.failing && self.has_passed(pod.since_s, STARTED_AFTER_S),
-        })
-    }
-
-    /// Without a leader, only the disks tell which members vote.
-    fn voters_by_disk(&self) -> impl Iterator<Item = Serial> {
-        self.disks.iter().filter(|(_, disk)| !disk.retained && !disk.read_replica).map(|(serial, _)| *serial)
-    }
-
-    /// Returns whether a majority runs without electing a leader, and one of its members is on trial. The desired
-    /// revision may then be what prevents the election, so it should not spread to another member.
-    fn trial_may_block_election(&self) -> bool {
-        let runs = |serial: &Serial| self.pods.get(serial).is_some_and(|pod| pod.state == PodState::Running);
-        let running: Vec<_> = self.voters_by_disk().filter(runs).collect();
-        let has_leader = self.member_list().is_some();
-        !has_leader
-            && running.len() > self.voters_by_disk().count() / 2
-            && running.iter().any(|serial| self.is_on_trial(*serial))
-    }
-
-    /// Returns whether the member is on trial and no member has passed. Its failure then says nothing about its disk.
-    pub(super) fn has_unproven_revision(&self, serial: Serial) -> bool {
-        self.is_on_trial(serial) && !self.pods.keys().any(|other| self.is_on_trial(*other) && self.passes_trial(*other))
-    }
-
-    /// Returns the status in which this member gets the desired revision, or `None` if it has to wait.
-    #[must_use]
-    pub fn status_after_moving(&self, serial: Serial) -> Option<Status> {
-        if self.desired.rollout != Rollout::Now {
-            return None;
-        }
-        if self.revision_for(serial) == self.desired.revision() {
-            // The member gets the desired revision already.
-            return Some(self.status.clone());
-        }
-
-        // The other members on trial must have passed. They stay moved, along with this one.
-        let is_replica = self.disks.get(&serial)?.read_replica;
-        let mut members = BTreeSet::from([serial]);
-        for (other, disk) in &self.disks {
-            if *other == serial || disk.retained || disk.state != DiskState::Intact || !self.is_on_trial(*other) {
-                continue;
-            }
-            // Voters never wait for read replicas.
-            let waits_for_other = is_replica || !disk.read_replica;
-            if waits_for_other && !self.passes_trial(*other) {
-                return None;
-            }
-            members.insert(*other);
-        }
-        Some(Status { moved: Some(Moved { to: self.desired.revision(), members }), ..self.status.clone() })
-    }
-}
 
 /// Replaces a Pod whose server is not running, if another revision may help. There are two cases:
 ///
@@ -135,7 +29,7 @@ impl Observed {
 pub(super) fn replace_stopped(observed: &Observed, serial: Serial) -> Option<Plan> {
     // A `Waiting` Pod is unscheduled, lacks its image or is crash-looping. A `Rejected` one cannot use its disk's data.
     let pod = observed.pods.get(&serial).filter(|pod| matches!(pod.state, PodState::Waiting | PodState::Rejected))?;
-    if observed.is_off_revision(serial) {
+    if observed.new_pod_would_differ(serial) {
         return observed.delete_pod(serial, format!("the Pod of {serial} is outdated and not running"));
     }
 
@@ -157,7 +51,7 @@ pub(super) fn replace_silent_voter(observed: &Observed, silent_since_s: u64) -> 
     let is_sole_voter = observed.voters_by_disk().count() == 1;
     observed.voters_by_disk().find_map(|serial| {
         let pod = observed.pods.get(&serial)?;
-        let is_abandoned = observed.is_off_revision(serial) && !pod.has(observed.desired.revision());
+        let is_abandoned = observed.has_abandoned_revision(serial);
         // The members may have a quorum that only the operator cannot reach. A ready Pod may be part of it, and so may
         // a Pod that is unready because of a failing sidecar. Delete only one that is unready for no visible reason.
         // A sole voter is exempt, because replacing its Pod interrupts the service whenever it is done.
@@ -190,6 +84,14 @@ pub(super) fn record_working_revision(context: &Context<'_>) -> Option<Plan> {
     })
 }
 
+/// The member with the least value is resized first. Fields are compared from the top, and `false` sorts first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ResizeOrder {
+    is_read_replica: bool,
+    is_serving: bool,
+    is_leader: bool,
+}
+
 /// Resizes one running Pod in place. Too little memory can stop the member, so, as for a restart, the other members
 /// must be healthy enough to do its work.
 pub(super) fn resize(context: &Context<'_>) -> Option<Plan> {
@@ -200,9 +102,10 @@ pub(super) fn resize(context: &Context<'_>) -> Option<Plan> {
         let only_resources_differ = !pod.has(desired) && !context.needs_new_pod(pod);
         only_resources_differ.then_some((*id, member, member.serial?, pod))
     });
-    // `false` sorts first: voters before read replicas, idle members before serving ones, and the leader last.
-    let (id, _, serial, pod) = due.min_by_key(|&(id, member, ..)| {
-        (member.read_replica, context.is_serving(member), id == context.member_list.leader)
+    let (id, _, serial, pod) = due.min_by_key(|&(id, member, ..)| ResizeOrder {
+        is_read_replica: member.read_replica,
+        is_serving: context.is_serving(member),
+        is_leader: id == context.member_list.leader,
     })?;
 
     if !context.others_can_cover(id) {
@@ -230,11 +133,6 @@ pub(super) fn finalize(context: &Context<'_>) -> Option<Plan> {
     is_due.then(|| Plan::act(Step::FinalizeUpgrade, "finalizing the upgrade, as `finalizeVersion` requests"))
 }
 
-/// Returns the members on trial that are not healthy.
-pub(super) fn failing_trial(observed: &Observed) -> impl Iterator<Item = Serial> {
-    observed.pods.keys().copied().filter(|serial| observed.is_on_trial(*serial) && !observed.passes_trial(*serial))
-}
-
 pub(super) fn report_halt(serial: Serial) -> Plan {
     Plan::blocked(
         Reason::PodsDoNotStart,
@@ -247,7 +145,7 @@ pub(super) fn report_halt(serial: Serial) -> Plan {
 pub(super) fn pending(context: &Context<'_>) -> Option<Plan> {
     let observed = context.observed;
     let desired = observed.desired.revision();
-    if let Some(serial) = failing_trial(observed).next() {
+    if let Some(serial) = observed.unhealthy_updated_members().next() {
         let pod = observed.pods.get(&serial)?;
         if pod.ready_since_s.is_none() && observed.has_passed(pod.since_s, observed.desired.lost_after_s) {
             return Some(report_halt(serial));

@@ -103,10 +103,9 @@ fn report_no_leader(observed: &Observed, since_s: u64) -> Plan {
 
     let running_pods = observed.pods.values().filter(|pod| pod.state == PodState::Running).count();
     let voters = observed.disks.values().filter(|disk| !disk.retained && !disk.read_replica).count();
-    // `failing_trial` lists the members that a rollout gave new Pod settings and that are not healthy. If the quorum
-    // lacks only such a member, reverting the settings restores the quorum without losing data.
+    // If the quorum lacks only a member that fails on new Pod settings, reverting them restores it without losing data.
     let one_more_makes_quorum = running_pods + 1 > voters / 2;
-    if one_more_makes_quorum && let Some(serial) = rollout::failing_trial(observed).next() {
+    if one_more_makes_quorum && let Some(serial) = observed.unhealthy_updated_members().next() {
         return rollout::report_halt(serial);
     }
 
@@ -165,7 +164,8 @@ impl Context<'_> {
 
     /// Returns whether the member is reachable and its Pod has been ready for `min_ready_s`.
     pub(super) fn is_steadily_ready(&self, member: &ListedMember) -> bool {
-        self.is_steadily_running(member) && self.pod_of(member).is_none_or(|pod| self.observed.has_been_ready(pod))
+        self.is_steadily_running(member)
+            && self.pod_of(member).is_none_or(|pod| self.observed.has_met_min_ready_seconds(pod))
     }
 
     /// Returns whether the other members can do this member's work while it restarts.

@@ -109,7 +109,7 @@ pub fn report(
         ready: Some(format!("{serving}/{}", observed.desired.replicas)),
         replicas: membership.map(|member_list| i32::try_from(member_list.voters().count()).unwrap_or(i32::MAX)),
         read_replicas: i32::try_from(read_replicas).ok().filter(|count| *count > 0),
-        selector: Some(names.query()),
+        selector: Some(names.label_query()),
         leader: leader.map(|serial| names.member(serial)),
         conditions: conditions.into_iter().map(|(kind, state)| condition(kind, state, old, generation, now)).collect(),
     }

@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Context, PLACE_BITS, new_event, queue::SHARED};
+use super::{Context, KeyState, PLACE_BITS, new_event, queue::SHARED};
 use crate::{
     Error, Keys, locked,
     session::retired::MAX_WRITE_DELAY,
@@ -60,9 +60,7 @@ pub(super) fn expect_late_writes(context: &Context) {
 
 /// Returns an event for each holder or waiter whose key is gone.
 pub(super) async fn lost_keys(context: &Context) -> Result<Vec<LockEvent>, Error> {
-    // A token is the key's create revision. The token is 0 while the key is being created or released. The store may
-    // rightly lack such a key, so it is not checked.
-    let expected: Vec<_> = locked(&context.keys).values().filter(|event| event.token != 0).cloned().collect();
+    let expected: Vec<_> = locked(&context.keys).values().filter_map(KeyState::event_to_audit).cloned().collect();
     let mut lost = Vec::new();
     for batch in expected.chunks(MAX_BATCH) {
         let reads = batch.iter().map(|event| txn::read(Keys::one(event.key.clone()))).collect();
@@ -70,9 +68,14 @@ pub(super) async fn lost_keys(context: &Context) -> Result<Vec<LockEvent>, Error
 
         let keys = locked(&context.keys);
         for event in batch {
+            // A token is the key's create revision.
             let exists = found.iter().any(|kv| kv.key == event.key && kv.create_revision == event.token);
             // The acquisition may have released its key during the read.
-            let is_still_expected = || keys.get(&event.key).is_some_and(|current| current.token == event.token);
+            let is_still_expected = || {
+                keys.get(&event.key)
+                    .and_then(KeyState::event_to_audit)
+                    .is_some_and(|current| current.token == event.token)
+            };
             if !exists && is_still_expected() {
                 lost.push(new_event(event.id, State::Lost));
             }

@@ -45,17 +45,43 @@ struct Context {
     session: i64,
     /// The number of this stream within the session, from 1.
     stream: u64,
-    /// The keys of the running acquisitions, with their last events. The audit skips a key with the default event,
-    /// which has not been reported yet or is being released.
-    keys: Mutex<BTreeMap<Bytes, LockEvent>>,
+    /// The keys of the running acquisitions. A sweep spares all of them.
+    keys: Mutex<BTreeMap<Bytes, KeyState>>,
     /// Until this time, a delayed write may create a key that nobody wants.
     sweep_until: Mutex<Instant>,
     /// Holds at most three events for each acquisition.
     events: mpsc::UnboundedSender<LockEvent>,
 }
 
-/// Closes when a task has finished its deletions. Nothing is ever sent, so `changed()` waits for exactly that.
-type Done = watch::Receiver<()>;
+/// The stages of an acquisition's key. The audit checks only a reported key, because the store may rightly
+/// lack the others.
+enum KeyState {
+    Creating,
+    /// Holds the last event that was sent to the table.
+    Reported(LockEvent),
+    Releasing,
+}
+
+impl KeyState {
+    /// Returns the key's last event, if that names a token (the key's create revision) to look for in the store.
+    fn event_to_audit(&self) -> Option<&LockEvent> {
+        match self {
+            Self::Reported(event) if event.token != 0 => Some(event),
+            _ => None,
+        }
+    }
+}
+
+/// Signals that a task has finished its deletions. The task holds the sender, and drops it then.
+#[derive(Clone)]
+struct Done(watch::Receiver<()>);
+
+impl Done {
+    async fn wait(mut self) {
+        // Nothing is ever sent, so this returns only when the channel closes.
+        let _ = self.0.changed().await;
+    }
+}
 
 struct Acquisition {
     key: Bytes,
@@ -104,7 +130,7 @@ impl Fallback {
             first_response: None,
             acquisitions: BTreeMap::new(),
             places_taken: 0,
-            first_sweep,
+            first_sweep: Done(first_sweep),
             tasks: JoinSet::new(),
             events,
         };
@@ -118,7 +144,7 @@ impl Fallback {
         // The first heartbeat status tells the application that its locks are safe again. So the same response must
         // list the locks whose keys have vanished while there was no stream.
         let events = audit::lost_keys(&context).await.map_err(stream_failure)?;
-        events.iter().for_each(|lost| fallback.stop(lost.id));
+        events.iter().for_each(|lost| fallback.begin_release(lost.id));
         fallback.first_response = Some(LockSessionResponse { events, status: Some(status), ..Default::default() });
         if may_have_stale_keys {
             // Sweep for as long as a write of an earlier stream may still arrive.
@@ -139,7 +165,7 @@ impl Fallback {
                 Some(request) = self.requests.recv() => self.handle(request)?,
                 Some(event) = self.events.recv() => {
                     if event.state() == State::Lost {
-                        self.stop(event.id);
+                        self.begin_release(event.id);
                     }
                     break event;
                 }
@@ -163,12 +189,12 @@ impl Fallback {
             Request::Beat(beat) => self.heartbeats.send(beat),
             Request::Close(_) => self.heartbeats.close(),
             Request::Acquire(request) => self.acquire(request)?,
-            Request::Release(release) if self.acquisitions.contains_key(&release.id) => self.stop(release.id),
+            Request::Release(release) if self.acquisitions.contains_key(&release.id) => self.begin_release(release.id),
             Request::Release(release) => {
                 // The key is from an earlier stream, so the first sweep deletes it.
-                let mut first_sweep = self.first_sweep.clone();
+                let first_sweep = self.first_sweep.clone();
                 self.tasks.spawn(async move {
-                    let _ = first_sweep.changed().await;
+                    first_sweep.wait().await;
                     Ok(new_event(release.id, State::Released))
                 });
             }
@@ -178,9 +204,8 @@ impl Fallback {
     }
 
     fn acquire(&mut self, request: AcquireLock) -> Result<(), Status> {
-        // `last` is set if an earlier stream has already reported a key for this acquisition.
         let key = match &request.last {
-            Some(last) => last.key.clone(),
+            Some(reported_by_earlier_stream) => reported_by_earlier_stream.key.clone(),
             None => self.new_key(&request)?,
         };
         if locked(&self.context.keys).contains_key(&key) {
@@ -188,7 +213,8 @@ impl Fallback {
             let _ = self.context.events.send(rejection(request.id, Code::InvalidArgument, text));
             return Ok(());
         }
-        locked(&self.context.keys).insert(key.clone(), request.last.clone().unwrap_or_default());
+        locked(&self.context.keys)
+            .insert(key.clone(), request.last.clone().map_or(KeyState::Creating, KeyState::Reported));
 
         // Each release runs in its own task. A `try_lock` just after a release could overtake it, and find the lock
         // busy with this session's old key. So it first waits for the releases in progress, and for the first sweep.
@@ -201,14 +227,16 @@ impl Fallback {
 
         let (release_on_drop, released) = oneshot::channel();
         let (running, done) = watch::channel(());
-        self.acquisitions
-            .insert(request.id, Acquisition { key: key.clone(), release_on_drop: Some(release_on_drop), done });
+        self.acquisitions.insert(
+            request.id,
+            Acquisition { key: key.clone(), release_on_drop: Some(release_on_drop), done: Done(done) },
+        );
         let context = Arc::clone(&self.context);
         self.tasks.spawn(async move {
             // Closes `done` when the task ends.
             let _running = running;
-            for mut release in earlier_releases {
-                let _ = release.changed().await;
+            for release in earlier_releases {
+                release.wait().await;
             }
             queue::run(&context, request, key, released).await
         });
@@ -227,11 +255,11 @@ impl Fallback {
     }
 
     /// Makes an acquisition's task delete its key and finish.
-    fn stop(&mut self, id: u64) {
+    fn begin_release(&mut self, id: u64) {
         if let Some(acquisition) = self.acquisitions.get_mut(&id) {
             acquisition.release_on_drop = None;
             // The audit must not take this deletion for a loss.
-            locked(&self.context.keys).insert(acquisition.key.clone(), LockEvent::default());
+            locked(&self.context.keys).insert(acquisition.key.clone(), KeyState::Releasing);
         }
     }
 }

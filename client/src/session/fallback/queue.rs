@@ -21,7 +21,7 @@ use conclave_proto::{
 };
 use tokio::{sync::oneshot, time::Instant};
 
-use super::{Context, audit, new_event, rejection};
+use super::{Context, KeyState, audit, new_event, rejection};
 use crate::{Error, Keys, call::Repeat, locked, txn};
 
 /// The suffix of a reader's key.
@@ -112,7 +112,7 @@ async fn wait_and_hold(context: &Context, request: &AcquireLock, key: &Bytes, to
             reported = Some(state);
             let since_unix_ms = chrono::Utc::now().timestamp_millis();
             let event = LockEvent { key: key.clone(), token, revision, since_unix_ms, ..new_event(request.id, state) };
-            locked(&context.keys).insert(key.clone(), event.clone());
+            locked(&context.keys).insert(key.clone(), KeyState::Reported(event.clone()));
             let _ = context.events.send(event);
         }
 

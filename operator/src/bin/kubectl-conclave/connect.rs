@@ -29,7 +29,7 @@ pub(crate) async fn connect(
 ) -> Done<ExitCode> {
     let cluster = target.api::<ConclaveCluster>().get(&target.name).await?;
     let pods = target.api::<Pod>();
-    let member_pods = pods.list(&ListParams::default().labels(&Names::of(&cluster).query())).await?;
+    let member_pods = pods.list(&ListParams::default().labels(&Names::of(&cluster).label_query())).await?;
     let serving = member_pods.into_iter().find(is_ready);
     let name = &target.name;
     let serving = serving.ok_or_else(|| format!("no member is ready; see `kubectl conclave status {name}`"))?;

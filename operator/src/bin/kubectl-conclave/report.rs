@@ -65,7 +65,7 @@ pub(crate) fn observed_parts(observation: &Observation) -> Vec<Part> {
 /// Fetches the remaining report files. If a request fails, its file contains the error.
 async fn fetch_parts(target: &TargetCluster, observation: &Observation) -> Vec<Part> {
     let names = Names::of(&observation.objects.cluster);
-    let ours = ListParams::default().labels(&names.query());
+    let ours = ListParams::default().labels(&names.label_query());
     let mut parts = vec![
         list_part("services", target.api::<Service>().list(&ours).await.map(|list| list.items)),
         list_part("budgets", target.api::<PodDisruptionBudget>().list(&ours).await.map(|list| list.items)),
