@@ -46,6 +46,12 @@ struct Waiting {
     attempts_ms: Vec<u64>,
 }
 
+#[derive(Debug)]
+struct Retry {
+    at_ms: u64,
+    key: u64,
+}
+
 /// This member's pending lease queries.
 #[derive(Debug)]
 pub(crate) struct LeaseQueries {
@@ -56,8 +62,9 @@ pub(crate) struct LeaseQueries {
     last_key: u64,
     /// Keys of the queries to send to the leader now.
     unsent: VecDeque<u64>,
-    /// The retry time and key of each sent query, earliest first. A query that is answered by then is not repeated.
-    retries: VecDeque<(u64, u64)>,
+    /// One for each sent query, earliest first. A query that is answered by then is not repeated.
+    retries: VecDeque<Retry>,
+    /// The leader at the last `take_due`. When it changes, all waiting queries become `unsent` again.
     leader: Option<(MemberId, Term)>,
 }
 
@@ -78,7 +85,7 @@ impl LeaseQueries {
         for query in queries {
             self.last_key = self.last_key.wrapping_add(ATTEMPT_MASK + 1);
             self.waiting.insert(self.last_key, Waiting { query, since_ms: now_ms, attempts_ms: Vec::new() });
-            // Without a leader, `due` queues all waiting queries once there is one.
+            // Without a leader, `take_due` queues all waiting queries once there is one.
             if self.leader.is_some() {
                 self.unsent.push_back(self.last_key);
             }
@@ -86,7 +93,11 @@ impl LeaseQueries {
     }
 
     /// Returns the leader and the queries to send to it now.
-    pub(crate) fn due(&mut self, now_ms: u64, leader: Option<(MemberId, Term)>) -> Option<(MemberId, Vec<LeaseQuery>)> {
+    pub(crate) fn take_due(
+        &mut self,
+        now_ms: u64,
+        leader: Option<(MemberId, Term)>,
+    ) -> Option<(MemberId, Vec<LeaseQuery>)> {
         while let Some(oldest) = self.waiting.first_entry()
             && now_ms >= oldest.get().since_ms + self.timeout_ms
         {
@@ -99,8 +110,8 @@ impl LeaseQueries {
         }
         let (to, _) = leader?;
 
-        let overdue = self.retries.partition_point(|(retry_ms, _)| *retry_ms <= now_ms);
-        self.unsent.extend(self.retries.drain(..overdue).map(|(_, key)| key));
+        let overdue = self.retries.partition_point(|retry| retry.at_ms <= now_ms);
+        self.unsent.extend(self.retries.drain(..overdue).map(|retry| retry.key));
 
         let mut due = Vec::new();
         while due.len() < MAX_LEASE_QUERIES
@@ -113,7 +124,7 @@ impl LeaseQueries {
             }
             let attempt = waiting.attempts_ms.len() as u64 - 1;
             due.push(LeaseQuery { token: RequestToken(key + attempt), ..waiting.query });
-            self.retries.push_back((now_ms + self.fresh_ms.max(1), key));
+            self.retries.push_back(Retry { at_ms: now_ms + self.fresh_ms.max(1), key });
         }
         (!due.is_empty()).then_some((to, due))
     }
@@ -149,7 +160,7 @@ impl LeaseQueries {
                     // etcd's clients get whole seconds, and take a TTL of 0 to mean that the lease does not exist.
                     let rounds_to_zero = lease.granted_ms < 1_000;
                     if attempt < STRICT_ATTEMPTS || rounds_to_zero {
-                        // The query stays in `waiting`, so `due` sends it again.
+                        // The query stays in `waiting`, so `take_due` sends it again.
                         continue;
                     }
                 }
@@ -187,18 +198,18 @@ mod tests {
     fn requests_are_resent_after_a_leader_change_or_timeout() {
         let mut queries = LeaseQueries::new(0, 7_000, 500);
         queries.add(0, vec![query(1)]);
-        assert_eq!(tokens(queries.due(0, None)), [], "no leader to query");
-        assert_eq!(tokens(queries.due(1, ONE)), [(1, 0x100)]);
+        assert_eq!(tokens(queries.take_due(0, None)), [], "no leader to query");
+        assert_eq!(tokens(queries.take_due(1, ONE)), [(1, 0x100)]);
         queries.add(2, vec![query(2)]);
-        assert_eq!(tokens(queries.due(2, ONE)), [(1, 0x200)]);
-        assert_eq!(tokens(queries.due(500, ONE)), []);
-        assert_eq!(tokens(queries.due(501, ONE)), [(1, 0x101)]);
-        assert_eq!(tokens(queries.due(502, ONE)), [(1, 0x201)]);
+        assert_eq!(tokens(queries.take_due(2, ONE)), [(1, 0x200)]);
+        assert_eq!(tokens(queries.take_due(500, ONE)), []);
+        assert_eq!(tokens(queries.take_due(501, ONE)), [(1, 0x101)]);
+        assert_eq!(tokens(queries.take_due(502, ONE)), [(1, 0x201)]);
         let two = Some((MemberId(2), Term(2)));
-        assert_eq!(tokens(queries.due(503, two)), [(2, 0x102), (2, 0x202)]);
+        assert_eq!(tokens(queries.take_due(503, two)), [(2, 0x102), (2, 0x202)]);
         assert_eq!(respond(&mut queries, 510, 0x202), Some(3_000));
         assert_eq!(respond(&mut queries, 510, 0x202), None, "a duplicate response");
-        assert_eq!(tokens(queries.due(7_001, two)), [], "its handler has timed out");
+        assert_eq!(tokens(queries.take_due(7_001, two)), [], "its handler has timed out");
         assert!(queries.waiting.is_empty());
     }
 
@@ -206,8 +217,8 @@ mod tests {
     fn a_resend_does_not_make_a_late_response_fresh() {
         let mut queries = LeaseQueries::new(0, 7_000, 500);
         queries.add(0, vec![query(1)]);
-        assert_eq!(tokens(queries.due(0, ONE)), [(1, 0x100)]);
-        assert_eq!(tokens(queries.due(500, ONE)), [(1, 0x101)]);
+        assert_eq!(tokens(queries.take_due(0, ONE)), [(1, 0x100)]);
+        assert_eq!(tokens(queries.take_due(500, ONE)), [(1, 0x101)]);
         assert_eq!(respond(&mut queries, 501, 0x100), None);
         assert_eq!(respond(&mut queries, 1_000, 0x101), Some(3_000));
     }
@@ -218,7 +229,7 @@ mod tests {
             let mut queries = LeaseQueries::new(0, 7_000, 500);
             queries.add(0, vec![query(1)]);
             for attempt in 0..3 {
-                assert_eq!(tokens(queries.due(attempt * 500, ONE)), [(1, 0x100 + attempt)]);
+                assert_eq!(tokens(queries.take_due(attempt * 500, ONE)), [(1, 0x100 + attempt)]);
             }
             assert_eq!(respond(&mut queries, now_ms, 0x102), ttl_ms);
         }
@@ -228,7 +239,7 @@ mod tests {
     fn a_response_from_before_a_restart_is_ignored() {
         let mut queries = LeaseQueries::new(1, 7_000, 500);
         queries.add(0, vec![query(1)]);
-        assert_eq!(tokens(queries.due(0, ONE)).len(), 1);
+        assert_eq!(tokens(queries.take_due(0, ONE)).len(), 1);
         assert_eq!(respond(&mut queries, 1, 0x100), None);
     }
 
@@ -237,8 +248,8 @@ mod tests {
         let mut queries = LeaseQueries::new(0, 7_000, 500);
         let count = MAX_LEASE_QUERIES as u64 + 3;
         queries.add(0, (1..=count).map(query).collect());
-        assert_eq!(tokens(queries.due(0, ONE)).len(), MAX_LEASE_QUERIES);
-        assert_eq!(tokens(queries.due(0, ONE)).len(), 3);
-        assert_eq!(tokens(queries.due(0, ONE)).len(), 0);
+        assert_eq!(tokens(queries.take_due(0, ONE)).len(), MAX_LEASE_QUERIES);
+        assert_eq!(tokens(queries.take_due(0, ONE)).len(), 3);
+        assert_eq!(tokens(queries.take_due(0, ONE)).len(), 0);
     }
 }

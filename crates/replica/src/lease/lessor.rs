@@ -45,9 +45,8 @@ fn encode_checkpoint(checkpoint: TtlCheckpoint) -> LeaseLeft {
 
 #[derive(Debug, Default)]
 struct Inner {
-    expiry: Expiry,
-    /// The deadlines of ZooKeeper sessions.
-    sessions: Expiry,
+    leases: Expiry,
+    zookeeper_sessions: Expiry,
     /// The term in which this member leads, if it does.
     term: Option<Term>,
     /// The throttle allows no further expiry before this time.
@@ -79,21 +78,26 @@ impl Lessor {
         lock(&self.inner)
     }
 
+    fn lock_as_leader(&self, term: Term) -> Result<MutexGuard<'_, Inner>, Error> {
+        let inner = self.lock();
+        if inner.term == Some(term) { Ok(inner) } else { Err(Error::NotLeader) }
+    }
+
     /// Starts tracking the leases in `view`, as leader of `term`.
     pub fn promote(&self, term: Term, view: &ReadView, now_ms: u64) {
         let leases = lease::all_stored(&view.view);
         let sessions: Vec<_> = znode::all_sessions(&view.view).map(zookeeper::as_lease).collect();
         let mut inner = self.lock();
-        inner.expiry.promote(leases.into_iter(), now_ms, self.extend_ms, self.grace_ms);
-        inner.sessions.promote(sessions.into_iter(), now_ms, self.extend_ms, self.grace_ms);
+        inner.leases.promote(leases.into_iter(), now_ms, self.extend_ms, self.grace_ms);
+        inner.zookeeper_sessions.promote(sessions.into_iter(), now_ms, self.extend_ms, self.grace_ms);
         inner.term = Some(term);
     }
 
     /// Stops tracking leases after leadership is lost.
     pub fn demote(&self) {
         let mut inner = self.lock();
-        inner.expiry.demote();
-        inner.sessions.demote();
+        inner.leases.demote();
+        inner.zookeeper_sessions.demote();
         inner.term = None;
     }
 
@@ -110,28 +114,28 @@ impl Lessor {
                 LeaseEffect::Checkpointed { id, checkpointed, term, number } => {
                     // Each leader numbers its own checkpoints.
                     let own_number = (leader_term == Some(term)).then_some(number);
-                    inner.expiry.checkpoint_applied(id, checkpointed, own_number, now_ms);
+                    inner.leases.checkpoint_applied(id, checkpointed, own_number, now_ms);
                 }
                 LeaseEffect::Granted { id, grant, term } => {
-                    inner.expiry.granted(id, grant, now_ms);
+                    inner.leases.granted(id, grant, now_ms);
                     // An earlier leader made this grant, and may have renewed the lease too.
                     if leader_term != Some(term) {
-                        inner.expiry.inherited(id, now_ms);
+                        inner.leases.inherited(id, now_ms);
                     }
                 }
                 LeaseEffect::Revoked { id } => {
-                    inner.expiry.revoked(id);
+                    inner.leases.revoked(id);
                     revoked = true;
                 }
             }
         }
-        revoked && inner.expiry.has_due(now_ms)
+        revoked && inner.leases.has_due(now_ms)
     }
 
     /// Processes changes of ZooKeeper sessions in apply order.
     pub fn follow_sessions(&self, changes: &[SessionChange], now_ms: u64) {
         let mut inner = self.lock();
-        changes.iter().for_each(|change| zookeeper::follow(&mut inner.sessions, *change, now_ms));
+        changes.iter().for_each(|change| zookeeper::follow(&mut inner.zookeeper_sessions, *change, now_ms));
     }
 
     /// Calls `check` with the leases' deadlines, if this member is the leader of `term`.
@@ -139,8 +143,8 @@ impl Lessor {
     /// # Errors
     /// `NotLeader`.
     pub fn with<R>(&self, term: Term, check: impl FnOnce(&mut Expiry) -> R) -> Result<R, Error> {
-        // Every operation except `RenewZooKeeper` selects the leases.
-        self.with_target(LeaseOp::Nothing, term, check)
+        let mut inner = self.lock_as_leader(term)?;
+        Ok(check(&mut inner.leases))
     }
 
     /// Like [`Lessor::with`], but passes the deadlines of ZooKeeper sessions if `op` is `RenewZooKeeper`.
@@ -148,11 +152,8 @@ impl Lessor {
     /// # Errors
     /// `NotLeader`.
     pub fn with_target<R>(&self, op: LeaseOp, term: Term, check: impl FnOnce(&mut Expiry) -> R) -> Result<R, Error> {
-        let mut inner = self.lock();
-        if inner.term != Some(term) {
-            return Err(Error::NotLeader);
-        }
-        Ok(check(if op == LeaseOp::RenewZooKeeper { &mut inner.sessions } else { &mut inner.expiry }))
+        let mut inner = self.lock_as_leader(term)?;
+        Ok(check(if op == LeaseOp::RenewZooKeeper { &mut inner.zookeeper_sessions } else { &mut inner.leases }))
     }
 
     /// Returns the expiry and checkpoint commands due at this tick. Both are bounded, and the rest waits for the next
@@ -177,11 +178,11 @@ impl Lessor {
         let is_leader = inner.term == Some(term);
         if is_leader && now_ms >= inner.throttled_until_ms {
             let batch = throttle.rate(WorkClass::LeaseExpiry).unwrap_or(u64::MAX).min(EXPIRY_BATCH as u64);
-            expired = inner.expiry.take_expired(now_ms, batch as usize);
+            expired = inner.leases.take_expired(now_ms, batch as usize);
             let delay = throttle.charge(WorkClass::LeaseExpiry, expired.len() as u64);
             inner.throttled_until_ms = now_ms + delay.as_millis() as u64;
         }
-        self.backlog.store(is_leader && inner.expiry.has_due(now_ms), Relaxed);
+        self.backlog.store(is_leader && inner.leases.has_due(now_ms), Relaxed);
 
         let end = |(LeaseId(id), LogIndex(granted_index))| LeaseEnd { id, granted_index };
         let leases: Vec<_> = expired.into_iter().map(end).collect();
@@ -197,6 +198,6 @@ impl Lessor {
     /// See [`Expiry::many_expire_soon`].
     #[must_use]
     pub fn many_expire_soon(&self, now_ms: u64) -> bool {
-        self.lock().expiry.many_expire_soon(now_ms)
+        self.lock().leases.many_expire_soon(now_ms)
     }
 }

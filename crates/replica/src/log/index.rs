@@ -42,6 +42,13 @@ pub(super) struct Extent {
     bytes_before: u64,
 }
 
+/// Consecutive entries of one term, from `first` up to the next run or the end of the log.
+#[derive(Debug)]
+struct TermRun {
+    first: LogIndex,
+    term: Term,
+}
+
 /// An entries record and its location.
 #[derive(Clone, Debug)]
 pub(super) struct LocatedRecord {
@@ -71,8 +78,8 @@ pub(super) struct Index<F> {
     base: (LogIndex, Term),
     last: LogIndex,
     extents: Vec<Extent>,
-    /// First index and term of each run of entries of one term; rises in both.
-    terms: Vec<(LogIndex, Term)>,
+    /// The runs that cover the log, oldest first.
+    terms: Vec<TermRun>,
     /// The segments, by generation.
     files: BTreeMap<u64, Arc<SegmentFile<F>>>,
     /// The total size of the records indexed so far, including replaced and truncated ones.
@@ -105,8 +112,8 @@ impl<F> Index<F> {
     }
 
     pub(super) fn last_term(&self) -> Term {
-        let (_, term) = self.terms.last().unwrap_or(&self.base);
-        *term
+        let (_, base_term) = self.base;
+        self.terms.last().map_or(base_term, |run| run.term)
     }
 
     pub(super) fn term(&self, index: LogIndex) -> Option<Term> {
@@ -118,9 +125,8 @@ impl<F> Index<F> {
             return None;
         }
 
-        let next_run = self.terms.partition_point(|(first, _)| *first <= index);
-        let (_, term) = self.terms[next_run - 1];
-        Some(term)
+        let next_run = self.terms.partition_point(|run| run.first <= index);
+        Some(self.terms[next_run - 1].term)
     }
 
     pub(super) fn add_file(&mut self, generation: u64, file: Arc<SegmentFile<F>>) {
@@ -157,10 +163,10 @@ impl<F> Index<F> {
             return Err(OutOfOrder);
         }
 
-        self.add_record(record, replaces);
+        self.add_to_extents(record, replaces);
         for (term, count) in &record.terms {
             if *term != self.last_term() || self.terms.is_empty() {
-                self.terms.push((self.last.next(), *term));
+                self.terms.push(TermRun { first: self.last.next(), term: *term });
             }
             self.last.0 += count;
         }
@@ -169,12 +175,12 @@ impl<F> Index<F> {
 
     fn truncate_from(&mut self, index: LogIndex) {
         self.extents.truncate(self.extents.partition_point(|extent| extent.first < index));
-        self.terms.truncate(self.terms.partition_point(|(first, _)| *first < index));
+        self.terms.truncate(self.terms.partition_point(|run| run.first < index));
         self.last = LogIndex(index.0 - 1);
     }
 
     /// Adds a record to an extent. A replacing record starts a new one, since its indexes are not consecutive.
-    fn add_record(&mut self, record: &LocatedRecord, replaces: bool) {
+    fn add_to_extents(&mut self, record: &LocatedRecord, replaces: bool) {
         let is_adjacent = |extent: &Extent| {
             extent.generation == record.generation && extent.offset + u64::from(extent.bytes) == record.offset
         };
@@ -196,9 +202,9 @@ impl<F> Index<F> {
         if index <= self.base_index() || index > self.last {
             return None;
         }
-        let after = self.extents.partition_point(|extent| extent.first <= index);
-        let extent = self.extents[after - 1];
-        let end = self.extents.get(after).map_or(self.last.next(), |next| next.first);
+        let next_extent = self.extents.partition_point(|extent| extent.first <= index);
+        let extent = self.extents[next_extent - 1];
+        let end = self.extents.get(next_extent).map_or(self.last.next(), |next| next.first);
         Some(LocatedExtent { extent, file: Arc::clone(&self.files[&extent.generation]), end })
     }
 
@@ -207,8 +213,8 @@ impl<F> Index<F> {
         if index > self.last {
             return 0;
         }
-        let after = self.extents.partition_point(|extent| extent.first <= index);
-        let extent = if after == 0 { self.extents.first() } else { self.extents.get(after - 1) };
+        let next_extent = self.extents.partition_point(|extent| extent.first <= index);
+        let extent = if next_extent == 0 { self.extents.first() } else { self.extents.get(next_extent - 1) };
         extent.map_or(0, |extent| self.written - extent.bytes_before)
     }
 
@@ -217,8 +223,8 @@ impl<F> Index<F> {
     pub(super) fn oldest_generation_needed(&self, index: LogIndex) -> u64 {
         let newest = *self.files.keys().next_back().expect("the log has at least one segment");
         // Keep the extent that contains `index` and all later ones.
-        let after = self.extents.partition_point(|extent| extent.first <= index);
-        match self.extents.get(after.saturating_sub(1)) {
+        let next_extent = self.extents.partition_point(|extent| extent.first <= index);
+        match self.extents.get(next_extent.saturating_sub(1)) {
             Some(extent) if index <= self.last => extent.generation,
             // The log is empty or ends before `index`, so no extent is needed.
             _ => newest,
@@ -239,13 +245,12 @@ impl<F> Index<F> {
             self.extents.drain(..dropped_extents);
 
             // Make the runs of terms start at `first` too.
-            let next_run = self.terms.partition_point(|(start, _)| *start <= first);
+            let next_run = self.terms.partition_point(|run| run.first <= first);
             if first > self.last {
                 self.terms.clear();
             } else {
                 self.terms.drain(..next_run - 1);
-                let (start, _) = &mut self.terms[0];
-                *start = first;
+                self.terms[0].first = first;
             }
         }
         dropped.into_values().collect()

@@ -184,10 +184,10 @@ impl<I: LogIo> LogStore<I> {
             self.roll(record::OPENED_LEN)?;
         }
 
-        let meta = self.meta(self.last().next(), self.last_term());
+        let meta = self.record_meta(self.last().next(), self.last_term());
         let mut buffer = Vec::with_capacity(record::OPENED_LEN);
         let chain = record::write_opened(&mut buffer, meta, epoch, self.active.chain);
-        self.write(&mut buffer, chain)?;
+        self.write_and_sync(&mut buffer, chain)?;
         self.write_watermark()
     }
 
@@ -442,7 +442,7 @@ impl<I: LogIo> LogStore<I> {
         while taken < entries.len() {
             let rest = &entries[taken..];
             let start = buffer.len();
-            let meta = Meta { commit, ..self.meta(rest[0].index, prev_term) };
+            let meta = Meta { commit, ..self.record_meta(rest[0].index, prev_term) };
             let (count, next_chain) =
                 record::write_entries(&mut buffer, meta, rest, self.remaining_capacity() - start, chain);
             if count == 0 {
@@ -463,7 +463,7 @@ impl<I: LogIo> LogStore<I> {
         }
 
         if taken > 0 {
-            self.write(&mut buffer, chain)?;
+            self.write_and_sync(&mut buffer, chain)?;
             // Expose the entries to readers only now that they are durable.
             let mut index = self.shared.index_mut();
             for record in &records {
@@ -479,14 +479,13 @@ impl<I: LogIo> LogStore<I> {
     ///
     /// A newly started page is padded with zeros. A partial write to an uncached page would make the kernel read it
     /// first while clients wait, and recycled files are often uncached.
-    fn write(&mut self, records: &mut Vec<u8>, chain: u32) -> Result<(), LogFailed> {
+    fn write_and_sync(&mut self, records: &mut Vec<u8>, chain: u32) -> Result<(), LogFailed> {
         if self.needs_watermark() {
             self.write_watermark_unsynced()?;
         }
         let active = &mut self.active;
         let length = records.len();
-        // The bytes from `end` to the next page boundary.
-        let page_remainder = (active.end.wrapping_neg() % PAGE as u64) as usize;
+        let page_remainder = (active.end.next_multiple_of(PAGE as u64) - active.end) as usize;
         if length > page_remainder {
             records.resize(page_remainder + (length - page_remainder).next_multiple_of(PAGE), 0);
         }
@@ -589,7 +588,7 @@ impl<I: LogIo> LogStore<I> {
         dropped.into_iter().try_for_each(|file| self.spares.recycle(file))
     }
 
-    fn meta(&self, first: LogIndex, prev_term: Term) -> Meta {
+    fn record_meta(&self, first: LogIndex, prev_term: Term) -> Meta {
         // A record has room only for the low half of the generation, its tag.
         Meta { generation: self.active.header.tag(), first, prev_term, commit: self.commit }
     }

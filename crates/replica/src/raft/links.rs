@@ -33,7 +33,7 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    pub(crate) fn new(election_ms: u64, heartbeat_ms: u64) -> Self {
+    pub(crate) fn new(heartbeat_ms: u64, election_ms: u64) -> Self {
         // Half an interval more, for a heartbeat that is late.
         let max_silence_ms = heartbeat_ms + heartbeat_ms / 2;
         Self {
@@ -54,7 +54,7 @@ impl Links {
 
     /// Whether the member sent a message recently, and no connection to it has failed since.
     pub(crate) fn is_alive(&self, member: MemberId, now_ms: u64) -> bool {
-        self.since_ms(member, now_ms).is_some()
+        self.in_contact_since_ms(member, now_ms).is_some()
             && self.activity.get(&member).is_some_and(|activity| !activity.disconnected)
     }
 
@@ -89,7 +89,7 @@ impl Links {
     }
 
     /// Returns since when the member has been connected, or `None` if it has sent nothing recently.
-    pub(crate) fn since_ms(&self, member: MemberId, now_ms: u64) -> Option<u64> {
+    pub(crate) fn in_contact_since_ms(&self, member: MemberId, now_ms: u64) -> Option<u64> {
         let activity = self.activity.get(&member)?;
         (now_ms <= activity.last_ms + self.disconnect_after_ms).then_some(activity.since_ms)
     }
@@ -100,7 +100,7 @@ impl Links {
         let mut connected_since_ms = Vec::new();
         for member in others {
             voters += 1;
-            connected_since_ms.extend(self.since_ms(member, now_ms));
+            connected_since_ms.extend(self.in_contact_since_ms(member, now_ms));
         }
         connected_since_ms.sort_unstable();
 
@@ -119,21 +119,21 @@ mod tests {
 
     #[test]
     fn an_inactive_link_counts_as_disconnected() {
-        let mut links = Links::new(1_000, 100);
+        let mut links = Links::new(100, 1_000);
         let member = MemberId(2);
-        assert_eq!(links.since_ms(member, 0), None);
+        assert_eq!(links.in_contact_since_ms(member, 0), None);
         for now_ms in (100..3_000).step_by(100) {
             links.record_contact(member, now_ms);
         }
-        assert_eq!(links.since_ms(member, 3_900), Some(100));
-        assert_eq!(links.since_ms(member, 3_901), None);
+        assert_eq!(links.in_contact_since_ms(member, 3_900), Some(100));
+        assert_eq!(links.in_contact_since_ms(member, 3_901), None);
         links.record_contact(member, 3_901);
-        assert_eq!(links.since_ms(member, 3_901), Some(3_901));
+        assert_eq!(links.in_contact_since_ms(member, 3_901), Some(3_901));
     }
 
     #[test]
     fn a_quorum_dates_from_its_newest_required_link() {
-        let mut links = Links::new(1_000, 100);
+        let mut links = Links::new(100, 1_000);
         let others = || [2, 3, 4, 5].map(MemberId).into_iter();
         links.record_contact(MemberId(3), 10);
         assert_eq!(links.quorum_since_ms(others(), 20), None);
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn another_dead_member_does_not_hide_a_dead_leader() {
-        let mut links = Links::new(1_000, 100);
+        let mut links = Links::new(100, 1_000);
         let leader = MemberId(2);
         links.connection_refused(leader, 1_000);
         links.connection_refused(MemberId(3), 1_100);
@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn a_peer_is_down_once_unreachable_and_silent() {
-        let mut links = Links::new(1_000, 100);
+        let mut links = Links::new(100, 1_000);
         let (leader, other) = (MemberId(2), MemberId(3));
         links.record_contact(leader, 10);
         assert!(!links.take_down_event(leader, 900), "no connection was attempted");

@@ -52,7 +52,7 @@ struct Submitted {
 pub(crate) struct Outstanding {
     member: MemberId,
     /// The random number in this process's request IDs, which distinguishes them from those before a restart.
-    boot: u64,
+    boot_id: u64,
     timeout_ms: u64,
     submitted: BTreeMap<RequestToken, Submitted>,
     /// The term of the last committed entry.
@@ -61,14 +61,14 @@ pub(crate) struct Outstanding {
 }
 
 impl Outstanding {
-    pub(crate) fn new(member: MemberId, boot: u64, timeout_ms: u64) -> Self {
-        Self { member, boot, timeout_ms, submitted: BTreeMap::new(), committed_term: Term(0), next_sweep_ms: 0 }
+    pub(crate) fn new(member: MemberId, boot_id: u64, timeout_ms: u64) -> Self {
+        Self { member, boot_id, timeout_ms, submitted: BTreeMap::new(), committed_term: Term(0), next_sweep_ms: 0 }
     }
 
     /// The request token of an encoded entry, if this process proposed it.
     fn token_of(&self, data: &[u8]) -> Option<RequestToken> {
         let id = EntryId::decode(data).ok()?.header?.request_id?;
-        (id.member == self.member.0 && id.boot == self.boot).then_some(RequestToken(id.sequence))
+        (id.member == self.member.0 && id.boot == self.boot_id).then_some(RequestToken(id.sequence))
     }
 
     /// Tracks a proposal that was submitted in `term`. Proposals without a token are not tracked: they are
@@ -97,6 +97,12 @@ impl Outstanding {
 
     /// Takes all committed entries, in order. Returns the proposals that can no longer commit.
     pub(crate) fn committed(&mut self, now_ms: u64, entries: &[LogEntry]) -> Vec<Proposal> {
+        self.forget_committed(entries);
+        let term = entries.last().map_or(self.committed_term, |last| last.term);
+        self.take_lost_before(now_ms, term)
+    }
+
+    fn forget_committed(&mut self, entries: &[LogEntry]) {
         for entry in entries {
             if self.submitted.is_empty() {
                 break;
@@ -110,9 +116,11 @@ impl Outstanding {
                 self.submitted.remove(&token);
             }
         }
+    }
 
-        // Once a later term has committed, the remaining proposals of earlier terms are lost.
-        let term = entries.last().map_or(self.committed_term, |last| last.term);
+    /// Records that an entry of `term` has committed, and takes the proposals of earlier terms, which are thus lost.
+    /// Membership changes stay, and begin their grace period.
+    fn take_lost_before(&mut self, now_ms: u64, term: Term) -> Vec<Proposal> {
         let mut lost = Vec::new();
         // The mutant is a planted defect for tests, which leaves them to time out.
         if term > self.committed_term && !mutants::is(Mutant::LostProposalWaits) {
@@ -148,7 +156,7 @@ impl Outstanding {
         if now_ms >= self.next_sweep_ms {
             self.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS;
             let expired = self.submitted.extract_if(.., |_, attempt| now_ms >= attempt.deadline_ms);
-            // Of the proposals from earlier terms, `committed` has kept only membership changes.
+            // Of the proposals from earlier terms, `take_lost_before` has kept only membership changes.
             let changes = expired.filter(|(_, attempt)| attempt.term < self.committed_term);
             failed.extend(changes.map(|(token, _)| (token, Error::TimeoutDueToLeaderFail)));
         }

@@ -43,6 +43,13 @@ struct Parked {
     since_ms: u64,
 }
 
+/// A pause in sending to the leader of `term`, after proposals for it were returned.
+#[derive(Clone, Copy, Debug)]
+struct Backoff {
+    term: Term,
+    until_ms: u64,
+}
+
 /// This member's parked and outstanding proposals.
 #[derive(Debug)]
 pub(crate) struct Proposals {
@@ -54,8 +61,7 @@ pub(crate) struct Proposals {
     parked_bytes: usize,
     /// In the last step, no leader could take proposals. Waiting for the next batch does not count as a delay.
     was_delayed: bool,
-    /// The term whose leader rejected proposals, and the time until which none are sent to it.
-    backoff: Option<(Term, u64)>,
+    backoff: Option<Backoff>,
     /// Number of the last proposal message sent in this boot.
     last_number: u64,
     /// Numbers of the messages that were rejected or unsent.
@@ -70,7 +76,7 @@ pub(crate) struct Proposals {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Route {
     /// No leader can take them now.
-    None,
+    Unavailable,
     /// They wait a moment for the next batch.
     NextBatch,
     /// This member, as leader.
@@ -82,8 +88,8 @@ pub(crate) enum Route {
 type Rejected = Vec<(RequestToken, Error)>;
 
 impl Proposals {
-    /// `boot` is the random number in this process's request IDs. Unlike `boot_count`, it has no order.
-    pub(crate) fn new(member: MemberId, boot: u64, boot_count: u64, timeout_ms: u64, election_ms: u64) -> Self {
+    /// `boot_id` is the random number in this process's request IDs. Unlike `boot_count`, it has no order.
+    pub(crate) fn new(member: MemberId, boot_id: u64, boot_count: u64, timeout_ms: u64, election_ms: u64) -> Self {
         Self {
             member,
             boot_count,
@@ -95,13 +101,13 @@ impl Proposals {
             last_number: 0,
             returned: ReplayWindow::default(),
             intake: Intake::default(),
-            outstanding: Outstanding::new(member, boot, timeout_ms),
+            outstanding: Outstanding::new(member, boot_id, timeout_ms),
             isolation: Isolation::new(election_ms),
         }
     }
 
-    /// Prepares to accept forwarded proposals as the leader of `term`.
-    pub(crate) fn lead(&mut self, term: Term) {
+    /// Prepares to accept forwarded proposals as the leader of `term`. A new term resets the detection of duplicates.
+    pub(crate) fn accept_forwarded_in(&mut self, term: Term) {
         self.intake.lead(term);
     }
 
@@ -120,19 +126,10 @@ impl Proposals {
         mut fresh: Vec<Proposal>,
         rejected: &mut Rejected,
     ) -> Vec<Proposal> {
-        // A backoff ends with its term or at its deadline, but outlasts the deadline while the leader is silent.
-        // `isolation` learns that this member was cut off only when the leader's next message arrives, so an earlier
-        // retry could send a proposal that has been overtaken.
-        let has_contact = !self.isolation.is_out_of_contact(now_ms);
-        if let Some((rejected_in, until_ms)) = self.backoff {
-            let may_retry = now_ms >= until_ms && has_contact;
-            if rejected_in != term || may_retry {
-                self.backoff = None;
-            }
-        }
+        self.expire_backoff(now_ms, term);
         self.expire_parked(now_ms, rejected);
 
-        let is_delayed = matches!(route, Route::None) || self.backoff.is_some();
+        let is_delayed = matches!(route, Route::Unavailable) || self.backoff.is_some();
         if is_delayed {
             fresh.iter_mut().for_each(|proposal| proposal.mark_delayed(now_ms));
             // The delay begins now for proposals that were parked only for the next batch.
@@ -160,6 +157,17 @@ impl Proposals {
         ready
     }
 
+    /// A backoff ends with its term or at its deadline, but outlasts the deadline while the leader is silent.
+    /// `isolation` learns that this member was cut off only when the leader's next message arrives, so an earlier
+    /// retry could send a proposal that has been overtaken.
+    fn expire_backoff(&mut self, now_ms: u64, term: Term) {
+        let Some(backoff) = self.backoff else { return };
+        let may_retry = now_ms >= backoff.until_ms && !self.isolation.is_out_of_contact(now_ms);
+        if backoff.term != term || may_retry {
+            self.backoff = None;
+        }
+    }
+
     fn reason_to_fail(&self, proposal: &Proposal) -> Option<Error> {
         if !proposal.is_wanted() {
             return Some(Error::Canceled);
@@ -180,8 +188,14 @@ impl Proposals {
         }
     }
 
-    /// Parks or fails the proposals that these entries show to be lost. Returns whether it parked any.
-    pub(crate) fn committed(&mut self, now_ms: u64, entries: &[LogEntry], rejected: &mut Rejected) -> bool {
+    /// Takes newly committed entries, and returns the outstanding proposals that they show to be lost, for the caller
+    /// to park. If a retry is unsafe, the lost proposals go to `rejected` instead.
+    pub(crate) fn take_lost_for_retry(
+        &mut self,
+        now_ms: u64,
+        entries: &[LogEntry],
+        rejected: &mut Rejected,
+    ) -> Vec<Proposal> {
         let lost = self.outstanding.committed(now_ms, entries);
         self.outstanding.expire(now_ms, rejected);
 
@@ -189,12 +203,9 @@ impl Proposals {
         // Submitting its lost proposal again could undo that write.
         if entries.last().is_some_and(|last| !self.isolation.may_resubmit_in(last.term)) {
             rejected.extend(lost.iter().map(|proposal| (proposal.token, Error::LeaderChanged)));
-            return false;
+            return Vec::new();
         }
-
-        let any_lost = !lost.is_empty();
-        self.park(now_ms, lost, rejected);
-        any_lost
+        lost
     }
 
     pub(crate) fn are_parked(&self) -> bool {
@@ -282,18 +293,27 @@ impl Proposals {
         }
 
         if message.term == term {
-            self.backoff = Some((term, now_ms + BACKOFF_MS));
+            self.backoff = Some(Backoff { term, until_ms: now_ms + BACKOFF_MS });
         }
         self.park(now_ms, proposals, rejected);
     }
 }
 
-/// Builds the rejection of a proposal message. `overloaded` marks overload as the cause.
-pub(crate) fn rejection(message: Message, overloaded: bool) -> Message {
+/// Why a member returns forwarded proposals to their sender.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RejectionCause {
+    /// It does not lead in their term, or is transferring its leadership. The sender retries them.
+    Unavailable,
+    /// It has too many uncommitted entries. The sender fails them.
+    Overloaded,
+}
+
+/// Builds the rejection of a proposal message.
+pub(crate) fn rejection(message: Message, cause: RejectionCause) -> Message {
     Message {
         entries: message.entries,
         extension: message.extension,
-        reject: overloaded,
+        reject: cause == RejectionCause::Overloaded,
         ..Message::new(MessageKind::ProposeRejected, message.to, message.from, message.term)
     }
 }

@@ -82,12 +82,12 @@ fn failed(action: &'static str, file: &'static str) -> impl FnOnce(io::Error) ->
 
 /// One transfer attempt. Its chunks are rejected once a later attempt has been accepted.
 pub struct Session {
-    /// 0 for a rejected attempt.
+    /// Accepted attempts are numbered from 1. A rejected one has 0.
     number: u64,
     /// The new store, built from the chunks so far. The session owns it, so that an abandoned transfer frees its space.
     /// It is `None` if this session resumes a transfer whose store was already dropped. `finish` then builds the store
     /// from the file.
-    built: Arc<Mutex<Option<NextState>>>,
+    store: Arc<Mutex<Option<NextState>>>,
 }
 
 /// The staging area for one incoming snapshot.
@@ -98,9 +98,9 @@ pub struct Staging<I: LogIo> {
     slot: Slot<I::File>,
     /// The number of the only session whose chunks are accepted.
     latest_session: u64,
-    /// Refers to `built` of the latest session. The next session takes the store from there, so that a hung connection
+    /// Refers to `store` of the latest session. The next session takes the store from there, so that a hung connection
     /// holds no disk space.
-    building: Weak<Mutex<Option<NextState>>>,
+    latest_store: Weak<Mutex<Option<NextState>>>,
     chunk_bytes: u64,
 }
 
@@ -120,7 +120,7 @@ enum Slot<F> {
         meta: SnapshotMeta,
         claim: Claim,
         /// The new store. `None` if an earlier boot staged the snapshot, or once the install has taken it.
-        built: Option<NextState>,
+        store: Option<NextState>,
     },
 }
 
@@ -128,7 +128,7 @@ enum Slot<F> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Claim {
     /// Left by an earlier boot, and may be replaced.
-    None,
+    Free,
     /// In use by Raft or by an install.
     Held,
 }
@@ -146,7 +146,7 @@ impl<I: LogIo> Staging<I> {
             cluster,
             slot: Slot::Empty,
             latest_session: 0,
-            building: Weak::new(),
+            latest_store: Weak::new(),
             chunk_bytes: CHUNK_BYTES as u64,
         };
 
@@ -158,7 +158,7 @@ impl<I: LogIo> Staging<I> {
             staging.io.sync_dir().map_err(failed("sync the directory of", STAGED))?;
             let file = staging.io.open(STAGED).map_err(failed("open", STAGED))?;
             match staging.verify_file(&file)? {
-                Ok(meta) => staging.slot = Slot::Staged { file, meta, claim: Claim::None, built: None },
+                Ok(meta) => staging.slot = Slot::Staged { file, meta, claim: Claim::Free, store: None },
                 Err(broken) => {
                     tracing::error!(target: "conclave", %broken, "removed a corrupt staged snapshot");
                     staging.remove(STAGED)?;
@@ -229,7 +229,7 @@ impl<I: LogIo> Staging<I> {
 
     /// Rejects a snapshot without examining it.
     pub fn reject(&self, reason: Rejection) -> (Session, ToSender) {
-        (Session { number: 0, built: Arc::default() }, ToSender::Rejected(reason))
+        (Session { number: 0, store: Arc::default() }, ToSender::Rejected(reason))
     }
 
     /// Starts receiving a snapshot from the leader of `term`. `applied` is this member's applied index.
@@ -269,16 +269,22 @@ impl<I: LogIo> Staging<I> {
             }
         };
 
+        let session = self.start_session(&response);
+        Ok((session, response))
+    }
+
+    /// Starts the session that supersedes all earlier ones. `response` tells the leader how many chunks are here.
+    fn start_session(&mut self, response: &ToSender) -> Session {
         self.latest_session += 1;
-        // `Have` counts the chunks received. A new transfer starts a store, and a resumed one continues the earlier one.
-        let earlier = self.building.upgrade().and_then(|built| lock(&built).take());
-        let built = Arc::new(Mutex::new(match response {
+        // A new transfer starts a store, and a resumed one continues the earlier one.
+        let earlier = self.latest_store.upgrade().and_then(|store| lock(&store).take());
+        let store = Arc::new(Mutex::new(match response {
             ToSender::Have(0) => Some(NextState::new(&self.engine)),
             ToSender::Have(_) => earlier,
             ToSender::Staged | ToSender::Rejected(_) => None,
         }));
-        self.building = Arc::downgrade(&built);
-        Ok((Session { number: self.latest_session, built }, response))
+        self.latest_store = Arc::downgrade(&store);
+        Session { number: self.latest_session, store }
     }
 
     /// Assigns the slot to this snapshot, reusing any matching chunks from an earlier boot.
@@ -359,12 +365,12 @@ impl<I: LogIo> Staging<I> {
             Err(broken) => return self.abort(&broken, Rejection::Broken),
         };
 
-        if let Some(built) = &mut *lock(&session.built) {
-            built.add_blocks(&blocks);
+        if let Some(store) = &mut *lock(&session.store) {
+            store.add_blocks(&blocks);
             if last {
-                built.seal();
+                store.seal();
             }
-            if built.is_out_of_space() {
+            if store.is_out_of_space() {
                 return self.abort(&NO_SPACE_FOR_STORE, Rejection::NoSpace);
             }
         }
@@ -380,16 +386,16 @@ impl<I: LogIo> Staging<I> {
         if !last {
             return Ok(ToSender::Have(receiver.have()));
         }
-        let built = lock(&session.built).take();
-        self.finish(built)
+        let store = lock(&session.store).take();
+        self.finish(store)
     }
 
     /// Stages and claims the complete snapshot in the slot, unless its store cannot be built.
-    /// Without a `built` store, builds one from the file.
-    fn finish(&mut self, built: Option<NextState>) -> Result<ToSender, StagingFailed> {
-        let built = match built.map_or_else(|| self.build_from_file(), Ok) {
-            Ok(built) if built.is_out_of_space() => return self.abort(&NO_SPACE_FOR_STORE, Rejection::NoSpace),
-            Ok(built) => Some(built),
+    /// Without a `store`, builds one from the file.
+    fn finish(&mut self, store: Option<NextState>) -> Result<ToSender, StagingFailed> {
+        let store = match store.map_or_else(|| self.build_from_file(), Ok) {
+            Ok(store) if store.is_out_of_space() => return self.abort(&NO_SPACE_FOR_STORE, Rejection::NoSpace),
+            Ok(store) => Some(store),
             Err(InstallFailed::Damaged(broken)) => return self.abort(&broken, Rejection::Broken),
             Err(InstallFailed::Failed(failed)) => return Err(failed),
         };
@@ -403,7 +409,7 @@ impl<I: LogIo> Staging<I> {
             Slot::Staged { file, meta, .. } => (file, meta),
             Slot::Empty | Slot::Leftover(_) => unreachable!("the slot holds a complete snapshot"),
         };
-        self.slot = Slot::Staged { file, meta, claim: Claim::Held, built };
+        self.slot = Slot::Staged { file, meta, claim: Claim::Held, store };
         Ok(ToSender::Staged)
     }
 
@@ -414,11 +420,11 @@ impl<I: LogIo> Staging<I> {
         };
         let name = self.file_name();
         let length = self.io.len(file).map_err(failed("measure", name))?;
-        let mut built = NextState::new(&self.engine);
+        let mut store = NextState::new(&self.engine);
         let mut checker = Checker::new();
 
         let mut offset = 0;
-        while !checker.is_complete() && !built.is_out_of_space() {
+        while !checker.is_complete() && !store.is_out_of_space() {
             if offset == length {
                 return Err(InstallFailed::Damaged(InvalidSnapshot::Short));
             }
@@ -429,10 +435,10 @@ impl<I: LogIo> Staging<I> {
 
             let mut blocks = Vec::new();
             checker.push(&bytes, &mut |block| blocks.push(block)).map_err(InstallFailed::Damaged)?;
-            built.add_blocks(&blocks);
+            store.add_blocks(&blocks);
         }
-        built.seal();
-        Ok(built)
+        store.seal();
+        Ok(store)
     }
 
     fn file_name(&self) -> &'static str {
@@ -494,10 +500,10 @@ impl<I: LogIo> Staging<I> {
 
     /// Takes the store of the staged snapshot. Builds it first if an earlier boot staged the snapshot.
     pub(crate) fn take_store(&mut self) -> Result<NextState, InstallFailed> {
-        let Slot::Staged { built, claim: Claim::Held, .. } = &mut self.slot else {
+        let Slot::Staged { store, claim: Claim::Held, .. } = &mut self.slot else {
             panic!("only a staged and claimed snapshot is installed")
         };
-        built.take().map_or_else(|| self.build_from_file(), Ok)
+        store.take().map_or_else(|| self.build_from_file(), Ok)
     }
 }
 

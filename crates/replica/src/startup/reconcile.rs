@@ -109,5 +109,5 @@ pub fn fit(
     }
     let mut hard_state = log.hard_state;
     hard_state.commit = hard_state.commit.max(committed).min(log.last);
-    Ok(RaftStart { hard_state, applied, boot: log.epoch, conf_state: state.conf_state })
+    Ok(RaftStart { hard_state, applied, boot_count: log.epoch, conf_state: state.conf_state })
 }

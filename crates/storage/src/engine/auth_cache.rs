@@ -71,7 +71,7 @@ impl AuthValues<'_> {
     pub fn get<T: Any + Send + Sync>(self, name: &str) -> Option<Arc<T>> {
         let Self(view) = self;
         let state = lock(&view.caches.auth.0);
-        if view.batches < state.changed_by {
+        if view.included_batches < state.changed_by {
             return None;
         }
         let entry = state.entries.get(name)?;
@@ -82,7 +82,7 @@ impl AuthValues<'_> {
     pub fn insert<T: Any + Send + Sync>(self, name: &str, value: Arc<T>, bytes: usize) {
         let Self(view) = self;
         let mut state = lock(&view.caches.auth.0);
-        if view.batches >= state.changed_by {
+        if view.included_batches >= state.changed_by {
             state.entries.insert(name.to_owned(), Entry { value, bytes });
         }
     }

@@ -78,9 +78,7 @@ impl Batch {
     /// finally the store. A record from the last two counts as a *cold read*. Many of those turn prefetching on.
     fn get_current(&self, key: &[u8]) -> Option<Bytes> {
         let view = self.base.borrow_owner();
-        // `view.batches` counts the batches that the view includes. The caches use it to return only records valid for
-        // it.
-        if let Some(record) = view.caches.recent.get(Family::Cur, key, view.batches) {
+        if let Some(record) = view.caches.recent.get(Family::Cur, key, view.included_batches) {
             return Some(record);
         }
         let mut last_read = self.last_read.borrow_mut();
@@ -88,7 +86,7 @@ impl Batch {
             return Some(record.clone());
         }
 
-        let record = match view.caches.prefetched.get(key, view.batches) {
+        let record = match view.caches.prefetched.get(key, view.included_batches) {
             // The prefetch may have found that the key does not exist.
             Some(prefetched) => prefetched?,
             None => view.raw.get(Family::Cur, key)?,

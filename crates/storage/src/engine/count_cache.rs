@@ -83,7 +83,7 @@ impl Counts<'_> {
     pub fn get(self, key: &CountKey) -> Option<Count> {
         let Self(view) = self;
         let state = lock(&view.caches.counts.0);
-        if view.batches < state.first_batch {
+        if view.included_batches < state.first_batch {
             return None;
         }
         state.counts.get(key).copied()
@@ -95,7 +95,7 @@ impl Counts<'_> {
         let Self(view) = self;
         let mut state = lock(&view.caches.counts.0);
         let is_newer = state.counts.peek(&key).is_none_or(|stored| stored.revision < count.revision);
-        if is_newer && view.batches >= state.first_batch && !view.has_given_up() {
+        if is_newer && view.included_batches >= state.first_batch && !view.has_given_up() {
             state.counts.insert(key, count);
         }
     }

@@ -67,8 +67,7 @@ impl Family {
     /// know a family cannot open a store that has it.
     #[must_use]
     pub fn is_optional(self) -> bool {
-        // Families compare in the order of their declaration, so these are `Val`, `Superseded` and `Zk`.
-        self > Self::Meta && self != Self::Heads
+        matches!(self, Self::Val | Self::Superseded | Self::Zk)
     }
 
     /// Whether members compare their writes to this family, entry by entry.

@@ -159,7 +159,7 @@ struct Caches {
     /// Recently written values. This cache also counts the written batches, for all the caches.
     recent: ValueCache,
     /// Key ranges that hold only tombstones, which scans jump over.
-    empty: EmptyRanges,
+    empty_ranges: EmptyRanges,
     counts: CountCache,
     /// Values computed from users and roles, such as a user's merged permissions.
     auth: AuthCache,
@@ -174,7 +174,7 @@ impl Caches {
     fn new(recent_bytes: usize, min_tombstones: u64) -> Self {
         Self {
             recent: ValueCache::new(recent_bytes),
-            empty: EmptyRanges::new(min_tombstones),
+            empty_ranges: EmptyRanges::new(min_tombstones),
             counts: CountCache::new(),
             auth: AuthCache::new(),
             hints: Hints::new((recent_bytes / 2).clamp(MIN_HINT_BYTES, MAX_HINT_BYTES)),
@@ -185,7 +185,7 @@ impl Caches {
 
     /// The number that the next batch will get. A replacement of the whole store counts as a batch.
     fn next_batch_number(&self) -> u64 {
-        self.recent.written() + 1
+        self.recent.written_batches() + 1
     }
 }
 
@@ -216,7 +216,7 @@ pub struct View {
     raw: Arc<dyn RawView>,
     caches: Arc<Caches>,
     /// A lower bound on the number of batches in this view, as counted by the caches.
-    batches: u64,
+    included_batches: u64,
     /// Set for views from [`View::with_bounded_scans`]. Records whether a scan ended early.
     gave_up: Option<Arc<AtomicBool>>,
 }
@@ -280,13 +280,13 @@ impl Engine {
     #[must_use]
     pub fn view(&self) -> View {
         // Count before taking the snapshot, so that the view has at least this many batches.
-        let batches = self.caches.recent.written();
-        View { raw: self.backend.view(), caches: Arc::clone(&self.caches), batches, gave_up: None }
+        let included_batches = self.caches.recent.written_batches();
+        View { raw: self.backend.view(), caches: Arc::clone(&self.caches), included_batches, gave_up: None }
     }
 
     /// Writes the batch atomically. It is not durable until a flush.
     pub fn write(&self, batch: Batch) {
-        self.caches.empty.before_write(&batch);
+        self.caches.empty_ranges.before_write(&batch);
         if batch.keys_in(Family::Auth) > 0 {
             self.caches.auth.before_change(self.caches.next_batch_number());
         }
@@ -311,7 +311,7 @@ impl Engine {
     /// Replaces the store's contents atomically and durably. Open views keep the old contents. This blocks, and must
     /// not run concurrently with a write. `by` must come from this engine.
     pub fn replace(&self, by: Replacement) {
-        self.caches.empty.before_replace();
+        self.caches.empty_ranges.before_replace();
         self.caches.counts.before_replace(self.caches.next_batch_number());
         self.caches.auth.before_change(self.caches.next_batch_number());
         self.caches.recent.replace(|| self.caches.prefetched.replace(|| by.0.commit()));
@@ -436,7 +436,7 @@ impl View {
 
     /// The first entry at or above `at`.
     fn first_from<'v>(&'v self, family: Family, at: &[u8], cursors: &mut SeekCursors<'v>) -> Option<(Vec<u8>, Bytes)> {
-        self.caches.recent.first_from(family, at, self.batches, || self.seek(family, at, cursors))
+        self.caches.recent.first_from(family, at, self.included_batches, || self.seek(family, at, cursors))
     }
 
     /// Like `first_from`, but bypasses the cache and reuses a cursor.
@@ -456,7 +456,7 @@ impl Read for View {
     fn get(&self, key: &Key<'_>) -> Option<Bytes> {
         // Try the cache of recent writes first.
         let written_last = match key {
-            Key::Cur(bytes) | Key::Zk(bytes) => self.caches.recent.get(key.family(), bytes, self.batches),
+            Key::Cur(bytes) | Key::Zk(bytes) => self.caches.recent.get(key.family(), bytes, self.included_batches),
             _ => None,
         };
         written_last.or_else(|| self.raw.get(key.family(), &key.bytes()))

@@ -34,11 +34,12 @@ impl<'a> SkippingCursor<'a> {
 
     /// Opens the first part at or above `from`. Returns `None` if the rest of the scan is known to be empty.
     ///
-    /// All views share the known ranges, so `view.batches`, the number of write batches that the view includes, decides
+    /// All views share the known ranges, so the number of write batches that the view includes decides
     /// which of them hold for this one. `view.gave_up` is the flag that a bounded scan sets at too many tombstones.
     fn open_part(&self, from: &[u8]) -> Option<(BoxedCursor<'a>, End)> {
         let view = self.view;
-        let (from, end) = view.caches.empty.first_unknown(self.family, from, &self.end, view.batches)?;
+        let (from, end) =
+            view.caches.empty_ranges.first_unknown(self.family, from, &self.end, view.included_batches)?;
         Some((view.raw.scan(self.family, &from, end.key(), view.gave_up.as_deref()), end))
     }
 
@@ -61,9 +62,13 @@ impl<'a> SkippingCursor<'a> {
 
         // No entry lies between `target` and the new position. Report that gap if it was expensive to cross.
         let tombstones = view.raw.tombstones_skipped() - skipped_before + reopened * OPEN_COST;
-        if tombstones >= view.caches.empty.min_tombstones {
+        if tombstones >= view.caches.empty_ranges.min_tombstones {
             let end = if self.valid() { End::Before(self.key().to_vec()) } else { self.end.clone() };
-            view.caches.empty.record(self.family, &Gap { from: self.target.clone(), end, tombstones }, view.batches);
+            view.caches.empty_ranges.record(
+                self.family,
+                &Gap { from: self.target.clone(), end, tombstones },
+                view.included_batches,
+            );
         }
     }
 

@@ -101,7 +101,7 @@ fn a_larger_seek_cache_saves_store_reads() {
             for _ in 0..5 {
                 let at = random_key(&mut rng);
                 let seek = || first(&model, &at).inspect(|_| request.set(request.get() + 1));
-                assert_eq!(recent.first_from(Family::Count, &at, recent.written(), seek), first(&model, &at));
+                assert_eq!(recent.first_from(Family::Count, &at, recent.written_batches(), seek), first(&model, &at));
                 assert!(recent.bytes() <= bound / 8, "{} bytes", recent.bytes());
             }
         }

@@ -96,7 +96,7 @@ impl ValueCache {
     }
 
     /// Returns the number of batches written.
-    pub(super) fn written(&self) -> u64 {
+    pub(super) fn written_batches(&self) -> u64 {
         self.written.load(SeqCst)
     }
 
@@ -130,7 +130,7 @@ impl ValueCache {
 
     /// Caches a batch's writes, then passes it to `write`.
     pub(super) fn record(&self, batch: Batch, write: impl FnOnce(Batch)) {
-        let number = self.written() + 1;
+        let number = self.written_batches() + 1;
         for family in CACHED.into_iter().filter(|family| batch.written(*family).next().is_some()) {
             self.record_family(&batch, family, number);
         }
@@ -174,7 +174,7 @@ impl ValueCache {
     /// Clears the cache and runs `replace`. This counts as a batch, which earlier views do not include.
     pub(super) fn replace(&self, replace: impl FnOnce()) {
         let mut seeks = self.seeks();
-        let number = self.written() + 1;
+        let number = self.written_batches() + 1;
         seeks.families.iter_mut().for_each(SeekCache::clear);
         seeks.batches = number;
         drop(seeks);

@@ -8,7 +8,7 @@
 //! | At start, `first_index - 1 <= applied <= commit <= last_index` | `reconcile::fit`, [`Core::assert_started`] |
 //! | A `Ready`'s entries and snapshot are readable before it is advanced | [`Core::assert_stored`] |
 //! | Raft is not stepped between `ready` and `advance_append_async` | [`Core::take_output`] makes both calls |
-//! | `Ready`s are reported durable in order | assertion in `StepNumbers::record_sync` |
+//! | `Ready`s are reported durable in order | assertion in `StepNumbers::record_durable` |
 //! | Votes and acknowledgements are sent only after their sync | assertion in `Held::release` |
 //! | Every committed entry is applied once, in order | [`Core::track_committed`] |
 //! | `applied` passes a configuration change only after `apply_conf_change` | `Driver::report_applied`, script `membership` |

@@ -75,7 +75,7 @@ pub struct RaftStart {
     pub hard_state: HardState,
     pub applied: LogIndex,
     /// This member's boot count, which is the epoch of its Raft log.
-    pub boot: u64,
+    pub boot_count: u64,
     /// The encoded membership, from [`first_conf_state`] or a later change.
     pub conf_state: Vec<u8>,
 }

@@ -89,10 +89,9 @@ impl<Io: LogIo> Driver<Io> {
     }
 
     pub(super) fn other_voters_with_space(&self, now_ms: u64) -> usize {
-        // `since_ms` is `None` only once the voter has sent nothing for a while. The state of its connection is
-        // ignored, because a connection that drops for a moment must not raise the NOSPACE alarm.
+        // Recent contact is enough, because a connection that drops for a moment must not raise the NOSPACE alarm.
         let has_space = |voter: &MemberId| {
-            self.space.is_low(*voter) == Some(false) && self.links.since_ms(*voter, now_ms).is_some()
+            self.space.is_low(*voter) == Some(false) && self.links.in_contact_since_ms(*voter, now_ms).is_some()
         };
         self.other_voters().filter(has_space).count()
     }

@@ -50,7 +50,7 @@ impl<Io: LogIo> Driver<Io> {
         let status = self.core.raft_status();
         // Before the term's first commit, rounds are not answered and the leader tracks no deadlines.
         let leader = status.leader.filter(|_| status.term_committed).map(|leader| (leader, status.term));
-        while let Some((to, queries)) = self.lease_queries.due(now_ms, leader) {
+        while let Some((to, queries)) = self.lease_queries.take_due(now_ms, leader) {
             if to == self.member {
                 self.queue_lease_queries(now_ms, to, &queries, effects);
             } else {

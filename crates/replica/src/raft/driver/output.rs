@@ -70,7 +70,7 @@ impl<Io: LogIo> Driver<Io> {
         }
 
         // A new commit index alone is not worth a sync, so it is kept for the next batch.
-        self.lazy_hard_state = ready.hard_state.or(self.lazy_hard_state.take());
+        self.unwritten_hard_state = ready.hard_state.or(self.unwritten_hard_state.take());
         if ready.must_sync || !send_after_sync.is_empty() || commits_change {
             self.steps.submitted = ready.number;
             self.batcher.record_submitted(now_ms, ready.entries.last().map(|entry| entry.index));
@@ -78,10 +78,10 @@ impl<Io: LogIo> Driver<Io> {
                 ready: ready.number,
                 reset: ready.snapshot.map(|snapshot| (snapshot.index, snapshot.term)),
                 entries: ready.entries,
-                hard_state: self.lazy_hard_state.take(),
+                hard_state: self.unwritten_hard_state.take(),
                 keep_commit: commits_change,
             };
-            effects.persist = Some(Persist { batch, held: Held { step: ready.number, messages: send_after_sync } });
+            effects.persist = Some(Persist { batch, held: Held::until_durable(ready.number, send_after_sync) });
         } else if !self.steps.is_syncing() {
             // The step writes nothing and follows no pending write, so it is complete.
             self.core.persisted(ready.number);

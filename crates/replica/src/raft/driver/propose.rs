@@ -15,40 +15,46 @@
 use conclave_state::error::Error;
 use conclave_storage::fs::LogIo;
 
-use super::{Driver, Effects, Proposal, StepProposals};
+use super::{Driver, Effects, Proposal};
 use crate::raft::{
     batching::Progress,
     conf_changes,
     core::RaftStatus,
     forward::ForwardAction,
     message::Message,
-    proposals::{Route, rejection},
+    proposals::{RejectionCause, Route, rejection},
     request::RequestToken,
 };
+
+/// The local and forwarded proposals among a step's inputs.
+#[derive(Default)]
+pub(super) struct StepProposals {
+    pub(super) local: Vec<Proposal>,
+    pub(super) forwarded: Vec<Message>,
+}
 
 impl<Io: LogIo> Driver<Io> {
     /// Appends a step's proposals as one batch, or forwards them to the leader.
     pub(super) fn propose(&mut self, now_ms: u64, proposals: StepProposals, effects: &mut Effects) {
         let status = self.core.raft_status();
-        let RaftStatus { term, leader, leading, sole, .. } = status;
+        let RaftStatus { term, leader, leading, sole: is_only_voter, .. } = status;
 
         // While this member is cut off, a client may give up on a call and write through another member, *overtaking*
         // the call. Proposing the old write afterwards would undo the new one, so tell the request handlers which calls
-        // are too old to propose. A `sole` member is the only voter, and cannot be cut off.
+        // are too old to propose. The only voter cannot be cut off.
         self.proposals.isolation.step(now_ms, status);
-        if !sole {
+        if !is_only_voter {
             effects.calls_overtaken_before_ms = self.proposals.isolation.calls_overtaken_before_ms(now_ms);
         }
         if leading {
-            // In a new term, this resets the record of forwarded messages that is used to detect duplicates.
-            self.proposals.lead(term);
+            self.proposals.accept_forwarded_in(term);
         }
 
         // While a batch is in flight, proposals wait briefly so that they share the next one.
         let transferring = self.core.transferring();
         self.batcher.add(proposals.forwarded);
         let progress = Progress { leading, syncing: self.steps.is_syncing(), applied: self.applied };
-        let batch_deadline = if sole { None } else { self.batcher.until_ms(now_ms, &progress) };
+        let batch_deadline = if is_only_voter { None } else { self.batcher.until_ms(now_ms, &progress) };
         let is_batching = batch_deadline.is_some();
 
         // A forwarded proposal is never passed on to a third member. If this member cannot append it, it goes back to
@@ -59,16 +65,15 @@ impl<Io: LogIo> Driver<Io> {
             match self.proposals.decide_forwarded(&message, leading.then_some(term)) {
                 ForwardAction::Take if !transferring => forwarded.push(message),
                 ForwardAction::Take | ForwardAction::Reject => {
-                    let overloaded = false;
-                    effects.send.push(rejection(message, overloaded));
+                    effects.send.push(rejection(message, RejectionCause::Unavailable));
                 }
                 ForwardAction::Drop => {}
             }
         }
 
         let route = match leader {
-            None => Route::None,
-            Some(_) if transferring => Route::None,
+            None => Route::Unavailable,
+            Some(_) if transferring => Route::Unavailable,
             Some(_) if is_batching => Route::NextBatch,
             Some(_) if leading => Route::Local,
             Some(leader) => Route::To(leader, term),
@@ -80,7 +85,7 @@ impl<Io: LogIo> Driver<Io> {
         match route {
             Route::Local => self.append(now_ms, forwarded, local, effects),
             Route::To(leader, term) => self.proposals.forward(now_ms, leader, term, local, &mut effects.send),
-            Route::None | Route::NextBatch => {
+            Route::Unavailable | Route::NextBatch => {
                 assert!(local.is_empty(), "all proposals are parked while there is no route to a leader")
             }
         }
@@ -109,8 +114,7 @@ impl<Io: LogIo> Driver<Io> {
         if !self.core.propose(forwarded_commands.chain(local_commands)) {
             // Too much is uncommitted. Nothing was appended, so a definite rejection is safe.
             effects.rejected.extend(local.iter().map(|proposal| (proposal.token, Error::RequestTooManyRequests)));
-            let overloaded = true;
-            effects.send.extend(forwarded.into_iter().map(|message| rejection(message, overloaded)));
+            effects.send.extend(forwarded.into_iter().map(|message| rejection(message, RejectionCause::Overloaded)));
         } else if !self.raft_status.sole {
             // Remember the proposals until they commit, because a later leader may overwrite their entries. That cannot
             // happen to a sole voter.

@@ -19,10 +19,14 @@ impl StepNumbers {
         self.durable < self.submitted
     }
 
-    /// Records that the log has synced `step`. Returns the last step that this completes.
-    pub(super) fn record_sync(&mut self, step: u64) -> u64 {
+    /// Records that the log has synced `step`.
+    pub(super) fn record_durable(&mut self, step: u64) {
         assert!(step > self.durable && step <= self.submitted, "steps become durable in order");
         self.durable = step;
-        if self.is_syncing() { step } else { self.latest }
+    }
+
+    /// Returns the step up to which all are known to be durable, or to have written nothing.
+    pub(super) fn last_needing_no_sync(self) -> u64 {
+        if self.is_syncing() { self.durable } else { self.latest }
     }
 }

@@ -44,7 +44,7 @@ fn a_prefetched_record_is_never_outdated() {
             }
         }
 
-        if let Some(record) = prefetched.get(&key, engine.view().batches) {
+        if let Some(record) = prefetched.get(&key, engine.view().included_batches) {
             assert_eq!(record.as_ref(), model.get(&key), "step {step}");
             hits += 1;
         }

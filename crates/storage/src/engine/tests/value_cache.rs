@@ -70,7 +70,7 @@ fn the_cache_is_bounded_and_holds_recent_writes() {
         }
         recent.record(batch, drop);
         assert!(recent.bytes() <= BOUND, "{} bytes", recent.bytes());
-        let found = recent.get(crate::engine::Family::Cur, key.as_bytes(), recent.written());
+        let found = recent.get(crate::engine::Family::Cur, key.as_bytes(), recent.written_batches());
         assert!(found.is_none() || found == value, "{key}");
         remembered += usize::from(found.is_some());
     }
