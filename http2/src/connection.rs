@@ -1,7 +1,7 @@
 //! The connection state machine and stream lifecycle (RFC 9113, 5.1), without I/O or timers.
 //!
 //! `receive` parses the client's frames, and calls a method here for each, such as [`Connection::headers`]. `driver`
-//! then calls [`Connection::run`] to poll the handlers, and writes the output. A *call* is one request with its
+//! then calls [`Connection::poll_streams_while`], and writes the output. A *call* is one request with its
 //! response. An `ends` argument is the frame's `END_STREAM` flag.
 //!
 //! A method that returns an error ends the whole connection. An error of one stream only resets that stream. Resets are
@@ -222,7 +222,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
     }
 
     /// Polls ready streams while `may_continue` returns true.
-    pub(crate) fn run(&mut self, mut may_continue: impl FnMut(&Output) -> bool) {
+    pub(crate) fn poll_streams_while(&mut self, mut may_continue: impl FnMut(&Output) -> bool) {
         while may_continue(&self.out)
             && let Some(slot) = self.streams.next(self.out.remaining_capacity() > 0)
         {

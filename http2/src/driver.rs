@@ -78,8 +78,8 @@ where
         last_received,
         resets_since: last_received,
         pinged: None,
-        idle_timer: Timer(None),
-        pong_timer: Timer(None),
+        idle_timer: Timer::stopped(),
+        pong_timer: Timer::stopped(),
     };
     let shutdown = pin!(shutdown);
     let mut shutdown = Some(shutdown);
@@ -93,7 +93,7 @@ where
                 shutdown = None;
                 driver.receiver.connection.begin_shutdown();
             }
-            let turn = driver.poll_once(cx);
+            let turn = driver.poll_turn(cx);
             open.set(driver.receiver.connection.streams.count());
             turn
         });
@@ -139,21 +139,20 @@ struct ConnectionDriver<S, F, R: ResponseFuture> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: ResponseFuture> ConnectionDriver<S, F, R> {
-    /// Runs one turn. Between `begin_poll` and `end_poll`, a stream that becomes ready does not wake this task, which
-    /// is already running. `end_poll` wakes the task if a stream can still proceed, and otherwise registers its waker.
-    fn poll_once(&mut self, cx: &mut Context<'_>) -> Poll<Result<TurnEnd>> {
-        self.receiver.connection.streams.begin_poll();
+    /// Runs one turn.
+    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<Result<TurnEnd>> {
+        self.receiver.connection.streams.suspend_wake_ups();
         // tokio allows a task a budget of operations per poll, after which the socket returns `Pending`. Write before
         // the handlers run, too, or handlers that spend this budget on every turn would starve the output.
-        _ = self.write(cx)?;
-        if self.read(cx)?.is_ready() {
+        _ = self.poll_write_all(cx)?;
+        if self.poll_read_to_end(cx)?.is_ready() {
             return Poll::Ready(Ok(TurnEnd::Closed));
         }
         self.keep_alive(cx)?;
 
         let is_turn_over = self.poll_streams();
         let was_backed_up = self.receiver.connection.out.is_backed_up();
-        let written = self.write(cx)?.is_ready();
+        let written = self.poll_write_all(cx)?.is_ready();
         let connection = &self.receiver.connection;
         if written && connection.has_shut_down() {
             return Poll::Ready(Ok(TurnEnd::Closed));
@@ -166,7 +165,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
         if was_backed_up && !connection.out.is_backed_up() {
             cx.waker().wake_by_ref();
         }
-        connection.streams.end_poll(cx.waker(), connection.out.remaining_capacity() > 0);
+        let can_send = connection.out.remaining_capacity() > 0;
+        connection.streams.wake_when_ready(cx.waker(), can_send);
         Poll::Pending
     }
 
@@ -177,8 +177,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
         let deadline = Instant::now() + TIME_BEFORE_YIELD;
         let mut polls = 0;
         let mut is_turn_over = false;
-        // `run` calls the closure before each poll of a stream, and stops when it returns false.
-        connection.run(|out| {
+        connection.poll_streams_while(|out| {
             is_turn_over = polls == POLLS_BEFORE_YIELD || (polls > 0 && Instant::now() >= deadline);
             polls += 1;
             // Once the output is full, write it before producing more. If it was full from the start, handlers still run.
@@ -188,7 +187,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
     }
 
     /// Ready when the client has closed its end.
-    fn read(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
+    fn poll_read_to_end(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
         READ_BUFFER.with_borrow_mut(|buffer| {
             for _ in 0..READS_BEFORE_YIELD {
                 if self.receiver.connection.out.is_backed_up() {
@@ -206,7 +205,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
                 }
                 if self.pinged.take().is_some() {
                     // Any input answers the keep-alive ping, so stop waiting for its timeout.
-                    self.idle_timer = Timer(None);
+                    self.idle_timer = Timer::stopped();
                 }
                 self.receiver.receive(buffer.filled())?;
             }
@@ -216,7 +215,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
     }
 
     /// Ready when all output is written and flushed.
-    fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_write_all(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Connection { out, streams, .. } = &mut self.receiver.connection;
         // Hold back a PING acknowledgement, so that it can share a write with the response that is expected.
         if out.is_lone_pong() && !self.unflushed && streams.newest().is_some_and(Stream::awaits_response) {
@@ -261,6 +260,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
 struct Timer(Option<Pin<Box<Sleep>>>);
 
 impl Timer {
+    fn stopped() -> Self {
+        Self(None)
+    }
+
     /// Ready at `latest`, or at the deadline given to an earlier poll.
     fn poll(&mut self, cx: &mut Context<'_>, latest: Instant) -> Poll<()> {
         ready!(self.0.get_or_insert_with(|| Box::pin(sleep_until(latest))).as_mut().poll(cx));

@@ -69,7 +69,7 @@ fn exchange(inputs: &[Vec<u8>], chunk_size: usize) -> Vec<u8> {
             break;
         }
         let connection = &mut receiver.connection;
-        connection.run(|_| true);
+        connection.poll_streams_while(|_| true);
         let held: usize = connection.streams.all().map(|(stream, _)| stream.recv.unreleased_bytes).sum();
         assert!(held <= LIMITS.connection_window as usize && connection.streams.count() <= LIMITS.streams as usize);
         assert!(connection.out.window >= 0, "output exceeds the client's limit");

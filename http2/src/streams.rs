@@ -1,8 +1,10 @@
 //! Stores a connection's open streams, and chooses which to poll next. It is a small executor inside the connection's
 //! task.
 //!
-//! Each time the task runs, it calls [`Streams::begin_poll`], polls the streams that [`Streams::next`] returns, and
-//! calls [`Streams::end_poll`] before it sleeps. That is one *turn*. A stream waits for its poll in one of two queues:
+//! Each time the task runs, it calls [`Streams::suspend_wake_ups`], polls the streams that [`Streams::next`] returns,
+//! and calls [`Streams::wake_when_ready`] before it sleeps. That is one *turn*.
+//!
+//! A stream waits for its poll in one of two queues:
 //!
 //! - `woken`, if its waker was called, which any thread may do.
 //! - `blocked`, if it has data to send, but the connection's send window or write buffer was full.
@@ -42,7 +44,7 @@ struct Slot<T> {
 #[derive(Default)]
 struct Woken {
     slots: VecDeque<usize>,
-    /// Wakes the connection's task. `None` during a turn, which lasts from `begin_poll` to `end_poll`.
+    /// Wakes the connection's task. `None` during a turn, when the task is running anyway.
     connection: Option<Waker>,
 }
 
@@ -159,12 +161,12 @@ impl<T> Streams<T> {
     }
 
     /// Starts a turn, during which the connection needs no waking.
-    pub(crate) fn begin_poll(&self) {
+    pub(crate) fn suspend_wake_ups(&self) {
         lock(&self.woken).connection = None;
     }
 
     /// Ends a turn. The connection is woken as soon as a stream is ready.
-    pub(crate) fn end_poll(&self, connection: &Waker, can_send: bool) {
+    pub(crate) fn wake_when_ready(&self, connection: &Waker, can_send: bool) {
         let mut woken = lock(&self.woken);
         if woken.slots.is_empty() && (!can_send || self.blocked.is_empty()) {
             woken.connection = Some(connection.clone());

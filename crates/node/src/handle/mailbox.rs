@@ -1,7 +1,7 @@
 //! Passes requests and results between API handlers and the member's threads, with batched wake-ups.
 //!
 //! Each API runtime has one mailbox. Its waiter table (`WaiterTable`) holds the handlers' slots and outgoing requests. It
-//! belongs to the runtime's thread, so its lock is contended only by reads of its counts. Its inbox (`OutcomeQueue`) receives
+//! belongs to the runtime's thread, so its lock is contended only by reads of its counts. Its `OutcomeQueue` receives
 //! results from the apply and Raft threads.
 //!
 //! A dispatch task, [`Dispatcher`], runs after all currently ready handlers and passes their requests to the Raft thread
@@ -81,7 +81,10 @@ pub(crate) enum Outcome {
 /// The kind of request in a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    Proposal,
+    /// `bytes` is its share of the limit on bytes in flight.
+    Proposal {
+        bytes: u32,
+    },
     Read,
     Lease,
 }
@@ -89,7 +92,7 @@ enum Kind {
 impl Kind {
     fn failed(self, error: Error) -> Outcome {
         match self {
-            Self::Proposal => Outcome::Response(Err(error)),
+            Self::Proposal { .. } => Outcome::Response(Err(error)),
             Self::Read => Outcome::Read(Err(error)),
             Self::Lease => Outcome::Lease(Err(error)),
         }
@@ -123,7 +126,7 @@ impl InFlight {
     }
 
     /// Admits a proposal of any size if some capacity is free, so that large ones are not rejected forever.
-    fn admit(&self, bytes: usize, urgency: Urgency) -> bool {
+    fn try_admit(&self, bytes: usize, urgency: Urgency) -> bool {
         let free = self.free(urgency);
         if free.writes == 0 || free.bytes == 0 {
             return false;
@@ -133,14 +136,22 @@ impl InFlight {
         true
     }
 
-    fn release(&self, proposals: usize, bytes: usize) {
-        if proposals > 0 {
-            self.proposals.fetch_sub(proposals, Relaxed);
-            self.bytes.fetch_sub(bytes, Relaxed);
+    fn release(&self, load: Load) {
+        if load.writes > 0 {
+            self.proposals.fetch_sub(load.writes, Relaxed);
+            self.bytes.fetch_sub(load.bytes, Relaxed);
         }
     }
 }
 
+/// A slot becomes free once its request has a result and its handler has let go, in either order:
+///
+/// ```text
+/// Free -> Waiting -(result)-> Ready -(handler takes it, or leaves)-> Free
+/// Free -> Waiting -(handler leaves)-> Abandoned -(result)-> Free
+/// ```
+///
+/// A timeout counts as a result. A proposal counts towards [`InFlight`] until its result.
 #[derive(Debug)]
 enum SlotState {
     Free,
@@ -157,7 +168,6 @@ struct Slot {
     generation: u64,
     state: SlotState,
     kind: Kind,
-    bytes: u32,
     deadline_ms: u64,
     /// Tells the Raft thread whether a proposal may still be submitted.
     call: CallState,
@@ -219,12 +229,13 @@ impl Mailbox {
         deadline_ms: u64,
         encode: impl FnOnce(RequestToken) -> Bytes,
     ) -> Result<Waiting, Error> {
-        if !self.in_flight.admit(size, urgency) {
+        if !self.in_flight.try_admit(size, urgency) {
             return Err(Error::RequestTooManyRequests);
         }
         let mut waiters = lock(&self.waiters);
-        let Some(token) = waiters.take_slot(self.runtime, Kind::Proposal, urgency, size, deadline_ms) else {
-            self.in_flight.release(1, size);
+        let kind = Kind::Proposal { bytes: u32::try_from(size).unwrap_or(u32::MAX) };
+        let Some(token) = waiters.take_slot(self.runtime, kind, urgency, deadline_ms) else {
+            self.in_flight.release(Load { writes: 1, bytes: size });
             return Err(Error::RequestTooManyRequests);
         };
 
@@ -244,7 +255,7 @@ impl Mailbox {
     pub(crate) fn read(self: &Arc<Self>, deadline_ms: u64) -> Result<Waiting, Error> {
         let mut waiters = lock(&self.waiters);
         let token = waiters
-            .take_slot(self.runtime, Kind::Read, Urgency::Bulk, 0, deadline_ms)
+            .take_slot(self.runtime, Kind::Read, Urgency::Bulk, deadline_ms)
             .ok_or(Error::RequestTooManyRequests)?;
         waiters.reads.push(token);
         waiters.wake_dispatcher();
@@ -256,9 +267,8 @@ impl Mailbox {
         let mut waiters = lock(&self.waiters);
         let only_reads_ttl = op == LeaseOp::Nothing;
         let urgency = if only_reads_ttl { Urgency::Bulk } else { Urgency::Urgent };
-        let token = waiters
-            .take_slot(self.runtime, Kind::Lease, urgency, 0, deadline_ms)
-            .ok_or(Error::RequestTooManyRequests)?;
+        let token =
+            waiters.take_slot(self.runtime, Kind::Lease, urgency, deadline_ms).ok_or(Error::RequestTooManyRequests)?;
         waiters.lease_queries.push(LeaseQuery { token, id, op });
         waiters.wake_dispatcher();
         Ok(Waiting { mailbox: Arc::clone(self), token })
@@ -317,16 +327,8 @@ impl Slot {
 }
 
 impl WaiterTable {
-    /// Takes a free slot for a request. Returns `None` if there is none for its urgency. `size` is what a proposal
-    /// counts towards the limit on bytes in flight, and 0 for other requests.
-    fn take_slot(
-        &mut self,
-        runtime: u8,
-        kind: Kind,
-        urgency: Urgency,
-        size: usize,
-        deadline_ms: u64,
-    ) -> Option<RequestToken> {
+    /// Takes a free slot for a request. Returns `None` if there is none for its urgency.
+    fn take_slot(&mut self, runtime: u8, kind: Kind, urgency: Urgency, deadline_ms: u64) -> Option<RequestToken> {
         if urgency == Urgency::Bulk && self.used_slots() >= SLOTS - RESERVED_SLOTS {
             return None;
         }
@@ -335,7 +337,7 @@ impl WaiterTable {
             None if self.slots.len() < SLOTS => {
                 let state = SlotState::Free;
                 let call = CallState::default();
-                self.slots.push(Slot { generation: 0, state, kind, bytes: 0, deadline_ms, call, turn: None });
+                self.slots.push(Slot { generation: 0, state, kind, deadline_ms, call, turn: None });
                 u16::try_from(self.slots.len() - 1).expect("SLOTS fits 16 bits")
             }
             None => return None,
@@ -344,7 +346,6 @@ impl WaiterTable {
         entry.generation += 1;
         entry.state = SlotState::Waiting(None);
         entry.kind = kind;
-        entry.bytes = u32::try_from(size).unwrap_or(u32::MAX);
         entry.deadline_ms = deadline_ms;
         Some(RequestToken::new(entry.generation, slot, runtime))
     }
@@ -374,11 +375,11 @@ impl WaiterTable {
         if slot.generation != token.generation() || !slot.is_unanswered() {
             return None;
         }
-        if slot.kind == Kind::Proposal {
+        if let Kind::Proposal { bytes } = slot.kind {
             slot.call.set(token, Interest::Ended);
             self.ended_turns.extend(slot.turn.take());
             freed.writes += 1;
-            freed.bytes += slot.bytes as usize;
+            freed.bytes += bytes as usize;
         }
         match std::mem::replace(&mut slot.state, SlotState::Ready(outcome)) {
             SlotState::Waiting(waker) => waker,
@@ -400,7 +401,7 @@ impl WaiterTable {
             let outcome = entry.kind.failed(error);
             wakers.extend(self.settle(token, outcome, &mut freed));
         }
-        in_flight.release(freed.writes, freed.bytes);
+        in_flight.release(freed);
         wakers
     }
 }
@@ -513,8 +514,8 @@ impl Dispatcher {
         std::mem::swap(&mut outcomes.outcomes, &mut self.outcomes);
     }
 
-    /// Wakes the handlers that have a result, and passes new requests to Raft. Returns `false` if Raft has stopped.
-    fn settle_and_send(&mut self, cx: &Context<'_>) -> bool {
+    /// Wakes the handlers that have a result, and passes new requests to Raft. Fails if Raft has stopped.
+    fn settle_and_send(&mut self, cx: &Context<'_>) -> Result<(), Error> {
         let mut waiters = lock(&self.mailbox.waiters);
         if !waiters.dispatcher.as_ref().is_some_and(|known| known.will_wake(cx.waker())) {
             waiters.dispatcher = Some(cx.waker().clone());
@@ -524,7 +525,7 @@ impl Dispatcher {
         for (token, outcome) in self.outcomes.drain(..) {
             self.wakers.extend(waiters.settle(token, outcome, &mut freed));
         }
-        self.mailbox.in_flight.release(freed.writes, freed.bytes);
+        self.mailbox.in_flight.release(freed);
 
         if self.mailbox.sweep_requested.swap(false, Relaxed) {
             let now_ms = (self.now_ms)();
@@ -547,11 +548,12 @@ impl Dispatcher {
             (!ended_turns.is_empty()).then_some(Event::TurnsEnded(ended_turns)),
         ];
         if events.iter().all(Option::is_none) {
-            return true;
+            return Ok(());
         }
-        // If the Raft thread is asleep, this thread may run its step to save the wake-up. `push` fails once Raft has
-        // stopped.
-        self.raft.with_inline_steps(|| events.into_iter().flatten().all(|event| self.raft.push(event)))
+        // If the Raft thread is asleep, this thread may run its step to save the wake-up.
+        let is_raft_running =
+            self.raft.with_inline_steps(|| events.into_iter().flatten().all(|event| self.raft.push(event)));
+        if is_raft_running { Ok(()) } else { Err(Error::Stopped) }
     }
 }
 
@@ -560,8 +562,8 @@ impl Future for Dispatcher {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         self.take_outcomes(cx);
-        if !self.settle_and_send(cx) {
-            self.mailbox.fail_all(Error::Stopped);
+        if let Err(error) = self.settle_and_send(cx) {
+            self.mailbox.fail_all(error);
         }
         Poll::Pending
     }

@@ -183,13 +183,11 @@ impl Handle {
         command: command::Kind,
         idempotency: Bytes,
     ) -> Result<ProposalResult, Error> {
-        // `level` is the feature level that the command requires, and `cost` the bytes that it counts against the
-        // quota.
-        let state::Properties { level, cost, .. } = state::Properties::of(&command);
+        let state::Properties { level: required_level, cost: quota_bytes, .. } = state::Properties::of(&command);
         // The waits are rare. They are boxed to keep this future small, and skipped when possible to avoid the
         // allocation.
-        if !self.is_at_level(level) && !Box::pin(self.has_level(level)).await {
-            return Err(if level > version::LAST_AUTOMATIC_LEVEL {
+        if !self.is_at_level(required_level) && !Box::pin(self.has_level(required_level)).await {
+            return Err(if required_level > version::LAST_AUTOMATIC_LEVEL {
                 Error::UpgradeNotFinalized
             } else {
                 Error::NotCapable
@@ -197,12 +195,12 @@ impl Handle {
         }
 
         // The level also decides how idempotent requests are hashed, and how large an entry may be.
-        let depends_on_level = !idempotency.is_empty() || cost > encode::LEVEL_1_ENTRY_BYTES as u64;
+        let depends_on_level = !idempotency.is_empty() || quota_bytes > encode::LEVEL_1_ENTRY_BYTES as u64;
         if depends_on_level && !self.is_at_level(state::SHA256_LEVEL) {
             Box::pin(self.wait_for_first_level()).await;
         }
 
-        self.check_quota(cost).await?;
+        self.check_quota(quota_bytes).await?;
         self.propose_unchecked(call_ended, caller, command, idempotency).await
     }
 
@@ -213,26 +211,26 @@ impl Handle {
 
     /// Rejects a request that exceeds the quota. As in etcd, the alarm is raised first, so that the rejected client
     /// sees it.
-    async fn check_quota(&self, cost: u64) -> Result<(), Error> {
-        let Some(alarm) = self.space_alarm(cost) else { return Ok(()) };
+    async fn check_quota(&self, quota_bytes: u64) -> Result<(), Error> {
+        let Err(alarm) = self.charge_quota(quota_bytes) else { return Ok(()) };
         if let Some(pending_alarm) = self.submit_alarm(alarm) {
             pending_alarm.await;
         }
         Err(Error::NoSpace)
     }
 
-    /// Returns the alarm to raise if the store has no space for `cost` more bytes. Otherwise counts them against the
-    /// quota, so call this once per request.
-    fn space_alarm(&self, cost: u64) -> Option<Alarm> {
+    /// Counts a request against the quota. If the store has no space for it, returns the alarm to raise instead.
+    fn charge_quota(&self, quota_bytes: u64) -> Result<(), Alarm> {
         let shared = &self.shared;
         // With other voters, the leader decides whether too many disks are full.
         let disks_full = shared.space.is_low() && shared.is_sole();
         // A write may exceed the quota for a while, if a compaction is under way to reclaim overwritten znodes.
-        let try_admit = || shared.quota.admits(cost, || self.engine.logical_bytes()) || self.reclaims_znodes_for(cost);
-        if cost == 0 || (!disks_full && try_admit()) {
-            return None;
+        let try_admit =
+            || shared.quota.admits(quota_bytes, || self.engine.logical_bytes()) || self.try_overdraw_quota(quota_bytes);
+        if quota_bytes == 0 || (!disks_full && try_admit()) {
+            return Ok(());
         }
-        Some(if disks_full {
+        Err(if disks_full {
             Alarm::DISKS_FULL
         } else {
             Alarm { kind: alarm::Kind::NO_SPACE, member: shared.identity.member }
@@ -529,7 +527,7 @@ impl Handle {
     #[must_use]
     #[inline]
     pub fn watch_inbox(&self) -> &Inbox {
-        &self.shared.inbox
+        &self.shared.watch_inbox
     }
 
     /// Rejects clients, transfers leadership and flushes the state. Waits a limited time for the transfer. With `undo`,

@@ -123,14 +123,14 @@ impl Handle {
         let ops = ops.into_iter().map(|op| ZkOp { op: Some(op) }).collect();
         let write = ZkWrite { order: Some(order), identities, ops, enforce_quotas, no_space: false };
         let mut command = self.zk_command(Action::Write(write));
-        let cost = state::Properties::of(&command).cost;
-        if self.must_wait_for_reclaim(cost) {
+        let quota_bytes = state::Properties::of(&command).cost;
+        if self.must_wait_for_reclaim(quota_bytes) {
             return Err(Error::RequestTooManyRequests);
         }
 
         // A session's writes are numbered (`order`), and none may be left out. So a write above the quota still goes to
         // the log, with a mark that makes its operations fail if they add data.
-        if let Some(alarm) = self.space_alarm(cost)
+        if let Err(alarm) = self.charge_quota(quota_bytes)
             && let Kind::Zookeeper(ZkCommand { action: Some(Action::Write(write)), .. }) = &mut command
         {
             write.no_space = true;
@@ -148,26 +148,25 @@ impl Handle {
     /// An overwritten znode counts against the quota until the engine compacts its files. Znodes have no history that a
     /// client could compact, so this garbage must not raise NOSPACE. Writes therefore pause just below the quota, until
     /// the compaction has shown how much of the store is live.
-    fn must_wait_for_reclaim(&self, cost: u64) -> bool {
+    fn must_wait_for_reclaim(&self, quota_bytes: u64) -> bool {
         let shared = &self.shared;
-        // `cost` is the number of bytes that the write counts against the quota. `space` is the disk's free space.
-        cost > 0
-            && shared.quota.is_nearly_exhausted_by(cost, || self.engine.logical_bytes())
+        quota_bytes > 0
+            && shared.quota.is_nearly_exhausted_by(quota_bytes, || self.engine.logical_bytes())
             && !shared.space.is_low()
             && !shared.has_space_alarm()
-            && shared.reclaim.ensure_full_compaction(|| shared.quota.may_gain_room_for(cost))
+            && shared.reclaim.ensure_full_compaction(|| shared.quota.may_gain_room_for(quota_bytes))
     }
 
-    /// Returns whether a write of `cost` bytes may exceed the quota for now. If so, a full compaction is under way to
-    /// reclaim overwritten znodes. `space_alarm` asks this before it reports NOSPACE.
+    /// Returns whether a write of `quota_bytes` may exceed the quota for now. If so, a full compaction is under way to
+    /// reclaim overwritten znodes. `charge_quota` asks this before it reports NOSPACE.
     ///
     /// The allowance is needed because [`Self::must_wait_for_reclaim`] pauses only this member's writes. Znode writes
     /// that other members accept can still push this member's store over the quota.
-    pub(super) fn reclaims_znodes_for(&self, cost: u64) -> bool {
+    pub(super) fn try_overdraw_quota(&self, quota_bytes: u64) -> bool {
         let shared = &self.shared;
         !shared.space.is_low()
             && !shared.has_space_alarm()
-            && shared.quota.admits_while_reclaiming(cost, || self.engine.logical_bytes())
+            && shared.quota.admits_while_reclaiming(quota_bytes, || self.engine.logical_bytes())
             && shared.reclaim.ensure_full_compaction(|| true)
     }
 

@@ -40,13 +40,18 @@ impl Digests {
         Self { last, sums: [0].into() }
     }
 
+    /// Forgets all sums, because the digests up to `last` are not all known.
+    pub(crate) fn restart_after(&mut self, last: LogIndex) {
+        *self = Self::after(last);
+    }
+
     /// Adds an entry's digest. The sums start again after a gap in the indexes, or if `digest` is `None`, as it is for
-    /// an installed snapshot and for an entry that was resumed after a crash.
+    /// an entry that was resumed after a crash.
     pub(crate) fn add(&mut self, index: LogIndex, digest: Option<u32>) {
         let digest = match digest {
             Some(digest) if index == self.last.next() => digest,
             _ => {
-                *self = Self::after(index);
+                self.restart_after(index);
                 return;
             }
         };
@@ -93,6 +98,20 @@ pub(crate) enum RoundResult {
     Disputed,
     /// A majority agrees on a different sum.
     Outvoted,
+}
+
+/// The result for the entries from `first` to `last`, inclusive. The range may be empty.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FinishedRound {
+    pub(crate) first: LogIndex,
+    pub(crate) last: LogIndex,
+    pub(crate) result: RoundResult,
+}
+
+impl FinishedRound {
+    pub(crate) fn entry_count(self) -> u64 {
+        self.last.next().0 - self.first.0
+    }
 }
 
 /// The comparison of the entries above `after`, up to and including `last`.
@@ -161,8 +180,8 @@ impl DigestComparison {
         }
     }
 
-    /// Ends the round if its result is known. Returns the range (exclusive start, inclusive end) and the result.
-    pub(crate) fn finish_round(&mut self, now_ms: u64, voters: &Voters) -> Option<(LogIndex, LogIndex, RoundResult)> {
+    /// Ends the round if its result is known.
+    pub(crate) fn finish_round(&mut self, now_ms: u64, voters: &Voters) -> Option<FinishedRound> {
         let round = self.round.as_ref()?;
         let own_sum = round.sums[&self.local_id];
         let sum_of = |voter| *round.sums.get(&voter)?;
@@ -178,7 +197,7 @@ impl DigestComparison {
         };
 
         self.compared_through = round.last;
-        self.round.take().map(|round| (round.after, round.last, result))
+        self.round.take().map(|round| FinishedRound { first: round.after.next(), last: round.last, result })
     }
 
     /// Returns whether `peer` is another member that has responded lately. A damaged or diverged one does not respond.
@@ -207,7 +226,7 @@ mod tests {
             other.respond(request).inspect(|response| comparing.handle_response(1, response));
         }
         let [at_once, later] =
-            [2, ROUND_TIMEOUT_MS].map(|ms| comparing.finish_round(ms, &voters).map(|(.., found)| found));
+            [2, ROUND_TIMEOUT_MS].map(|ms| comparing.finish_round(ms, &voters).map(|round| round.result));
         (at_once, later, voters.has_quorum(|voter| comparing.is_healthy(voter)))
     }
 

@@ -15,13 +15,9 @@ use conclave_state::{
     alarm::{self, Alarm, Kind},
     members::Voters,
 };
-use conclave_storage::{
-    engine,
-    fs::LogIo,
-    types::{LogIndex, MemberId},
-};
+use conclave_storage::{engine, fs::LogIo, types::MemberId};
 
-use super::compare::RoundResult;
+use super::compare::{FinishedRound, RoundResult};
 use crate::{
     handle::Handle,
     runtime::{readiness::Integrity, stats::Stats},
@@ -55,7 +51,7 @@ impl<Io: LogIo> RaftStage<Io> {
             MessageKind::CompareRequest => {
                 self.transport.send(findings.digests().respond(&message).into_iter().collect())
             }
-            MessageKind::CompareResponse => self.comparing.handle_response(now_ms, &message),
+            MessageKind::CompareResponse => self.digest_comparison.handle_response(now_ms, &message),
             _ => return Some(message),
         }
         None
@@ -65,22 +61,22 @@ impl<Io: LogIo> RaftStage<Io> {
     /// found.
     pub(crate) fn poll_integrity(&mut self, now_ms: u64) {
         let voters = self.transport.member_list().borrow().voters();
-        match self.comparing.finish_round(now_ms, &voters) {
-            // This member already knows that it has diverged, so the result is ignored. Raising the alarm again would
-            // stop the healthy majority for nothing.
-            _ if self.shared.readiness.has_diverged() => {
-                // The member still votes, but no longer leads.
-                self.driver.fence();
-                self.shared.findings.may_discard_store.store(self.others_can_repair(&voters), Relaxed);
+        let finished_round = self.digest_comparison.finish_round(now_ms, &voters);
+        if self.shared.readiness.has_diverged() {
+            // A diverged member still votes, but no longer leads. It ignores further rounds, because raising the alarm
+            // again would stop the healthy majority for nothing.
+            self.driver.fence();
+            self.shared.findings.may_discard_store.store(self.others_can_repair(&voters), Relaxed);
+        } else if let Some(round) = finished_round {
+            match round.result {
+                RoundResult::Unknown => {}
+                RoundResult::Same => Stats::add(&self.shared.stats.entries_compared, round.entry_count()),
+                RoundResult::Disputed | RoundResult::Outvoted => self.handle_difference(round, &voters),
             }
-            None | Some((.., RoundResult::Unknown)) => {}
-            // The round covered the entries above index `after`, up to and including `last`.
-            Some((after, last, RoundResult::Same)) => Stats::add(&self.shared.stats.entries_compared, last.0 - after.0),
-            Some((after, last, result)) => self.handle_difference(after.next(), last, result, &voters),
         }
 
         let shared = &self.shared;
-        let requests = self.comparing.due_requests(now_ms, shared.term(), &shared.findings.digests(), &voters);
+        let requests = self.digest_comparison.due_requests(now_ms, shared.term(), &shared.findings.digests(), &voters);
         self.transport.send(requests);
 
         let damage = shared.findings.damage();
@@ -93,13 +89,14 @@ impl<Io: LogIo> RaftStage<Io> {
         }
     }
 
-    /// Reacts to a comparison in which other voters got different results for the entries from `first` to `last`.
+    /// Reacts to a comparison in which other voters got different results.
     ///
     /// - A majority disagrees with this member, and repair is enabled: it exits to be repaired. If the others cannot
     ///   repair it yet, it only stops serving.
     /// - A majority disagrees, and repair is disabled: it stops serving, and raises CORRUPT for itself.
     /// - No result has a majority: it raises CORRUPT without naming a member.
-    fn handle_difference(&mut self, first: LogIndex, last: LogIndex, result: RoundResult, voters: &Voters) {
+    fn handle_difference(&mut self, round: FinishedRound, voters: &Voters) {
+        let FinishedRound { first, last, result } = round;
         let is_outvoted = result == RoundResult::Outvoted;
         let will_repair = is_outvoted && self.heals;
         if will_repair && self.others_can_repair(voters) {
@@ -119,6 +116,6 @@ impl<Io: LogIo> RaftStage<Io> {
     fn others_can_repair(&self, voters: &Voters) -> bool {
         let alarms = alarm::all(&self.shared.published.load().view);
         let is_accused = |member| alarms.contains(&Alarm { kind: Kind::CORRUPT, member });
-        voters.has_quorum(|voter| self.comparing.is_healthy(voter) && !is_accused(voter))
+        voters.has_quorum(|voter| self.digest_comparison.is_healthy(voter) && !is_accused(voter))
     }
 }

@@ -13,6 +13,7 @@
 //! # Terms
 //!
 //! - The *table* is the membership as this member knows it ([`MemberList`]). It may lag behind the cluster's.
+//! - A *guest* is an admitted peer that the table does not list yet.
 //! - The *role* is this member's part in creating the cluster. With [`StartRole::Initial`], it has never run, and may
 //!   create the cluster with a majority of the initial members. [`StartRole::Restored`] is the same with restored data,
 //!   except that members of the cluster that it replaces cannot stop it.
@@ -53,6 +54,8 @@ use crate::{
     startup::bootstrap::StartRole,
 };
 
+pub use super::handshake_status::{HandshakeStatus, Handshakes};
+
 /// Maximum admitted members that are not in the local table. Exceeds the number ever added while one member lags.
 const MAX_GUESTS: usize = 64;
 
@@ -83,21 +86,19 @@ struct GateState<Io: LogIo> {
 }
 
 impl<Io: LogIo> GateState<Io> {
-    /// Classifies a peer as a current, removed or unknown member. With `may_be_new`, an unlisted peer counts as
-    /// current.
+    /// Classifies a peer as a current, removed or unknown member. With `may_be_guest`, an unlisted peer counts as
+    /// current while there is room for guests. The reply tells the peer the result.
     ///
     /// A learner never tells a peer that it was removed. The peer would exit, but the remaining voters may not know of
     /// the removal yet, and may need the peer's vote to elect a leader. A learner cannot pass the removal on to them.
-    fn membership(&self, local_id: MemberId, member: MemberId, may_be_new: bool) -> Membership {
+    fn membership(&self, local_id: MemberId, member: MemberId, may_be_guest: bool) -> Membership {
         let MemberList { members, learners, removed } = &self.member_list;
         if removed.contains(&member) && !mutants::is(Mutant::RemovedIsLetIn) {
-            // `Removed` makes the reply say that the peer was removed.
             return if learners.contains(&local_id) { Membership::Unknown } else { Membership::Removed };
         }
-        // A guest is an admitted peer that this member's table does not list yet.
         let guests = || self.advertised.keys().filter(|member| !members.contains_key(member)).count();
         let is_listed_or_guest = members.contains_key(&member) || self.advertised.contains_key(&member);
-        if is_listed_or_guest || (may_be_new && guests() < MAX_GUESTS) {
+        if is_listed_or_guest || (may_be_guest && guests() < MAX_GUESTS) {
             Membership::Current
         } else {
             Membership::Unknown
@@ -111,7 +112,7 @@ pub struct Admitted {
     member: MemberId,
     incarnation: u64,
     /// The peer had not chosen a cohort, and was not given one. See [`Gate::is_current`].
-    provisional: bool,
+    lacked_cohort: bool,
     /// This member was not in its own cohort at the handshake.
     was_late: bool,
 }
@@ -240,8 +241,7 @@ impl<Io: LogIo> Gate<Io> {
         &self.identity
     }
 
-    /// Admits the peer. `may_be_new` means that it advertised an address, so it can be dialed even if it is not in the
-    /// local table yet.
+    /// Admits the peer. It `may_be_guest` if it advertised an address, at which this member can dial it.
     ///
     /// # Errors
     /// See [`AdmissionError`].
@@ -249,7 +249,7 @@ impl<Io: LogIo> Gate<Io> {
         &self,
         other: &PeerIdentity,
         theirs: &Bootstrap,
-        may_be_new: bool,
+        may_be_guest: bool,
     ) -> Result<Admitted, AdmissionError> {
         let mut state = self.lock();
         let PeerIdentity { member, incarnation, .. } = *other;
@@ -266,13 +266,15 @@ impl<Io: LogIo> Gate<Io> {
         let cohort = if adopts_cohort { &theirs.cohort } else { state.known.cohort() };
         let was_late = !cohort.is_empty() && !cohort.contains_key(&self.identity.member);
         // A handshake without a cohort on either side may have to be repeated once one is chosen (`is_current`).
-        let admitted = Admitted { member, incarnation, provisional: theirs.undecided && cohort.is_empty(), was_late };
-        // The incarnation that the peer must have, if any is on record.
-        let known = cohort.get(&member).copied().or(state.known.get(member));
-        validate(&self.identity, other, state.membership(self.identity.member, member, may_be_new), known)
-            .map_err(|rejection| AdmissionError::Rejected { rejection, known })?;
+        let admitted = Admitted { member, incarnation, lacked_cohort: theirs.undecided && cohort.is_empty(), was_late };
+        let recorded_incarnation = cohort.get(&member).copied().or(state.known.get(member));
+        let membership = state.membership(self.identity.member, member, may_be_guest);
+        validate(&self.identity, other, membership, recorded_incarnation)
+            .map_err(|rejection| AdmissionError::Rejected { rejection, known: recorded_incarnation })?;
         // Planted defect: admits a member that has lost its data.
-        if mutants::is(Mutant::EmptiedComesBack) && (conflicts || known.is_some_and(|known| known != incarnation)) {
+        if mutants::is(Mutant::EmptiedComesBack)
+            && (conflicts || recorded_incarnation.is_some_and(|recorded| recorded != incarnation))
+        {
             return Ok(admitted);
         }
 
@@ -286,7 +288,7 @@ impl<Io: LogIo> Gate<Io> {
             self.record_cluster_seen(&mut state).map_err(AdmissionError::Disk)?;
         }
         if conflicts {
-            return Err(AdmissionError::Rejected { rejection: Rejection::History, known });
+            return Err(AdmissionError::Rejected { rejection: Rejection::History, known: recorded_incarnation });
         }
 
         // A late peer may have added itself to its cohort to complete a majority. Every member that it meets adds it
@@ -351,7 +353,7 @@ impl<Io: LogIo> Gate<Io> {
     #[must_use]
     pub fn is_current(&self, peer: Admitted) -> bool {
         let allows = |cohort: &Cohort| cohort.is_empty() || cohort.get(&peer.member) == Some(&peer.incarnation);
-        if peer.provisional && !allows(self.lock().known.cohort()) {
+        if peer.lacked_cohort && !allows(self.lock().known.cohort()) {
             return false;
         }
         let has_added_itself = peer.was_late && !bootstrap::is_late(&self.identity, &self.lock().known);
@@ -394,11 +396,10 @@ impl<Io: LogIo> Gate<Io> {
         let urls = reachable(&hello.peer_urls);
         let theirs = Bootstrap::decode(hello.bootstrap.as_ref());
         let rejected = |rejection| Err((peer.member, rejection));
-        let may_be_new = !urls.is_empty();
-        // `known` is the incarnation that this member has recorded for the peer. The reply carries it, so that a wiped
-        // peer learns that it has lost its data.
-        let (admission, known) = match purpose {
-            Some(purpose) => match self.admit(&peer, &theirs, may_be_new) {
+        let may_be_guest = !urls.is_empty();
+        // The reply carries the recorded incarnation, so that a wiped peer learns that it has lost its data.
+        let (admission, recorded_incarnation) = match purpose {
+            Some(purpose) => match self.admit(&peer, &theirs, may_be_guest) {
                 Ok(admitted) => (Ok((admitted, purpose, peer.last)), Some(peer.incarnation)),
                 Err(AdmissionError::Rejected { rejection, known }) => (rejected(rejection), known),
                 Err(AdmissionError::Disk(error)) => return Err(error),
@@ -424,7 +425,10 @@ impl<Io: LogIo> Gate<Io> {
         let has_no_data = ours.undecided && self.role == StartRole::Initial;
         let bootstrap = (admission.is_ok() || has_no_data).then(|| ours.encode());
         Ok(HelloDecision {
-            reply: pb::HelloReply { bootstrap, ..handshake::reply(&self.identity, last, decision, known) },
+            reply: pb::HelloReply {
+                bootstrap,
+                ..handshake::reply(&self.identity, last, decision, recorded_incarnation)
+            },
             admitted: admission,
             moved,
         })
@@ -464,6 +468,8 @@ impl<Io: LogIo> Gate<Io> {
         }
 
         let theirs = Bootstrap::decode(reply.bootstrap.as_ref());
+        // This member dialed the peer, so it knows the peer already.
+        let may_be_guest = false;
         match rejected {
             Some(Rejection::Incarnation) if is_same_cluster && reply.known_incarnation != self.identity.incarnation => {
                 Err(HandshakeFailure::Emptied { known: reply.known_incarnation })
@@ -476,13 +482,12 @@ impl<Io: LogIo> Gate<Io> {
                 Err(HandshakeFailure::Rejected(Rejection::Incarnation))
             }
             Some(rejection) => Err(HandshakeFailure::RejectedByPeer(rejection)),
-            // This member dialed the peer, so the peer cannot be new to it.
-            None => match self.admit(&peer, &theirs, false) {
+            None => match self.admit(&peer, &theirs, may_be_guest) {
                 Ok(admitted) => {
                     self.lock().accepted.insert(target, peer.incarnation);
                     // This member may have chosen its cohort after it sent the hello. An undecided peer has then not
-                    // received the cohort, so the handshake is provisional even if `admit` found a cohort here.
-                    Ok((Admitted { provisional: theirs.undecided, ..admitted }, peer.last))
+                    // received the cohort, even if `admit` found a cohort here.
+                    Ok((Admitted { lacked_cohort: theirs.undecided, ..admitted }, peer.last))
                 }
                 Err(AdmissionError::Rejected { rejection, .. }) => Err(HandshakeFailure::Rejected(rejection)),
                 Err(AdmissionError::Disk(error)) => Err(HandshakeFailure::Disk(error)),
@@ -498,59 +503,4 @@ const MAX_URLS: usize = 8;
 fn reachable(urls: &[String]) -> Vec<String> {
     let is_url = |url: &&String| Endpoint::parse(url).is_ok_and(|url| url.check_reachable().is_ok());
     urls.iter().filter(is_url).take(MAX_URLS).cloned().collect()
-}
-
-/// Whether the other members have accepted this member's data directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum HandshakeStatus {
-    /// These members have not replied yet.
-    Waiting(BTreeSet<MemberId>),
-    /// All have replied, and none has recorded a different incarnation.
-    All,
-    /// A peer has recorded a different incarnation: this member's disk was wiped or replaced, so its earlier promises
-    /// are lost.
-    Emptied { by: MemberId, known: u64 },
-    /// A peer reports that this member was removed. This is permanent.
-    Removed { by: MemberId },
-}
-
-/// Collects handshake replies. Does no I/O, so the simulator can use it too.
-#[derive(Clone, Debug)]
-pub struct Handshakes(HandshakeStatus);
-
-impl Handshakes {
-    /// `others` are the members that must reply.
-    #[must_use]
-    pub fn new(others: BTreeSet<MemberId>) -> Self {
-        Self(if others.is_empty() { HandshakeStatus::All } else { HandshakeStatus::Waiting(others) })
-    }
-
-    #[must_use]
-    pub fn state(&self) -> &HandshakeStatus {
-        &self.0
-    }
-
-    /// Records that a peer admitted this member. This stays valid, because the peer has persisted the incarnation.
-    pub fn accepted(&mut self, by: MemberId) {
-        if let HandshakeStatus::Waiting(others) = &mut self.0 {
-            others.remove(&by);
-            if others.is_empty() {
-                self.0 = HandshakeStatus::All;
-            }
-        }
-    }
-
-    /// Records that a peer knows a different incarnation of this member. Later replies cannot undo this.
-    pub fn emptied(&mut self, by: MemberId, known: u64) {
-        if !matches!(self.0, HandshakeStatus::Emptied { .. } | HandshakeStatus::Removed { .. }) {
-            self.0 = HandshakeStatus::Emptied { by, known };
-        }
-    }
-
-    /// Records that a peer reported this member as removed.
-    pub fn removed(&mut self, by: MemberId) {
-        if !matches!(self.0, HandshakeStatus::Emptied { .. } | HandshakeStatus::Removed { .. }) {
-            self.0 = HandshakeStatus::Removed { by };
-        }
-    }
 }

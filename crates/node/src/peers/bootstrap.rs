@@ -73,14 +73,13 @@ impl Bootstrap {
 
     /// Returns whether the peer's cluster was created with a directory that this member's history excludes.
     pub(crate) fn conflicts(&self, local: &LocalIdentity, role: StartRole, known: &KnownPeers<impl LogIo>) -> bool {
-        // The incarnation that `member` has in this member's history, if it has one.
-        let ours = |member: MemberId| match known.cohort() {
+        let our_incarnation_of = |member: MemberId| match known.cohort() {
             _ if member == local.member => Some(local.incarnation),
             // A cluster of the first release has no cohort, but all its initial members have met.
             cohort if cohort.is_empty() && role == StartRole::Established => known.get(member),
             cohort => cohort.get(&member).copied(),
         };
-        self.cohort.iter().any(|(member, theirs)| ours(*member).is_some_and(|ours| ours != *theirs))
+        self.cohort.iter().any(|(member, theirs)| our_incarnation_of(*member).is_some_and(|ours| ours != *theirs))
     }
 }
 
@@ -106,7 +105,38 @@ pub(crate) fn add_to_cohort(known: &mut KnownPeers<impl LogIo>, member: MemberId
 
 /// Returns whether Raft may start, once the decision is durable. `accepted` holds the other initial members that have
 /// recorded this directory, and `cluster_size` counts all initial members.
-///
+pub(crate) fn try_start(
+    local: &LocalIdentity,
+    role: StartRole,
+    known: &mut KnownPeers<impl LogIo>,
+    accepted: &BTreeSet<MemberId>,
+    cluster_size: usize,
+    waited: Duration,
+) -> io::Result<bool> {
+    match decide_start(local, role, known, accepted, cluster_size, waited) {
+        StartDecision::Wait => return Ok(false),
+        StartDecision::KeepCohort => {}
+        StartDecision::JoinCohort => add_to_cohort(known, local.member, local.incarnation)?,
+        StartDecision::CreateCohort => {
+            let others = accepted.iter().filter_map(|member| Some((*member, known.get(*member)?)));
+            let cohort = others.chain([(local.member, local.incarnation)]).collect();
+            known.set_cohort(cohort)?;
+        }
+    }
+    Ok(true)
+}
+
+/// Whether the member starts Raft, and with which cohort.
+enum StartDecision {
+    Wait,
+    /// Start with the stored cohort.
+    KeepCohort,
+    /// Add this late member to the stored cohort, and start.
+    JoinCohort,
+    /// Start a new cluster, whose cohort is this member and those that accepted it.
+    CreateCohort,
+}
+
 /// The member always starts once all the others have accepted it, and a `StrictInitial` one only then. Otherwise:
 ///
 /// | Stored cohort | Earliest start | A majority must be formed by |
@@ -117,45 +147,40 @@ pub(crate) fn add_to_cohort(known: &mut KnownPeers<impl LogIo>, member: MemberId
 /// | Omits this member | [`LATE_GRACE_PERIOD`] | The cohort's members in `accepted`, and this member |
 ///
 /// The last row applies only to the roles `Initial` and `Restored`.
-pub(crate) fn try_start(
+fn decide_start(
     local: &LocalIdentity,
     role: StartRole,
-    known: &mut KnownPeers<impl LogIo>,
+    known: &KnownPeers<impl LogIo>,
     accepted: &BTreeSet<MemberId>,
     cluster_size: usize,
     waited: Duration,
-) -> io::Result<bool> {
-    let majority = cluster_size / 2 + 1;
+) -> StartDecision {
+    let cohort = known.cohort();
     let all_accepted = accepted.len() + 1 == cluster_size;
-    let may_start = if all_accepted {
-        true
-    } else if role == StartRole::StrictInitial || waited < GRACE_PERIOD {
-        false
-    } else if known.cohort().is_empty() {
-        is_undecided(role, known) && accepted.len() + 1 >= majority
-    } else {
-        // A late member does not count itself. If an earlier directory ran under its ID with a majority of witnesses,
-        // that majority overlaps this one, and the shared witness rejects the new directory.
-        //
-        // A listed member counts itself, but being listed is not enough: the other members of its stored cohort may
-        // have created the cluster with a different cohort that omits it.
-        let is_listed = known.cohort().contains_key(&local.member);
-        accepted.len() + usize::from(is_listed) >= majority
-    };
-
-    // After the longer wait, a late member does count itself, and joins the cohort.
-    let cohort_witnesses = accepted.iter().filter(|member| known.cohort().contains_key(member)).count();
-    let may_complete_majority = matches!(role, StartRole::Initial | StartRole::Restored) && waited >= LATE_GRACE_PERIOD;
-    if !may_start && may_complete_majority && is_late(local, known) && cohort_witnesses + 1 >= majority {
-        add_to_cohort(known, local.member, local.incarnation)?;
-        return Ok(true);
+    if all_accepted {
+        return if cohort.is_empty() { StartDecision::CreateCohort } else { StartDecision::KeepCohort };
+    }
+    if role == StartRole::StrictInitial || waited < GRACE_PERIOD {
+        return StartDecision::Wait;
     }
 
-    // This start creates the cluster. The members that accepted it become the cohort.
-    if may_start && known.cohort().is_empty() {
-        let others = accepted.iter().filter_map(|member| Some((*member, known.get(*member)?)));
-        let cohort = others.chain([(local.member, local.incarnation)]).collect();
-        known.set_cohort(cohort)?;
+    let majority = cluster_size / 2 + 1;
+    if cohort.is_empty() {
+        let may_create = is_undecided(role, known) && accepted.len() + 1 >= majority;
+        return if may_create { StartDecision::CreateCohort } else { StartDecision::Wait };
     }
-    Ok(may_start)
+    if cohort.contains_key(&local.member) {
+        // Being listed is not enough: the other members of the stored cohort may have created the cluster with a
+        // different cohort that omits this member.
+        return if accepted.len() + 1 >= majority { StartDecision::KeepCohort } else { StartDecision::Wait };
+    }
+
+    // This member is late, and at first does not count itself. If an earlier directory ran under its ID with a majority
+    // of witnesses, that majority overlaps this one, and the shared witness rejects the new directory.
+    if accepted.len() >= majority {
+        return StartDecision::KeepCohort;
+    }
+    let may_count_itself = matches!(role, StartRole::Initial | StartRole::Restored) && waited >= LATE_GRACE_PERIOD;
+    let cohort_witnesses = accepted.iter().filter(|member| cohort.contains_key(member)).count();
+    if may_count_itself && cohort_witnesses + 1 >= majority { StartDecision::JoinCohort } else { StartDecision::Wait }
 }

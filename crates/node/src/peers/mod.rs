@@ -8,5 +8,6 @@
 pub mod admission;
 pub mod bootstrap;
 pub mod handshake;
+mod handshake_status;
 pub mod membership;
 pub mod transport;

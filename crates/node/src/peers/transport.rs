@@ -303,7 +303,7 @@ impl Transport {
     }
 
     /// Records the last durable index. Called by the log thread.
-    pub(crate) fn set_last(&self, last: LogIndex) {
+    pub(crate) fn set_last_durable_index(&self, last: LogIndex) {
         self.0.last.store(last.0, Relaxed);
     }
 

@@ -207,7 +207,7 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, RaftS
         snapshot_sender: Arc::new(Queue::new()),
         housekeeping: housekeeping(&config, identity),
         is_upgraded,
-        comparing: DigestComparison::new(identity.member),
+        digest_comparison: DigestComparison::new(identity.member),
         non_voter_alarm: None,
         heals: config.integrity.heals,
         catch_up_reader: Arc::clone(&fetches),
@@ -348,7 +348,7 @@ impl Running {
         join(self.apply);
         self.shared.prefetcher.stop();
         self.prefetch.into_iter().for_each(join);
-        self.shared.inbox.stop();
+        self.shared.watch_inbox.stop();
         join(self.watch);
         self.shared.reclaim.stop();
         join(self.reclaim);

@@ -90,9 +90,8 @@ pub(crate) struct Shared {
     coarse_ms: AtomicU64,
 
     // Inputs of the stages.
-    pub(crate) events: Arc<Queue<Event>>,
-    /// The input of the watch stage.
-    pub(crate) inbox: Arc<Inbox>,
+    pub(crate) raft_events: Arc<Queue<Event>>,
+    pub(crate) watch_inbox: Arc<Inbox>,
     /// The watch stage's state, through which apply delivers small changes itself. Set once the watch thread runs.
     pub(crate) hub: OnceLock<Weak<Mutex<Hub>>>,
     pub(crate) reclaim: ReclaimSignals,
@@ -181,7 +180,7 @@ impl Shared {
     pub(crate) fn new(
         identity: Identity,
         published: Published,
-        inbox: Arc<Inbox>,
+        watch_inbox: Arc<Inbox>,
         lessor: Lessor,
         transport: &Transport,
         SharedOptions { quota_bytes, max_writes, tokens, tokens_above }: SharedOptions,
@@ -191,13 +190,13 @@ impl Shared {
         Self {
             identity,
             published,
-            inbox,
+            watch_inbox,
             hub: OnceLock::new(),
             stats: Arc::clone(transport.stats()),
             lessor,
             znode_subscriber: OnceLock::new(),
             pending_queries: PendingLeaseQueries::default(),
-            events: Arc::clone(transport.events()),
+            raft_events: Arc::clone(transport.events()),
             in_flight: Arc::new(InFlight::new(max_writes)),
             reclaim: ReclaimSignals::default(),
             prefetcher: Arc::default(),
@@ -345,12 +344,13 @@ impl Shared {
         self.sole.load(Relaxed)
     }
 
-    /// Records that the leader changed or was lost. Called by the Raft thread.
-    pub(crate) fn leader_changed(&self, now_ms: u64, known: bool) {
-        if known {
-            self.elected_ms.store(now_ms, Relaxed);
-        }
-        self.lost_ms.store(if known { NEVER } else { now_ms }, Relaxed);
+    pub(crate) fn record_new_leader(&self, now_ms: u64) {
+        self.elected_ms.store(now_ms, Relaxed);
+        self.lost_ms.store(NEVER, Relaxed);
+    }
+
+    pub(crate) fn record_lost_leader(&self, now_ms: u64) {
+        self.lost_ms.store(now_ms, Relaxed);
     }
 
     pub(crate) fn set_connected_since(&self, since_ms: Option<u64>) {
@@ -484,12 +484,11 @@ impl Shared {
     pub(crate) fn send_lease_responses(&self, responses: Vec<AddressedResponse>) {
         if !responses.is_empty() {
             // This fails only once the Raft thread has exited. The requester then retries with another leader.
-            self.events.push(Event::LeaseResponses(responses));
+            self.raft_events.push(Event::LeaseResponses(responses));
         }
     }
 
-    /// Times out the requests that are past their deadline.
-    pub(crate) fn sweep(&self) {
+    pub(crate) fn time_out_overdue_requests(&self) {
         let mailboxes = self.mailboxes.read().unwrap_or_else(PoisonError::into_inner);
         mailboxes.iter().for_each(|mailbox| mailbox.sweep());
     }

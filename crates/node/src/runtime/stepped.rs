@@ -48,7 +48,7 @@ impl<Io: LogIo> Stepped<Io> {
     #[must_use]
     pub fn handle(&self) -> Option<(Handle, impl Future<Output = ()> + Send + use<Io>)> {
         let Replica { shared, engine, read_log, limits, .. } = &self.replica;
-        Handle::open(shared, &shared.events, engine, Arc::clone(read_log), *limits)
+        Handle::open(shared, &shared.raft_events, engine, Arc::clone(read_log), *limits)
     }
 
     #[must_use]
@@ -147,6 +147,6 @@ impl<Io: LogIo> Stepped<Io> {
     /// Requests a leadership transfer without waiting for it. `None` lets the leader choose its successor.
     pub fn transfer_leadership(&self, to: Option<MemberId>) {
         let event = to.map_or(Event::StepDown, |to| Event::TransferLeader(to, oneshot::channel().0));
-        self.replica.shared.events.push(event);
+        self.replica.shared.raft_events.push(event);
     }
 }

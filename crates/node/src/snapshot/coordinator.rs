@@ -47,7 +47,7 @@ pub(crate) struct SnapshotActions {
 impl SnapshotActions {
     /// Takes the snapshot actions out of a step's effects, and opens the snapshots that they need.
     #[must_use]
-    pub(crate) fn of(
+    pub(crate) fn take_from(
         effects: &mut Effects,
         snapshots: &OpenSnapshots,
         cluster: ClusterId,
@@ -69,10 +69,9 @@ impl SnapshotActions {
             }
             actions.recoveries.extend(outgoing);
         }
-        // Raft's snapshot message is replaced by a transfer on a separate connection. `snapshots.send` only prepares
-        // that transfer, and returns `None` if the snapshot is no longer open.
+        // Raft's snapshot message is replaced by a transfer on a separate connection.
         for message in effects.send.extract_if(.., |message| message.kind == MessageKind::Snapshot) {
-            match snapshots.send(&message) {
+            match snapshots.take_outgoing(&message) {
                 Some(outgoing) => actions.outgoing.push(outgoing),
                 None => actions.closed.push(message.to),
             }
@@ -91,7 +90,7 @@ impl<Io: LogIo> RaftStage<Io> {
             effects.recoveries.clear();
         }
         let actions =
-            SnapshotActions::of(effects, &shared.snapshots, shared.identity.cluster, &shared.published, now_ms);
+            SnapshotActions::take_from(effects, &shared.snapshots, shared.identity.cluster, &shared.published, now_ms);
 
         if let Some(snapshot) = actions.install {
             tracing::info!(target: "conclave", index = snapshot.index.0, "installing snapshot");

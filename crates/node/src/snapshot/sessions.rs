@@ -4,7 +4,7 @@
 //!
 //! 1. Raft requests a snapshot. [`OpenSnapshots::open`] takes the *published view*, the store as of the last applied
 //!    batch.
-//! 2. Raft emits its snapshot message. [`OpenSnapshots::send`] hands an [`Outgoing`] to a transfer thread.
+//! 2. Raft emits its snapshot message. [`OpenSnapshots::take_outgoing`] hands an [`Outgoing`] to a transfer thread.
 //! 3. The snapshot is closed when the follower has it, after [`STALL_MS`] without progress, or when this member loses
 //!    leadership.
 //!
@@ -291,7 +291,7 @@ impl OpenSnapshots {
 
     /// Takes the snapshot named by Raft's message, for the caller to transfer. Returns `None` if it is no longer open.
     #[must_use]
-    pub fn send(&self, message: &Message) -> Option<Outgoing> {
+    pub fn take_outgoing(&self, message: &Message) -> Option<Outgoing> {
         let mut inner = self.lock();
         let named = |open: &&mut OpenSnapshot| Some(&open.meta) == message.snapshot.as_ref();
         let open = inner.open.get_mut(&message.to).filter(named)?;

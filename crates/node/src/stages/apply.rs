@@ -14,8 +14,8 @@
 //! lease timers, and is *promoted* to do so when this member becomes leader. `peer` is the server's module for
 //! connections between members.
 //!
-//! `shared.inbox` is the input of the watch stage, and `shared.events` is the input of the Raft stage. In an *inline
-//! step*, a thread that queues work for a sleeping stage runs that stage itself, which saves waking the stage's thread.
+//! In an *inline step*, a thread that queues work for a sleeping stage runs that stage itself, which saves waking the
+//! stage's thread.
 
 use std::{
     sync::{Arc, Mutex, atomic::Ordering::Relaxed},
@@ -41,7 +41,7 @@ use conclave_storage::{
     sync::lock,
     types::Term,
 };
-use conclave_wire::conclave::raft::v1::command::Kind;
+use conclave_wire::conclave::raft::v1::{RequestId, command::Kind};
 
 use super::znode_feed::ZnodeFeed;
 use crate::{
@@ -175,36 +175,36 @@ impl<Io: LogIo> ApplyStage<Io> {
             match item {
                 ApplyItem::Entries(entries) => {
                     if let Some(term) = self.deferred_promotion.take() {
-                        self.promote(term);
+                        self.start_lease_timers(term);
                     }
                     for entry in entries {
                         let bytes = entry.data.len();
                         let entry = decode(entry);
-                        if is_housekeeping(&entry) || is_compaction(&entry) {
+                        if is_housekeeping(&entry) || is_hashable_compaction(&entry) {
                             // Do not make earlier requests wait for housekeeping. A compaction's hash needs the view before it.
-                            self.apply(&mut batch)?;
+                            self.apply_batch(&mut batch)?;
                         }
                         batch.add(entry, bytes);
                         if batch.is_full() {
-                            self.apply(&mut batch)?;
+                            self.apply_batch(&mut batch)?;
                         }
                     }
                 }
                 ApplyItem::Promoted(term) => {
-                    self.apply(&mut batch)?;
+                    self.apply_batch(&mut batch)?;
                     if self.has_imported_leases() {
                         self.deferred_promotion = Some(term);
                     } else {
-                        self.promote(term);
+                        self.start_lease_timers(term);
                     }
                 }
                 ApplyItem::Demoted => {
-                    self.apply(&mut batch)?;
+                    self.apply_batch(&mut batch)?;
                     self.deferred_promotion = None;
                     self.shared.lessor.demote();
                 }
                 ApplyItem::Install(snapshot_meta) => {
-                    self.apply(&mut batch)?;
+                    self.apply_batch(&mut batch)?;
                     let install = Install::new(&mut lock(&self.staging), &snapshot_meta);
                     let before = self.state.read_view().position;
                     let started = self.shared.host.now();
@@ -214,11 +214,10 @@ impl<Io: LogIo> ApplyStage<Io> {
                 ApplyItem::Discard(snapshot_meta) => lock(&self.staging).discard(&snapshot_meta)?,
             }
         }
-        self.apply(&mut batch)
+        self.apply_batch(&mut batch)
     }
 
-    /// Starts the lease timers, which run only on the leader.
-    fn promote(&self, term: Term) {
+    fn start_lease_timers(&self, term: Term) {
         self.shared.lessor.promote(term, &self.state.read_view(), self.shared.now_ms());
     }
 
@@ -233,7 +232,7 @@ impl<Io: LogIo> ApplyStage<Io> {
     }
 
     /// Applies the batch and leaves it empty.
-    fn apply(&mut self, batch: &mut Batch) -> Result<(), Failure> {
+    fn apply_batch(&mut self, batch: &mut Batch) -> Result<(), Failure> {
         let Some(last) = batch.entries.last() else { return Ok(()) };
         self.shared.prefetcher.wait_for(last.index);
 
@@ -244,11 +243,12 @@ impl<Io: LogIo> ApplyStage<Io> {
         self.operations.extend(entries.iter().map(super::apply_stats::operation));
         self.weights.clear();
         self.weights.extend(entries.iter().map(cost::weight));
-        self.state.set_watched(self.shared.inbox.is_watched());
+        self.state.set_watched(self.shared.watch_inbox.is_watched());
         let started = self.shared.host.now();
 
         // A compaction is always first in its batch. HashKV needs the view from just before it.
-        let is_hashed = is_compaction(&entries[0]) && self.state.logical_bytes() <= compaction_hashes::MAX_STORE_BYTES;
+        let is_hashed =
+            is_hashable_compaction(&entries[0]) && self.state.logical_bytes() <= compaction_hashes::MAX_STORE_BYTES;
         let recorder = is_hashed.then(|| self.shared.compaction_hashes.begin(self.state.read_view()));
         let applied = self.state.apply(entries)?;
         if let Some((recorder, revision)) = recorder.zip(applied.first().and_then(|first| first.effects.compacted)) {
@@ -297,7 +297,7 @@ impl<Io: LogIo> ApplyStage<Io> {
         if after.revision > before.revision {
             // The skipped revisions produced no events. `TooMany` makes watchers read them from the new change log, or
             // get a compaction error.
-            self.shared.inbox.publish(after.revision, watch::Published::TooMany);
+            self.shared.watch_inbox.publish(after.revision, watch::Published::TooMany);
         }
         if after.compacted > before.compacted {
             self.shared.reclaim.compacted(after.compacted);
@@ -315,7 +315,7 @@ impl<Io: LogIo> ApplyStage<Io> {
         self.shared.load_storage_quota();
         self.count_leases();
         // The skipped entries have no digests, so the sums that members compare start again.
-        self.shared.findings.digests().add(snapshot.index, None);
+        self.shared.findings.digests().restart_after(snapshot.index);
         // Their ZooKeeper events are missing too, so those clients must reconnect and set their watches again.
         self.znodes.changes.incomplete = true;
         self.publish_results(Vec::new(), Duration::ZERO);
@@ -338,7 +338,7 @@ impl<Io: LogIo> ApplyStage<Io> {
                 self.shared.load_storage_quota();
             }
             if let Some(effect) = effects.reconfigured {
-                self.shared.events.push(Event::Reconfigured { index: result.index, effect });
+                self.shared.raft_events.push(Event::Reconfigured { index: result.index, effect });
             }
             match effects.events {
                 Events::None => {}
@@ -347,10 +347,10 @@ impl<Io: LogIo> ApplyStage<Io> {
                     let is_delivered =
                         is_only_entry && super::watch::deliver_now(&self.shared, result.revision, &changes);
                     if !is_delivered {
-                        self.shared.inbox.publish(result.revision, watch::Published::Changes(changes));
+                        self.shared.watch_inbox.publish(result.revision, watch::Published::Changes(changes));
                     }
                 }
-                Events::TooMany => self.shared.inbox.publish(result.revision, watch::Published::TooMany),
+                Events::TooMany => self.shared.watch_inbox.publish(result.revision, watch::Published::TooMany),
             }
             leases.extend(effects.leases);
             if let Some(changes) = effects.znodes {
@@ -363,13 +363,8 @@ impl<Io: LogIo> ApplyStage<Io> {
                 self.shared.reclaim.compacted(revision);
             }
 
-            // Only the process that proposed the entry has a waiting request. `boot` counts this member's starts.
-            let identity = self.shared.identity;
             let Some(request) = result.request else { continue };
-            // The mutant is a defect planted for tests, which ignores the boot.
-            let same_boot = request.boot == identity.boot || mutants::is(Mutant::ReplyFromEarlierBoot);
-            let has_waiter = request.sequence != 0;
-            if request.member == identity.member.0 && same_boot && has_waiter {
+            if self.is_awaited_here(&request) {
                 let apply_time = time_per_weight * *weight;
                 let response =
                     result.reply.map(|reply| ProposalResult { reply, revision: result.revision, term, apply_time });
@@ -387,8 +382,17 @@ impl<Io: LogIo> ApplyStage<Io> {
         self.shared.set_applied(index, &mut self.outcomes);
         self.shared.deliver(self.outcomes.drain(..), &mut self.by_runtime);
         if more_expired {
-            self.shared.events.with_inline_steps(|| self.shared.events.push(Event::MoreLeasesExpired));
+            self.shared.raft_events.with_inline_steps(|| self.shared.raft_events.push(Event::MoreLeasesExpired));
         }
+    }
+
+    /// Returns whether the request came from a handler of this process. The boot ID, which is random for each start,
+    /// tells this process from an earlier one of the same member.
+    fn is_awaited_here(&self, request: &RequestId) -> bool {
+        let identity = self.shared.identity;
+        // The mutant is a defect planted for tests.
+        let same_boot = request.boot == identity.boot || mutants::is(Mutant::ReplyFromEarlierBoot);
+        request.member == identity.member.0 && same_boot && RequestToken(request.sequence) != RequestToken::NONE
     }
 
     /// Passes on grants, revocations and checkpoints. Returns whether more leases have expired and wait to be revoked.
@@ -433,12 +437,14 @@ impl Batch {
 /// Returns whether this is a housekeeping proposal, such as a lease expiry or checkpoint, which no client waits for.
 fn is_housekeeping(committed: &Committed) -> bool {
     let header = committed.entry.as_ref().and_then(|entry| entry.header.as_ref());
-    header.and_then(|header| header.request_id.as_ref()).is_some_and(|request| request.sequence == 0)
+    header
+        .and_then(|header| header.request_id.as_ref())
+        .is_some_and(|request| RequestToken(request.sequence) == RequestToken::NONE)
 }
 
 /// Returns whether the entry is a compaction whose hash may be kept for HashKV. A compaction at revision 0 is not:
 /// HashKV takes 0 to mean the current revision, so no client could ask for that hash.
-fn is_compaction(committed: &Committed) -> bool {
+fn is_hashable_compaction(committed: &Committed) -> bool {
     let kind = committed.entry.as_ref().and_then(|entry| entry.command.as_ref()?.kind.as_ref());
     matches!(kind, Some(Kind::Compact(compact)) if compact.revision > 0)
 }

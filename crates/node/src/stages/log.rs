@@ -118,11 +118,11 @@ impl<Io: LogIo> LogStage<Io> {
         Stats::add(&self.shared.stats.log_bytes, bytes as u64);
 
         // Peer handshakes advertise the last durable index.
-        self.transport.set_last(persisted.last_index());
+        self.transport.set_last_durable_index(persisted.last_index());
         let released = merged.held.release(&persisted);
         // Notify Raft before sending. Otherwise a response could arrive first, and raft-rs panics if a candidate wins
         // with an unpersisted log. The push fails only once the Raft thread has exited.
-        let report = || {
+        let report_sync = || {
             self.raft.with_inline_steps(|| {
                 self.raft.push(Event::Persisted(persisted));
                 self.transport.send(released);
@@ -134,9 +134,9 @@ impl<Io: LogIo> LogStage<Io> {
         // break, and delay every client's write.
         let may_apply_inline = self.shared.is_sole() && self.batches.is_empty() && !self.shared.lessor.has_backlog();
         if may_apply_inline {
-            self.apply.with_inline_steps(report)
+            self.apply.with_inline_steps(report_sync)
         } else {
-            report()
+            report_sync()
         }
 
         // Prepare a part of the next segment, now that the batch is acknowledged.

@@ -24,7 +24,7 @@ use conclave_replica::{
     lease::lessor::Lessor,
     raft::{
         core::Fetch,
-        driver::{Driver, Effects, Input, Persist, Proposal, Replay, TICK_MS},
+        driver::{Driver, Effects, Input, Persist, Proposal, Replay},
         leader_clock,
         message::{Message, MessageKind},
         request::RequestToken,
@@ -41,7 +41,7 @@ use conclave_wire::conclave::raft::v1::command::Kind;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
-use super::{apply::ApplyItem, rest::Rest};
+use super::{apply::ApplyItem, rest::Rest, tick_clock::TickClock};
 use crate::{
     handle::mailbox::Outcome,
     maintenance::compare::DigestComparison,
@@ -55,10 +55,6 @@ use crate::{
     },
     snapshot::sessions::Outgoing,
 };
-
-/// Maximum ticks replayed after a pause, such as a suspended or starved process. They are also capped at a quarter of
-/// an election timeout, so that messages still in sockets are seen before the pause triggers an election.
-const MAX_TICKS: u64 = 5;
 
 /// Heartbeats more than this many intervals apart indicate an overloaded leader, and are counted and logged as in etcd.
 const LATE_HEARTBEATS: u64 = 2;
@@ -89,7 +85,7 @@ pub(crate) struct RaftStage<Io: LogIo> {
     /// Whether another version of Conclave created the data directory.
     pub(crate) is_upgraded: bool,
     /// Compares digests of this member's data with those of its peers, to detect divergence.
-    pub(crate) comparing: DigestComparison,
+    pub(crate) digest_comparison: DigestComparison,
     /// An active alarm that names a member without a vote, and when this leader first saw it.
     pub(crate) non_voter_alarm: Option<(Alarm, u64)>,
     /// Whether damaged data is repaired from the peers, instead of only reported.
@@ -117,49 +113,27 @@ enum StepThread {
 /// When the periodic work is due.
 #[derive(Debug)]
 pub(crate) struct Timers {
-    next_tick: Instant,
-    /// When the thread wakes next without an event.
-    wakes_at: Instant,
+    ticks: TickClock,
     rest: Rest,
-    /// The thread sleeps through the ticks before this time.
-    rests_until: Option<Instant>,
     last_poll_ms: Option<u64>,
     next_sweep_ms: u64,
     next_rejected_log_ms: u64,
     heartbeat_ms: u64,
     /// When this leader last sent heartbeats.
     last_heartbeat_ms: Option<u64>,
-    max_ticks: u64,
 }
 
 impl Timers {
     pub(crate) fn new(now: Instant, heartbeat_ms: u64, election_ms: u64) -> Self {
         Self {
-            next_tick: now + Duration::from_millis(TICK_MS),
-            wakes_at: now,
+            ticks: TickClock::new(now, election_ms),
             rest: Rest::new(heartbeat_ms, election_ms),
-            rests_until: None,
             last_poll_ms: None,
             next_sweep_ms: 0,
             next_rejected_log_ms: 0,
             heartbeat_ms,
             last_heartbeat_ms: None,
-            max_ticks: (election_ms / TICK_MS / 4).clamp(1, MAX_TICKS),
         }
-    }
-
-    /// Returns the number of ticks that are due. Those beyond `max_ticks` are skipped.
-    fn take_due_ticks(&mut self, now: Instant) -> u64 {
-        let tick = Duration::from_millis(TICK_MS);
-        let mut ticks = 0;
-        while self.next_tick <= now && ticks < self.max_ticks {
-            self.next_tick += tick;
-            ticks += 1;
-        }
-        if self.next_tick <= now {
-            self.next_tick = now + tick;
-        }
-        ticks
     }
 }
 
@@ -169,7 +143,7 @@ impl<Io: LogIo> Step<Event> for Mutex<RaftStage<Io>> {
             let mut raft = lock(self);
             let next_step = raft.step(events, StepThread::Producer);
             // Wake the Raft thread if it would sleep past the next step.
-            next_step.is_some_and(|next_step| next_step < raft.timers.wakes_at)
+            next_step.is_some_and(|next_step| next_step < raft.timers.ticks.wakes_at())
         })
     }
 }
@@ -191,49 +165,31 @@ impl<Io: LogIo> RaftStage<Io> {
     }
 
     /// Lets an idle member skip wake-ups (see `rest`). Returns how long the thread may sleep beyond its next tick.
-    ///
-    /// For example, if nothing is urgent until three and a half ticks after the next one, the thread sleeps three ticks
-    /// longer. `catch_up_on_rest` gives Raft those ticks afterwards.
     fn begin_rest(&mut self) -> Duration {
         let timers = &mut self.timers;
-        timers.rests_until = None;
+        timers.ticks.end_rest();
         let until_ms = timers.rest.until_ms(self.shared.now_ms(), &self.shared, timers.last_heartbeat_ms);
         let Some(until_ms) = until_ms else { return Duration::ZERO };
-        // A step is due before the next tick.
-        if timers.wakes_at != timers.next_tick {
-            return Duration::ZERO;
-        }
-
-        // The rest lasts a whole number of ticks. `until_ms` was rounded down, so add 1 ms: otherwise a limit that
-        // falls on a tick would seem to lie just before it, and the rest would end one tick early.
-        let spare_ms = self.shared.instant(until_ms + 1).saturating_duration_since(timers.next_tick).as_millis() as u64;
-        let rest = Duration::from_millis(spare_ms - spare_ms % TICK_MS);
-        timers.wakes_at += rest;
-        timers.rests_until = Some(timers.wakes_at);
-        rest
+        // Times in milliseconds are rounded down. Without the extra one, a limit that falls on a tick would seem to lie
+        // just before it, and the rest would end one tick early.
+        timers.ticks.begin_rest(self.shared.instant(until_ms + 1))
     }
 
-    /// Adds the ticks that the thread has slept through. Returns whether the events end its rest.
-    fn catch_up_on_rest(&mut self, now_ms: u64, events: &[Event], inputs: &mut Vec<Input>) -> bool {
-        let timers = &mut self.timers;
-        events.iter().for_each(|event| timers.rest.observe(now_ms, event));
-        let Some(until) = timers.rests_until else { return false };
-
-        let slept_until = until.min(self.shared.host.now());
-        while timers.next_tick < slept_until {
-            timers.next_tick += Duration::from_millis(TICK_MS);
-            inputs.push(Input::Tick);
+    /// Adds the ticks that a resting thread has slept through.
+    fn add_slept_ticks(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
+        if self.timers.ticks.is_resting() {
+            for _ in 0..self.timers.ticks.take_slept(self.shared.host.now()) {
+                inputs.push(Input::Tick);
+            }
+            self.shared.set_coarse_ms(now_ms);
         }
-        self.shared.set_coarse_ms(now_ms);
-        !timers.rest.is_idle(now_ms)
     }
 
     /// Handles the events and all due timers. Returns the time until the next step is due even without events.
     pub(crate) fn step_with_timers(&mut self, events: &mut Vec<Event>) -> Duration {
         let next_step = self.step(events, StepThread::Raft);
-        let timers = &mut self.timers;
-        timers.wakes_at = next_step.map_or(timers.next_tick, |next_step| next_step.min(timers.next_tick));
-        timers.wakes_at.saturating_duration_since(self.shared.host.now())
+        self.timers.ticks.plan_wake_up(next_step);
+        self.timers.ticks.wakes_at().saturating_duration_since(self.shared.host.now())
     }
 
     /// Drives Raft once, and returns when to step again without events. Timer work may read the store, and so runs only
@@ -241,7 +197,10 @@ impl<Io: LogIo> RaftStage<Io> {
     fn step(&mut self, events: &mut Vec<Event>, thread: StepThread) -> Option<Instant> {
         let now_ms = self.shared.now_ms();
         let mut inputs = Vec::with_capacity(events.len() + 3);
-        let ends_rest = self.catch_up_on_rest(now_ms, events, &mut inputs);
+        self.add_slept_ticks(now_ms, &mut inputs);
+        events.iter().for_each(|event| self.timers.rest.observe(now_ms, event));
+        let ends_rest = self.timers.ticks.is_resting() && !self.timers.rest.is_idle(now_ms);
+
         let more_leases_expired = events.iter().any(|event| matches!(event, Event::MoreLeasesExpired));
         for event in events.drain(..) {
             inputs.extend(self.translate_event(now_ms, event));
@@ -330,9 +289,9 @@ impl<Io: LogIo> RaftStage<Io> {
 
     /// Adds the due ticks, and does the periodic work that is due.
     fn run_timers(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
-        let ticks = self.timers.take_due_ticks(self.shared.host.now());
-        // After a rest, the periodic work is due even without ticks, because `catch_up_on_rest` has taken them.
-        if ticks == 0 && self.timers.rests_until.is_none() {
+        let ticks = self.timers.ticks.take_due(self.shared.host.now());
+        // After a rest, the periodic work is due even without ticks, because `add_slept_ticks` has taken them.
+        if ticks == 0 && !self.timers.ticks.is_resting() {
             return;
         }
 
@@ -340,7 +299,7 @@ impl<Io: LogIo> RaftStage<Io> {
         self.shared.set_coarse_ms(now_ms);
         self.propose_lease_commands(inputs, |lessor, term| lessor.due(term, &self.shared.throttle, now_ms));
 
-        let interval_ms = if self.timers.rests_until.is_some() { IDLE_POLL_INTERVAL_MS } else { POLL_INTERVAL_MS };
+        let interval_ms = if self.timers.ticks.is_resting() { IDLE_POLL_INTERVAL_MS } else { POLL_INTERVAL_MS };
         if self.timers.last_poll_ms.is_none_or(|last_ms| now_ms >= last_ms + interval_ms) {
             self.timers.last_poll_ms = Some(now_ms);
             self.poll_integrity(now_ms);
@@ -353,7 +312,7 @@ impl<Io: LogIo> RaftStage<Io> {
             self.timers.next_sweep_ms = now_ms + SWEEP_MS;
             self.turns.set_round_trip_us(self.shared.stats.nearest_peer_us());
             self.expire_writes(now_ms);
-            self.shared.sweep();
+            self.shared.time_out_overdue_requests();
         }
     }
 
@@ -468,11 +427,12 @@ impl<Io: LogIo> RaftStage<Io> {
 
         if status.leader != self.last_leader {
             self.last_leader = status.leader;
-            self.shared.leader_changed(now_ms, status.leader.is_some());
             if let Some(leader) = status.leader {
+                self.shared.record_new_leader(now_ms);
                 Stats::add(&self.shared.stats.leader_changes, 1);
                 tracing::info!(target: "conclave", term = status.term.0, leader = %format_args!("{:x}", leader.0), "leader");
             } else {
+                self.shared.record_lost_leader(now_ms);
                 tracing::warn!(target: "conclave", term = status.term.0, "no leader");
             }
         }

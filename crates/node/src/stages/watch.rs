@@ -39,7 +39,7 @@ impl WatchStage {
     pub(crate) fn run(mut self) {
         self.shared.hub.get_or_init(|| Arc::downgrade(&self.hub));
         let mut more = false;
-        while self.shared.inbox.wait(if more { Duration::ZERO } else { self.idle_timeout() }) {
+        while self.shared.watch_inbox.wait(if more { Duration::ZERO } else { self.idle_timeout() }) {
             more = self.step();
         }
     }
@@ -55,7 +55,7 @@ impl WatchStage {
         let shared = &self.shared;
         let mut hub = lock(&self.hub);
         hub.set_term(shared.term());
-        hub.step(&shared.inbox, &|| shared.published.load_full(), shared.now_ms())
+        hub.step(&shared.watch_inbox, &|| shared.published.load_full(), shared.now_ms())
     }
 }
 
@@ -64,5 +64,5 @@ pub(super) fn deliver_now(shared: &Shared, revision: Revision, changes: &Arc<[Ch
     let Some(hub) = shared.hub.get().and_then(std::sync::Weak::upgrade) else { return false };
     let Ok(mut hub) = hub.try_lock() else { return false };
     hub.set_term(shared.term());
-    hub.deliver_now(&shared.inbox, revision, changes)
+    hub.deliver_now(&shared.watch_inbox, revision, changes)
 }

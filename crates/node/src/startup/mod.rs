@@ -15,11 +15,13 @@
 
 pub mod bootstrap;
 pub(crate) mod config;
+mod damage;
 pub mod error;
 pub mod initial_members;
 pub mod join;
 pub mod offline;
 pub mod recovery;
+mod recovery_status;
 pub mod survivors;
 pub mod volume;
 
@@ -47,15 +49,15 @@ use conclave_storage::{
 };
 
 use self::{
+    damage::DamagedMember,
     error::StartError,
     initial_members::first_members,
     join::{Claim, JoinGrant},
-    recovery::DamagedMember,
     volume::{Area, LocalVolume, Mounted, Volume},
 };
 use crate::{
     Status,
-    datadir::{DataDir, Identity as StoredIdentity, KnownPeers, Opened, saved_members},
+    datadir::{DataDir, Identity as StoredIdentity, KnownPeers, Opened},
     handle::Handle,
     peers::{membership::MemberList, transport::Transport},
     runtime::{
@@ -97,12 +99,11 @@ pub(super) enum DataCondition<Io: LogIo> {
 /// A log that is consistent with the state.
 pub(super) struct ConsistentLog<Io: LogIo> {
     pub(super) log: LogStore<Io>,
-    /// The result of opening the log. It is unrelated to a recovery from peers.
-    pub(super) recovered: Recovered,
+    /// What was found when the log was opened.
+    pub(super) opened_log: Recovered,
     /// The initial members to bootstrap with, or `None` if the store has been bootstrapped already.
     initial_members: Option<Vec<Member>>,
-    /// Whether the member has just recovered from its peers.
-    pub(super) healed: bool,
+    pub(super) recovered_from_peers: bool,
 }
 
 /// A locked data directory whose contents are not yet open.
@@ -182,23 +183,22 @@ impl<V: Volume> Opening<V> {
 
         // The ballast is disk space that was reserved so that a member can start on a full disk.
         dir.release_ballast_if_full();
-        let engine = recovery::open_state(&config, &dir)?;
+        let engine = damage::open_store(&config, &dir)?;
         let mut state = State::open(engine.clone());
         check_level(&config, &state)?;
         let mut staging = Staging::open(dir.files(Area::Snapshots, &config), dir.identity().cluster, engine.clone())?
             .in_chunks_of(config.host.snapshot_chunk_bytes);
         let condition = match open_log(&config, &dir, &mut state, &mut staging) {
             Ok(consistent) => DataCondition::Intact(Box::new(consistent)),
-            Err(error) => {
-                // `diagnose` fails unless the peers can repair this kind of error.
-                DataCondition::NeedsRecovery(Box::new(recovery::diagnose(error, &config, &dir, &state, &engine)?))
-            }
+            Err(error) => DataCondition::NeedsRecovery(Box::new(damage::check_recoverable(
+                error, &config, &dir, &state, &engine,
+            )?)),
         };
 
         let view = engine.view();
         // A recovering member reports an empty log, since it may have lost any entry.
         let (last, members_outside_store) = match &condition {
-            DataCondition::Intact(consistent) => (consistent.recovered.last, consistent.initial_members.as_ref()),
+            DataCondition::Intact(consistent) => (consistent.opened_log.last, consistent.initial_members.as_ref()),
             DataCondition::NeedsRecovery(damaged) => (LogIndex(0), Some(&damaged.members)),
         };
         // Before a first start or a recovery, the store may list no members, so the condition carries them.
@@ -268,7 +268,7 @@ impl<V: Volume> Prepared<V> {
     #[must_use]
     pub fn opened_log(&self) -> Option<&Recovered> {
         match &self.condition {
-            DataCondition::Intact(consistent) => Some(&consistent.recovered),
+            DataCondition::Intact(consistent) => Some(&consistent.opened_log),
             DataCondition::NeedsRecovery(_) => None,
         }
     }
@@ -280,10 +280,10 @@ impl<V: Volume> Prepared<V> {
     pub fn assemble(self) -> Result<(Replica<V::Io>, V), StartError> {
         let members = self.members();
         let Self { config, mut dir, engine, mut state, staging, condition, transport } = self;
-        let ConsistentLog { log, recovered, initial_members, healed } = match condition {
+        let ConsistentLog { log, opened_log, initial_members, recovered_from_peers } = match condition {
             DataCondition::Intact(consistent) => *consistent,
             DataCondition::NeedsRecovery(damaged) => {
-                return Err(StartError::Recovering(damaged.recovery.reason().to_owned()));
+                return Err(StartError::Recovering(damaged.status.reason().to_owned()));
             }
         };
 
@@ -298,12 +298,12 @@ impl<V: Volume> Prepared<V> {
         let stored = dir.identity();
         let reader = log.reader();
         // Check that the log and the store belong together, and derive Raft's starting state from them.
-        let start = reconcile::fit(&recovered, |index| reader.term(index), state_position(&state))?;
+        let start = reconcile::fit(&opened_log, |index| reader.term(index), state_position(&state))?;
         let identity = Identity { cluster: stored.cluster, member: stored.member, boot: config.host.random() };
         // The observer reports the entry at which apply panics. The recipients limit full responses to this process's
         // own proposals. The simulator uses neither: it catches panics itself, and compares all members' responses.
         if config.host.simulator.is_none() {
-            state.set_observer(crate::stages::poison::observer(recovered.last));
+            state.set_observer(crate::stages::poison::observer(opened_log.last));
             state.set_recipients(identity.recipients(config.max_reply_bytes));
         }
         tracing::info!(
@@ -312,7 +312,7 @@ impl<V: Volume> Prepared<V> {
             cluster = format_args!("{:x}", identity.cluster.0),
             applied = start.applied.0,
             commit = start.hard_state.commit.0,
-            last = recovered.last.0,
+            last = opened_log.last.0,
             "starting Raft node"
         );
 
@@ -322,9 +322,9 @@ impl<V: Volume> Prepared<V> {
         let parts =
             Parts { identity, start, state, engine, log, staging, transport: transport.clone(), config, is_upgraded };
         let replica = member::assemble(parts)?;
-        if healed {
+        if recovered_from_peers {
             // Tell the leader that this member's log is intact again.
-            transport.send(recovery::recovered_messages(&members, identity.member, &recovered));
+            transport.send(recovery::recovered_messages(&members, identity.member, &opened_log));
         }
         Ok((replica, dir))
     }
@@ -425,14 +425,14 @@ pub(super) fn open_log<V: Volume>(
 ) -> Result<ConsistentLog<V::Io>, StartError> {
     let stored = dir.identity();
     let options = stored.log_options(config.log_segment_bytes);
-    let (log, recovered) = LogStore::open(dir.files(Area::Log, config), options)?;
-    if let Some(torn) = &recovered.torn {
+    let (log, opened_log) = LogStore::open(dir.files(Area::Log, config), options)?;
+    if let Some(torn) = &opened_log.torn {
         tracing::info!(target: "conclave", ?torn, "truncated incomplete write at end of Raft log");
     }
 
     // A crash may have come after the log restarted for a snapshot, but before the store was replaced.
     // The mutant is a defect planted for tests, which skips this.
-    if reconcile::install_due(&recovered, &state_position(state), staging.staged())
+    if reconcile::install_due(&opened_log, &state_position(state), staging.staged())
         && !mutants::is(Mutant::StartSkipsSnapshot)
     {
         let snapshot = staging.staged().expect("a snapshot that is due for installation is staged").clone();
@@ -442,26 +442,15 @@ pub(super) fn open_log<V: Volume>(
     }
     staging.discard_applied(state.applied().0)?;
 
-    let initial_members = if reconcile::may_bootstrap(stored.initialised, &recovered, &state_position(state))? {
+    let initial_members = if reconcile::may_bootstrap(stored.initialised, &opened_log, &state_position(state))? {
         Some(bootstrap_members(config, stored)?)
     } else {
         // Detect a mismatch now, while a recovery is still possible. `assemble` repeats the call for its result.
         let reader = log.reader();
-        reconcile::fit(&recovered, |index| reader.term(index), state_position(state))?;
+        reconcile::fit(&opened_log, |index| reader.term(index), state_position(state))?;
         None
     };
-    Ok(ConsistentLog { log, recovered, initial_members, healed: false })
-}
-
-/// Returns the members when no state is available: from the `members` file, or else from the command line if it yields
-/// this cluster's ID.
-pub(super) fn members_without_store(config: &NodeConfig, dir: &impl Volume) -> members::Members {
-    let stored = dir.identity();
-    let first = || first_members(config, stored.origin.as_ref()).ok().filter(|first| first.cluster() == stored.cluster);
-    saved_members(&dir.files_read_only(Area::Root), stored.cluster)
-        .or_else(|| Some(first()?.all))
-        .unwrap_or_default()
-        .into()
+    Ok(ConsistentLog { log, opened_log, initial_members, recovered_from_peers: false })
 }
 
 /// Locks the data directory.

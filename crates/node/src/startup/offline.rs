@@ -35,14 +35,14 @@ impl Prepared {
     pub fn into_offline(self) -> Result<OfflineMember, StartError> {
         let Self { dir, state, condition, .. } = self;
         match condition {
-            DataCondition::NeedsRecovery(damaged) => Err(StartError::Recovering(damaged.recovery.reason().to_owned())),
+            DataCondition::NeedsRecovery(damaged) => Err(StartError::Recovering(damaged.status.reason().to_owned())),
             DataCondition::Intact(consistent) => {
                 // Apply the same checks as start-up.
                 let reader = consistent.log.reader();
-                let start = reconcile::fit(&consistent.recovered, |index| reader.term(index), state_position(&state))?;
+                let start = reconcile::fit(&consistent.opened_log, |index| reader.term(index), state_position(&state))?;
                 let commit = start.hard_state.commit;
                 let term = start.hard_state.term;
-                let Recovered { last, last_term, .. } = consistent.recovered;
+                let Recovered { last, last_term, .. } = consistent.opened_log;
                 Ok(OfflineMember { dir: dir.dir, state, log: reader, last: (last, last_term), commit, term })
             }
         }

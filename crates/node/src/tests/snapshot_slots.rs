@@ -36,7 +36,7 @@ impl Leader {
     }
 
     fn send(&self, to: MemberId, now_ms: u64) -> Option<Outgoing> {
-        self.snapshots.send(&snapshot_message(MemberId(1), to, Term(2), &self.open(to, now_ms)?))
+        self.snapshots.take_outgoing(&snapshot_message(MemberId(1), to, Term(2), &self.open(to, now_ms)?))
     }
 }
 

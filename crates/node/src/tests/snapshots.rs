@@ -318,7 +318,7 @@ fn a_repeated_request_replaces_only_an_unsent_snapshot() {
     let snapshots = OpenSnapshots::default();
     let open =
         |entries, now_ms| snapshots.open(MemberId(3), CLUSTER, &applied(Engine::memory(), entries).published(), now_ms);
-    let send = |meta| snapshots.send(&snapshot_message(MemberId(1), MemberId(3), Term(2), meta));
+    let send = |meta| snapshots.take_outgoing(&snapshot_message(MemberId(1), MemberId(3), Term(2), meta));
     let old = open(10, 0).unwrap();
     assert_eq!(open(20, 999), None, "Raft may not have seen the first one yet");
     let new = open(20, 1_000).unwrap();
@@ -337,7 +337,8 @@ fn the_log_after_a_snapshot_is_kept_until_the_follower_catches_up() {
         let snapshots = OpenSnapshots::default();
         let meta = snapshots.open(MemberId(3), CLUSTER, &state.published(), 0).unwrap();
         assert_eq!(snapshots.open(MemberId(3), CLUSTER, &state.published(), 0), None, "it has one");
-        let mut outgoing = snapshots.send(&snapshot_message(MemberId(1), MemberId(3), Term(2), &meta)).unwrap();
+        let mut outgoing =
+            snapshots.take_outgoing(&snapshot_message(MemberId(1), MemberId(3), Term(2), &meta)).unwrap();
         assert!(snapshots.close_stalled(&is_leader(20), &[], 50).is_empty());
         assert_eq!(snapshots.handle_response(&mut outgoing, ToSender::Staged, 100), TransferProgress::Finished(true));
         drop(outgoing);
