@@ -80,7 +80,7 @@ impl Consul {
                 None => self.access.catalog()?,
             };
             let found = route.select(catalog, &caller.identify(Some(catalog)), argument, &principal);
-            return self.agent_health(route, self.with_latest_notes(&found), params).await;
+            return self.agent_health(route, self.with_latest_outputs(&found), params).await;
         }
 
         let query = self.start_catalog_query(params).await?;
@@ -90,7 +90,7 @@ impl Consul {
         }
 
         let index = query.catalog.index();
-        let found = self.with_latest_notes(&route.select(query.catalog, &caller, argument, &principal));
+        let found = self.with_latest_outputs(&route.select(query.catalog, &caller, argument, &principal));
         let body = self.encode_filtered(ReplyFilter::parse(&params.expression)?, move |out, filter| {
             let found = found.iter().map(Arc::as_ref);
             if route == AgentRoute::Services {
@@ -105,8 +105,8 @@ impl Consul {
     }
 
     /// Adds the check outputs that this member has received but not stored.
-    fn with_latest_notes(&self, instances: &[Arc<Instance>]) -> Vec<Arc<Instance>> {
-        instances.iter().map(|instance| self.access.registry().with_latest_notes(instance)).collect()
+    fn with_latest_outputs(&self, instances: &[Arc<Instance>]) -> Vec<Arc<Instance>> {
+        instances.iter().map(|instance| self.access.registry().with_latest_outputs(instance)).collect()
     }
 
     /// Answers `agent/service/ID`. This route blocks on a hash instead of an index: while the instance has `seen_hash`.

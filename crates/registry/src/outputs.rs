@@ -3,7 +3,7 @@
 //!
 //! While a check keeps its status, the first new output is stored, and after that one per [`STORE_AFTER`]. The outputs
 //! in between stay in the memory of the member that received them, which shows them through
-//! [`Registry::with_latest_notes`].
+//! [`Registry::with_latest_outputs`].
 
 use std::{
     collections::HashMap,
@@ -122,7 +122,7 @@ impl DeferredOutputs {
 impl Registry {
     /// Returns an instance with the outputs that this member has received but not stored.
     #[must_use]
-    pub fn with_latest_notes(&self, instance: &Arc<Instance>) -> Arc<Instance> {
+    pub fn with_latest_outputs(&self, instance: &Arc<Instance>) -> Arc<Instance> {
         let table = lock(&self.deferred_outputs.0);
         let mut updated = Arc::clone(instance);
         for (position, check) in instance.checks.iter().enumerate() {

@@ -440,7 +440,7 @@ impl World {
         let Some(running) = &self.machines[slow.member].member else { return };
         let range = KeyRange::parse(&commands::key(&mut self.rng), &commands::range_end(&mut self.rng));
         let published = running.state().published();
-        let found = mvcc::read_past(&published, &slow.view, slow.revision, |view| {
+        let found = mvcc::read_unless_compacted(&published, &slow.view, slow.revision, |view| {
             collect(&view.view, view.position, range.clone(), slow.revision)
         });
         let compacted = published.load().position.compacted;

@@ -45,7 +45,7 @@ pub(super) async fn changes(api: &Api) -> Result<Tally, Error> {
     let published = api.handle.published().clone();
     let elapsed = started.elapsed();
     let count = move || {
-        let chunk = mvcc::read_past(&published, &store, from, |store| {
+        let chunk = mvcc::read_unless_compacted(&published, &store, from, |store| {
             mvcc::feed_matching(&store.view, store.position, from, MAX_CHANGE_BYTES, MAX_CHANGE_BYTES, &|_| {
                 mvcc::Needs::Metadata
             })

@@ -129,8 +129,7 @@ impl BufferedRange {
         view: &ReadView,
         effort: &mut Effort,
     ) -> Result<Slice<Box<Self>, Encoded>, BuildError> {
-        // `read_past` fails the read if its revision was compacted while it ran.
-        let progress = mvcc::read_past(published, view, self.read.query().revision, |view| {
+        let progress = mvcc::read_unless_compacted(published, view, self.read.query().revision, |view| {
             self.read.step(&view.view, view.position, &mut self.reply, effort)
         })?;
         match progress {

@@ -68,8 +68,7 @@ impl RangeCursor {
         });
 
         let mut effort = SLICE;
-        // `read_past` fails with `Compacted` if a compaction passed the requested revision during the step.
-        let progress = mvcc::read_past(&self.published, &view, next.read.query().revision, |view| {
+        let progress = mvcc::read_unless_compacted(&self.published, &view, next.read.query().revision, |view| {
             next.read.step(&view.view, view.position, &mut Visitor(visit), &mut effort)
         })?;
         Ok(match progress {

@@ -119,7 +119,7 @@ impl Chunks {
         header: &pb::ResponseHeader,
     ) -> Result<Slice<(Self, RangeRead), Vec<Encoded>>, BuildError> {
         let mut effort = SLICE;
-        let progress = mvcc::read_past(published, view, read.query().revision, |view| {
+        let progress = mvcc::read_unless_compacted(published, view, read.query().revision, |view| {
             read.step(&view.view, view.position, &mut self, &mut effort)
         })?;
 

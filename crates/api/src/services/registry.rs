@@ -126,7 +126,7 @@ async fn list_instances(
             break;
         }
         // Include the heartbeat texts that this member has received but not stored yet.
-        let instance = pb::ServiceInstance::from(&*api.registry.with_latest_notes(instance));
+        let instance = pb::ServiceInstance::from(&*api.registry.with_latest_outputs(instance));
         page_bytes += instance.encoded_len();
         response.instances.push(instance);
     }

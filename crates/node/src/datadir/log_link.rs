@@ -22,7 +22,11 @@ use std::{
 use conclave_storage::fs::RealIo;
 use rustix::fs::FlockOperation;
 
-use super::{DataDir, DataDirError, LOG, LockedDir, etcd::{resolve, sync}, identity};
+use super::{
+    DataDir, DataDirError, LOG, LockedDir,
+    etcd::{resolve, sync},
+    identity,
+};
 
 /// The link from a log directory to its owner's identity file. A link to the owner itself would form a cycle.
 const OWNER: &str = ".owner";

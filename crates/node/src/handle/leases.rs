@@ -4,7 +4,7 @@
 //! slot in the mailbox, and waits there for the leader's answer or for its deadline.
 //!
 //! The *mailbox* holds the requests that wait for an outcome. The *lessor* owns the timers. Its methods `with` and
-//! `with_target` lend them to a closure, as `expiry`, and fail unless this member is the leader in the given term.
+//! `with_deadlines_for` lend them to a closure, as `expiry`, and fail unless this member is the leader in the given term.
 
 use std::{
     pin::Pin,
@@ -122,7 +122,7 @@ impl Handle {
         if shared.reads_are_local() && shared.pending_queries.is_independent(&shared.lessor, op, id, shared.applied()) {
             let now_ms = shared.now_ms();
             let renews = op.renews();
-            let found = shared.lessor.with_target(op, shared.term(), |expiry| {
+            let found = shared.lessor.with_deadlines_for(op, shared.term(), |expiry| {
                 op.execute(expiry, id, now_ms);
                 // A checkpoint stores the remaining time of a lease, and a later leader resumes from it. That would
                 // undo this renewal, so the answer must wait until the lease is settled: it has no checkpoint.

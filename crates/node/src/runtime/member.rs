@@ -213,7 +213,7 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, RaftS
         catch_up_reader: Arc::clone(&fetches),
         by_runtime: OutcomesByRuntime::default(),
         reported_applied: start.applied,
-        was_leading: false,
+        is_leading: false,
         last_leader: None,
         timers: Timers::new(config.host.now(), config.heartbeat_ms, config.election_ms),
     };

@@ -98,7 +98,7 @@ pub(crate) struct RaftStage<Io: LogIo> {
     /// The applied index that the driver was last given.
     pub(crate) reported_applied: LogIndex,
     /// The leadership after the previous step, to detect changes.
-    pub(crate) was_leading: bool,
+    pub(crate) is_leading: bool,
     pub(crate) last_leader: Option<MemberId>,
 }
 
@@ -437,8 +437,8 @@ impl<Io: LogIo> RaftStage<Io> {
             }
         }
 
-        if status.leading != self.was_leading {
-            self.was_leading = status.leading;
+        if status.leading != self.is_leading {
+            self.is_leading = status.leading;
             // Queued before the new term's committed entries, which arrive in a later step.
             let item = if status.leading { ApplyItem::Promoted(status.term) } else { ApplyItem::Demoted };
             self.apply.push(item);
@@ -447,8 +447,7 @@ impl<Io: LogIo> RaftStage<Io> {
 
     /// Records when this leader sends heartbeats, and reports late ones.
     fn track_heartbeats(&mut self, now_ms: u64, send: &[Message]) {
-        // `publish_leadership` has already updated `was_leading` for this step.
-        if !self.was_leading {
+        if !self.is_leading {
             self.timers.last_heartbeat_ms = None;
         } else if send.iter().any(|message| message.kind == MessageKind::Heartbeat) {
             let since_ms = self.timers.last_heartbeat_ms.map_or(0, |last_ms| now_ms - last_ms);

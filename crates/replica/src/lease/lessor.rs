@@ -151,7 +151,12 @@ impl Lessor {
     ///
     /// # Errors
     /// `NotLeader`.
-    pub fn with_target<R>(&self, op: LeaseOp, term: Term, check: impl FnOnce(&mut Expiry) -> R) -> Result<R, Error> {
+    pub fn with_deadlines_for<R>(
+        &self,
+        op: LeaseOp,
+        term: Term,
+        check: impl FnOnce(&mut Expiry) -> R,
+    ) -> Result<R, Error> {
         let mut inner = self.lock_as_leader(term)?;
         Ok(check(if op == LeaseOp::RenewZooKeeper { &mut inner.zookeeper_sessions } else { &mut inner.leases }))
     }
@@ -167,7 +172,7 @@ impl Lessor {
         let checkpoints = (!leases.is_empty()).then_some(command::Kind::LeaseCheckpoint(LeaseCheckpoint { leases }));
 
         let expired_sessions =
-            self.with_target(LeaseOp::RenewZooKeeper, term, |expiry| zookeeper::take_expired(expiry, now_ms));
+            self.with_deadlines_for(LeaseOp::RenewZooKeeper, term, |expiry| zookeeper::take_expired(expiry, now_ms));
         expired.into_iter().chain(checkpoints).chain(expired_sessions.unwrap_or_default()).collect()
     }
 

@@ -16,7 +16,7 @@
 //! breaks. A follower may apply the grant and forward the first renewal before the leader has applied it. Step 1 then
 //! finds no lease, so step 3 repeats it. Otherwise the leader could take an older stream for the latest one.
 //!
-//! [`Lessor::with_target`] runs a closure on the deadlines that an operation addresses: those of leases, or those of
+//! [`Lessor::with_deadlines_for`] runs a closure on the deadlines that an operation addresses: those of leases, or those of
 //! ZooKeeper sessions. It fails unless the lessor is active for the given term.
 //!
 //! # Safety argument
@@ -93,7 +93,7 @@ impl Inner {
         // concerns. A session that the lessor does not track may thus be about to open, and its renewal must wait for
         // apply. `remaining` only tests for existence here, so the time passed to it does not matter.
         let is_tracked =
-            || lessor.with_target(op, unapplied.term, |expiry| expiry.remaining(id, 0).is_some()) == Ok(true);
+            || lessor.with_deadlines_for(op, unapplied.term, |expiry| expiry.remaining(id, 0).is_some()) == Ok(true);
         !unapplied.concern(op, id, applied) && (op != LeaseOp::RenewZooKeeper || is_tracked())
     }
 }
@@ -171,7 +171,7 @@ impl PendingLeaseQueries {
         let mut inner = self.lock();
         for (token, received) in queries {
             let LeaseQuery { id, op, .. } = received.query;
-            let executed = lessor.with_target(op, term, |expiry| {
+            let executed = lessor.with_deadlines_for(op, term, |expiry| {
                 op.execute(expiry, id, now_ms);
             });
             if executed.is_ok() && inner.rounds.len() < MAX_PENDING {
@@ -219,7 +219,7 @@ impl PendingLeaseQueries {
 fn try_respond(lessor: &Lessor, now_ms: u64, pending: Pending, responses: &mut Vec<AddressedResponse>) -> bool {
     let LeaseQuery { token, id, op } = pending.received.query;
     let renew = op.renews();
-    let found = lessor.with_target(op, pending.term, |expiry| {
+    let found = lessor.with_deadlines_for(op, pending.term, |expiry| {
         // If the session exists but has seen no renewal on this stream or a later one, then step 1 ran before the grant
         // was applied. Repeat that step.
         if matches!(op, LeaseOp::Renew { stream } if expiry.has_missed(id, stream)) {

@@ -45,7 +45,7 @@ pub struct LogBatch {
     pub hard_state: Option<HardState>,
     /// Makes the commit index as durable as the entries. A member that forgot a committed membership change could wait
     /// forever for a removed member's vote.
-    pub keep_commit: bool,
+    pub sync_commit: bool,
 }
 
 impl LogBatch {
@@ -57,7 +57,7 @@ impl LogBatch {
     pub fn merge(&mut self, later: Self) {
         assert!(later.ready >= self.ready, "batches merge in the order in which raft made them");
         self.ready = later.ready;
-        self.keep_commit |= later.keep_commit;
+        self.sync_commit |= later.sync_commit;
         if later.reset.is_some() {
             // Earlier entries are in the snapshot or were never committed.
             assert!(later.reset >= self.reset, "the log never moves backwards");

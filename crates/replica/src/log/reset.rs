@@ -202,8 +202,8 @@ fn create_segment<I: LogIo>(io: &Arc<I>, header: &Header, name: &str) -> Result<
         let chunk = CHUNK.min(header.size - offset);
         let zeros = vec![0; usize::try_from(chunk).expect("a chunk fits memory")];
         match io.write_at(&file, offset, &zeros).map_err(failed("fill")) {
-            // `free_space` releases the member's reserve of disk space. If that succeeds, retry this chunk.
-            Err(full) if full.is_full() && io.free_space() => continue,
+            // If releasing the reserve frees disk space, retry this chunk.
+            Err(full) if full.is_full() && io.release_reserve() => continue,
             filled => filled?,
         }
         io.sync_data(&file).map_err(failed("sync"))?;

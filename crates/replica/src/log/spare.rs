@@ -9,7 +9,7 @@
 //! The first segment is small, and each one doubles up to the configured size, so that a short log takes little space.
 //!
 //! A full disk during zero-filling stops the log only when the file is needed and no ballast is left. The *ballast* is
-//! reserved disk space, which [`LogIo::free_space`] releases. A *sync* that fails for lack of space is as fatal as any
+//! reserved disk space, which [`LogIo::release_reserve`] releases. A *sync* that fails for lack of space is as fatal as any
 //! other, because data was written before it.
 
 use std::{collections::VecDeque, io, ops::Range, sync::Arc};
@@ -123,7 +123,7 @@ impl<I: LogIo> Spares<I> {
         while self.ready.is_empty() {
             match self.add_chunk() {
                 // Releasing the ballast has freed space for another attempt.
-                Err(failed) if failed.is_full() && self.io.free_space() => {}
+                Err(failed) if failed.is_full() && self.io.release_reserve() => {}
                 filled => filled?,
             }
         }
@@ -140,7 +140,7 @@ impl<I: LogIo> Spares<I> {
             let written = self.extend(&file.file, filled..end);
             match written.map_err(|source| LogFailed::new("fill", &file.name, source)) {
                 Ok(_) => filled = end,
-                Err(failed) if failed.is_full() && self.io.free_space() => {}
+                Err(failed) if failed.is_full() && self.io.release_reserve() => {}
                 Err(failed) => return Err(failed),
             }
         }

@@ -252,8 +252,8 @@ impl<I: LogIo> LogStore<I> {
                 store.append(&batch.entries, commit)?;
             }
             store.commit = commit;
-            if batch.keep_commit {
-                store.keep_commit()?;
+            if batch.sync_commit {
+                store.sync_commit()?;
             }
             Ok(Persisted::new(batch.ready, store.last()))
         })
@@ -384,7 +384,7 @@ impl<I: LogIo> LogStore<I> {
     }
 
     /// Persists the commit index now, instead of with later entries that may never come.
-    fn keep_commit(&mut self) -> Result<(), LogFailed> {
+    fn sync_commit(&mut self) -> Result<(), LogFailed> {
         let commit = self.commit.min(self.last());
         let saved_commit = self.hard_state_file.current().hard_state.commit;
         if saved_commit < commit {

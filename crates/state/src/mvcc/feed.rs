@@ -68,7 +68,7 @@ impl Needs {
 /// previous version, as in etcd.
 ///
 /// A concurrent compaction may drop the history, and the resulting gap also returns `Err(Compacted)`. Call this through
-/// [`super::read_past`].
+/// [`super::read_unless_compacted`].
 pub fn feed(read: &impl Read, at: Position, from: Revision, max_bytes: usize) -> Result<FeedChunk, Error> {
     feed_matching(read, at, from, max_bytes, usize::MAX, &|_| Needs::BothValues)
 }

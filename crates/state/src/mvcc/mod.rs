@@ -60,7 +60,7 @@
 //! # Historical reads
 //!
 //! A view does not prevent history from being dropped. Historical reads, the feed and the hash therefore use
-//! [`read_past`] or [`hash_published`], which recheck the published compacted revision afterwards. Current reads need
+//! [`read_unless_compacted`] or [`hash_published`], which recheck the published compacted revision afterwards. Current reads need
 //! only `cur`, `val`, `count` and `heads`, and stay valid in an old view indefinitely.
 //!
 //! # Related modules
@@ -152,7 +152,7 @@ pub type Published = std::sync::Arc<arc_swap::ArcSwap<ReadView>>;
 ///
 /// Apply does not need this: history is dropped only up to the durably compacted revision, and apply never reads below
 /// that.
-pub fn read_past<T>(
+pub fn read_unless_compacted<T>(
     published: &Published,
     view: &ReadView,
     revision: Revision,
@@ -183,7 +183,7 @@ fn lost_history(at: Position, revision: Revision) -> ! {
 }
 
 impl From<past::MissingHistory> for Error {
-    /// Assumes that the read raced with a compaction. [`read_past`] and [`hash_published`] verify this, since nothing
+    /// Assumes that the read raced with a compaction. [`read_unless_compacted`] and [`hash_published`] verify this, since nothing
     /// else returns `Compacted` for a revision that the view has.
     fn from(_: past::MissingHistory) -> Self {
         Self::Compacted

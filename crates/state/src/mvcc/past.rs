@@ -13,7 +13,7 @@
 //!
 //! A compaction applied after the view was taken can drop history during the read (see
 //! [`conclave_storage::engine::Engine::drop_history`]). The read may then find an `idx` entry without its change ([`MissingHistory`]),
-//! or silently miss an `idx` entry. [`super::read_past`] therefore validates each historical read afterwards.
+//! or silently miss an `idx` entry. [`super::read_unless_compacted`] therefore validates each historical read afterwards.
 
 use std::ops::ControlFlow;
 

@@ -19,7 +19,7 @@ use crate::error::Error;
 
 /// Visits the versions that match `query`, in its order, and returns the totals.
 ///
-/// A concurrent compaction may drop history, so run historical reads through [`super::read_past`].
+/// A concurrent compaction may drop history, so run historical reads through [`super::read_unless_compacted`].
 pub fn range(
     read: &impl Read,
     at: Position,

@@ -151,7 +151,7 @@ impl RangeRead {
 
     /// Continues the read. Unless the query names a revision, all steps must use the same view.
     ///
-    /// A concurrent compaction may drop history, so run each step through [`super::read_past`].
+    /// A concurrent compaction may drop history, so run each step through [`super::read_unless_compacted`].
     pub fn step(
         &mut self,
         read: &impl Read,

@@ -390,16 +390,20 @@ fn a_read_overtaken_by_compaction_returns_compacted() {
         assert_eq!(summary.count, 2);
         Ok(values)
     };
-    assert_eq!(read_past(&published, &old, Revision(2), read_at_2), Ok(vec![Bytes::from("1"), Bytes::from("1")]));
+    assert_eq!(
+        read_unless_compacted(&published, &old, Revision(2), read_at_2),
+        Ok(vec![Bytes::from("1"), Bytes::from("1")])
+    );
     world.compact(3);
     published.store(Arc::new(view(&world)));
-    let late = read_past(&published, &old, Revision(2), |view| {
+    let late = read_unless_compacted(&published, &old, Revision(2), |view| {
         let query = Query { revision: Revision(2), ..Query::all(all_keys()) };
         range(&view.view, view.position, &query, &mut |_| {})
     });
     assert_eq!(late, Err(Error::Compacted));
-    let late =
-        read_past(&published, &old, Revision(2), |view| feed(&view.view, view.position, Revision(2), 1).map(drop));
+    let late = read_unless_compacted(&published, &old, Revision(2), |view| {
+        feed(&view.view, view.position, Revision(2), 1).map(drop)
+    });
     assert_eq!(late, Err(Error::Compacted));
     let (hash, current) = hash_published(&published, Revision(0)).expect("the newer view is read");
     assert_eq!((hash.compacted, current), (Revision(3), Revision(4)));
@@ -419,14 +423,15 @@ fn history_that_is_missing_without_a_compaction_stops_the_member() {
     let published: Published = Arc::new(ArcSwap::from_pointee(view.clone()));
     let stops = |read: &dyn Fn()| conclave_storage::engine::error::catch_stop(read).is_none();
     assert!(stops(&|| {
-        let _ = read_past(&published, &view, Revision(2), |view| {
+        let _ = read_unless_compacted(&published, &view, Revision(2), |view| {
             let query = Query { revision: Revision(2), ..Query::all(all_keys()) };
             range(&view.view, view.position, &query, &mut |_| {})
         });
     }));
     assert!(stops(&|| {
-        let _ =
-            read_past(&published, &view, Revision(2), |view| feed(&view.view, view.position, Revision(2), 9).map(drop));
+        let _ = read_unless_compacted(&published, &view, Revision(2), |view| {
+            feed(&view.view, view.position, Revision(2), 9).map(drop)
+        });
     }));
     assert!(stops(&|| {
         let _ = hash_published(&published, Revision(0));

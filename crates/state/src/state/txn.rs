@@ -103,8 +103,7 @@ impl TxnRead {
             };
 
             let mut sink = Collector { budget: &mut self.budget, kvs: &mut kvs };
-            // `read_past` fails the read if its revision was compacted while it ran.
-            let progress = mvcc::read_past(published, view, read.query().revision, |view| {
+            let progress = mvcc::read_unless_compacted(published, view, read.query().revision, |view| {
                 read.step(&view.view, view.position, &mut sink, effort)
             })?;
             match progress {

@@ -58,7 +58,7 @@ pub trait LogIo: Send + Sync + 'static {
     fn uncache(&self, _file: &Self::File, _bytes: Range<u64>) {}
 
     /// Releases reserved space on a full disk. Returns whether any was freed, making a retry worthwhile.
-    fn free_space(&self) -> bool {
+    fn release_reserve(&self) -> bool {
         false
     }
 }
@@ -100,7 +100,7 @@ impl RealIo {
         Self { unsynced: true, ..self }
     }
 
-    /// Sets the *ballast*, a file that reserves space. [`LogIo::free_space`] releases it when the disk is full.
+    /// Sets the *ballast*, a file that reserves space. [`LogIo::release_reserve`] releases it when the disk is full.
     #[must_use]
     pub fn with_ballast(self, ballast: Ballast) -> Self {
         Self { ballast: Some(ballast), ..self }
@@ -192,7 +192,7 @@ impl LogIo for RealIo {
         }
     }
 
-    fn free_space(&self) -> bool {
+    fn release_reserve(&self) -> bool {
         self.ballast.as_ref().is_some_and(Ballast::release)
     }
 }

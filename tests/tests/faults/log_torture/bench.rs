@@ -118,7 +118,7 @@ impl Bench {
                 self.model = self.model.with(&batch.entries, batch.entries.len());
                 self.model.hard_state = batch.hard_state.unwrap_or(self.model.hard_state);
                 assert_eq!(persisted.last_index().0, self.model.last());
-                if batch.keep_commit {
+                if batch.sync_commit {
                     self.tally.kept += 1;
                     self.durable_commit =
                         self.durable_commit.max(LogIndex(self.model.hard_state.commit.0.min(self.model.last())));
@@ -287,8 +287,8 @@ impl Bench {
         if rng.random_bool(0.7) && last > state.commit.0 {
             state.commit = LogIndex(rng.random_range(state.commit.0..=last));
         }
-        let keep_commit = rng.random_bool(0.1);
-        LogBatch { ready, entries, hard_state: Some(state), keep_commit, ..LogBatch::default() }
+        let sync_commit = rng.random_bool(0.1);
+        LogBatch { ready, entries, hard_state: Some(state), sync_commit, ..LogBatch::default() }
     }
 
     pub(crate) fn random_entry(&self, rng: &mut ChaCha8Rng, index: u64, term: u64) -> LogEntry {

@@ -20,7 +20,7 @@
 //!   test `disk_full`). Callers read a cached value and never wait for the disk.
 //! - The ballast holds no data and may be deleted at any time, even by hand.
 //! - The ballast is released before failing: by the monitor when almost nothing is free, by start-up before opening
-//!   anything, and by the log when it needs a file (`log::LogIo::free_space`).
+//!   anything, and by the log when it needs a file (`log::LogIo::release_reserve`).
 //! - Durability does not depend on this module. The log and the engine stop the process on any failed call.
 
 mod floors;

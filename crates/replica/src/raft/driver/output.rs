@@ -52,7 +52,7 @@ impl<Io: LogIo> Driver<Io> {
         self.confirm_reads(now_ms, ready.reads, effects);
 
         // A membership change is applied only once its commit index is durable. A member that forgot the commit in a
-        // crash could wait forever for a removed member's vote. So `keep_commit` below has the log sync the commit
+        // crash could wait forever for a removed member's vote. So `sync_commit` below has the log sync the commit
         // index, and `deferred_commits` withholds the entries from apply until this step is durable.
         let mut commits_change = false;
         for change in ready.committed.iter().filter(|entry| entry.kind != EntryKind::Normal) {
@@ -79,7 +79,7 @@ impl<Io: LogIo> Driver<Io> {
                 reset: ready.snapshot.map(|snapshot| (snapshot.index, snapshot.term)),
                 entries: ready.entries,
                 hard_state: self.unwritten_hard_state.take(),
-                keep_commit: commits_change,
+                sync_commit: commits_change,
             };
             effects.persist = Some(Persist { batch, held: Held::until_durable(ready.number, send_after_sync) });
         } else if !self.steps.is_syncing() {
