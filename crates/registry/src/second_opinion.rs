@@ -188,9 +188,9 @@ mod tests {
     async fn critical_checks_leave_turns_for_healthy_ones() {
         let opinions = Opinions::default();
         let mut held = Vec::new();
-        while let Ok(turn) = timeout(Duration::ZERO, opinions.wait_for_turn(false)).await {
+        while let Ok(turn) = timeout(Duration::ZERO, opinions.wait_for_turn(Priority::Low)).await {
             held.push(turn);
         }
-        assert!(!held.is_empty() && timeout(Duration::ZERO, opinions.wait_for_turn(true)).await.is_ok());
+        assert!(!held.is_empty() && timeout(Duration::ZERO, opinions.wait_for_turn(Priority::High)).await.is_ok());
     }
 }
