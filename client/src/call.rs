@@ -10,8 +10,8 @@
 //! | `Lost` | Retry at the next member if the caller's [`Repeat`] allows it, because the request may have been applied |
 //!
 //! A hung member would never fail an attempt. So each attempt races against [`Client::switch_when_unhealthy`], which
-//! probes the member and stays pending while it is healthy. If that wins, the attempt is *abandoned* and counts as
-//! `Lost`.
+//! probes the member and stays pending while it is healthy. If the member is unhealthy and the request may be repeated,
+//! the attempt is *abandoned* and counts as `Lost`.
 //!
 //! *Invariants*: a write is applied at most once. All attempts carry the same idempotency key, which Conclave
 //! deduplicates. With other servers, a write whose connection is lost returns [`Error::Unknown`] and is not retried.
@@ -47,6 +47,9 @@ pub(crate) const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
+/// How many retries of [`Client::deduplicates`] wait only [`FIRST_PAUSE`]. Later ones wait [`MAX_PAUSE`].
+const QUICK_INFO_RETRIES: usize = 8;
+
 /// Capacity of a stream's send queue.
 const SEND_QUEUE_CAPACITY: usize = 64;
 
@@ -60,7 +63,7 @@ pub(crate) enum Repeat {
     /// The request must not be applied twice. It has an idempotency key, and is retried only if the server honours
     /// that.
     IfDeduplicated,
-    /// The call fails with [`Error::Unknown`].
+    /// The request is not sent again, and the call fails with [`Error::Unknown`].
     No,
 }
 
@@ -110,9 +113,9 @@ impl Client {
         R: Message + Default + 'static,
     {
         self.namespace.add_to(&mut message);
-        let idempotency_key: [u8; 16] = rand::random();
+        let random_bytes: [u8; 16] = rand::random();
         let idempotency_key = matches!(repeat, Repeat::IfDeduplicated | Repeat::YesWithKey)
-            .then(|| BinaryMetadataValue::from_bytes(&idempotency_key));
+            .then(|| BinaryMetadataValue::from_bytes(&random_bytes));
         let mut pause = FIRST_PAUSE;
         let mut has_renewed_token = false;
         loop {
@@ -206,8 +209,8 @@ impl Client {
         }
 
         // Only Conclave deduplicates, and only Conclave has the method `Admin/Info`.
-        // The first eight retries are quick. The pauses never run out, so only an answer or the deadline ends the loop.
-        let pauses = [FIRST_PAUSE; 8].into_iter().chain(std::iter::repeat(MAX_PAUSE));
+        // The pauses never run out, so only an answer or the deadline ends the loop.
+        let pauses = [FIRST_PAUSE; QUICK_INFO_RETRIES].into_iter().chain(std::iter::repeat(MAX_PAUSE));
         for pause in pauses {
             let Ok(link) = self.link(until).await else { return false };
             let info = unary::<_, InfoResponse>(
@@ -472,21 +475,21 @@ mod tests {
     async fn a_write_with_an_unknown_outcome_is_not_retried() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let endpoint = format!("http://{}", listener.local_addr().expect("an address"));
-        let times = Arc::new(AtomicUsize::new(0));
-        let request = Arc::clone(&times);
+        let writes_received = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&writes_received);
         // Receives a write and disconnects without responding.
         tokio::spawn(async move {
             while let Ok((mut client, _)) = listener.accept().await {
                 let mut received = BytesMut::new();
-                client.write_all(&EMPTY_SETTINGS).await.expect("an instance is available");
+                client.write_all(&EMPTY_SETTINGS).await.expect("the client is connected");
                 while !received.windows(5).any(|bytes| bytes == b"money") {
                     assert_ne!(
-                        client.read_buf(&mut received).await.expect("an instance is available"),
+                        client.read_buf(&mut received).await.expect("the client is connected"),
                         0,
                         "nothing was sent"
                     );
                 }
-                request.fetch_add(1, Relaxed);
+                counter.fetch_add(1, Relaxed);
             }
         });
         let client = Options::new([endpoint]).deadline(Duration::from_secs(1)).connect().await.expect("a connection");
@@ -494,6 +497,6 @@ mod tests {
         let pay = pb::TxnRequest { success: vec![txn::put("money", "10")], ..Default::default() };
         let response = client.txn(pay).await;
         assert!(matches!(response, Err(Error::Unknown(_))), "{response:?}");
-        assert_eq!(times.load(Relaxed), 1);
+        assert_eq!(writes_received.load(Relaxed), 1);
     }
 }

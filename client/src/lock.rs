@@ -110,8 +110,8 @@ impl Semaphore {
 impl Session {
     /// Waits for a mutex under the key that etcd's clients use, `NAME/SESSION`, for programs that depend on that format.
     ///
-    /// Call it once per session and name, and close the session afterwards: after an outage, only that is certain to
-    /// release the lock. Otherwise, prefer [`Session::mutex`].
+    /// Call it once per session and name, and close the session afterwards: after an outage, only closing it is certain
+    /// to release the lock. Otherwise, prefer [`Session::mutex`].
     ///
     /// # Errors
     /// Same as [`Mutex::lock`].
@@ -159,7 +159,7 @@ impl WaitQueue {
 
 /// Holds a lock until released or dropped.
 ///
-/// Dropping it releases the lock just as quickly. [`Guard::release`] also reports whether the lock was still held.
+/// Dropping it releases the lock as quickly as [`Guard::release`], but does not report whether it was still held.
 #[must_use = "dropping this releases the lock"]
 pub struct Guard {
     session: Session,

@@ -14,6 +14,10 @@ use crate::{
 
 /// Extra frames allowed per header block, beyond those needed for the maximum size (CVE-2024-27316).
 const SPARE_FRAMES: usize = 5;
+/// The priority fields are four bytes for a stream ID, and one for a weight.
+const PRIORITY_BYTES: usize = 5;
+/// A frame's length field has 24 bits.
+const FRAME_LENGTH_END: usize = 1 << 24;
 
 pub(crate) struct Receiver<F, R: ResponseFuture> {
     pub(crate) connection: Connection<F, R>,
@@ -26,7 +30,7 @@ pub(crate) struct Receiver<F, R: ResponseFuture> {
     decoder: Decoder,
 }
 
-/// Headers in several frames.
+/// A header block that spans a HEADERS frame, `first`, and CONTINUATION frames.
 struct Block {
     first: Head,
     bytes: Vec<u8>,
@@ -47,13 +51,13 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
 
     /// Processes input. Must not be called again after an error.
     pub(crate) fn receive(&mut self, mut bytes: &[u8]) -> Result<()> {
-        // The preface may arrive in pieces. Once it is complete, both of these are empty.
+        // The preface may arrive in pieces. Once it is complete, `expected` and `received` are empty.
         let preface_part = ..self.preface.len().min(bytes.len());
         let expected = self.preface.split_off(preface_part);
         let received = bytes.split_off(preface_part);
         require(expected == received, Code::Protocol, "invalid connection preface")?;
 
-        let initial_window = self.connection.out.initial_window;
+        let former_window = self.connection.out.initial_window;
         while !bytes.is_empty() {
             if self.partial.is_empty()
                 && let Some(whole) = bytes.split_off(..needed_bytes(bytes)?)
@@ -75,7 +79,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
 
         // A larger initial window applies to the open streams too. Updating them visits every stream, so it is done
         // once per read, and not for each SETTINGS frame.
-        if self.connection.out.initial_window > initial_window { self.connection.grow_stream_windows() } else { Ok(()) }
+        if self.connection.out.initial_window > former_window { self.connection.grow_stream_windows() } else { Ok(()) }
     }
 
     fn handle_frame(&mut self, whole: &[u8]) -> Result<()> {
@@ -141,9 +145,9 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
     fn handle_settings(&mut self, payload: &[u8]) -> Result<()> {
         let out = &mut self.connection.out;
         // A setting is a 16-bit identifier and a 32-bit value.
-        for &[a, b, value @ ..] in payload.as_chunks::<6>().0 {
+        for &[id_high, id_low, value @ ..] in payload.as_chunks::<6>().0 {
             let value = u32::from_be_bytes(value);
-            match u16::from_be_bytes([a, b]) {
+            match u16::from_be_bytes([id_high, id_low]) {
                 setting::HEADER_TABLE_SIZE => out.encoder.limit(value),
                 setting::ENABLE_PUSH => require(value <= 1, Code::Protocol, "invalid SETTINGS_ENABLE_PUSH")?,
                 setting::INITIAL_WINDOW_SIZE => {
@@ -152,7 +156,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
                 }
                 setting::MAX_FRAME_SIZE => {
                     require(
-                        (MAX_PAYLOAD..1 << 24).contains(&(value as usize)),
+                        (MAX_PAYLOAD..FRAME_LENGTH_END).contains(&(value as usize)),
                         Code::Protocol,
                         "invalid SETTINGS_MAX_FRAME_SIZE",
                     )?;
@@ -165,14 +169,14 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
     }
 }
 
-/// Returns the frame's total size, or the header size if the header is incomplete.
+/// Validates the header and returns the frame's total size. Returns the header size if the header is incomplete.
 fn needed_bytes(beginning: &[u8]) -> Result<usize> {
     Head::read(beginning).map_or(Ok(HEAD_BYTES), |head| head.check().map(|()| HEAD_BYTES + head.length))
 }
 
-/// Validates and skips the priority fields: four bytes for a stream ID, and one for a weight.
+/// Validates and skips the priority fields.
 fn skip_priority(head: Head, payload: &[u8]) -> Result<&[u8]> {
-    require(payload.len() >= 5, Code::FrameSize, "truncated priority fields")?;
+    require(payload.len() >= PRIORITY_BYTES, Code::FrameSize, "truncated priority fields")?;
     require(frame::read_u31(payload) != head.stream, Code::Protocol, "stream depends on itself")?;
-    Ok(&payload[5..])
+    Ok(&payload[PRIORITY_BYTES..])
 }

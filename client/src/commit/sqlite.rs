@@ -90,8 +90,9 @@ impl Participant for Sqlite {
                 _ => return Ok(()),
             }
 
-            // Try the statements and roll them back.
             guard_tables(db)?;
+
+            // Try the statements and roll them back.
             db.execute_batch("SAVEPOINT trial")?;
             execute(db, &work)?;
             // Deferred constraints would otherwise be checked only at commit.
@@ -113,7 +114,7 @@ impl Participant for Sqlite {
             // The stage stays as it is if the protocol forbids the step to `goal`, such as from aborted to committed.
             let after = before.towards(goal);
             if after != before {
-                // The stage comes first, because the triggers reject these statements too until it is final.
+                // Record the stage first: until it is final, the triggers also reject the statements in `work`.
                 record_stage(db, &id, after, &work)?;
                 if after == Stage::Committed {
                     execute(db, &work)?;
@@ -137,6 +138,7 @@ fn stage(db: &Connection, id: &str) -> SqlResult<(Stage, String)> {
     Ok((serde_json::from_value(Value::String(stage))?, work))
 }
 
+/// Writes a transaction's row. A final stage (`?4`) clears `work` and sets `ended`.
 fn record_stage(db: &Connection, id: &str, stage: Stage, work: &str) -> SqlResult<()> {
     let sql = "REPLACE INTO conclave_transactions_v1 VALUES (?1, ?2, iif(?4, NULL, ?3), iif(?4, unixepoch(), NULL))";
     Ok(db.execute(sql, (id, json!(stage).as_str(), work, stage.is_final())).map(drop)?)

@@ -39,6 +39,7 @@ pub(super) struct Chosen<T> {
     text: bytes::Bytes,
     /// The current value is the staged one.
     is_staged: bool,
+    /// The first problem that the latest choice found in the stored keys.
     pub(super) rejection: Option<Error>,
     /// The rollout percentage, if a value is staged.
     pub(super) staged: Option<u8>,
@@ -56,6 +57,11 @@ impl<T> Chosen<T> {
             staged: None,
             ended: None,
         }
+    }
+
+    /// Whether no stored value has been accepted yet.
+    fn is_default(&self) -> bool {
+        self.current.revision == 0
     }
 
     /// Replaces the state, and returns whether the value differs. Rewriting the same value is not a change.
@@ -114,31 +120,33 @@ impl<T: DeserializeOwned> Reader<T> {
         let rollout_percent = next.map(|_| self.percent(listing, &mut rejection));
 
         let is_in_rollout = f64::from(rollout_percent.unwrap_or(0)) / 100.0 > self.rollout_position;
-        // Only the default has revision 0.
-        let needs_fallback = former.is_staged || former.current.revision == 0;
+        let needs_fallback = former.is_staged || former.is_default();
         let staged_value = if is_in_rollout { next } else { None };
         let fallback = if needs_fallback { last } else { None };
 
         // In order of preference, each with whether it is the staged value. Only the first rejection is reported.
         let candidates = [(staged_value, true), (value, false), (fallback, false)];
 
-        let first_valid = candidates.into_iter().find_map(|(kv, is_staged)| {
-            let kv = kv?;
+        let mut first_valid = None;
+        for (kv, is_staged) in candidates {
+            let Some(kv) = kv else { continue };
             match self.version_of(kv, former) {
-                Ok(version) => Some((version, kv.value.clone(), is_staged)),
+                Ok(version) => {
+                    first_valid = Some((version, kv.value.clone(), is_staged));
+                    break;
+                }
                 Err(error) => {
                     rejection.get_or_insert(error);
-                    None
                 }
             }
-        });
+        }
         let (mut current, text, is_staged) =
             first_valid.unwrap_or_else(|| (former.current.clone(), former.text.clone(), former.is_staged));
         // `seen` is the newest write that this choice has considered, even if its value was rejected.
         current.seen = last_write_revision(listing);
 
         // A missing `value` is normal for a configuration that was never written. Otherwise it is reported.
-        let had_value = last.is_some() || former.current.revision > 0;
+        let had_value = last.is_some() || !former.is_default();
         if value.is_none() && had_value {
             let deleted = Error::Rejected { revision: listing.revision, why: "it was deleted".to_owned() };
             rejection.get_or_insert(deleted);
@@ -171,10 +179,8 @@ impl<T: DeserializeOwned> Reader<T> {
 
     /// Parses a value unless it equals the current one.
     fn version_of(&self, kv: &KeyValue, former: &Chosen<T>) -> Result<Version<T>, Error> {
-        let mut version = former.current.clone();
-        if former.current.revision == 0 || former.text != kv.value {
-            version = self.read(kv)?;
-        }
+        let is_unchanged = !former.is_default() && former.text == kv.value;
+        let mut version = if is_unchanged { former.current.clone() } else { self.read(kv)? };
         version.revision = kv.mod_revision;
         Ok(version)
     }

@@ -22,6 +22,12 @@ const MIN_FIRST_WAIT: Duration = Duration::from_secs(3);
 /// The lease only identifies the registration, and must not expire.
 const LEASE_TTL: Duration = Duration::from_secs(50 * 365 * 24 * 3_600);
 
+/// The time between probes and their timeout are both `withdraw_after` divided by this, within the limits below.
+const PROBES_PER_WITHDRAWAL: u64 = 4;
+const MIN_PROBE_MS: u64 = 500;
+const MAX_PROBE_INTERVAL_MS: u64 = 10_000;
+const MAX_PROBE_TIMEOUT_MS: u64 = 5_000;
+
 /// A health probe. Members connect only to targets allowed by `--health-checks-targets`.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -85,10 +91,11 @@ impl Client {
         remove_after: Option<Duration>,
     ) -> Result<i64, Error> {
         record.validate_and_warn(service)?;
+        let probe_ms = millis(withdraw_after) / PROBES_PER_WITHDRAWAL;
         let definition = encode(&Definition {
             check,
-            every_ms: (millis(withdraw_after) / 4).clamp(500, 10_000),
-            timeout_ms: (millis(withdraw_after) / 4).clamp(500, 5_000),
+            every_ms: probe_ms.clamp(MIN_PROBE_MS, MAX_PROBE_INTERVAL_MS),
+            timeout_ms: probe_ms.clamp(MIN_PROBE_MS, MAX_PROBE_TIMEOUT_MS),
             record: serde_json::from_slice(&record.encode()).expect("a record is JSON"),
             withdraw_after_ms: millis(withdraw_after),
             remove_after_ms: remove_after.map(millis),
@@ -96,8 +103,8 @@ impl Client {
 
         // Members read definitions from one cluster-wide prefix.
         let client = self.without_namespace();
-        let key = self.namespace.name(&format!("{service}/{}", record.address));
-        let check_key = format!("{CHECKS_PREFIX}{key}");
+        let record_key = self.namespace.name(&format!("{service}/{}", record.address));
+        let check_key = format!("{CHECKS_PREFIX}{record_key}");
         let former = client.get(check_key.clone()).await?;
         let reused = former.as_ref().and_then(registration_lease);
         let lease = match reused {
@@ -106,13 +113,13 @@ impl Client {
         };
 
         // Define the check, and wait for the leader to publish the record.
-        let registered = async {
+        let define_and_wait = async {
             let define = Put::new(check_key.clone(), definition).lease(lease);
             let defined_revision = client.transaction().then(define).commit().await?.revision;
             let started = Instant::now();
             while started.elapsed() < withdraw_after.max(MIN_FIRST_WAIT) {
                 sleep(POLL_INTERVAL).await;
-                let published = client.get(key.clone()).await?;
+                let published = client.get(record_key.clone()).await?;
                 if published.is_some_and(|kv| kv.lease == lease && kv.mod_revision > defined_revision) {
                     return Ok(lease);
                 }
@@ -130,7 +137,7 @@ impl Client {
             }
             Err(Error::SessionLost)
         };
-        let registered = registered.await;
+        let registered = define_and_wait.await;
         if registered.is_err() && reused.is_none() {
             self.revoke_lease(lease).await?;
         }
@@ -151,12 +158,12 @@ impl Client {
     /// [`Error::NoSuch`] if the instance has no health check; the errors of any call.
     pub async fn deregister(&self, service: &str, address: &str) -> Result<(), Error> {
         let client = self.without_namespace();
-        let key = self.namespace.name(&format!("{service}/{address}"));
-        let definition = client.get(format!("{CHECKS_PREFIX}{key}")).await?;
+        let record_key = self.namespace.name(&format!("{service}/{address}"));
+        let definition = client.get(format!("{CHECKS_PREFIX}{record_key}")).await?;
         let definition =
             definition.ok_or_else(|| Error::NoSuch(format!("checked instance {address:?} of service {service:?}")))?;
 
-        client.transaction().then(Delete::key(definition.key.clone())).then(Delete::key(key)).commit().await?;
+        client.transaction().then(Delete::key(definition.key.clone())).then(Delete::key(record_key)).commit().await?;
         match registration_lease(&definition) {
             Some(lease) => self.revoke_lease(lease).await,
             None => Ok(()),

@@ -65,7 +65,8 @@ impl KeyPrefix {
         Keys::between(self.key(first), self.key(end))
     }
 
-    /// Returns the part of the key after `NAME/SECTION/`.
+    /// Returns the part of the key after `NAME/` and one more segment: `a/b` for `NAME/dead/a/b`. It is empty for a
+    /// key of another form.
     pub(crate) fn suffix<'a>(&self, kv: &'a KeyValue) -> &'a str {
         let below = kv.key.get(self.name.len() + 1..).and_then(|below| str::from_utf8(below).ok());
         below.and_then(|below| below.split_once('/')).map_or("", |(_, rest)| rest)
@@ -102,19 +103,19 @@ impl KeyPrefix {
         Ok(response.succeeded.then(|| response.header.unwrap_or_default().revision))
     }
 
-    /// Replaces a value read by [`KeyPrefix::get`], unless it has changed.
+    /// Replaces a value read by [`KeyPrefix::get`], unless it has changed. Returns whether it was replaced.
     pub(crate) async fn swap(&self, rest: &str, mod_revision: i64, value: Bytes) -> Result<bool, Error> {
         let key = self.key(rest);
         Ok(self.write(vec![txn::written_at(key.clone(), mod_revision)], vec![txn::put(key, value)]).await?.is_some())
     }
 
-    /// Returns whether each [`txn::when`] succeeded, and the revision.
+    /// Runs several [`txn::when`] operations in one transaction. Returns whether each succeeded, and the revision.
     pub(crate) async fn write_each(&self, success: Vec<RequestOp>) -> Result<(Vec<bool>, i64), Error> {
         let response = self.store.write(TxnRequest { success, ..Default::default() }).await?;
         let succeeded = response
             .responses
             .iter()
-            .map(|op| matches!(&op.response, Some(Response::ResponseTxn(one)) if one.succeeded));
+            .map(|op| matches!(&op.response, Some(Response::ResponseTxn(nested)) if nested.succeeded));
         Ok((succeeded.collect(), response.header.unwrap_or_default().revision))
     }
 
@@ -188,16 +189,19 @@ impl KeyPrefix {
 pub(crate) struct Attempts(u32);
 
 impl Attempts {
-    /// About six seconds in total.
+    /// The conflict at which to give up. The pauses before it take about six seconds in total.
     const MAX: u32 = 100;
+    /// The limit of a pause stops doubling at 2^7 = 128 ms.
+    const MAX_DOUBLINGS: u32 = 7;
 
-    /// Backs off for a random time, up to twice as long each time and 128 ms at most.
+    /// Counts a conflict, and pauses for a random time below a limit that doubles with each conflict.
     pub(crate) async fn back_off(&mut self, store: &dyn Store) -> Result<(), Error> {
         self.0 += 1;
         if self.0 == Self::MAX {
             return Err(Error::Contended);
         }
-        store.pause(store.random() % (1 << self.0.min(7))).await;
+        let limit_ms = 1 << self.0.min(Self::MAX_DOUBLINGS);
+        store.pause(store.random() % limit_ms).await;
         Ok(())
     }
 }

@@ -114,7 +114,9 @@ impl<'a> Node<'a> {
         let fields = record.and_then(|record| record.consul.as_deref());
         let host = instance.node_host();
         let tagged: BTreeMap<_, _> = match fields {
-            Some(fields) => fields.tagged_addresses.iter().map(|one| (&*one.tag, one.address.to_string())).collect(),
+            Some(fields) => {
+                fields.tagged_addresses.iter().map(|entry| (&*entry.tag, entry.address.to_string())).collect()
+            }
             None => ["lan", "wan"].iter().chain(address_tags(host.ip())).map(|tag| (*tag, host.to_string())).collect(),
         };
 
@@ -146,7 +148,9 @@ fn tagged_endpoints(instance: &Instance) -> BTreeMap<&str, Endpoint> {
     let agent_tags = if fields.tags_own_address { address_tags(instance.host.ip()) } else { &[] };
     let added = agent_tags.iter().map(|tag| (*tag, Endpoint { address: address(instance), port: instance.port }));
     let given = fields.tagged_addresses.iter();
-    added.chain(given.map(|one| (&*one.tag, Endpoint { address: one.address.to_string(), port: one.port }))).collect()
+    added
+        .chain(given.map(|entry| (&*entry.tag, Endpoint { address: entry.address.to_string(), port: entry.port })))
+        .collect()
 }
 
 /// Empty proxy settings, which Consul sends even for a service that is not part of its service mesh.
@@ -314,15 +318,11 @@ impl<'a> Check<'a> {
     pub(crate) fn all_or_placeholder(instance: &'a Instance) -> impl Iterator<Item = Self> + Clone {
         // `MEMBERS_SERVICE` is the built-in service `consul`, which lists the cluster's members.
         let needs_placeholder = instance.checks.is_empty() && *instance.service != *MEMBERS_SERVICE;
-        let unchecked = needs_placeholder.then_some(instance).into_iter();
-        Self::all(instance).chain(unchecked.map(|instance| {
-            Self::new(
-                instance,
-                format!("_registered:{}", instance.id).into(),
-                "Instance is registered",
-                Health::Passing,
-            )
-        }))
+        let placeholder = needs_placeholder.then_some(instance).into_iter().map(|instance| {
+            let id = format!("_registered:{}", instance.id);
+            Self::new(instance, id.into(), "Instance is registered", Health::Passing)
+        });
+        Self::all(instance).chain(placeholder)
     }
 }
 

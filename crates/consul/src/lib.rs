@@ -214,11 +214,11 @@ impl Consul {
         let mut charge = self.access.reserve_body(announced.min(MAX_BODY_BYTES as u64) as usize, backlog).await?;
 
         let deadline = tokio::time::Instant::now() + BODY_TIMEOUT;
-        let late =
+        let timed_out =
             |_| Error::new(StatusCode::REQUEST_TIMEOUT, format!("the request body took more than {BODY_TIMEOUT:?}"));
         let mut bytes = Vec::new();
         let mut length = 0;
-        while let Some(frame) = tokio::time::timeout_at(deadline, body.frame()).await.map_err(late)? {
+        while let Some(frame) = tokio::time::timeout_at(deadline, body.frame()).await.map_err(timed_out)? {
             let frame = frame.map_err(|_| Error::invalid("the request body is incomplete"))?;
             let data = frame.into_data().unwrap_or_default();
             length += data.len();
@@ -238,7 +238,8 @@ impl Consul {
     }
 }
 
-/// Frees the headers of a query that may block. They and the URI refer to the connection's whole read buffer.
+/// Frees the headers of a query that may block. Also copies its URI, because both would keep the connection's whole
+/// read buffer allocated.
 fn release_head(parts: &mut Parts) {
     parts.headers = http::HeaderMap::new();
     parts.extensions = http::Extensions::new();
@@ -259,13 +260,13 @@ fn code_of(status: StatusCode) -> Code {
     }
 }
 
-/// Consul's own ways to send a token take precedence. Some clients send an empty token instead of none.
+/// `?token=` and then `X-Consul-Token` take precedence over other tokens. An empty one is ignored, because some clients
+/// send that instead of none.
 fn credentials(parts: &Parts, params: &Params) -> Credentials {
     let mut credentials = Credentials::from_request(parts);
     let header = parts.headers.get("x-consul-token").map(|token| String::from_utf8_lossy(token.as_bytes()));
-    if let Some(token) =
-        [params.token.as_str(), header.as_deref().unwrap_or_default()].into_iter().find(|token| !token.is_empty())
-    {
+    let by_precedence = [params.token.as_str(), header.as_deref().unwrap_or_default()];
+    if let Some(token) = by_precedence.into_iter().find(|token| !token.is_empty()) {
         credentials.token = Some(token.to_owned());
     }
     credentials

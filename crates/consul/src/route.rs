@@ -1,4 +1,4 @@
-//! The table of routes.
+//! Maps the method and path of a request to a route of Consul's HTTP API, or to an error that says why there is none.
 
 use conclave_api::OperationKind;
 use conclave_registry::Health;
@@ -27,6 +27,7 @@ pub(crate) enum Route {
 }
 
 impl Route {
+    /// What the rest of the path stands for, for the error that reports it missing.
     fn argument_name(self) -> &'static str {
         match self {
             Self::Service(_) | Self::Agent(AgentRoute::HealthByName) => "service name",
@@ -104,7 +105,7 @@ pub(crate) const ROUTES: &[(&str, Route)] = &[
     ("agent/health/service/name/", Route::Agent(AgentRoute::HealthByName)),
 ];
 
-/// The prefixes of the paths that are not implemented, and why.
+/// The prefixes of the paths that are not implemented, and why. The first match applies, and the last matches all.
 const OUT_OF_SCOPE: &[(&[&str], &str)] = &[
     (
         &[

@@ -6,7 +6,7 @@
 //! the earliest time at which that can happen. The watchdog, a separate process that is the program's parent, is told
 //! that time too, and kills the program if this process is paused.
 //!
-//! `words` is always the program's command line, and `prepare` sets its environment and input.
+//! The parameter `prepare` sets the program's environment and input.
 
 use std::{
     env,
@@ -42,10 +42,12 @@ const SIGKILL_TTL_DIVISOR: u32 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time from the program's exit until its remaining processes are reported.
 const WARNING_DELAY: Duration = Duration::from_secs(1);
+/// The exit code if a signal ended the program. etcdctl exits with -1, which the shell sees as 255.
+const SIGNALLED_EXIT_CODE: i32 = 255;
 
 /// Fails if the program is missing or not executable, so that a worker finds out before it uses up a job or a run.
-pub(super) fn check_executable(words: &[OsString]) -> Result<(), Failure> {
-    let program = &words[0];
+pub(super) fn check_executable(argv: &[OsString]) -> Result<(), Failure> {
+    let program = &argv[0];
     let candidates: Vec<PathBuf> = if program.as_encoded_bytes().contains(&b'/') {
         vec![PathBuf::from(program)]
     } else {
@@ -62,19 +64,19 @@ pub(super) fn check_executable(words: &[OsString]) -> Result<(), Failure> {
             Err(other) => reason = other,
         }
     }
-    Err(cannot_run(words, &io::Error::from(reason)))
+    Err(cannot_run(argv, &io::Error::from(reason)))
 }
 
-/// Runs a program until all its processes have exited. Signals are forwarded, and followed by SIGKILL after `kill_after`.
-/// It starts once the previous program for the same `resource` has ended.
+/// Waits until the previous program for `resource` has ended, and then runs this one until all its processes have
+/// exited. Signals are forwarded, and followed by SIGKILL after `kill_after`.
 ///
 /// # Errors
-/// With [`code::UNPROTECTED`] if it was stopped because `holding` was lost or about to be.
+/// With [`code::UNPROTECTED`] if the program was stopped or not started because `holding` was lost or about to be.
 pub(super) async fn supervise(
     holder: &mut Holder,
     resource: &[u8],
     holding: &Holding<'_>,
-    words: &[OsString],
+    argv: &[OsString],
     kill_after: Duration,
     prepare: impl FnOnce(&mut Command),
 ) -> Result<ExitStatus, Failure> {
@@ -86,12 +88,12 @@ pub(super) async fn supervise(
     tokio::select! {
         biased;
         signal = holder.stop.next() => return Ok(ExitStatus::from_raw(signal.as_raw())),
-        () = holder.current.at_risk(holding, SIGTERM_TTL_DIVISOR) => return Err(unprotected(words, "not started")),
+        () = holder.current.at_risk(holding, SIGTERM_TTL_DIVISOR) => return Err(unprotected(argv, "not started")),
         () = marker.acquire() => {}
     }
 
     let ended = tokio::select! {
-        ended = run(holder, holding, words, kill_after, prepare) => ended,
+        ended = run(holder, holding, argv, kill_after, prepare) => ended,
         never = marker.keep() => match never {},
     };
     marker.release().await;
@@ -106,25 +108,26 @@ pub(super) async fn supervise(
 async fn run(
     holder: &mut Holder,
     holding: &Holding<'_>,
-    words: &[OsString],
+    argv: &[OsString],
     kill_after: Duration,
     prepare: impl FnOnce(&mut Command),
 ) -> Result<ExitStatus, Failure> {
-    let name = quote(words[0].as_encoded_bytes());
-    let to_failure = |error: io::Error| cannot_run(words, &error);
+    let name = quote(argv[0].as_encoded_bytes());
+    let to_failure = |error: io::Error| cannot_run(argv, &error);
     let session = &holder.current;
     let deadline = || session.at_risk_from(holding, SIGKILL_TTL_DIVISOR);
     let mut keyboard = Keyboard::new().map_err(to_failure)?;
-    let mut tree = Tree::spawn(words, Some(deadline()), prepare).map_err(to_failure)?;
+    let mut tree = Tree::spawn(argv, Some(deadline()), prepare).map_err(to_failure)?;
 
     let mut at_risk = pin!(session.at_risk(holding, SIGTERM_TTL_DIVISOR));
     let mut signalled_at = None::<Instant>;
+    // When the program was first seen to have exited while its descendants still ran.
     let mut background_since = None::<Instant>;
     let mut has_warned = false;
     // A signal that cut the work short, but that the program's own exit status may not show.
     let mut interrupted_by = None::<Signal>;
     let ended = loop {
-        // Wake up in time to postpone the deadline again, however short the TTL or the visibility timeout is.
+        // Wake up in time to postpone the watchdog's deadline again, however short the TTL or a job's claim is.
         let kill_at = deadline();
         tree.postpone_deadline(kill_at);
         let pause = POLL_INTERVAL.min(kill_at.saturating_duration_since(Instant::now()) / 2);
@@ -142,7 +145,7 @@ async fn run(
                 signalled_at.get_or_insert_with(Instant::now);
             }
             ended = tree.wait() => break ended,
-            () = &mut at_risk => return Err(stop_before_expiry(&mut tree, session, holding, words).await),
+            () = &mut at_risk => return Err(stop_before_expiry(&mut tree, session, holding, argv).await),
             () = sleep(pause) => {}
         }
 
@@ -163,7 +166,7 @@ async fn run(
     };
 
     if tree.has_timed_out() {
-        return Err(unprotected(words, "killed"));
+        return Err(unprotected(argv, "killed"));
     }
     let status = ended.map_err(to_failure)?;
     match interrupted_by {
@@ -177,7 +180,7 @@ async fn stop_before_expiry(
     tree: &mut Tree,
     session: &OpenSession,
     holding: &Holding<'_>,
-    words: &[OsString],
+    argv: &[OsString],
 ) -> Failure {
     tree.postpone_deadline(session.at_risk_from(holding, SIGKILL_TTL_DIVISOR));
     tree.signal(Signal::TERM);
@@ -188,18 +191,18 @@ async fn stop_before_expiry(
         () = sleep(session.ttl / SIGTERM_TTL_DIVISOR) => false,
     };
     match tree.kill().await {
-        Ok(_) if has_ended && !tree.has_timed_out() => unprotected(words, "stopped"),
-        Ok(_) => unprotected(words, "killed"),
-        Err(error) => cannot_run(words, &error),
+        Ok(_) if has_ended && !tree.has_timed_out() => unprotected(argv, "stopped"),
+        Ok(_) => unprotected(argv, "killed"),
+        Err(error) => cannot_run(argv, &error),
     }
 }
 
-fn cannot_run(words: &[OsString], error: &io::Error) -> Failure {
-    Failure::new(code::ERROR, format!("cannot run {}: {error}", quote(words[0].as_encoded_bytes())))
+fn cannot_run(argv: &[OsString], error: &io::Error) -> Failure {
+    Failure::new(code::ERROR, format!("cannot run {}: {error}", quote(argv[0].as_encoded_bytes())))
 }
 
-fn unprotected(words: &[OsString], outcome: &str) -> Failure {
-    let name = quote(words[0].as_encoded_bytes());
+fn unprotected(argv: &[OsString], outcome: &str) -> Failure {
+    let name = quote(argv[0].as_encoded_bytes());
     let text = format!("session expired: {name} was {outcome}, because the lock could not be kept");
     Failure::new(code::UNPROTECTED, text).retryable(true).hint(
         "Its key was deleted, its lease was revoked, or the cluster was unreachable for too long. Check `conclavectl status`; \
@@ -212,7 +215,8 @@ pub(super) fn check_status(status: ExitStatus) -> Result<(), Failure> {
     match (status.code(), status.signal()) {
         (Some(0), _) => Ok(()),
         (Some(code), _) => Err(Failure::new(code, format!("exit status {code}"))),
-        // etcdctl exits with -1 here.
-        (None, signal) => Err(Failure::new(255, format!("ended by signal {}", signal.unwrap_or_default()))),
+        (None, signal) => {
+            Err(Failure::new(SIGNALLED_EXIT_CODE, format!("ended by signal {}", signal.unwrap_or_default())))
+        }
     }
 }

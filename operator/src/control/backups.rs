@@ -178,8 +178,8 @@ impl Backups {
         attempt: i32,
     ) -> Result<(), ReconcileError> {
         let namespace = backup.namespace().unwrap_or_default();
-        let backups: Api<ConclaveBackup> = Api::namespaced(self.client.clone(), &namespace);
-        if backups.get(&backup.name_any()).await?.resource_version() != backup.resource_version() {
+        let backup_api: Api<ConclaveBackup> = Api::namespaced(self.client.clone(), &namespace);
+        if backup_api.get(&backup.name_any()).await?.resource_version() != backup.resource_version() {
             return Err(ReconcileError::Stale);
         }
 
@@ -189,13 +189,14 @@ impl Backups {
             .platform
             .create_pod(&self.client, cluster, pod.clone(), default_resources, &PostParams::default())
             .await;
-        // If a Pod of this name exists, the error is stale if that Pod is this backup's, and otherwise a name conflict.
+        // A Pod of this name may already exist. If it belongs to this backup, the cache was merely stale. Any other Pod
+        // is a name conflict.
         let Err(error) = check_name_conflict(&self.client, &pod, BACKUP, created).await else { return Ok(()) };
 
         // Show causes such as a quota, a missing permission or a missing service account in the status.
         let old = backup.status.clone().unwrap_or_default();
         let status = BackupStatus { message: error.to_string(), ..old.clone() };
-        // A rejected Pod counts as no attempt, so `after_pod_rejection` fails the backup after a time limit instead.
+        // A rejected Pod uses up no attempt, so `after_pod_rejection` fails the backup after a time limit instead.
         let status = if error.is_rejection() { after_pod_rejection(backup, status, now_s()) } else { status };
         let status = report::backup(backup, status, &Time(Timestamp::now()));
         if !error.is_stale() && status != old {

@@ -1,7 +1,8 @@
 //! Recovers from permanent quorum loss by creating a new cluster from the survivor that a user names.
 //!
 //! The other members are stopped first, or they could regain a quorum and cause a split brain. Their disks are labelled
-//! as retained before the new cluster is recorded, because they would then count as leftovers and could be deleted.
+//! as retained before the new cluster is recorded, because from then on an unlabelled disk counts as a leftover and
+//! could be deleted.
 //!
 //! The steps are:
 //!
@@ -130,8 +131,8 @@ fn stop_others(observed: &Observed, survivor: Serial) -> Option<Plan> {
     let reason = |serial: Serial| format!("stopping {serial} so that the old cluster cannot return");
     others().find_map(|serial| observed.delete_pod(serial, reason(serial))).or_else(|| {
         let remaining = others().next()?;
-        let unless = "if its node never comes back, delete the node or mark it as out of service";
-        Some(Plan::wait(format!("the Pod of {remaining} to terminate; {unless}")))
+        let advice = "if its node never comes back, delete the node or mark it as out of service";
+        Some(Plan::wait(format!("the Pod of {remaining} to terminate; {advice}")))
     })
 }
 

@@ -7,6 +7,8 @@
 //! | archive | snapshot | A copy of the whole state |
 //! | aside | extension | Data that Conclave adds to a Raft message |
 //! | ticket | token | Matches a lease query with its response |
+//! | ask, answer | query or request, response | A message and its reply |
+//! | question | nonce | Matches a recovery request with its response |
 //! | life | boot | How many times the proposer has opened its Raft log |
 //! | stretch | digest range | A range of log entries whose results members compare |
 

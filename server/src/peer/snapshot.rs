@@ -29,6 +29,9 @@ use super::{
     wire::{self, Reader, WireError},
 };
 
+/// The number of a pong that answers no ping. Pings are numbered from 1.
+const NO_PING: u64 = 0;
+
 /// Connects the snapshot pipes that `node` opens, each in a task of its own.
 pub(super) async fn connect_all(context: Rc<PeerContext>, mut opened: mpsc::Receiver<ReceiverEnd>) {
     while let Some(pipe) = opened.recv().await {
@@ -170,8 +173,8 @@ pub(super) async fn receive(
                 if received > 0 {
                     last_received = Instant::now();
                     Stats::add(&outbox.traffic.received_bytes, received);
-                    // A ping may queue behind large chunks, so acknowledge any data. Number 0 matches no ping.
-                    wire::put_kind(&mut out, frame::Kind::Pong(pb::Pong { number: 0 }));
+                    // A ping may queue behind large chunks, so acknowledge any data.
+                    wire::put_kind(&mut out, frame::Kind::Pong(pb::Pong { number: NO_PING }));
                 } else if last_received.elapsed() > context.timing.receive_idle_timeout() {
                     return Err(WireError::TimedOut);
                 }

@@ -69,9 +69,9 @@ impl Requests {
 /// A protobuf tag and a 64-bit integer.
 const FIELD_BYTES: usize = 11;
 
-/// An encoded message: at most one field of its own, and a body that other messages may share.
+/// An encoded message: an optional field, followed by a body that other messages may share.
 ///
-/// The field is the ID of a watch, because all watchers of an event share its encoding.
+/// Only watch responses use the field. All watchers of an event share one body, and the field holds the watch ID.
 #[derive(Debug)]
 pub struct SmallMessage {
     field: [u8; FIELD_BYTES],
@@ -202,7 +202,8 @@ impl Outgoing {
         queue.parts.push_back(part);
     }
 
-    /// Waits until the transport asks for more. That polls the handler, so no waker is needed.
+    /// Waits until the transport has taken all queued parts. No waker is needed: when the transport asks for another
+    /// part, [`Running::poll`] polls the handler.
     pub(crate) async fn flush(&self) {
         poll_fn(|_| if self.queue.borrow().parts.is_empty() { Poll::Ready(()) } else { Poll::Pending }).await;
     }

@@ -104,7 +104,8 @@ impl Api {
         self.handle.published().load().is_auth_enabled
     }
 
-    /// Runs the checks that do not depend on the request, and stores the caller in `metadata` for proposals.
+    /// Waits until the member is ready for `method`. Then runs the checks that do not depend on the request, and stores
+    /// the caller in `metadata` for proposals.
     pub(crate) async fn authorize_method(&self, method: Method, metadata: &mut Metadata) -> Result<(), Status> {
         if !self.handle.readiness().is_open() {
             Box::pin(self.wait_until_ready(method)).await?;
@@ -120,6 +121,7 @@ impl Api {
     }
 
     /// Authorizes a request and returns the caller to propose it for, or `None` if authentication is disabled.
+    /// Also charges the request to the rate limits, and records it for load reports and the audit log.
     pub(crate) async fn permit(&self, metadata: &Metadata, request: &Request<'_>) -> Result<Option<Caller>, Error> {
         let caller = if self.is_auth_enabled() {
             // Boxed, to keep the future small when authentication is disabled.
@@ -193,7 +195,8 @@ impl Api {
         request: &Request<'_>,
     ) -> Result<Option<Caller>, Error> {
         // A nested call is part of a request that another front end, such as Consul's, has already charged. Reports of
-        // health checks (signs of life) and writes to leases are exempt, so that a throttled user keeps them.
+        // health checks (signs of life) and writes to leases are exempt, so that a throttled user's checks
+        // and leases do not expire.
         let is_exempt = metadata.is_nested || metadata.is_sign_of_life || matches!(request, Request::WriteLease(_));
         if !is_exempt && let Some((caller, ticket)) = caller.as_ref().zip(metadata.ticket.as_ref()) {
             // A unary call is charged only at its first authorization, and a stream at each.
@@ -218,9 +221,9 @@ impl Api {
         Ok(metadata)
     }
 
-    /// Checks that the caller that [`Api::permit_and_remember`] remembered may still keep `session` alive.
+    /// Checks that the caller stored by [`Api::permit_and_remember`] may still keep `session` alive.
     ///
-    /// Its token may have expired, but nothing else may have invalidated it, such as a new password.
+    /// An expired token is accepted. A token that is invalid for another reason, such as a new password, is not.
     pub(crate) async fn authorize_session(&self, metadata: &Metadata, session: LeaseId) -> Result<(), Error> {
         if metadata.certificate.as_ref().is_some_and(|certificate| certificate.is_revoked()) {
             return Err(Error::PermissionDenied);
@@ -322,14 +325,12 @@ impl Api {
     /// A caller identified at the start of the call is reused, because a waiting call may outlive its token.
     /// Permissions are still checked at the current auth revision.
     fn caller(&self, view: &ReadView, metadata: &Metadata) -> Result<Option<Caller>, Error> {
-        if view.is_auth_enabled
-            && let Some(known) = &metadata.caller
-        {
-            let auth_revision = auth::account(&view.view, &known.user).status.revision;
-            return Ok(Some(Caller { auth_revision, ..known.clone() }));
-        }
         if !view.is_auth_enabled {
             return without_auth(metadata);
+        }
+        if let Some(known) = &metadata.caller {
+            let auth_revision = auth::account(&view.view, &known.user).status.revision;
+            return Ok(Some(Caller { auth_revision, ..known.clone() }));
         }
         let Some(token) = &metadata.token else {
             // The certificate applies only without a token. It never makes up for an invalid one.

@@ -31,22 +31,32 @@ const SMALL_CHUNK_BYTES: usize = 10 << 10;
 
 /// Bytes for the header's four integers, one key's integers, `count` and `more`.
 const NUMBERS_BYTES: usize = 128;
+/// Space that each chunk keeps free for the header and the summary, which are written without a call of `grow`.
+const HEADER_AND_SUMMARY_BYTES: usize = 64;
 
-/// Bytes reserved for the tag and length of the field that wraps a streamed response. The length is known only at the end.
+/// Bytes reserved for the wrapper: its tag, and the longest varint of a 32-bit length.
 const WRAPPER_BYTES: usize = 1 + 5;
 
-// Tags: field number and wire type, from rpc.proto and kv.proto.
-const RESPONSE_HEADER: u8 = 1 << 3 | 2;
-const RESPONSE_KVS: u8 = 2 << 3 | 2;
-const RESPONSE_MORE: u8 = 3 << 3;
-const RESPONSE_COUNT: u8 = 4 << 3;
-const STREAM_RANGE_RESPONSE: u8 = 1 << 3 | 2;
-const KV_KEY: u8 = 1 << 3 | 2;
-const KV_CREATE: u8 = 2 << 3;
-const KV_MOD: u8 = 3 << 3;
-const KV_VERSION: u8 = 4 << 3;
-const KV_VALUE: u8 = 5 << 3 | 2;
-const KV_LEASE: u8 = 6 << 3;
+// Protobuf's wire types.
+const VARINT: u8 = 0;
+const DELIMITED: u8 = 2;
+
+const fn field_tag(field_number: u8, wire_type: u8) -> u8 {
+    field_number << 3 | wire_type
+}
+
+// The fields of rpc.proto and kv.proto. Each tag takes one byte.
+const RESPONSE_HEADER: u8 = field_tag(1, DELIMITED);
+const RESPONSE_KVS: u8 = field_tag(2, DELIMITED);
+const RESPONSE_MORE: u8 = field_tag(3, VARINT);
+const RESPONSE_COUNT: u8 = field_tag(4, VARINT);
+const STREAM_RANGE_RESPONSE: u8 = field_tag(1, DELIMITED);
+const KV_KEY: u8 = field_tag(1, DELIMITED);
+const KV_CREATE: u8 = field_tag(2, VARINT);
+const KV_MOD: u8 = field_tag(3, VARINT);
+const KV_VERSION: u8 = field_tag(4, VARINT);
+const KV_VALUE: u8 = field_tag(5, DELIMITED);
+const KV_LEASE: u8 = field_tag(6, VARINT);
 
 /// A RangeResponse built in chunks, which are never moved once full. Zero-valued fields are omitted, as in proto3.
 ///
@@ -55,7 +65,7 @@ pub(crate) struct RangeReply {
     /// The first chunk, once `buffer` holds a later one. It stays mutable, because the wrapper is written into it last.
     first: Option<BytesMut>,
     /// The chunks between `first` and `buffer`.
-    full: Vec<Bytes>,
+    middle: Vec<Bytes>,
     /// The length and the capacity of all chunks before `buffer`, including `first`.
     full_bytes: usize,
     full_capacity: usize,
@@ -66,8 +76,9 @@ pub(crate) struct RangeReply {
     max_bytes: usize,
     memory: Budget,
     charge: Option<Charge>,
-    /// The part of the charge that a sort holds.
+    /// The part of the charge that covers the memory in which the store sorts the keys.
     sort_bytes: usize,
+    /// Set when the budget refuses to grow the charge.
     exhausted: Option<Exhausted>,
 }
 
@@ -83,11 +94,11 @@ impl Sink for RangeReply {
 
         let mut numbers = Numbers::new();
         numbers.add_length(RESPONSE_KVS, length);
-        numbers.write_before(KV_KEY, version.key, &mut self.buffer);
+        numbers.write_with_bytes(KV_KEY, version.key, &mut self.buffer);
         numbers.add(KV_CREATE, version.create.0);
         numbers.add(KV_MOD, version.modified.0);
         numbers.add(KV_VERSION, version.version);
-        numbers.write_before(KV_VALUE, version.value, &mut self.buffer);
+        numbers.write_with_bytes(KV_VALUE, version.value, &mut self.buffer);
         numbers.add(KV_LEASE, version.lease.0);
         numbers.write(&mut self.buffer);
         ControlFlow::Continue(())
@@ -108,7 +119,7 @@ impl RangeReply {
         buffer.put_bytes(0, WRAPPER_BYTES);
         Self {
             first: None,
-            full: Vec::new(),
+            middle: Vec::new(),
             full_bytes: 0,
             full_capacity: 0,
             buffer,
@@ -134,9 +145,7 @@ impl RangeReply {
 
     /// Makes space for `bytes` contiguous bytes, in this chunk or a new one.
     fn grow(&mut self, bytes: usize) -> ControlFlow<()> {
-        // Also leave room for the header and the summary, which are written without a call of this function.
-        // Together they take less than half of `NUMBERS_BYTES`.
-        let needed = self.buffer.len() + bytes + NUMBERS_BYTES / 2;
+        let needed = self.buffer.len() + bytes + HEADER_AND_SUMMARY_BYTES;
         let capacity = self.buffer.capacity();
         if needed <= capacity {
             return ControlFlow::Continue(());
@@ -151,14 +160,14 @@ impl RangeReply {
         }
 
         let is_short = self.len() < CHUNK_BYTES / 2 && bytes + NUMBERS_BYTES <= SMALL_CHUNK_BYTES;
-        let next = if is_short { SMALL_CHUNK_BYTES } else { CHUNK_BYTES.max(bytes + NUMBERS_BYTES) };
-        self.charge_for(capacity + next)?;
-        let full = std::mem::replace(&mut self.buffer, chunk_pool::take(next));
+        let next_capacity = if is_short { SMALL_CHUNK_BYTES } else { CHUNK_BYTES.max(bytes + NUMBERS_BYTES) };
+        self.charge_for(capacity + next_capacity)?;
+        let full = std::mem::replace(&mut self.buffer, chunk_pool::take(next_capacity));
         self.full_bytes += full.len();
         self.full_capacity += capacity;
         match self.first {
             None => self.first = Some(full),
-            Some(_) => self.full.push(chunk_pool::freeze(full)),
+            Some(_) => self.middle.push(chunk_pool::freeze(full)),
         }
         ControlFlow::Continue(())
     }
@@ -197,13 +206,13 @@ impl RangeReply {
 
     /// Returns the response wrapped in a RangeStreamResponse.
     pub(crate) fn finish_streamed(mut self) -> Result<Encoded, Status> {
-        let inner = self.check_size()?;
+        let response_len = self.check_size()?;
         // The tag and the length go at the end of the reserved bytes, and the unused ones are skipped.
-        let wrapper = 1 + encoded_len_varint(inner as u64);
+        let wrapper = 1 + encoded_len_varint(response_len as u64);
         let first = self.first_chunk();
         first.advance(WRAPPER_BYTES - wrapper);
         first[0] = STREAM_RANGE_RESPONSE;
-        encode_varint(inner as u64, &mut &mut first[1..]);
+        encode_varint(response_len as u64, &mut &mut first[1..]);
         Ok(self.freeze())
     }
 
@@ -224,13 +233,14 @@ impl RangeReply {
         let chunks = match self.first {
             None => Encoded::from(self.buffer.freeze()),
             Some(first) => {
-                self.full.push(chunk_pool::freeze(self.buffer));
-                Encoded::new(first.freeze(), self.full)
+                self.middle.push(chunk_pool::freeze(self.buffer));
+                Encoded::new(first.freeze(), self.middle)
             }
         };
         chunks.with_charge(self.charge)
     }
 
+    /// Returns the message's length, unless it is too large to send.
     fn check_size(&self) -> Result<usize, Status> {
         codec::check_length(self.len()).map(|()| self.len())
     }
@@ -287,8 +297,8 @@ impl Numbers {
         self.len += 1 + encoded_len_varint(number);
     }
 
-    /// Writes the numbers so far and then a field of bytes, unless that is empty.
-    fn write_before(&mut self, tag: u8, bytes: &[u8], buffer: &mut BytesMut) {
+    /// Writes the numbers so far and then a field of bytes. If `bytes` is empty, writes nothing and keeps the numbers.
+    fn write_with_bytes(&mut self, tag: u8, bytes: &[u8], buffer: &mut BytesMut) {
         if !bytes.is_empty() {
             self.add_length(tag, bytes.len());
             self.write(buffer);

@@ -25,8 +25,8 @@ use crate::{
     policy::{authz::Consistency, budget::BuildError},
 };
 
-/// Keys in the first chunk (etcd's `initialStreamChunkLimit`). Every chunk also ends at a byte count.
-const FIRST_CHUNK: usize = 10;
+/// Keys in the first chunk (etcd's `initialStreamChunkLimit`). Later chunks are limited only in bytes.
+const FIRST_CHUNK_KEYS: usize = 10;
 
 pub(crate) async fn range_stream(
     api: &Api,
@@ -63,7 +63,7 @@ pub(crate) async fn range_stream(
     // Any other range is read one chunk at a time, as the client takes them. Only the last chunk has the header.
     // The guard keeps `view` alive for a limited time. After that, the cursor reads the same revision from newer views.
     let (mut cursor, _view_guard) = RangeCursor::new(&published, view, query);
-    let mut max_keys = FIRST_CHUNK;
+    let mut max_keys = FIRST_CHUNK_KEYS;
     loop {
         let backlog = out.backlog.clone();
         let chunk = api.build_on_reader_pool(max_bytes, move |memory| {
@@ -83,15 +83,16 @@ pub(crate) async fn range_stream(
             out.send_encoded(chunk).await;
             max_keys = usize::MAX;
         }
-        let Next::More(next) = next else { return Ok(()) };
-        cursor = *next;
+        let Next::More(advanced) = next else { return Ok(()) };
+        cursor = *advanced;
         out.flush().await;
     }
 }
 
-/// Builds all chunks at once, for a request with a sort target. Together they equal the response of Range.
+/// Builds all chunks at once, for a request that sorts or only counts. Together they equal the response of Range.
 ///
-/// etcd sorts each chunk by itself and continues after its last key, so beyond the first chunk it repeats keys.
+/// This deliberately differs from etcd, which sorts each chunk by itself and continues after that chunk's last key, and
+/// so repeats keys.
 struct Chunks {
     memory: Budget,
     max_bytes: usize,
@@ -111,6 +112,7 @@ impl Chunks {
         Self { memory: memory.clone(), max_bytes, full: Vec::new(), open, sort, exhausted: None }
     }
 
+    /// Continues the read for one slice. Returns the state to resume from, or the finished chunks.
     fn step(
         mut self,
         mut read: RangeRead,
@@ -128,7 +130,7 @@ impl Chunks {
             Progress::Paused => Ok(Slice::Paused { held_bytes, state: (self, read) }),
             // Memory ran out, for the sort or else for a chunk. The error says how much to wait for before the next attempt.
             Progress::Declined => {
-                // The chunks take about as much as the sort, or more if it has left out the values.
+                // The chunks take about as much memory as the sort, or more if the sort holds no values.
                 let requested = (2 * self.sort.bytes()).max(held_bytes + self.max_bytes);
                 let permanent = requested > self.memory.largest(Pool::Replies);
                 Err(self.exhausted.unwrap_or(Exhausted { requested, permanent, ..self.open.exhausted() }).into())

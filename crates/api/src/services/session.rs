@@ -1,7 +1,8 @@
 //! `conclave.v1.Session`: a stream of heartbeats keeps a client's session and its keys alive.
 //!
-//! A session is a lease. It outlives a silent client by its TTL, but a broken stream only by the shorter *grace period*, in which
-//! the client can resume it on a new stream. Each response has `safe_ms`: the time for which no other client can get its locks.
+//! A session is a lease. If the client falls silent, the session ends after its TTL. If the stream breaks, the session
+//! ends after the shorter *grace period*, unless the client resumes it on a new stream. Each response has `safe_ms`:
+//! the time for which no other client can get the session's locks.
 
 use std::{
     pin::Pin,
@@ -33,6 +34,10 @@ use crate::{
 /// How often a stream checks whether its lease was revoked. The check is one local read.
 const REVOCATION_CHECK: Duration = Duration::from_millis(500);
 
+/// The `beat` of a response that answers no heartbeat.
+const NO_BEAT: u64 = 0;
+
+/// Serves one stream: an `Open`, and then heartbeats until the session or the stream ends.
 pub(crate) async fn hold(
     api: &Rc<Api>,
     mut messages: Requests,
@@ -44,7 +49,7 @@ pub(crate) async fn hold(
         return Err(Error::SessionStream.into());
     };
     let mut session = HeldSession::open(api, metadata.clone(), open).await?;
-    out.send(codec::encode(&session.status(0))).await;
+    out.send(codec::encode(&session.status(NO_BEAT))).await;
 
     while !session.has_ended() {
         let status = tokio::select! {
@@ -95,7 +100,7 @@ pub(crate) struct HeldSession {
 }
 
 impl HeldSession {
-    /// Creates a session, or attaches the stream to an existing one, which may have ended.
+    /// Creates a session if `open.session` is 0. Otherwise attaches the stream to that session, which may have ended.
     pub(crate) async fn open(api: &Rc<Api>, metadata: Metadata, open: Open) -> Result<Self, Status> {
         let Open { session, stream, ttl_ms, grace_ms, delay_ms } = open;
         let terms = Terms::new(ttl_ms, grace_ms, delay_ms)
@@ -109,7 +114,7 @@ impl HeldSession {
         let access = if is_new { state::Request::AnyUser } else { state::Request::WriteLease(LeaseId(session)) };
         let metadata = api.permit_and_remember(metadata, &access).await?;
 
-        // A hold counts from when it was requested. Use `started`, which is no later than the requests below.
+        // A hold counts from when it was requested. Time 0 is `started`, which precedes the requests below.
         let requested_ms = 0;
         let (id, hold, phase) = if is_new {
             let id = lease::grant_for_session(api, metadata.caller.clone(), terms.lease_ttl_ms()).await?;
@@ -149,7 +154,7 @@ impl HeldSession {
         self.phase == Phase::Ended
     }
 
-    /// `beat` is the number of the heartbeat that this responds to, or 0 if there is none.
+    /// `beat` is the number of the heartbeat that this responds to, or [`NO_BEAT`].
     pub(crate) fn status(&self, beat: u64) -> HoldResponse {
         let ended = self.has_ended();
         let safe_ms = if ended { 0 } else { self.hold.safe_ms(self.now_ms()).cast_signed() };
@@ -217,7 +222,7 @@ impl HeldSession {
 
     fn end(&mut self) -> HoldResponse {
         self.phase = Phase::Ended;
-        self.status(0)
+        self.status(NO_BEAT)
     }
 
     fn now_ms(&self) -> u64 {

@@ -129,7 +129,7 @@ impl Server {
         loaded::at(self.listener, &self.config.current())
     }
 
-    /// Performs the handshake, and returns the client's identity if certificates are required. `from` is `None` for a
+    /// Performs the handshake, and returns the client's identity if it sent a certificate. `from` is `None` for a
     /// Unix socket.
     ///
     /// # Errors
@@ -216,7 +216,7 @@ pub(super) fn client_identity(flags: &TlsFlags) -> Result<Option<Pair>, TlsError
 #[derive(Default)]
 struct RejectionLog {
     /// The Unix time, in seconds, of the last logged rejection.
-    second: AtomicU64,
+    last_logged_s: AtomicU64,
     suppressed: AtomicU64,
 }
 
@@ -230,7 +230,7 @@ impl RejectionLog {
         }
 
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-        let last_logged = self.second.swap(now, Relaxed);
+        let last_logged = self.last_logged_s.swap(now, Relaxed);
         if last_logged == now {
             self.suppressed.fetch_add(1, Relaxed);
             return;

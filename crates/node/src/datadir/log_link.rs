@@ -1,7 +1,7 @@
 //! Ties a data directory to a Raft log that lies outside it, under `--wal-dir`.
 //!
-//! `DATA/log` is then an absolute link, so that the log is found without the flag. A copy of the data directory has the
-//! same link, and would write into the original's log. Two things prevent that:
+//! The data directory's entry `log` is then an absolute link, so that the log is found without the flag. A copy of the
+//! data directory has the same link, and would write into the original's log. Two things prevent that:
 //!
 //! - The log directory is locked for as long as the data directory is.
 //! - The log directory links back to its *owner*, the data directory that last started with it. Another data directory
@@ -54,7 +54,7 @@ impl Drop for LogLock {
 }
 
 impl LockedDir {
-    /// Locks the log if it is outside this directory. Fails if it has another owner.
+    /// Locks the log if it is outside this directory. Fails if another data directory owns the log.
     pub(super) fn lock_log(&mut self) -> Result<(), DataDirError> {
         let link = self.path.join(LOG);
         if self.log_lock.is_none() && link.is_symlink() && link.is_dir() {
@@ -63,7 +63,7 @@ impl LockedDir {
         Ok(())
     }
 
-    /// Locks the log directory `log`. Fails if it has another owner.
+    /// Locks the log directory `log`. Fails if another data directory owns the log.
     pub(super) fn lock_own_log(&self, log: &Path) -> Result<LogLock, DataDirError> {
         match self.other_owner(log) {
             Some(owner) => Err(DataDirError::LogShared { log: resolve(log), owner }),
@@ -121,19 +121,24 @@ impl DataDir {
         let Some(wal_dir) = self.dir.log_at.clone() else { return Ok(()) };
         let current = self.log_dir();
         let is_in_data_dir = current.is_dir() && !current.is_symlink();
+
+        // The flag names the log that is already in use.
         if is_same_dir(&wal_dir, &current) {
             return if is_in_data_dir { Ok(()) } else { self.dir.adopt_log(&current) };
         }
 
-        if !is_in_data_dir && self.is_own_log(&wal_dir) {
-            // Either log may be an outdated copy, with which the member would forget votes and entries.
+        // The linked log was moved or copied to the directory that the flag names.
+        if !is_in_data_dir && self.holds_log_of_this_member(&wal_dir) {
+            // If the linked log is still usable too, either could be outdated. Choosing that one would make the member
+            // forget votes and entries.
             if self.dir.other_owner(&current).is_none() && holds_a_log(&current) {
                 return Err(DataDirError::TwoLogs { linked: resolve(&current), link: current, found: wal_dir });
             }
             return self.dir.adopt_log(&wal_dir);
         }
 
-        // Start-up does not move the log. The member may have ignored the flag for years, and its path may not be durable.
+        // Otherwise the log stays where it is. The member may have ignored the flag for years, so the flag may name
+        // storage that is not durable.
         if current.is_dir() {
             self.dir.lock_log()?;
             tracing::warn!(target: "conclave", is = %resolve(&current).display(), wanted = %wal_dir.display(), "ignoring --wal-dir; the member's log is in another directory");
@@ -142,7 +147,7 @@ impl DataDir {
     }
 
     /// Whether `path` holds an intact log of this member.
-    fn is_own_log(&self, path: &Path) -> bool {
+    fn holds_log_of_this_member(&self, path: &Path) -> bool {
         let io = Arc::new(RealIo::read_only(path));
         holds_a_log(path) && conclave_replica::log::inspect(&io, self.identity.incarnation).is_ok()
     }

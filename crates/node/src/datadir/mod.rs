@@ -91,7 +91,8 @@ const NOT_OURS_TO_SYNC: [io::ErrorKind; 4] = [
     io::ErrorKind::InvalidInput,
     io::ErrorKind::Unsupported,
 ];
-/// Names that a member writes; one that ends in a dash is a prefix. Without an identity they are lost data or another program's.
+/// Names that a member writes. A name that ends in a dash is a prefix. In a directory without an identity, such a file
+/// belongs to a member that lost its identity or to another program, so the directory is refused.
 /// A name that offline procedures write must also be in `MEMBER_FILES` of `conclave-offline`.
 const RESERVED: &[&str] = &[
     LOG,
@@ -190,7 +191,7 @@ pub enum Opened {
     Existing(DataDir),
 }
 
-/// A locked, empty directory.
+/// A locked directory that holds no member yet.
 #[derive(Debug)]
 pub struct FreshDir {
     dir: LockedDir,
@@ -386,7 +387,8 @@ impl DataDir {
         }
     }
 
-    /// Creates `log/` and `kv/` during bootstrap. Later their absence is an error.
+    /// Creates `log/` and `kv/` during bootstrap. Later their absence is an error, except that of a quarantined `kv/`.
+    /// Creates the snapshot directory whenever it is missing.
     fn ensure_subdirectories(&self) -> Result<(), DataDirError> {
         for (name, path) in [(LOG, self.log_dir()), (KV, self.kv_dir())] {
             if path.is_dir() {
@@ -401,18 +403,12 @@ impl DataDir {
             }
             match &self.dir.log_at {
                 Some(log_at) if name == LOG => self.dir.link_log(log_at)?,
-                _ => {
-                    DirBuilder::new()
-                        .mode(MODE)
-                        .create(&path)
-                        .map_err(|e| self.dir.failed("create its subdirectories", e))?;
-                }
+                _ => self.dir.create_subdirectory(&path)?,
             }
         }
         // Usually empty, and safe to recreate: its contents matter only if the log refers to them.
         if !self.snapshot_dir().is_dir() {
-            let path = self.snapshot_dir();
-            DirBuilder::new().mode(MODE).create(&path).map_err(|e| self.dir.failed("create its subdirectories", e))?;
+            self.dir.create_subdirectory(&self.snapshot_dir())?;
         }
         self.dir.sync()
     }
@@ -431,7 +427,7 @@ impl FreshDir {
         write_identity(&self.dir.io, &identity).map_err(|error| error.at(&self.dir.path))?;
         let mut dir = DataDir { dir: self.dir, identity };
         dir.ensure_subdirectories()?;
-        // A log directory that was emptied with `rm *` still names its previous owner.
+        // A log directory that was emptied with `rm *` still has the hidden link to its previous owner. Take it over.
         dir.follow_wal_dir()?;
         dir.dir.claim_log()?;
         Ok(dir)
@@ -472,6 +468,10 @@ impl LockedDir {
         Ok(Self { path: path.to_owned(), io: RealIo::new(path), log_at: None, log_lock: None, loose_permissions, lock })
     }
 
+    fn create_subdirectory(&self, path: &Path) -> Result<(), DataDirError> {
+        DirBuilder::new().mode(MODE).create(path).map_err(|error| self.failed("create its subdirectories", error))
+    }
+
     /// Creates an external log directory and the link to it. If a crash leaves only one, the next start creates the
     /// other.
     fn link_log(&self, log_at: &Path) -> Result<(), DataDirError> {
@@ -483,7 +483,8 @@ impl LockedDir {
         std::os::unix::fs::symlink(&log_at, self.path.join(LOG)).map_err(failed)
     }
 
-    /// Checks that creating a log at `log_at` would overwrite nothing.
+    /// Checks that creating a log at `log_at` would overwrite nothing. Ignores hidden files and `lost+found`. An entry
+    /// that cannot be read counts as a file.
     fn check_log_dir_is_empty(&self, log_at: &Path) -> Result<(), DataDirError> {
         let entries = match std::fs::read_dir(log_at) {
             Ok(entries) => entries,
@@ -504,8 +505,8 @@ impl LockedDir {
         let entries = std::fs::read_dir(&self.path).map_err(|error| self.failed("list it", error))?;
         let mut names = Vec::new();
         for entry in entries {
-            names
-                .push(entry.map_err(|error| self.failed("list it", error))?.file_name().to_string_lossy().into_owned());
+            let entry = entry.map_err(|error| self.failed("list it", error))?;
+            names.push(entry.file_name().to_string_lossy().into_owned());
         }
 
         let has_conversion_record = names.iter().any(|name| name == conversion::FILE.name);

@@ -28,6 +28,9 @@ use crate::restore::RestoreFailed;
 pub use dry_run::{DryRun, DryRunReport};
 pub use undo::Discarded;
 
+/// etcd names a WAL file SEQUENCE-INDEX.wal, with 16 hexadecimal digits each.
+const WAL_NAME_LEN: usize = "0000000000000000-0000000000000000.wal".len();
+
 /// etcd's `--data-dir` and `--wal-dir`.
 #[derive(Clone, Debug)]
 pub struct EtcdPaths {
@@ -128,7 +131,9 @@ pub(crate) fn io_error(path: &Path) -> impl Fn(io::Error) -> ConversionError {
 pub(crate) fn files_with_extension(dir: &Path, extension: &str) -> Result<Vec<PathBuf>, ConversionError> {
     let mut files = match std::fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        entries => entries.and_then(|all| all.map(|one| Ok(one?.path())).collect()).map_err(io_error(dir))?,
+        entries => {
+            entries.and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect()).map_err(io_error(dir))?
+        }
     };
     files.retain(|path| path.extension() == Some(extension.as_ref()));
     files.sort();
@@ -143,8 +148,7 @@ impl EtcdPaths {
     /// The files of etcd's WAL, in order.
     pub(crate) fn wal_segments(&self) -> Result<Vec<PathBuf>, ConversionError> {
         let mut segments = files_with_extension(&self.wal(), "wal")?;
-        // SEQUENCE-INDEX.wal, with 16 hexadecimal digits each.
-        segments.retain(|path| path.file_name().is_some_and(|name| name.len() == 37));
+        segments.retain(|path| path.file_name().is_some_and(|name| name.len() == WAL_NAME_LEN));
         Ok(segments)
     }
 

@@ -40,7 +40,8 @@ pub(super) struct PlainJobs {
 }
 
 impl PlainJobs {
-    /// Starts a task for each new or changed definition, and ends the tasks of former ones.
+    /// Starts a task for each new or changed definition, and ends the tasks of former ones. Reads the definitions only
+    /// if the store has changed, and at most once per [`IDLE_TICK`].
     pub(super) fn reconcile(&mut self, leader: &Rc<Leadership>) {
         let view = leader.handle.read_view();
         let revision = view.position.revision;
@@ -63,7 +64,8 @@ impl PlainJobs {
     }
 
     fn start(&mut self, leader: &Rc<Leadership>, stored: KeyValue) -> Running {
-        let service = stored.key[CHECKS_PREFIX.len()..].split(|byte| *byte == b'/').next().unwrap_or_default().to_vec();
+        let check_name = &stored.key[CHECKS_PREFIX.len()..];
+        let service = check_name.split(|byte| *byte == b'/').next().unwrap_or_default().to_vec();
         let slots = Rc::clone(self.slots.entry(service).or_insert_with(|| Rc::new(Slots::new(&leader.probe_pools))));
         let leader = Rc::clone(leader);
         Running::spawn(async move {

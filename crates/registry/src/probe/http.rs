@@ -21,10 +21,11 @@ const MAX_HEAD_BYTES: usize = 64 << 10;
 const MAX_BODY_BYTES: usize = 4 << 20;
 
 pub(super) fn parse_url(text: &str) -> Result<Url, InvalidCheck> {
-    // `Url` alone would drop line breaks, and guess at a missing host.
+    // `Url` alone would drop line breaks, and guess at a missing host, so the stricter `Uri` must accept the text too.
+    // For that test only, an arbitrary escape replaces each character that `Url` would escape and `Uri` may reject.
     let needs_escape = |letter: char| !letter.is_ascii() || " \"<>^`{|}".contains(letter);
-    let is_strict = text.replace(needs_escape, "%20").parse::<Uri>().is_ok_and(|uri| uri.scheme().is_some());
-    let url = Url::parse(text).ok().filter(|url| is_strict && is_http(url));
+    let is_valid_uri = text.replace(needs_escape, "%20").parse::<Uri>().is_ok_and(|uri| uri.scheme().is_some());
+    let url = Url::parse(text).ok().filter(|url| is_valid_uri && is_http(url));
     url.ok_or_else(|| InvalidCheck::Url(text.to_owned()))
 }
 
@@ -37,6 +38,7 @@ pub(super) fn address(url: &Url) -> String {
     format!("{}:{}", url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default())
 }
 
+/// Parses a check's headers. Rejects those that would change how the request is framed.
 pub(super) fn header_map(headers: &Pairs) -> Result<HeaderMap, InvalidCheck> {
     let framing = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING, header::UPGRADE];
     let mut map = HeaderMap::new();
@@ -100,25 +102,27 @@ impl Hop<'_> {
         Ok(request)
     }
 
-    /// Becomes the next request, or returns `None` if the response is not a redirect that can be followed.
-    fn follow(&mut self, response: &response::Parts) -> Option<()> {
-        let location = String::from_utf8_lossy(response.headers.get(header::LOCATION)?.as_bytes());
-        let next = self.url.join(&location).ok().filter(is_http)?;
+    /// Becomes the next request, and returns true, if the response is a redirect that can be followed.
+    fn follow(&mut self, response: &response::Parts) -> bool {
+        let Some(location) = response.headers.get(header::LOCATION) else { return false };
+        let location = String::from_utf8_lossy(location.as_bytes());
+        let Some(next) = self.url.join(&location).ok().filter(is_http) else { return false };
+        // Only 307 and 308 require the same method and body. The older codes turn anything but HEAD into a GET.
         match response.status.as_u16() {
             301..=303 if self.method != "HEAD" => {
                 self.method = "GET";
                 self.body.clear();
             }
             301..=303 | 307 | 308 => {}
-            _ => return None,
+            _ => return false,
         }
 
-        // The check's headers may hold credentials.
+        // The check's headers may hold credentials, so send them neither to another host nor unencrypted after HTTPS.
         if next.host() != self.url.host() || (self.url.scheme(), next.scheme()) == ("https", "http") {
             self.headers.clear();
         }
         self.url = next;
-        Some(())
+        true
     }
 }
 
@@ -167,7 +171,7 @@ pub(super) async fn probe(
             _ => {}
         }
 
-        let is_redirected = !options.disable_redirects && hop.follow(&response).is_some();
+        let is_redirected = if options.disable_redirects { false } else { hop.follow(&response) };
         if !is_redirected {
             return Err(Outcome::Failed(format!("HTTP status {}", response.status.as_u16())));
         }

@@ -1,7 +1,7 @@
-//! The leader's lessor: the deadlines from `lease` under a lock, updated by apply and polled by the Raft
-//! thread.
+//! The *lessor* holds the deadlines of leases and ZooKeeper sessions while this member leads. The apply thread updates
+//! it, and the Raft thread polls it for commands to propose.
 //!
-//! Only the apply thread promotes it and adds or removes leases, so it mirrors the table at the applied index. A lease
+//! Only apply starts the lessor and adds or removes leases, so it mirrors the lease table at the applied index. A lease
 //! is thus tracked before its grant is acknowledged, and none is missed between a new leader's table scan and its first
 //! grant. An expiry is valid only in the term in which it was proposed.
 //!
@@ -32,12 +32,13 @@ use crate::{
     throttle::{Throttle, WorkClass},
 };
 
-/// Maximum checkpoint clears, which clients wait for, per poll. They fill an entry of about 10 KiB.
+/// Maximum checkpoints cleared per poll. It is high because renewals wait for them. They fill an entry of about 10 KiB.
 const MAX_CLEARS_PER_POLL: usize = 500;
-/// Maximum other checkpoints per poll (5,000 per second). More would delay writes, and a late checkpoint only extends
+/// Maximum new checkpoints per poll (5,000 per second). More would delay writes, and a late checkpoint only extends
 /// the lease under the next leader.
 const MAX_CHECKPOINTS_PER_POLL: usize = 50;
 
+/// A clear has no remaining time, and is encoded with `left_ms` 0.
 fn encode_checkpoint(checkpoint: TtlCheckpoint) -> LeaseLeft {
     let TtlCheckpoint { id, granted, remaining_ms, number } = checkpoint;
     LeaseLeft { id: id.0, left_ms: remaining_ms.unwrap_or(0), granted_index: granted.0, number }
@@ -138,13 +139,13 @@ impl Lessor {
         changes.iter().for_each(|change| zookeeper::follow(&mut inner.zookeeper_sessions, *change, now_ms));
     }
 
-    /// Calls `check` with the leases' deadlines, if this member is the leader of `term`.
+    /// Calls `action` with the leases' deadlines, if this member is the leader of `term`.
     ///
     /// # Errors
     /// `NotLeader`.
-    pub fn with<R>(&self, term: Term, check: impl FnOnce(&mut Expiry) -> R) -> Result<R, Error> {
+    pub fn with<R>(&self, term: Term, action: impl FnOnce(&mut Expiry) -> R) -> Result<R, Error> {
         let mut inner = self.lock_as_leader(term)?;
-        Ok(check(&mut inner.leases))
+        Ok(action(&mut inner.leases))
     }
 
     /// Like [`Lessor::with`], but passes the deadlines of ZooKeeper sessions if `op` is `RenewZooKeeper`.
@@ -155,10 +156,10 @@ impl Lessor {
         &self,
         op: LeaseOp,
         term: Term,
-        check: impl FnOnce(&mut Expiry) -> R,
+        action: impl FnOnce(&mut Expiry) -> R,
     ) -> Result<R, Error> {
         let mut inner = self.lock_as_leader(term)?;
-        Ok(check(if op == LeaseOp::RenewZooKeeper { &mut inner.zookeeper_sessions } else { &mut inner.leases }))
+        Ok(action(if op == LeaseOp::RenewZooKeeper { &mut inner.zookeeper_sessions } else { &mut inner.leases }))
     }
 
     /// Returns the expiry and checkpoint commands due at this tick. Both are bounded, and the rest waits for the next
@@ -176,7 +177,8 @@ impl Lessor {
         expired.into_iter().chain(checkpoints).chain(expired_sessions.unwrap_or_default()).collect()
     }
 
-    /// Returns only the expiry command, so that it can follow the previous one without waiting for a tick.
+    /// Like [`Lessor::due`], but returns only the command that expires leases. One batch of expiries can thus follow
+    /// another without waiting for a tick.
     pub fn due_expiry(&self, term: Term, throttle: &Throttle, now_ms: u64) -> Option<command::Kind> {
         let mut inner = self.lock();
         let mut expired = Vec::new();

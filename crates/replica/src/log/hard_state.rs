@@ -1,17 +1,17 @@
 //! The HardState file, which stores the term, the vote and the range of segments in the log.
 //!
-//! It has two slots, at offsets 0 and 4096:
+//! The log is a series of segment files, each with a higher *generation* number than the last. The *log id* is a random
+//! number that all files of one log share. The *epoch* counts how often the log was opened.
+//!
+//! The file holds two copies of its contents, called *slots*. Each has this layout, with little-endian numbers:
 //!
 //! ```text
-//! 8 magic, u32 version, u32 0, u64 log id, u64 counter, u64 term, u64 vote, u64 commit,
+//! 8-byte magic, u32 version, u32 0, u64 log id, u64 counter, u64 term, u64 vote, u64 commit,
 //! u64 first generation, u64 active generation, u64 epoch, u32 crc32c
 //! ```
 //!
 //! Each change is written and synced to both slots in turn, before any message that depends on it is sent. At least one
 //! slot is therefore always intact, and damage to a single slot loses nothing.
-//!
-//! The log is a series of segment files, each with a higher *generation* number than the last. The *log id* is a random
-//! number that all files of one log share. The *epoch* counts how often the log was opened.
 
 use std::sync::Arc;
 
@@ -35,6 +35,21 @@ const SLOT_LEN: usize = 84;
 /// A page apart, so that a torn write reaches only one of them.
 const SLOT_OFFSETS: [u64; 2] = [0, 4096];
 
+// The offsets of the fields in a slot. The checksum covers all bytes before it.
+const VERSION_AT: usize = 8;
+const LOG_ID_AT: usize = 16;
+const COUNTER_AT: usize = 24;
+const TERM_AT: usize = 32;
+const VOTE_AT: usize = 40;
+const COMMIT_AT: usize = 48;
+const FIRST_GENERATION_AT: usize = 56;
+const ACTIVE_GENERATION_AT: usize = 64;
+const EPOCH_AT: usize = 72;
+const CRC_AT: usize = 80;
+
+/// Stored in place of a member ID if this member has not voted. As in etcd, no member has this ID.
+const NO_VOTE: u64 = 0;
+
 /// The contents of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Slot {
@@ -44,70 +59,66 @@ pub(super) struct Slot {
     pub(super) hard_state: HardState,
     /// Oldest segment of the log. Older files may be reused.
     pub(super) first_generation: u64,
-    /// Newest segment of the log; a newer one was being prepared and holds nothing.
+    /// Newest segment of the log. A file with a higher generation was still being prepared, and holds no entries.
     pub(super) active_generation: u64,
     /// Number of times that the log was opened.
     pub(super) epoch: u64,
 }
 
 enum SlotRead {
-    Slot(Slot),
+    Valid(Slot),
     /// The slot is intact, but has this unknown format version.
     Newer(u32),
-    Bad,
+    Damaged,
 }
 
 impl Slot {
     pub(super) fn encode(&self) -> [u8; SLOT_LEN] {
         let mut out = [0; SLOT_LEN];
-        out[..8].copy_from_slice(MAGIC);
-        out[8..12].copy_from_slice(&VERSION.to_le_bytes());
-        let numbers = [
-            self.log_id,
-            self.counter,
-            self.hard_state.term.0,
-            // 0 is no member's id: etcd and raft both use it for "none".
-            self.hard_state.vote.map_or(0, |member| member.0),
-            self.hard_state.commit.0,
-            self.first_generation,
-            self.active_generation,
-            self.epoch,
-        ];
-        for (field, number) in out[16..80].chunks_exact_mut(8).zip(numbers) {
-            field.copy_from_slice(&number.to_le_bytes());
-        }
-        let crc = crc32c::crc32c(&out[..80]);
-        out[80..].copy_from_slice(&crc.to_le_bytes());
+        let mut put = |at: usize, bytes: &[u8]| out[at..at + bytes.len()].copy_from_slice(bytes);
+        put(0, MAGIC);
+        put(VERSION_AT, &VERSION.to_le_bytes());
+        put(LOG_ID_AT, &self.log_id.to_le_bytes());
+        put(COUNTER_AT, &self.counter.to_le_bytes());
+        put(TERM_AT, &self.hard_state.term.0.to_le_bytes());
+        put(VOTE_AT, &self.hard_state.vote.map_or(NO_VOTE, |member| member.0).to_le_bytes());
+        put(COMMIT_AT, &self.hard_state.commit.0.to_le_bytes());
+        put(FIRST_GENERATION_AT, &self.first_generation.to_le_bytes());
+        put(ACTIVE_GENERATION_AT, &self.active_generation.to_le_bytes());
+        put(EPOCH_AT, &self.epoch.to_le_bytes());
+
+        let crc = crc32c::crc32c(&out[..CRC_AT]);
+        out[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
         out
     }
 
     fn decode(buf: &[u8; SLOT_LEN]) -> SlotRead {
-        if &buf[..8] != MAGIC || crc32c::crc32c(&buf[..80]) != u32_at(buf, 80) {
-            return SlotRead::Bad;
+        if !buf.starts_with(MAGIC) || crc32c::crc32c(&buf[..CRC_AT]) != u32_at(buf, CRC_AT) {
+            return SlotRead::Damaged;
         }
-        let version = u32_at(buf, 8);
+        let version = u32_at(buf, VERSION_AT);
         if version != VERSION {
             return SlotRead::Newer(version);
         }
 
-        let vote = u64_at(buf, 40);
+        let vote = u64_at(buf, VOTE_AT);
         let slot = Self {
-            log_id: u64_at(buf, 16),
-            counter: u64_at(buf, 24),
+            log_id: u64_at(buf, LOG_ID_AT),
+            counter: u64_at(buf, COUNTER_AT),
             hard_state: HardState {
-                term: Term(u64_at(buf, 32)),
-                vote: (vote != 0).then_some(MemberId(vote)),
-                commit: LogIndex(u64_at(buf, 48)),
+                term: Term(u64_at(buf, TERM_AT)),
+                vote: (vote != NO_VOTE).then_some(MemberId(vote)),
+                commit: LogIndex(u64_at(buf, COMMIT_AT)),
             },
-            first_generation: u64_at(buf, 56),
-            active_generation: u64_at(buf, 64),
-            epoch: u64_at(buf, 72),
+            first_generation: u64_at(buf, FIRST_GENERATION_AT),
+            active_generation: u64_at(buf, ACTIVE_GENERATION_AT),
+            epoch: u64_at(buf, EPOCH_AT),
         };
-        if slot.is_possible() { SlotRead::Slot(slot) } else { SlotRead::Bad }
+        if slot.is_in_range() { SlotRead::Valid(slot) } else { SlotRead::Damaged }
     }
 
-    /// Checks that all numbers except IDs are in range.
-    fn is_possible(&self) -> bool {
+    /// Whether the generations are in order, and all numbers except IDs are small enough for arithmetic.
+    fn is_in_range(&self) -> bool {
         let HardState { term, commit, .. } = self.hard_state;
         let numbers = [self.counter, term.0, commit.0, self.active_generation, self.epoch];
         numbers.into_iter().all(|number| number < NUMBER_END) && self.first_generation <= self.active_generation
@@ -119,9 +130,9 @@ pub(super) struct HardStateFile<I: LogIo> {
     io: Arc<I>,
     file: I::File,
     current: Slot,
-    /// Which of [`SLOT_OFFSETS`] holds the newest slot.
+    /// The index in [`SLOT_OFFSETS`] of the current slot. It never changes, because a save writes that slot last.
     newest: usize,
-    /// One slot was unreadable at open. The next save repairs it.
+    /// One slot was unreadable at open. The next save repairs the slot, but this stays set.
     damaged: bool,
 }
 
@@ -151,11 +162,11 @@ impl<I: LogIo> HardStateFile<I> {
                 io.read_at(&file, offset, &mut buf).map_err(fail("read"))?;
             }
             match Slot::decode(&buf) {
-                SlotRead::Slot(slot) => slots.push((number, slot)),
+                SlotRead::Valid(slot) => slots.push((number, slot)),
                 SlotRead::Newer(found) => {
                     return Err(OpenError::NewerFormat { file: FILE.to_owned(), found, known: VERSION });
                 }
-                SlotRead::Bad => {}
+                SlotRead::Damaged => {}
             }
         }
 
@@ -186,7 +197,8 @@ impl<I: LogIo> HardStateFile<I> {
         assert!(self.current.first_generation <= self.current.active_generation, "the log has at least one segment");
 
         // Write the older or damaged slot first, so that the other stays valid meanwhile.
-        for offset in [SLOT_OFFSETS[1 - self.newest], SLOT_OFFSETS[self.newest]] {
+        let older = 1 - self.newest;
+        for offset in [SLOT_OFFSETS[older], SLOT_OFFSETS[self.newest]] {
             self.current.counter += 1;
             let write = self.io.write_at(&self.file, offset, &self.current.encode());
             write.map_err(|source| LogFailed::new("write", FILE, source))?;

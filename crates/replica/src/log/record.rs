@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Numbers are little-endian. The *chain* is the CRC32C of the previous chain (derived from the segment header for the
-//! first record), bytes 0 to 40, and the body. A record is thus valid only after its original predecessors.
+//! first record), bytes 0 to 39, and the body. A record is thus valid only after its original predecessors.
 //!
 //! Segment files are reused. Each use has a new *generation*, which distinguishes its records from leftover ones. The
 //! *epoch* is the number of times that the log has been opened.
@@ -24,6 +24,23 @@ use super::entry::{EntryKind, LogEntry};
 pub(super) const HEADER_LEN: usize = 44;
 /// Size of the header before each entry's data.
 pub(super) const ENTRY_HEADER_LEN: usize = 16;
+
+// The offsets of the fields in a record's header.
+const BODY_LEN_AT: usize = 0;
+const GENERATION_AT: usize = 4;
+const TYPE_AT: usize = 8;
+const COUNT_AT: usize = 12;
+const FIRST_INDEX_AT: usize = 16;
+const PREV_TERM_AT: usize = 24;
+const COMMIT_AT: usize = 32;
+const CHAIN_AT: usize = 40;
+
+// The offsets in an entry's header, which starts with the length of the entry's data.
+const ENTRY_KIND_AT: usize = 4;
+const ENTRY_TERM_AT: usize = 8;
+
+/// The body of an opened record is the epoch.
+const OPENED_BODY_LEN: usize = size_of::<u64>();
 
 /// Upper bound on stored indexes, terms, counters and lengths, so that arithmetic cannot overflow. Data beyond it is
 /// invalid even if its checksum matches.
@@ -64,7 +81,7 @@ pub(super) struct Record<'a> {
 #[derive(Debug)]
 pub(super) enum Parsed<'a> {
     Record(Record<'a>),
-    /// The buffer ends inside the record, which has this length.
+    /// The buffer ends inside the record. Parse again with this many bytes: the header's length, then the record's.
     Need(usize),
     /// Not a record of this generation: zeros, or data from an earlier use of the file.
     Blank,
@@ -72,60 +89,61 @@ pub(super) enum Parsed<'a> {
     Broken,
 }
 
-/// Appends one record with as many of `entries` as fit into `capacity` bytes, and returns how many those are and the new
-/// chain; 0 entries leave `out` unchanged.
+/// Appends one record with as many of `entries` as fit into `capacity` bytes and [`BODY_TARGET`]. Returns the
+/// number of entries written and the new chain. If no entry fits, nothing is appended.
 pub(super) fn write_entries(
     out: &mut Vec<u8>,
     meta: Meta,
     entries: &[LogEntry],
     capacity: usize,
-    chain: u32,
+    previous_chain: u32,
 ) -> (usize, u32) {
     let mut count = 0;
-    let mut body = 0;
+    let mut body_len = 0;
     for entry in entries {
         let len = ENTRY_HEADER_LEN + entry.data.len();
-        if HEADER_LEN + body + len > capacity || (count > 0 && body + len > BODY_TARGET) {
+        if HEADER_LEN + body_len + len > capacity || (count > 0 && body_len + len > BODY_TARGET) {
             break;
         }
-        body += len;
+        body_len += len;
         count += 1;
     }
     if count == 0 {
-        return (0, chain);
+        return (0, previous_chain);
     }
 
-    let start = write_header(out, meta, TYPE_ENTRIES, u32::try_from(count).expect("a record holds few entries"), body);
+    let start =
+        write_header(out, meta, TYPE_ENTRIES, u32::try_from(count).expect("a record holds few entries"), body_len);
     for entry in &entries[..count] {
         out.extend_from_slice(&u32::try_from(entry.data.len()).expect("fits a segment").to_le_bytes());
         out.extend_from_slice(&kind_code(entry.kind).to_le_bytes());
         out.extend_from_slice(&entry.term.0.to_le_bytes());
         out.extend_from_slice(&entry.data);
     }
-    (count, write_chain(out, start, chain))
+    (count, write_chain(out, start, previous_chain))
 }
 
 /// Length of the opened record.
-pub(super) const OPENED_LEN: usize = HEADER_LEN + 8;
+pub(super) const OPENED_LEN: usize = HEADER_LEN + OPENED_BODY_LEN;
 
-/// Appends the record that is written each time the log is opened.
+/// Appends the record that is written each time the log is opened, and returns the new chain.
 ///
 /// Suppose that a crash tears record 5 but leaves record 6 intact. If the member wrote the same record 5 again, the
-/// stale record 6 would continue its chain and become valid. This record is written first, and its unique epoch makes
-/// the chain differ.
-pub(super) fn write_opened(out: &mut Vec<u8>, meta: Meta, epoch: u64, chain: u32) -> u32 {
-    let start = write_header(out, meta, TYPE_OPENED, 0, 8);
+/// stale record 6 would continue its chain and become valid. The opened record is written first, and its unique epoch
+/// makes the chain differ.
+pub(super) fn write_opened(out: &mut Vec<u8>, meta: Meta, epoch: u64, previous_chain: u32) -> u32 {
+    let start = write_header(out, meta, TYPE_OPENED, 0, OPENED_BODY_LEN);
     out.extend_from_slice(&epoch.to_le_bytes());
-    write_chain(out, start, chain)
+    write_chain(out, start, previous_chain)
 }
 
 /// Appends a header whose chain is still zero, and returns its offset in `out`.
-fn write_header(out: &mut Vec<u8>, meta: Meta, kind: u32, count: u32, body: usize) -> usize {
+fn write_header(out: &mut Vec<u8>, meta: Meta, record_type: u32, count: u32, body_len: usize) -> usize {
     let start = out.len();
-    out.reserve(HEADER_LEN + body);
-    out.extend_from_slice(&u32::try_from(body).expect("fits a segment").to_le_bytes());
+    out.reserve(HEADER_LEN + body_len);
+    out.extend_from_slice(&u32::try_from(body_len).expect("fits a segment").to_le_bytes());
     out.extend_from_slice(&meta.generation.to_le_bytes());
-    out.extend_from_slice(&kind.to_le_bytes());
+    out.extend_from_slice(&record_type.to_le_bytes());
     out.extend_from_slice(&count.to_le_bytes());
     out.extend_from_slice(&meta.first.0.to_le_bytes());
     out.extend_from_slice(&meta.prev_term.0.to_le_bytes());
@@ -134,11 +152,11 @@ fn write_header(out: &mut Vec<u8>, meta: Meta, kind: u32, count: u32, body: usiz
     start
 }
 
-/// Fills in and returns the chain of the record at `start`, which is the last in `out`. `chain` is the previous one.
-fn write_chain(out: &mut [u8], start: usize, chain: u32) -> u32 {
+/// Fills in and returns the chain of the record at `start`, which is the last in `out`.
+fn write_chain(out: &mut [u8], start: usize, previous_chain: u32) -> u32 {
     let (header, body) = out[start..].split_at(HEADER_LEN);
-    let chain = chained(chain, &header[..HEADER_LEN - 4], body);
-    out[start + HEADER_LEN - 4..start + HEADER_LEN].copy_from_slice(&chain.to_le_bytes());
+    let chain = chained(previous_chain, &header[..CHAIN_AT], body);
+    out[start + CHAIN_AT..start + HEADER_LEN].copy_from_slice(&chain.to_le_bytes());
     chain
 }
 
@@ -156,10 +174,10 @@ pub(super) fn parse(buf: &[u8], generation: u32, capacity: usize, previous_chain
         return Parsed::Need(HEADER_LEN);
     }
     // Zero-filled space has generation 0, and real generations start at 1.
-    if u32_at(buf, 4) != generation {
+    if u32_at(buf, GENERATION_AT) != generation {
         return Parsed::Blank;
     }
-    let len = HEADER_LEN + u32_at(buf, 0) as usize;
+    let len = HEADER_LEN + u32_at(buf, BODY_LEN_AT) as usize;
     if len > capacity {
         return Parsed::Broken;
     }
@@ -168,22 +186,22 @@ pub(super) fn parse(buf: &[u8], generation: u32, capacity: usize, previous_chain
     }
 
     let (header, body) = buf[..len].split_at(HEADER_LEN);
-    let chain = chained(previous_chain, &header[..HEADER_LEN - 4], body);
-    if chain != u32_at(buf, 40) {
+    let chain = chained(previous_chain, &header[..CHAIN_AT], body);
+    if chain != u32_at(buf, CHAIN_AT) {
         return Parsed::Broken;
     }
 
-    let count = u32_at(buf, 12);
-    let content = match u32_at(buf, 8) {
+    let count = u32_at(buf, COUNT_AT);
+    let content = match u32_at(buf, TYPE_AT) {
         TYPE_ENTRIES if count > 0 => Content::Entries { count },
-        TYPE_OPENED if body.len() == 8 && count == 0 => Content::Opened { epoch: u64_at(body, 0) },
+        TYPE_OPENED if body.len() == OPENED_BODY_LEN && count == 0 => Content::Opened { epoch: u64_at(body, 0) },
         _ => return Parsed::Broken,
     };
     let meta = Meta {
         generation,
-        first: LogIndex(u64_at(buf, 16)),
-        prev_term: Term(u64_at(buf, 24)),
-        commit: LogIndex(u64_at(buf, 32)),
+        first: LogIndex(u64_at(buf, FIRST_INDEX_AT)),
+        prev_term: Term(u64_at(buf, PREV_TERM_AT)),
+        commit: LogIndex(u64_at(buf, COMMIT_AT)),
     };
     let record = Record { meta, content, chain, len, body };
     if record.is_valid() { Parsed::Record(record) } else { Parsed::Broken }
@@ -203,8 +221,8 @@ impl Record<'_> {
             if self.body.len() - at < ENTRY_HEADER_LEN {
                 return false;
             }
-            let kind = kind_of(u32_at(self.body, at + 4));
-            let term = u64_at(self.body, at + 8);
+            let kind = kind_of(u32_at(self.body, at + ENTRY_KIND_AT));
+            let term = u64_at(self.body, at + ENTRY_TERM_AT);
             if kind.is_none() || term >= NUMBER_END {
                 return false;
             }
@@ -242,8 +260,8 @@ impl Record<'_> {
         let mut at = 0;
         (0..count).map(move |_| {
             let len = u32_at(self.body, at) as usize;
-            let kind = kind_of(u32_at(self.body, at + 4)).expect("checked when the record was parsed");
-            let term = Term(u64_at(self.body, at + 8));
+            let kind = kind_of(u32_at(self.body, at + ENTRY_KIND_AT)).expect("checked when the record was parsed");
+            let term = Term(u64_at(self.body, at + ENTRY_TERM_AT));
             let start = at + ENTRY_HEADER_LEN;
             at = start + len;
             (kind, term, start..at)

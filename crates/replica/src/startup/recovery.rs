@@ -28,14 +28,14 @@
 //! still acknowledge, so N is current as well as safe. It also keeps the member from waiting for a leader without
 //! followers.
 //!
-//! L resets the member's progress when its handshake reports no log, so L commits nothing more based on the lost copy.
-//! A delayed acknowledgement can raise the progress again, but the argument above covers that.
+//! L resets the member's progress when the member's handshake reports no log, so L commits nothing more based on the
+//! lost copy. A delayed acknowledgement can raise the progress again, but the argument above covers that.
 //!
 //! Recovering members count towards no quorum. If no majority remains, there is no leader and no recovery, but nothing
 //! is lost, and their status reports this.
 //!
-//! Each boot uses a new random request ID and ignores older responses, because an earlier boot may have recovered,
-//! acknowledged more, and lost that too.
+//! Each boot uses a new random request ID, the *nonce*, and ignores older responses, because an earlier boot may have
+//! recovered, acknowledged more, and lost that too.
 //!
 //! Requests go to the members in the local table, which may be entirely outdated, and to any peer that acts as leader
 //! of an acceptable term. The argument does not depend on which member leads.
@@ -69,7 +69,7 @@ const REQUEST_INTERVAL_MS: u64 = 500;
 /// How long a response counts as current: a few request intervals.
 const FRESH_MS: u64 = 3_000;
 
-/// Maximum peers contacted, more than Raft can serve.
+/// Newly seen leaders are contacted only while there are fewer peers than this. No practical cluster is that large.
 const MAX_CONTACTED_PEERS: usize = 64;
 
 /// The member's surviving state.
@@ -83,8 +83,8 @@ pub struct SurvivingState {
 }
 
 impl SurvivingState {
-    /// Collects the surviving state when the log, and with `stateless` the store too, is unusable. `hard_state` must be
-    /// intact.
+    /// Collects what survives when the log is unusable. `state_is_lost` says that the store is unusable too.
+    /// `hard_state` must be intact.
     ///
     /// # Errors
     /// Fails if the HardState is older than the state, and so lacks this member's latest votes.
@@ -93,10 +93,10 @@ impl SurvivingState {
         others: Vec<MemberId>,
         hard_state: HardState,
         state: &State,
-        stateless: bool,
+        state_is_lost: bool,
     ) -> Result<Self, Mismatch> {
         // An unfinished entry is one that a crash left partly applied.
-        let is_complete = !stateless && state.unfinished().is_none();
+        let is_complete = !state_is_lost && state.unfinished().is_none();
         let (applied, applied_term) = state.applied();
         if applied_term > hard_state.term {
             return Err(Mismatch::Votes { in_log: hard_state.term, index: applied, in_state: applied_term });
@@ -114,10 +114,12 @@ struct Target {
     index: LogIndex,
 }
 
-/// The entry after which the new log starts, and its minimum term.
+/// How the new log starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Begin {
+    /// The entry after which the log starts.
     pub base: (LogIndex, Term),
+    /// The lowest term that the member's HardState may have from now on.
     pub term: Term,
     /// Whether to use the staged snapshot. Otherwise this member's own state is recent enough.
     pub staged: bool,
@@ -128,7 +130,7 @@ pub struct Begin {
 pub enum Progress {
     /// No peer responds.
     NoPeers,
-    /// Peers respond, but none is the leader. Those listed are also recovering.
+    /// Peers respond, but none is the leader. `of` counts all peers, and `recovering` lists those that also recover.
     NoLeader { recovering: Vec<MemberId>, responded: usize, of: usize },
     /// The leader has yet to confirm its leadership.
     Confirming(MemberId),
@@ -173,25 +175,25 @@ impl Recovering {
     #[must_use]
     pub fn handle_message(&mut self, now_ms: u64, message: &Message) -> Option<Message> {
         let Some(recover) = message.recover() else {
-            self.add_peer(message);
+            self.add_unknown_leader(message);
             return None;
         };
-        let known = message.to == self.surviving.member && self.surviving.others.contains(&message.from);
+        let is_from_peer = message.to == self.surviving.member && self.surviving.others.contains(&message.from);
         match message.kind {
-            MessageKind::RecoverRequest if known => {
+            MessageKind::RecoverRequest if is_from_peer => {
                 let recover = Recover { state: RecoverState::Recovers, ..recover };
                 let response =
                     Message::new(MessageKind::RecoverResponse, self.surviving.member, message.from, self.term());
                 Some(response.with(Extension::Recover(recover)))
             }
-            MessageKind::RecoverResponse if known && recover.nonce == self.nonce => {
+            MessageKind::RecoverResponse if is_from_peer && recover.nonce == self.nonce => {
                 self.responses.insert(message.from, (recover.state, now_ms));
                 let leader = message.from;
                 let term = message.term;
                 let index = message.index;
-                let newest = self.target.is_none_or(|target| (target.term, target.index) < (term, index));
+                let is_newer = self.target.is_none_or(|target| (target.term, target.index) < (term, index));
                 // A leader of an earlier term does not know of later acknowledgements (see the safety argument).
-                if recover.state == RecoverState::Target && term >= self.surviving.hard_state.term && newest {
+                if recover.state == RecoverState::Target && term >= self.surviving.hard_state.term && is_newer {
                     self.target = Some(Target { leader, term, index });
                 }
                 None
@@ -201,7 +203,7 @@ impl Recovering {
     }
 
     /// Adds a sender that acts as leader but joined after this member's table was written.
-    fn add_peer(&mut self, message: &Message) {
+    fn add_unknown_leader(&mut self, message: &Message) {
         let SurvivingState { member, others, hard_state, .. } = &mut self.surviving;
         let is_leader = matches!(message.kind, MessageKind::Heartbeat | MessageKind::Append | MessageKind::Snapshot);
         let is_new = message.from != *member && !others.contains(&message.from) && others.len() < MAX_CONTACTED_PEERS;
@@ -334,9 +336,9 @@ mod tests {
         let mut recovering = Recovering::new(surviving_state(5, None), 77);
         assert_eq!(recovering.due(0).len(), 2);
         let message = |kind, from, term| Message::new(kind, MemberId(from), LOCAL, Term(term));
-        for nobody in [message(MessageKind::Heartbeat, 9, 4), message(MessageKind::AppendResponse, 9, 5)] {
-            assert_eq!(recovering.handle_message(1, &nobody), None);
-            assert!(recovering.due(1).is_empty(), "{nobody:?}");
+        for not_from_leader in [message(MessageKind::Heartbeat, 9, 4), message(MessageKind::AppendResponse, 9, 5)] {
+            assert_eq!(recovering.handle_message(1, &not_from_leader), None);
+            assert!(recovering.due(1).is_empty(), "{not_from_leader:?}");
         }
         assert_eq!(recovering.handle_message(1, &message(MessageKind::Heartbeat, 9, 5)), None);
         assert!(recovering.due(1).iter().any(|request| request.to == MemberId(9)), "at once");
@@ -365,17 +367,16 @@ mod tests {
 
     #[test]
     fn recovering_members_report_their_state_to_each_other() {
-        let (mut one, mut two) = (Recovering::new(surviving_state(5, None), 1), {
-            let surviving =
-                SurvivingState { member: MemberId(2), others: vec![LOCAL, MemberId(3)], ..surviving_state(6, None) };
-            Recovering::new(surviving, 2)
-        });
+        let mut one = Recovering::new(surviving_state(5, None), 1);
+        let surviving =
+            SurvivingState { member: MemberId(2), others: vec![LOCAL, MemberId(3)], ..surviving_state(6, None) };
+        let mut two = Recovering::new(surviving, 2);
         assert_eq!(one.progress(0), Progress::NoPeers);
         let to_two = one.due(0).into_iter().find(|message| message.to == MemberId(2)).expect("all peers are queried");
         let back = two.handle_message(0, &to_two).expect("a response");
         assert_eq!(one.handle_message(0, &back), None);
-        let nobody = Progress::NoLeader { recovering: vec![MemberId(2)], responded: 1, of: 2 };
-        assert_eq!(one.progress(0), nobody);
+        let no_leader = Progress::NoLeader { recovering: vec![MemberId(2)], responded: 1, of: 2 };
+        assert_eq!(one.progress(0), no_leader);
         assert_eq!(one.progress(FRESH_MS), Progress::NoPeers, "it was long ago");
         assert_eq!(two.progress(0), Progress::NoPeers, "a request is not a response");
     }

@@ -40,6 +40,9 @@ const AFTER_KEY: u8 = 0;
 /// The end of the last bucket. Its last byte is zero like that of other ends, so dropping it gives the preceding key.
 const AFTER_ALL: [u8; 2] = [1, 0];
 
+/// The smallest possible user key, since a key cannot be empty.
+const SMALLEST_KEY: &[u8] = &[0];
+
 struct Bucket {
     /// Its key in `count`.
     end: Vec<u8>,
@@ -81,11 +84,12 @@ pub(super) fn count(read: &impl Read, range: &KeyRange) -> u64 {
         Span::List { from, to } => (from, to),
     };
 
-    // Only the buckets at the two ends of the range are walked.
+    // A bucket that starts and ends inside the range adds its stored count. The keys of the others, at most the first
+    // and the last, are counted one by one.
     let mut buckets = read.scan(Family::Count, &end_after(from), None);
     let mut start = from.to_vec();
-    // The bucket containing `from` is fully covered only if no key can sort below `from`.
-    let mut starts_inside = from <= &[0][..];
+    // The start of the first bucket is not looked up, so it counts as inside only if no key can sort below `from`.
+    let mut starts_inside = from <= SMALLEST_KEY;
     let mut total = 0;
     while buckets.valid() {
         let end = user_end(buckets.key());
@@ -131,15 +135,16 @@ pub(super) struct BucketBounds {
 /// Returns the bucket that `key` belongs in.
 pub(super) fn bucket_of(read: &impl Read, key: &[u8]) -> Option<BucketBounds> {
     let bucket = Bucket::at(&read.scan(Family::Count, &end_after(key), None))?;
-    let left = left_of(read, &bucket.end);
-    let start = left.as_ref().and_then(|left| user_end(&left.end)).unwrap_or(&[0]).to_vec();
+    let left = bucket_before(read, &bucket.end);
+    let start = left.as_ref().and_then(|left| user_end(&left.end)).unwrap_or(SMALLEST_KEY).to_vec();
     Some(BucketBounds { start, end: user_end(&bucket.end).map(<[u8]>::to_vec), keys: bucket.keys })
 }
 
 /// Splits `range` at the last end of a bucket inside it. The first part is `None` if there is no such end.
 pub(super) fn split_last_bucket(read: &impl Read, range: &KeyRange) -> (Option<KeyRange>, KeyRange) {
     let Span::List { from, to } = range.span() else { return (None, range.clone()) };
-    // Every end has a final zero byte. Dropping that from the bound excludes an end that equals it.
+    // Find the last end strictly below `bound`. Every end has a final zero byte, so only a bound with one can equal an
+    // end. Dropping that byte gives the next lower key.
     let bound = to.map_or(AFTER_ALL.to_vec(), |to| [&[AFTER_KEY], to].concat());
     let last = read.last_at_or_below(Family::Count, bound.strip_suffix(&[0]).unwrap_or(&bound));
     let Some(end) = last.as_ref().and_then(|(end, _)| user_end(end)).filter(|end| from < *end) else {
@@ -163,7 +168,7 @@ pub(super) fn created(batch: &mut Batch, key: &[u8]) {
 
     // Split: the new bucket takes the lower half.
     let left_keys = bucket.keys / 2;
-    let start = left_of(batch, &bucket.end).and_then(|left| user_end(&left.end).map(<[u8]>::to_vec));
+    let start = bucket_before(batch, &bucket.end).and_then(|left| user_end(&left.end).map(<[u8]>::to_vec));
     let last = nth_key(batch, &start.unwrap_or_default(), left_keys);
     put(batch, &end_after(&last), left_keys);
     put(batch, &bucket.end, bucket.keys - left_keys);
@@ -176,9 +181,9 @@ pub(super) fn deleted(batch: &mut Batch, keys: &[&[u8]]) {
     while let Some(first) = rest.first() {
         let bucket = find(batch, first).expect("an existing key is counted in a bucket");
         let deleted_here = rest.partition_point(|key| bucket.holds(key));
-        let keys = bucket.keys.checked_sub(deleted_here as u64).expect("a bucket counts all its keys");
-        put(batch, &bucket.end, keys);
-        if keys <= SMALL_BUCKET_KEYS {
+        let remaining = bucket.keys.checked_sub(deleted_here as u64).expect("a bucket counts all its keys");
+        put(batch, &bucket.end, remaining);
+        if remaining <= SMALL_BUCKET_KEYS {
             small_buckets.push(bucket.end);
         }
         rest = &rest[deleted_here..];
@@ -194,7 +199,7 @@ pub(super) fn deleted(batch: &mut Batch, keys: &[&[u8]]) {
 /// of every deleted bucket.
 fn refill(batch: &mut Batch, end: &[u8]) {
     let Some(right_start) = user_end(end) else { return };
-    let (bucket, right) = with_right(batch, end);
+    let (bucket, right) = bucket_and_next(batch, end);
     // The bucket may no longer be small, because an earlier call may have merged its predecessor into it.
     if bucket.keys > SMALL_BUCKET_KEYS {
         return;
@@ -223,7 +228,7 @@ fn find(batch: &Batch, key: &[u8]) -> Option<Bucket> {
 }
 
 /// Returns the bucket before the one that ends at `end`.
-fn left_of(read: &impl Read, end: &[u8]) -> Option<Bucket> {
+fn bucket_before(read: &impl Read, end: &[u8]) -> Option<Bucket> {
     let (last, just_below) = end.split_last().expect("a bucket's end key is not empty");
     assert_eq!(*last, 0, "a bucket ends immediately after a key, or after all keys");
     let (end, keys) = read.last_at_or_below(Family::Count, just_below)?;
@@ -231,7 +236,7 @@ fn left_of(read: &impl Read, end: &[u8]) -> Option<Bucket> {
 }
 
 /// Returns the bucket that ends at `end`, which must not be the last, and its successor.
-fn with_right(read: &impl Read, end: &[u8]) -> (Bucket, Bucket) {
+fn bucket_and_next(read: &impl Read, end: &[u8]) -> (Bucket, Bucket) {
     let mut buckets = read.scan(Family::Count, end, None);
     let bucket = Bucket::at(&buckets).filter(|bucket| bucket.end == end).expect("the bucket exists");
     buckets.next();

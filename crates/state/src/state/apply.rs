@@ -1,9 +1,9 @@
-//! Applies committed entries in one engine write, publishes a new read view, and returns the results.
+//! Applies committed entries, normally in one engine write, publishes a new read view, and returns the results.
 //!
 //! The apply stage calls [`State::apply`] with each run of committed entries. Each entry goes through these steps:
 //!
 //! 1. Check that it is the next entry, and that this program supports it.
-//! 2. Authorize its caller.
+//! 2. Authorize its caller, if authentication is enabled.
 //! 3. If it repeats the *idempotency key* of an earlier request, it is a retry: rebuild that response and stop here.
 //! 4. Check the alarms, run the command, and record the outcome under the idempotency key.
 //!
@@ -160,7 +160,7 @@ impl State {
     }
 
     /// Returns the entry that a crash left partially written. The published view must not serve requests until it is
-    /// applied. It is committed, so it will be.
+    /// applied. The entry is committed, so Raft will deliver it again.
     #[must_use]
     pub fn unfinished(&self) -> Option<LogIndex> {
         self.resume_point.as_ref().map(|resume_point| resume_point.index)
@@ -232,7 +232,8 @@ impl State {
         )
     }
 
-    /// Writes the batch and publishes the view. This precedes all responses, so clients read their own writes.
+    /// Adds a step of the backfill to the batch, writes the batch and publishes the view. This precedes all responses,
+    /// so clients read their own writes.
     fn commit(&mut self, writer: &mut Writer) {
         self.backfill.step(&self.engine, &mut writer.batch);
         writer.write(&self.last_applied);
@@ -246,15 +247,16 @@ impl State {
 
     fn apply_one(&mut self, writer: &mut Writer, committed: Committed) -> Result<Applied, Stop> {
         let Committed { index, term, entry, membership: is_conf_change } = committed;
-        let before = self.last_applied.position.revision;
-        // An entry that resumes after a crash repeats only some of its writes, so it gets no digest.
+        let revision_before = self.last_applied.position.revision;
+        // Members compare each entry's digest (`entry_digest`). An entry resumed after a crash repeats only some of
+        // its writes, so it gets none.
         let is_resumed = self.resume_point.is_some();
         let digest_before = writer.digest();
         let mut applied = Applied {
             index,
             request: None,
             reply: Ok(Reply::Done),
-            revision: before,
+            revision: revision_before,
             effects: Effects::default(),
             digest: None,
         };

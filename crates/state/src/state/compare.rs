@@ -23,15 +23,15 @@ use conclave_wire::etcdserverpb::{
 
 use crate::mvcc::{self, KeyRange, Position, Query, VersionRef};
 
-/// Single-key compares that are looked up one by one, which is cheapest for ordinary transactions.
+/// The most single-key compares that are looked up one by one. For ordinary transactions, that is cheaper than a sweep.
 const MAX_LOOKUPS: usize = 128;
 
 /// Stands for a key that was never written.
 const ABSENT: VersionRef<'static> =
     VersionRef { key: &[], create: Revision(0), modified: Revision(0), version: 0, lease: LeaseId(0), value: &[] };
 
-/// Evaluates the compares of the transaction, and of those nested in the branches that it takes, all on the state before
-/// it. Returns one result for each transaction that is entered, in that order.
+/// Returns whether the compares hold, for `txn` and then, depth first, for each transaction nested in a branch that is
+/// taken. All compares see the state before `txn`.
 ///
 /// The first [`MAX_LOOKUPS`] compares of single keys are looked up one by one. A compare of a range, or one lookup too
 /// many, switches to [`failing_compares`], whose result then answers all remaining compares.
@@ -66,7 +66,7 @@ pub(super) fn branch(txn: &pb::TxnRequest, held: bool) -> &[pb::RequestOp] {
 }
 
 fn holds_for_key(read: &impl Read, at: Position, compare: &Compare) -> bool {
-    let mut held = holds_without_keys(compare);
+    let mut held = holds_for_empty_range(compare);
     let keys_only = needs_only_keys(compare);
     scan(read, at, &Query { keys_only, ..Query::all(KeyRange::One(compare.key.clone())) }, |version| {
         held = satisfies(compare, version);
@@ -81,7 +81,7 @@ fn needs_only_keys(compare: &Compare) -> bool {
 }
 
 /// An empty range is like one key that was never written, except that every compare of its value fails.
-fn holds_without_keys(compare: &Compare) -> bool {
+fn holds_for_empty_range(compare: &Compare) -> bool {
     compare.target != CompareTarget::Value as i32 && satisfies(compare, &ABSENT)
 }
 
@@ -93,11 +93,12 @@ fn scan(read: &impl Read, at: Position, query: &Query, mut visit: impl FnMut(&Ve
     scanned.expect("the current revision is always readable");
 }
 
-fn collect<'a>(txn: &'a pb::TxnRequest, compares: &mut Vec<&'a Compare>) {
+/// Appends the compares of `txn` and of all transactions nested in either branch.
+fn collect_compares<'a>(txn: &'a pb::TxnRequest, compares: &mut Vec<&'a Compare>) {
     compares.extend(&txn.compare);
     for op in txn.success.iter().chain(&txn.failure) {
         if let Some(Request::RequestTxn(nested)) = &op.request {
-            collect(nested, compares);
+            collect_compares(nested, compares);
         }
     }
 }
@@ -109,11 +110,12 @@ fn collect<'a>(txn: &'a pb::TxnRequest, compares: &mut Vec<&'a Compare>) {
 /// of `a..c` are tested against A, those of `c..d` against both, and those of `d..f` against B.
 fn failing_compares(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTreeSet<*const Compare> {
     let mut compares = Vec::new();
-    collect(txn, &mut compares);
+    collect_compares(txn, &mut compares);
 
     let mut edges = Vec::with_capacity(2 * compares.len());
     for (id, compare) in compares.iter().enumerate() {
         let end = match KeyRange::parse(&compare.key, &compare.range_end) {
+            // Appending a zero byte gives the next possible key.
             KeyRange::One(key) => Some(Bytes::from([&key[..], &[0]].concat())),
             KeyRange::Between { from, to } if from >= to => continue,
             KeyRange::Between { to, .. } => Some(to),
@@ -125,8 +127,8 @@ fn failing_compares(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTr
     edges.sort_unstable();
 
     let keys_only = compares.iter().all(|compare| needs_only_keys(compare));
-    let held = compares.iter().map(|compare| holds_without_keys(compare)).collect();
-    let mut sweep = Sweep { compares: &compares, held, without_keys: BTreeSet::new(), active: BTreeMap::new() };
+    let held = compares.iter().map(|compare| holds_for_empty_range(compare)).collect();
+    let mut sweep = Sweep { compares: &compares, held, awaiting_first_key: BTreeSet::new(), active: BTreeMap::new() };
     for (position, Edge { key: from, is_start, id }) in edges.iter().enumerate() {
         if *is_start {
             sweep.start(*id);
@@ -153,6 +155,7 @@ fn failing_compares(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTr
 struct Edge {
     key: Bytes,
     is_start: bool,
+    /// The index of the compare in [`Sweep::compares`].
     id: usize,
 }
 
@@ -162,7 +165,7 @@ struct Sweep<'a> {
     /// Whether each compare holds so far. It starts as the result for an empty range.
     held: Vec<bool>,
     /// Compares whose range has started and has had no key yet.
-    without_keys: BTreeSet<usize>,
+    awaiting_first_key: BTreeSet<usize>,
     /// The compares that cover the current key and have not failed, grouped so that a key need not be tested against each.
     ///
     /// A group is a field, and an ordering of that field against the operand that means failure. For example,
@@ -176,7 +179,7 @@ type ByOperand<'a> = BTreeSet<(Field<'a>, usize)>;
 impl Sweep<'_> {
     fn start(&mut self, id: usize) {
         let compare = self.compares[id];
-        self.without_keys.insert(id);
+        self.awaiting_first_key.insert(id);
         for order in failing_orders(compare) {
             self.active.entry((target(compare), *order)).or_default().insert((operand(compare), id));
         }
@@ -184,20 +187,20 @@ impl Sweep<'_> {
 
     fn end(&mut self, id: usize) {
         let compare = self.compares[id];
-        self.without_keys.remove(&id);
+        self.awaiting_first_key.remove(&id);
         for order in failing_orders(compare) {
             self.active.entry((target(compare), *order)).or_default().remove(&(operand(compare), id));
         }
     }
 
     fn needs_keys(&self) -> bool {
-        !self.without_keys.is_empty() || self.active.values().any(|compares| !compares.is_empty())
+        !self.awaiting_first_key.is_empty() || self.active.values().any(|compares| !compares.is_empty())
     }
 
     /// Ends the compares that this key fails. Returns whether further keys matter.
     fn visit(&mut self, version: &VersionRef<'_>) -> bool {
         // These ranges are not empty after all, so their compares hold until a key fails them.
-        while let Some(id) = self.without_keys.pop_first() {
+        while let Some(id) = self.awaiting_first_key.pop_first() {
             self.held[id] = true;
         }
         while let Some(id) = self.failed_by(version) {
@@ -232,7 +235,8 @@ enum Field<'a> {
 
 /// As in etcd, a missing operand is zero or empty, an unknown target equals everything, and an unknown result always holds.
 fn satisfies(compare: &Compare, version: &VersionRef<'_>) -> bool {
-    !failing_orders(compare).contains(&field(target(compare), version).cmp(&operand(compare)))
+    let order = field(target(compare), version).cmp(&operand(compare));
+    !failing_orders(compare).contains(&order)
 }
 
 fn target(compare: &Compare) -> Option<CompareTarget> {

@@ -19,6 +19,8 @@ use crate::{alarm::ActiveAlarms, error::Error, members::READ_REPLICA_LEVEL, mvcc
 const KEY_COST: u64 = 256;
 /// etcd's estimated overhead per lease (`leaseOverhead`).
 const LEASE_COST: u64 = 64;
+/// The feature level that introduced `EssentialTxn` and `EssentialLeaseGrant`.
+const ESSENTIAL_WRITES_LEVEL: u32 = 4;
 
 /// The properties of one command.
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +70,7 @@ impl<'a> Properties<'a> {
             Kind::LeaseRevoke(revoke) => data(Permission::WriteLease(LeaseId(revoke.id)), 0).urgent(),
             Kind::LeaseExpire(_) => data(Open, 0),
             // These are a transaction and a lease grant that are exempt from quotas and NOSPACE, so they cost nothing.
-            Kind::EssentialTxn(_) | Kind::EssentialLeaseGrant(_) => data(Root, 0).since_level(4),
+            Kind::EssentialTxn(_) | Kind::EssentialLeaseGrant(_) => data(Root, 0).since_level(ESSENTIAL_WRITES_LEVEL),
             Kind::Zookeeper(command) => Self::of_zookeeper(command),
 
             Kind::MemberAdd(add) if add.read_replica => membership(Root).since_level(READ_REPLICA_LEVEL),

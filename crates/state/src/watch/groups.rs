@@ -64,7 +64,7 @@ pub(super) struct GroupMember {
     pub(super) had_events: bool,
 }
 
-/// The synced watchers of one stream in one group, by watch id.
+/// The synced watchers of one stream in one group. `ids` is sorted by watch ID.
 #[derive(Debug)]
 pub(super) struct StreamMembers {
     pub(super) outbox: Arc<Outbox>,
@@ -98,6 +98,7 @@ impl Group {
 pub(super) struct Groups {
     slab: Vec<Option<Group>>,
     free: Vec<GroupId>,
+    /// The groups that watch a single key. All other ranges are in `ranges`.
     keys: HashMap<Bytes, Vec<GroupId>>,
     ranges: IntervalMap<Vec<GroupId>>,
     /// Synced watchers in all groups.
@@ -219,7 +220,7 @@ impl Groups {
         &mut members.ids[at.expect("a synced watcher is in its group")]
     }
 
-    /// Unsyncs and returns the stream's watchers in this group, starting at index `from`.
+    /// Unsyncs and returns the stream's watchers in this group, from index `from` of [`StreamMembers::ids`] on.
     pub(super) fn unsync_rest(&mut self, id: GroupId, stream: StreamId, from: usize) -> Vec<GroupMember> {
         let synced = &mut self.slab[id].as_mut().expect("the group was just found").synced;
         let members = synced.get_mut(&stream).expect("the stream was just found");

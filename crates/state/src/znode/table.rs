@@ -43,7 +43,8 @@ pub(super) const STEP_RECORDS: usize = 256;
 /// Writes a change that may not fit in one batch.
 pub(crate) trait ChunkedWriter {
     fn batch(&mut self) -> &mut Batch;
-    /// Writes the batch if it is full. After a crash, the change is applied again from its start to what was written.
+    /// Writes the batch if it is full. After a crash, the change runs again from its start, on a store that already
+    /// holds the batches written so far.
     fn write_if_full(&mut self);
 }
 
@@ -169,11 +170,13 @@ pub(super) fn delete_range(writer: &mut impl ChunkedWriter, from: &[u8], to: &[u
         writer.write_if_full();
         let mut keys: Vec<_> = scan(writer.batch(), &from, to, |key, _| key.to_vec()).take(STEP_RECORDS).collect();
         keys.iter().for_each(|key| delete(writer.batch(), key));
+        // Continue from the last deleted key, until a scan finds none.
         next = keys.pop();
     }
 }
 
-/// Maps the records in `from..to`. It reads no further than the caller does, because tombstones may follow.
+/// Maps the records in `from..to`. The cursor advances only when the caller asks for another record, because
+/// advancing may have to skip many deleted ones.
 pub(super) fn scan<'r, R: Read, T, F: FnMut(&[u8], &[u8]) -> T>(
     read: &'r R,
     from: &[u8],

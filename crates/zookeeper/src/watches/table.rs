@@ -12,7 +12,8 @@ use super::ClientId;
 /// The approximate memory of a watch, without its path.
 const WATCH_BYTES: usize = 256;
 
-/// A set of watch kinds.
+/// A bit set of ZooKeeper's watch modes. `DATA` and `CHILDREN` watches are removed when they fire. `PERSISTENT` and
+/// `RECURSIVE` ones stay, and a `RECURSIVE` one also covers the descendants of its path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Modes(u8);
 
@@ -22,13 +23,13 @@ impl Modes {
     pub(crate) const CHILDREN: Self = Self(2);
     pub(crate) const PERSISTENT: Self = Self(4);
     pub(crate) const RECURSIVE: Self = Self(8);
-    pub(crate) const ALL: Self = Self(15);
+    pub(crate) const ALL: Self = Self(Self::ONE_SHOT.0 | Self::PERSISTENT.0 | Self::RECURSIVE.0);
     const ONE_SHOT: Self = Self(Self::DATA.0 | Self::CHILDREN.0);
 
-    /// The kinds that an event fires on its own path.
+    /// The modes that an event fires on its own path.
     fn fired_by(kind: EventKind) -> Self {
         match kind {
-            EventKind::Created | EventKind::DataChanged => Self(Self::ALL.0 & !Self::CHILDREN.0),
+            EventKind::Created | EventKind::DataChanged => Self(Self::DATA.0 | Self::PERSISTENT.0 | Self::RECURSIVE.0),
             EventKind::Deleted => Self::ALL,
             EventKind::ChildrenChanged => Self(Self::CHILDREN.0 | Self::PERSISTENT.0),
         }
@@ -61,6 +62,7 @@ pub(super) struct Table {
 
 impl Table {
     pub(super) fn add(&mut self, client: ClientId, path: &str, modes: Modes) {
+        // All watches of a path share one copy of it.
         let path = self.by_path.get_key_value(path).map_or_else(|| path.into(), |(known, _)| Arc::clone(known));
         let set = self.by_path.entry(Arc::clone(&path)).or_default().entry(client).or_default();
         set.0 |= modes.0;
@@ -128,7 +130,7 @@ impl Table {
         self.by_client.get(&client).map_or((0, 0), |watched| (watched.paths.len(), watched.bytes))
     }
 
-    /// Returns each connection that an event concerns once, and removes the one-shot watches that it fires.
+    /// Returns the connections to notify of an event, without duplicates. Removes the one-shot watches that fire.
     pub(super) fn fire(&mut self, kind: EventKind, path: &str) -> Vec<ClientId> {
         let fired = Modes::fired_by(kind);
         let watchers = self.by_path.get(path).into_iter().flatten();

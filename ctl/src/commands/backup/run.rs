@@ -32,12 +32,16 @@ use crate::{
 
 /// Maximum sleep, so that a clock change or suspend is noticed.
 const MAX_SLEEP: Duration = Duration::from_secs(30);
-/// Minimum interval that gives backups distinct start times.
+/// The shortest `--every`, which still gives backups distinct start times.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
-const INCREMENT_INTERVALS: RangeInclusive<Duration> = MIN_INTERVAL..=Duration::from_secs(300);
+/// The allowed values of `--increments-every`.
+const INCREMENT_INTERVALS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(300);
+
+/// Other users must be able to read the status file, regardless of the backup umask.
+const STATUS_FILE_MODE: u32 = 0o644;
 
 fn log(text: &str) {
-    eprintln!("{} {text}", Utc::now().to_rfc3339_opts(SecondsFormat::Secs, true));
+    eprintln!("{} {text}", format_time(Utc::now()));
 }
 
 /// Formats a failure on one line.
@@ -70,7 +74,7 @@ struct Runner<'r> {
     chain: watch::Sender<Option<String>>,
     /// The full backup that new increments build on.
     base: RefCell<Option<Name>>,
-    /// Set when that backup has been deleted or damaged.
+    /// Set when the backup in `base` has been deleted or damaged.
     base_lost: watch::Sender<bool>,
 }
 
@@ -198,7 +202,8 @@ impl Runner<'_> {
         });
     }
 
-    /// Stores the writes since the last increment, and publishes the new end of the chain.
+    /// Stores the writes since the last increment, and publishes the new end of the chain. If the end has moved,
+    /// also checks that the base still exists.
     async fn ship(&self, shipper: &mut Shipper<'_>) -> Result<(), Failure> {
         let previous_index = shipper.end.map(|end| end.last);
         shipper.ship().await?;
@@ -276,11 +281,8 @@ impl Runner<'_> {
                     // since then. If there is none, test the new backup.
                     let previous = newest.replace(created.manifest.clone());
                     let previous_in_chain = previous.filter(|previous| chain.is_some() && previous.chain == chain);
-                    self.test_and_prune(
-                        previous_in_chain.as_ref().unwrap_or(&created.manifest),
-                        Scope::HistoryOf(&created.manifest.name),
-                    )
-                    .await;
+                    let to_test = previous_in_chain.as_ref().unwrap_or(&created.manifest);
+                    self.test_and_prune(to_test, Scope::HistoryOf(&created.manifest.name)).await;
                     self.publish_oldest_base(&created.manifest).await;
                 }
                 Err(failure) if failure.code == code::INTERRUPTED && stop.was_requested() => {
@@ -290,8 +292,9 @@ impl Runner<'_> {
                 Err(failure) => {
                     log(&format!("backup failed: {}", one_line(&failure)));
                     self.update_status(|metrics| metrics.missed += 1);
-                    // The count is at least 1 here, so `--max-missed=0` never matches.
-                    if !has_succeeded || i64::from(self.metrics.borrow().missed) == self.schedule.max_missed {
+                    // `--max-missed=0` means no limit: the count is at least 1 here, so it never matches.
+                    let missed_too_many = i64::from(self.metrics.borrow().missed) == self.schedule.max_missed;
+                    if !has_succeeded || missed_too_many {
                         // Keep the message but replace the exit code: `INTERRUPTED` is reserved for a requested stop.
                         return Err(failure.within(code::ERROR, |text| text));
                     }
@@ -337,10 +340,10 @@ impl Runner<'_> {
             if i64::from(failures) > self.schedule.retries || stop.was_requested() {
                 return Err(failure);
             }
-            let pause = pause(failures);
-            log(&format!("attempt {failures} failed, retrying in {} s: {}", pause.as_secs(), one_line(&failure)));
+            let delay = pause(failures);
+            log(&format!("attempt {failures} failed, retrying in {} s: {}", delay.as_secs(), one_line(&failure)));
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(delay) => {}
                 () = stop.requested() => return Err(failure),
             }
         }
@@ -383,8 +386,7 @@ fn write_status(file: &str, metrics: &BackupMetrics) {
     }
     let part = format!("{file}.part");
     let written = fs::write(&part, metrics.text()).and_then(|()| {
-        // Other users must be able to read it, regardless of the backup umask.
-        fs::set_permissions(&part, std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
+        fs::set_permissions(&part, std::os::unix::fs::PermissionsExt::from_mode(STATUS_FILE_MODE))?;
         fs::rename(&part, Path::new(file))
     });
     if let Err(error) = written {

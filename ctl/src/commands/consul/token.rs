@@ -1,8 +1,8 @@
 //! `consul token`: manages the tokens of Consul's clients.
 //!
-//! A token is stored as a role without permissions, whose name holds the secret's digest and the user (`FixedToken`).
-//! It is valid while that user has the role. Consul's rules become the permissions of another role,
-//! `consul-rules:USER`.
+//! A token is stored as a role without permissions. The role's name holds the secret's digest and the user
+//! (`FixedToken`). The token is valid while that user has the role. Consul's rules become the permissions of another
+//! role, `consul-rules:USER`.
 //!
 //! Creating a token takes several requests, each of which is safe to repeat. The last change grants the token's role,
 //! so an interrupted command does not leave a new token with only some of its permissions.
@@ -120,17 +120,17 @@ async fn fetch(consul: &Api, accessor: &str, rules: &mut Rules) -> Result<String
         holders.push(read("role", text(&role, "ID")).await?);
     }
     let datacenter = consul.get::<Value>("agent/self").await?["Config"]["Datacenter"].clone();
-    let applies =
+    let applies_to_datacenter =
         |item: &Value| list(item, "Datacenters").is_empty() || list(item, "Datacenters").contains(&datacenter);
 
     for holder in holders.iter().chain([&token]) {
         for link in list(holder, "Policies") {
             let policy = read("policy", text(&link, "ID")).await?;
-            if applies(&policy) {
+            if applies_to_datacenter(&policy) {
                 rules.add(text(&policy, "Rules")).map_err(|reason| refused(&reason))?;
             }
         }
-        for identity in list(holder, "ServiceIdentities").iter().filter(|identity| applies(identity)) {
+        for identity in list(holder, "ServiceIdentities").iter().filter(|identity| applies_to_datacenter(identity)) {
             let name = text(identity, "ServiceName");
             let policy =
                 json!({ "service": { name: { "policy": "write" } }, "service_prefix": { "": { "policy": "read" } } });
@@ -215,14 +215,14 @@ impl Tokens {
             }
         }
 
-        self.add_role(user, &token.role()).await?;
+        self.create_and_grant_role(user, &token.role()).await?;
         if !rpc!(self.client, Repeat::Yes, AuthClient.auth_status, pb::AuthStatusRequest {})?.enabled {
             eprintln!("Warning: authentication is off, so the cluster does not check tokens yet");
         }
         Ok(())
     }
 
-    /// Creates the user if necessary, and gives it exactly the permissions of the rules.
+    /// Creates the user if necessary, and gives it exactly the permissions of the rules. `roles` are its current roles.
     async fn set_rules(&mut self, user: &str, roles: &[String], mut rules: Rules) -> Result<(), Failure> {
         let role = format!("consul-rules:{user}");
         if let Some(other) = roles.iter().find(|other| **other != role && FixedToken::from_role(other).is_none()) {
@@ -233,7 +233,7 @@ impl Tokens {
         let options = Some(UserAddOptions { no_password: true });
         let request = pb::AuthUserAddRequest { name: user.to_owned(), options, ..Default::default() };
         ignoring(Error::UserAlreadyExist, rpc!(self.client, Repeat::Yes, AuthClient.user_add, request))?;
-        self.add_role(user, &role).await?;
+        self.create_and_grant_role(user, &role).await?;
         self.set_permissions(&role, &rules.permissions()).await?;
         for rule in rules.left_out {
             eprintln!("Left out: {rule}");
@@ -241,7 +241,7 @@ impl Tokens {
         Ok(())
     }
 
-    async fn add_role(&mut self, user: &str, role: &str) -> Result<(), Failure> {
+    async fn create_and_grant_role(&mut self, user: &str, role: &str) -> Result<(), Failure> {
         let request = pb::AuthRoleAddRequest { name: role.to_owned() };
         ignoring(Error::RoleAlreadyExist, rpc!(self.client, Repeat::Yes, AuthClient.role_add, request))?;
         let request = pb::AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() };

@@ -6,6 +6,7 @@
 use std::{
     collections::BTreeMap,
     io::{Read, Seek, SeekFrom},
+    ops::RangeInclusive,
 };
 
 use bytes::{Buf, Bytes};
@@ -19,7 +20,9 @@ const MAX_DEPTH: usize = 40;
 const BUFFERED_BYTES: u64 = 2 << 20;
 /// Twice the largest request. It keeps a corrupt length from exhausting memory.
 const MAX_ELEMENT_BYTES: usize = 1 << 30;
-/// etcd has ten.
+/// A page size outside this range counts as damage.
+const PAGE_SIZES: RangeInclusive<u32> = 512..=1 << 20;
+/// etcd has ten buckets, so a file with more than this is another program's.
 const MAX_BUCKETS: usize = 1_000;
 
 /// Offset in a page's header of its kind and its number of elements, a `u16` each.
@@ -31,19 +34,24 @@ const CHILD_PAGE_OFFSET: usize = 8;
 /// The checksum that follows the fields of a meta page.
 const CHECKSUM_BYTES: usize = 8;
 
+/// The root page number of a bucket that has no pages, because its only leaf follows its header.
+const INLINE_ROOT: u64 = 0;
+
 /// Receives a key and its value.
 type Visitor<'e> = dyn FnMut(Bytes, Bytes) -> Result<(), InvalidFile> + 'e;
 
 pub(in crate::etcd_file) struct Reader<R> {
     pub(in crate::etcd_file) source: R,
     meta: Meta,
+    /// Each bucket's header, and its inline leaf if any, by name.
     buckets: BTreeMap<Bytes, Bytes>,
     /// The pages that this walk may still read. Without a limit, trees that share pages could make it endless.
-    budget: u64,
+    pages_left: u64,
 }
 
 struct Meta {
     page_bytes: u64,
+    /// The header of the root bucket, which lists the others.
     root: Bytes,
     pages: u64,
     transaction: u64,
@@ -52,6 +60,7 @@ struct Meta {
 /// A page with its overflow pages. Keys and values beyond `buffered` are read one at a time.
 struct Node {
     buffered: Bytes,
+    /// The node's position in the file. Unused for an inline leaf, which is buffered whole.
     offset: u64,
     length: u64,
 }
@@ -82,8 +91,10 @@ impl Meta {
         let root = rest.split_to(HEADER_BYTES);
         let [_free_list, pages, transaction, checksum] = [(); 4].map(|()| rest.get_u64_le());
 
-        // bbolt would fall back to the other meta page, silently rolling back a transaction.
-        if checksum != fnv1a(&page[HEADER_BYTES..HEADER_BYTES + META_BYTES]) || !(512..=1 << 20).contains(&page_bytes) {
+        // Damage to either meta page is an error. bbolt would fall back to the other, which can silently roll back
+        // a transaction.
+        let is_intact = checksum == fnv1a(&page[HEADER_BYTES..HEADER_BYTES + META_BYTES]);
+        if !is_intact || !PAGE_SIZES.contains(&page_bytes) {
             return Err(damaged("meta page checksum mismatch"));
         }
         if version != VERSION {
@@ -106,7 +117,7 @@ impl<R: Read + Seek> Reader<R> {
         // The records of the root tree are the buckets.
         let root = meta.root.clone();
         let mut buckets = BTreeMap::new();
-        let mut reader = Self { source, meta, buckets: BTreeMap::new(), budget: 0 };
+        let mut reader = Self { source, meta, buckets: BTreeMap::new(), pages_left: 0 };
         reader.walk_tree(root, &mut |name, bucket| {
             buckets.insert(name, bucket);
             if buckets.len() > MAX_BUCKETS { Err(InvalidFile::Foreign) } else { Ok(()) }
@@ -129,12 +140,12 @@ impl<R: Read + Seek> Reader<R> {
         self.buckets.get(name).cloned().map_or(Ok(()), |bucket| self.walk_tree(bucket, visit))
     }
 
-    /// Visits the records of a bucket. A small bucket has no pages, and holds its leaf after its header.
+    /// Visits the records of a bucket. Fails if their keys do not ascend.
     fn walk_tree(&mut self, bucket: Bytes, visit: &mut Visitor<'_>) -> Result<(), InvalidFile> {
-        self.budget = self.meta.pages;
+        self.pages_left = self.meta.pages;
         let root_page = bucket.get(..HEADER_BYTES).ok_or_else(|| damaged("a bucket is truncated"))?.get_u64_le();
         let root = match root_page {
-            0 => {
+            INLINE_ROOT => {
                 Node { buffered: bucket.slice(HEADER_BYTES..), offset: 0, length: (bucket.len() - HEADER_BYTES) as u64 }
             }
             number => self.read_node(number)?,
@@ -157,10 +168,10 @@ impl<R: Read + Seek> Reader<R> {
         let stored_number = (&page[..]).get_u64_le();
         let overflow_pages = (&page[OVERFLOW_PAGES_OFFSET..]).get_u32_le();
         let page_count = u64::from(overflow_pages) + 1;
-        if stored_number != number || page_count > remaining.min(self.budget) {
+        if stored_number != number || page_count > remaining.min(self.pages_left) {
             return Err(misplaced());
         }
-        self.budget -= page_count;
+        self.pages_left -= page_count;
 
         let offset = number * page_bytes;
         let length = page_count * page_bytes;
@@ -179,17 +190,18 @@ impl<R: Read + Seek> Reader<R> {
         }
     }
 
-    fn walk_node(&mut self, page: &Node, depth: usize, visit: &mut Visitor<'_>) -> Result<(), InvalidFile> {
-        let mut head = self.read_part(page, KIND_AND_COUNT_OFFSET, 4)?;
+    fn walk_node(&mut self, node: &Node, depth: usize, visit: &mut Visitor<'_>) -> Result<(), InvalidFile> {
+        let mut head = self.read_part(node, KIND_AND_COUNT_OFFSET, 2 * size_of::<u16>())?;
         let kind = head.get_u16_le();
         let count = usize::from(head.get_u16_le());
-        if kind != LEAF && (kind != BRANCH || depth == MAX_DEPTH) {
+        let is_valid = kind == LEAF || (kind == BRANCH && depth < MAX_DEPTH);
+        if !is_valid {
             return Err(damaged("a tree page is neither a branch nor a leaf"));
         }
 
         // The element headers follow the page's header.
         for at in (1..=count).map(|position| position * HEADER_BYTES) {
-            let mut element = self.read_part(page, at, HEADER_BYTES)?;
+            let mut element = self.read_part(node, at, HEADER_BYTES)?;
             if kind == BRANCH {
                 let child = self.read_node((&element[CHILD_PAGE_OFFSET..]).get_u64_le())?;
                 self.walk_node(&child, depth + 1, visit)?;
@@ -198,8 +210,8 @@ impl<R: Read + Seek> Reader<R> {
                 // The offset counts from the element's header, and the value follows the key.
                 let key_start = at + key_offset;
                 visit(
-                    self.read_part(page, key_start, key_len)?,
-                    self.read_part(page, key_start + key_len, value_len)?,
+                    self.read_part(node, key_start, key_len)?,
+                    self.read_part(node, key_start + key_len, value_len)?,
                 )?;
             }
         }
