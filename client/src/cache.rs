@@ -21,7 +21,8 @@ use tokio::{
 
 use crate::{Changes, Client, Error, Keys, Listing, Watcher, kv::size, locked};
 
-/// Interval between progress requests while a caller waits for a revision. Members ignore them if the watcher lags.
+/// Interval between progress requests while a caller waits for a revision. They must be repeated, because a
+/// member ignores them while the watcher lags.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay before retrying a failed range read.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -62,7 +63,8 @@ struct CachedData {
     kvs: BTreeMap<Bytes, KeyValue>,
     bytes: usize,
     revision: i64,
-    /// Rises whenever a key changes, even if a restore has lowered the revision.
+    /// Tells a [`ChangeListener`] that keys may have changed. It rises with each reload and each batch of events. The
+    /// revision cannot serve for this: it also advances without events, and a restore can lower it.
     generation: i64,
     /// The error that stopped the cache.
     failed: Option<Error>,
@@ -168,9 +170,9 @@ impl Cache {
         let until = Instant::now() + shared.client.options().deadline;
         let mut changes = shared.changed.subscribe();
         // The revision may have changed no key in the range. The watch task then reaches it by requesting progress.
-        shared.awaited_revision.send_if_modified(|wanted| {
-            let is_raised = *wanted < revision;
-            *wanted = revision.max(*wanted);
+        shared.awaited_revision.send_if_modified(|awaited| {
+            let is_raised = *awaited < revision;
+            *awaited = revision.max(*awaited);
             is_raised
         });
 
@@ -274,11 +276,11 @@ impl Shared {
 
     /// Returns the next changes, requesting watch progress while a caller waits for a revision.
     async fn next_changes(&self, watcher: &mut Watcher) -> Result<Changes, Error> {
-        let mut wanted = self.awaited_revision.subscribe();
+        let mut awaited = self.awaited_revision.subscribe();
         loop {
-            // Outside the `select!`, which would cancel every attempt whose round trip is longer than its timer.
+            // Connect before the `select!`. Its timer would cancel any attempt that outlasts `PROGRESS_INTERVAL`.
             watcher.connect().await?;
-            let is_behind = *wanted.borrow_and_update() > locked(&self.data).revision;
+            let is_behind = *awaited.borrow_and_update() > locked(&self.data).revision;
             if is_behind {
                 watcher.request_progress();
             }
@@ -287,12 +289,12 @@ impl Shared {
                 changes = watcher.next() => return changes,
                 () = tokio::time::sleep(PROGRESS_INTERVAL), if is_behind => {}
                 // Cannot fail: `self` owns the sender.
-                _ = wanted.changed() => {}
+                _ = awaited.changed() => {}
             }
         }
     }
 
-    /// Reloads the range after the watch's revision was compacted.
+    /// Reloads the range after the watch's revision was compacted, or the cluster was restored.
     async fn reload(&self) -> Result<(), Error> {
         loop {
             match self.client.list_within(&self.keys, self.max_bytes).await {
@@ -337,7 +339,7 @@ mod tests {
         data.apply(Changes { events: vec![put, delete], revision: 7 });
         assert_eq!((data.kvs.len(), data.bytes, data.revision, data.generation), (1, 4, 7, 7));
         data.apply(Changes { events: Vec::new(), revision: 9 });
-        assert_eq!((data.revision, data.generation), (9, 7), "nothing changed, and that is known");
+        assert_eq!((data.revision, data.generation), (9, 7), "progress alone keeps the generation");
         data.replace(Listing { kvs: Vec::new(), revision: 8 });
         assert_eq!((data.kvs.len(), data.revision), (0, 8), "the copy follows a restored cluster");
     }

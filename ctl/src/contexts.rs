@@ -207,7 +207,7 @@ impl File {
         // With `--discovery-srv`, the endpoints that were found in DNS have already replaced `globals.endpoints`.
         let endpoints_flag = if globals.discovery_srv.is_empty() { "endpoints" } else { "discovery-srv" };
         let endpoints_source = globals.sources.get(endpoints_flag);
-        let is_explicit = endpoints_source == Some(&FlagSource::CommandLine)
+        let are_both_on_command_line = endpoints_source == Some(&FlagSource::CommandLine)
             && globals.sources.get("context") == Some(&FlagSource::CommandLine);
         if endpoints_source.is_none() {
             // `globals` still has the default endpoint, for which any credentials in `ETCDCTL_` variables were meant.
@@ -216,7 +216,7 @@ impl File {
                 drop_etcdctl_credentials(globals, &name);
             }
             globals.endpoints = context_endpoints;
-        } else if is_explicit {
+        } else if are_both_on_command_line {
             // The command line names the cluster in full, and `ETCDCTL_` variables may have been set for another.
             drop_etcdctl_credentials(globals, &name);
         } else if !is_subset(&globals.endpoints, &context_endpoints) {

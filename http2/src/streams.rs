@@ -26,8 +26,9 @@ const RETAINED_SLOTS: usize = 128;
 
 pub(crate) struct Streams<T> {
     slots: Vec<Slot<T>>,
+    /// The indices of the slots without a stream.
     free: Vec<usize>,
-    by_id: BTreeMap<u32, usize>,
+    slot_by_stream_id: BTreeMap<u32, usize>,
     woken: Arc<Mutex<Woken>>,
     /// Slots waiting for connection capacity, without duplicates.
     blocked: VecDeque<usize>,
@@ -83,14 +84,14 @@ impl<T> Streams<T> {
         Self {
             slots: Vec::new(),
             free: Vec::new(),
-            by_id: BTreeMap::new(),
+            slot_by_stream_id: BTreeMap::new(),
             woken: Arc::default(),
             blocked: VecDeque::new(),
         }
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.by_id.len()
+        self.slot_by_stream_id.len()
     }
 
     /// Creates a stream with its slot's waker, and schedules it.
@@ -106,17 +107,17 @@ impl<T> Streams<T> {
                 is_blocked: false,
             });
         }
-        self.by_id.insert(id, slot);
+        self.slot_by_stream_id.insert(id, slot);
         let slot = &mut self.slots[slot];
         slot.stream = Some(new_stream(&slot.waker));
         slot.waker.wake_by_ref();
     }
 
     pub(crate) fn remove(&mut self, id: u32) -> Option<T> {
-        let slot = self.by_id.remove(&id)?;
+        let slot = self.slot_by_stream_id.remove(&id)?;
         self.free.push(slot);
         let stream = self.slots[slot].stream.take();
-        if self.by_id.is_empty() && self.slots.len() > RETAINED_SLOTS {
+        if self.slot_by_stream_id.is_empty() && self.slots.len() > RETAINED_SLOTS {
             // The connection is idle, so free the slots that a burst of streams has left.
             *self = Self::new();
         }
@@ -124,7 +125,7 @@ impl<T> Streams<T> {
     }
 
     pub(crate) fn get(&mut self, id: u32) -> Option<(&mut T, &Waker)> {
-        self.at(*self.by_id.get(&id)?)
+        self.at(*self.slot_by_stream_id.get(&id)?)
     }
 
     pub(crate) fn at(&mut self, slot: usize) -> Option<(&mut T, &Waker)> {
@@ -136,7 +137,8 @@ impl<T> Streams<T> {
     }
 
     pub(crate) fn newest(&self) -> Option<&T> {
-        self.slots[*self.by_id.last_key_value()?.1].stream.as_ref()
+        let (_highest_id, slot) = self.slot_by_stream_id.last_key_value()?;
+        self.slots[*slot].stream.as_ref()
     }
 
     /// Queues a slot to be polled again once the connection can send.
@@ -147,7 +149,7 @@ impl<T> Streams<T> {
         }
     }
 
-    /// Returns the next slot to poll.
+    /// Returns the next slot to poll. If the connection can send, blocked slots come first.
     pub(crate) fn next(&mut self, can_send: bool) -> Option<usize> {
         if can_send && let Some(slot) = self.blocked.pop_front() {
             self.slots[slot].is_blocked = false;

@@ -277,25 +277,26 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
         self.change(history_writes, keys, seen).await
     }
 
-    /// Applies `success` and sets `keys`, where `None` deletes, if nothing was written since `seen`. Then waits for the
-    /// local cache to catch up.
+    /// Applies `operations` and sets `keys`, where `None` deletes, if nothing was written since `seen`. Then waits for
+    /// the local cache to catch up.
     async fn change<const N: usize>(
         &self,
-        mut success: Vec<RequestOp>,
+        mut operations: Vec<RequestOp>,
         keys: [(&str, Option<Bytes>); N],
         seen: &Version<T>,
     ) -> Result<i64, Error> {
         let Shared { client, name, cache, .. } = &*self.shared;
         // Rejects a new name whose keys would overlap those of a declared recipe, such as a queue.
         client.check_recipe_name(name, Layout::Prefix(&["value", "percent"])).await?;
-        success.extend(keys.iter().map(|(key, text)| match text {
+        operations.extend(keys.iter().map(|(key, text)| match text {
             Some(text) => txn::put(format!("{name}/{key}"), text.clone()),
             None => txn::delete(Keys::one(format!("{name}/{key}"))),
         }));
         let all = choice::keys(name);
         let last_seen_revision = seen.seen;
         let compare = vec![txn::none_written_after(all.clone(), last_seen_revision)];
-        let response = client.txn_with_retry(TxnRequest { compare, success, failure: vec![txn::read(all)] }).await?;
+        let response =
+            client.txn_with_retry(TxnRequest { compare, success: operations, failure: vec![txn::read(all)] }).await?;
 
         let succeeded = response.succeeded;
         let revision = response.header.unwrap_or_default().revision;

@@ -14,33 +14,36 @@ use crate::hash::xxh64;
 pub(super) struct Table {
     /// Names and weights, sorted by name.
     pub(super) nodes: Vec<(String, u32)>,
-    /// Indices into `nodes`. Empty if all weights are 0.
-    slots: Vec<usize>,
+    /// For each slot, the index in `nodes` of its owner. Empty if all weights are 0.
+    #[serde(rename = "slots")]
+    owners: Vec<usize>,
 }
 
 impl Table {
+    /// Returns the name of the node that owns `slot`.
     pub(super) fn node(&self, slot: u32) -> Option<&str> {
-        let index = *self.slots.get(slot as usize)?;
+        let index = *self.owners.get(slot as usize)?;
         let (name, _weight) = self.nodes.get(index)?;
         Some(name)
     }
 
-    /// Returns the balanced table that is closest to the current assignment.
+    /// Returns a table that gives each node its *share*, a number of slots in proportion to its weight, and takes as
+    /// few slots as possible from their current owners.
     pub(super) fn balanced<'a>(
-        slots: u32,
-        nodes: BTreeMap<String, u32>,
+        slot_count: u32,
+        weights: BTreeMap<String, u32>,
         current_owner: impl Fn(u32) -> Option<&'a str>,
     ) -> Self {
-        let nodes = Vec::from_iter(nodes);
+        let nodes = Vec::from_iter(weights);
         if nodes.iter().all(|(_, weight)| *weight == 0) {
-            return Self { nodes, slots: Vec::new() };
+            return Self { nodes, owners: Vec::new() };
         }
 
         // A node keeps its slots, up to its new share.
-        let index = |name| nodes.binary_search_by_key(&name, |(name, _)| name.as_str()).ok();
-        let mut kept: Vec<_> = (0..slots).map(|slot| index(current_owner(slot)?)).collect();
-        let mut capacity = shares(&nodes, &kept);
-        for owner in &mut kept {
+        let index_of = |wanted| nodes.binary_search_by_key(&wanted, |(name, _)| name.as_str()).ok();
+        let mut owners: Vec<_> = (0..slot_count).map(|slot| index_of(current_owner(slot)?)).collect();
+        let mut capacity = shares(&nodes, &owners);
+        for owner in &mut owners {
             match *owner {
                 Some(node) if capacity[node] > 0 => capacity[node] -= 1,
                 _ => *owner = None,
@@ -49,38 +52,40 @@ impl Table {
 
         // The other slots go to nodes that still have capacity.
         let seeds: Vec<_> = nodes.iter().map(|(name, _)| xxh64(name.as_bytes(), 0)).collect();
-        let mut choose = |slot: u32| {
-            let open = (0..nodes.len()).filter(|node| capacity[*node] > 0);
-            let node = open
+        let mut assign = |slot: u32| {
+            let with_capacity = (0..nodes.len()).filter(|node| capacity[*node] > 0);
+            let node = with_capacity
                 .max_by_key(|node| xxh64(&slot.to_le_bytes(), seeds[*node]))
                 .expect("the shares add up to the total");
             capacity[node] -= 1;
             node
         };
-        let slots = (0..).zip(kept).map(|(slot, node)| node.unwrap_or_else(|| choose(slot))).collect();
-        Self { nodes, slots }
+        let owners = (0..).zip(owners).map(|(slot, owner)| owner.unwrap_or_else(|| assign(slot))).collect();
+        Self { nodes, owners }
     }
 }
 
-/// Returns each node's slot count, rounding up first for nodes that would otherwise lose a slot.
-/// `slots` holds the index of each slot's current node.
-fn shares(nodes: &[(String, u32)], slots: &[Option<usize>]) -> Vec<u64> {
-    let total_slots = slots.len() as u64;
+/// Returns each node's share: `total_slots * weight / total_weight`, rounded up or down so that the shares add up.
+/// Nodes that would otherwise lose a slot are rounded up first, and then those with the largest remainder.
+///
+/// `current_owners` has, for each slot, the index in `nodes` of its owner, or `None` if none of `nodes` owns it.
+fn shares(nodes: &[(String, u32)], current_owners: &[Option<usize>]) -> Vec<u64> {
+    let total_slots = current_owners.len() as u64;
     let total_weight: u64 = nodes.iter().map(|(_, weight)| u64::from(*weight)).sum();
-    let scaled = || nodes.iter().map(|(_, weight)| total_slots * u64::from(*weight));
-    let mut shares: Vec<_> = scaled().map(|scaled| scaled / total_weight).collect();
-    let remainders: Vec<_> = scaled().map(|scaled| scaled % total_weight).collect();
+    let numerators = nodes.iter().map(|(_, weight)| total_slots * u64::from(*weight));
+    let mut shares: Vec<_> = numerators.clone().map(|numerator| numerator / total_weight).collect();
+    let remainders: Vec<_> = numerators.map(|numerator| numerator % total_weight).collect();
 
-    let mut owned = vec![0; nodes.len()];
-    for node in slots.iter().flatten() {
-        owned[*node] += 1;
+    let mut current_counts = vec![0; nodes.len()];
+    for node in current_owners.iter().flatten() {
+        current_counts[*node] += 1;
     }
 
     // Hand out the slots that rounding down has left over.
     let leftover = total_slots - shares.iter().sum::<u64>();
     let mut rounded_down: Vec<_> = (0..nodes.len()).filter(|node| remainders[*node] > 0).collect();
     rounded_down.sort_by_key(|node| {
-        let would_lose_a_slot = owned[*node] > shares[*node];
+        let would_lose_a_slot = current_counts[*node] > shares[*node];
         Reverse((would_lose_a_slot, remainders[*node]))
     });
     for node in rounded_down.into_iter().take(leftover as usize) {
@@ -95,31 +100,53 @@ mod tests {
 
     use super::*;
 
+    const SLOT_COUNT: u32 = 6;
+
+    /// Returns whether each node is less than one slot away from its exact proportion.
     fn is_fair(table: &Table) -> bool {
-        let sum: u32 = table.nodes.iter().map(|(_, weight)| weight).sum();
-        table.nodes.iter().enumerate().all(|(index, (_, weight))| {
-            let has = table.slots.iter().filter(|node| **node == index).count() as u32;
-            (has * sum).abs_diff(table.slots.len() as u32 * weight) < sum
+        let total_weight: u32 = table.nodes.iter().map(|(_, weight)| weight).sum();
+        table.nodes.iter().enumerate().all(|(node, (_, weight))| {
+            let actual = table.owners.iter().filter(|owner| **owner == node).count() as f64;
+            let exact = f64::from(SLOT_COUNT * *weight) / f64::from(total_weight);
+            (actual - exact).abs() < 1.0
         })
     }
 
-    /// Compares against every possible table of six slots.
+    /// Draws up to four nodes from six names, so that successive results overlap. The last has a positive weight.
+    fn random_weights(rng: &mut SmallRng) -> BTreeMap<String, u32> {
+        let mut weights = BTreeMap::new();
+        for min_weight in [0_u32, 0, 0, 1] {
+            let name: i32 = rng.random_range(0..6);
+            weights.insert(name.to_string(), rng.random_range(min_weight..5));
+        }
+        weights
+    }
+
+    /// Returns every way to assign the slots to `nodes`. It counts in base `nodes.len()` with one digit for each slot,
+    /// and takes the digit as the slot's owner.
+    fn all_tables(nodes: &[(String, u32)]) -> impl Iterator<Item = Table> {
+        let base = nodes.len();
+        (0..base.pow(SLOT_COUNT)).map(move |number| {
+            let owners = (0..SLOT_COUNT).map(|slot| number / base.pow(slot) % base).collect();
+            Table { nodes: nodes.to_vec(), owners }
+        })
+    }
+
+    fn moved_slots(before: &Table, after: &Table) -> usize {
+        (0..SLOT_COUNT).filter(|slot| before.node(*slot) != after.node(*slot)).count()
+    }
+
     #[test]
     fn rebalancing_moves_the_fewest_slots() {
-        let (mut rng, mut before) = (SmallRng::seed_from_u64(1), Table::default());
+        let mut rng = SmallRng::seed_from_u64(1);
+        let mut before = Table::default();
         for _ in 0..300 {
-            let nodes = (0..4).map(|n| (rng.random_range(0..6).to_string(), rng.random_range(n / 3..5))).collect();
-            let after = Table::balanced(6, nodes, |slot| before.node(slot));
-            let moved = |table: &Table| (0..6).filter(|slot| table.node(*slot) != before.node(*slot)).count();
-            let base = after.nodes.len();
-            let digits = |number| (0..6).map(|digit| number / base.pow(digit) % base).collect();
-            let all = (0..base.pow(6)).map(|number| Table { slots: digits(number), nodes: after.nodes.clone() });
-            assert!(is_fair(&after) && after.slots.len() == 6, "{after:?}");
-            assert_eq!(
-                Some(moved(&after)),
-                all.filter(is_fair).map(|table| moved(&table)).min(),
-                "{before:?} {after:?}"
-            );
+            let after = Table::balanced(SLOT_COUNT, random_weights(&mut rng), |slot| before.node(slot));
+            assert_eq!(after.owners.len(), SLOT_COUNT as usize);
+            assert!(is_fair(&after), "{after:?}");
+
+            let fewest = all_tables(&after.nodes).filter(is_fair).map(|table| moved_slots(&before, &table)).min();
+            assert_eq!(Some(moved_slots(&before, &after)), fewest, "{before:?} {after:?}");
             before = after;
         }
     }

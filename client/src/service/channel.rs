@@ -1,7 +1,8 @@
 //! A gRPC channel that balances calls over a service's instances.
 //!
 //! A call consists of one or more *attempts*, each to a different instance. A retry follows a failed attempt, whereas a
-//! *hedge* is sent while a slow attempt still runs. Both are paid for from the retry budget.
+//! *hedge* is sent while a slow attempt still runs. Both are paid for from the *retry budget*, which limits them
+//! to a fraction of the recent calls plus a few per second.
 //!
 //! An instance that keeps failing is *ejected*: it gets no calls until a periodic *sweep* readmits it. The optional
 //! circuit breaker judges the service as a whole. It gives each call that it admits a `Permit`, which the call hands
@@ -36,6 +37,8 @@ use crate::{
 
 /// Interval between calls to [`Outliers::sweep`].
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a call or a retry counts in the retry budget.
+const RETRY_BUDGET_WINDOW: Duration = Duration::from_secs(10);
 
 /// Which calls may be retried.
 #[derive(Clone)]
@@ -137,7 +140,7 @@ impl Channel {
                 None => Balancer::new(options.method, seed)?,
             },
             outliers: Outliers::new(options.outliers, now)?,
-            budget: RetryBudget::new(retry_ratio, min_retries_per_second, Duration::from_secs(10), now)?,
+            budget: RetryBudget::new(retry_ratio, min_retries_per_second, RETRY_BUDGET_WINDOW, now)?,
             breaker: options.breaker.map(CircuitBreaker::new).transpose()?,
             hedge: options.hedge.map(|(quantile, range)| HedgeDelay::new(quantile, range)).transpose()?,
             connections: BTreeMap::new(),
@@ -199,7 +202,7 @@ impl State {
         }
     }
 
-    /// Earns the call's fraction of a retry, and asks the breaker for a permit. Returns `None` if there is no breaker.
+    /// Credits the call to the retry budget, and asks the breaker for a permit. Returns `None` if there is no breaker.
     fn admit_call(&mut self) -> Result<Option<Permit>, Status> {
         let now = Instant::now();
         self.budget.deposit(now);
@@ -297,8 +300,8 @@ impl Shared {
         loop {
             let started = Instant::now();
             let first = send_request(channel, call.request());
-            let delay = if may_repeat { locked(&self.state).hedge.as_ref().map(HedgeDelay::delay) } else { None };
-            let (responder_index, response) = match delay {
+            let hedge_delay = if may_repeat { locked(&self.state).hedge.as_ref().map(HedgeDelay::delay) } else { None };
+            let (responder_index, response) = match hedge_delay {
                 None => (tried.len() - 1, first.await),
                 Some(delay) => self.hedged(first, delay, key.as_deref(), &mut call, &mut tried).await,
             };
@@ -311,17 +314,22 @@ impl Shared {
                 AttemptOutcome::Unsent => call.is_fully_buffered(),
                 AttemptOutcome::Lost => may_repeat,
             };
-            // A retry also needs to be paid for from the budget, and an instance that has not been tried.
-            if should_retry
-                && locked(&self.state).budget.withdraw(Instant::now())
-                && let Ok(other) = self.pick_untried(key.as_deref(), &mut tried)
-            {
+            let retry_channel =
+                if should_retry { self.pay_for_extra_attempt(key.as_deref(), &mut tried) } else { None };
+            if let Some(other) = retry_channel {
                 locked(&self.state).record_superseded_attempt(tried[responder_index].id());
                 channel = other;
                 continue;
             }
             return self.finish(tried.swap_remove(responder_index), permit, response);
         }
+    }
+
+    /// Takes a retry or hedge from the budget, and picks its instance with [`Self::pick_untried`]. Returns `None` if
+    /// either step fails. The budget is not refunded if the second does.
+    fn pay_for_extra_attempt(&self, key: Option<&[u8]>, tried: &mut Vec<Pick>) -> Option<transport::Channel> {
+        let is_paid = locked(&self.state).budget.withdraw(Instant::now());
+        if is_paid { self.pick_untried(key, tried).ok() } else { None }
     }
 
     /// Picks an untried instance, appends it to `tried`, and returns its channel.
@@ -350,24 +358,21 @@ impl Shared {
             () = tokio::time::sleep(delay) => {}
         }
 
-        if !locked(&self.state).budget.withdraw(Instant::now()) {
-            return (first_index, first.await);
-        }
-        let Ok(channel) = self.pick_untried(key, tried) else { return (first_index, first.await) };
+        let Some(channel) = self.pay_for_extra_attempt(key, tried) else { return (first_index, first.await) };
         let second = send_request(channel, call.request());
         tokio::pin!(second);
         let hedge_index = tried.len() - 1;
-        let (finished, response) = tokio::select! {
+        let (finished_index, response) = tokio::select! {
             response = &mut first => (first_index, response),
             response = &mut second => (hedge_index, response),
         };
         if classify(&response) == AttemptOutcome::Responded {
-            return (finished, response);
+            return (finished_index, response);
         }
 
         // A dead instance fails faster than a slow one responds, so a failure does not win the race.
-        locked(&self.state).record_superseded_attempt(tried[finished].id());
-        if finished == first_index { (hedge_index, second.await) } else { (first_index, first.await) }
+        locked(&self.state).record_superseded_attempt(tried[finished_index].id());
+        if finished_index == first_index { (hedge_index, second.await) } else { (first_index, first.await) }
     }
 
     /// Returns the reply to the caller, and records its outcome as soon as its status is known.
@@ -435,7 +440,7 @@ mod tests {
             discovered: vec![Instance::new("a"), Instance::new("b")],
             balancer: Balancer::new(Method::RoundRobin, 0).expect("a valid method"),
             outliers: Outliers::new(settings, now).expect("valid settings"),
-            budget: RetryBudget::new(0.2, 10, Duration::from_secs(10), now).expect("a valid budget"),
+            budget: RetryBudget::new(0.2, 10, RETRY_BUDGET_WINDOW, now).expect("a valid budget"),
             breaker: None,
             hedge: None,
             connections: [connection("a"), connection("b")].into(),

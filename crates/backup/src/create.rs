@@ -82,7 +82,7 @@ impl BackupUpload {
     /// Fails if the chunk is invalid or the upload fails. The backup cannot continue.
     pub async fn push(&mut self, chunk: Bytes) -> Result<(), BackupError> {
         self.validator.push(&chunk, &mut |records| self.census.add_block(&records)).map_err(invalid_snapshot)?;
-        self.seal_and_upload(chunk, false).await
+        self.seal_and_upload(chunk, /* is_last */ false).await
     }
 
     async fn seal_and_upload(&mut self, chunk: Bytes, is_last: bool) -> Result<(), BackupError> {
@@ -98,7 +98,7 @@ impl BackupUpload {
     /// Fails if the snapshot is invalid or the upload fails. No backup is recorded then.
     pub async fn finish(mut self, verify: bool) -> Result<Manifest, BackupError> {
         // The sealer holds its last segment back until this call.
-        if let Err(failure) = self.seal_and_upload(Bytes::new(), true).await {
+        if let Err(failure) = self.seal_and_upload(Bytes::new(), /* is_last */ true).await {
             self.abort().await;
             return Err(failure);
         }

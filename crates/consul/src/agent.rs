@@ -109,7 +109,8 @@ impl Consul {
         instances.iter().map(|instance| self.access.registry().with_latest_outputs(instance)).collect()
     }
 
-    /// Answers `agent/service/ID`. This route blocks on a hash instead of an index: while the instance has `seen_hash`.
+    /// Answers `agent/service/ID`. Other blocking queries wait for an index to advance. This one waits until the
+    /// instance's content hash differs from `seen_hash`.
     async fn agent_service(
         &self,
         query: &Query<'_>,

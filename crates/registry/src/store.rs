@@ -97,7 +97,7 @@ pub(crate) fn node_of(view: &ReadView, instance: &Instance) -> Option<Arc<Instan
 
 pub(crate) fn has_registrations(view: &ReadView) -> bool {
     let mut found = false;
-    scan(view, prefix_range(REGISTRATIONS), 1, &mut |_| found = true);
+    scan(view, prefix_range(REGISTRATIONS), /* limit */ 1, &mut |_| found = true);
     found
 }
 
@@ -119,7 +119,7 @@ pub(crate) fn scan(
 
 /// Maps keys to instances and back.
 pub(crate) struct Sources {
-    /// Service names and their further prefixes, sorted by name.
+    /// Service names and their exposed prefixes, sorted by name.
     exposed: Vec<(Box<str>, Bytes)>,
 }
 
@@ -145,8 +145,8 @@ impl Sources {
         Self { exposed }
     }
 
-    /// The ranges that can hold instances. Service names start with a letter or digit, so the keys of Kubernetes, which
-    /// start with a slash, are not read.
+    /// The ranges that can hold instances. A plain record's service name starts with a letter or digit, and so do the
+    /// registry's own keys. The keys of Kubernetes, which start with a slash, are not read.
     pub(crate) fn ranges(&self) -> Vec<KeyRange> {
         let named = KeyRange::Between { from: Bytes::from_static(b"0"), to: prefix_end(b"z") };
         self.exposed.iter().map(|(_, prefix)| prefix_range(prefix)).chain([named]).collect()

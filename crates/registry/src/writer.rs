@@ -20,8 +20,9 @@ use crate::{
 
 /// The feature level of nodes, of essential writes, and of the registrations that older members would misread.
 pub const NODES_LEVEL: u32 = 4;
-/// A leader of an older level would not run the checks.
+/// The feature level that any registration needs. A leader of an older level would not run the health checks.
 const REQUIRED_LEVEL: u32 = 3;
+/// How often a write is attempted while concurrent changes conflict with it.
 const MAX_ATTEMPTS: usize = 32;
 
 /// An instance before and after a write. `None` means that it is not registered at that point.
@@ -157,6 +158,7 @@ impl Registry {
     /// Writes that are in flight are not counted, so concurrent registrations can exceed a limit by their number.
     fn check_limits(&self, totals: Totals, current: Option<&Instance>, next: &Instance) -> Result<(), RegistryError> {
         let options = &self.options;
+        // A write that adds nothing passes, even if the total is already above the limit.
         let exceeds = |total: usize, measure: fn(&Instance) -> usize, limit| {
             let added = measure(next).saturating_sub(current.map_or(0, measure));
             added > 0 && total + added > limit

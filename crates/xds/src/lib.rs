@@ -1,6 +1,7 @@
 //! Serves the service registry to proxyless gRPC clients and Envoy, over the state-of-the-world variant of ADS v3.
 //!
 //! ADS, the aggregated discovery service, carries all types of resources on one stream. EDS carries only endpoints.
+//! *State of the world* means that each request lists all the names that the client wants, instead of changes to them.
 //!
 //! For `xds:///web`, a client requests the listener, the cluster and the endpoints named `web`. The first two depend
 //! only on the name, and the endpoints follow the catalog. gRPC framing and sockets are in the server.

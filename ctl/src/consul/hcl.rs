@@ -1,4 +1,4 @@
-//! Reads version 1 of HCL as JSON. A repeated block becomes a list.
+//! Reads version 1 of HCL, HashiCorp's configuration language, as JSON. A repeated block becomes a list.
 //!
 //! Consul never moved to version 2, whose parsers reject common files: `connect { sidecar_service {} }` on one line,
 //! commas between attributes, quoted attribute names, and blocks inside lists.
@@ -13,6 +13,7 @@ use winnow::{
 };
 
 const MAX_DEPTH: usize = 32;
+/// A *label* is a name between a block's type and its brace, such as `"web"` in `service "web" { … }`.
 const MAX_LABELS: usize = 4;
 
 /// # Errors
@@ -58,9 +59,11 @@ fn body(input: &mut &str, depth: usize) -> ModalResult<Value> {
     gap(input)?;
     while let Some(field) = opt(name).parse_next(input)? {
         let labels: Vec<String> = repeat(0..=MAX_LABELS, name).parse_next(input)?;
-        // Unless a block follows, this is an attribute. An attribute has no labels, so with labels this fails.
+        // Unless a block follows, this is an attribute. Only a block has labels, so after labels the missing `{` is
+        // reported.
         if !input.starts_with('{') {
-            require(input, if labels.is_empty() { '=' } else { '{' }, "`NAME =` or `NAME {`")?;
+            let required = if labels.is_empty() { '=' } else { '{' };
+            require(input, required, "`NAME =` or `NAME {`")?;
         }
         // `service "web" { … }` means `service = { web = { … } }`.
         let given = labels.into_iter().rfold(value(input, depth + 1)?, |inner, label| json!({ label: inner }));
@@ -129,6 +132,7 @@ fn string(input: &mut &str) -> ModalResult<String> {
     delimited('"', parts, '"').parse_next(input)
 }
 
+/// Reads a backslash escape, and decodes it by the rules of JSON.
 fn escape(input: &mut &str) -> ModalResult<String> {
     let code_point = ('u', take_while(4, |next: char| next.is_ascii_hexdigit())).void();
     ('\\', alt((code_point, any.void())))
@@ -137,7 +141,7 @@ fn escape(input: &mut &str) -> ModalResult<String> {
         .parse_next(input)
 }
 
-/// Reads `<<END`, or `<<-END`, which removes the indentation of its last line from the others.
+/// Reads the lines between `<<END` and `END`. With `<<-END`, each loses the indentation of the closing line.
 fn heredoc(input: &mut &str) -> ModalResult<String> {
     let marker = delimited("<<", word, '\n').parse_next(input)?;
     let mut lines = Vec::new();

@@ -122,10 +122,9 @@ fn sentence(reply: &Printable) -> String {
         Printable::TimeToLive { response, keys } => time_to_live(response, *keys),
         Printable::Leases(response) => {
             let mut text = format!("found {} leases", response.leases.len());
-            response
-                .leases
-                .iter()
-                .for_each(|lease| write!(text, "\n{:016x}", lease.id).expect("writing to a String cannot fail"));
+            for lease in &response.leases {
+                write!(text, "\n{:016x}", lease.id).expect("writing to a String cannot fail");
+            }
             text
         }
         Printable::MemberAdd(response) => {
@@ -146,7 +145,7 @@ fn sentence(reply: &Printable) -> String {
         Printable::Downgrade { action, response } => {
             format!("Downgrade {action} success, cluster version {}", response.version)
         }
-        _ => unreachable!("the other responses are lists"),
+        _ => unreachable!("`write` handles the other responses"),
     }
 }
 

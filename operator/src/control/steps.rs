@@ -108,7 +108,8 @@ impl Observation {
         Ok(())
     }
 
-    /// Stores the planner's status. Fails if the resource has changed since it was read.
+    /// Stores the planner's status. Fails if the resource has changed since it was read. During a bootstrap from a
+    /// backup, it first marks the restored users, because the new status may end the bootstrap.
     async fn write_status(&self, clusters: &Api<ConclaveCluster>, status: &Status) -> Result<(), ReconcileError> {
         let mut cluster = self.objects.cluster.clone();
         let is_from_backup = cluster.spec.bootstrap.is_some();
@@ -173,7 +174,7 @@ impl Observation {
 
         let dry_run = PostParams { dry_run: true, ..PostParams::default() };
         match self.create_pod(client, platform, serial, Mode::Resume(None), &dry_run).await {
-            // A name conflict means that all other checks passed.
+            // The old Pod still has the name. This error means that all other checks passed.
             Err(ReconcileError::Kubernetes(kube::Error::Api(status))) if status.is_already_exists() => Ok(()),
             result => result,
         }
@@ -256,10 +257,10 @@ impl Observation {
             }
             Mode::Join => {
                 // Without a leader, try every member that has a disk.
-                let listed = self.observed.member_list().map_or_else(
-                    || self.observed.disks.keys().copied().collect(),
-                    |member_list| member_list.members.values().filter_map(|member| member.serial).collect::<Vec<_>>(),
-                );
+                let listed: Vec<_> = match self.observed.member_list() {
+                    Some(member_list) => member_list.members.values().filter_map(|member| member.serial).collect(),
+                    None => self.observed.disks.keys().copied().collect(),
+                };
                 let through: Vec<_> = listed.into_iter().filter(|other| *other != serial).collect();
                 if through.is_empty() {
                     return Err(ReconcileError::Alone);

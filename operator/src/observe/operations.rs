@@ -23,7 +23,7 @@ use crate::{
 const START_TIMEOUT_S: u64 = 3_600;
 const EXPIRED: &str = "the operation could not start within an hour; create a new one if it is still needed";
 
-/// Returns the newest recovery request that is still valid.
+/// Returns the newest recovery that has neither finished nor expired, or `None` if its survivor is not a member's name.
 ///
 /// # Errors
 /// Fails if its UID is invalid.
@@ -99,7 +99,8 @@ fn is_expired(meta: &ObjectMeta, now_s: u64) -> bool {
 pub fn has_outlived_ttl(operation: &ConclaveOperation, now_s: u64) -> bool {
     let finished = operation.status.as_ref().and_then(|status| status.finished_at.as_ref());
     let ttl_s = operation.spec.ttl_seconds_after_finished;
-    finished.zip(ttl_s).is_some_and(|(at, ttl_s)| now_s >= seconds(at) + u64::from(ttl_s.unsigned_abs()))
+    let (Some(finished), Some(ttl_s)) = (finished, ttl_s) else { return false };
+    now_s >= seconds(finished) + u64::from(ttl_s.unsigned_abs())
 }
 
 /// Computes an operation's status from an observation of its cluster.

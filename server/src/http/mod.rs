@@ -61,7 +61,7 @@ use crate::peer::announcement::Announcement;
 /// Timeout for a health check's read: etcd's request timeout of 5 s plus two default election timeouts.
 const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// State shared by all runtimes.
+/// State shared by all the tokio runtimes that serve HTTP.
 pub struct Shared {
     pub data_dir: std::path::PathBuf,
     pub memory: conclave_state::memory::Budget,
@@ -70,7 +70,7 @@ pub struct Shared {
     /// The call counters of each runtime.
     pub calls: Vec<Arc<Calls>>,
     pub quota_bytes: i64,
-    /// Name, stage and value.
+    /// Each gate's name, its stage of maturity, and whether it is enabled.
     pub feature_gates: Vec<(&'static str, &'static str, bool)>,
     /// The origin and host checks for client ports.
     pub access: Access,

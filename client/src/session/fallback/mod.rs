@@ -1,11 +1,13 @@
 //! Emulates `LockSession.Run` with etcd's API, for etcd, its proxy and members of version 0.1.0.
 //!
-//! Each acquisition runs as a task (`queue`) with the key `NAME/SESSION/PLACE`. The *place* is a number that is unique
-//! within the session. Another task (`audit`) reports keys that have vanished, and *sweeps*: it deletes the session's
-//! lock keys that belong to no acquisition, which an earlier stream or a delayed write has left behind.
+//! A session uses one stream at a time, and opens the next when that one fails. Requests come from the session's
+//! *table* of the locks that it holds or waits for. An *acquisition* is one entry of that table.
 //!
-//! Requests come from the session's *table* of the locks that it holds or waits for. An *acquisition* is one entry of
-//! that table, and its key is *reported* once a [`LockEvent`] has told the table about it.
+//! Each acquisition runs as a task (`queue`) with the key `NAME/SESSION/PLACE`. The *place* is a number that is unique
+//! within the session. The key is *reported* once a [`LockEvent`] has told the table about it.
+//!
+//! Another task (`audit`) detects keys that have vanished. It also *sweeps*: it deletes the session's lock keys that
+//! belong to no acquisition. An earlier stream or a delayed write can leave such keys behind.
 //!
 //! The emulation follows the server's rules, so a session can move between real and emulated streams: a place contains
 //! the stream's number, and a reported key is deleted only after its release. If a failure leaves it unknown whether a
@@ -36,7 +38,7 @@ use self::heartbeats::Heartbeats;
 use super::{stream::ended, table::Requests};
 use crate::{Client, Error, call::Link, locked};
 
-/// The lower bits of a place count within a stream, and the others are the stream's number.
+/// A place is `stream number << PLACE_BITS | n`, for the nth key that the stream creates.
 const PLACE_BITS: u32 = 32;
 
 /// The state that the tasks of one stream share.
@@ -47,9 +49,9 @@ struct Context {
     stream: u64,
     /// The keys of the running acquisitions. A sweep spares all of them.
     keys: Mutex<BTreeMap<Bytes, KeyState>>,
-    /// Until this time, a delayed write may create a key that nobody wants.
+    /// Until this time, a delayed write may create a key that nobody wants. After it, sweeps are skipped.
     sweep_until: Mutex<Instant>,
-    /// Holds at most three events for each acquisition.
+    /// Leads to `Fallback::events`. It needs no bound, because it holds at most three events for each acquisition.
     events: mpsc::UnboundedSender<LockEvent>,
 }
 
@@ -90,15 +92,17 @@ struct Acquisition {
     done: Done,
 }
 
+/// One emulated stream. Dropping it aborts its tasks.
 pub(super) struct Fallback {
     context: Arc<Context>,
     heartbeats: Heartbeats,
     requests: mpsc::UnboundedReceiver<Request>,
     first_response: Option<LockSessionResponse>,
+    /// By the ID that the table gave them.
     acquisitions: BTreeMap<u64, Acquisition>,
     places_taken: u32,
     first_sweep: Done,
-    /// Each returns a final event, or the error that fails the stream.
+    /// A task returns its acquisition's final event, or an error that fails the stream. The audit can only fail.
     tasks: JoinSet<Result<LockEvent, Error>>,
     events: mpsc::UnboundedReceiver<LockEvent>,
 }
@@ -107,14 +111,15 @@ impl Fallback {
     /// Starts an emulated stream. `is_lease` means that the server has no sessions, so the session is a plain lease.
     pub(super) async fn open(client: &Client, link: &Link, requests: Requests, is_lease: bool) -> Result<Self, Status> {
         let Requests { receiver: mut requests, may_have_stale_keys, .. } = requests;
-        let Ok(Request::Start(StartSession { open: Some(open), resumed, .. })) = requests.try_recv() else {
+        let Ok(Request::Start(StartSession { open: Some(open), resumed: resumed_count, .. })) = requests.try_recv()
+        else {
             unreachable!("the table starts each stream");
         };
         let mut heartbeats = Heartbeats::open(client, link, open, is_lease).await?;
         let status = heartbeats.next_status().await?;
 
         let (event_sender, events) = mpsc::unbounded_channel();
-        let (sweeping, first_sweep) = watch::channel(());
+        let (first_sweep_running, first_sweep) = watch::channel(());
         let context = Arc::new(Context {
             client: client.clone(),
             session: status.session,
@@ -136,7 +141,7 @@ impl Fallback {
         };
 
         // The start is followed by one request for each acquisition that continues from an earlier stream.
-        for _ in 0..resumed {
+        for _ in 0..resumed_count {
             let request = fallback.requests.try_recv().map_err(|_| ended())?;
             fallback.handle(request)?;
         }
@@ -144,13 +149,19 @@ impl Fallback {
         // The first heartbeat status tells the application that its locks are safe again. So the same response must
         // list the locks whose keys have vanished while there was no stream.
         let events = audit::lost_keys(&context).await.map_err(stream_failure)?;
-        events.iter().for_each(|lost| fallback.begin_release(lost.id));
+        for lost in &events {
+            fallback.begin_release(lost.id);
+        }
         fallback.first_response = Some(LockSessionResponse { events, status: Some(status), ..Default::default() });
         if may_have_stale_keys {
             // Sweep for as long as a write of an earlier stream may still arrive.
             audit::expect_late_writes(&context);
         }
-        fallback.tasks.spawn(audit::run(context, Duration::from_millis(open.ttl_ms.unsigned_abs()), sweeping));
+        fallback.tasks.spawn(audit::run(
+            context,
+            Duration::from_millis(open.ttl_ms.unsigned_abs()),
+            first_sweep_running,
+        ));
         Ok(fallback)
     }
 
@@ -213,19 +224,19 @@ impl Fallback {
             let _ = self.context.events.send(rejection(request.id, Code::InvalidArgument, text));
             return Ok(());
         }
-        locked(&self.context.keys)
-            .insert(key.clone(), request.last.clone().map_or(KeyState::Creating, KeyState::Reported));
+        let key_state = request.last.clone().map_or(KeyState::Creating, KeyState::Reported);
+        locked(&self.context.keys).insert(key.clone(), key_state);
 
         // Each release runs in its own task. A `try_lock` just after a release could overtake it, and find the lock
         // busy with this session's old key. So it first waits for the releases in progress, and for the first sweep.
         let mut earlier_releases = Vec::new();
         if request.no_wait {
-            let released = self.acquisitions.values().filter(|acquisition| acquisition.release_on_drop.is_none());
-            earlier_releases.extend(released.map(|acquisition| acquisition.done.clone()));
+            let releasing = self.acquisitions.values().filter(|acquisition| acquisition.release_on_drop.is_none());
+            earlier_releases.extend(releasing.map(|acquisition| acquisition.done.clone()));
             earlier_releases.push(self.first_sweep.clone());
         }
 
-        let (release_on_drop, released) = oneshot::channel();
+        let (release_on_drop, release_requested) = oneshot::channel();
         let (running, done) = watch::channel(());
         self.acquisitions.insert(
             request.id,
@@ -238,7 +249,7 @@ impl Fallback {
             for release in earlier_releases {
                 release.wait().await;
             }
-            queue::run(&context, request, key, released).await
+            queue::run(&context, request, key, release_requested).await
         });
         Ok(())
     }

@@ -33,6 +33,10 @@ use crate::{
     policy::{authz::Consistency, budget::BuildError},
 };
 
+/// A response that can be streamed is buffered only up to this fraction of the largest reply that the memory budget
+/// allows. That leaves most of the budget to the responses that cannot be streamed.
+const STREAMABLE_BUDGET_DIVISOR: usize = 8;
+
 /// The response to a unary call.
 pub(crate) enum Reply {
     Complete(Encoded),
@@ -49,15 +53,15 @@ impl From<Bytes> for Reply {
 pub(crate) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Result<Reply, Status> {
     let request: pb::RangeRequest = codec::decode(message)?;
     state::check_range(&request)?;
-    let status = api.handle.status();
-    if !status.serves_clients() && !request.serializable {
+    let member = api.handle.status();
+    if !member.serves_clients() && !request.serializable {
         return Err(Error::NotSupportedForLearner.into());
     }
 
     let requested = Request::Range { key: &request.key, range_end: &request.range_end };
     let view = api.permit_read(&metadata, Consistency::serializable_if(request.serializable), &requested).await?;
     let query = state::query(&request)?;
-    let header = api.header(view.position.revision, status.term);
+    let header = api.header(view.position.revision, member.term);
 
     // Try the read on this thread first. `inline_reads` chooses how much effort it may spend here.
     let attempt = api.inline_reads.attempt(ReadCost::of(&query, &view), &view, |view, effort| {
@@ -70,7 +74,7 @@ pub(crate) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Resu
         // Memory is short, or the scan gave up in a long run of deleted keys. The pool starts from the beginning.
         Some(Err(BuildError::Memory(_))) | None => None,
     };
-    Box::pin(read_long(api, view, query, header, started)).await
+    Box::pin(read_on_pool(api, view, query, header, started)).await
 }
 
 /// Returns whether the query is for a range of keys, with neither a sort order nor bounds on their revisions.
@@ -78,8 +82,9 @@ fn can_stream(query: &Query) -> bool {
     query.is_plain() && !matches!(query.range, KeyRange::One(_))
 }
 
-/// Continues a read on the reader pool.
-async fn read_long(
+/// Runs a read on the reader pool, continuing from `started` if there is one. Falls back to a [`LargeRange`] if the
+/// response does not fit in memory and can be streamed.
+async fn read_on_pool(
     api: &Api,
     view: Arc<ReadView>,
     query: Query,
@@ -116,13 +121,14 @@ struct BufferedRange {
 
 impl BufferedRange {
     fn new(memory: &Budget, query: &Query, header: &pb::ResponseHeader) -> Self {
-        // A response that can be streamed leaves most of the budget to those that cannot.
-        let max_bytes = if can_stream(query) { memory.largest(Pool::Replies) / 8 } else { usize::MAX };
+        let max_bytes =
+            if can_stream(query) { memory.largest(Pool::Replies) / STREAMABLE_BUDGET_DIVISOR } else { usize::MAX };
         let mut reply = RangeReply::new(memory, max_bytes);
         reply.write_header(header);
         Self { read: RangeRead::new(query.clone()), reply }
     }
 
+    /// Reads keys into the response until it is complete, or pauses when `effort` is spent.
     fn step(
         mut self,
         published: &Published,
@@ -148,15 +154,16 @@ impl BufferedRange {
 
 /// A response that is read twice: once for the length that gRPC sends first, and then in chunks as the client takes them.
 pub(crate) struct LargeRange {
+    /// The length of the whole encoded response.
     length: usize,
-    /// The encoded response header.
-    head: Bytes,
+    encoded_header: Bytes,
     cursor: RangeCursor,
     /// Keeps the cursor's view of the store open, for a limited time.
     _view: ViewGuard,
 }
 
 impl LargeRange {
+    /// The first pass: adds up the encoded lengths, one slice at a time.
     async fn measure(api: &Api, view: Arc<ReadView>, query: Query, header: pb::ResponseHeader) -> Result<Self, Status> {
         let (start, guard) = RangeCursor::new(api.handle.published(), view, query);
         let mut cursor = start.clone();
@@ -184,19 +191,20 @@ impl LargeRange {
 
         length += pb::RangeResponse { header: Some(header), kvs: Vec::new(), more, count }.encoded_len();
         codec::check_length(length)?;
-        let head = codec::encode(&pb::RangeResponse { header: Some(header), ..Default::default() });
-        Ok(Self { length, head, cursor: start, _view: guard })
+        let encoded_header = codec::encode(&pb::RangeResponse { header: Some(header), ..Default::default() });
+        Ok(Self { length, encoded_header, cursor: start, _view: guard })
     }
 
+    /// The second pass: reads the same view again, and sends each chunk before it builds the next.
     pub(crate) async fn send(&self, api: &Api, out: &Outgoing) -> Result<(), Status> {
         let mut cursor = self.cursor.clone();
-        let mut head = Some(self.head.clone());
+        let mut unsent_header = Some(self.encoded_header.clone());
         let max_bytes = api.chunk_bytes();
         loop {
             let backlog = out.backlog.clone();
             let chunk = api.build_on_reader_pool(max_bytes, move |memory| {
                 let mut chunk = RangeReply::new(memory, max_bytes);
-                let next = cursor.fill(&mut chunk, usize::MAX)?;
+                let next = cursor.fill(&mut chunk, /* max_keys */ usize::MAX)?;
                 if let Next::Done(summary) = next {
                     chunk.write_summary(summary);
                 }
@@ -206,8 +214,8 @@ impl LargeRange {
             let (chunk, next) = chunk.await?;
 
             // Send the length and header only once the first chunk is built, so its failure leaves no partial message.
-            if let Some(head) = head.take() {
-                out.start(self.length, head).await;
+            if let Some(encoded_header) = unsent_header.take() {
+                out.start(self.length, encoded_header).await;
             }
             if chunk.len() > 0 {
                 out.send_chunks(chunk).await;

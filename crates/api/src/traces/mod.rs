@@ -1,8 +1,8 @@
 //! OpenTelemetry spans for client calls. Disabled unless `--enable-distributed-tracing` is set.
 //!
 //! A call with a W3C `traceparent` joins its caller's trace. Other calls start a trace at the rate set by
-//! `--distributed-tracing-sampling-rate`. Sampling decisions match etcd's library, so a trace can span both kinds of
-//! member.
+//! `--distributed-tracing-sampling-rate`. Sampling decisions match etcd's library, so a trace can span etcd and
+//! Conclave members.
 //!
 //! # Invariants
 //!
@@ -67,8 +67,9 @@ const MILLION: u128 = 1_000_000;
 pub struct Traces {
     /// A new trace is sampled if the random part of its ID is below this.
     bound: u64,
-    /// `None` only during drop.
+    /// Finished spans on their way to the exporter. `None` only during drop.
     queue: Option<mpsc::Sender<otlp::Span>>,
+    /// Counts the spans that were lost.
     dropped: Arc<AtomicU64>,
     shutdown: watch::Sender<bool>,
     exporter: Option<JoinHandle<()>>,

@@ -20,13 +20,20 @@ use crate::{json::Array, session::json::SessionJson};
 
 /// An etcd client's deletion leaves no tombstone, so the index also consults the history of this many deleted keys.
 const MAX_DELETED_KEYS: usize = 1_024;
+/// The index if nothing has changed. A client sends the index back to wait for a change, and 0 would not block.
+const MIN_INDEX: i64 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Selection {
+    /// One key. With `raw`, the body is its bare value instead of JSON.
     Key { key: String, raw: bool },
+    /// The keys under a prefix, with their values.
     Tree { prefix: String },
+    /// Only the names under a prefix, each cut after the next `separator` unless that is empty.
     Names { prefix: String, separator: String },
+    /// One session.
     Session { id: String },
+    /// The sessions of one node, or of all nodes.
     Sessions { node: Option<String> },
 }
 
@@ -48,7 +55,7 @@ impl Selection {
         }
     }
 
-    /// Returns the revision of the last change, and at least 1, because a query with index 0 does not block.
+    /// Returns the revision of the last change, and at least [`MIN_INDEX`].
     ///
     /// For a key or session that exists, that is its own revision. For a missing key or a prefix, it is the latest of:
     ///
@@ -60,9 +67,10 @@ impl Selection {
     pub(super) fn index(&self, view: &ReadView, meter: &mut ReadMeter) -> i64 {
         let revision_of = |table: Table, name: &str| table.get(view, name).map(|row| row.mod_revision);
         let last_deletion_in = |range: KeyRange| {
-            mvcc::last_deletion(&view.view, view.position, &range, MAX_DELETED_KEYS).map_or(1, |revision| revision.0)
+            mvcc::last_deletion(&view.view, view.position, &range, MAX_DELETED_KEYS)
+                .map_or(MIN_INDEX, |revision| revision.0)
         };
-        let last_session_end = || revision_of(Table::SessionEnded, "").unwrap_or(1);
+        let last_session_end = || revision_of(Table::SessionEnded, "").unwrap_or(MIN_INDEX);
         match self {
             Self::Key { key, .. } => revision_of(Table::Values, key).unwrap_or_else(|| {
                 last_deletion_in(KeyRange::One(Table::Values.key(key)))
@@ -127,6 +135,7 @@ fn browse(
     mvcc::browse(&view.view, ranges, &mut |row| if meter.count_key() { visit(row, meter) } else { Browse::Stop });
 }
 
+/// Returns the highest revision among the rows in `ranges`, or 0 if there are none.
 fn last_put(view: &ReadView, ranges: &[KeyRange], meter: &mut ReadMeter) -> i64 {
     let mut last = 0;
     browse(view, ranges, meter, |row, _| {
@@ -136,18 +145,19 @@ fn last_put(view: &ReadView, ranges: &[KeyRange], meter: &mut ReadMeter) -> i64 
     last
 }
 
-/// Returns the revision of the last recursive deletion of a prefix of `key`.
+/// Returns the revision of the last recursive deletion of a prefix of `key`, or 0 if there was none.
 fn last_enclosing_deletion(view: &ReadView, key: &str, meter: &mut ReadMeter) -> i64 {
     // Every prefix of the key sorts at or before the key itself.
-    let longest = Table::DeletedTrees.key(key);
-    let range = KeyRange::Between { from: Table::DeletedTrees.key(""), to: [&longest[..], &[0]].concat().into() };
+    let longest_prefix = Table::DeletedTrees.key(key);
+    let range =
+        KeyRange::Between { from: Table::DeletedTrees.key(""), to: [&longest_prefix[..], &[0]].concat().into() };
     let mut last = 0;
     browse(view, &[range], meter, |row, _| {
-        let shared = row.key.iter().zip(longest.iter()).take_while(|(a, b)| a == b).count();
-        if shared < row.key.len() {
+        let common_len = row.key.iter().zip(longest_prefix.iter()).take_while(|(a, b)| a == b).count();
+        if common_len < row.key.len() {
             // This row is no prefix of the key. Skip all rows with the same mismatch: for the key `cat`, the row
             // `cab/1` rules out every row that starts with `cab`.
-            return Browse::SkipPrefix(shared + 1);
+            return Browse::SkipPrefix(common_len + 1);
         }
         last = row.modified.0.max(last);
         Browse::Next
@@ -214,9 +224,11 @@ pub(crate) fn read_sessions(view: &ReadView, node: Option<&str>, meter: &mut Rea
     browse(view, &[Table::Sessions.range("")], meter, |row, meter| {
         if let Some(session) = Session::read(view, &String::from_utf8_lossy(Table::Sessions.name(row.key)))
             && node.is_none_or(|node| session.node.eq_ignore_ascii_case(node))
-            && meter.hold(size_of::<Session>() + row.value_bytes)
         {
-            sessions.push(session);
+            let fits = meter.hold(size_of::<Session>() + row.value_bytes);
+            if fits {
+                sessions.push(session);
+            }
         }
         Browse::Next
     });

@@ -47,15 +47,17 @@ pub(crate) fn parse(body: &[u8]) -> Result<Transaction, Error> {
                 return Err(Error::new(StatusCode::NOT_IMPLEMENTED, text));
             }
         }
-        operations.extend(
-            parse_operation(item)
-                .map_err(|error| malformed(error.text.trim_start_matches("Request decode failed: ")))?,
-        );
+        // An error from `Fields` starts with the words that other routes use. `malformed` puts this route's instead.
+        let parsed = parse_operation(item)
+            .map_err(|error| malformed(error.text.trim_start_matches("Request decode failed: ")))?;
+        if let Some(operation) = parsed {
+            operations.push(operation);
+        }
     }
     Ok(Transaction { operations, wants_results: true })
 }
 
-/// The forms in which Go reads a byte string.
+/// The forms in which Go's JSON decoder, and so Consul, accepts a byte string.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "expected a base64 string")]
 enum ByteString {
@@ -93,7 +95,7 @@ struct TxnJson<'a> {
     results: Option<Vec<ResultJson<'a>>>,
     errors: Option<Vec<ErrorJson<'a>>>,
     #[serde(flatten)]
-    read: Option<ReadJson>,
+    query_meta: Option<QueryMetaJson>,
 }
 
 #[derive(Serialize)]
@@ -112,7 +114,7 @@ struct ErrorJson<'a> {
 /// The fields that Consul adds for a read-only transaction. Clients use the headers instead.
 #[derive(Clone, Copy, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct ReadJson {
+struct QueryMetaJson {
     index: u64,
     last_contact: u64,
     known_leader: bool,
@@ -120,15 +122,15 @@ struct ReadJson {
 }
 
 impl<'a> TxnJson<'a> {
-    fn of(outcome: &'a Outcome, read: Option<ReadJson>) -> Self {
+    fn of(outcome: &'a Outcome, query_meta: Option<QueryMetaJson>) -> Self {
         match outcome {
             Ok(entries) => {
                 let results = entries.iter().map(|entry| ResultJson { entry: EntryJson::of(entry) });
-                Self { results: Some(results.collect()), errors: None, read }
+                Self { results: Some(results.collect()), errors: None, query_meta }
             }
             Err(failures) => {
                 let errors = failures.iter().map(|(at, failure)| ErrorJson { op_index: *at, what: failure.text() });
-                Self { results: None, errors: Some(errors.collect()), read }
+                Self { results: None, errors: Some(errors.collect()), query_meta }
             }
         }
     }
@@ -151,12 +153,12 @@ impl Consul {
         };
 
         let is_success = outcome.is_ok();
-        let read =
-            is_read_only.then(|| ReadJson { known_leader: handle.status().leader.is_some(), ..ReadJson::default() });
+        let query_meta = is_read_only
+            .then(|| QueryMetaJson { known_leader: handle.status().leader.is_some(), ..QueryMetaJson::default() });
         // Encoding reads nothing from the store. It uses `read_store` for its accounting of work and memory.
         let encode = move |_: &ReadView, meter: &mut ReadMeter| {
             meter.count_bytes(outcome.iter().flatten().map(memory_bytes).sum());
-            meter.json(&TxnJson::of(&outcome, read))
+            meter.json(&TxnJson::of(&outcome, query_meta))
         };
         let body = match self.access.read_store(&handle.read_view(), encode).await {
             Ok((body, _)) => body,

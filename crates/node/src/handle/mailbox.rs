@@ -1,11 +1,13 @@
 //! Passes requests and results between API handlers and the member's threads, with batched wake-ups.
 //!
-//! Each API runtime has one mailbox. Its waiter table (`WaiterTable`) holds the handlers' slots and outgoing requests. It
-//! belongs to the runtime's thread, so its lock is contended only by reads of its counts. Its `OutcomeQueue` receives
-//! results from the apply and Raft threads.
+//! Handlers run on single-threaded tokio *runtimes*, and each runtime has one mailbox with two halves:
+//!
+//! - The `WaiterTable` holds the outgoing requests, and a *slot* for each in which its handler waits for the result.
+//!   It belongs to the runtime's thread, so its lock is contended only by reads of its counts.
+//! - The `OutcomeQueue` receives results from the apply and Raft threads.
 //!
 //! A dispatch task, [`Dispatcher`], runs after all currently ready handlers and passes their requests to the Raft thread
-//! in one batch. When results arrive, waking it once releases all their handlers.
+//! in one batch. When results arrive, waking that task once releases all their handlers.
 //!
 //! A request token ([`RequestToken`]) identifies a runtime, slot and slot generation. It is the sequence number of the
 //! entry's request ID, so the entry alone identifies its waiter. A result with no waiter (timed out, cancelled, or from
@@ -49,8 +51,9 @@ use crate::{
 /// Maximum waiting handlers per runtime. More than twice the proposal limit, because reads wait too.
 const SLOTS: usize = 1 << 14;
 
-/// Extra in-flight capacity for urgent proposals. `RESERVED_SLOTS` is the equivalent for slots.
+/// Extra in-flight capacity for urgent proposals.
 const RESERVE: Load = Load { writes: 256, bytes: 8 << 20 };
+/// The part of [`SLOTS`] that only urgent requests may take.
 const RESERVED_SLOTS: usize = 2_048;
 
 /// Admission priority under overload.
@@ -179,7 +182,9 @@ struct Slot {
 #[derive(Debug, Default)]
 struct WaiterTable {
     slots: Vec<Slot>,
+    /// The indices of the free slots.
     free: Vec<u16>,
+    /// This and the next three lists hold what the dispatch task has yet to pass to the Raft thread.
     proposals: Vec<Proposal>,
     reads: Vec<RequestToken>,
     lease_queries: Vec<LeaseQuery>,
@@ -196,6 +201,7 @@ struct OutcomeQueue {
 /// One runtime's waiting requests and their results.
 #[derive(Debug)]
 pub(crate) struct Mailbox {
+    /// The number of the runtime, by which a token leads back to this mailbox.
     runtime: u8,
     waiters: Mutex<WaiterTable>,
     outcomes: Mutex<OutcomeQueue>,
@@ -514,7 +520,8 @@ impl Dispatcher {
         std::mem::swap(&mut outcomes.outcomes, &mut self.outcomes);
     }
 
-    /// Wakes the handlers that have a result, and passes new requests to Raft. Fails if Raft has stopped.
+    /// Stores the delivered results, times out overdue requests if a sweep was requested, and wakes their handlers.
+    /// Then passes new requests to Raft. Fails if Raft has stopped.
     fn settle_and_send(&mut self, cx: &Context<'_>) -> Result<(), Error> {
         let mut waiters = lock(&self.mailbox.waiters);
         if !waiters.dispatcher.as_ref().is_some_and(|known| known.will_wake(cx.waker())) {

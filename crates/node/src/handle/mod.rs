@@ -86,6 +86,9 @@ const DISCARD_GRACE_MS: u64 = 5 * TICK_MS;
 /// A generous bound on the bytes that the request ID, term and clock add to a command.
 const HEADER_BYTES: usize = 128;
 
+/// The value of `Handle::finalization_checked_s` before the first check.
+const NEVER_CHECKED: u64 = u64::MAX;
+
 /// Time and size limits for client proposals.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
@@ -97,7 +100,7 @@ pub(super) struct Limits {
 /// Reads a batch of log entries from a half-open index range.
 pub(super) type ReadLog = Arc<dyn Fn(LogIndex, LogIndex) -> Result<Vec<LogEntry>, ReadError> + Send + Sync>;
 
-/// A handle to the member. Each API runtime has one, with its own response mailbox, which clones share.
+/// A handle to the member. Each tokio runtime that serves clients has one, with a mailbox that its clones share.
 #[derive(Clone)]
 pub struct Handle {
     mailbox: Arc<Mailbox>,
@@ -108,15 +111,17 @@ pub struct Handle {
     limits: Limits,
     /// The agreed feature level when it was last read. It is never lowered.
     known_level: Arc<AtomicU32>,
-    /// The second in which a proposal last checked for a finalization.
+    /// The second in which a proposal last checked whether the upgrade is finalized.
     finalization_checked_s: Arc<AtomicU64>,
     /// When [`Self::wait_for_first_level`] stops waiting. Its first call sets this for all later ones.
     level_deadline_ms: Arc<OnceLock<u64>>,
 }
 
 impl Handle {
-    /// Creates a handle for the calling runtime, and the dispatch task that must run there. Returns `None` if the
-    /// member already has as many mailboxes as a request token can address.
+    /// Creates a handle for the calling tokio runtime. The [`Dispatcher`] must run on the same runtime: it passes the
+    /// mailbox's requests to the Raft stage, and their results to the waiters.
+    ///
+    /// Returns `None` if the member has too many mailboxes. Each request's token holds the number of its mailbox.
     pub(super) fn open(
         shared: &Arc<Shared>,
         events: &Arc<Queue<Event>>,
@@ -136,7 +141,7 @@ impl Handle {
             log,
             limits,
             known_level: Arc::new(AtomicU32::new(1)),
-            finalization_checked_s: Arc::new(AtomicU64::new(u64::MAX)),
+            finalization_checked_s: Arc::new(AtomicU64::new(NEVER_CHECKED)),
             level_deadline_ms: Arc::default(),
         };
         Some((handle, dispatcher))
@@ -184,8 +189,8 @@ impl Handle {
         idempotency: Bytes,
     ) -> Result<ProposalResult, Error> {
         let state::Properties { level: required_level, cost: quota_bytes, .. } = state::Properties::of(&command);
-        // The waits are rare. They are boxed to keep this future small, and skipped when possible to avoid the
-        // allocation.
+        // `has_level` and `wait_for_first_level` are rarely needed. They are boxed to keep this future small, and
+        // `is_at_level` is tested first to avoid that allocation.
         if !self.is_at_level(required_level) && !Box::pin(self.has_level(required_level)).await {
             return Err(if required_level > version::LAST_AUTOMATIC_LEVEL {
                 Error::UpgradeNotFinalized
@@ -222,19 +227,22 @@ impl Handle {
     /// Counts a request against the quota. If the store has no space for it, returns the alarm to raise instead.
     fn charge_quota(&self, quota_bytes: u64) -> Result<(), Alarm> {
         let shared = &self.shared;
-        // With other voters, the leader decides whether too many disks are full.
-        let disks_full = shared.space.is_low() && shared.is_sole();
-        // A write may exceed the quota for a while, if a compaction is under way to reclaim overwritten znodes.
-        let try_admit =
-            || shared.quota.admits(quota_bytes, || self.engine.logical_bytes()) || self.try_overdraw_quota(quota_bytes);
-        if quota_bytes == 0 || (!disks_full && try_admit()) {
+        if quota_bytes == 0 {
             return Ok(());
         }
-        Err(if disks_full {
-            Alarm::DISKS_FULL
-        } else {
-            Alarm { kind: alarm::Kind::NO_SPACE, member: shared.identity.member }
-        })
+        // With other voters, the leader decides whether too many disks are full.
+        if shared.space.is_low() && shared.is_sole() {
+            return Err(Alarm::DISKS_FULL);
+        }
+
+        if shared.quota.admits(quota_bytes, || self.engine.logical_bytes()) {
+            return Ok(());
+        }
+        // A write may exceed the quota for a while, if a compaction is under way to reclaim overwritten ZooKeeper data.
+        if self.try_overdraw_quota(quota_bytes) {
+            return Ok(());
+        }
+        Err(Alarm { kind: alarm::Kind::NO_SPACE, member: shared.identity.member })
     }
 
     /// Proposes an alarm unless it is active or this member has no vote. Ignores failure, since the request that caused
@@ -348,7 +356,7 @@ impl Handle {
         Ok(self.read_view())
     }
 
-    /// One shared ReadIndex round.
+    /// Joins the next ReadIndex round, and waits until this member has applied the index that it confirms.
     async fn confirm_read_index(&self) -> Result<(), Error> {
         if self.shared.is_stopping() {
             return Err(Error::Stopped);
@@ -599,7 +607,7 @@ impl Handle {
             self.events.push(Event::TransferLeader(to, response));
             match response_rx.await.map_err(|_| Error::Stopped)? {
                 Ok(()) => break,
-                // The table lists it as a voter, and Raft is about to receive that change.
+                // The member table lists `to` as a voter, and Raft is about to receive that change.
                 Err(Error::BadLeaderTransferee) if self.shared.now_ms() < started_ms + self.limits.election_ms => {
                     tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
                 }

@@ -1,4 +1,8 @@
 //! The member's interface for the ZooKeeper front end.
+//!
+//! The `zk_` methods propose changes to sessions and to the tree of *znodes*, ZooKeeper's keys. Znodes count against
+//! the store's quota, and only a *full compaction* of the engine's files is sure to free the space of overwritten ones.
+//! So near the quota, a write may start such a compaction before it raises the NOSPACE alarm.
 
 use std::{
     future::Future,
@@ -56,7 +60,7 @@ impl Handle {
     /// Sets the member's subscriber, to which the apply stage passes the new tree and its changes after every batch.
     ///
     /// # Panics
-    /// If it already has one.
+    /// If the member already has a subscriber.
     pub fn zk_subscribe(&self, subscriber: Arc<dyn Subscriber>) {
         assert!(self.shared.znode_subscriber.set(subscriber).is_ok(), "a member has one ZooKeeper front end");
     }
@@ -124,13 +128,15 @@ impl Handle {
         let write = ZkWrite { order: Some(order), identities, ops, enforce_quotas, no_space: false };
         let mut command = self.zk_command(Action::Write(write));
         let quota_bytes = state::Properties::of(&command).cost;
-        if self.must_wait_for_reclaim(quota_bytes) {
+        let is_reclaiming = self.reclaim_if_nearly_full(quota_bytes);
+        if is_reclaiming {
             return Err(Error::RequestTooManyRequests);
         }
 
         // A session's writes are numbered (`order`), and none may be left out. So a write above the quota still goes to
         // the log, with a mark that makes its operations fail if they add data.
-        if let Err(alarm) = self.charge_quota(quota_bytes)
+        let charged = self.charge_quota(quota_bytes);
+        if let Err(alarm) = charged
             && let Kind::Zookeeper(ZkCommand { action: Some(Action::Write(write)), .. }) = &mut command
         {
             write.no_space = true;
@@ -142,32 +148,39 @@ impl Handle {
         self.submit(None, command, Bytes::new()).map(PendingWrite)
     }
 
-    /// Returns whether a znode write must be rejected for now, because a full compaction is running. Starts one if it
-    /// may free enough space for the write.
+    /// If a write of `quota_bytes` would nearly exhaust the quota, starts a full compaction that may free enough space.
+    /// Returns true if the write must be rejected until that compaction, or one already running, has finished.
     ///
     /// An overwritten znode counts against the quota until the engine compacts its files. Znodes have no history that a
     /// client could compact, so this garbage must not raise NOSPACE. Writes therefore pause just below the quota, until
     /// the compaction has shown how much of the store is live.
-    fn must_wait_for_reclaim(&self, quota_bytes: u64) -> bool {
+    fn reclaim_if_nearly_full(&self, quota_bytes: u64) -> bool {
         let shared = &self.shared;
-        quota_bytes > 0
-            && shared.quota.is_nearly_exhausted_by(quota_bytes, || self.engine.logical_bytes())
-            && !shared.space.is_low()
-            && !shared.has_space_alarm()
-            && shared.reclaim.ensure_full_compaction(|| shared.quota.may_gain_room_for(quota_bytes))
+        let is_nearly_full =
+            quota_bytes > 0 && shared.quota.is_nearly_exhausted_by(quota_bytes, || self.engine.logical_bytes());
+        if !is_nearly_full || shared.space.is_low() || shared.has_space_alarm() {
+            return false;
+        }
+        shared.reclaim.ensure_full_compaction(|| shared.quota.may_gain_room_for(quota_bytes))
     }
 
     /// Returns whether a write of `quota_bytes` may exceed the quota for now. If so, a full compaction is under way to
     /// reclaim overwritten znodes. `charge_quota` asks this before it reports NOSPACE.
     ///
-    /// The allowance is needed because [`Self::must_wait_for_reclaim`] pauses only this member's writes. Znode writes
+    /// The overdraft is needed because [`Self::reclaim_if_nearly_full`] pauses only this member's writes. Znode writes
     /// that other members accept can still push this member's store over the quota.
     pub(super) fn try_overdraw_quota(&self, quota_bytes: u64) -> bool {
         let shared = &self.shared;
-        !shared.space.is_low()
-            && !shared.has_space_alarm()
-            && shared.quota.admits_while_reclaiming(quota_bytes, || self.engine.logical_bytes())
-            && shared.reclaim.ensure_full_compaction(|| true)
+        if shared.space.is_low() || shared.has_space_alarm() {
+            return false;
+        }
+
+        // If the write is admitted, it is also counted against the limit on overdrafts.
+        let is_admitted = shared.quota.admits_while_reclaiming(quota_bytes, || self.engine.logical_bytes());
+        if !is_admitted {
+            return false;
+        }
+        shared.reclaim.ensure_full_compaction(/* is_useful */ || true)
     }
 
     /// Submits the end of a session, in order with its writes.
@@ -184,11 +197,11 @@ impl Handle {
     /// As for [`Handle::propose`].
     pub async fn zk_reap(&self) -> Result<(), Error> {
         // Followers ask too, because the leader may have no ZooKeeper listener. They send the time 0, which the leader
-        // replaces with its own, and treat every candidate as possibly due.
-        let now_ms = self.shared.leading().then(|| self.shared.host.wall_clock_ms());
-        let reap = ZkCommand { time_ms: now_ms.unwrap_or(0), action: Some(Action::Reap(ZkReap {})) };
+        // replaces with its own, and treat every TTL as possibly expired (`i64::MAX`).
+        let leader_now_ms = self.shared.leading().then(|| self.shared.host.wall_clock_ms());
+        let reap = ZkCommand { time_ms: leader_now_ms.unwrap_or(0), action: Some(Action::Reap(ZkReap {})) };
 
-        let mut more = self.zk_tree().may_need_reaping(now_ms.unwrap_or(i64::MAX));
+        let mut more = self.zk_tree().may_need_reaping(leader_now_ms.unwrap_or(i64::MAX));
         while more {
             let reply = self.propose(Kind::Zookeeper(reap.clone()), Bytes::new()).await?.reply;
             more = reply == state::Reply::ZooKeeper(Reply::Reaped { more: true });

@@ -61,10 +61,10 @@ pub struct Stats {
     pub applied_entries: AtomicU64,
     pub applied: crate::stages::apply_stats::ApplyStats,
     pub slow_applies: AtomicU64,
-    /// Snapshots installed.
     pub snapshots_installed: AtomicU64,
     /// Entries whose apply results matched a majority's.
     pub entries_compared: AtomicU64,
+    /// A *scrub* reads the stored data in the background to find corruption.
     pub scrubs: AtomicU64,
     /// 1 if the last scrub found damage.
     pub damaged: AtomicU64,
@@ -116,7 +116,7 @@ pub struct Traffic {
     /// Since when the control lane has been connected without a break.
     connected_since: Mutex<Option<Instant>>,
     round_trips: [AtomicU64; ROUND_TRIP_BOUNDS + 1],
-    round_trips_us: AtomicU64,
+    round_trip_sum_us: AtomicU64,
 }
 
 impl Traffic {
@@ -134,13 +134,13 @@ impl Traffic {
     pub fn round_trip(&self, elapsed: Duration) {
         let us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
         self.round_trips[ROUND_TRIPS_US.partition_point(|bound| *bound < us)].fetch_add(1, Relaxed);
-        self.round_trips_us.fetch_add(us, Relaxed);
+        self.round_trip_sum_us.fetch_add(us, Relaxed);
     }
 
     /// As [`Histogram::read`].
     #[must_use]
     pub fn round_trips(&self) -> ([u64; ROUND_TRIP_BOUNDS + 1], u64) {
-        (std::array::from_fn(|index| self.round_trips[index].load(Relaxed)), self.round_trips_us.load(Relaxed))
+        (std::array::from_fn(|index| self.round_trips[index].load(Relaxed)), self.round_trip_sum_us.load(Relaxed))
     }
 }
 

@@ -113,7 +113,7 @@ pub fn describe(entry: &LogEntry) -> String {
 pub struct State(Engine);
 
 impl State {
-    /// Returns the applied position, or `None` if the state is partway through an entry or before the first.
+    /// Returns the position of the last applied Raft entry, or `None` if there is none or one is only partly applied.
     #[must_use]
     pub fn point(&self) -> Option<Point> {
         Point::of_view(&self.0.view())

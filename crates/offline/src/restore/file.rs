@@ -1,4 +1,7 @@
 //! Reads a backup file. A restore reads it twice and validates it both times.
+//!
+//! The file holds a snapshot, whose records are grouped into *blocks*. A saved snapshot is followed by a *trailer* with
+//! its length and SHA-256.
 
 use std::{
     fs::File,
@@ -18,8 +21,7 @@ use ring::digest::{Context, SHA256};
 
 use crate::census::{Census, Counts};
 
-/// Bytes per read. This is about the size of a *block*, a group of records in the snapshot, which exceeds it by at most
-/// the size of one client request.
+/// Bytes per read. A block has about this size, and is larger by at most the size of one client request.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Why a file cannot be restored. Nothing was written.
@@ -79,8 +81,8 @@ pub struct SnapshotSummary {
 }
 
 impl SnapshotFile {
-    /// Opens a snapshot file. Its *trailer* holds the length and SHA-256. Without one, the snapshot's internal checks
-    /// still apply.
+    /// Opens a snapshot file. If `trailer_is_optional` and the file has no valid trailer, [`Self::read`] applies only
+    /// the snapshot's internal checks.
     ///
     /// # Errors
     /// Fails if the path is not a readable file.
@@ -112,13 +114,14 @@ impl SnapshotFile {
         if self.bytes < tail.len() as u64 {
             return Ok(Err(InvalidSnapshot::Short));
         }
-        let end = -(i64::try_from(tail.len()).expect("the length fits in memory"));
-        let read = self.file.seek(SeekFrom::End(end)).and_then(|_| self.file.read_exact(&mut tail));
+        let trailer_offset = -(i64::try_from(tail.len()).expect("the length fits in memory"));
+        let read = self.file.seek(SeekFrom::End(trailer_offset)).and_then(|_| self.file.read_exact(&mut tail));
         read.map_err(|source| self.read_error(source))?;
         Ok(SavedValidator::new(self.bytes, &tail))
     }
 
     /// Reads the entire file and passes each block to `visit`. The blocks are valid only if this returns `Ok`.
+    /// `progress` receives the number of bytes read so far.
     ///
     /// # Errors
     /// See [`BadFile`].
@@ -128,7 +131,8 @@ impl SnapshotFile {
         visit: &mut dyn FnMut(Records) -> Result<(), BadFile>,
     ) -> Result<SnapshotSummary, BadFile> {
         let mut validator = if self.has_trailer {
-            FileValidator::WithTrailer(Box::new(self.read_trailer()?.map_err(|reason| self.broken(reason))?))
+            let saved = self.read_trailer()?.map_err(|reason| self.broken(reason))?;
+            FileValidator::WithTrailer(Box::new(saved))
         } else {
             FileValidator::WithoutTrailer(Box::default())
         };
@@ -197,6 +201,7 @@ impl FileValidator {
 /// Collects counts and metadata from the records.
 struct SummaryBuilder {
     path: PathBuf,
+    /// The encoded [`Point`], once its record has been seen.
     applied: Option<Bytes>,
     census: Census,
     alarms: Vec<Alarm>,
@@ -207,6 +212,7 @@ impl SummaryBuilder {
         Self { path, applied: None, census: Census::default(), alarms: Vec::new() }
     }
 
+    /// The error for a record that this version does not understand, and so attributes to a newer one.
     fn newer(&self, description: impl Into<String>) -> BadFile {
         BadFile::Newer { path: self.path.clone(), description: description.into() }
     }
@@ -235,10 +241,12 @@ impl SummaryBuilder {
         let applied = self.applied.as_ref().ok_or_else(|| inconsistent("the applied index is missing"))?;
         let point = Point::of_value(applied).ok_or_else(|| self.newer("an applied index format"))?;
         let in_records = (point.index, point.term, point.revision, &point.conf_state);
-        if in_records != (meta.index, meta.term, meta.revision, &meta.conf_state) || meta.index.0 == 0 {
+        let in_header = (meta.index, meta.term, meta.revision, &meta.conf_state);
+        if in_records != in_header || meta.index.0 == 0 {
             return Err(inconsistent("the header does not match the records"));
         }
 
+        // The short hash is the digest's first 32 bits.
         let hash = u32::from_str_radix(&digest[..8], 16).expect("a digest is hexadecimal");
         Ok(SnapshotSummary {
             meta,

@@ -29,7 +29,7 @@ const VERSION: u32 = 1;
 /// The magic, the version and the length.
 const HEAD_BYTES: u64 = 16;
 const DIGEST_BYTES: u64 = 32;
-/// Maximum increment size. Fits two maximum-size entries.
+/// Maximum increment size. Fits two maximum-size entries, with 16 MiB to spare.
 pub const MAX_INCREMENT_BYTES: u64 = 2 * conclave_storage::types::MAX_ENTRY_BYTES as u64 + (16 << 20);
 
 /// Why increments are not applied.
@@ -92,11 +92,13 @@ pub fn decode_increment(from: &mut impl Read) -> Result<admin::LogResponse, BadI
 
     let head = read_exactly(HEAD_BYTES)?;
     let mut numbers = head.strip_prefix(MAGIC).ok_or(BadIncrement::Damaged)?;
-    if numbers.get_u32_le() > VERSION {
+    let version = numbers.get_u32_le();
+    let body_bytes = numbers.get_u32_le();
+    if version > VERSION {
         return Err(BadIncrement::Newer);
     }
 
-    let body = read_exactly(numbers.get_u32_le().into())?;
+    let body = read_exactly(body_bytes.into())?;
     let mut hasher = Context::new(&SHA256);
     hasher.update(&head);
     hasher.update(&body);
@@ -174,7 +176,10 @@ impl Increments {
             Until::End => entries.len(),
             Until::Index(last) => entries.partition_point(|committed| committed.index.0 <= last),
             // An entry makes one revision at most.
-            Until::Revision(last) => entries.len().min(usize::try_from(last.0.saturating_sub(revision.0)).unwrap_or(0)),
+            Until::Revision(last) => {
+                let revisions_left = usize::try_from(last.0.saturating_sub(revision.0)).unwrap_or(0);
+                entries.len().min(revisions_left)
+            }
             Until::Time(last) => {
                 entries.iter().take_while(|committed| proposed_ms(committed).is_none_or(|ms| ms <= last)).count()
             }
@@ -193,7 +198,8 @@ impl Increments {
             // Increments may overlap, so skip the entries that were visited already.
             let mut new_entries = Vec::new();
             for entry in increment.entries {
-                if header.cluster_id != snapshot.cluster.0 || (entry.index == last_index && entry.term != last_term) {
+                let contradicts_last_entry = entry.index == last_index && entry.term != last_term;
+                if header.cluster_id != snapshot.cluster.0 || contradicts_last_entry {
                     return Err(BadIncrement::Foreign(LogIndex(entry.index)));
                 }
                 if entry.index > last_index + 1 {

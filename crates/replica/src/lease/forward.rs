@@ -1,5 +1,7 @@
 //! Forwards lease queries to the leader, the only member that tracks deadlines.
 //!
+//! A *query* renews a lease or reads its remaining time, for a request *handler* that waits on this member.
+//!
 //! Unlike a proposal, a query is safe to repeat, since a renewal only extends a deadline. It is resent after a leader
 //! change or a timeout, and each attempt has its own token, so the age of a response is known.
 //!
@@ -7,7 +9,8 @@
 //! ([`fresh_ms`]) to each renewal, and an older response is discarded. If responses stay that slow, the extra delay is
 //! deducted from the TTL instead. Either way, no lease expires earlier than its client expects.
 //!
-//! Each pending query belongs to a waiting request, which bounds their number. It is dropped when that times out.
+//! Each pending query belongs to a waiting handler, which bounds their number, and is dropped when the handler
+//! times out.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,20 +22,24 @@ use crate::raft::{
     request::RequestToken,
 };
 
-/// Returns the maximum age of a response, which is also the retry interval.
+/// Returns how long a response may take without counting as late. This is also the retry interval.
 ///
-/// Half an election timeout is ample on a network that can elect leaders, and a new leader extends every lease by twice
-/// as much.
+/// Half an election timeout is ample on a network that can elect leaders, and a new leader extends every lease by a
+/// whole election timeout.
 #[must_use]
 pub(crate) fn fresh_ms(election_ms: u64) -> u64 {
     election_ms / 2
 }
 
-/// Selects the attempt number from a token on the wire, which is `boot << 48 | query number << 8 | attempt`.
+/// Selects the attempt number from a token on the wire, which is `boot << BOOT_SHIFT | query number << 8 | attempt`.
 ///
 /// `boot` is chosen at random on each start, so that responses from before a restart are ignored. The token of attempt
 /// 0 is the query's *key*.
 const ATTEMPT_MASK: u64 = 0xff;
+const BOOT_SHIFT: u32 = 48;
+/// The difference between the keys of successive queries.
+const KEY_STEP: u64 = ATTEMPT_MASK + 1;
+
 /// A late response to one of the first attempts of a renewal is discarded, since a retry may still get the full TTL.
 /// After this many attempts, a late response is accepted with a shorter TTL.
 const STRICT_ATTEMPTS: usize = 2;
@@ -41,9 +48,10 @@ const STRICT_ATTEMPTS: usize = 2;
 struct Waiting {
     /// The query as the handler submitted it. Its token identifies the handler, and is replaced on the wire.
     query: LeaseQuery,
-    since_ms: u64,
-    /// When each attempt was sent. Attempts beyond [`ATTEMPT_MASK`] share the last entry.
-    attempts_ms: Vec<u64>,
+    added_ms: u64,
+    /// When each attempt was sent. Attempts beyond [`ATTEMPT_MASK`] reuse the last token and its time, so their
+    /// responses can only seem older than they are.
+    sent_times_ms: Vec<u64>,
 }
 
 #[derive(Debug)]
@@ -57,7 +65,7 @@ struct Retry {
 pub(crate) struct LeaseQueries {
     timeout_ms: u64,
     fresh_ms: u64,
-    /// By the token of the first attempt.
+    /// By key (see [`ATTEMPT_MASK`]), and so oldest first.
     waiting: BTreeMap<u64, Waiting>,
     last_key: u64,
     /// Keys of the queries to send to the leader now.
@@ -74,7 +82,7 @@ impl LeaseQueries {
             timeout_ms,
             fresh_ms,
             waiting: BTreeMap::new(),
-            last_key: boot << 48,
+            last_key: boot << BOOT_SHIFT,
             unsent: VecDeque::new(),
             retries: VecDeque::new(),
             leader: None,
@@ -83,8 +91,8 @@ impl LeaseQueries {
 
     pub(crate) fn add(&mut self, now_ms: u64, queries: Vec<LeaseQuery>) {
         for query in queries {
-            self.last_key = self.last_key.wrapping_add(ATTEMPT_MASK + 1);
-            self.waiting.insert(self.last_key, Waiting { query, since_ms: now_ms, attempts_ms: Vec::new() });
+            self.last_key = self.last_key.wrapping_add(KEY_STEP);
+            self.waiting.insert(self.last_key, Waiting { query, added_ms: now_ms, sent_times_ms: Vec::new() });
             // Without a leader, `take_due` queues all waiting queries once there is one.
             if self.leader.is_some() {
                 self.unsent.push_back(self.last_key);
@@ -92,14 +100,15 @@ impl LeaseQueries {
         }
     }
 
-    /// Returns the leader and the queries to send to it now.
+    /// Returns the leader and the queries to send to it now, and schedules their retries. Also drops the queries that
+    /// have timed out.
     pub(crate) fn take_due(
         &mut self,
         now_ms: u64,
         leader: Option<(MemberId, Term)>,
     ) -> Option<(MemberId, Vec<LeaseQuery>)> {
         while let Some(oldest) = self.waiting.first_entry()
-            && now_ms >= oldest.get().since_ms + self.timeout_ms
+            && now_ms >= oldest.get().added_ms + self.timeout_ms
         {
             oldest.remove();
         }
@@ -119,10 +128,10 @@ impl LeaseQueries {
         {
             // The query may have been answered or timed out since it was queued.
             let Some(waiting) = self.waiting.get_mut(&key) else { continue };
-            if waiting.attempts_ms.len() as u64 <= ATTEMPT_MASK {
-                waiting.attempts_ms.push(now_ms);
+            if waiting.sent_times_ms.len() as u64 <= ATTEMPT_MASK {
+                waiting.sent_times_ms.push(now_ms);
             }
-            let attempt = waiting.attempts_ms.len() as u64 - 1;
+            let attempt = waiting.sent_times_ms.len() as u64 - 1;
             due.push(LeaseQuery { token: RequestToken(key + attempt), ..waiting.query });
             self.retries.push_back(Retry { at_ms: now_ms + self.fresh_ms.max(1), key });
         }
@@ -144,14 +153,15 @@ impl LeaseQueries {
             let key = token.0 & !ATTEMPT_MASK;
             let attempt = (token.0 & ATTEMPT_MASK) as usize;
             let Some(waiting) = self.waiting.get(&key) else { continue };
-            let Some(sent_ms) = waiting.attempts_ms.get(attempt) else { continue };
+            let Some(sent_ms) = waiting.sent_times_ms.get(attempt) else { continue };
 
             let late_ms = now_ms.saturating_sub(sent_ms + self.fresh_ms);
             if late_ms > 0
                 && let Some(lease) = lease.as_mut()
             {
-                // Deduct the delay, down to 0. A time that is already negative stays as it is.
-                lease.remaining_ms = lease.remaining_ms.saturating_sub_unsigned(late_ms).max(lease.remaining_ms.min(0));
+                if lease.remaining_ms > 0 {
+                    lease.remaining_ms = lease.remaining_ms.saturating_sub_unsigned(late_ms).max(0);
+                }
 
                 // Stream 0 marks an etcd lease. The holder of a Conclave session counts its TTL from when it sent the
                 // request, so a delay cannot mislead it.
@@ -180,6 +190,7 @@ mod tests {
         LeaseQuery { token: RequestToken(token), id: LeaseId(7), op: LeaseOp::Renew { stream: 0 } }
     }
 
+    /// Returns the recipient and the token of each query. The token 0x201 is attempt 1 of query 2.
     fn tokens(due: Option<(MemberId, Vec<LeaseQuery>)>) -> Vec<(u64, u64)> {
         let Some((to, queries)) = due else { return Vec::new() };
         queries.into_iter().map(|request| (to.0, request.token.0)).collect()
@@ -187,38 +198,42 @@ mod tests {
 
     /// Responds to an attempt with a TTL of 3 s. Returns the TTL that the handler gets.
     fn respond(queries: &mut LeaseQueries, now_ms: u64, token: u64) -> Option<i64> {
-        let (mut out, lease) = (Vec::new(), Some(LeaseTime { remaining_ms: 3_000, granted_ms: 3_000 }));
+        let lease = Some(LeaseTime { remaining_ms: 3_000, granted_ms: 3_000 });
+        let mut out = Vec::new();
         queries.handle_responses(now_ms, &[LeaseQueryResponse { token: RequestToken(token), lease }], &mut out);
-        Some(out.pop()?.1?.granted_ms)
+        let (_token, delivered) = out.pop()?;
+        Some(delivered?.granted_ms)
     }
 
-    const ONE: Option<(MemberId, Term)> = Some((MemberId(1), Term(1)));
+    const TIMEOUT_MS: u64 = 7_000;
+    const FRESH_MS: u64 = 500;
+    const LEADER: Option<(MemberId, Term)> = Some((MemberId(1), Term(1)));
 
     #[test]
     fn requests_are_resent_after_a_leader_change_or_timeout() {
-        let mut queries = LeaseQueries::new(0, 7_000, 500);
+        let mut queries = LeaseQueries::new(0, TIMEOUT_MS, FRESH_MS);
         queries.add(0, vec![query(1)]);
         assert_eq!(tokens(queries.take_due(0, None)), [], "no leader to query");
-        assert_eq!(tokens(queries.take_due(1, ONE)), [(1, 0x100)]);
+        assert_eq!(tokens(queries.take_due(1, LEADER)), [(1, 0x100)]);
         queries.add(2, vec![query(2)]);
-        assert_eq!(tokens(queries.take_due(2, ONE)), [(1, 0x200)]);
-        assert_eq!(tokens(queries.take_due(500, ONE)), []);
-        assert_eq!(tokens(queries.take_due(501, ONE)), [(1, 0x101)]);
-        assert_eq!(tokens(queries.take_due(502, ONE)), [(1, 0x201)]);
-        let two = Some((MemberId(2), Term(2)));
-        assert_eq!(tokens(queries.take_due(503, two)), [(2, 0x102), (2, 0x202)]);
+        assert_eq!(tokens(queries.take_due(2, LEADER)), [(1, 0x200)]);
+        assert_eq!(tokens(queries.take_due(500, LEADER)), []);
+        assert_eq!(tokens(queries.take_due(501, LEADER)), [(1, 0x101)]);
+        assert_eq!(tokens(queries.take_due(502, LEADER)), [(1, 0x201)]);
+        let new_leader = Some((MemberId(2), Term(2)));
+        assert_eq!(tokens(queries.take_due(503, new_leader)), [(2, 0x102), (2, 0x202)]);
         assert_eq!(respond(&mut queries, 510, 0x202), Some(3_000));
         assert_eq!(respond(&mut queries, 510, 0x202), None, "a duplicate response");
-        assert_eq!(tokens(queries.take_due(7_001, two)), [], "its handler has timed out");
+        assert_eq!(tokens(queries.take_due(7_001, new_leader)), [], "its handler has timed out");
         assert!(queries.waiting.is_empty());
     }
 
     #[test]
     fn a_resend_does_not_make_a_late_response_fresh() {
-        let mut queries = LeaseQueries::new(0, 7_000, 500);
+        let mut queries = LeaseQueries::new(0, TIMEOUT_MS, FRESH_MS);
         queries.add(0, vec![query(1)]);
-        assert_eq!(tokens(queries.take_due(0, ONE)), [(1, 0x100)]);
-        assert_eq!(tokens(queries.take_due(500, ONE)), [(1, 0x101)]);
+        assert_eq!(tokens(queries.take_due(0, LEADER)), [(1, 0x100)]);
+        assert_eq!(tokens(queries.take_due(500, LEADER)), [(1, 0x101)]);
         assert_eq!(respond(&mut queries, 501, 0x100), None);
         assert_eq!(respond(&mut queries, 1_000, 0x101), Some(3_000));
     }
@@ -226,10 +241,10 @@ mod tests {
     #[test]
     fn a_lasting_delay_is_deducted_from_the_ttl() {
         for (now_ms, ttl_ms) in [(1_700, Some(2_800)), (3_501, None)] {
-            let mut queries = LeaseQueries::new(0, 7_000, 500);
+            let mut queries = LeaseQueries::new(0, TIMEOUT_MS, FRESH_MS);
             queries.add(0, vec![query(1)]);
             for attempt in 0..3 {
-                assert_eq!(tokens(queries.take_due(attempt * 500, ONE)), [(1, 0x100 + attempt)]);
+                assert_eq!(tokens(queries.take_due(attempt * FRESH_MS, LEADER)), [(1, 0x100 + attempt)]);
             }
             assert_eq!(respond(&mut queries, now_ms, 0x102), ttl_ms);
         }
@@ -237,19 +252,19 @@ mod tests {
 
     #[test]
     fn a_response_from_before_a_restart_is_ignored() {
-        let mut queries = LeaseQueries::new(1, 7_000, 500);
+        let mut queries = LeaseQueries::new(1, TIMEOUT_MS, FRESH_MS);
         queries.add(0, vec![query(1)]);
-        assert_eq!(tokens(queries.take_due(0, ONE)).len(), 1);
+        assert_eq!(tokens(queries.take_due(0, LEADER)).len(), 1);
         assert_eq!(respond(&mut queries, 1, 0x100), None);
     }
 
     #[test]
     fn excess_requests_go_in_the_next_message() {
-        let mut queries = LeaseQueries::new(0, 7_000, 500);
+        let mut queries = LeaseQueries::new(0, TIMEOUT_MS, FRESH_MS);
         let count = MAX_LEASE_QUERIES as u64 + 3;
         queries.add(0, (1..=count).map(query).collect());
-        assert_eq!(tokens(queries.take_due(0, ONE)).len(), MAX_LEASE_QUERIES);
-        assert_eq!(tokens(queries.take_due(0, ONE)).len(), 3);
-        assert_eq!(tokens(queries.take_due(0, ONE)).len(), 0);
+        assert_eq!(tokens(queries.take_due(0, LEADER)).len(), MAX_LEASE_QUERIES);
+        assert_eq!(tokens(queries.take_due(0, LEADER)).len(), 3);
+        assert_eq!(tokens(queries.take_due(0, LEADER)).len(), 0);
     }
 }

@@ -1,7 +1,7 @@
 //! Holds the leader's pending lease queries, from local handlers and from peers.
 //!
-//! The [`Lessor`] holds the deadlines, and knows of a grant or revocation only once it is applied. A renewal takes
-//! these steps, in order:
+//! The [`Lessor`] holds the deadlines, and knows of a grant or revocation only once it is applied. It is *active* only
+//! on the leader, for one term. A renewal takes these steps, in order:
 //!
 //! 1. [`PendingLeaseQueries::start`] extends the deadline, if the lessor is active for this term.
 //! 2. A ReadIndex round *started afterwards* confirms leadership. If an unapplied entry *concerns* the lease (it may
@@ -52,7 +52,7 @@ use crate::raft::{
     request::RequestToken,
 };
 
-/// Maximum pending queries from all members: four times one runtime's limit.
+/// Maximum pending queries from all members: four times the requests that one mailbox (`node::handle`) can hold.
 const MAX_PENDING: usize = 1 << 16;
 
 /// A lease query received by the leader.
@@ -86,7 +86,8 @@ struct Inner {
 }
 
 impl Inner {
-    /// Returns whether the lessor can answer a query although apply has only reached `applied`.
+    /// Returns whether the answer to a query is independent of the entries after `applied`, so that the lessor can give
+    /// it without waiting for apply.
     fn is_independent(&self, lessor: &Lessor, op: LeaseOp, id: LeaseId, applied: LogIndex) -> bool {
         let Some(unapplied) = &self.unapplied else { return false };
         // The entry that opens a ZooKeeper session does not contain its ID, so `unapplied` cannot tell which session it
@@ -146,8 +147,10 @@ impl PendingLeaseQueries {
                 op != LeaseOp::Nothing && inner.is_independent(lessor, op, id, applied)
             })
         };
-        let tokens =
-            effects.reads.as_mut().map_or_else(Vec::new, |reads| reads.tokens.extract_if(.., skips_apply).collect());
+        let independent_tokens: Vec<_> = match &mut effects.reads {
+            Some(reads) => reads.tokens.extract_if(.., skips_apply).collect(),
+            None => Vec::new(),
+        };
         drop(inner);
 
         // An entry that clears a checkpoint need only be committed for step 4, because any later leader applies it
@@ -157,7 +160,7 @@ impl PendingLeaseQueries {
             lessor.follow(committed_clears.into_iter(), now_ms);
             responses = self.settled(lessor, now_ms);
         }
-        responses.extend(self.confirmed(lessor, now_ms, tokens));
+        responses.extend(self.confirmed(lessor, now_ms, independent_tokens));
         responses
     }
 
@@ -180,7 +183,8 @@ impl PendingLeaseQueries {
         }
     }
 
-    /// Responds to the queries whose rounds are confirmed, and applied as far as they need.
+    /// Responds to the queries whose rounds are confirmed, once no unapplied entry of the round concerns their leases.
+    /// A renewal whose lease still has a checkpoint is kept for [`Self::settled`] instead.
     pub fn confirmed(
         &self,
         lessor: &Lessor,

@@ -1,26 +1,28 @@
-//! The head of a segment file: its header and two sync watermarks (marks).
+//! The head of a segment file: its header and two sync watermarks.
+//!
+//! The Raft log is a series of segments. Their files are reused, and each use has a new *generation* number. A *chain*
+//! is a record's checksum, which also covers the previous record's chain.
 //!
 //! ```text
 //!     0 header: 8 magic, u32 version, u32 0, u64 log id, u64 generation, u64 size, u64 previous generation,
 //!               u64 index before the first record, u64 its term, u64 end of the previous segment, u32 its chain, u32
 //!               crc32c
-//!  4096 mark A: u64 generation, u64 counter, u64 end, u64 last index, u64 commit, u32 chain, u32 crc32c
-//!  8192 mark B
+//!  4096 watermark A: u64 generation, u64 counter, u64 end, u64 last index, u64 commit, u32 chain, u32 crc32c
+//!  8192 watermark B
 //! 12288 records
 //! ```
 //!
 //! Each part has its own page, so that a torn write cannot damage another part, even on a device with 4 KiB sectors.
 //! The header is written once per generation.
 //!
-//! The Raft log is a series of segments. Their files are reused, and each use has a new *generation* number. A *chain*
-//! is a record's checksum, which also covers the previous record's chain.
-//!
 //! A watermark records how far the segment was synced. At start-up, an invalid record before that point is corruption,
-//! and one after it is an interrupted write. The two marks are written in turn, so a crash can tear only the newer one.
+//! and one after it is an interrupted write. The two watermarks are written in turn, so a crash can tear only the
+//! newer one.
 
+use bytes::{Buf, BufMut};
 use conclave_storage::types::{LogIndex, Term};
 
-use super::record::{NUMBER_END, u32_at, u64_at};
+use super::record::{NUMBER_END, u32_at};
 
 pub(super) const MAGIC: &[u8; 8] = b"CNCLVLOG";
 pub(super) const VERSION: u32 = 1;
@@ -29,6 +31,8 @@ pub(super) const PAGE: usize = 4096;
 pub(super) const RECORDS_OFFSET: u64 = 3 * PAGE as u64;
 const HEADER_LEN: usize = 80;
 const WATERMARK_LEN: usize = 48;
+/// The header and each watermark end with a CRC-32C of their other bytes.
+const CRC_LEN: usize = size_of::<u32>();
 
 /// A segment's header. It also describes the previous segment, which was complete and synced before this was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,42 +76,49 @@ pub(super) enum HeaderRead {
 impl Header {
     fn encode(&self) -> [u8; HEADER_LEN] {
         let mut out = [0; HEADER_LEN];
-        out[..8].copy_from_slice(MAGIC);
-        out[8..12].copy_from_slice(&VERSION.to_le_bytes());
-        let numbers =
-            [self.log_id, self.generation, self.size, self.prev_generation, self.prev_index.0, self.prev_term.0];
-        for (field, number) in out[16..64].chunks_exact_mut(8).zip(numbers) {
-            field.copy_from_slice(&number.to_le_bytes());
-        }
-        out[64..72].copy_from_slice(&self.prev_end.to_le_bytes());
-        out[72..76].copy_from_slice(&self.prev_chain.to_le_bytes());
-        let crc = crc32c::crc32c(&out[..76]);
-        out[76..].copy_from_slice(&crc.to_le_bytes());
+        let mut fields = &mut out[..];
+        fields.put_slice(MAGIC);
+        fields.put_u32_le(VERSION);
+        fields.put_u32_le(/* padding */ 0);
+        fields.put_u64_le(self.log_id);
+        fields.put_u64_le(self.generation);
+        fields.put_u64_le(self.size);
+        fields.put_u64_le(self.prev_generation);
+        fields.put_u64_le(self.prev_index.0);
+        fields.put_u64_le(self.prev_term.0);
+        fields.put_u64_le(self.prev_end);
+        fields.put_u32_le(self.prev_chain);
+        write_crc(&mut out);
         out
     }
 
     pub(super) fn decode(buf: &[u8]) -> HeaderRead {
-        if buf.len() < HEADER_LEN || &buf[..8] != MAGIC || crc32c::crc32c(&buf[..76]) != u32_at(buf, 76) {
+        if buf.len() < HEADER_LEN || !buf.starts_with(MAGIC) || !has_valid_crc(&buf[..HEADER_LEN]) {
             return HeaderRead::None;
         }
-        let version = u32_at(buf, 8);
+        let mut fields = &buf[MAGIC.len()..];
+        let version = fields.get_u32_le();
         if version != VERSION {
             return HeaderRead::Newer(version);
         }
-        // Reject numbers so large that arithmetic on them could overflow. The log ID is random, so it is exempt.
-        if (24..72).step_by(8).any(|at| u64_at(buf, at) >= NUMBER_END) {
+
+        let _padding = fields.get_u32_le();
+        let header = Self {
+            log_id: fields.get_u64_le(),
+            generation: fields.get_u64_le(),
+            size: fields.get_u64_le(),
+            prev_generation: fields.get_u64_le(),
+            prev_index: LogIndex(fields.get_u64_le()),
+            prev_term: Term(fields.get_u64_le()),
+            prev_end: fields.get_u64_le(),
+            prev_chain: fields.get_u32_le(),
+        };
+        // The log ID is random, so it may have any value.
+        let Self { generation, size, prev_generation, prev_index, prev_term, prev_end, .. } = header;
+        if !are_in_range(&[generation, size, prev_generation, prev_index.0, prev_term.0, prev_end]) {
             return HeaderRead::None;
         }
-        HeaderRead::Header(Self {
-            log_id: u64_at(buf, 16),
-            generation: u64_at(buf, 24),
-            size: u64_at(buf, 32),
-            prev_generation: u64_at(buf, 40),
-            prev_index: LogIndex(u64_at(buf, 48)),
-            prev_term: Term(u64_at(buf, 56)),
-            prev_end: u64_at(buf, 64),
-            prev_chain: u32_at(buf, 72),
-        })
+        HeaderRead::Header(header)
     }
 
     /// Returns the initial chain value. It covers the random log ID, so a client cannot craft a value that would parse
@@ -147,48 +158,70 @@ impl Header {
 
     /// Returns the latest valid watermark, or `None` if both are unreadable.
     pub(super) fn latest_watermark(&self, head: &[u8]) -> Option<SyncWatermark> {
-        let marks = [PAGE, 2 * PAGE].map(|at| SyncWatermark::decode(&head[at..at + WATERMARK_LEN], self.generation));
-        marks.into_iter().flatten().max_by_key(|watermark| watermark.counter)
+        let watermarks =
+            [PAGE, 2 * PAGE].map(|at| SyncWatermark::decode(&head[at..at + WATERMARK_LEN], self.generation));
+        watermarks.into_iter().flatten().max_by_key(|watermark| watermark.counter)
     }
 }
 
-/// The low half of a generation, never 0: blank space carries 0.
+/// Returns the low half of a generation. It avoids 0, so that zero-filled space is never taken for a record.
 pub(super) fn tag(generation: u64) -> u32 {
     let low = u32::try_from(generation & 0xffff_ffff).expect("masked");
     if low == 0 { u32::MAX } else { low }
 }
 
 impl SyncWatermark {
-    /// Returns the watermark's offset, which alternates between the two slots.
+    /// Returns the watermark's offset in the file: that of A for an even counter, and that of B for an odd one.
     pub(super) fn offset(&self) -> u64 {
         PAGE as u64 * (1 + self.counter % 2)
     }
 
     pub(super) fn encode(&self) -> [u8; WATERMARK_LEN] {
         let mut out = [0; WATERMARK_LEN];
-        let numbers = [self.generation, self.counter, self.end, self.last.0, self.commit.0];
-        for (field, number) in out[..40].chunks_exact_mut(8).zip(numbers) {
-            field.copy_from_slice(&number.to_le_bytes());
-        }
-        out[40..44].copy_from_slice(&self.chain.to_le_bytes());
-        let crc = crc32c::crc32c(&out[..44]);
-        out[44..].copy_from_slice(&crc.to_le_bytes());
+        let mut fields = &mut out[..];
+        fields.put_u64_le(self.generation);
+        fields.put_u64_le(self.counter);
+        fields.put_u64_le(self.end);
+        fields.put_u64_le(self.last.0);
+        fields.put_u64_le(self.commit.0);
+        fields.put_u32_le(self.chain);
+        write_crc(&mut out);
         out
     }
 
+    /// Returns `None` if the watermark is damaged, or is left from another generation of the file.
     fn decode(buf: &[u8], generation: u64) -> Option<Self> {
-        let intact = crc32c::crc32c(&buf[..44]) == u32_at(buf, 44)
-            && u64_at(buf, 0) == generation
-            && (8..40).step_by(8).all(|at| u64_at(buf, at) < NUMBER_END);
-        intact.then(|| Self {
-            generation,
-            counter: u64_at(buf, 8),
-            end: u64_at(buf, 16),
-            last: LogIndex(u64_at(buf, 24)),
-            commit: LogIndex(u64_at(buf, 32)),
-            chain: u32_at(buf, 40),
-        })
+        let mut fields = buf;
+        let watermark = Self {
+            generation: fields.get_u64_le(),
+            counter: fields.get_u64_le(),
+            end: fields.get_u64_le(),
+            last: LogIndex(fields.get_u64_le()),
+            commit: LogIndex(fields.get_u64_le()),
+            chain: fields.get_u32_le(),
+        };
+        let is_valid = has_valid_crc(buf)
+            && watermark.generation == generation
+            && are_in_range(&[watermark.counter, watermark.end, watermark.last.0, watermark.commit.0]);
+        is_valid.then_some(watermark)
     }
+}
+
+/// Fills in the checksum at the end of an encoded header or watermark.
+fn write_crc(encoded: &mut [u8]) {
+    let crc_offset = encoded.len() - CRC_LEN;
+    let crc = crc32c::crc32c(&encoded[..crc_offset]);
+    encoded[crc_offset..].copy_from_slice(&crc.to_le_bytes());
+}
+
+fn has_valid_crc(encoded: &[u8]) -> bool {
+    let crc_offset = encoded.len() - CRC_LEN;
+    crc32c::crc32c(&encoded[..crc_offset]) == u32_at(encoded, crc_offset)
+}
+
+/// Returns false if a decoded number is so large that arithmetic on it could overflow.
+fn are_in_range(numbers: &[u64]) -> bool {
+    numbers.iter().all(|number| *number < NUMBER_END)
 }
 
 /// Returns a segment file's name. Only the header identifies its position in the log, so a file can be reused without

@@ -5,9 +5,13 @@
 //! DATA/archive/staged    a complete snapshot, synced before the rename
 //! ```
 //!
-//! There is one snapshot at a time. After a crash `partial` may hold anything. Its valid prefix is found by reading and
-//! is *rewritten* before use, because a failed sync leaves pages readable and clean (`docs/decisions/storage.md`). Like
-//! data below the log's sync watermark, `staged` is trusted to be durable, but each block is verified when read.
+//! The leader sends the snapshot in numbered *chunks*. Its contents are verified in *blocks* of records, which may span
+//! chunks. The blocks also fill the *new store*, which replaces this member's store at the install.
+//!
+//! There is one snapshot at a time. After a crash, `partial` may hold anything, so its valid prefix is found by reading
+//! it. That prefix is then written again: after a failed sync, the kernel can serve pages from its cache that it will
+//! never write to disk (`docs/decisions/storage.md`). `staged` is trusted to be durable, but each block is verified
+//! when read.
 //!
 //! The receiver syncs after every 8 MiB, so that no long sync stalls other writers on the disk. Synced or read data is
 //! evicted from the page cache, so a few pages serve the whole file. All calls block, so async callers need a thread.
@@ -124,7 +128,7 @@ enum Slot<F> {
     },
 }
 
-/// Whether the staged snapshot is in use.
+/// Whether the staged snapshot is in use. To *claim* it is to mark it as `Held`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Claim {
     /// Left by an earlier boot, and may be replaced.
@@ -255,12 +259,14 @@ impl<I: LogIo> Staging<I> {
             // An earlier boot staged this same snapshot, so only its store remains to be built.
             Slot::Staged { meta: staged, .. } if staged == meta => self.finish(None)?,
             // The offer is older than the transfer in progress: it has an earlier term, or a lower index in the same term.
-            Slot::Partial { receiver, term: current, .. } if (term, meta.index) < (*current, receiver.meta().index) => {
+            Slot::Partial { receiver, term: current_term, .. }
+                if (term, meta.index) < (*current_term, receiver.meta().index) =>
+            {
                 return Ok(self.reject(Rejection::Busy));
             }
             // The same snapshot is partly here, so resume it.
-            Slot::Partial { receiver, term: current, .. } if receiver.meta() == meta => {
-                *current = term;
+            Slot::Partial { receiver, term: current_term, .. } if receiver.meta() == meta => {
+                *current_term = term;
                 ToSender::Have(receiver.have())
             }
             // The offer replaces anything else, including an older transfer, whose leader may have died.
@@ -287,8 +293,8 @@ impl<I: LogIo> Staging<I> {
         Session { number: self.latest_session, store }
     }
 
-    /// Assigns the slot to this snapshot, reusing any matching chunks from an earlier boot.
-    /// Returns their number.
+    /// Assigns the slot to this snapshot, and returns how many of its chunks an earlier boot has left for reuse.
+    /// Deletes the file of any other snapshot.
     fn start_partial(&mut self, meta: &SnapshotMeta, term: Term) -> Result<u64, StagingFailed> {
         match std::mem::replace(&mut self.slot, Slot::Empty) {
             Slot::Leftover(file) => {
@@ -445,7 +451,8 @@ impl<I: LogIo> Staging<I> {
         if self.staged().is_some() { STAGED } else { PARTIAL }
     }
 
-    /// Syncs and evicts the file after every [`SYNC_CHUNKS`] chunks, and after the last one.
+    /// Syncs and evicts the file after every [`SYNC_CHUNKS`] chunks, and after the last one. In between, starts a
+    /// writeback after every [`WRITEBACK_CHUNKS`].
     fn sync_if_due(io: &I, file: &I::File, chunk: &Chunk, chunk_bytes: u64) -> Result<(), StagingFailed> {
         let written = chunk.number + 1;
         if chunk.last || written.is_multiple_of(SYNC_CHUNKS) {
@@ -458,6 +465,7 @@ impl<I: LogIo> Staging<I> {
         Ok(())
     }
 
+    /// Deletes the slot's snapshot, and returns the rejection for the leader.
     fn abort(&mut self, reason: &dyn std::fmt::Display, rejection: Rejection) -> Result<ToSender, StagingFailed> {
         tracing::warn!(target: "conclave", %reason, "aborted receiving a snapshot");
         let name = self.file_name();

@@ -14,11 +14,14 @@ use conclave_storage::{
 };
 use prost::encoding::{decode_varint, encode_varint};
 
-/// First byte of values in both column families, except checkpointed leases.
-const VERSION: u8 = 1;
+/// First byte of the value of a lease without a checkpoint.
+const PLAIN_VERSION: u8 = 1;
 /// First byte of a checkpointed lease's value.
-const CHECKPOINTED: u8 = 2;
-const ATTACHED: Bytes = Bytes::from_static(&[VERSION]);
+const CHECKPOINTED_VERSION: u8 = 2;
+/// The whole value of an attached key's record: its format version.
+const ATTACHED: Bytes = Bytes::from_static(&[1]);
+/// Room for a lease's value: the version byte and three varints.
+const VALUE_CAPACITY: usize = 30;
 
 /// A lease as it was granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,6 +106,7 @@ pub fn attached_keys(read: &impl Read, leases: &[LeaseId], from: &[u8], max: usi
         let Ok(Key::LeaseKey { lease, key }) = Key::decode(Family::LeaseKeys, cursor.key()) else {
             engine::fatal("reading the lease key table", format!("invalid key for lease {:x}", first.0))
         };
+        // Drop the wanted leases that the cursor has passed.
         while wanted.next_if(|id| *id < lease).is_some() {}
         match wanted.peek() {
             None => break,
@@ -180,8 +184,8 @@ fn read_stored(id: LeaseId, value: &[u8]) -> StoredLease {
 
 pub(super) fn encode(stored: StoredLease) -> Bytes {
     let StoredLease { grant, remaining_ms } = stored;
-    let mut out = BytesMut::with_capacity(30);
-    out.put_u8(if remaining_ms.is_some() { CHECKPOINTED } else { VERSION });
+    let mut out = BytesMut::with_capacity(VALUE_CAPACITY);
+    out.put_u8(if remaining_ms.is_some() { CHECKPOINTED_VERSION } else { PLAIN_VERSION });
     encode_varint(u64::try_from(grant.ttl_ms).expect("a granted TTL is positive"), &mut out);
     encode_varint(grant.index.0, &mut out);
     if let Some(remaining_ms) = remaining_ms {
@@ -192,13 +196,13 @@ pub(super) fn encode(stored: StoredLease) -> Bytes {
 
 pub(super) fn decode(value: &[u8]) -> Option<StoredLease> {
     let (&version, mut rest) = value.split_first()?;
-    if !matches!(version, VERSION | CHECKPOINTED) {
+    if !matches!(version, PLAIN_VERSION | CHECKPOINTED_VERSION) {
         return None;
     }
 
     let mut number = || decode_varint(&mut rest).ok();
     let ttl_ms = i64::try_from(number()?).ok()?;
     let index = LogIndex(number()?);
-    let remaining_ms = if version == CHECKPOINTED { Some(i64::try_from(number()?).ok()?) } else { None };
+    let remaining_ms = if version == CHECKPOINTED_VERSION { Some(i64::try_from(number()?).ok()?) } else { None };
     rest.is_empty().then_some(StoredLease { grant: Grant { ttl_ms, index }, remaining_ms })
 }

@@ -33,6 +33,7 @@ use super::{
 #[derive(Clone, Copy)]
 pub struct Exported<'a> {
     pub revision: Revision,
+    /// The index of the change within its revision.
     pub sub: Sub,
     key: &'a [u8],
     /// `None` for a deletion.
@@ -48,10 +49,9 @@ impl Exported<'_> {
     /// The length that [`Self::encode`] produces. This does not read a large value.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
-        let field_len = |len: usize| if len == 0 { 0 } else { 1 + prost::length_delimiter_len(len) + len };
         let key_len = field_len(self.key.len());
         let Some(new) = self.new else { return key_len };
-        let numbers_len: usize = self.numbers(new).iter().map(Message::encoded_len).sum();
+        let numbers_len: usize = self.numeric_fields(new).iter().map(Message::encoded_len).sum();
         key_len + numbers_len + field_len(new.value.len())
     }
 
@@ -62,15 +62,16 @@ impl Exported<'_> {
         out.clear();
         put_field(KEY_TAG, self.key, out);
         if let Some(new) = self.new {
-            let [before, after] = self.numbers(new);
+            let [before, after] = self.numeric_fields(new);
             before.encode_raw(out);
             put_field(VALUE_TAG, &new.value.load(read), out);
             after.encode_raw(out);
         }
     }
 
-    /// The numeric fields before and after the value.
-    fn numbers(&self, NewVersion { create, version, lease, .. }: NewVersion<'_>) -> [KeyValue; 2] {
+    /// Returns two partial messages: the numeric fields that are encoded before the value, and those after it. Writing
+    /// the key and the value separately avoids copying them into a `KeyValue`.
+    fn numeric_fields(&self, NewVersion { create, version, lease, .. }: NewVersion<'_>) -> [KeyValue; 2] {
         [
             KeyValue { create_revision: create.0, mod_revision: self.revision.0, version, ..KeyValue::default() },
             KeyValue { lease: lease.0, ..KeyValue::default() },
@@ -78,6 +79,13 @@ impl Exported<'_> {
     }
 }
 
+/// The number of bytes that [`put_field`] appends for `len` bytes of content.
+fn field_len(len: usize) -> usize {
+    const TAG_BYTES: usize = 1;
+    if len == 0 { 0 } else { TAG_BYTES + prost::length_delimiter_len(len) + len }
+}
+
+/// Appends a protobuf `bytes` field. As in proto3, an empty one is omitted.
 fn put_field(tag: u32, bytes: &[u8], out: &mut Vec<u8>) {
     if !bytes.is_empty() {
         encode_key(tag, WireType::LengthDelimited, out);
@@ -94,7 +102,8 @@ pub fn export_compacted(read: &impl Read, at: Position, visit: &mut dyn FnMut(Ex
     }
 
     let read_revision = ReadRevision::of(at, at.compacted).expect("the compacted revision can be read");
-    let mut walked = read_revision.walk(read, &KeyRange::From(Bytes::from_static(&[0])), &mut |key, stored| {
+    let all_keys = KeyRange::From(Bytes::from_static(&[0]));
+    let mut walked = read_revision.walk(read, &all_keys, &mut |key, stored| {
         let Stored { create, modified: revision, sub, version, lease, value } = stored;
         visit(Exported { revision, sub, key, new: Some(NewVersion { create, version, lease, value }) });
         ControlFlow::Continue(())
@@ -104,7 +113,7 @@ pub fn export_compacted(read: &impl Read, at: Position, visit: &mut dyn FnMut(Ex
     if walked.is_ok() && feed::has_changes(read, at.compacted) {
         walked = feed::walk(read, at.compacted, at.compacted, &mut |revision, sub, encoded| {
             let Record { key, new, .. } = Record::decode(encoded);
-            if new.is_none() && existed(read, key, revision) == Ok(false) {
+            if new.is_none() && existed_at(read, key, revision) == Ok(false) {
                 visit(Exported { revision, sub, key, new });
             }
             ControlFlow::Continue(())
@@ -115,15 +124,16 @@ pub fn export_compacted(read: &impl Read, at: Position, visit: &mut dyn FnMut(Ex
 
 /// Visits the records after the compacted revision, in order. They must not be dropped meanwhile.
 pub fn export_history(view: &View, at: Position, visit: &mut dyn FnMut(Exported<'_>) -> ControlFlow<()>) {
-    let walked =
-        feed::sweep(view, at.compacted.max(Revision::FIRST).next(), at.revision, &mut |revision, sub, encoded| {
-            let Record { key, new, .. } = Record::decode(encoded);
-            visit(Exported { revision, sub, key, new })
-        });
+    // `Revision::FIRST` is the empty store, and has no changes.
+    let first_exported = at.compacted.max(Revision::FIRST).next();
+    let walked = feed::sweep(view, first_exported, at.revision, &mut |revision, sub, encoded| {
+        let Record { key, new, .. } = Record::decode(encoded);
+        visit(Exported { revision, sub, key, new })
+    });
     walked.unwrap_or_else(|MissingHistory| lost_history(at, at.compacted));
 }
 
-fn existed(read: &impl Read, key: &[u8], revision: Revision) -> Result<bool, MissingHistory> {
+fn existed_at(read: &impl Read, key: &[u8], revision: Revision) -> Result<bool, MissingHistory> {
     let mut found = false;
     past::walk_one(read, key, revision, &mut |_, _| {
         found = true;
@@ -140,17 +150,18 @@ pub struct KeyImporter {
     compacted: Revision,
     /// Next sub-revision of the compacted revision. Its changes are renumbered, because etcd keeps only some and `log`
     /// allows no gaps.
-    next: Sub,
+    next_compacted_sub: Sub,
 }
 
 impl KeyImporter {
     #[must_use]
     pub fn new(compacted: Revision) -> Self {
-        Self { compacted, next: Sub(0) }
+        Self { compacted, next_compacted_sub: Sub(0) }
     }
 
     /// Imports the next record, keeping its revisions and version. Returns the key's previous lease.
-    pub fn add(&mut self, batch: &mut Batch, Change { kind, sub, kv, .. }: &Change) -> LeaseId {
+    pub fn add(&mut self, batch: &mut Batch, change: &Change) -> LeaseId {
+        let Change { kind, sub, kv, .. } = change;
         let key = &kv.key[..];
         let revision = Revision(kv.mod_revision);
         let sub = *sub;
@@ -166,8 +177,8 @@ impl KeyImporter {
         if revision > self.compacted {
             super::change::log(batch, (revision, sub), Record { key, new, before });
         } else if revision == self.compacted {
-            batch.put(&Key::Log { revision, sub: self.next }, Record { key, new, before: None }.encode());
-            self.next = self.next.next();
+            batch.put(&Key::Log { revision, sub: self.next_compacted_sub }, Record { key, new, before: None }.encode());
+            self.next_compacted_sub = self.next_compacted_sub.next();
         }
 
         let after = new.map(|_| Stored { create, modified: revision, sub, version, lease, value });

@@ -32,9 +32,10 @@ use super::{
 /// Never raise this limit or lower [`MAX_KEY_BYTES`]. [`update`] uses both to decide whether a key may have a head, so
 /// it would leave outdated heads in existing stores.
 const MIN_VALUE_BYTES: usize = 512;
-/// Bounds the memory for the heads of one bucket.
+/// The longest key that gets a head. This bounds the memory for the heads of one bucket.
 const MAX_KEY_BYTES: usize = 512;
-/// A reader turns to the heads after it has stepped over this much, which costs about as much as loading a bucket.
+/// A reader turns to the heads after it has stepped over this many bytes of long values in a row. That costs about as
+/// much as loading the heads of a bucket.
 const SWITCH_BYTES: usize = 48 << 10;
 /// The work that [`Backfill`] adds to one batch.
 const BACKFILL_EFFORT: Effort = Effort::new(128);
@@ -99,7 +100,7 @@ impl Backfill {
 /// current bucket, a range of at most 1,000 keys. It then goes on with heads, bucket by bucket, and returns to `cur` at
 /// the first bucket in which a key has none.
 pub(super) struct CurrentKeys<'r> {
-    /// Its position is the cursor's, except while `heads` has entries.
+    /// Scans `cur`. It supplies the current entry while `heads` is empty, and otherwise stands still.
     records: Cursor<'r>,
     heads: LoadedHeads,
     /// `None` if heads must not be used: the caller needs the values, or reads from a batch, as apply does.
@@ -127,7 +128,8 @@ impl LoadedHeads {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(key);
         self.bytes.extend_from_slice(head);
-        self.entries.push_back((start..start + key.len(), start + key.len()..self.bytes.len()));
+        let key_end = start + key.len();
+        self.entries.push_back((start..key_end, key_end..self.bytes.len()));
     }
 }
 
@@ -177,8 +179,8 @@ impl<'r> CurrentKeys<'r> {
         }
 
         let key = self.records.key();
-        let is_untried = self.bucket_end.as_deref().is_some_and(|end| end <= key);
-        let may_have_head = is_untried && needs_head(key, &Stored::decode(record));
+        let is_in_untried_bucket = self.bucket_end.as_deref().is_some_and(|end| end <= key);
+        let may_have_head = is_in_untried_bucket && needs_head(key, &Stored::decode(record));
         self.skipped_bytes = if may_have_head { self.skipped_bytes + record.len() } else { 0 };
         if self.skipped_bytes < SWITCH_BYTES {
             return;
@@ -201,28 +203,30 @@ impl<'r> CurrentKeys<'r> {
             self.is_finished = true;
             return;
         };
-        if !self.load_bucket(view, &from) {
+        let has_loaded = self.load_bucket(view, &from);
+        if !has_loaded {
             self.records.seek(&from);
         }
     }
 
-    /// Loads the heads from `from` to the end of its bucket or of the range. Returns whether they can be used.
+    /// Loads the heads from `from` to the end of its bucket or of the range. Returns false, and keeps none, if a
+    /// key of the bucket lacks a head or there are none to load. The whole bucket is scanned, to count its heads.
     fn load_bucket(&mut self, view: &View, from: &[u8]) -> bool {
-        let Some(BucketBounds { start, end, keys }) = count::bucket_of(view, from) else { return false };
+        let Some(BucketBounds { start, end, keys: key_count }) = count::bucket_of(view, from) else { return false };
 
         self.heads.bytes.clear();
-        let mut found = 0;
+        let mut head_count = 0;
         let mut heads = view.scan(Family::Heads, &start, end.as_deref());
         while heads.valid() {
             let key = heads.key();
             if from <= key && self.to.is_none_or(|to| key < to) {
                 self.heads.push(key, heads.value());
             }
-            found += 1;
+            head_count += 1;
             heads.next();
         }
 
-        if found != keys {
+        if head_count != key_count {
             self.heads.entries.clear();
         }
         self.bucket_end = end;

@@ -1,15 +1,15 @@
-//! Reads keys at a past revision: the current version if it is old enough, or else the version replaced by the first
-//! later change.
+//! Reads keys at a past revision, the *read revision*. The result for a key is its current version if that is old
+//! enough, or else the version that the key's first later change replaced.
 //!
 //! Each change in `log` stores the version it replaced, which identifies the previous change. Suppose that a key was put
 //! at revisions 3, 6 and 9, and is read at 4. Change 9 replaced the version of 6, which is too new. Change 6 replaced the
 //! version of 3, which is the result.
 //!
 //! The read enters this chain at the key's first later change that the index `idx` lists, or else at the current version.
-//! `idx` lists every deletion, because no later change leads back to it, and one overwrite in [`STRIDE`], so that the
-//! chain is short. Indexing every overwrite would add a third memtable insertion, the main cost of a put
-//! (`docs/decisions/storage.md`). A long list skips most of these chains with *hints*: the cached position of each
-//! key's first change after the revision.
+//! `idx` lists every deletion, because no later change leads back to a deletion. To keep the chain short, it also lists
+//! every [`STRIDE`]th version of a key. Indexing every overwrite would add a third memtable insertion, the main cost of
+//! a put (`docs/decisions/storage.md`). A read of many keys skips most of these chains with *hints*: the cached
+//! position of each key's first change after the read revision.
 //!
 //! A compaction applied after the view was taken can drop history during the read (see
 //! [`conclave_storage::engine::Engine::drop_history`]). The read may then find an `idx` entry without its change ([`MissingHistory`]),
@@ -44,11 +44,14 @@ pub(super) fn is_indexed(change: &Record<'_>) -> bool {
     change.new.as_ref().is_none_or(|new| new.version % STRIDE == 0)
 }
 
-/// All revisions and subs of a change lie below this.
+/// An upper bound for the position of any change: its revision, and its index within that revision.
 const END: ChangePosition = (Revision(i64::MAX), Sub(u32::MAX));
 
 /// The most keys that [`first_change`] looks at.
 const MAX_PROBED_KEYS: usize = 16;
+
+/// The effort of visiting a key that has no current version.
+const DELETED_KEY_UNITS: usize = 1;
 
 /// A key that exists now or has existed.
 struct Candidate<'a> {
@@ -58,8 +61,9 @@ struct Candidate<'a> {
     may_be_deleted: bool,
 }
 
-/// Visits the current keys (`cur`) and the deleted ones (`gone`) in key order. Returns the key that `visit` declined, if any.
-fn candidates(
+/// Visits the current keys (`cur`) and the deleted ones (`gone`) in key order. If `visit` breaks, returns the key at
+/// which it did.
+fn visit_candidates(
     read: &impl Read,
     span: Span<'_>,
     revision: Revision,
@@ -118,13 +122,13 @@ pub(super) fn walk(
     visit: &mut Visit<'_>,
 ) -> Result<Option<Bytes>, MissingHistory> {
     let mut history = History::new(read, span, revision, fields);
-    candidates(read, span, revision, fields == Fields::All, |Candidate { key, current, may_be_deleted }| {
+    visit_candidates(read, span, revision, fields == Fields::All, |Candidate { key, current, may_be_deleted }| {
         if effort.is_spent() {
             return Ok(ControlFlow::Break(()));
         }
-        effort.spend(current.map_or(1, |current| fields.units(key, &current)));
+        effort.spend(current.map_or(DELETED_KEY_UNITS, |current| fields.units(key, &current)));
 
-        if let Some(current) = current.filter(|current| history.matches_revision(current)) {
+        if let Some(current) = current.filter(|current| history.is_old_enough(current)) {
             return Ok(visit(key, current));
         }
         // The key did not exist at the revision: it is absent or newer, and has not been deleted since.
@@ -135,7 +139,7 @@ pub(super) fn walk(
         let latest = current.map(|current| current.change_position());
         let change = history.deciding_change(key, latest, effort)?;
         let replaced = change.as_ref().and_then(|(_, encoded)| Record::decode(encoded).before);
-        let Some(version) = replaced.filter(|version| history.matches_revision(version)) else {
+        let Some(version) = replaced.filter(|version| history.is_old_enough(version)) else {
             return Ok(ControlFlow::Continue(()));
         };
         effort.spend(fields.units(key, &version));
@@ -163,9 +167,9 @@ pub fn first_change(view: &ReadView, ranges: &[&KeyRange], from: Revision) -> Op
     if from <= view.position.compacted || ranges.len() > MAX_PROBED_KEYS {
         return None;
     }
-    let before = Revision(from.0 - 1);
+    let read_revision = Revision(from.0 - 1);
     // Gives up at a long run of tombstones, or at too many keys.
-    let keys = view.view.with_bounded_scans(|bounded| few_keys(&bounded, ranges, before)).flatten()?;
+    let keys = view.view.with_bounded_scans(|bounded| few_keys(&bounded, ranges, read_revision)).flatten()?;
 
     let mut effort = Effort::UNLIMITED;
     let mut first = view.position.revision.next();
@@ -173,12 +177,15 @@ pub fn first_change(view: &ReadView, ranges: &[&KeyRange], from: Revision) -> Op
         if latest.is_some_and(|(modified, _)| modified < from) {
             continue;
         }
-        let mut history = History::new(&view.view, Span::One(&key), before, Fields::Metadata);
-        if let Some(((changed, _), encoded)) = history.deciding_change(&key, latest, &mut effort).ok()? {
-            // If the key was created since `from`, the search stopped early, and the creation is its first change.
-            let created = Record::decode(&encoded).before.map(|version| version.create);
-            first = first.min(created.filter(|created| *created >= from).unwrap_or(changed));
-        }
+        let mut history = History::new(&view.view, Span::One(&key), read_revision, Fields::Metadata);
+        let change = history.deciding_change(&key, latest, &mut effort).ok()?;
+        let Some(((changed_at, _sub), encoded)) = change else { continue };
+        let first_of_key = match Record::decode(&encoded).before {
+            // `deciding_change` does not follow a key that was created since `from` all the way back to its creation.
+            Some(replaced) if replaced.create >= from => replaced.create,
+            _ => changed_at,
+        };
+        first = first.min(first_of_key);
     }
     Some(first)
 }
@@ -193,18 +200,19 @@ fn few_keys(
     let needs_values = false;
     let mut keys = Vec::new();
     for range in ranges {
-        let declined = candidates(read, range.span(), revision, needs_values, |Candidate { key, current, .. }| {
-            keys.push((key.to_vec(), current.map(|current| current.change_position())));
-            Ok(if keys.len() > MAX_PROBED_KEYS { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-        });
-        if declined != Ok(None) {
+        let stopped_at =
+            visit_candidates(read, range.span(), revision, needs_values, |Candidate { key, current, .. }| {
+                keys.push((key.to_vec(), current.map(|current| current.change_position())));
+                Ok(if keys.len() > MAX_PROBED_KEYS { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            });
+        if stopped_at != Ok(None) {
             return None;
         }
     }
     Some(keys)
 }
 
-/// Looks up superseded versions of the keys in one span, which must be given in ascending order.
+/// Looks up superseded versions of the keys in one span. The keys must be looked up in ascending order.
 struct History<'r, R> {
     read: &'r R,
     span: Span<'r>,
@@ -224,15 +232,18 @@ impl<'r, R: Read> History<'r, R> {
         Self { read, span, revision, fields, indexed: None, hints }
     }
 
-    /// Returns whether `version` can answer the read. The caller knows that it was not replaced up to the revision, so
-    /// it only has to be old enough. A read of create revisions alone accepts any version of a key created by then.
-    fn matches_revision(&self, version: &Stored<'_>) -> bool {
+    /// Returns whether `version` existed by the read revision. If the read needs only create revisions, it is enough
+    /// that the key existed by then, because its later versions have the same create revision.
+    fn is_old_enough(&self, version: &Stored<'_>) -> bool {
         let valid_since = if self.fields == Fields::Creation { version.create } else { version.modified };
         valid_since <= self.revision
     }
 
-    /// Follows the changes of `key` backwards, to one that replaced the wanted version or shows that the key was created
-    /// after the revision. `latest` made the current version. Returns `None` if no change follows the revision.
+    /// Follows the changes of `key` backwards, to one that replaced the wanted version or shows that the key was
+    /// created after the read revision. Returns that change's position and encoded [`Record`], or `None` if no change
+    /// follows the read revision.
+    ///
+    /// `latest` is the position of the change that wrote the current version, or `None` if the key is now deleted.
     fn deciding_change(
         &mut self,
         key: &[u8],
@@ -250,8 +261,7 @@ impl<'r, R: Read> History<'r, R> {
             let encoded = self.read.get(&Key::Log { revision, sub }).ok_or(MissingHistory)?;
             let change = Record::decode(&encoded);
             // Go further back only if the key already existed at the revision, and the replaced version is still too new.
-            let too_new =
-                change.before.filter(|before| before.create <= self.revision && !self.matches_revision(before));
+            let too_new = change.before.filter(|before| before.create <= self.revision && !self.is_old_enough(before));
             let earlier = too_new.map(|version| version.change_position());
             if change.key != key || earlier.is_some_and(|earlier| earlier >= position) {
                 corrupt("superseding change", &encoded);

@@ -43,26 +43,28 @@ pub struct SnapshotWriter {
     /// A cursor at `next`, kept between consecutive blocks.
     sweep: Option<Sweep>,
     digest: Digest,
-    counts: [u64; Family::ALL.len()],
+    record_counts: [u64; Family::ALL.len()],
     /// Buffered output, starting at offset `buffer_offset`.
     buffer: Vec<u8>,
     buffer_offset: u64,
     chunk_bytes: usize,
     checkpoints: Vec<Checkpoint>,
+    /// The total length of the keys in `checkpoints`.
     checkpoint_bytes: usize,
+    /// The least distance between checkpoints, in bytes of output.
     checkpoint_interval: u64,
 }
 
 /// The next part to generate.
 #[derive(Clone)]
 enum NextPart {
-    Head,
+    Header,
     /// The records after key `after` in the family with this index.
     Records {
         family: usize,
         after: Option<Vec<u8>>,
     },
-    End,
+    Footer,
     Nothing,
 }
 
@@ -71,23 +73,23 @@ struct Checkpoint {
     offset: u64,
     next: NextPart,
     digest: Digest,
-    counts: [u64; Family::ALL.len()],
+    record_counts: [u64; Family::ALL.len()],
 }
 
 impl SnapshotWriter {
     /// `view` must show the state after the complete entry that `meta` names. `compacted` is its compacted revision.
     #[must_use]
     pub fn new(view: View, meta: SnapshotMeta, compacted: Revision) -> Self {
-        let counts = [0; Family::ALL.len()];
-        let start = Checkpoint { offset: 0, next: NextPart::Head, digest: Digest::new(), counts };
+        let record_counts = [0; Family::ALL.len()];
+        let start = Checkpoint { offset: 0, next: NextPart::Header, digest: Digest::new(), record_counts };
         Self {
             view,
             meta,
             compacted,
-            next: NextPart::Head,
+            next: NextPart::Header,
             sweep: None,
             digest: Digest::new(),
-            counts,
+            record_counts,
             buffer: Vec::new(),
             buffer_offset: 0,
             chunk_bytes: CHUNK_BYTES,
@@ -143,34 +145,36 @@ impl SnapshotWriter {
         if Family::ALL.into_iter().any(is_used) { format::VERSION } else { format::COMPATIBLE_VERSION }
     }
 
+    /// Restores the last checkpoint at or before the offset `to`. The one at offset 0 always qualifies.
     fn rewind(&mut self, to: u64) {
         let position = self.checkpoints.partition_point(|checkpoint| checkpoint.offset <= to);
         let checkpoint = &self.checkpoints[position - 1];
         self.next = checkpoint.next.clone();
         self.sweep = None;
         self.digest = checkpoint.digest.clone();
-        self.counts = checkpoint.counts;
+        self.record_counts = checkpoint.record_counts;
         self.buffer_offset = checkpoint.offset;
         self.buffer.clear();
     }
 
-    /// Generates the header, a block or the footer, and drops data before `keep_from`. Returns false at the end.
+    /// Appends the header, a block or the footer to the buffer, or steps past a family with no more records. The
+    /// buffer is first emptied if all of it lies before the offset `keep_from`. Returns false after the footer.
     fn generate_part(&mut self, keep_from: u64) -> bool {
         let buffer_end = self.buffer_offset + self.buffer.len() as u64;
         self.checkpoint_if_due(buffer_end);
         let bytes = match std::mem::replace(&mut self.next, NextPart::Nothing) {
-            NextPart::Head => {
-                let mut head = Vec::new();
-                format::write_head(self.version(), &self.meta, &mut head);
+            NextPart::Header => {
+                let mut header = Vec::new();
+                format::write_head(self.version(), &self.meta, &mut header);
                 self.next = NextPart::Records { family: 0, after: None };
-                head
+                header
             }
             NextPart::Records { family, after } => match self.generate_block(family, after) {
                 Some(block) => block,
                 None => return true,
             },
-            NextPart::End => {
-                format::write_end(&self.counts[..format::counted_families(self.version())], self.digest.clone())
+            NextPart::Footer => {
+                format::write_end(&self.record_counts[..format::counted_families(self.version())], self.digest.clone())
             }
             NextPart::Nothing => return false,
         };
@@ -187,16 +191,18 @@ impl SnapshotWriter {
     /// Returns a family's next block, or `None` if it has no more records. Advances `self.next` either way.
     fn generate_block(&mut self, family_index: usize, after: Option<Vec<u8>>) -> Option<Vec<u8>> {
         let family = Family::ALL[family_index];
-        // Resume after `after`, or at the start of the family. Skip the compacted part of the change log.
-        let first_key = || match family {
-            Family::Log if self.compacted.0 > 0 => Key::Log { revision: self.compacted, sub: Sub(0) }.encode(),
-            _ => Vec::new(),
+        let from = match after {
+            Some(mut key) => {
+                // Appending a zero gives the next possible key.
+                key.push(0);
+                key
+            }
+            // Skip the compacted part of the change log.
+            None if family == Family::Log && self.compacted.0 > 0 => {
+                Key::Log { revision: self.compacted, sub: Sub(0) }.encode()
+            }
+            None => Vec::new(),
         };
-        let from = after.map_or_else(first_key, |mut after| {
-            // Appending a zero gives the next possible key.
-            after.push(0);
-            after
-        });
 
         let mut block = BlockWriter::new(family);
         let mut last_key = None;
@@ -211,7 +217,7 @@ impl SnapshotWriter {
             }
             sweep.advance();
         }
-        self.counts[family_index] += u64::from(block.count());
+        self.record_counts[family_index] += u64::from(block.count());
 
         self.next = if sweep.entry().is_some() {
             self.sweep = Some(sweep);
@@ -219,7 +225,7 @@ impl SnapshotWriter {
         } else if family_index + 1 < Family::ALL.len() {
             NextPart::Records { family: family_index + 1, after: None }
         } else {
-            NextPart::End
+            NextPart::Footer
         };
         (block.count() > 0).then(|| block.finish())
     }
@@ -235,7 +241,7 @@ impl SnapshotWriter {
             offset,
             next: self.next.clone(),
             digest: self.digest.clone(),
-            counts: self.counts,
+            record_counts: self.record_counts,
         });
         self.checkpoint_bytes += self.checkpoints.last().map_or(0, Checkpoint::bytes);
 

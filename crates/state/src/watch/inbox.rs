@@ -66,7 +66,7 @@ struct Inner {
     publish_bytes: usize,
     /// There are no watchers: only revisions are recorded, and the hub is not woken.
     idle: bool,
-    /// The hub has input to process.
+    /// The hub has input to process. Revisions that are recorded while `idle` do not count.
     pending: bool,
     /// The hub's thread sleeps on `arrived`.
     waiting: bool,
@@ -198,7 +198,7 @@ impl Inbox {
     /// Stops keeping changes until a watcher is created. The hub calls this when it has none.
     pub(super) fn set_idle(&self) {
         let mut inner = self.lock();
-        // The queue may already hold a create request.
+        // Keep recording changes if anything is queued, because it may be a request to create a watcher.
         inner.idle = inner.queue.is_empty();
     }
 

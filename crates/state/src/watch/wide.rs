@@ -6,7 +6,8 @@
 //! The hub scans the revision once, a slice in each step, and records where each lagging group's events are. The streams then read
 //! only their own events, so the cost is the size of the revision plus the bytes sent.
 //!
-//! Whenever it is the turn of a watcher that needs such a revision, `lagging` calls one of these:
+//! The module `lagging` serves lagging watchers in *turns*. On the turn of a watcher that needs such a revision, it
+//! calls one of these:
 //!
 //! 1. [`Hub::request_scan`], when it finds the revision too large. Only one scan runs at a time.
 //! 2. [`Hub::continue_scan`], until the scan has produced an [`EventIndex`].
@@ -28,9 +29,10 @@ const MAX_INDEXES: usize = 16;
 #[derive(Debug, Default)]
 pub(super) struct WideRevisions {
     scan: Option<RunningScan>,
-    /// The revision being scanned, and others that were found too large meanwhile. A turn for any of them advances the
-    /// running scan. When that has finished, the others request their own again.
+    /// The revision being scanned, and others that were found too large meanwhile. A watcher that needs any of them
+    /// spends its turns on the running scan. After that scan, watchers of the other revisions request theirs again.
     waiting: BTreeSet<Revision>,
+    /// Newest first.
     finished: VecDeque<EventIndex<Arc<StoredEvents>>>,
 }
 
@@ -86,13 +88,13 @@ impl Hub {
     }
 
     /// Scans the next slice of the revision from `history`. Then calls `open_history` for the store's latest state, to
-    /// detect a compaction during the read.
+    /// detect a compaction during the read. After the last slice, it serves the revision's watchers.
     pub(super) fn continue_scan(&mut self, history: &History, open_history: &dyn Fn() -> History) {
         let Some(RunningScan { mut index, next_change }) = self.wide.scan.take() else { return };
-        let interest = |key: &[u8]| self.groups.needs(key, |_, group| index.groups.contains_key(&group.serial));
+        let parts_to_read = |key: &[u8]| self.groups.needs(key, |_, group| index.groups.contains_key(&group.serial));
         let mut changes = Vec::new();
         let mut bytes = 0;
-        let read_result = (history.changes)(index.revision, next_change, &interest, &mut |change| {
+        let read_result = (history.changes)(index.revision, next_change, &parts_to_read, &mut |change| {
             if bytes > self.options.catch_up_bytes {
                 return ControlFlow::Break(());
             }

@@ -43,6 +43,7 @@ const CACHED: [Family; 2] = [Family::Cur, Family::Zk];
 pub(super) struct ValueCache {
     values: [Mutex<Values>; CACHED.len()],
     seeks: Mutex<SeekCaches>,
+    /// The number of the last batch that has reached the store.
     written: AtomicU64,
 }
 
@@ -72,7 +73,7 @@ impl ValueCache {
     /// Creates a cache that takes at most `bytes` for each family in [`CACHED`] that is written.
     pub(super) fn new(bytes: usize) -> Self {
         let seek_bytes = bytes / SEEK_CACHE_DIVISOR;
-        let value_bytes = bytes - bytes / SEEK_CACHE_DIVISOR;
+        let value_bytes = bytes - seek_bytes;
         Self {
             values: CACHED.map(|_| {
                 Mutex::new(Cache::with_weighter(value_bytes / TYPICAL_ENTRY_BYTES, value_bytes as u64, Weight))
@@ -86,6 +87,7 @@ impl ValueCache {
         self.seeks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// `family` must be one of [`CACHED`].
     fn cache_of(&self, family: Family) -> &Mutex<Values> {
         let [cur, zk] = &self.values;
         if family == Family::Cur { cur } else { zk }
@@ -171,7 +173,8 @@ impl ValueCache {
         self.values(Family::Cur).weight() as usize + self.seeks().families.iter().map(SeekCache::bytes).sum::<usize>()
     }
 
-    /// Clears the cache and runs `replace`. This counts as a batch, which earlier views do not include.
+    /// Clears the cache and runs `replace`, which swaps the store's contents. This counts as a batch, which earlier
+    /// views do not include.
     pub(super) fn replace(&self, replace: impl FnOnce()) {
         let mut seeks = self.seeks();
         let number = self.written_batches() + 1;

@@ -1,7 +1,8 @@
 //! A member's connections, their watches, and the view of the tree that they read.
 //!
 //! The [`Registry`] has two kinds of caller. Each connection registers a [`Client`], and reads and sets watches through
-//! its [`Registration`]. The apply thread passes in each batch's changes, which fire the watches.
+//! its [`Registration`]. The apply thread passes in each batch's changes, which fire the watches. A *zxid* is
+//! ZooKeeper's revision number, which orders those changes.
 //!
 //! A connection is *unverified* while it has a session but still has to authenticate. The registry lists such
 //! connections so that their sessions can be ended to make room for new ones.
@@ -41,8 +42,8 @@ pub(crate) use table::Modes;
 
 type ClientId = u64;
 
-/// The memory for watches is divided into this many equal shares. A connection that holds more than one share cannot
-/// use the last free one, which stays available to smaller connections.
+/// The memory for watches is divided into this many equal shares, and the last is reserved for small connections. So a
+/// connection that holds more than a quarter may add watches only while all connections hold at most three quarters.
 const MEMORY_SHARES: usize = 4;
 /// A connection may hold this much even when the memory for watches is exhausted.
 const GUARANTEED_BYTES: usize = 16 << 10;
@@ -53,11 +54,14 @@ pub(crate) struct Registry {
     tree: ArcSwap<Tree>,
     state: Mutex<State>,
     max_client_watches: usize,
+    /// The memory for the watches of all connections.
     max_bytes: usize,
 }
 
 struct State {
+    /// The watches of all connections.
     table: Table,
+    /// Reserves the size of `table` from the memory budget.
     memory: Charge,
     clients: BTreeMap<ClientId, Arc<Client>>,
     /// The `clients` that still have to authenticate.
@@ -103,6 +107,7 @@ impl Registry {
     /// Publishes `tree` if it is newer than the current view. Apply may have changed the tree after the registry was
     /// created, but before the registry subscribed to its changes.
     pub(crate) fn catch_up(&self, tree: Arc<Tree>) {
+        // Views are published only under this lock.
         let _state = lock(&self.state);
         if tree.zxid() > self.tree().zxid() {
             self.tree.store(tree);
@@ -113,7 +118,7 @@ impl Registry {
         self.tree.load_full()
     }
 
-    /// Adds a connection, unless its session has already moved on or ended.
+    /// Adds a connection, unless its session has already moved to a later connection or ended.
     pub(crate) fn register(self: &Arc<Self>, client: Client) -> Result<Registration, Close> {
         let state = &mut *lock(&self.state);
         state.last_id += 1;
@@ -193,14 +198,14 @@ impl Registry {
     /// This compares the table's size with a fixed limit, instead of asking the budget for free memory. Otherwise a
     /// brief burst of requests or replies could close a connection that sets a watch.
     fn check_limits(&self, state: &mut State, client: ClientId) -> Result<(), Close> {
-        let (watches, bytes) = state.table.usage(client);
-        if watches > self.max_client_watches {
+        let (client_watches, client_bytes) = state.table.usage(client);
+        if client_watches > self.max_client_watches {
             return Err(Close::Limit("--zookeeper-max-watches-per-connection"));
         }
 
         let share = self.max_bytes / MEMORY_SHARES;
-        let limit = if bytes > share { self.max_bytes - share } else { self.max_bytes };
-        if state.table.bytes > limit && bytes > GUARANTEED_BYTES {
+        let table_limit = if client_bytes > share { self.max_bytes - share } else { self.max_bytes };
+        if state.table.bytes > table_limit && client_bytes > GUARANTEED_BYTES {
             return Err(Close::Limit("its share of --max-client-memory-bytes for watches"));
         }
         state.memory.set(state.table.bytes);
@@ -276,9 +281,9 @@ impl Subscriber for Registry {
                 state.fire(event, &mut notified);
             }
 
-            let before = self.tree().advanced_to(zxid - 1, Arc::clone(&*recent));
+            let tree_before_write = self.tree().advanced_to(zxid - 1, Arc::clone(&*recent));
             let watches_before = state.table.watches;
-            client.push_read_point(ReadPoint::capture(before, &mut state.table, id, watch_changes));
+            client.push_read_point(ReadPoint::capture(tree_before_write, &mut state.table, id, watch_changes));
             if state.table.watches > watches_before
                 && let Err(reason) = self.check_limits(state, id)
             {
@@ -332,7 +337,8 @@ impl Registration {
         self.registry.refund_unverified_resume(self.client.session.session);
     }
 
-    /// Runs `read`, and sets the watches that it returns on `path` before the view changes. Returns the view and the result.
+    /// Runs `read`, which returns a result and the kinds of watch to set on `path`. Sets those watches before the view
+    /// can change, and returns the view and the result. `read` may run twice.
     pub(crate) fn read_and_watch<T>(
         &self,
         path: &str,

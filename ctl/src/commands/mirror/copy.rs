@@ -29,6 +29,8 @@ use crate::{
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// Keys of one page.
 const PAGE_KEYS: i64 = 1_000;
+/// `follow` stops adding watch responses to a batch once it has this many events.
+const BATCH_EVENTS: usize = 1_000;
 
 pub(super) struct Mirror {
     pub(super) source: Client,
@@ -39,11 +41,12 @@ pub(super) struct Mirror {
 }
 
 fn first_page(prefix: &Bytes) -> RangeRequest {
+    // A key cannot be empty, so `\0` is the lowest one.
     let key = if prefix.is_empty() { Bytes::from_static(&[0]) } else { prefix.clone() };
     RangeRequest { key, range_end: state::prefix_end(prefix), limit: PAGE_KEYS, ..Default::default() }
 }
 
-/// Where the next page begins, if there is one.
+/// Where the next page begins, if there is one: at the last key with a zero byte appended.
 fn next_page_start(page: &RangeResponse) -> Option<Bytes> {
     if !page.more {
         return None;
@@ -71,7 +74,8 @@ impl Mirror {
 
     /// Makes the destination equal to the source at `revision` (0 for the current one), and returns the revision used.
     ///
-    /// Keys keep their leases only if `leases` is given. `make-mirror` only writes, and deletes no stray key.
+    /// Keys keep their leases only if `leases` is given. `make-mirror` only writes, and does not delete the keys that
+    /// the source lacks.
     ///
     /// The checkpoint keeps its revision until the last page. If the copy is interrupted, the next run needs that
     /// revision to notice a source that has lost data in the meantime.
@@ -102,7 +106,7 @@ impl Mirror {
 
             let next = next_page_start(&page);
             let lease = |id| if leases.is_some() { id } else { 0 };
-            let mut wanted = page
+            let mut wanted: Changes = page
                 .kvs
                 .into_iter()
                 .map(|kv| (self.destination_key(&kv.key), Some(Put { value: kv.value, lease: lease(kv.lease) })))
@@ -118,7 +122,7 @@ impl Mirror {
                 next.as_ref().map_or_else(|| destination_range.range_end.clone(), |next| self.destination_key(next));
             if self.destination.has_checkpoint() {
                 let covered = RangeRequest { range_end: range_end.clone(), ..destination_range.clone() };
-                self.reconcile(covered, &mut wanted).await?;
+                self.delete_strays_and_skip_unchanged(covered, &mut wanted).await?;
             }
             let checkpoint_revision = if next.is_some() { self.destination.revision() } else { source_range.revision };
             self.destination.write(wanted, checkpoint_revision).await?;
@@ -133,7 +137,11 @@ impl Mirror {
 
     /// Deletes the destination's keys in `range` that `wanted` lacks. Removes from `wanted` the keys that the
     /// destination already has with the same value and lease, which leaves those that the caller must write.
-    async fn reconcile(&mut self, mut range: RangeRequest, wanted: &mut Changes) -> Result<(), Error> {
+    async fn delete_strays_and_skip_unchanged(
+        &mut self,
+        mut range: RangeRequest,
+        wanted: &mut Changes,
+    ) -> Result<(), Error> {
         loop {
             let page = self.destination.client.range(range.clone()).await?;
             let next = next_page_start(&page);
@@ -174,8 +182,8 @@ impl Mirror {
                         }
                         changes => changes?,
                     };
-                    // Batch the events that arrived during the last write.
-                    while changes.events.len() < PAGE_KEYS as usize
+                    // Batch the events that arrived during the last write. The zero timeout avoids waiting for more.
+                    while changes.events.len() < BATCH_EVENTS
                         && let Ok(more) = tokio::time::timeout(Duration::ZERO, watcher.next()).await
                     {
                         let more = match more {
@@ -185,7 +193,7 @@ impl Mirror {
                         changes.events.extend(more.events);
                         changes.revision = more.revision;
                     }
-                    self.write(&changes.events, changes.revision).await?;
+                    self.write_events(&changes.events, changes.revision).await?;
                 }
                 _ = reports.tick() => {
                     // Keep mirroring even if the output is closed.
@@ -199,7 +207,7 @@ impl Mirror {
     ///
     /// The changes of one revision stay in one transaction if they fit. `make-mirror` writes each revision separately,
     /// whereas `mirror` collects revisions until the next one no longer fits.
-    async fn write(&mut self, events: &[Event], up_to: i64) -> Result<(), Error> {
+    async fn write_events(&mut self, events: &[Event], up_to: i64) -> Result<(), Error> {
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let mut buffered = Changes::new();
         for same_revision in events.chunk_by(|a, b| revision(a) == revision(b)) {
@@ -209,7 +217,7 @@ impl Mirror {
                 Some((self.destination_key(&kv.key), put))
             };
             // The last change to a key wins.
-            let mut changes = same_revision.iter().filter_map(change).collect();
+            let mut changes: Changes = same_revision.iter().filter_map(change).collect();
             if !self.destination.has_checkpoint() || !self.destination.fits(&buffered, &changes) {
                 let previous_revision = revision(&same_revision[0]) - 1;
                 self.destination.write(std::mem::take(&mut buffered), previous_revision).await?;

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum bytes per transaction. Members accept at least 1.5 MiB.
 const MAX_BYTES: usize = 1 << 20;
-/// Maximum attempts of a transaction with an unknown outcome.
+/// Maximum attempts of a transaction with an unknown outcome. `make-mirror` retries transient errors without limit.
 const MAX_ATTEMPTS: usize = 10;
 
 /// The new state of a key.
@@ -142,7 +142,7 @@ impl Destination {
             return Some(format!("the source went back from revision {} to {}", checkpoint.revision, source.revision));
         }
 
-        // A restore usually raises the revision, even though its data is older.
+        // The check above misses most restores, because they raise the revision even though their data is older.
         let cluster = format!("{:x}", source.cluster_id);
         if cluster != checkpoint.cluster {
             return Some(format!("the source's cluster ID changed from {} to {cluster}", checkpoint.cluster));
@@ -248,8 +248,15 @@ mod tests {
             r#"{"version":1,"cluster":"c1","prefix":"a\\xff","dest_prefix":"b","revision":7,"run":5,"writes":0}"#;
         let fresh = Checkpoint { run: 5, ..Checkpoint::new(0xc1, b"a\xff", b"b") };
         assert_eq!(fresh.try_resume_from(golden.as_bytes(), 7).map(|found| found.encode()), Some(golden.into()));
-        for (is, other) in [("c1", "c2"), (":1", ":2"), (":7", ":8"), ("\"b\"", "\"\""), ("}", "")] {
-            assert_eq!(fresh.try_resume_from(golden.replace(is, other).as_bytes(), 7), None, "{other}");
+        for (valid, invalid) in [
+            (r#""cluster":"c1""#, r#""cluster":"c2""#),
+            (r#""version":1"#, r#""version":2"#),
+            (r#""revision":7"#, r#""revision":8"#),
+            (r#""dest_prefix":"b""#, r#""dest_prefix":"""#),
+            ("}", ""),
+        ] {
+            let stored = golden.replace(valid, invalid);
+            assert_eq!(fresh.try_resume_from(stored.as_bytes(), 7), None, "{stored}");
         }
     }
 }

@@ -121,6 +121,7 @@ enum Private {
     Secret(hmac::Key),
     Rsa(RsaKeyPair, RsaPadding),
     Ec(EcdsaKeyPair),
+    /// `ring` lacks this curve.
     P521(Box<P521Key>),
     Ed(Ed25519KeyPair),
 }
@@ -239,7 +240,7 @@ fn read_private(method: Method, file: &[u8]) -> Result<(Private, Vec<u8>), KeyEr
                 return Err(invalid(&"wrong elliptic curve"));
             }
             let key = P521Key::from_slice(&private).map_err(|error| invalid(&error))?;
-            let public = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
+            let public = key.verifying_key().to_sec1_point(/* compress */ false).as_bytes().to_vec();
             Ok((Private::P521(Box::new(key)), public))
         }
         Method::EdDsa => {
