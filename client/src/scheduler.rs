@@ -45,12 +45,14 @@ impl FromStr for Schedule {
 impl Schedule {
     /// Returns the first scheduled time after `time_s`.
     fn after(&self, time_s: i64) -> Option<i64> {
-        Some(self.0.find_next_occurrence(&DateTime::from_timestamp(time_s, 0)?, false).ok()?.timestamp())
+        let inclusive = false;
+        Some(self.0.find_next_occurrence(&DateTime::from_timestamp(time_s, 0)?, inclusive).ok()?.timestamp())
     }
 
     /// Returns the last scheduled time at or before `time_s`.
     fn latest(&self, time_s: i64) -> Option<i64> {
-        Some(self.0.find_previous_occurrence(&DateTime::from_timestamp(time_s, 0)?, true).ok()?.timestamp())
+        let inclusive = true;
+        Some(self.0.find_previous_occurrence(&DateTime::from_timestamp(time_s, 0)?, inclusive).ok()?.timestamp())
     }
 }
 

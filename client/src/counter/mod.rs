@@ -136,7 +136,7 @@ impl Counter {
             Some(seen) => Ok(seen),
             None => {
                 self.get().await?;
-                Ok((*locked(&self.seen)).expect("the entry was just inserted"))
+                Ok((*locked(&self.seen)).expect("`get` has recorded the state"))
             }
         }
     }
@@ -157,6 +157,7 @@ impl Counter {
     }
 
     /// Returns the revision of an addition sent after `since`, or `None` if it was not and never will be applied.
+    /// Writes the fence to make sure of that.
     async fn find_addition(&self, marker: &Bytes, since: i64) -> Result<Option<i64>, Error> {
         let success = vec![txn::put(tally::fence(&self.name), "")];
         let response = self.client.txn_with_retry(TxnRequest { success, ..Default::default() }).await?;

@@ -1,11 +1,12 @@
-//! A worker of an assigner. There is no leader: any worker that sees an outdated plan writes the next one. A worker
-//! takes a planned shard once the previous owner has released it or left.
+//! A [`Member`] is one of the *workers* among which an [`Assigner`] divides numbered shards. There is no leader: any
+//! worker that sees an outdated plan writes the next one. A worker takes a planned shard once the previous owner has
+//! released it or left.
 //!
 //! Each live worker has a key `worker/ID`. `plan` says which worker should own each shard, and `owner/SHARD` which one
 //! does. The revision of the owner key is the owner's fencing token. A shard moves in three steps:
 //!
 //! 1. The old owner *revokes* it, which tells the application to finish with it.
-//! 2. When the application calls again, the old owner *releases* it by deleting the owner key.
+//! 2. When the application calls [`Member::next`] again, the old owner *releases* the shard by deleting the owner key.
 //! 3. The new owner *acquires* it by writing that key.
 //!
 //! A shard is *protected* while the application may assume that no other worker has it. In the plan, workers are called
@@ -15,7 +16,7 @@
 //! release that seemed to fail may still arrive, and would delete the owner key with that token.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, btree_map::Entry},
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
@@ -30,7 +31,8 @@ use crate::{
     txn,
 };
 
-/// Planning, releasing and acquiring take three rounds. More are needed only while workers join or leave.
+/// Limit on the rounds of [`Member::step`], each of which rereads the keys. A few suffice to plan, move shards and see
+/// the result. More are needed only while workers join or leave.
 const MAX_ROUNDS: usize = 100;
 
 /// Changes to a worker's shards.
@@ -44,7 +46,7 @@ pub struct Moves {
 struct HeldShard {
     shard: Shard,
     is_revoked: bool,
-    /// Dropping it ends the protection of every clone of the shard.
+    /// Nothing is sent. Dropping this sender ends the protection of every clone of the shard.
     _protects: watch::Sender<()>,
 }
 
@@ -121,11 +123,13 @@ impl Member {
             }
 
             // Plan again if the workers or their weights have changed.
-            if !view.workers.iter().eq(plan.nodes.iter().map(|(id, weight)| (id, weight))) {
-                // Prefer a shard's current owner to its planned one.
+            let planned_workers = plan.nodes.iter().map(|(id, weight)| (id, weight));
+            if !view.workers.iter().eq(planned_workers) {
+                // Balance from where each shard is now. A shard without an owner starts where the old plan put it.
                 let current_owner =
                     |shard| view.owners.get(&shard).map(|(id, _)| id.as_str()).or_else(|| plan.node(shard));
                 let next = Table::balanced(self.assigner.shards, view.workers.clone(), current_owner);
+                // If another worker has written a plan first, the next round reads that one.
                 self.assigner.prefix.swap("plan", view.plan_revision, encode(&next)).await?;
                 continue;
             }
@@ -137,13 +141,15 @@ impl Member {
                 return Ok((self.update_held(&view), view.revision));
             }
             for batch in writes.chunks(MAX_BATCH) {
-                self.assigner.prefix.write(vec![txn::exists(Keys::one(self.worker_key()))], batch.to_vec()).await?;
+                let is_still_worker = txn::exists(Keys::one(self.worker_key()));
+                self.assigner.prefix.write(vec![is_still_worker], batch.to_vec()).await?;
             }
         }
         Err(Error::Contended)
     }
 
-    /// Returns the write that releases or acquires the shard, if the plan calls for one. A release spends the token.
+    /// Returns the write that releases or acquires the shard, if either is due. The write has no effect if the owner
+    /// key has changed since `view`. A release is recorded in `spent_tokens` here, before it is sent.
     fn prepare_ownership_write(&mut self, shard: u32, view: &View) -> Option<RequestOp> {
         // Even if the plan has moved it, a shard in use is first revoked (`update_held`), and released in the next step.
         if self.held.contains_key(&shard) {
@@ -181,7 +187,7 @@ impl Member {
         }
 
         for (&number, &(_, token)) in view.owners.iter().filter(|(_, (id, _))| *id == self.id) {
-            self.held.entry(number).or_insert_with(|| {
+            if let Entry::Vacant(entry) = self.held.entry(number) {
                 let (protects, held) = watch::channel(());
                 let shard = Shard {
                     number,
@@ -192,8 +198,8 @@ impl Member {
                     is_lost: Arc::default(),
                 };
                 moves.gained.push(shard.clone());
-                HeldShard { shard, is_revoked: false, _protects: protects }
-            });
+                entry.insert(HeldShard { shard, is_revoked: false, _protects: protects });
+            }
         }
         moves
     }

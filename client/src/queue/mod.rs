@@ -16,8 +16,8 @@
 //!
 //! *Invariants*
 //!
-//! - A job's body is written once. Its single state record moves atomically between `later/`, `ready/`, `claimed/` and
-//!   `dead/`.
+//! - A job's body is written once, under `job/`. Its single state record moves atomically between `later/`, `ready/`,
+//!   `claimed/` and `dead/`.
 //! - A claim is revoked when its session ends, or when another worker has seen it unchanged for its full visibility
 //!   timeout. That worker uses only its own clock, so clocks need not agree.
 //! - The queue holds at most `max_jobs` jobs, including dead letters.
@@ -48,6 +48,8 @@ use crate::{
 };
 
 const RECIPE: &str = "queue";
+/// Every `put` that adds jobs writes this empty key, so its version counts the batches.
+const BATCHES_KEY: &str = "batches";
 
 /// Settings shared by all users of a queue. They are stored with it and read on open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -171,7 +173,8 @@ impl Queue {
         let mut keys = BTreeSet::new();
         for key in jobs.iter().filter_map(|job| job.key.as_deref()) {
             check_name("a key", key)?;
-            require(keys.insert(key), "two jobs in the batch have the same key")?;
+            let is_unique = keys.insert(key);
+            require(is_unique, "two jobs in the batch have the same key")?;
         }
 
         let mut attempts = Attempts::default();
@@ -190,37 +193,36 @@ impl Queue {
     /// writes the new jobs, if their keys are still unused and the queue still has room.
     async fn try_put(&self, jobs: &[Job]) -> Result<Option<Vec<String>>, Error> {
         let prefix = &self.prefix;
-        let known_keys = IdempotencyKeys(prefix);
+        let dedup_keys = IdempotencyKeys(prefix);
         let mut reads =
-            vec![txn::read(prefix.one("batches")), txn::count(prefix.all("job/")), known_keys.read_expired()];
-        reads.extend(jobs.iter().filter_map(|job| Some(known_keys.read(job.key.as_ref()?))));
+            vec![txn::read(prefix.one(BATCHES_KEY)), txn::count(prefix.all("job/")), dedup_keys.read_expired()];
+        reads.extend(jobs.iter().filter_map(|job| Some(dedup_keys.read(job.key.as_ref()?))));
         let (responses, _) = prefix.read_each(reads).await?;
         let mut responses = responses.into_iter();
         let [batches, stored_jobs, expired] = std::array::from_fn(|_| responses.next().unwrap_or_default());
-        known_keys.delete_expired(&expired).await?;
+        dedup_keys.delete_expired(&expired).await?;
 
-        // Every batch writes the key `batches`, so its version numbers the batches and orders the job IDs.
-        let batch = batches.kvs.first().map_or(0, |kv| kv.version);
+        // Job IDs sort by batch. Concurrent producers can read the same number, so a nonce keeps their IDs distinct.
+        let batch_number = batches.kvs.first().map_or(0, |kv| kv.version);
         let nonce = prefix.store.random();
         let mut ids = Vec::new();
         let mut conditions = Vec::new();
         let mut writes = Vec::new();
         for (index, job) in jobs.iter().enumerate() {
             // The remaining responses belong to the jobs that have a key, in order.
-            if job.key.is_some()
-                && let Some(known) = responses.next().and_then(|mut response| response.kvs.pop())
-            {
+            let dedup_response = if job.key.is_some() { responses.next() } else { None };
+            if let Some(known) = dedup_response.as_ref().and_then(|response| response.kvs.last()) {
                 ids.push(String::from_utf8_lossy(&known.value).into_owned());
                 continue;
             }
-            let record = JobRecord::new(format!("{batch:012x}{nonce:016x}{index:02x}"), job.priority);
+            let record = JobRecord::new(format!("{batch_number:012x}{nonce:016x}{index:02x}"), job.priority);
             let mut job_writes = vec![
                 txn::put(self.body_key(&record.id).key, job.body.clone()),
                 record.enqueue(prefix, millis(job.delay)),
             ];
             if let Some(key) = &job.key {
-                conditions.push(known_keys.is_new(key));
-                job_writes.extend(known_keys.add(key, record.id.clone().into(), self.options.remember_ms.into()));
+                conditions.push(dedup_keys.is_new(key));
+                job_writes.extend(dedup_keys.add(key, record.id.clone().into(), self.options.remember_ms.into()));
             }
             // Nested, so that a job counts as one operation of the outer transaction.
             writes.push(txn::when(Vec::new(), job_writes));
@@ -239,8 +241,9 @@ impl Queue {
         // Other producers may have added jobs since the count. Each of their batches raises the version of `batches` by
         // one, and adds at most `MAX_BATCH` jobs. The condition allows as many full batches as fit in the room that is
         // left, so producers conflict only when the queue is nearly full.
-        conditions.push(txn::written_at_most(prefix.key("batches"), batch + room_left / MAX_BATCH as i64));
-        writes.push(txn::put(prefix.key("batches"), ""));
+        let max_version = batch_number + room_left / MAX_BATCH as i64;
+        conditions.push(txn::written_at_most(prefix.key(BATCHES_KEY), max_version));
+        writes.push(txn::put(prefix.key(BATCHES_KEY), ""));
         Ok(prefix.write(conditions, writes).await?.map(|_| ids))
     }
 
@@ -272,8 +275,8 @@ impl Queue {
     /// [`Error::Foreign`].
     pub async fn dead_letters(&self, after: &str) -> Result<Vec<DeadLetter>, Error> {
         // A zero byte starts the page just after the ID. `dead0` is the first key after all of `dead/`.
-        let ([dead], _) =
-            self.prefix.read([txn::first(self.prefix.between(format!("dead/{after}\0"), "dead0"), MAX_BATCH)]).await?;
+        let remaining = self.prefix.between(format!("dead/{after}\0"), "dead0");
+        let ([dead], _) = self.prefix.read([txn::first(remaining, MAX_BATCH)]).await?;
         let records = dead.kvs.iter().map(decode).collect::<Result<_, _>>()?;
         let letters = self.with_bodies(records).await?.into_iter();
         Ok(letters.map(|(record, body)| DeadLetter { id: record.id, body, why: record.why }).collect())
@@ -284,7 +287,9 @@ impl Queue {
     /// # Errors
     /// [`Error::NoSuch`].
     pub async fn revive(&self, id: &str) -> Result<(), Error> {
-        self.replace_dead_letter(id, |dead| JobRecord::new(dead.id, dead.priority).enqueue(&self.prefix, 0)).await
+        let delay_ms = 0;
+        let requeue = |dead: JobRecord| JobRecord::new(dead.id, dead.priority).enqueue(&self.prefix, delay_ms);
+        self.replace_dead_letter(id, requeue).await
     }
 
     /// Removes a dead letter for good.

@@ -8,8 +8,11 @@
 //! reports both, with the metrics, when the call ends.
 //!
 //! A unary call goes from [`Call::unary`] to `Call::dispatch`, which authorizes it and runs the reads and writes of
-//! keys and the lease reads itself. All other methods go through `dispatch_boxed`, which boxes their future, and
-//! `run_handler_within_memory`, which repeats a read whose reply does not fit, to the table in `run_handler`.
+//! keys and the lease reads itself. Every other method passes through three more functions:
+//!
+//! 1. `dispatch_boxed` boxes the future.
+//! 2. `run_handler_within_memory` repeats a read whose reply does not fit the memory budget.
+//! 3. `run_handler` calls the method's handler.
 
 use std::{
     future::poll_fn,
@@ -297,6 +300,7 @@ impl Api {
         let certificate = tls_client.and_then(|tls::PresentedCertificate(verified)| verified.clone());
         // The certificate stands for a user only with `--client-cert-auth`.
         let certificate_user = tls_client.and_then(tls::PresentedCertificate::user).map(str::to_owned);
+        // The transport adds this extension only to watch requests (`is_watch`).
         let watcher_count = parts.extensions.get().cloned();
         // With `--pre-auth-users` or `--client-cert-optional`, some clients are served only while authentication is on.
         let is_served_only_with_auth = !self.limits.pre_auth.admits(tls_client);
@@ -359,7 +363,7 @@ impl Api {
         Box::pin(self.run_handler_within_memory(method, message, metadata))
     }
 
-    /// A read whose response does not fit the budget drops it, waits for memory and runs again.
+    /// Runs the handler. If a read's reply does not fit the budget, drops the reply, waits for memory and reads again.
     async fn run_handler_within_memory(
         self: &Rc<Self>,
         method: Method,
@@ -480,8 +484,8 @@ async fn stopped_or_leaderless(signals: crate::Signals, require_leader: bool) ->
     }
 }
 
-/// Runs `work` with an optional deadline. The caller pins it, because passing it by value would duplicate its space in
-/// the enclosing future.
+/// Runs `work` with an optional deadline. The caller pins `work`, because a future that is passed by value takes up
+/// its space twice in the enclosing future.
 ///
 /// # Errors
 /// Returns the error of `work`, or `DeadlineExceeded`.

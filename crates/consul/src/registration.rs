@@ -43,6 +43,7 @@ pub(crate) fn agent_service(body: &[u8], caller: &Caller) -> Result<Instance, Er
         consul.tags_own_address = !consul.uses_node_address && consul.address.is_empty();
     }
 
+    // A check without an ID is named `service:ID`, or `service:ID:NUMBER` if there are several.
     let numbered = checks.len() > 1;
     let mut built: Vec<Check> = Vec::new();
     for (number, mut fields) in (1..).zip(checks) {
@@ -77,7 +78,7 @@ pub(crate) fn check_update(body: &[u8]) -> Result<(Health, String), Error> {
     fields.finish("a check update").map(|()| (status, output))
 }
 
-/// Removes `Check` and `Checks`.
+/// Takes the checks out of the fields `Check` and `Checks`, skipping blank ones.
 pub(crate) fn take_checks(fields: &mut Fields) -> Result<Vec<Fields>, Error> {
     let mut checks = vec![fields.take::<Fields>("Check")?];
     checks.extend(fields.take::<Vec<Option<Fields>>>("Checks")?.into_iter().flatten());
@@ -88,8 +89,13 @@ pub(crate) fn take_checks(fields: &mut Fields) -> Result<Vec<Fields>, Error> {
 /// Finds the host in an address. Consul takes any text, and programs register URLs and `HOST:PORT`.
 fn host_in(address: &str) -> Option<Host> {
     let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
-    let authority = rest.split(['/', '?', '#']).next()?.rsplit('@').next()?;
-    Host::parse(authority).or_else(|| Host::parse(authority.rsplit_once(':')?.0))
+    let authority = rest.split(['/', '?', '#']).next()?;
+    let without_user = authority.rsplit('@').next()?;
+    // Try the whole text first, because the last colon of a bare IPv6 address does not start a port.
+    Host::parse(without_user).or_else(|| {
+        let (host, _port) = without_user.rsplit_once(':')?;
+        Host::parse(host)
+    })
 }
 
 /// Returns an address that is more than a host, such as a URL, so that replies can repeat it. Empty for a plain host.
@@ -209,7 +215,7 @@ fn normalize(check: &mut InstanceCheck) {
     check.timeout_ms = clamped(check.timeout_ms, PROBE_TIMES_MS);
     check.ttl_ms = clamped(check.ttl_ms, TTL_MS);
 
-    // Consul probes only the first of these.
+    // Consul probes only the first of these that is set.
     let targets = [&mut check.http, &mut check.tcp, &mut check.grpc];
     targets.into_iter().filter(|target| !target.is_empty()).skip(1).for_each(String::clear);
     check.headers.retain(|name, _| !name.eq_ignore_ascii_case("content-length"));
@@ -298,23 +304,30 @@ impl AgentCheck {
         !self.alias_node.is_empty() || !self.alias_service.is_empty()
     }
 
+    /// Requires exactly one of a probe target, a TTL and an alias.
     fn validate_kind(&self) -> Result<(), &'static str> {
         let has_target = self.has_common_target() || !self.h2ping.is_empty();
-        match (has_target, self.is_alias(), self.common.ttl_ms) {
-            (false, false, 0) => Err("TTL must be > 0 for TTL checks"),
-            (true, _, 1..) => Err("Interval and TTL cannot both be specified"),
-            (true, true, 0) => Err("Interval cannot be set for Alias checks"),
-            (false, true, 1..) => Err("TTL must be not be set for Alias checks"),
-            _ => Ok(()),
+        let has_ttl = self.common.ttl_ms > 0;
+        if has_target && has_ttl {
+            Err("Interval and TTL cannot both be specified")
+        } else if has_target && self.is_alias() {
+            Err("Interval cannot be set for Alias checks")
+        } else if has_ttl && self.is_alias() {
+            Err("TTL must be not be set for Alias checks")
+        } else if has_target || has_ttl || self.is_alias() {
+            Ok(())
+        } else {
+            Err("TTL must be > 0 for TTL checks")
         }
     }
 
     /// Points a check of `localhost` at the caller's machine, and validates it.
     pub(crate) fn build(&self, caller: &Caller, instance_host: &Host) -> Result<Check, Error> {
         let mut given = self.common.clone();
+        // An HTTP, TCP or gRPC target takes precedence over `H2PING`.
         let mut h2ping = if self.has_common_target() { String::new() } else { self.h2ping.clone() };
         let targets = [&mut given.http, &mut given.tcp, &mut given.grpc, &mut h2ping];
-        // At most one target is set. This rewrites it in place, and keeps the host that it named before.
+        // At most one target is set. If it names the local host, it is rewritten in place, and that name is kept.
         let local_name =
             targets.into_iter().find_map(|target| caller.resolve_localhost(target, &instance_host.to_string()));
 

@@ -35,8 +35,12 @@ use crate::{
 };
 
 /// The usual size of the *stamp*, a copy of the applied position that is kept in [`Family::Heads`]. That family indexes
-/// keys without their values. Older versions update neither it nor the stamp, so an old stamp reveals an outdated index.
+/// keys without their long values, and each entry is a *head*. Older versions update neither the heads nor the stamp,
+/// so an old stamp reveals an outdated index.
 const STAMP_BYTES: usize = 256;
+
+/// The most that RocksDB adds to a write batch, and again to each of its records.
+const MAX_HEADER_BYTES: usize = 12;
 
 pub(crate) struct Rocks {
     families: Families,
@@ -47,7 +51,7 @@ pub(crate) struct Rocks {
     /// The floor at the last rewrite of history.
     rewritten_floor: AtomicI64,
     unflushed: Unflushed,
-    /// Bytes of the large values that were deleted since `val` was last rewritten.
+    /// Bytes of the large values that were deleted since [`Family::Val`] was last rewritten.
     deleted_value_bytes: AtomicU64,
     /// Whether [`Family::Heads`] is in use. If not, it reads as empty and gets no stamp.
     has_heads: AtomicBool,
@@ -107,7 +111,8 @@ impl Rocks {
             store.create_if_missing(false);
             store.create_missing_column_families(false);
             store.set_db_log_dir(log_dir);
-            Db::open_cf_descriptors_read_only(store, path, families, false)
+            let fail_if_wal_exists = false;
+            Db::open_cf_descriptors_read_only(store, path, families, fail_if_wal_exists)
         })
     }
 
@@ -202,10 +207,10 @@ impl Rocks {
     }
 
     pub(crate) fn write(&self, batch: Batch) {
-        // Preallocate to avoid copies. The batch and each record have a header of at most 12 bytes.
+        // Preallocate to avoid copies.
         let head_bytes = batch.head_bytes();
-        let mut writes =
-            WriteBatch::with_capacity_bytes(batch.bytes() + head_bytes + STAMP_BYTES + 12 * (1 + batch.keys()));
+        let overhead = STAMP_BYTES + MAX_HEADER_BYTES * (1 + batch.keys());
+        let mut writes = WriteBatch::with_capacity_bytes(batch.bytes() + head_bytes + overhead);
 
         // From the first batch that writes a head on, every new applied position is stamped.
         let writes_heads = head_bytes > 0;
@@ -257,6 +262,7 @@ impl Rocks {
         value.unwrap_or_else(|error| failed("read flushed data", &error)).map(|value| Bytes::copy_from_slice(&value))
     }
 
+    /// Reads one of RocksDB's statistics. Returns 0 if the family does not exist or the read fails.
     fn property(&self, family: Family, property: &str) -> u64 {
         self.families
             .get(family)

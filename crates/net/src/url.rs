@@ -186,7 +186,8 @@ impl Endpoint {
         self.network().is_none_or(Url::is_loopback)
     }
 
-    /// Returns the name that the certificate must be valid for. For a socket, etcd clients expect the file name.
+    /// Returns the name that the certificate must be valid for. For a socket, etcd clients expect the file name, up
+    /// to its first colon.
     #[must_use]
     pub fn server_name(&self) -> String {
         match self {

@@ -35,8 +35,9 @@ use crate::{
     store::{self, Sources},
 };
 
+/// How often the idle task checks whether the need for the catalog has begun or ended.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A catalog that was loaded only to serve a list is no longer updated when it has been unused for this long.
+/// Without `preload` or managed instances, the catalog is unloaded when it has been unused for this long.
 const UNLOAD_AFTER: Duration = Duration::from_secs(60);
 /// The pause after writes that changed no instance, so that a busy store is read in batches.
 const BATCH_PAUSE: Duration = Duration::from_millis(5);
@@ -70,13 +71,14 @@ async fn wait_until_needed(registry: &Registry, handle: &Handle) {
     }
 }
 
-/// Returns when the catalog is no longer needed.
+/// Loads the catalog and keeps it current. Returns when it is no longer needed.
 async fn follow(registry: &Registry, handle: &Handle) {
     let catalog = &registry.catalog;
     let mut sources = load(registry, &handle.read_view()).await;
     let mut last_needed = Instant::now();
     loop {
-        if registry.options.preload || registry.used.swap(false, Relaxed) || catalog.totals().managed > 0 {
+        let is_in_demand = if registry.options.preload { true } else { registry.used.swap(false, Relaxed) };
+        if is_in_demand || catalog.totals().managed > 0 {
             last_needed = Instant::now();
         } else if last_needed.elapsed() > UNLOAD_AFTER {
             return;
@@ -100,7 +102,8 @@ async fn follow(registry: &Registry, handle: &Handle) {
     }
 }
 
-/// Whether records were ignored at the limit, and the catalog has since shrunk by a tenth.
+/// Whether records were ignored at the limit, and the catalog is now below 90% of both its limits. The margin keeps a
+/// nearly full catalog from scanning the store after every removal.
 fn has_space_for_ignored(registry: &Registry) -> bool {
     let totals = registry.catalog.totals();
     let options = &registry.options;
@@ -249,18 +252,18 @@ struct Batch<'a> {
 
 impl Batch<'_> {
     /// Reads an instance from the store, and adds it to `updates` and to `totals`, which must not count it yet. `known`
-    /// is its state in the catalog.
+    /// is its state in the catalog. If a known instance is gone from the store, the update removes it.
     ///
-    /// A full catalog ignores a plain record that is new or has grown. Managed instances are exempt, because the limits
-    /// were checked when they registered.
+    /// A full catalog ignores a plain record that is new, and drops one that has grown. Managed instances are exempt,
+    /// because the limits were checked when they registered.
     fn add(&mut self, key: InstanceKey, revision: i64, known: Option<&Instance>) {
         if self.updates.contains(&key) {
             return;
         }
 
         let Registry { options, counters, .. } = self.registry;
-        let is_full = (known.is_none() && self.totals.instances >= options.max_instances)
-            || self.totals.text_bytes >= options.max_text_bytes();
+        let exceeds_count = known.is_none() && self.totals.instances >= options.max_instances;
+        let is_full = exceeds_count || self.totals.text_bytes >= options.max_text_bytes();
         let grows = |instance: &Instance| known.is_none_or(|known| instance.text_bytes() > known.text_bytes());
         let mut instance = self.sources.instance(self.view, &key);
         if is_full && instance.as_ref().is_some_and(|instance| !instance.managed && grows(instance)) {

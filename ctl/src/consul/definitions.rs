@@ -1,7 +1,7 @@
 //! Reads the services and checks of a Consul agent's configuration, as bodies for the `agent/*` routes.
 //!
-//! Field names lose their case and underscores, which neither Consul nor a member distinguishes. The member validates
-//! the values.
+//! Field names lose their case and underscores, which neither Consul nor Conclave distinguishes. The Conclave member
+//! that receives a body validates its values.
 
 use std::{
     collections::BTreeMap,
@@ -56,6 +56,7 @@ impl Definition {
 
 #[derive(Debug, Default)]
 pub(crate) struct Definitions {
+    /// By kind and ID.
     pub(crate) entries: BTreeMap<(Kind, String), Definition>,
     pub(crate) node_name: Option<String>,
     pub(crate) node_meta: Map<String, Value>,
@@ -83,11 +84,15 @@ impl Definitions {
         let mut ignored = Vec::new();
         for (name, value) in object(settings, "the file")? {
             match normalized_name(&name).as_str() {
-                "service" | "services" => as_list(value).into_iter().try_for_each(|one| self.add_service(file, one))?,
+                "service" | "services" => {
+                    for service in as_list(value) {
+                        self.add_service(file, service)?;
+                    }
+                }
                 "check" | "checks" => {
-                    as_list(value)
-                        .into_iter()
-                        .try_for_each(|one| self.add(Kind::Check, file, normalized_fields(one, "a check")?))?;
+                    for check in as_list(value) {
+                        self.add(Kind::Check, file, normalized_fields(check, "a check")?)?;
+                    }
                 }
                 "nodename" => self.node_name = Some(value.as_str().ok_or("node_name must be a string")?.to_owned()),
                 "nodemeta" => self.node_meta.extend(object(simplified(value), "node_meta")?),
@@ -173,10 +178,14 @@ fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
 fn parse(file: &Path) -> Result<Value, String> {
     let mut source = String::new();
     let read = File::open(file).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_string(&mut source));
-    if read.map_err(|error| error.to_string())? as u64 > MAX_FILE_BYTES {
+    let length = read.map_err(|error| error.to_string())?;
+    if length as u64 > MAX_FILE_BYTES {
         return Err(format!("the file has more than {MAX_FILE_BYTES} bytes"));
     }
-    let source = source.trim_start_matches('\u{feff}');
+
+    let byte_order_mark = '\u{feff}';
+    let source = source.trim_start_matches(byte_order_mark);
+    // An empty file is not valid JSON, so it is read as HCL whatever its name.
     let is_named_json = file.extension().is_some_and(|suffix| suffix == "json") && !source.trim().is_empty();
     if is_named_json || source.trim_start().starts_with('{') { super::json::parse(source) } else { hcl::parse(source) }
 }
@@ -197,6 +206,7 @@ fn normalized_fields(given: Value, description: &str) -> Result<Value, String> {
         let repeated = match name.as_str() {
             // The file's token is dropped, because requests carry the credentials that conclavectl was given.
             "token" => None,
+            // Not `simplified`, which would merge several checks into one.
             "check" | "checks" => fields.insert(name, value),
             "checkid" => fields.insert("id".to_owned(), value),
             "scriptargs" => fields.insert("args".to_owned(), value),

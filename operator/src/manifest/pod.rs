@@ -36,11 +36,11 @@ const REPOSITORY: &str = "ghcr.io/conclave-dev/conclave";
 /// needs a good reason.
 const POD_FORMAT_VERSION: u32 = 1;
 /// Annotation: hash of the Pod's template.
-const TEMPLATE: &str = "conclave.dev/template";
+const TEMPLATE_ANNOTATION: &str = "conclave.dev/template";
 /// Long enough for a member to transfer leadership, drain its clients and flush.
 const GRACE_S: i64 = 60;
-const VOLUME: &str = "data";
-const MOUNT: &str = "/var/lib/conclave";
+const DATA_VOLUME: &str = "data";
+const DATA_MOUNT_PATH: &str = "/var/lib/conclave";
 /// A subdirectory, because file systems may keep their own files in the mount's root.
 pub(super) const DATA_DIR: &str = "/var/lib/conclave/member";
 
@@ -78,7 +78,7 @@ pub fn template(cluster: &ConclaveCluster) -> u64 {
 /// Returns a Pod's template hash. `None` means that the annotation was removed, and the Pod counts as outdated.
 #[must_use]
 pub fn template_of(pod: &Pod) -> Option<u64> {
-    u64::from_str_radix(pod.annotations().get(TEMPLATE)?, 16).ok()
+    u64::from_str_radix(pod.annotations().get(TEMPLATE_ANNOTATION)?, 16).ok()
 }
 
 /// Reads the start mode from a Pod's arguments. Returns `None` if the operator did not create the Pod.
@@ -140,7 +140,7 @@ fn pod_with_role(cluster: &ConclaveCluster, serial: Serial, start: &Start, role:
     set_serial(&mut metadata, serial);
 
     let mut annotations = requested.annotations.clone();
-    annotations.insert(TEMPLATE.to_owned(), format!("{:016x}", template(cluster)));
+    annotations.insert(TEMPLATE_ANNOTATION.to_owned(), format!("{:016x}", template(cluster)));
     metadata.annotations = Some(annotations);
     set_resources_hash(&mut metadata, cluster);
 
@@ -214,7 +214,7 @@ fn mount(name: &str, path: &str) -> VolumeMount {
 
 /// Returns the mount of the member's disk.
 pub(super) fn data_mount() -> VolumeMount {
-    mount(VOLUME, MOUNT)
+    mount(DATA_VOLUME, DATA_MOUNT_PATH)
 }
 
 fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Container {
@@ -242,7 +242,8 @@ fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Contai
 
     // A recovery runs conclavectl instead of the server, so there is nothing to probe.
     let recovers = matches!(start, Start::Recover { .. });
-    let probe = |path, period_s, failures| (!recovers).then(|| http_probe(path, period_s, failures));
+    // Each probe runs every `period_s`, and Kubernetes acts once it has failed for `limit_s`.
+    let probe = |path, period_s: i32, limit_s: i32| (!recovers).then(|| http_probe(path, period_s, limit_s / period_s));
     Container {
         name: "conclave".to_owned(),
         image: Some(image),
@@ -255,9 +256,9 @@ fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Contai
         security_context: Some(restricted()),
         volume_mounts: Some(mounts),
         // Start-up reads the log and may wait for other members, which a restart would not speed up. Allow 30 minutes.
-        startup_probe: probe("/livez", 5, 360),
-        liveness_probe: probe("/livez", 10, 6),
-        readiness_probe: probe("/readyz", 5, 3),
+        startup_probe: probe("/livez", 5, 30 * 60),
+        liveness_probe: probe("/livez", 10, 60),
+        readiness_probe: probe("/readyz", 5, 15),
         ..Container::default()
     }
 }
@@ -385,7 +386,7 @@ fn conclavectl_environment() -> Vec<EnvVar> {
 fn volumes(names: Names<'_>, serial: Serial) -> Vec<Volume> {
     let claim = PersistentVolumeClaimVolumeSource { claim_name: names.member(serial), read_only: None };
     let mut volumes = vec![
-        Volume { name: VOLUME.to_owned(), persistent_volume_claim: Some(claim), ..Volume::default() },
+        Volume { name: DATA_VOLUME.to_owned(), persistent_volume_claim: Some(claim), ..Volume::default() },
         Volume { name: "tmp".to_owned(), empty_dir: Some(EmptyDirVolumeSource::default()), ..Volume::default() },
     ];
     if names.has_tls() {

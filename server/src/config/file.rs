@@ -17,8 +17,9 @@ use super::{
 /// Size limit, so that a device or database given by mistake cannot exhaust memory.
 const MAX_BYTES: u64 = 1 << 20;
 
-/// Maps keys in sections to flag names (`embed.securityConfig`, `transport.SocketOpts`, `v3discovery.DiscoveryConfig`).
-const SECTIONS: &[(&str, &str)] = &[
+/// The dotted path of each key that belongs in a section, and the flag that it sets. The sections are etcd's Go types
+/// `embed.securityConfig`, `transport.SocketOpts` and `v3discovery.DiscoveryConfig`.
+const SECTION_KEYS: &[(&str, &str)] = &[
     ("client-transport-security.cert-file", "cert-file"),
     ("client-transport-security.key-file", "key-file"),
     ("client-transport-security.client-cert-file", "client-cert-file"),
@@ -55,8 +56,8 @@ const SECTIONS: &[(&str, &str)] = &[
     ("discovery-config.client.auth.password", "discovery-password"),
 ];
 
-/// Flags whose values may be written as a list.
-const LISTS: &[&str] = &[
+/// Flags whose values may be written as a list, besides those of `Kind::Urls`.
+const LIST_FLAGS: &[&str] = &[
     "cipher-suites",
     "client-cert-allowed-cn",
     "client-cert-allowed-hostname",
@@ -85,14 +86,10 @@ fn contents(path: &Path) -> std::io::Result<String> {
         return Err(std::io::Error::other("a configuration file must not be larger than 1 MiB"));
     }
 
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| match bytes.as_chunks() {
-        (units, []) => char::decode_utf16(units.iter().copied().map(unit)).collect::<Result<String, _>>().ok(),
-        _ => None,
-    };
     // A byte order mark selects UTF-16.
     let text = match &bytes[..] {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
         _ => String::from_utf8(bytes).ok(),
     };
 
@@ -101,7 +98,15 @@ fn contents(path: &Path) -> std::io::Result<String> {
         .ok_or_else(|| std::io::Error::other("the file is not UTF-8 or UTF-16 text"))
 }
 
-/// Formats an I/O error as Go does: in lowercase and without the error number.
+fn decode_utf16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> Option<String> {
+    let (pairs, odd_byte) = bytes.as_chunks::<2>();
+    if !odd_byte.is_empty() {
+        return None;
+    }
+    char::decode_utf16(pairs.iter().copied().map(to_code_unit)).collect::<Result<String, _>>().ok()
+}
+
+/// Formats an I/O error as Go does: with a lowercase first letter and without the error number.
 fn reason(error: &std::io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or(&text);
@@ -124,7 +129,7 @@ fn set(provided: &mut ProvidedValues, path: &str, value: Value, line: usize) -> 
         return Ok(());
     }
     if let Some(flag) = find(path) {
-        let Some(text) = text_of(flag.name, flag.kind, value)? else { return Ok(()) };
+        let Some(text) = flag_text(flag.name, flag.kind, value)? else { return Ok(()) };
         // Feature gates accumulate, so repeating them loses nothing.
         if provided.is_set(flag.name) && flag.kind != Kind::Gates {
             provided.warn("the setting appears more than once; using the last value", "config-file", path.to_owned());
@@ -133,11 +138,11 @@ fn set(provided: &mut ProvidedValues, path: &str, value: Value, line: usize) -> 
     }
 
     // The key names no flag. It may be a section that was given a value, as in `socket-options: true`.
-    if SECTIONS.iter().any(|(key, _)| key.strip_prefix(path).is_some_and(|rest| rest.starts_with('.'))) {
+    if SECTION_KEYS.iter().any(|(key, _)| key.strip_prefix(path).is_some_and(|rest| rest.starts_with('.'))) {
         return Err("expected a section of keys and values".to_owned());
     }
-    // Or it may be nested under a flag, as in `data-dir: {path: x}`. etcd ignores the names of Conclave's own flags, so
-    // under one of those the key only gets the warning below.
+    // Or it may be nested under a flag, as in `data-dir: {path: x}`. That is an error only under etcd's flags. etcd
+    // does not know Conclave's own flags and would accept such a file, so that key only gets the warning below.
     if let Some((parent, _)) = path.rsplit_once('.')
         && let Some(flag) = find(parent)
         && flag.group != CONCLAVE_GROUP
@@ -145,12 +150,14 @@ fn set(provided: &mut ProvidedValues, path: &str, value: Value, line: usize) -> 
         return Err(format!("{} takes a value, not a section", flag.name));
     }
 
-    // etcd 3.7 ignores old keys whatever their values, so an invalid one is not an error.
+    // Or it may be a key of an older etcd. etcd 3.7 ignores those, so an invalid value also gets only the warning.
     if let Some(legacy) = Legacy::find(path)
-        && let Ok(Some(text)) = text_of(path, legacy.kind(), value)
-        && legacy.apply(provided, path, &text).is_ok()
+        && let Ok(Some(text)) = flag_text(path, legacy.kind(), value)
     {
-        return Ok(());
+        let applied = legacy.apply(provided, path, &text);
+        if applied.is_ok() {
+            return Ok(());
+        }
     }
     provided.warn(&format!("ignoring the key in line {line}{}", hint(path)), "config-file", path.to_owned());
     Ok(())
@@ -161,29 +168,30 @@ fn set(provided: &mut ProvidedValues, path: &str, value: Value, line: usize) -> 
 /// For example, `peer-transport-security.cert-file` gives the flag `peer-cert-file`, but a top-level key
 /// `peer-cert-file` gives `None`. A flag without a section, such as `data-dir`, is its own key.
 fn find(path: &str) -> Option<&'static Flag> {
-    let name = match SECTIONS.iter().find(|(key, _)| *key == path) {
+    let name = match SECTION_KEYS.iter().find(|(key, _)| *key == path) {
         Some((_, flag)) => *flag,
-        None if SECTIONS.iter().any(|(_, flag)| *flag == path) => return None,
+        None if SECTION_KEYS.iter().any(|(_, flag)| *flag == path) => return None,
         None => path,
     };
     // These two flags do not configure a member.
     FLAGS.iter().find(|flag| flag.name == name && !matches!(name, "config-file" | "version"))
 }
 
+/// Suggests a key in place of the unknown `path`, as the end of a warning. Empty if no key is close.
 fn hint(path: &str) -> String {
-    if let Some((section, _)) = SECTIONS.iter().find(|(_, flag)| *flag == path) {
-        return format!(" (did you mean {section:?}?)");
+    if let Some((key, _)) = SECTION_KEYS.iter().find(|(_, flag)| *flag == path) {
+        return format!(" (did you mean {key:?}?)");
     }
-    let names = FLAGS.iter().map(|flag| flag.name).chain(SECTIONS.iter().map(|(section, _)| *section));
+    let names = FLAGS.iter().map(|flag| flag.name).chain(SECTION_KEYS.iter().map(|(key, _)| *key));
     parse::closest(path, names).map_or(String::new(), |close| format!(" (did you mean {close:?}?)"))
 }
 
 /// Converts a value to command-line syntax. `None` leaves the default.
-fn text_of(name: &str, kind: Kind, value: Value) -> Result<Option<String>, String> {
+fn flag_text(name: &str, kind: Kind, value: Value) -> Result<Option<String>, String> {
     let text = match value {
         Value::Nothing => return Ok(None),
         Value::Scalar(text) => text,
-        Value::List(items) if LISTS.contains(&name) || kind == Kind::Urls => items.join(","),
+        Value::List(items) if LIST_FLAGS.contains(&name) || kind == Kind::Urls => items.join(","),
         Value::List(_) => return Err("one value is expected, not a list".to_owned()),
         Value::NestedList => return Err("a list must not contain lists or sections".to_owned()),
     };
@@ -202,7 +210,8 @@ fn text_of(name: &str, kind: Kind, value: Value) -> Result<Option<String>, Strin
     }))
 }
 
-/// A whole number in decimal. Helm and JSON tools write large ones in floating-point notation.
+/// Rewrites a whole number in plain decimal digits, or returns `None` for any other text. Floating-point notation, such
+/// as `8e+09`, is accepted because Helm and JSON tools write large numbers that way.
 fn integer(text: &str) -> Option<String> {
     let exact = value::signed(text).map(i128::from).or(value::number(text).map(i128::from));
     let float = || text.replace('_', "").parse::<f64>().ok().filter(|number| number.fract() == 0.0);

@@ -24,8 +24,11 @@ const COMMON_FLAGS: &[&str] = &[
     "config-file",
 ];
 
-/// The line width. Only an overlong word exceeds it.
+/// The width of wrapped text. Only an overlong word exceeds it.
 const WIDTH: usize = 100;
+/// The short help has one line for each flag, so it omits a longer default, and shows `WORD` for a longer placeholder.
+const MAX_SHORT_DEFAULT: usize = 24;
+const MAX_SHORT_PLACEHOLDER: usize = 12;
 
 /// Returns the usage text shown after a command-line parse error.
 #[must_use]
@@ -81,12 +84,14 @@ Common flags:
         // The first clause summarizes the flag. The rest appears only in the detailed help.
         let short = flag.help.split(". ").next().and_then(|text| text.split([':', ';']).next()).unwrap_or(flag.help);
         let short = short.trim_end_matches('.');
-        // Long defaults and placeholders would not fit the flag's single line.
         let default = match display_default(flag) {
-            default if matches!(&*default, "" | "0") || default.len() > 24 => String::new(),
+            default if matches!(&*default, "" | "0") || default.len() > MAX_SHORT_DEFAULT => String::new(),
             default => format!(" [{default}]"),
         };
-        let placeholder = Some(placeholder(flag)).filter(|text| text.len() <= 12).unwrap_or_else(|| "WORD".to_owned());
+        let placeholder = match placeholder(flag) {
+            placeholder if placeholder.len() > MAX_SHORT_PLACEHOLDER => "WORD".to_owned(),
+            placeholder => placeholder,
+        };
         push_line(&mut text, format_args!("  {:<36} {short}{default}", format!("--{name} {placeholder}")));
     }
 

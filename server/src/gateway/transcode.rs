@@ -1,8 +1,8 @@
 //! Converts gRPC responses of any size to JSON as their bytes arrive, in constant memory.
 //!
-//! Small messages and runs of small fields go through [`json::write`], so the mapping is the same at every size. This file only
-//! opens and closes the large messages and byte strings around them. It relies on two properties of this server's responses: the
-//! elements of a repeated field are adjacent, and no map is large.
+//! A message or byte string is *large* if it exceeds `batch_bytes`, and is then converted in parts. Everything else
+//! goes through [`json::write`], so the mapping is the same at every size. This relies on two properties of this
+//! server's responses: the elements of a repeated field are adjacent, and no map is large.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::{Buf, BytesMut};
@@ -13,6 +13,9 @@ use prost_reflect::{Kind, MessageDescriptor};
 
 use super::json;
 
+/// What gRPC puts before each message: a byte for the compression flag, and a 32-bit length.
+const PREFIX_BYTES: usize = 5;
+
 pub(super) struct Transcoder {
     message_type: MessageDescriptor,
     /// Each message is a line of a stream, wrapped in `{"result":…}`.
@@ -22,7 +25,7 @@ pub(super) struct Transcoder {
     /// The large messages that have begun, outermost first.
     open: Vec<Object>,
     /// The bytes of the current large byte string that are still to be converted, or 0 outside such a string.
-    bytes_left: usize,
+    string_bytes_left: usize,
 }
 
 /// A large message whose JSON object is still open.
@@ -44,13 +47,15 @@ struct WrittenField {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     NeedsInput,
+    /// Part of a response was converted. Call again, even without new input.
     Continues,
+    /// A whole response has ended, not just a message nested in it.
     MessageEnded,
 }
 
 impl Transcoder {
     pub(super) fn new(message_type: MessageDescriptor, streamed: bool, batch_bytes: usize) -> Self {
-        Self { message_type, streamed, batch_bytes, open: Vec::new(), bytes_left: 0 }
+        Self { message_type, streamed, batch_bytes, open: Vec::new(), string_bytes_left: 0 }
     }
 
     pub(super) fn is_inside_message(&self) -> bool {
@@ -67,7 +72,7 @@ impl Transcoder {
     /// 4. Open that message's next field, if it is a large message or byte string.
     /// 5. Convert the next field whole.
     pub(super) fn step(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<Step, Status> {
-        if self.bytes_left > 0 {
+        if self.string_bytes_left > 0 {
             return Ok(self.continue_byte_string(input, out));
         }
         let Some(object) = self.open.last_mut() else { return self.begin_message(input, out) };
@@ -91,16 +96,17 @@ impl Transcoder {
         let field = object.message_type.get_field(number).ok_or_else(malformed)?;
 
         // Open a large value now. Later steps convert its contents.
-        if length - header_bytes > self.batch_bytes && matches!(field.kind(), Kind::Message(_) | Kind::Bytes) {
+        let payload_bytes = length - header_bytes;
+        if payload_bytes > self.batch_bytes && matches!(field.kind(), Kind::Message(_) | Kind::Bytes) {
             object.begin_value(&field, out);
             object.remaining -= length;
             input.advance(header_bytes);
             if let Kind::Message(message_type) = field.kind() {
                 out.push(b'{');
-                self.open.push(Object { message_type, remaining: length - header_bytes, last: None });
+                self.open.push(Object { message_type, remaining: payload_bytes, last: None });
             } else {
                 out.push(b'"');
-                self.bytes_left = length - header_bytes;
+                self.string_bytes_left = payload_bytes;
             }
             return Ok(Step::Continues);
         }
@@ -117,12 +123,10 @@ impl Transcoder {
         }
         object.remaining -= length;
 
-        // These bytes are a valid message with only this field. Its JSON is `{"name":VALUE}` or `{"name":[VALUES]}`, of
-        // which only the values are copied. A default value gives `{}`, so `get` finds nothing to copy.
-        let field_json = json::write(input.split_to(length).freeze(), &object.message_type, false)?;
-        let brackets = usize::from(field.is_list());
-        let values_start = r#"{"":"#.len() + field.name().len() + brackets;
-        if let Some(values) = field_json.get(values_start..field_json.len() - 1 - brackets) {
+        // These bytes are a valid message with only this field.
+        let streamed = false;
+        let field_json = json::write(input.split_to(length).freeze(), &object.message_type, streamed)?;
+        if let Some(values) = bare_values(&field_json, &field) {
             object.begin_value(&field, out);
             out.extend_from_slice(values);
         }
@@ -131,12 +135,12 @@ impl Transcoder {
 
     /// Converts a small message whole, or opens a large one.
     fn begin_message(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<Step, Status> {
-        /// gRPC's compression flag and length.
-        const PREFIX: usize = 5;
-        let Some(&[_, length @ ..]) = input.first_chunk::<PREFIX>() else { return Ok(Step::NeedsInput) };
+        let Some(&[_compressed, length @ ..]) = input.first_chunk::<PREFIX_BYTES>() else {
+            return Ok(Step::NeedsInput);
+        };
         let length = u32::from_be_bytes(length) as usize;
         if length > self.batch_bytes {
-            input.advance(PREFIX);
+            input.advance(PREFIX_BYTES);
             if self.streamed {
                 out.extend_from_slice(json::RESULT_BEGIN.as_bytes());
             }
@@ -145,10 +149,10 @@ impl Transcoder {
             return Ok(Step::Continues);
         }
 
-        if input.len() < PREFIX + length {
+        if input.len() < PREFIX_BYTES + length {
             return Ok(Step::NeedsInput);
         }
-        input.advance(PREFIX);
+        input.advance(PREFIX_BYTES);
         out.extend_from_slice(&json::write(input.split_to(length).freeze(), &self.message_type, self.streamed)?);
         Ok(Step::MessageEnded)
     }
@@ -156,10 +160,10 @@ impl Transcoder {
     fn continue_byte_string(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Step {
         let max = input.len().min(self.batch_bytes);
         // Base64 encodes groups of three bytes, and only the last part may be padded.
-        let length = if self.bytes_left <= max { self.bytes_left } else { max - max % 3 };
+        let length = if self.string_bytes_left <= max { self.string_bytes_left } else { max - max % 3 };
         out.extend_from_slice(BASE64_STANDARD.encode(input.split_to(length)).as_bytes());
-        self.bytes_left -= length;
-        if self.bytes_left == 0 {
+        self.string_bytes_left -= length;
+        if self.string_bytes_left == 0 {
             out.push(b'"');
         }
         if length == 0 { Step::NeedsInput } else { Step::Continues }
@@ -182,6 +186,14 @@ impl Object {
     }
 }
 
+/// Cuts the values out of `{"name":VALUE}` or `{"name":[VALUES]}`. Returns `None` for `{}`, the JSON of a message whose
+/// only field has its default value.
+fn bare_values<'a>(field_json: &'a [u8], field: &prost_reflect::FieldDescriptor) -> Option<&'a [u8]> {
+    let (opening, closing) = if field.is_list() { (r#"{"":["#, "]}") } else { (r#"{"":"#, "}") };
+    let start = opening.len() + field.name().len();
+    field_json.get(start..field_json.len() - closing.len())
+}
+
 /// One field in protobuf's encoding. Each element of a repeated message field is encoded as a field of its own.
 struct EncodedField {
     number: u32,
@@ -191,7 +203,7 @@ struct EncodedField {
     length: usize,
 }
 
-/// Describes the field at the start of `bytes`. Returns `None` until its header has arrived.
+/// Describes the field at the start of `bytes`. Returns `None` if its header is incomplete or invalid.
 fn field_at(bytes: &[u8]) -> Option<EncodedField> {
     let mut rest = bytes;
     let (number, wire_type) = decode_key(&mut rest).ok()?;
@@ -240,17 +252,21 @@ mod tests {
             txn(vec![Response::ResponsePut(pb::PutResponse::default()), Response::ResponseRange(range.clone())]);
         let message = framed(&txn(vec![Response::ResponseRange(range), Response::ResponseTxn(inner)]));
         let message_type = Routes::load().find("/v3/kv/txn").expect("a route").response_type.clone();
-        for (batch, chunk, streamed) in
+
+        // The batch sizes range from one at which nearly every value is large to one that holds the whole message.
+        for (batch, chunk_bytes, streamed) in
             [(3, 1, true), (10, 7, false), (100, 999, true), (2000, 1, false), (9999, 5, true)]
         {
             let mut transcoder = Transcoder::new(message_type.clone(), streamed, batch);
             let (mut input, mut out) = (BytesMut::new(), Vec::new());
-            for chunk in message.repeat(2).chunks(chunk) {
+            for chunk in message.repeat(2).chunks(chunk_bytes) {
                 input.extend_from_slice(chunk);
                 while transcoder.step(&mut input, &mut out).expect("valid") != Step::NeedsInput {}
-                assert!(input.len() < batch + 16);
+                let header_allowance = 16;
+                assert!(input.len() < batch + header_allowance, "at most one small value stays buffered");
             }
-            let expected = json::write(message.slice(5..), &message_type, streamed).expect("valid").repeat(2);
+            let expected =
+                json::write(message.slice(PREFIX_BYTES..), &message_type, streamed).expect("valid").repeat(2);
             assert_eq!(Bytes::from(out), Bytes::from(expected), "batches of {batch}");
         }
     }

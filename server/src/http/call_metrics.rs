@@ -43,21 +43,28 @@ const CODES: [&str; 17] = [
 pub(super) struct CallCollector<'a>(pub(super) &'a Shared);
 
 impl Collector for CallCollector<'_> {
-    /// Unchecked, in Prometheus' terms: which families exist depends on the flags and on the calls so far.
+    /// Declares no metrics in advance, because which ones exist depends on the flags and on the calls so far.
     fn desc(&self) -> Vec<&Desc> {
         Vec::new()
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
         let mut text = Text::new();
-        calls(&mut text, self.0);
+        traffic(&mut text, self.0);
+        started_and_handled(&mut text, self.0);
+        handling_seconds(&mut text, self.0);
+        messages(&mut text, self.0);
         requests(&mut text, self.0);
         durations(&mut text, self.0);
         text.into_families()
     }
 }
 
-fn calls(text: &mut Text, shared: &Shared) {
+fn sum_over_threads(shared: &Shared, count: impl Fn(&Calls) -> u64) -> u64 {
+    shared.calls.iter().map(|calls| count(calls)).sum()
+}
+
+fn traffic(text: &mut Text, shared: &Shared) {
     let mut received = 0_u64;
     let mut sent = 0_u64;
     for calls in &shared.calls {
@@ -69,10 +76,12 @@ fn calls(text: &mut Text, shared: &Shared) {
     text.single("etcd_network_client_grpc_received_bytes_total", Kind::Counter, help, received);
     let help = "The total number of bytes sent to grpc clients.";
     text.single("etcd_network_client_grpc_sent_bytes_total", Kind::Counter, help, sent);
+}
 
+fn started_and_handled(text: &mut Text, shared: &Shared) {
     text.family("grpc_server_started_total", Kind::Counter, "Total number of RPCs started on the server.");
     for (number, method) in shared.methods.iter().enumerate() {
-        let started: u64 = shared.calls.iter().map(|calls| calls.read_started(number)).sum();
+        let started = sum_over_threads(shared, |calls| calls.read_started(number));
         let MethodLabels { service, name, shape } = *method;
         text.sample(&[("grpc_method", name), ("grpc_service", service), ("grpc_type", shape)], started);
     }
@@ -92,11 +101,11 @@ fn calls(text: &mut Text, shared: &Shared) {
             text.sample(&labels, count);
         }
     }
-    handling(text, shared);
 }
 
-/// Only with `--metrics=extensive`, as in etcd: a dozen series for each method.
-fn handling(text: &mut Text, shared: &Shared) {
+/// Writes a latency histogram for each method. That is a dozen series each, so as in etcd, the threads record these
+/// times only with `--metrics=extensive`. Otherwise nothing is written.
+fn handling_seconds(text: &mut Text, shared: &Shared) {
     let mut has_family = false;
     for (number, method) in shared.methods.iter().enumerate() {
         let mut buckets = [0; HANDLING_MS.len() + 1];
@@ -121,22 +130,23 @@ fn handling(text: &mut Text, shared: &Shared) {
     }
 }
 
-fn requests(text: &mut Text, shared: &Shared) {
-    let sum = |count: &dyn Fn(&Calls) -> u64| shared.calls.iter().map(|calls| count(calls)).sum::<u64>();
+fn messages(text: &mut Text, shared: &Shared) {
     let mut by_method = |family, help, count: fn(&MethodCounts) -> u64| {
         text.family(family, Kind::Counter, help);
         for (number, &MethodLabels { service, name, shape }) in shared.methods.iter().enumerate() {
             let labels = [("grpc_method", name), ("grpc_service", service), ("grpc_type", shape)];
-            text.sample(&labels, sum(&|calls| count(&calls.methods[number])));
+            text.sample(&labels, sum_over_threads(shared, |calls| count(&calls.methods[number])));
         }
     };
     by_method("grpc_server_msg_received_total", "gRPC messages received.", |counts| counts.messages_received.get());
     by_method("grpc_server_msg_sent_total", "gRPC messages sent.", |counts| counts.messages_sent.get());
+}
 
+fn requests(text: &mut Text, shared: &Shared) {
     text.family("etcd_server_client_requests_total", Kind::Counter, "Calls, by the API version that the client sent.");
     for (row, shape) in ["unary", "stream"].into_iter().enumerate() {
         for (column, version) in API_VERSIONS.into_iter().enumerate() {
-            let count = sum(&|calls| calls.by_api_version[row][column].get());
+            let count = sum_over_threads(shared, |calls| calls.by_api_version[row][column].get());
             if count > 0 {
                 text.sample(&[("client_api_version", version), ("type", shape)], count);
             }
@@ -144,11 +154,12 @@ fn requests(text: &mut Text, shared: &Shared) {
     }
 
     let help = "Leases renewed by LeaseKeepAlive calls to this member.";
-    text.single("etcd_debugging_lease_renewed_total", Kind::Counter, help, sum(&|calls| calls.renewals.get()));
+    let renewals = sum_over_threads(shared, |calls| calls.renewals.get());
+    text.single("etcd_debugging_lease_renewed_total", Kind::Counter, help, renewals);
     if let Some(promote) = shared.methods.iter().position(|method| method.name == "MemberPromote") {
         let help = "Learners promoted by calls to this member.";
         // Index 0 counts the code OK.
-        let promoted = sum(&|calls| calls.read_handled(promote)[0]);
+        let promoted = sum_over_threads(shared, |calls| calls.read_handled(promote)[0]);
         text.single("etcd_server_learner_promote_successes", Kind::Counter, help, promoted);
     }
 }

@@ -22,7 +22,10 @@ use super::{convert, count};
 
 /// The first bytes of a peer connection. No HTTP request starts with the same byte.
 pub(super) const MAGIC: [u8; 8] = *b"\xc5CNCLVP\n";
+/// A frame's length and CRC.
 const HEADER_BYTES: usize = 8;
+/// The position of the CRC in that header.
+const CRC_OFFSET: usize = 4;
 /// A `Frame` payload is a single protobuf field. This is enough for that field's key (up to two bytes, with its number
 /// and wire type) and its length (up to five).
 const FIELD_HEADER_BYTES: usize = 7;
@@ -30,11 +33,14 @@ const FIELD_HEADER_BYTES: usize = 7;
 pub const MAX_FRAME: usize = conclave_storage::types::MAX_ENTRY_BYTES + (8 << 20);
 /// Maximum hello size. The fixed fields take under 100 bytes, but a join response lists the addresses of all members.
 const MAX_HELLO: usize = 64 << 10;
-/// Bytes reserved per read. A declared length allocates no more than this until its data arrives.
+/// The least buffer space that is reserved for a read.
 const READ_BYTES: usize = 64 << 10;
+/// A shorter payload is copied out of the read buffer. Long-lived log entries share their payload's memory, so they
+/// would otherwise pin the entire buffer and force a new one for every read.
+const MIN_UNCOPIED_BYTES: usize = READ_BYTES;
 /// Size at which appends and frames are split. A frame holds at least one message.
 const SPLIT_BYTES: usize = 1 << 20;
-/// Overhead per entry, so that empty entries count too.
+/// What each entry adds towards `SPLIT_BYTES` besides its data, so that empty entries count too.
 const ENTRY_OVERHEAD_BYTES: usize = 16;
 
 /// An error that closes a connection.
@@ -106,9 +112,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
 
         self.buffer.advance(HEADER_BYTES);
-        // Copy small payloads. Long-lived log entries share their payload's memory, so they would pin the entire buffer
-        // and force a new one for every read.
-        let payload = if len < READ_BYTES {
+        let payload = if len < MIN_UNCOPIED_BYTES {
             let copy = Bytes::copy_from_slice(&self.buffer[..len]);
             self.buffer.advance(len);
             copy
@@ -203,7 +207,7 @@ pub(super) fn put(out: &mut BytesMut, message: &impl prost::Message) {
     message.encode(out).expect("the buffer grows as needed");
 
     let crc = crc32c::crc32c(&out[start + HEADER_BYTES..]);
-    out[start + 4..start + HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
+    out[start + CRC_OFFSET..start + HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
 }
 
 pub(super) fn put_kind(out: &mut BytesMut, kind: frame::Kind) {
@@ -228,6 +232,18 @@ pub(super) fn put_messages(out: &mut BytesMut, messages: &mut Vec<Message>) {
     }
 }
 
+/// Returns the position of the first entry that has at least `SPLIT_BYTES` before it.
+fn split_point(message: &Message) -> Option<usize> {
+    let mut bytes = 0;
+    for (position, entry) in message.entries.iter().enumerate() {
+        if bytes >= SPLIT_BYTES {
+            return Some(position);
+        }
+        bytes += ENTRY_OVERHEAD_BYTES + entry.data.len();
+    }
+    None
+}
+
 /// Splits a large append into contiguous smaller ones, because Raft does not bound the appends that it batches for a
 /// lagging follower.
 ///
@@ -236,15 +252,8 @@ fn split(message: Message) -> impl Iterator<Item = Message> {
     let mut rest = Some(message);
     std::iter::from_fn(move || {
         let mut message = rest.take()?;
-        let mut bytes = 0;
-        // Find the first entry that has at least `SPLIT_BYTES` before it. It begins the next part.
-        let end = message.entries.iter().position(|entry| {
-            let is_full = bytes >= SPLIT_BYTES;
-            bytes += ENTRY_OVERHEAD_BYTES + entry.data.len();
-            is_full
-        });
-        if let Some(end) = end
-            && message.kind == MessageKind::Append
+        if message.kind == MessageKind::Append
+            && let Some(end) = split_point(&message)
         {
             let entries = message.entries.split_off(end);
             // An append names the index and term of the entry that precedes its own.

@@ -1,4 +1,5 @@
-//! One acquisition, done like etcd's `concurrency` package: each waiter watches the keys that block it.
+//! One acquisition of a lock, on a server that lacks Conclave's lock *stream*, which the parent module emulates. As in
+//! etcd's `concurrency` package, each waiter watches the keys that block it.
 //!
 //! A lock's queue is all keys under `NAME/`, ordered by create revision. An acquisition adds its key, whose create
 //! revision is its fencing token. It holds the lock once no older key blocks it, and deletes the key when it ends.
@@ -58,15 +59,17 @@ pub(super) async fn run(
     let compare = vec![txn::created(&key, CompareResult::Equal, token)];
     let delete = TxnRequest { compare, success: vec![txn::delete(Keys::one(key))], failure: Vec::new() };
     let mut retried = false;
+    let response = commit(context, delete, &mut retried).await?;
     // An attempt whose response was lost may have deleted the key.
-    let existed = commit(context, delete, &mut retried).await?.succeeded || retried;
+    let existed = response.succeeded || retried;
     Ok(new_event(id, if existed { state } else { State::Lost }))
 }
 
 /// Creates the key, and returns its create revision.
 async fn join_queue(context: &Context, request: &AcquireLock, key: &Bytes) -> Result<i64, Error> {
+    let is_absent = txn::created(key, CompareResult::Equal, 0);
     let create = TxnRequest {
-        compare: vec![txn::created(key, CompareResult::Equal, 0)],
+        compare: vec![is_absent],
         success: vec![txn::put_on(context.session, key.clone(), request.value.clone())],
         // The read finds a key that an earlier attempt created. Servers authorize both branches, so the count makes the
         // request fail, before any key exists, if the user may not read the queue.
@@ -119,7 +122,12 @@ async fn wait_and_hold(context: &Context, request: &AcquireLock, key: &Bytes, to
         // Wait until a blocker is deleted, and then read the queue again.
         if let Some(blockers) = blockers {
             let mut watcher = context.client.watch(blockers, revision + 1);
-            while !watcher.next().await?.events.iter().any(|event| event.r#type() == EventType::Delete) {}
+            loop {
+                let changes = watcher.next().await?;
+                if changes.events.iter().any(|event| event.r#type() == EventType::Delete) {
+                    break;
+                }
+            }
         }
     }
     std::future::pending().await
@@ -140,7 +148,8 @@ async fn older_keys(context: &Context, request: &AcquireLock, token: i64) -> Res
     let mut response = context.client.range(range).await?;
 
     // The read ends at `token`, so the waiter's own key comes last.
-    if response.kvs.pop_if(|newest| newest.create_revision == token).is_none() {
+    let own_key = response.kvs.pop_if(|newest| newest.create_revision == token);
+    if own_key.is_none() {
         return Ok(None);
     }
     let older = response.kvs.into_iter().map(|kv| kv.key).collect();
@@ -172,14 +181,14 @@ mod tests {
     #[test]
     fn a_waiter_watches_only_the_keys_that_block_it() {
         let queue = ["l/1/a", "l/2/b/shared", "l/3/c", "l/4/d/shared", "l/5/e/shared"].map(Bytes::from);
-        let watched = |older: usize, permits, shared| {
-            let request = AcquireLock { name: "l".into(), permits, shared, ..Default::default() };
-            blockers(&queue[..older], &request).map(|keys| (keys.key, keys.end.is_empty()))
-        };
-        assert_eq!(watched(0, 1, false), None);
-        assert_eq!(watched(2, 1, false), Some((queue[1].clone(), true)), "a writer waits for readers too");
-        assert_eq!(watched(5, 0, true), Some((queue[2].clone(), true)), "a reader only for writers");
-        assert_eq!(watched(2, 3, false), None);
-        assert_eq!(watched(3, 3, false), Some((Bytes::from("l/"), false)), "any of them");
+        let writer = AcquireLock { name: "l".into(), permits: 1, ..Default::default() };
+        let reader = AcquireLock { name: "l".into(), shared: true, ..Default::default() };
+        let semaphore = AcquireLock { name: "l".into(), permits: 3, ..Default::default() };
+
+        assert_eq!(blockers(&[], &writer), None);
+        assert_eq!(blockers(&queue[..2], &writer), Some(Keys::one("l/2/b/shared")), "a writer waits for readers too");
+        assert_eq!(blockers(&queue, &reader), Some(Keys::one("l/3/c")), "a reader waits only for writers");
+        assert_eq!(blockers(&queue[..2], &semaphore), None);
+        assert_eq!(blockers(&queue[..3], &semaphore), Some(Keys::prefix("l/")), "any holder may free a permit");
     }
 }

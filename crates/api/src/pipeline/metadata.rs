@@ -37,13 +37,13 @@ pub(crate) struct Metadata {
     pub(crate) idempotency: Bytes,
     /// The auth token. Never logged or stored.
     pub(crate) token: Option<HeaderValue>,
-    /// The caller, if already authenticated (`authz`).
+    /// The caller, if already authenticated (`policy::authz`).
     pub(crate) caller: Option<Caller>,
     /// The user name that `certificate` authenticates. Set only with `--client-cert-auth`.
     pub(crate) certificate_user: Option<String>,
     /// The client's certificate, if the listener verifies one.
     pub(crate) certificate: Option<Arc<conclave_net::tls::Caller>>,
-    /// The client is served only while authentication is on (`pre_auth`).
+    /// The client is served only while authentication is on (`policy::pre_auth`).
     pub(crate) needs_auth: bool,
     /// The sender and the cost of the request. `None` for a check that belongs to no call.
     pub(crate) ticket: Option<Rc<Ticket>>,
@@ -105,7 +105,8 @@ impl Metadata {
         })
     }
 
-    /// Charges a write of `bytes` to the connection until the returned guard is dropped.
+    /// Charges a write of `bytes` to the connection until the returned guard is dropped. Returns `None`, and charges
+    /// nothing, if the call is a sign of life or has no connection.
     pub(crate) fn admit_write(&self, api: &Api, bytes: usize) -> Result<Option<Portion>, Error> {
         if self.is_sign_of_life {
             return Ok(None);
@@ -170,6 +171,7 @@ pub(crate) fn timeout(value: &str) -> Result<Duration, TimeoutError> {
     if value.len() > 9 {
         return Err(TimeoutError::TooLong(value.to_owned()));
     }
+    // The split fails if the last character is not ASCII, which is then reported as an unknown unit.
     let (digits, unit) = value.split_at_checked(value.len() - 1).unwrap_or(("", value));
     let nanoseconds: u64 = match unit {
         "H" => 3_600_000_000_000,

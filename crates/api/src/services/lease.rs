@@ -36,6 +36,9 @@ use crate::{
     },
 };
 
+/// The lease ID with which a grant leaves the choice to the server.
+const ANY_ID: i64 = 0;
+
 /// Grants a lease. The pipeline has already authorized the call and set `metadata.caller`.
 pub(crate) async fn grant(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::LeaseGrantRequest = codec::decode(message)?;
@@ -44,15 +47,15 @@ pub(crate) async fn grant(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     Ok(codec::encode(&grant_clamped(api, request, metadata.caller, metadata.idempotency).await?))
 }
 
-/// Grants a lease for a client that supplied none.
+/// Grants a lease of `ttl` seconds for a request that needs one but names none.
 pub(crate) async fn grant_any(api: &Api, metadata: &Metadata, ttl: i64) -> Result<i64, Error> {
     let caller = api.permit(metadata, &Request::AnyUser).await?;
-    Ok(grant_clamped(api, pb::LeaseGrantRequest { ttl, id: 0 }, caller, Bytes::new()).await?.id)
+    Ok(grant_clamped(api, pb::LeaseGrantRequest { ttl, id: ANY_ID }, caller, Bytes::new()).await?.id)
 }
 
 /// Grants the lease of a new session.
 pub(crate) async fn grant_for_session(api: &Api, caller: Option<Caller>, ttl_ms: i64) -> Result<LeaseId, Error> {
-    Ok(LeaseId(grant_ms(api, 0, ttl_ms, caller, Bytes::new()).await?.id))
+    Ok(LeaseId(grant_ms(api, ANY_ID, ttl_ms, caller, Bytes::new()).await?.id))
 }
 
 /// Grants a lease whose TTL is in seconds, after raising it to the minimum for the election timeout.
@@ -79,9 +82,9 @@ async fn grant_ms(
     }
     // The ID is chosen before proposing, so that all members grant the same one.
     let id = match id {
-        0 if idempotency.is_empty() => choose_id(),
-        // A retry must ask for the same ID.
-        0 => conclave_state::state::lease_id_for(caller.as_ref(), &idempotency).0,
+        ANY_ID if idempotency.is_empty() => random_positive_id(),
+        // A retry must ask for the same ID, so derive it from the idempotency key.
+        ANY_ID => state::lease_id_for(caller.as_ref(), &idempotency).0,
         id => id,
     };
     let command = command::Kind::LeaseGrant(LeaseGrant { id, ttl_ms });
@@ -89,7 +92,7 @@ async fn grant_ms(
     Ok(response_with_header!(api, response, LeaseGrant))
 }
 
-fn choose_id() -> i64 {
+fn random_positive_id() -> i64 {
     loop {
         let id = rand::random::<i64>() & i64::MAX;
         if id != 0 {
@@ -145,7 +148,8 @@ pub(crate) async fn time_to_live(api: &Api, message: Bytes, metadata: Metadata) 
     Ok(codec::encode(&response).into())
 }
 
-/// Adds the lease's keys, and charges them and their encoded copy as they are read.
+/// Adds the lease's keys to the response, and encodes it. Each key is charged to `memory` twice as it is read, because
+/// the list and its encoding briefly exist together. Only the encoding stays charged.
 fn with_keys(
     mut response: pb::LeaseTimeToLiveResponse,
     view: &ReadView,
@@ -174,21 +178,20 @@ pub(crate) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Res
     let _: pb::LeaseLeasesRequest = codec::decode(message)?;
     let caller = api.permit(&metadata, &Request::AnyUser).await?;
     let view = api.handle.linearizable().await?;
-    let needs_authorization = view.is_auth_enabled;
-    if needs_authorization {
+    if view.is_auth_enabled {
         let view = Arc::clone(&view);
-        // This check reads the keys of all leases.
+        // This check reads the keys of all leases, so it runs on a reader thread.
         let checked = move || state::authorize(&view.view, caller.as_ref(), &Request::ReadLeases);
         api.readers.run(checked).await??;
     }
 
     let handle = api.handle.clone();
     let header = Some(api.current_header());
-    // All lists are made on the reader thread, so that a waiting call holds none.
+    // The lists of IDs are built inside the closure, so that a call holds no large list while it waits to run.
     api.build_on_reader_pool(UNKNOWN_REPLY_BYTES, move |memory| {
-        // Only the leader knows which expires first; etcd's followers list them in no order.
-        let by_time = handle.leases_by_time().unwrap_or_default();
-        let ids = in_order(by_time, lease::all(&view.view).into_iter().map(|(id, _)| id).collect());
+        // Only the leader knows which lease expires first; etcd's followers list them in no order.
+        let by_expiry = handle.leases_by_time().unwrap_or_default();
+        let ids = in_expiry_order(by_expiry, lease::all(&view.view).into_iter().map(|(id, _)| id).collect());
         let leases = ids.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect();
         let reply = codec::encode(&pb::LeaseLeasesResponse { header, leases });
         codec::check_length(reply.len())?;
@@ -198,10 +201,12 @@ pub(crate) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Res
     .await
 }
 
-/// Orders the leases in `existing` by `by_time`. The view decides which leases exist, because the leader's lease timers
-/// see grants and revocations slightly later than readers and watchers do.
-fn in_order(by_time: Vec<LeaseId>, mut existing: BTreeSet<LeaseId>) -> Vec<LeaseId> {
-    let mut ids: Vec<_> = by_time.into_iter().filter(|id| existing.remove(id)).collect();
+/// Returns exactly the leases in `existing`: first those that `by_expiry` lists, in its order, and then the rest by ID.
+///
+/// `existing` comes from a view of the store, and `by_expiry` from the leader's lease timers. They can differ, because
+/// the timers see grants and revocations slightly later than readers and watchers do.
+fn in_expiry_order(by_expiry: Vec<LeaseId>, mut existing: BTreeSet<LeaseId>) -> Vec<LeaseId> {
+    let mut ids: Vec<_> = by_expiry.into_iter().filter(|id| existing.remove(id)).collect();
     ids.extend(existing);
     ids
 }
@@ -227,11 +232,11 @@ pub(crate) async fn join_all<F: Future + Unpin>(mut futures: Vec<F>) -> Vec<F::O
 mod tests {
     use super::*;
 
-    /// Lease 100 must not be listed once a watcher could have seen its revocation.
+    /// The timers have seen neither the revocation of lease 100 nor the grant of lease 2.
     #[test]
     fn only_leases_in_the_read_view_are_listed() {
         let ids = |ids: &[i64]| ids.iter().copied().map(LeaseId).collect::<Vec<_>>();
         let existing = ids(&[1, 2, 3]).into_iter().collect();
-        assert_eq!(in_order(ids(&[3, 100, 1]), existing), ids(&[3, 1, 2]));
+        assert_eq!(in_expiry_order(ids(&[3, 100, 1]), existing), ids(&[3, 1, 2]));
     }
 }

@@ -31,12 +31,13 @@ const BATCH_DELAY: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Initial and maximum retry backoff. After a minute, a batch is dropped in favor of newer spans.
+/// Initial and maximum retry backoff.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// How long a batch is retried before it is dropped in favor of newer spans.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time allowed for the final export at shutdown.
+/// Time allowed for each remaining batch at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Exporter {

@@ -3,7 +3,7 @@
 //! Consul's data is stored in ordinary keys. A [`Table`] is one kind of those keys, and a *row* is one key of that
 //! kind. For example, `Values` has the value of each Consul key, and `Holders` the session that has locked it.
 //!
-//! 1. Remove its row in [`Table::Alive`], so that it can lock no more keys.
+//! 1. Remove the session's row in [`Table::Alive`], so that it can lock no more keys.
 //! 2. Release or delete its keys, a batch at a time. No session may lock them during the *lock delay*, which gives the
 //!    former holder time to notice. A row in [`Table::Delays`] enforces that, on a lease that lasts for the delay.
 //! 3. Delete the session with the last batch.
@@ -24,12 +24,13 @@ use crate::kv::{
     commit::MAX_ATTEMPTS,
 };
 
+const NO_LEASE: i64 = 0;
 const MAX_LOCK_DELAY: Duration = Duration::from_secs(60);
 /// No lease is shorter. During a shorter lock delay, the keys stay locked instead.
 const MIN_LEASE_TTL: Duration = Duration::from_secs(1);
-/// One step releases keys until it has this many, or until their names and values reach this size.
-const STEP_KEYS: usize = 64;
-const STEP_BYTES: usize = 64 << 10;
+/// One batch releases keys until it has this many, or until their names and values reach this size.
+const BATCH_KEYS: usize = 64;
+const BATCH_BYTES: usize = 64 << 10;
 
 /// Invalidates the session, releases or deletes its keys, and deletes it.
 pub(super) async fn end(handle: &Handle, session: &Session) -> Result<(), Error> {
@@ -62,7 +63,7 @@ struct Ending<'a> {
 impl Ending<'_> {
     /// Removes the session's row in [`Table::Alive`], by revoking its lease if it has one. Returns whether that committed.
     async fn invalidate(&self, view: &ReadView, lease: i64) -> Result<bool, Error> {
-        if lease != 0 {
+        if lease != NO_LEASE {
             // A revocation takes no space, so it needs no waiver of the quotas.
             let revoke = Kind::LeaseRevoke(LeaseRevoke { id: lease });
             return Ok(propose(self.handle, view, revoke, Quotas::Enforced).await?.is_some());
@@ -72,15 +73,16 @@ impl Ending<'_> {
         self.commit(view, Kind::Txn(batch.into_request())).await
     }
 
+    /// Returns whether the command committed. Quotas are waived, so that they cannot keep a session's keys locked.
     async fn commit(&self, view: &ReadView, command: Kind) -> Result<bool, Error> {
         Ok(propose(self.handle, view, command, Quotas::Waived).await?.is_some())
     }
 
     /// Releases the next batch of keys, and returns whether it committed.
     ///
-    /// An invalid session gains no keys, so `view` lists all that remain.
+    /// An invalidated session gains no keys, so `view` lists all that remain.
     async fn release_some(&mut self, view: &ReadView) -> Result<bool, Error> {
-        let (mut batch, released) = self.plan_step(view);
+        let (mut batch, released) = self.plan_batch(view);
         if !released.is_empty() && self.delay >= MIN_LEASE_TTL {
             let lease = self.ensure_delay_lease(view).await?;
             for entry in released {
@@ -109,7 +111,7 @@ impl Ending<'_> {
     }
 
     /// Returns the next batch, and the entries that it releases. The last batch deletes the session.
-    fn plan_step(&self, view: &ReadView) -> (Batch, Vec<Entry>) {
+    fn plan_batch(&self, view: &ReadView) -> (Batch, Vec<Entry>) {
         let id = &self.session.id;
         let mut batch = Batch::default();
         batch.require_created_at(&Table::Sessions.key(id), self.session.create_index);
@@ -121,7 +123,7 @@ impl Ending<'_> {
         let mut bytes = 0;
         let mut is_last = true;
         mvcc::browse(&view.view, &[KeyRange::parse(&prefix, &prefix_end(&prefix))], &mut |row| {
-            if keys == STEP_KEYS || bytes >= STEP_BYTES {
+            if keys == BATCH_KEYS || bytes >= BATCH_BYTES {
                 is_last = false;
                 return Browse::Stop;
             }
@@ -158,8 +160,7 @@ impl Ending<'_> {
             // This row exists if the session depends on health checks.
             batch.delete(Table::Checked.key(id));
             // Rewriting this empty row raises the index of session queries, so that blocked ones see the deletion.
-            let no_lease = 0;
-            batch.mark(Table::SessionEnded.key(""), no_lease);
+            batch.mark(Table::SessionEnded.key(""), NO_LEASE);
         }
         (batch, released)
     }

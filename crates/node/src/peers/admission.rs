@@ -111,9 +111,9 @@ impl<Io: LogIo> GateState<Io> {
 pub struct Admitted {
     member: MemberId,
     incarnation: u64,
-    /// The peer had not chosen a cohort, and was not given one. See [`Gate::is_current`].
+    /// The peer was undecided, and may not have received a cohort in this handshake. See [`Gate::is_current`].
     lacked_cohort: bool,
-    /// This member was not in its own cohort at the handshake.
+    /// At the handshake, this member had a cohort that did not list it.
     was_late: bool,
 }
 
@@ -241,7 +241,8 @@ impl<Io: LogIo> Gate<Io> {
         &self.identity
     }
 
-    /// Admits the peer. It `may_be_guest` if it advertised an address, at which this member can dial it.
+    /// Validates the peer, and stores its incarnation and what it shows about the cohort. `theirs` is the peer's cohort
+    /// and whether the peer is undecided. `may_be_guest` requires an advertised address at which to dial the peer.
     ///
     /// # Errors
     /// See [`AdmissionError`].
@@ -283,7 +284,7 @@ impl<Io: LogIo> Gate<Io> {
         if adopts_cohort {
             state.known.set_cohort(theirs.cohort.clone()).map_err(AdmissionError::Disk)?;
             // An acceptance no longer counts if the cohort lists another directory for that member.
-            state.accepted.retain(|member, met| theirs.cohort.get(member).is_none_or(|listed| listed == met));
+            state.accepted.retain(|id, incarnation| theirs.cohort.get(id).is_none_or(|listed| listed == incarnation));
         } else if !theirs.undecided {
             self.record_cluster_seen(&mut state).map_err(AdmissionError::Disk)?;
         }
@@ -291,8 +292,8 @@ impl<Io: LogIo> Gate<Io> {
             return Err(AdmissionError::Rejected { rejection: Rejection::History, known: recorded_incarnation });
         }
 
-        // A late peer may have added itself to its cohort to complete a majority. Every member that it meets adds it
-        // too.
+        // A late peer may have added itself to its cohort to complete a majority. This member then adds the peer to its
+        // own cohort too.
         if theirs.cohort.get(&member) == Some(&incarnation) && !state.known.cohort().contains_key(&member) {
             bootstrap::add_to_cohort(&mut state.known, member, incarnation).map_err(AdmissionError::Disk)?;
         }
@@ -307,11 +308,12 @@ impl<Io: LogIo> Gate<Io> {
     }
 
     /// Records a handshake that either end refused. If the peer has data, this directory must not create a cluster.
+    /// Nothing is recorded if this member is restored or late.
     fn record_refusal(&self, peer: PeerIdentity, peer_urls: Vec<String>, rejection: Rejection) -> io::Result<()> {
         let mut state = self.lock();
-        let may_create = self.role != StartRole::Restored && !bootstrap::is_late(&self.identity, &state.known);
+        let heeds_objections = self.role != StartRole::Restored && !bootstrap::is_late(&self.identity, &state.known);
         let peer_has_data = peer.last > LogIndex(0);
-        if may_create && peer_has_data && !mutants::is(Mutant::RefusalCountsAsAbsence) {
+        if heeds_objections && peer_has_data && !mutants::is(Mutant::RefusalCountsAsAbsence) {
             state.objection.get_or_insert(Objection { peer, peer_urls, rejection });
             self.record_cluster_seen(&mut state)?;
         }
@@ -347,8 +349,8 @@ impl<Io: LogIo> Gate<Io> {
 
     /// Returns whether a connection's handshake is still valid. It must be repeated in two cases:
     ///
-    /// - The peer was undecided at the handshake, and this member has since stored a cohort without the peer. The peer
-    ///   may have chosen a conflicting cohort meanwhile, which only a new handshake would show.
+    /// - The peer was undecided at the handshake, and this member has since stored a cohort without the peer's
+    ///   incarnation. The peer may have chosen a conflicting cohort meanwhile, which only a new handshake would show.
     /// - This member was late at the handshake, and has since added itself to its cohort. The peer must learn of that.
     #[must_use]
     pub fn is_current(&self, peer: Admitted) -> bool {
@@ -407,7 +409,8 @@ impl<Io: LogIo> Gate<Io> {
             None => (rejected(Rejection::Malformed), None),
         };
 
-        // `admit` has recorded a conflict of histories, and the reply to this member's own hello will name its cause.
+        // A conflict of histories is left out: `admit` has already handled it, and the reply to this member's own hello
+        // will name its cause.
         if let Err((_, rejection)) = admission
             && rejection != Rejection::History
         {

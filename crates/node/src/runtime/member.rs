@@ -67,8 +67,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
 const DRAIN_TIMEOUT_WITH_PEERS: Duration = Duration::from_secs(1);
 /// How long a stop waits for a leadership transfer. Raft aborts one after an election timeout.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Poll interval during a clean stop, about the duration of a sync.
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How often start-up, a leadership transfer and a stop check their progress. About the duration of a sync.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The components from which a [`Replica`] is assembled.
 pub(crate) struct Parts<Io: LogIo> {
@@ -122,10 +122,11 @@ pub(crate) struct Running {
     space: JoinHandle<()>,
     scrub: Option<scrub::ScrubThread>,
     applies: Arc<Queue<ApplyItem>>,
-    snapshot_sender: Arc<Queue<Outgoing>>,
-    /// The threads that transfer snapshots hold only weak references.
+    outgoing_snapshots: Arc<Queue<Outgoing>>,
+    /// Keeps the endpoint alive, because the threads that transfer snapshots hold only weak references to it.
     _snapshots: Arc<SnapshotEndpoint>,
-    catch_up_reader: Arc<Queue<Fetch>>,
+    /// Raft's requests to the catch-up stage for old entries.
+    fetches: Arc<Queue<Fetch>>,
 }
 
 fn driver_config(config: &NodeConfig, identity: Identity, proposal_timeout_ms: u64) -> DriverConfig {
@@ -249,7 +250,7 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, RaftS
     })
 }
 
-/// Starts the threads. Returns when the store is consistent.
+/// Starts the threads. Returns once any entry that a crash left half applied is complete.
 pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
     let Replica { raft, log, apply, watch, reclaim, catch_up_reader, shared, engine, config, .. } = replica;
     // An earlier process may have found that the store differs from the majority's. The Raft thread must see this from
@@ -267,14 +268,14 @@ pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
     // Deleting large files loads the disk, so it is paced like other background work.
     removal::set_throttle(move |bytes| throttle.pause(throttle.charge(WorkClass::Background, bytes)));
 
-    // Never joined: it ends with its queue, and by then Raft needs no more entries.
+    // The catch-up stage's thread is never joined: it ends with its queue, and by then Raft needs no more entries.
     spawn("feeder", move || catch_up_reader.run())?;
     let running = Running {
         transport: raft.transport.clone(),
         events: Arc::clone(&raft.events),
         applies: Arc::clone(&raft.apply),
-        snapshot_sender: Arc::clone(&raft.snapshot_sender),
-        catch_up_reader: Arc::clone(&raft.catch_up_reader),
+        outgoing_snapshots: Arc::clone(&raft.snapshot_sender),
+        fetches: Arc::clone(&raft.catch_up_reader),
         scrub: scrub::start(Arc::clone(&shared), engine.scrub(), reader, config.integrity.scrub, seed)?,
         apply: spawn("apply", move || apply.run())?,
         prefetch: shared.prefetcher.start(&engine)?,
@@ -291,12 +292,12 @@ pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
     };
 
     running.wait_applied(replica.consistent_from);
-    transfer::start(&replica.snapshots, &running.snapshot_sender, &running.transport)?;
+    transfer::start(&replica.snapshots, &running.outgoing_snapshots, &running.transport)?;
     Ok(running)
 }
 
 impl Running {
-    /// Returns a handle for the calling runtime, and the task that must run on it.
+    /// Returns a handle for the calling async runtime, and the task that must run there to deliver its responses.
     pub(crate) fn handle(&self) -> Option<(Handle, crate::handle::mailbox::Dispatcher)> {
         Handle::open(&self.shared, &self.events, &self.engine, Arc::clone(&self.read_log), self.limits)
     }
@@ -304,7 +305,7 @@ impl Running {
     /// Blocks until the entry is applied. It must be committed and in the log.
     fn wait_applied(&self, index: LogIndex) {
         while self.shared.applied() < index {
-            std::thread::park_timeout(DRAIN_POLL_INTERVAL);
+            std::thread::park_timeout(POLL_INTERVAL);
         }
     }
 
@@ -319,8 +320,9 @@ impl Running {
         let term = shared.term();
         self.events.push(Event::StepDown);
         // The new leader is known once its first message arrives.
-        while started.elapsed() < TRANSFER_TIMEOUT && !(shared.term() > term && shared.has_leader()) {
-            std::thread::park_timeout(DRAIN_POLL_INTERVAL);
+        let has_new_leader = || shared.term() > term && shared.has_leader();
+        while started.elapsed() < TRANSFER_TIMEOUT && !has_new_leader() {
+            std::thread::park_timeout(POLL_INTERVAL);
         }
 
         let elapsed_ms = started.elapsed().as_millis();
@@ -328,13 +330,14 @@ impl Running {
         tracing::info!(target: "conclave", handed_over, took_ms = elapsed_ms, "transferred leadership before stopping");
     }
 
-    /// Rejects new requests, completes those in flight, and makes everything durable.
+    /// Rejects new requests, gives those in flight a limited time to complete, and makes everything durable.
     pub(crate) fn stop(self) {
         self.shared.set_stopping();
         self.shared.throttle.stop();
-        let until = Instant::now() + if self.shared.is_sole() { DRAIN_TIMEOUT } else { DRAIN_TIMEOUT_WITH_PEERS };
+        let timeout = if self.shared.is_sole() { DRAIN_TIMEOUT } else { DRAIN_TIMEOUT_WITH_PEERS };
+        let until = Instant::now() + timeout;
         while self.shared.in_flight.proposals() > 0 && Instant::now() < until {
-            std::thread::park_timeout(DRAIN_POLL_INTERVAL);
+            std::thread::park_timeout(POLL_INTERVAL);
         }
 
         // Stop the threads in pipeline order, so that each drains its input.
@@ -342,8 +345,8 @@ impl Running {
         join(self.raft);
         // The Raft thread closes the log's queue when it ends.
         join(self.log);
-        self.snapshot_sender.close();
-        self.catch_up_reader.close();
+        self.outgoing_snapshots.close();
+        self.fetches.close();
         self.applies.close();
         join(self.apply);
         self.shared.prefetcher.stop();

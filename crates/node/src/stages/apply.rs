@@ -1,18 +1,18 @@
 //! Applies committed entries in order and responds to the waiting requests.
 //!
+//! A *view* is the store at one moment, for reading. The *hub* holds this member's watchers. The *lessor* runs the
+//! lease timers, and is *promoted* to do so when this member becomes leader.
+//!
 //! Readers and watchers rely on this order within a batch:
 //!
 //! 1. `State::apply` writes one batch and publishes its view.
 //! 2. The revisions go to the watch hub, so a watcher never sees a change before reads do.
-//! 3. The Raft thread receives the results of membership changes, and `peer` the new membership.
-//! 4. The lessor receives grants and revocations, so a renewal can immediately follow a grant response. Tokens are
-//!    registered before they are returned. The ZooKeeper front end receives the view with its events.
+//! 3. The Raft thread receives the results of membership changes, and `server::peer` the new membership.
+//! 4. The lessor receives grants and revocations, so a renewal can immediately follow a grant response. Auth tokens
+//!    are registered before they are returned. The ZooKeeper front end receives the view with its events.
 //! 5. The applied index advances, releasing the reads that waited for it.
-//! 6. Responses are sent, with one delivery and wake-up per runtime. Every acknowledged write is readable by then.
-//!
-//! A *view* is the store at one moment, for reading. The *hub* holds this member's watchers. The *lessor* runs the
-//! lease timers, and is *promoted* to do so when this member becomes leader. `peer` is the server's module for
-//! connections between members.
+//! 6. Responses are sent, with one delivery and wake-up for each async runtime on which requests wait. Every
+//!    acknowledged write is readable by then.
 //!
 //! In an *inline step*, a thread that queues work for a sleeping stage runs that stage itself, which saves waking the
 //! stage's thread.
@@ -39,7 +39,7 @@ use conclave_storage::{
     fs::LogIo,
     mutants::{self, Mutant},
     sync::lock,
-    types::Term,
+    types::{Revision, Term},
 };
 use conclave_wire::conclave::raft::v1::{RequestId, command::Kind};
 
@@ -90,15 +90,16 @@ pub(crate) struct ApplyStage<Io: LogIo> {
     items: Arc<Queue<ApplyItem>>,
     /// A batch that takes longer is counted and logged as slow.
     slow_ms: u64,
-    /// Reused between batches.
+    /// The responses that the current batch has yet to send. A field so that its memory is reused.
     outcomes: Vec<(RequestToken, Outcome)>,
-    /// For each entry of the current batch, its metrics label.
+    /// For each entry of the current batch, the index of its metrics label (`apply_stats::operation`).
     operations: Vec<usize>,
-    /// For each entry of the current batch, its relative share of the time.
+    /// For each entry of the current batch, its estimated cost. The batch's time is divided in these proportions.
     weights: Vec<u32>,
+    /// Scratch space in which `outcomes` are grouped for delivery.
     by_runtime: OutcomesByRuntime,
     znodes: ZnodeFeed,
-    /// The term in which this member leads, if its leases start only with the first committed entry.
+    /// The term of a promotion that waits for the next committed entry. `has_imported_leases` gives the reason.
     deferred_promotion: Option<Term>,
 }
 
@@ -132,11 +133,11 @@ impl<Io: LogIo> ApplyStage<Io> {
             znodes: ZnodeFeed::default(),
             deferred_promotion: None,
         };
-        stage.count_leases();
+        stage.recount_leases();
         stage
     }
 
-    fn count_leases(&self) {
+    fn recount_leases(&self) {
         self.shared.stats.leases.store(lease::count(&self.state.read_view().view), Relaxed);
     }
 
@@ -181,7 +182,8 @@ impl<Io: LogIo> ApplyStage<Io> {
                         let bytes = entry.data.len();
                         let entry = decode(entry);
                         if is_housekeeping(&entry) || is_hashable_compaction(&entry) {
-                            // Do not make earlier requests wait for housekeeping. A compaction's hash needs the view before it.
+                            // Start a new batch: earlier requests should not wait for housekeeping, and a compaction's
+                            // hash needs the view from just before the compaction.
                             self.apply_batch(&mut batch)?;
                         }
                         batch.add(entry, bytes);
@@ -246,12 +248,13 @@ impl<Io: LogIo> ApplyStage<Io> {
         self.state.set_watched(self.shared.watch_inbox.is_watched());
         let started = self.shared.host.now();
 
-        // A compaction is always first in its batch. HashKV needs the view from just before it.
+        // A hashable compaction is always first in its batch. HashKV needs the view from just before it.
         let is_hashed =
             is_hashable_compaction(&entries[0]) && self.state.logical_bytes() <= compaction_hashes::MAX_STORE_BYTES;
         let recorder = is_hashed.then(|| self.shared.compaction_hashes.begin(self.state.read_view()));
         let applied = self.state.apply(entries)?;
-        if let Some((recorder, revision)) = recorder.zip(applied.first().and_then(|first| first.effects.compacted)) {
+        let compacted = applied.first().and_then(|first| first.effects.compacted);
+        if let Some((recorder, revision)) = recorder.zip(compacted) {
             recorder.record(revision);
         }
         let elapsed = self.shared.host.now() - started;
@@ -313,7 +316,7 @@ impl<Io: LogIo> ApplyStage<Io> {
         // Anything in the state may have changed.
         self.shared.publish_members();
         self.shared.load_storage_quota();
-        self.count_leases();
+        self.recount_leases();
         // The skipped entries have no digests, so the sums that members compare start again.
         self.shared.findings.digests().restart_after(snapshot.index);
         // Their ZooKeeper events are missing too, so those clients must reconnect and set their watches again.
@@ -329,7 +332,8 @@ impl<Io: LogIo> ApplyStage<Io> {
         let is_only_entry = applied.len() == 1;
         // The first entries of a batch may have been skipped as already applied.
         let weights = &self.weights[self.weights.len() - applied.len()..];
-        let time_per_weight = elapsed / weights.iter().copied().fold(0, u32::saturating_add).max(1);
+        let total_weight = weights.iter().copied().fold(0, u32::saturating_add);
+        let time_per_weight = elapsed / total_weight.max(1);
 
         for (result, weight) in applied.into_iter().zip(weights) {
             let effects = result.effects;
@@ -340,18 +344,7 @@ impl<Io: LogIo> ApplyStage<Io> {
             if let Some(effect) = effects.reconfigured {
                 self.shared.raft_events.push(Event::Reconfigured { index: result.index, effect });
             }
-            match effects.events {
-                Events::None => {}
-                Events::Changes(changes) => {
-                    // A lone write may reach its watchers from this thread, which saves waking the watch thread.
-                    let is_delivered =
-                        is_only_entry && super::watch::deliver_now(&self.shared, result.revision, &changes);
-                    if !is_delivered {
-                        self.shared.watch_inbox.publish(result.revision, watch::Published::Changes(changes));
-                    }
-                }
-                Events::TooMany => self.shared.watch_inbox.publish(result.revision, watch::Published::TooMany),
-            }
+            self.notify_watchers(result.revision, effects.events, is_only_entry);
             leases.extend(effects.leases);
             if let Some(changes) = effects.znodes {
                 self.znodes.changes.append(*changes);
@@ -386,6 +379,24 @@ impl<Io: LogIo> ApplyStage<Io> {
         }
     }
 
+    /// Passes on one entry's events. The only entry of a batch may reach its watchers from this thread, which saves
+    /// waking the watch thread.
+    fn notify_watchers(&self, revision: Revision, events: Events, is_only_entry: bool) {
+        match events {
+            Events::None => {}
+            Events::Changes(changes) => {
+                if is_only_entry {
+                    let is_delivered = super::watch::deliver_now(&self.shared, revision, &changes);
+                    if is_delivered {
+                        return;
+                    }
+                }
+                self.shared.watch_inbox.publish(revision, watch::Published::Changes(changes));
+            }
+            Events::TooMany => self.shared.watch_inbox.publish(revision, watch::Published::TooMany),
+        }
+    }
+
     /// Returns whether the request came from a handler of this process. The boot ID, which is random for each start,
     /// tells this process from an earlier one of the same member.
     fn is_awaited_here(&self, request: &RequestId) -> bool {
@@ -395,7 +406,8 @@ impl<Io: LogIo> ApplyStage<Io> {
         request.member == identity.member.0 && same_boot && RequestToken(request.sequence) != RequestToken::NONE
     }
 
-    /// Passes on grants, revocations and checkpoints. Returns whether more leases have expired and wait to be revoked.
+    /// Passes on grants, revocations and checkpoints (stored remaining TTLs), and updates the count of leases. Returns
+    /// whether more leases have expired and wait to be revoked.
     fn notify_lessor(&self, effects: Vec<LeaseEffect>) -> bool {
         let shared = &self.shared;
         let count = effects.iter().fold(shared.stats.leases.load(Relaxed), |count, effect| match effect {

@@ -28,6 +28,7 @@ const ALIAS_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Job {
     key: InstanceKey,
+    /// When the instance was created. One that is removed and registers again therefore gets new jobs.
     create_revision: i64,
     /// The check's ID. Empty for [`Work::UpdateRecord`], which concerns the whole instance.
     check: Box<str>,
@@ -50,7 +51,8 @@ enum Work {
         /// wait starts over.
         transitions: u32,
     },
-    /// Writes or deletes the endpoint record, as the instance's own health and this health of its node require.
+    /// Writes or deletes the endpoint record, as the instance's own health and its node's require. The value is the
+    /// node's health, or `None` if that is passing. It only makes the job differ when that health changes.
     UpdateRecord(Option<Health>),
 }
 
@@ -63,8 +65,10 @@ impl Job {
             CheckKind::Ttl { ms } => check.overdue.then_some(Work::Expire { ttl_ms: *ms }),
             CheckKind::Record | CheckKind::Reported { .. } => None,
         };
-        let reap = (check.status == Health::Critical && check.deregister_after_ms > 0 && instance.may_be_reaped())
-            .then_some(Work::Reap { after_ms: check.deregister_after_ms, transitions: check.transitions });
+        let needs_reaping =
+            check.status == Health::Critical && check.deregister_after_ms > 0 && instance.may_be_reaped();
+        let reap =
+            needs_reaping.then_some(Work::Reap { after_ms: check.deregister_after_ms, transitions: check.transitions });
         let create_revision = instance.create_revision;
         let job = move |work| Self { key: instance.key(), create_revision, check: check.id.clone(), work };
         status_work.into_iter().chain(reap).map(job)
@@ -82,7 +86,7 @@ impl Job {
 
     pub(super) async fn run(self, leader: Rc<Leadership>, slots: Rc<Slots>) {
         let check = self.check.clone();
-        // An inherited instance registered before this member began to lead, and may not have found it yet.
+        // An inherited instance registered before this member began to lead, and may not have found the new leader yet.
         let origin = if self.create_revision <= leader.first_revision { Origin::Inherited } else { Origin::New };
         let grace = if origin == Origin::Inherited { RECONNECT_GRACE } else { Duration::ZERO };
         let (delay, change) = match self.work {
@@ -105,7 +109,11 @@ impl Job {
         let write = Write { key: self.key.clone(), change };
         // Once the change has taken effect, the catalog no longer yields this job.
         loop {
-            if !matches!(self.work, Work::Reap { .. }) || self.is_removal_confirmed(&leader).await {
+            let may_write = match self.work {
+                Work::Reap { .. } => self.is_removal_confirmed(&leader).await,
+                _ => true,
+            };
+            if may_write {
                 leader.write(write.clone()).await;
             }
             sleep(RETRY_INTERVAL).await;
@@ -152,6 +160,7 @@ impl Job {
             let index = catalog.index();
             let (status, output) = alias.evaluate(catalog, &self.key, &self.check);
             let is_current = |check: &Check| check.status == status && *check.output == *output;
+            // Nothing is written if the instance or the check is gone, either.
             let needs_no_write =
                 catalog.instance(&self.key).is_none_or(|instance| instance.check(&self.check).is_none_or(is_current));
             if needs_no_write {
@@ -174,6 +183,7 @@ impl Job {
 
     /// Repeats the probe and stores each change of status. `slots` limits how many probes run at once.
     async fn probe(&self, leader: &Rc<Leadership>, slots: &Slots, spec: &ProbeSpec, origin: Origin) {
+        // A `Guard` decides which targets may be probed. It depends on the store, so each probe gets a new one.
         let guard = || Guard::strict(&leader.registry.options, &leader.handle.read_view());
         // The member that accepted the check may allow targets that this leader does not. That says nothing about the
         // instance's health, so the check keeps its status.
@@ -230,6 +240,8 @@ impl Job {
                     leader.write(Write { key: self.key.clone(), change }).await;
                 }
             }
+
+            // The jitter spreads out checks that started together.
             sleep(interval.mul_f64(rand::random_range(0.9..1.0))).await;
         }
     }

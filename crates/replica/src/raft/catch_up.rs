@@ -18,7 +18,7 @@ use super::message::Message;
 /// Raft's decision on a staged snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotDecision {
-    /// It will appear in [`super::driver::Effects::install`] once the log restarted after it is durable.
+    /// It will appear in [`super::driver::Effects::install`] once the log has durably restarted after its index.
     Accepted(SnapshotMeta),
     /// It is not needed and can be deleted.
     Ignored(SnapshotMeta),
@@ -91,9 +91,9 @@ impl SnapshotInstall {
 }
 
 /// Maximum deferred appends. Equals Raft's in-flight limit per follower.
-const MAX_BACKLOG: usize = 64;
+const MAX_DEFERRED: usize = 64;
 /// Maximum bytes of deferred entries: twice the amount that a leader keeps in memory and may send at once.
-const MAX_BACKLOG_BYTES: usize = 16 << 20;
+const MAX_DEFERRED_BYTES: usize = 16 << 20;
 
 /// Appends deferred, in order, while too many committed entries are unapplied.
 ///
@@ -118,7 +118,7 @@ impl DeferredAppends {
     pub fn put(&mut self, message: Message) {
         let size = Self::size(&message);
         // An empty queue takes a message of any size.
-        if self.messages.len() < MAX_BACKLOG && (self.is_empty() || self.bytes + size <= MAX_BACKLOG_BYTES) {
+        if self.messages.len() < MAX_DEFERRED && (self.is_empty() || self.bytes + size <= MAX_DEFERRED_BYTES) {
             self.bytes += size;
             self.messages.push_back(message);
         }

@@ -100,7 +100,12 @@ impl Configuration {
                 next.learners.remove(&member);
                 next.voters.insert(member)
             }
-            Change::Learner(member) => !next.voters.contains(&member) && next.learners.insert(member),
+            Change::Learner(member) => {
+                if next.voters.contains(&member) {
+                    return None;
+                }
+                next.learners.insert(member)
+            }
             Change::Remove(member) => {
                 let was_voter = next.voters.remove(&member);
                 let was_learner = next.learners.remove(&member);

@@ -144,7 +144,7 @@ impl RangeRead {
         self.sorted_rows.bytes()
     }
 
-    /// Names the revision that has been read so far, so that later steps may use newer views.
+    /// Fixes the query at `revision`, which the steps so far must have read, so that later steps may use newer views.
     pub fn pin(&mut self, revision: Revision) {
         self.query.revision = revision;
     }
@@ -174,8 +174,9 @@ impl RangeRead {
                     let Some(unwalked) = counter.step(read, at, source.revision, effort)? else {
                         return Ok(Progress::Paused);
                     };
-                    self.count_cache(&source).insert(self.counted_range(), self.walked + unwalked);
-                    self.finish_count(&source, self.walked + unwalked);
+                    let keys = self.walked + unwalked;
+                    self.count_cache(&source).insert(self.counted_range(), keys);
+                    self.finish_count(&source, keys);
                     None
                 }
                 &mut Phase::Emit { keys } => Some(self.emit(&source, keys, sink, effort)?),
@@ -252,7 +253,8 @@ impl RangeRead {
         effort: &mut Effort,
     ) -> PhaseResult {
         let query = &self.query;
-        // Without a sort order, etcd takes one key more than the limit and sorts only those.
+        // If a request has a sort target but no sort order (`after_limit`), and no revision bounds, etcd takes one key
+        // more than the limit and sorts only those.
         let stops_early = sort.after_limit && !query.is_filtered() && query.limit > 0;
         let fields = query.fields_for_sorting(sort);
 
@@ -324,6 +326,7 @@ impl RangeRead {
         Totals::new(source.read, source.at, self.query.revision)
     }
 
+    /// The range under which this read's count is cached.
     fn counted_range(&self) -> &KeyRange {
         self.from_first_key.as_ref().unwrap_or(&self.query.range)
     }
@@ -346,6 +349,7 @@ impl RangeRead {
         self.phase = Phase::Emit { keys };
     }
 
+    /// Sends the sorted rows, of which an unsorted read has none, and ends the read. `keys` counts the whole range.
     fn emit(
         &mut self,
         source: &Source<'_, impl Read>,
@@ -368,7 +372,8 @@ impl RangeRead {
         Ok(Progress::Done(Summary { count, more: self.exceeds_limit() }))
     }
 
-    /// `effort` must not be spent yet.
+    /// Sends a row, after reading it again if it is incomplete. `effort` must not be spent yet: the walk could then
+    /// stop before the key, which would look as if the sink had declined it.
     fn emit_row(
         &self,
         source: &Source<'_, impl Read>,

@@ -72,7 +72,7 @@ pub(super) struct DeleteResult {
 /// An entry is a list of operations: a transaction's in execution order, or a single one for other commands.
 pub(super) struct Work<'w> {
     writer: &'w mut Writer,
-    /// The position after the previous entry, which partial batches store.
+    /// The position after the previous entry. A batch that ends within this entry stores it as the applied position.
     last_applied: &'w LastApplied,
     index: LogIndex,
     attempt: Attempt,
@@ -150,7 +150,7 @@ impl<'w> Work<'w> {
             last_applied.position.revision.next(),
             "an entry applied in chunks creates the next revision"
         );
-        // Events from before the crash are no longer in memory.
+        // Events from before the crash are no longer in memory, so the list is complete only if no key had changed.
         let events =
             if writer.watched && resume_point.sub.0 == 0 { EventBuffer::empty() } else { EventBuffer::Disabled };
         Self {
@@ -195,6 +195,7 @@ impl<'w> Work<'w> {
         &self.writer.batch
     }
 
+    /// The key prefixes that have a quota.
     pub(super) fn prefixes(&self) -> &Prefixes {
         &self.writer.prefixes
     }
@@ -215,12 +216,14 @@ impl<'w> Work<'w> {
         Position { revision, ..self.last_applied.position }
     }
 
-    /// Returns whether no part of this entry was applied before.
+    /// Returns whether the entry is neither resumed nor a retry, and no batch with a part of it is written yet.
     pub(super) fn is_first_attempt(&self) -> bool {
         self.attempt == Attempt::First && !self.is_partly_written
     }
 
     /// Starts the next operation. [`Work::end_op`] must follow before another starts, even if this one is already done.
+    ///
+    /// Writes the batch first if earlier operations have filled it.
     pub(super) fn begin_op(&mut self) -> OpStatus {
         let status = match self.attempt {
             Attempt::Retry => OpStatus::AlreadyDone,
@@ -256,15 +259,18 @@ impl<'w> Work<'w> {
         mvcc::release_values(&mut self.writer.batch, self.last_applied.position.compacted, compacted, max);
     }
 
-    /// Returns a writer for the revision's next changes. Pass its count and events to [`Work::record_changes`] afterwards.
+    /// Returns a writer for the revision's next changes. Afterwards, pass its `count()`, which is the next
+    /// sub-revision, and its events to [`Work::record_changes`].
     ///
     /// Loading a large value that a change replaces costs an extra read. That is done only for a watcher's event, for a
     /// client that asked for `prev_kv`, or for prefix quotas, which need the old size.
     fn changes(&mut self, prev_kv: bool) -> Changes<'_> {
+        let client_wants_values = prev_kv && self.writer.reply_budget.is_some();
+        let has_prefix_quotas = !self.writer.prefixes.is_empty();
         Changes::new(&mut self.writer.batch, self.revision, self.sub)
             .collecting(self.events.is_collecting())
             .separating_large_values(self.writer.level >= mvcc::LARGE_VALUE_LEVEL)
-            .returning_values((prev_kv && self.writer.reply_budget.is_some()) || !self.writer.prefixes.is_empty())
+            .returning_values(client_wants_values || has_prefix_quotas)
     }
 
     /// Advances the sub-revision past the changes that were just written, and keeps their events.
@@ -286,12 +292,9 @@ impl<'w> Work<'w> {
         self.record_changes(next_sub, events);
 
         self.emptied.remove(key);
-        self.writer.prefixes.changed(
-            &mut self.writer.batch,
-            key,
-            before.as_ref().map(kv_bytes),
-            Some(key.len() + value.len()),
-        );
+        let old_bytes = before.as_ref().map(kv_bytes);
+        let new_bytes = Some(key.len() + value.len());
+        self.writer.prefixes.changed(&mut self.writer.batch, key, old_bytes, new_bytes);
 
         let old_lease = before.as_ref().map_or(LeaseId::NONE, |before| LeaseId(before.lease));
         if old_lease != lease {
@@ -321,7 +324,12 @@ impl<'w> Work<'w> {
         loop {
             // Count each step at once, so that a resume point includes it.
             self.outcome.deleted[this_delete] += step.kvs.len() as u64;
-            prev_kvs.extend(step.kvs.into_iter().filter(|kv| prev_kv && self.charge_reply(kv)));
+            for kv in step.kvs {
+                let is_returned = if prev_kv { self.charge_reply(&kv) } else { false };
+                if is_returned {
+                    prev_kvs.push(kv);
+                }
+            }
 
             let Some(rest) = step.rest else {
                 self.emptied.insert_unless_single_key(range);
@@ -359,21 +367,21 @@ impl<'w> Work<'w> {
     pub(super) fn delete_leased(&mut self, leased: &[(LeaseId, Bytes)]) {
         let keys: Vec<_> = leased.iter().map(|(_, key)| key).collect();
         let prev_kv = false;
-        let mut rest = leased;
-        while !rest.is_empty() {
+        let mut deleted = 0;
+        while deleted < leased.len() {
             let mut changes = self.changes(prev_kv);
             // This may delete only the first few keys, because it stops at a limit of bytes.
-            let kvs = changes.delete_each(&keys[keys.len() - rest.len()..]);
+            let kvs = changes.delete_each(&keys[deleted..]);
             let next_sub = changes.count();
             let events = changes.take();
             self.written.deletes += next_sub.0 - self.sub.0;
             self.record_changes(next_sub, events);
             self.remove_from_leases_and_quotas(&kvs);
 
-            for ((id, _), kv) in rest.iter().zip(&kvs) {
+            for ((id, _), kv) in leased[deleted..].iter().zip(&kvs) {
                 assert_eq!(kv.lease, id.0, "a key attached to a lease does not refer to that lease");
             }
-            rest = &rest[kvs.len()..];
+            deleted += kvs.len();
             self.write_if_full();
         }
     }

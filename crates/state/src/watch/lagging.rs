@@ -7,9 +7,9 @@
 //! events while its stream was held. Watchers with identical requests form a *group*, and share their encoded
 //! responses.
 //!
-//! Each step picks one lagging watcher's next revision (`turns`), and reads a batch from there: from the ring of recent
-//! changes if possible, or else from the store. Watchers whose next revision lies in the batch share it. A revision
-//! that is too large for memory is instead *scanned* over several steps (`wide`).
+//! Each step picks one lagging watcher's next revision (in the module `turns`), and reads a batch from there:
+//! from the ring of recent changes if possible, or else from the store. Watchers whose next revision lies in the batch
+//! share it. A revision that is too large for memory is instead *scanned* over several steps (in the module `wide`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,7 +41,7 @@ const WATCHERS_PER_STEP: usize = 4096;
 
 /// Limits the bytes that one step encodes to this many times the batch size. Each group gets its own encoding, so one
 /// batch can yield many times its size. Groups beyond the limit get the batch in a later step, which reads it again.
-const BATCHES_PER_STEP: usize = 4;
+const MAX_ENCODING_FACTOR: usize = 4;
 
 /// The store's current position, and functions that read its history.
 pub(super) struct History {
@@ -83,7 +83,8 @@ impl History {
 struct RevisionBatch {
     /// The changes by revision. Revisions that concern none of the watchers may be missing.
     revisions: Vec<RevisionChanges>,
-    /// The first revision after the batch. If the first revision is too large to be read whole, the batch ends there.
+    /// The first revision after the batch. If the first revision is too large to be read whole, the batch is empty, and
+    /// this is that revision.
     end: Revision,
 }
 
@@ -153,7 +154,8 @@ impl Hub {
         history: &History,
         open_history: &dyn Fn() -> History,
     ) -> Option<RevisionBatch> {
-        // Read the compacted revision itself from the store, which omits its previous values.
+        // The ring is not used for the compacted revision itself. That revision's events must lack their previous
+        // values, which the compaction has dropped from the store but not from the ring.
         if from > history.position.compacted
             && let Some(revisions) = self.ring.since(from, self.options.catch_up_bytes)
         {
@@ -200,7 +202,7 @@ impl Hub {
         let listed = self.lagging_by_revision.range(first_at(revisions.start)..first_at(revisions.end));
         listed.take(WATCHERS_PER_STEP).map(|(next, id, watch_id)| {
             match self.streams.get(id).and_then(|stream| stream.watchers.get(watch_id)) {
-                Some(Watcher::Lagging { group, next: same, .. }) if same == next => {
+                Some(Watcher::Lagging { group, next: own_next, .. }) if own_next == next => {
                     LaggingWatcher { group: *group, next: *next, stream: *id, watch_id: *watch_id }
                 }
                 other => panic!("a watcher listed as lagging at {next} is {other:?}"),
@@ -231,6 +233,8 @@ impl Hub {
             .collect();
         let wanted: BTreeSet<GroupId> = recipients.keys().map(|(group, _)| *group).collect();
 
+        // `match_all` notes in each wanted group which changes concern it, until `clear_matches` below. The list of
+        // those groups is taken from `self` and put back, to reuse its memory.
         let mut matched_groups = std::mem::take(&mut self.matched_groups);
         self.groups.match_all(
             changes.iter().map(|(_, change)| *change),
@@ -238,7 +242,7 @@ impl Hub {
             &mut matched_groups,
         );
 
-        let mut budget = self.options.catch_up_bytes.saturating_mul(BATCHES_PER_STEP);
+        let mut budget = self.options.catch_up_bytes.saturating_mul(MAX_ENCODING_FACTOR);
         for ((id, next), watchers) in recipients {
             if budget == 0 {
                 break;

@@ -26,7 +26,8 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 use super::{StoredEvents, response::Response};
 use crate::memory::{Backlog, Budget, Charge, Pending, Pool};
 
-/// An outbox is charged in steps of this size, so that most events do not touch the budget.
+/// An outbox is charged in steps of this size, so that most events do not touch the budget. The remainder below a
+/// whole step is not charged.
 const CHARGE_STEP_BYTES: usize = 16 << 10;
 
 /// Tag of `WatchResponse.watch_id`: field 2, a varint.
@@ -63,7 +64,7 @@ impl Frame {
         id + self.body.len()
     }
 
-    /// Writes the whole encoded WatchResponse (without gRPC's five bytes before it).
+    /// Writes the encoded WatchResponse, without gRPC's five-byte prefix and without the `stored` events.
     pub fn write(&self, into: &mut impl BufMut) {
         self.write_id(into);
         into.put_slice(&self.body);
@@ -128,7 +129,7 @@ struct Account {
     charge: Charge,
     /// This outbox's part of the connection's backlog, by which a stalled client is detected.
     pending: Pending,
-    /// The stream waits for the server, so its frames do not count against the client.
+    /// The stream waits for events from the store, so its frames do not count against the client.
     is_reading_store: bool,
 }
 
@@ -153,6 +154,7 @@ impl Account {
         self.update();
     }
 
+    /// Brings `charge` and `pending` in line with the sizes, even if that exceeds the budget.
     fn update(&mut self) {
         self.charge.set(round_down_to_step(self.queued.unshared + self.taken.unshared));
         self.pending.set(if self.is_reading_store { 0 } else { round_down_to_step(self.queued.all + self.taken.all) });
@@ -185,13 +187,13 @@ enum Hold {
     Free,
     /// A frame did not fit, and the stream has not been notified yet.
     Held,
-    /// Like `Held`, but a take has notified the stream, which responds once.
+    /// Like `Held`, but a take has notified the stream, so later takes do not.
     HeldAndNotified,
 }
 
 impl Outbox {
-    /// For a stream that has a connection to itself. A single frame always fits an empty outbox, whatever its size,
-    /// because a revision is never split.
+    /// For a stream that has a connection to itself, outside the memory budget. A single frame always fits an empty
+    /// outbox, whatever its size, because a revision is never split.
     #[must_use]
     pub fn new(max_bytes: usize) -> Arc<Self> {
         Arc::new(Self { max_bytes, watcher_count: WatcherCount::default(), inner: Mutex::default() })
@@ -224,7 +226,7 @@ impl Outbox {
         &self.watcher_count
     }
 
-    /// Queues a frame and wakes the stream's task. Returns false if the outbox is full.
+    /// Queues a frame and wakes the stream's task. Returns false if the outbox is full, held or closed.
     #[must_use]
     pub fn push(&self, frame: Frame) -> bool {
         let accepted = self.offer(frame).served > 0;
@@ -371,7 +373,8 @@ impl Inner {
             return false;
         }
 
-        if !self.frames.is_empty() && !self.try_reserve(max_bytes, cost, sizes, over_budget) {
+        let fits = if self.frames.is_empty() { true } else { self.try_reserve(max_bytes, cost, sizes, over_budget) };
+        if !fits {
             self.hold = Hold::Held;
             return false;
         }
@@ -383,7 +386,7 @@ impl Inner {
         true
     }
 
-    /// Checks the outbox's own limit, and then takes the memory from the budget if that may reject the frames.
+    /// Checks the outbox's own limit. With `OverBudget::Reject`, also reserves the memory from the budget.
     fn try_reserve(&mut self, max_bytes: usize, cost: usize, sizes: Sizes, over_budget: OverBudget) -> bool {
         if self.bytes + cost > max_bytes {
             return false;

@@ -16,7 +16,7 @@ use self_cell::self_cell;
 
 use super::{AuthValues, Cursor, Family, Key, Read, View, backend::BoxedCursor, writes::Writes};
 
-/// One lazily created cursor per family.
+/// One lazily created cursor per family, indexed by `Family as usize`.
 pub(super) type SeekCursors<'v> = [Option<BoxedCursor<'v>>; Family::STORED.len()];
 type SharedSeekCursors<'v> = RefCell<SeekCursors<'v>>;
 
@@ -37,7 +37,7 @@ pub struct Batch {
     families: [Writes; Family::STORED.len()],
     bytes: usize,
     digest: u32,
-    /// The last record that was read from the store's `cur`, with its key. A conditional update reads it twice.
+    /// The key and record of the last cold read (`get_current`). A conditional update reads the same record twice.
     last_read: RefCell<Option<(Vec<u8>, Bytes)>>,
     cold_reads: Cell<usize>,
 }
@@ -67,7 +67,7 @@ impl Batch {
     }
 
     /// Puts or deletes an entry of [`Family::Heads`]. It does not count in [`Self::bytes`], so that batches end at the
-    /// same points with and without that index.
+    /// same points whether or not the store keeps heads.
     pub fn set_head(&mut self, key: &[u8], head: Option<Bytes>) {
         self.families[Family::Heads as usize].insert(key.to_vec(), head);
     }
@@ -133,11 +133,13 @@ impl Batch {
             let digest = crc32c::crc32c_append(crc32c::crc32c(&encoded), value.as_deref().unwrap_or_default());
             self.digest = self.digest.wrapping_add(digest);
         }
-        let length = encoded.len();
+
+        // A key that is written again counts once, with its latest value.
+        let key_bytes = encoded.len();
         self.bytes += value.as_ref().map_or(0, Bytes::len);
         match self.families[key.family() as usize].insert(encoded, value) {
             Some(replaced) => self.bytes -= replaced.map_or(0, |value| value.len()),
-            None => self.bytes += length,
+            None => self.bytes += key_bytes,
         }
     }
 
@@ -179,7 +181,7 @@ impl Batch {
         self.digest
     }
 
-    /// Bytes of keys and values held.
+    /// Bytes of keys and values held, except for heads.
     #[must_use]
     #[inline]
     pub fn bytes(&self) -> usize {
@@ -192,7 +194,7 @@ impl Batch {
         self.written(Family::Heads).map(|(key, head)| key.len() + head.map_or(0, Bytes::len)).sum()
     }
 
-    /// Returns the number of keys put or deleted.
+    /// Returns the number of keys put or deleted, including heads.
     #[inline]
     pub fn keys(&self) -> usize {
         self.families.iter().map(Writes::len).sum()

@@ -6,11 +6,11 @@
 //!
 //! 1. Between two batches, it *reserves* its keys: it enters each in a table, with the count of batches written so far.
 //! 2. It reads them from a new view, without the lock.
-//! 3. It fills the reservations that still have its number. Every write removes the entries of its keys.
+//! 3. It fills the reservations that still have that count. Every write removes the entries of its keys.
 //!
 //! For example, a prefetch reserves `k` after batch 5 and reads its record. Batch 6 then overwrites `k`, which removes
 //! the reservation, so step 3 discards the outdated record. If another prefetch has reserved `k` again meanwhile, the
-//! new reservation has the number 6, and the outdated record is still discarded.
+//! new reservation has the count 6, and the outdated record is still discarded.
 //!
 //! Forgetting an entry is always safe: the writer then reads the store.
 
@@ -28,7 +28,7 @@ use super::{Batch, Engine, Family};
 use crate::sync::lock;
 
 /// Per-entry overhead in bytes: two allocations and a slot.
-const OVERHEAD: usize = 128;
+const ENTRY_OVERHEAD_BYTES: usize = 128;
 /// Keys that are reserved and read together.
 const CHUNK_KEYS: usize = 128;
 
@@ -43,7 +43,7 @@ enum Entry {
 impl Entry {
     fn bytes(&self, key: &[u8]) -> usize {
         let record_bytes = if let Self::Ready(Some(record)) = self { record.len() } else { 0 };
-        key.len() + record_bytes + OVERHEAD
+        key.len() + record_bytes + ENTRY_OVERHEAD_BYTES
     }
 }
 
@@ -85,7 +85,8 @@ impl Prefetched {
         }
     }
 
-    /// Forgets the batch's keys and passes it to `write`. No key is reserved in between.
+    /// Forgets the batch's keys and passes the batch to `write`. The lock is held throughout, or a prefetch could
+    /// reserve a key in between and read its old record.
     pub(super) fn write(&self, batch: Batch, write: impl FnOnce(Batch)) {
         let keys = batch.keys_in(Family::Cur);
         if keys > 0 {
@@ -111,7 +112,7 @@ impl Prefetched {
         replace();
     }
 
-    /// Returns the number to pass to [`Self::fill`].
+    /// Reserves the keys that have no entry, as far as they fit. Returns the count of batches, for [`Self::fill`].
     pub(super) fn reserve(&self, keys: &[Bytes]) -> u64 {
         let mut table = lock(&self.table);
         if table.bytes >= self.max_bytes {

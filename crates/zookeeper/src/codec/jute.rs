@@ -58,7 +58,7 @@ impl<'a> Reader<'a> {
         Ok(String::from_utf8_lossy(self.buffer()?.unwrap_or_default()).into_owned())
     }
 
-    /// Reads a list; null reads as empty.
+    /// Reads a list; null, like any negative count, reads as empty.
     pub fn list<T>(&mut self, mut item: impl FnMut(&mut Self) -> Result<T, Malformed>) -> Result<Vec<T>, Malformed> {
         (0..self.i32()?).map(|_| item(self)).collect()
     }
@@ -101,7 +101,7 @@ impl Writer<'_> {
         let start = self.0.len();
         let end = record(self).0.len();
         let length = end - start + rest_bytes;
-        self.0[start - 4..start].copy_from_slice(&count(length).to_be_bytes());
+        self.0[start - size_of::<i32>()..start].copy_from_slice(&count(length).to_be_bytes());
         self
     }
 

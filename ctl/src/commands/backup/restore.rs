@@ -55,7 +55,8 @@ struct Choice {
     furthest: Option<Base>,
 }
 
-/// With `once`, the command runs unattended, as in an init container, and succeeds if the directory holds a member.
+/// Restores into a new data directory. With `once`, the command runs unattended, as in an init container, and does
+/// nothing if the directory already holds a member.
 pub(super) async fn run(
     globals: &Globals,
     location: &Location,

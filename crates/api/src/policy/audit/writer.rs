@@ -28,7 +28,7 @@ pub struct AuditOptions {
 }
 
 /// Queue capacity in lines: a few seconds at the usual rate, to ride out a disk stall.
-const QUEUE: usize = 8192;
+const QUEUE_LINES: usize = 8192;
 
 /// Queue capacity in bytes, because lines can be long.
 const QUEUE_BYTES: usize = 8 << 20;
@@ -60,11 +60,11 @@ pub struct Audit {
     /// Maximum lines per second for each kind.
     rate: Option<u64>,
     started: Instant,
-    /// Indexed by [`LineKind`].
-    sent: [SecondCounter; 3],
+    /// Lines counted against `rate`, whether or not they were within it. Indexed by [`LineKind`].
+    offered: [SecondCounter; 3],
     /// `None` only during drop.
     queue: Option<Sender<String>>,
-    waiting_bytes: Arc<AtomicUsize>,
+    queued_bytes: Arc<AtomicUsize>,
     counts: Arc<AuditCounters>,
     writer: Option<JoinHandle<()>>,
 }
@@ -86,18 +86,20 @@ impl Audit {
         counts: Arc<AuditCounters>,
         write: impl FnMut(&[u8]) -> io::Result<()> + Send + 'static,
     ) -> io::Result<Self> {
-        let (queue, lines) = bounded(QUEUE);
-        let waiting_bytes = Arc::new(AtomicUsize::new(0));
-        let writer = Writer { write, counts: Arc::clone(&counts), reported: [0; 3], failing: false };
-        let taken = Arc::clone(&waiting_bytes);
-        let writer = thread::Builder::new().name("audit-log".to_owned()).spawn(move || writer.run(&lines, &taken))?;
+        let (queue, lines) = bounded(QUEUE_LINES);
+        let queued_bytes = Arc::new(AtomicUsize::new(0));
+        let writer = Writer { write, counts: Arc::clone(&counts), reported: Default::default(), failing: false };
+        let writer = thread::Builder::new().name("audit-log".to_owned()).spawn({
+            let queued_bytes = Arc::clone(&queued_bytes);
+            move || writer.run(&lines, &queued_bytes)
+        })?;
         Ok(Self {
             log_reads: config.reads,
             rate: config.rate,
             started: Instant::now(),
-            sent: Default::default(),
+            offered: Default::default(),
             queue: Some(queue),
-            waiting_bytes,
+            queued_bytes,
             counts,
             writer: Some(writer),
         })
@@ -108,21 +110,25 @@ impl Audit {
         if kind == LineKind::Read && !self.log_reads {
             return false;
         }
-        let is_within_rate =
-            self.rate.is_none_or(|rate| self.sent[kind as usize].increment(self.started.elapsed().as_secs()) <= rate);
+        let Some(rate) = self.rate else { return true };
+        let lines_this_second = self.offered[kind as usize].increment(self.started.elapsed().as_secs());
+        let is_within_rate = lines_this_second <= rate;
         if !is_within_rate {
             self.counts.missing(DropReason::Rate);
         }
         is_within_rate
     }
 
-    /// Queues a line without blocking.
+    /// Queues a line without blocking, or drops it if the queue is full.
     pub(super) fn send(&self, line: String) {
         let bytes = line.len();
-        let fits = self.waiting_bytes.fetch_add(bytes, Relaxed) + bytes <= QUEUE_BYTES;
-        let is_queued = fits && self.queue.as_ref().is_some_and(|queue| queue.try_send(line).is_ok());
+        let fits = self.queued_bytes.fetch_add(bytes, Relaxed) + bytes <= QUEUE_BYTES;
+        let is_queued = match &self.queue {
+            Some(queue) if fits => queue.try_send(line).is_ok(),
+            _ => false,
+        };
         if !is_queued {
-            self.waiting_bytes.fetch_sub(bytes, Relaxed);
+            self.queued_bytes.fetch_sub(bytes, Relaxed);
             self.counts.missing(DropReason::Queue);
         }
     }
@@ -154,16 +160,17 @@ struct Writer<W> {
     counts: Arc<AuditCounters>,
     /// The drop counts reported so far, in the order of [`DropReason::ALL`].
     reported: [u64; DropReason::ALL.len()],
+    /// The last write failed.
     failing: bool,
 }
 
 impl<W: FnMut(&[u8]) -> io::Result<()>> Writer<W> {
-    fn run(mut self, lines: &Receiver<String>, waiting_bytes: &AtomicUsize) {
+    fn run(mut self, lines: &Receiver<String>, queued_bytes: &AtomicUsize) {
         let mut last_report = Instant::now();
         loop {
             match lines.recv_timeout(DROP_REPORT_INTERVAL) {
                 Ok(line) => {
-                    waiting_bytes.fetch_sub(line.len(), Relaxed);
+                    queued_bytes.fetch_sub(line.len(), Relaxed);
                     if !self.write(&line) {
                         self.counts.missing(DropReason::Write);
                     }
@@ -178,7 +185,7 @@ impl<W: FnMut(&[u8]) -> io::Result<()>> Writer<W> {
         }
     }
 
-    /// Logs how many lines were dropped since the last report.
+    /// Logs how many lines were dropped since the last report, as in `{"v":1,"ts":"…","missing":{"queue":9}}`.
     fn report_dropped(&mut self) {
         let missing = self.counts.read_missing();
         if missing == self.reported {
@@ -198,6 +205,7 @@ impl<W: FnMut(&[u8]) -> io::Result<()>> Writer<W> {
         }
     }
 
+    /// Returns whether the line was written.
     fn write(&mut self, line: &str) -> bool {
         let written = (self.write)(line.as_bytes());
         // Log only the first of consecutive failures.
@@ -228,6 +236,7 @@ mod tests {
     #[test]
     fn stalled_output_blocks_no_caller() {
         let (written, counts) = (Arc::new(Mutex::new(String::new())), Arc::new(AuditCounters::default()));
+        // The writer blocks on this lock.
         let stuck = written.lock().expect("no other reference exists yet");
         let output = Arc::clone(&written);
         let write = move |line: &[u8]| {
@@ -236,7 +245,7 @@ mod tests {
         };
         let audit = Audit::start(&config(None), Arc::clone(&counts), write).expect("started");
         // The writer may already have taken one line.
-        for _ in 0..QUEUE + 10 {
+        for _ in 0..QUEUE_LINES + 10 {
             audit.send("x\n".to_owned());
         }
         let missing = counts.read_missing()[DropReason::Queue as usize];
@@ -246,7 +255,7 @@ mod tests {
         drop(stuck);
         drop(audit);
         let written = written.lock().expect("no panic");
-        assert_eq!(written.matches("x\n").count() as u64 + missing, QUEUE as u64 + 10);
+        assert_eq!(written.matches("x\n").count() as u64 + missing, QUEUE_LINES as u64 + 10);
         assert!(written.contains(&format!("\"missing\":{{\"queue\":{}}}}}\n", missing + 1)), "no error is reported");
     }
 
@@ -261,6 +270,7 @@ mod tests {
         assert!(matches!(taken(LineKind::Change), 3 | 6));
         assert_eq!(taken(LineKind::Read), 0);
         let missing = counts.read_missing()[DropReason::Rate as usize];
+        // Of 200 rejections and changes, 6 to 12 were accepted. Disabled reads do not count as missing.
         assert!((188..=194).contains(&missing), "{missing}");
     }
 

@@ -189,7 +189,7 @@ impl<Io: LogIo> Core<Io> {
         Ok(core)
     }
 
-    /// Redraws the election timeout if Raft reset its timer, which always changes the term or role.
+    /// Redraws the election timeout if the term or role has changed, which is when raft-rs draws its own.
     fn reseed_election_timeout(&mut self) {
         let term_and_role = (self.raw.raft.term, self.raw.raft.state);
         if term_and_role != self.timeout_drawn_for {
@@ -226,8 +226,8 @@ impl<Io: LogIo> Core<Io> {
         self.probe_stalled_followers();
     }
 
-    /// raft-rs clears the leader only when a member campaigns, which learners and fenced voters never do. The leader's
-    /// next message sets it again.
+    /// Forgets which member leads once it has been silent for the base timeout. raft-rs does that only when a member
+    /// campaigns, which learners and fenced voters never do. The leader's next message makes it known again.
     fn clear_silent_leader(&mut self) {
         let raft = &self.raw.raft;
         let is_silent = raft.state == StateRole::Follower && raft.election_elapsed >= raft.election_timeout();
@@ -311,8 +311,8 @@ impl<Io: LogIo> Core<Io> {
 
         let round_start = self.raw.raft.msgs.len();
         let is_read = message.kind == MessageKind::ReadIndex;
-        // Raft rejects messages from former members, which need no response.
         if let Some(message) = convert::message_in(message) {
+            // The error is ignored: Raft rejects messages from former members, which need no response.
             let _ = self.raw.step(message);
         }
         if is_read {
@@ -457,7 +457,7 @@ impl<Io: LogIo> Core<Io> {
         self.raw.raft.lead_transferee.is_some()
     }
 
-    /// Returns whether `member` is the transferee and has caught up.
+    /// Returns whether `member` is the target of a leadership transfer and has caught up.
     pub(crate) fn awaits_takeover_by(&self, member: MemberId) -> bool {
         let raft = &self.raw.raft;
         let matched =
@@ -533,6 +533,7 @@ impl<Io: LogIo> Core<Io> {
         self.raw.store().bytes()
     }
 
+    /// Returns whether [`Core::take_output`] would return anything.
     pub(crate) fn has_more(&self) -> bool {
         self.raw.has_ready()
     }
@@ -591,8 +592,8 @@ fn without_superseded(mut messages: Vec<Message>) -> Vec<Message> {
     kept
 }
 
-/// Returns the election timeout that expires `extra_ticks` ticks after `elapsed`. Capped below twice the minimum timeout, at
-/// which raft-rs panics.
+/// Returns the election timeout that expires `extra_ticks` ticks after `elapsed`. It is capped, because raft-rs panics
+/// at twice the base timeout or more.
 fn election_timeout_after(elapsed: usize, extra_ticks: usize, base_ticks: usize) -> usize {
     (elapsed + extra_ticks).min(2 * base_ticks - 1)
 }

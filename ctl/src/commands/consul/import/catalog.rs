@@ -1,9 +1,7 @@
-//! Copies nodes and their instances.
+//! Copies nodes and their service instances from the *source*, Consul, to the *cluster*, Conclave.
 //!
 //! Consul's API shows the status of a health check, but only the node's agent knows how to run it. A check is therefore
 //! copied as a fixed status, which holds until the next import or until the instance registers itself.
-//!
-//! The *source* is Consul, and the *cluster* is Conclave.
 //!
 //! Every write goes through `Import::apply_if_allowed`, which skips a `Change::Replace` without `--overwrite`, and a
 //! `Change::Delete` without `--prune`. `Change::Withdraw` deletes an earlier copy, and does not need `--prune`.
@@ -25,7 +23,7 @@ use crate::{
 
 const CONCURRENT_NODES: usize = 16;
 /// The service that lists the servers, on both sides.
-const SERVERS: &str = "consul";
+const SERVERS_SERVICE: &str = "consul";
 /// The check with which Consul reports whether a node's agent is alive.
 const AGENT_CHECK: &str = "serfHealth";
 /// The instance ID that stands for the node itself, whose own checks have an empty `ServiceID`.
@@ -53,7 +51,7 @@ struct Node {
     is_server: bool,
     /// Whether Consul reports the node's agent as dead.
     #[serde(skip)]
-    has_failed: bool,
+    has_failed_agent: bool,
 }
 
 impl Node {
@@ -66,13 +64,18 @@ impl Node {
         let mut node: Self = api.get(&format!("catalog/node/{}?consistent", encoded(name))).await?;
         let later: Vec<Value> = api.get(&health).await?;
 
+        // If both reads have a check, the map keeps the later one.
         let checks = earlier.into_iter().chain(later).map(|check| (text(&check, "CheckID").to_owned(), check));
         // A member lists a placeholder check, `_registered:ID`, for an instance that has none.
         let mut checks: BTreeMap<_, _> = checks.filter(|(id, _)| !id.starts_with("_registered:")).collect();
-        node.has_failed = checks.remove(AGENT_CHECK).is_some_and(|check| check["Status"] == "critical");
+        node.has_failed_agent = checks.remove(AGENT_CHECK).is_some_and(|check| check["Status"] == "critical");
         node.checks = checks.into_values().collect();
+
         // The servers' own service is not copied.
-        node.is_server = node.services.extract_if(.., |_, service| service["Service"] == SERVERS).count() > 0;
+        node.is_server = node.services.values().any(|service| service["Service"] == SERVERS_SERVICE);
+        node.services.retain(|_, service| service["Service"] != SERVERS_SERVICE);
+
+        // An instance without an address is reached at its node's address.
         for service in node.services.values_mut().filter(|service| text(service, "Address").is_empty()) {
             service["Address"] = node.record["Address"].clone();
         }
@@ -85,6 +88,7 @@ impl Node {
         self.checks.iter().filter(move |check| text(check, "ServiceID") == id)
     }
 
+    /// Maps the ID of each of [`Self::checks_of`] to its status.
     fn statuses<'a>(&'a self, id: &'a str) -> BTreeMap<&'a str, &'a str> {
         self.checks_of(id).map(|check| (text(check, "CheckID"), text(check, "Status"))).collect()
     }
@@ -130,7 +134,7 @@ impl NodeCopy<'_> {
     /// Copies the node's record and then its instances. Deletes a node that only the cluster has, unless it is in use.
     async fn run(&self) -> Result<(), ApiError> {
         let Self { import, name, in_source, in_cluster } = self;
-        if in_source.has_failed {
+        if in_source.has_failed_agent {
             import.leave_out("node", name, "its agent has failed");
         } else if in_source.is_server && in_source.services.is_empty() {
             import.leave_out("node", name, "it only runs a Consul server");
@@ -163,14 +167,15 @@ impl NodeCopy<'_> {
         Ok(!sessions.is_empty())
     }
 
-    /// Returns false if the cluster refused the node.
+    /// Copies the node's own fields and checks. Returns false only if the write was sent and the cluster refused it.
     async fn copy_record(&self) -> Result<bool, ApiError> {
         let Self { import, name, in_source, in_cluster } = self;
-        let wanted = select(&in_source.record, &NODE_FIELDS);
-        let present = select(&in_cluster.record, &NODE_FIELDS);
+        let wanted = nonempty_fields(&in_source.record, &NODE_FIELDS);
+        let present = nonempty_fields(&in_cluster.record, &NODE_FIELDS);
         // A member fills in some fields that the source leaves empty.
         let is_equal = NODE_FIELDS.iter().all(|field| wanted[field].is_null() || wanted[field] == present[field]);
         let exists = !in_cluster.record.is_null();
+        self.report_uncopied_definitions(NODE_ITSELF);
         let change = match self.plan_change(NODE_ITSELF, exists, is_equal) {
             // The cluster lists a member's machine as a node even if no one registered it. Replacing that record does
             // not need `--overwrite`.
@@ -198,7 +203,7 @@ impl NodeCopy<'_> {
     async fn copy_instance(&self, id: &str) -> Result<(), ApiError> {
         let Self { import, in_source, in_cluster, .. } = self;
         let label = self.label(id);
-        let present = in_cluster.services.get(id).map(|service| select(service, &SERVICE_FIELDS));
+        let present = in_cluster.services.get(id).map(|service| nonempty_fields(service, &SERVICE_FIELDS));
         let Some(service) = in_source.services.get(id) else {
             if in_cluster.runs_checks_of(id) {
                 // It has registered itself, so it is not an outdated copy.
@@ -217,7 +222,7 @@ impl NodeCopy<'_> {
             "it has registered itself in the cluster"
         } else if !text(service, "Kind").is_empty() {
             NO_MESH
-        } else if in_source.has_failed {
+        } else if in_source.has_failed_agent {
             if present.is_some() {
                 import
                     .apply_if_allowed(Item::Instance, &label, Change::Withdraw, self.deregister("ServiceID", id))
@@ -225,8 +230,10 @@ impl NodeCopy<'_> {
             }
             "its agent has failed"
         } else {
-            let mut wanted = select(service, &SERVICE_FIELDS);
+            let mut wanted = nonempty_fields(service, &SERVICE_FIELDS);
+            self.report_uncopied_definitions(id);
             let change = self.plan_change(id, present.is_some(), present.as_ref() == Some(&wanted));
+            // These two fields are written, but not compared.
             wanted[IMPORTED] = true.into();
             wanted["Locality"] = service["Locality"].clone();
             let body = json!({ "SkipNodeUpdate": true, "Service": wanted });
@@ -238,18 +245,8 @@ impl NodeCopy<'_> {
 
     /// Chooses the change for an instance, or for `NODE_ITSELF`. `exists` says whether the cluster has the entry, and
     /// `is_equal` whether its fields match the source's. If only the statuses of its checks differ, it is copied again.
-    ///
-    /// Also reports each check that is copied as a status only.
     fn plan_change(&self, id: &str, exists: bool, is_equal: bool) -> Change {
         let copies_health = !self.in_cluster.runs_checks_of(id);
-        let is_defined = |check: &&Value| is_running(check) || !is_empty(&check["Definition"]);
-        if copies_health {
-            for check in self.in_source.checks_of(id).filter(is_defined) {
-                let reason = "only its current status is copied; register the check again";
-                self.import.leave_out("definition of check", &self.label(text(check, "CheckID")), reason);
-            }
-        }
-
         // Both `Replace` and `Copy` write the entry, but only `Replace` needs `--overwrite`.
         if exists && !is_equal {
             Change::Replace
@@ -260,9 +257,20 @@ impl NodeCopy<'_> {
         }
     }
 
-    /// Registers an instance or the node together with its checks, and then removes the checks that it has lost.
-    ///
-    /// Checks that run in the cluster are left alone.
+    /// Reports each check that will be copied as a fixed status, although the source has a definition for it.
+    fn report_uncopied_definitions(&self, id: &str) {
+        if self.in_cluster.runs_checks_of(id) {
+            return;
+        }
+        let is_defined = |check: &&Value| is_running(check) || !is_empty(&check["Definition"]);
+        for check in self.in_source.checks_of(id).filter(is_defined) {
+            let reason = "only its current status is copied; register the check again";
+            self.import.leave_out("definition of check", &self.label(text(check, "CheckID")), reason);
+        }
+    }
+
+    /// Registers an instance or the node with the source's checks, and then removes the checks that the source lacks.
+    /// If any of the entry's checks runs in the cluster, all of its checks are left alone.
     ///
     /// Returns true, which tells `Import::apply_if_allowed` that no race was lost.
     async fn register(&self, id: &str, mut body: Value) -> Result<bool, ApiError> {
@@ -273,7 +281,7 @@ impl NodeCopy<'_> {
             body[if field == "Meta" { "NodeMeta" } else { field }] = self.in_source.record[field].clone();
         }
         body["Checks"] = if copies_health {
-            self.in_source.checks_of(id).map(|check| select(check, &CHECK_FIELDS)).collect()
+            self.in_source.checks_of(id).map(|check| nonempty_fields(check, &CHECK_FIELDS)).collect()
         } else {
             json!([])
         };
@@ -288,6 +296,8 @@ impl NodeCopy<'_> {
         Ok(true)
     }
 
+    /// Removes the node, an instance or a check: `field` is `Node`, `ServiceID` or `CheckID`. Returns true, as
+    /// [`Self::register`] does.
     async fn deregister(&self, field: &str, id: &str) -> Result<bool, ApiError> {
         self.import.cluster.put("catalog/deregister", &json!({ "Node": self.name, field: id })).await.map(|()| true)
     }
@@ -313,7 +323,7 @@ fn is_running(check: &Value) -> bool {
 }
 
 /// Returns the given fields, except for empty ones, which servers spell in different ways.
-fn select(object: &Value, fields: &[&str]) -> Value {
+fn nonempty_fields(object: &Value, fields: &[&str]) -> Value {
     fields.iter().filter(|field| !is_empty(&object[**field])).map(|field| (*field, object[*field].clone())).collect()
 }
 
