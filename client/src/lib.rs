@@ -154,8 +154,8 @@ pub(crate) struct Shared {
     pub(crate) deduplicates: std::sync::OnceLock<bool>,
     /// Serializes dialing, because all calls reconnect at once when a member fails.
     dialing: tokio::sync::Mutex<()>,
-    /// Recipe names, including their namespace, whose keys were found not to nest with those of another recipe, as
-    /// `jobs` and `jobs/urgent` could. `store::nesting` does not check these names again.
+    /// Recipe names, with their namespace, that have passed the check in `store::nesting` and need no other. That
+    /// check rejects recipes whose keys would overlap, as those of `jobs` and `jobs/urgent` could.
     checked_names: StdMutex<std::collections::BTreeSet<(store::Layout, String)>>,
 }
 

@@ -35,8 +35,8 @@ const POLLS_BEFORE_YIELD: usize = 256;
 /// One poll can take a thousand times as long as another, so their time is limited too.
 const TIME_BEFORE_YIELD: Duration = Duration::from_millis(2);
 
-/// Maximum time that a PING acknowledgement waits to share a write with a pending response. gRPC clients ping after
-/// nearly every response to measure the link, and writes dominate a call's cost.
+/// Maximum time that a PING acknowledgement (a *pong*) waits to share a write with a pending response. gRPC clients
+/// ping after nearly every response to measure the link, and writes dominate a call's cost.
 const MAX_PONG_DELAY: Duration = Duration::from_millis(10);
 
 /// Time allowed for the client to read the final output and close.
@@ -77,8 +77,8 @@ where
         unflushed: false,
         last_received,
         resets_since: last_received,
-        pinged: None,
-        idle_timer: Timer::stopped(),
+        pinged_at: None,
+        keepalive_timer: Timer::stopped(),
         pong_timer: Timer::stopped(),
     };
     let shutdown = pin!(shutdown);
@@ -133,8 +133,8 @@ struct ConnectionDriver<S, F, R: ResponseFuture> {
     /// When the current [`RESET_PERIOD`] began.
     resets_since: Instant,
     /// When the client was pinged, if nothing has been received since.
-    pinged: Option<Instant>,
-    idle_timer: Timer,
+    pinged_at: Option<Instant>,
+    keepalive_timer: Timer,
     pong_timer: Timer,
 }
 
@@ -145,16 +145,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
         // tokio allows a task a budget of operations per poll, after which the socket returns `Pending`. Write before
         // the handlers run, too, or handlers that spend this budget on every turn would starve the output.
         _ = self.poll_write_all(cx)?;
-        if self.poll_read_to_end(cx)?.is_ready() {
+        if self.poll_input(cx)?.is_ready() {
             return Poll::Ready(Ok(TurnEnd::Closed));
         }
         self.keep_alive(cx)?;
 
         let is_turn_over = self.poll_streams();
         let was_backed_up = self.receiver.connection.out.is_backed_up();
-        let written = self.poll_write_all(cx)?.is_ready();
+        let is_all_written = self.poll_write_all(cx)?.is_ready();
         let connection = &self.receiver.connection;
-        if written && connection.has_shut_down() {
+        if is_all_written && connection.has_shut_down() {
             return Poll::Ready(Ok(TurnEnd::Closed));
         }
         if is_turn_over {
@@ -181,13 +181,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
             is_turn_over = polls == POLLS_BEFORE_YIELD || (polls > 0 && Instant::now() >= deadline);
             polls += 1;
             // Once the output is full, write it before producing more. If it was full from the start, handlers still run.
-            !is_turn_over && (out.remaining_capacity() > 0 || !had_capacity) && coop::has_budget_remaining()
+            let has_filled_output = had_capacity && out.remaining_capacity() == 0;
+            !is_turn_over && !has_filled_output && coop::has_budget_remaining()
         });
         is_turn_over
     }
 
-    /// Ready when the client has closed its end.
-    fn poll_read_to_end(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
+    /// Reads and handles the available input, in at most [`READS_BEFORE_YIELD`] reads. Reads nothing while too much
+    /// output is unsent (*backed up*). Ready only on an error, or when the client has closed its end.
+    fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
         READ_BUFFER.with_borrow_mut(|buffer| {
             for _ in 0..READS_BEFORE_YIELD {
                 if self.receiver.connection.out.is_backed_up() {
@@ -203,9 +205,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
                     self.resets_since = self.last_received;
                     self.receiver.connection.forget_resets();
                 }
-                if self.pinged.take().is_some() {
+                if self.pinged_at.take().is_some() {
                     // Any input answers the keep-alive ping, so stop waiting for its timeout.
-                    self.idle_timer = Timer::stopped();
+                    self.keepalive_timer = Timer::stopped();
                 }
                 self.receiver.receive(buffer.filled())?;
             }
@@ -240,15 +242,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
         let Connection { out, limits, .. } = &mut self.receiver.connection;
         let Some(interval) = limits.keepalive_interval else { return Ok(()) };
         loop {
-            let due = self.pinged.map_or(self.last_received + interval, |pinged| pinged + limits.keepalive_timeout);
-            if self.idle_timer.poll(cx, due).is_pending() {
+            let due =
+                self.pinged_at.map_or(self.last_received + interval, |pinged_at| pinged_at + limits.keepalive_timeout);
+            if self.keepalive_timer.poll(cx, due).is_pending() {
                 return Ok(());
             }
 
             // The timer may have fired for an earlier deadline. The loop then sets it again.
             let now = Instant::now();
             if now >= due {
-                let unanswered_ping = self.pinged.replace(now);
+                let unanswered_ping = self.pinged_at.replace(now);
                 require(unanswered_ping.is_none(), Code::NoError, "keepalive ping timed out")?;
                 out.frame(kind::PING, 0, 0, &[0; 8]);
             }
@@ -264,9 +267,9 @@ impl Timer {
         Self(None)
     }
 
-    /// Ready at `latest`, or at the deadline given to an earlier poll.
-    fn poll(&mut self, cx: &mut Context<'_>, latest: Instant) -> Poll<()> {
-        ready!(self.0.get_or_insert_with(|| Box::pin(sleep_until(latest))).as_mut().poll(cx));
+    /// Starts the timer with `deadline` if it is stopped. A running timer keeps its deadline, and so may fire early.
+    fn poll(&mut self, cx: &mut Context<'_>, deadline: Instant) -> Poll<()> {
+        ready!(self.0.get_or_insert_with(|| Box::pin(sleep_until(deadline))).as_mut().poll(cx));
         self.0 = None;
         Poll::Ready(())
     }

@@ -1,7 +1,7 @@
 //! A barrier that a group enters and leaves together.
 //!
-//! Each member has a key attached to its session. Once enough have arrived, one records the round's participants. The
-//! round ends when all their keys are gone.
+//! A *member* here is a client in that group. It arrives by creating a key attached to its session. Once enough have
+//! arrived, one of them records their IDs as the *participants* of a round, which ends when all their keys are gone.
 
 mod round;
 
@@ -25,7 +25,7 @@ use round::{Round, Step};
 pub struct DoubleBarrier {
     session: Session,
     name: String,
-    members: usize,
+    round_size: usize,
 }
 
 /// Membership in a round. Dropping it leaves without waiting for the others.
@@ -39,7 +39,7 @@ impl Session {
     /// Returns a barrier that owns the keys under `name/`. All users must pass the same `members`.
     #[must_use]
     pub fn double_barrier(&self, name: impl Into<String>, members: usize) -> DoubleBarrier {
-        DoubleBarrier { session: self.clone(), name: name.into(), members: members.max(1) }
+        DoubleBarrier { session: self.clone(), name: name.into(), round_size: members.max(1) }
     }
 }
 
@@ -55,9 +55,10 @@ impl DoubleBarrier {
         let cache = Cache::fill(client, Keys::prefix(format!("{}/", self.name)), CacheOptions::default()).await?;
 
         loop {
-            let step = cache.until(|listing| Round::of(&self.name, listing).enter(&member_key.id, self.members));
+            let next_step =
+                cache.until(|listing| Round::of(&self.name, listing).enter(&member_key.id, self.round_size));
             let step = tokio::select! {
-                step = step => step?,
+                step = next_step => step?,
                 () = self.session.ended() => return Err(Error::SessionLost),
             };
             match step {
@@ -73,7 +74,7 @@ impl DoubleBarrier {
                         failure: Vec::new(),
                     };
                     let response = client.txn_with_retry(request).await?;
-                    // The state has changed even if another member started the round.
+                    // Whichever member recorded the round, the cache must show it, or `Begin` would repeat.
                     cache.wait_for_revision(response.header.unwrap_or_default().revision).await?;
                 }
             }
@@ -94,18 +95,18 @@ impl Entered {
             return Err(Error::SessionLost);
         }
         self.cache.wait_for_revision(revision).await?;
-        let MemberKey { name, id, .. } = &self.member_key;
-        self.cache.until(|listing| Round::of(name, listing).is_finished_for(id).then_some(())).await
+        let MemberKey { barrier_name, id, .. } = &self.member_key;
+        self.cache.until(|listing| Round::of(barrier_name, listing).is_finished_for(id).then_some(())).await
     }
 }
 
-/// A participant's key. It exists until it is released or the session ends.
+/// A member's key. It exists until it is released or the session ends.
 struct MemberKey {
     session: Session,
-    name: String,
+    barrier_name: String,
     id: String,
     needs_release: bool,
-    /// An abandoned request may create the key again after its deletion.
+    /// A put that failed, was cancelled or was retried may still be in flight, and create the key after its deletion.
     may_reappear: bool,
 }
 
@@ -118,9 +119,14 @@ struct Deleted {
 impl MemberKey {
     async fn create(session: &Session, name: &str) -> Result<Self, Error> {
         let id = format!("{:x}-{:x}", session.id(), rand::random::<u64>());
-        // Create the guard first, so that the key is deleted on error or cancellation.
-        let mut member_key =
-            Self { session: session.clone(), name: name.to_owned(), id, needs_release: true, may_reappear: true };
+        // Build this before the put, so that its `Drop` deletes the key on error or cancellation.
+        let mut member_key = Self {
+            session: session.clone(),
+            barrier_name: name.to_owned(),
+            id,
+            needs_release: true,
+            may_reappear: true,
+        };
         let put = PutRequest { key: member_key.key(), lease: session.id(), ..Default::default() };
         let until = tokio::time::Instant::now() + session.client().options().deadline;
         let mut retried = false;
@@ -133,7 +139,7 @@ impl MemberKey {
     }
 
     fn key(&self) -> Bytes {
-        Bytes::from(round::member(&self.name, &self.id))
+        Bytes::from(round::member(&self.barrier_name, &self.id))
     }
 
     /// Deletes the key.

@@ -15,6 +15,8 @@ use crate::Error;
 
 /// The longest record that is read.
 const MAX_BYTES: usize = 64 << 10;
+/// The longest service name that DNS and the list of services show.
+const MAX_SERVICE_NAME_BYTES: usize = 128;
 
 /// The description that a service instance publishes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,7 +78,7 @@ impl Record {
     pub fn encode(&self) -> Vec<u8> {
         let Self { address, weight, zone, healthy, labels } = self.clone();
         let metadata = Metadata { weight, zone, healthy, labels };
-        serde_json::to_vec(&Update { op: 0, addr: address, metadata }).expect("names are strings")
+        serde_json::to_vec(&Update { op: 0, addr: address, metadata }).expect("all map keys are strings")
     }
 
     /// Parses a record written by any client.
@@ -129,7 +131,7 @@ impl Record {
             return Err(Error::BadArgument(BadRecord::TooLong(bytes).to_string()));
         }
 
-        let is_service_name = service.len() <= 128
+        let is_service_name = service.len() <= MAX_SERVICE_NAME_BYTES
             && service.starts_with(|first: char| first.is_ascii_alphanumeric())
             && service.split('.').all(is_word);
         Ok((!is_service_name).then(|| {

@@ -129,7 +129,7 @@ pub struct Batch {
     pub records: Vec<Record>,
     prefix: KeyPrefix,
     /// The key of the group's offset.
-    key: Bytes,
+    offset_key: Bytes,
     /// The revision of that key when the batch was read.
     committed_at: i64,
     /// The original number of records. A commit never advances further.
@@ -159,9 +159,9 @@ impl Consumer {
             // numbers the subtraction wraps to a large value, so they come last: from 2, the order is 2, 3, 0, 1.
             let progress = topic.progress(&self.group).await?;
             let own = self.member.shards().filter_map(|shard| Some((shard, progress.get(shard.number() as usize)?)));
-            let behind = own.filter(|(_, position)| position.next_offset() < position.kept.end);
+            let with_unread = own.filter(|(_, position)| position.next_offset() < position.kept.end);
             let Some((shard, position)) =
-                behind.min_by_key(|(shard, _)| shard.number().wrapping_sub(self.next_partition))
+                with_unread.min_by_key(|(shard, _)| shard.number().wrapping_sub(self.next_partition))
             else {
                 // The range covers `extent/`, `group/` and `offset/`: new records, reassignments and seeks.
                 // It ends at `offset0` because `0` is the character after `/`.
@@ -184,7 +184,7 @@ impl Consumer {
                 returned: records.len(),
                 records,
                 prefix: prefix.clone(),
-                key: topic.offset_key(&self.group, shard.number()),
+                offset_key: topic.offset_key(&self.group, shard.number()),
                 committed_at: position.committed_at,
             });
         }
@@ -198,8 +198,8 @@ impl Batch {
     /// [`Error::Fenced`] if the partition was reassigned or its offset changed.
     pub async fn commit(self) -> Result<(), Error> {
         let next = self.offset + self.records.len().min(self.returned) as u64;
-        let conditions = vec![self.partition.fence(), txn::written_at(self.key.clone(), self.committed_at)];
-        let written_at = self.prefix.write(conditions, vec![txn::put(self.key, encode(&next))]).await?;
+        let conditions = vec![self.partition.fence(), txn::written_at(self.offset_key.clone(), self.committed_at)];
+        let written_at = self.prefix.write(conditions, vec![txn::put(self.offset_key, encode(&next))]).await?;
         if written_at.is_some() { Ok(()) } else { Err(Error::Fenced) }
     }
 }

@@ -2,7 +2,7 @@
 //! are authorized and validated before the first is made.
 //!
 //! A node's *record* holds its address, metadata and checks. It is stored as an [`Instance`] of the hidden service
-//! [`NODES`].
+//! [`NODES`]. A check's *owner* is the instance or node record that holds it.
 
 use std::sync::Arc;
 
@@ -33,19 +33,19 @@ impl Writer<'_> {
             return Err(Error::internal("Must provide address if SkipNodeUpdate is not set"));
         }
 
-        let check_removals = self.remove_from_former_owners(catalog, &request);
+        let check_removals = self.removals_from_former_owners(catalog, &request);
 
         // A check whose node or instance is in the request is written with it. Any other is added to its stored owner.
         // An empty service ID means that the check belongs to the node.
         let mut check_steps = Vec::new();
         for (service_id, check) in request.checks {
-            let given = if service_id.is_empty() {
+            let owner_in_request = if service_id.is_empty() {
                 node.as_mut()
             } else {
                 instance.as_mut().filter(|instance| *instance.id == service_id)
             };
-            match given {
-                Some(given) => attach(given, check),
+            match owner_in_request {
+                Some(owner) => attach(owner, check),
                 None => check_steps.push(add_to_stored_owner(catalog, &request.node_name, &service_id, check)?),
             }
         }
@@ -61,14 +61,14 @@ impl Writer<'_> {
         // 1. The node's record, and the stored instances that use its address if that has changed.
         // 2. The request's instance, the checks of stored owners, and the removal of checks from their former owners.
         // 3. If the node was renamed, the removal of everything under its former name.
-        let moved = node.iter().flat_map(|node| moved_with(catalog, node));
+        let moved = node.iter().flat_map(|node| instances_at_new_address(catalog, node));
         let registered = node.iter().cloned().chain(moved).chain(instance.clone());
         let keep_other_checks = true;
         let registrations = registered.map(|one| (Arc::new(one.clone()), register(one, keep_other_checks)));
-        let renamed: Vec<_> = node.iter().flat_map(|node| under_former_name(catalog, node)).collect();
-        let removals = renamed.iter().map(|one| (Arc::clone(one), Change::Deregister));
+        let former_records: Vec<_> = node.iter().flat_map(|node| under_former_name(catalog, node)).collect();
+        let removals = former_records.iter().map(|one| (Arc::clone(one), Change::Deregister));
         self.apply_all(registrations.chain(check_steps).chain(removals).collect()).await?;
-        for former in renamed.iter().filter(|one| one.is_node()) {
+        for former in former_records.iter().filter(|one| one.is_node()) {
             self.consul.end_sessions_of_node(former.node.to_string(), &self.principal).await?;
         }
 
@@ -82,16 +82,16 @@ impl Writer<'_> {
     /// Returns the writes that remove the request's checks from the node's other instances, or from its record.
     ///
     /// In Consul, a check's ID is unique on its node, so registering it with another service ID moves the check. Only
-    /// checks that came from this route are moved, and only from owners that the caller may write.
-    fn remove_from_former_owners(&self, catalog: &Catalog, request: &Registration) -> Vec<Step> {
+    /// checks that came from `catalog/register` are moved, and only from owners that the caller may write.
+    fn removals_from_former_owners(&self, catalog: &Catalog, request: &Registration) -> Vec<Step> {
         let mut steps = Vec::new();
         for (_, check) in &request.checks {
             for owner in catalog.find_by_check(&request.node_name, &check.id) {
                 let owner_id: &str = if owner.is_node() { "" } else { &owner.id };
                 let stays_owner = request.checks.iter().any(|(id, given)| id == owner_id && given.id == check.id);
-                let is_from_this_route =
+                let is_from_catalog_register =
                     owner.checks.iter().any(|own| own.id == check.id && matches!(own.kind, CheckKind::Reported { .. }));
-                if !stays_owner && is_from_this_route && self.principal.may_write(&owner.service) {
+                if !stays_owner && is_from_catalog_register && self.principal.may_write(&owner.service) {
                     steps.push((owner, Change::RemoveCheck(check.id.clone())));
                 }
             }
@@ -106,15 +106,9 @@ impl Writer<'_> {
 
     /// Removes the named instance, or else the named check, or else the whole node with its instances and sessions.
     pub(crate) async fn catalog_deregister(&self, catalog: &Catalog, request: Deregistration) -> Result<(), Error> {
-        let found = in_removal_order(catalog, &request.node);
-        let change = |instance: &Instance| match (request.service_id.as_str(), request.check_id.as_str()) {
-            ("", "") => Some(Change::Deregister),
-            ("", id) if is_maintenance(instance, id) => Some(Change::Maintenance(None)),
-            ("", id) => instance.checks.iter().any(|check| *check.id == *id).then(|| Change::RemoveCheck(id.into())),
-            (id, _) => (!instance.is_node() && *instance.id == *id).then_some(Change::Deregister),
-        };
-        self.apply_all(found.iter().filter_map(|instance| Some((Arc::clone(instance), change(instance)?))).collect())
-            .await?;
+        let on_node = in_removal_order(catalog, &request.node);
+        let steps = on_node.iter().filter_map(|instance| removal_step(&request, instance)).collect();
+        self.apply_all(steps).await?;
 
         if request.service_id.is_empty() && request.check_id.is_empty() {
             self.consul.end_sessions_of_node(request.node, &self.principal).await?;
@@ -125,7 +119,7 @@ impl Writer<'_> {
     /// Tries all steps without writing, and then writes them one by one. Skips an instance that has since been removed.
     async fn apply_all(&self, steps: Vec<Step>) -> Result<(), Error> {
         let access = &self.consul.access;
-        let unless_removed = |result: Result<(), Status>| {
+        let ignore_not_found = |result: Result<(), Status>| {
             result.or_else(|status| if status.code == Code::NotFound { Ok(()) } else { Err(status) })
         };
 
@@ -137,14 +131,32 @@ impl Writer<'_> {
             }
             let write = Write { key: instance.key(), change: change.clone() };
             let planned = access.registry().plan(access.handle(), &access.handle().read_view(), &write).await;
-            unless_removed(planned.map(drop).map_err(Status::from))?;
+            ignore_not_found(planned.map(drop).map_err(Status::from))?;
         }
 
         for (instance, change) in steps {
-            unless_removed(access.write(&self.principal, &instance, change).await)?;
+            ignore_not_found(access.write(&self.principal, &instance, change).await)?;
         }
         Ok(())
     }
+}
+
+/// Returns the write that `request` asks for on one instance or record of its node, if any.
+fn removal_step(request: &Deregistration, instance: &Arc<Instance>) -> Option<Step> {
+    let service_id = request.service_id.as_str();
+    let check_id = request.check_id.as_str();
+    let change = if !service_id.is_empty() {
+        let is_named = !instance.is_node() && *instance.id == *service_id;
+        is_named.then_some(Change::Deregister)
+    } else if check_id.is_empty() {
+        Some(Change::Deregister)
+    } else if is_maintenance(instance, check_id) {
+        Some(Change::Maintenance(None))
+    } else {
+        let has_check = instance.checks.iter().any(|check| *check.id == *check_id);
+        has_check.then(|| Change::RemoveCheck(check_id.into()))
+    };
+    change.map(|change| (Arc::clone(instance), change))
 }
 
 /// Returns the write that adds a check to a stored instance, or to the node's record if `service_id` is empty.
@@ -176,9 +188,9 @@ fn in_removal_order(catalog: &Catalog, node: &str) -> Vec<Arc<Instance>> {
     found
 }
 
-/// Changes the request's node name to the case in which the catalog already has it.
+/// Changes the request's node name to the capitalization that the catalog already has.
 ///
-/// The key of an instance contains its node's name, so another case would add a second instance with the same ID.
+/// The key of an instance contains its node's name, so another spelling would add a second instance with the same ID.
 fn keep_known_spelling(catalog: &Catalog, request: &mut Registration) {
     if catalog.has_node_exact_case(&request.node_name) {
         return;
@@ -192,9 +204,9 @@ fn keep_known_spelling(catalog: &Catalog, request: &mut Registration) {
     }
 }
 
-/// Returns the records and instances of other nodes that have this node's ID.
+/// Returns the records and instances of other nodes that have this node's UUID.
 ///
-/// As in Consul, a known ID with a new name replaces the former node and its instances.
+/// As in Consul, a known UUID with a new name replaces the former node and its instances.
 fn under_former_name(catalog: &Catalog, node: &Instance) -> Vec<Arc<Instance>> {
     let same_id = node.node_uuid().map(|id| catalog.nodes_with_id(id)).unwrap_or_default();
     let former = same_id.iter().filter(|other| other.suffix != node.suffix);
@@ -226,8 +238,8 @@ fn is_only_an_address(node: &Instance) -> bool {
         && node.consul.as_ref().is_none_or(|fields| fields.tagged_addresses.is_empty())
 }
 
-/// New registrations for the instances that have no address of their own, if the node's has changed.
-fn moved_with(catalog: &Catalog, node: &Instance) -> Vec<Instance> {
+/// New registrations for the instances that have no address of their own, if the node's address has changed.
+fn instances_at_new_address(catalog: &Catalog, node: &Instance) -> Vec<Instance> {
     if catalog.node_record(&node.node).is_none_or(|stored| stored.host == node.host) {
         return Vec::new();
     }

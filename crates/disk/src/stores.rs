@@ -227,7 +227,8 @@ impl Layout {
 }
 
 fn remove(path: &Path) -> Result<(), OpenError> {
-    match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
+    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => with_path(path, removed),
     }

@@ -33,7 +33,7 @@ use rocksdb::{
 };
 
 /// Smaller memtables would flush into inefficiently small files.
-const SMALLEST_MEMTABLE: usize = 256 << 10;
+const MIN_MEMTABLE_BYTES: usize = 256 << 10;
 
 /// Maximum bytes per second for flushes and compactions. RocksDB tunes the rate down to a twentieth of this, and raises
 /// it by 5% per hundred refills. See `docs/decisions/storage.md`.
@@ -43,7 +43,7 @@ const REFILL_PERIOD_US: i64 = 2_000;
 
 /// Memtable arena block size, small enough for malloc to reuse. The default 1 MB blocks are mapped and zeroed again
 /// each time, which costs 5% of apply time.
-const MEMTABLE_BLOCK: usize = 64 << 10;
+const MEMTABLE_BLOCK_BYTES: usize = 64 << 10;
 
 /// Files are written back after this many bytes, so that a Raft log sync waits for one chunk instead of a whole file.
 const WRITTEN_BACK_BYTES: u64 = 256 << 10;
@@ -73,24 +73,30 @@ pub(crate) fn store(options: &EngineOptions, cache: &Cache) -> Options {
     store.set_paranoid_checks(true);
     // Memtables are charged to the cache, so one number bounds both. Writers do not stall at the bound: apply must not
     // wait, and `max_write_buffer_number` is the harder limit.
-    let manager = WriteBufferManager::new_write_buffer_manager_with_cache(options.memtable_bytes, false, cache.clone());
+    let allow_stall = false;
+    let manager =
+        WriteBufferManager::new_write_buffer_manager_with_cache(options.memtable_bytes, allow_stall, cache.clone());
     store.set_write_buffer_manager(&manager);
+
     // A small member runs one flush and one compaction at a time. A larger one may use half of its cores.
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     store.set_max_background_jobs((cores / 2).clamp(2, 8) as i32);
     // One thread writes; concurrent inserts would only add overhead.
     store.set_allow_concurrent_memtable_write(false);
     store.set_max_open_files(options.max_open_files);
+
     // Throttle background writes, which would delay Raft log syncs on the same disk.
     store.set_bytes_per_sync(WRITTEN_BACK_BYTES);
     // RocksDB's default: flushes go first, except that compactions do one time in ten.
     let fairness = 10;
     store.set_auto_tuned_ratelimiter(MAX_WRITE_RATE, REFILL_PERIOD_US, fairness);
+
     // Unlink large files on a RocksDB thread, not in the reader that releases them.
     store.set_avoid_unnecessary_blocking_io(true);
     // Without a WAL, every flush is recorded in the manifest. The default of 1 GB would slow start-up.
     store.set_max_manifest_file_size(16 << 20);
     store.set_manifest_preallocation_size(64 << 10);
+
     store.set_log_level(LogLevel::Warn);
     store.set_max_log_file_size(1 << 20);
     store.set_keep_log_file_num(4);
@@ -108,9 +114,9 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
         // `count` has few keys, which are overwritten constantly. The memtable remembers where it last inserted each
         // key, so it can insert the next version there without a search.
         Family::Count => "memtable_insert_with_hint_prefix_extractor=rocksdb.Noop",
-        // RocksDB rewrites a file with nothing below it as soon as older views are gone, to zero its sequence numbers.
-        // That is every new file of these families, and most of their data is deleted within the day.
-        // So delay that rewrite by a day, given in seconds.
+        // RocksDB rewrites a file that overlaps none in a lower level as soon as older views are gone, to zero its
+        // sequence numbers. That applies to every new file of these families, although most of their data is deleted
+        // within the day. So delay that rewrite by a day, given in seconds.
         Family::Log | Family::Val => "bottommost_file_compaction_delay=86400",
         _ => "",
     };
@@ -118,12 +124,13 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
     // The higher the number, the longer RocksDB keeps looking for such blocks when few of them are cached.
     let option_string = format!("uncache_aggressiveness=300;{option_string}");
     let mut settings = Options::default().get_options_from_string(option_string).expect("RocksDB knows the options");
-    // The same in all levels, so that a file which overlaps no other moves down without being rewritten.
+
+    // All levels compress alike, so that a file which overlaps no other moves down without being rewritten.
     settings.set_compression_type(DBCompressionType::Lz4);
     settings.set_level_compaction_dynamic_level_bytes(true);
     settings.set_write_buffer_size(memtable_bytes(family, options));
     settings.set_max_write_buffer_number(4);
-    settings.set_arena_block_size(MEMTABLE_BLOCK);
+    settings.set_arena_block_size(MEMTABLE_BLOCK_BYTES);
     settings.set_block_based_table_factory(&table(family, cache));
     if matches!(family, Family::Cur | Family::Zk) {
         // A list steps over each overwritten version until a compaction removes it. With such versions, listing 500
@@ -160,7 +167,7 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
     settings
 }
 
-/// Returns a family's memtable size, as a fraction of the limit for all memtables. The fractions add up to more than
+/// Returns a family's memtable size: a fraction of the limit for all memtables. The fractions add up to more than
 /// one, and the write buffer manager in [`store`] bounds the total.
 ///
 /// One full memtable flushes all families, so a family that fills quickly needs a large share:
@@ -183,13 +190,13 @@ fn memtable_bytes(family: Family, options: &EngineOptions) -> usize {
         | Family::Zk => 6,
         Family::Requests | Family::Auth | Family::Members => 48,
     };
-    (options.memtable_bytes / divisor).max(SMALLEST_MEMTABLE)
+    (options.memtable_bytes / divisor).max(MIN_MEMTABLE_BYTES)
 }
 
 fn table(family: Family, cache: &Cache) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
-    // Indexes and filters in the cache, or memory would grow with the number of keys.
+    // Keep indexes and filters in the cache, or memory would grow with the number of keys.
     table.set_cache_index_and_filter_blocks(true);
     table.set_cache_index_and_filter_blocks_with_high_priority(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);

@@ -119,7 +119,7 @@ impl Responder {
         let response = self.build_response(request, arrival);
         match self.pending_lookup.take() {
             Some(lookup) => Err(lookup),
-            None => Ok(self.count(response, arrival)),
+            None => Ok(self.count_into_bytes(response, arrival)),
         }
     }
 
@@ -138,7 +138,7 @@ impl Responder {
                 _ => break,
             }
         }
-        self.count(response, arrival)
+        self.count_into_bytes(response, arrival)
     }
 
     fn build_response(&self, request: &[u8], arrival: Arrival) -> Option<message::Response> {
@@ -162,12 +162,14 @@ impl Responder {
         response
     }
 
-    fn count(&self, response: Option<message::Response>, arrival: Arrival) -> Option<Vec<u8>> {
+    /// Counts the final response in the metrics, and returns its bytes.
+    fn count_into_bytes(&self, response: Option<message::Response>, arrival: Arrival) -> Option<Vec<u8>> {
         self.metrics.count(arrival.transport, response.as_ref());
         response.map(|response| response.bytes)
     }
 
-    /// Charges a response that waits for a TCP client. It has at most 64 KiB, so it never waits for memory.
+    /// Reserves memory for a response until a TCP client has read it. Small responses are free, and yield `None`.
+    /// A response has at most 64 KiB, so the reservation is made even if the member's memory budget is full.
     #[must_use]
     pub fn charge(&self, response: &[u8]) -> Option<Charge> {
         (response.len() > UNCHARGED_BYTES).then(|| self.gate.memory().force(Pool::Replies, response.len()))

@@ -1,4 +1,6 @@
 //! Validates the messages of `conclave.v1.Registry`, and converts between them and the model.
+//!
+//! Throughout, `given` is a message as the client sent it. A *probe* is a check that a member runs over the network.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -14,6 +16,7 @@ use crate::{
 };
 
 const MAX_NAME_BYTES: usize = 320;
+const MAX_NEW_CHECK_ID_BYTES: usize = 2 * MAX_NAME_BYTES;
 const MAX_VALUE_BYTES: usize = 4_096;
 const MAX_OUTPUT_BYTES: usize = 1_024;
 const HOUR_MS: u64 = 3_600_000;
@@ -65,7 +68,7 @@ impl TryFrom<pb::SetCheckRequest> for Write {
     fn try_from(request: pb::SetCheckRequest) -> Result<Self> {
         let change = Change::Heartbeat {
             check: valid_line("the check ID", &request.check_id, MAX_VALUE_BYTES)?,
-            status: check_status(request.status, Health::Passing)?,
+            status: parse_status(request.status, Health::Passing)?,
             output: truncated(&request.output),
         };
         Ok(Self { key: InstanceKey::parse(&request.service, &request.id, &request.node)?, change })
@@ -119,7 +122,7 @@ impl TryFrom<pb::ServiceInstance> for Instance {
             host,
             port,
             zone: valid_line("the zone", &given.zone, MAX_NAME_BYTES)?,
-            tags: given.tags.iter().map(|tag| valid_lines("a tag", tag, MAX_TEXT_BYTES)).collect::<Result<_>>()?,
+            tags: given.tags.iter().map(|tag| valid_multiline("a tag", tag, MAX_TEXT_BYTES)).collect::<Result<_>>()?,
             meta: valid_pairs("metadata", &given.meta)?,
             weight,
             warning_weight: given.warning_weight.unwrap_or(weight),
@@ -181,7 +184,7 @@ fn valid_line(field: &str, value: &str, max_bytes: usize) -> Result<Box<str>> {
 }
 
 /// Like [`valid_line`], for a value that may have several lines.
-fn valid_lines(field: &str, value: &str, max_bytes: usize) -> Result<Box<str>> {
+fn valid_multiline(field: &str, value: &str, max_bytes: usize) -> Result<Box<str>> {
     valid_line(field, &value.replace(['\t', '\r', '\n'], " "), max_bytes).map(|_| value.into())
 }
 
@@ -197,13 +200,13 @@ fn valid_pairs(field: &str, map: &BTreeMap<String, String>) -> Result<Pairs> {
             return Err(invalid(format!("a {field} name is empty")));
         }
         let name = valid_line(&format!("a {field} name"), name, MAX_NAME_BYTES)?;
-        let value = valid_lines(&format!("{field} {name:?}"), value, MAX_VALUE_BYTES)?;
+        let value = valid_multiline(&format!("{field} {name:?}"), value, MAX_VALUE_BYTES)?;
         Ok((name, value))
     };
     map.iter().map(pair).collect()
 }
 
-fn check_status(status: i32, default: Health) -> Result<Health> {
+fn parse_status(status: i32, default: Health) -> Result<Health> {
     match pb::Health::try_from(status) {
         Ok(pb::Health::Unspecified) => Ok(default),
         Ok(pb::Health::Passing) => Ok(Health::Passing),
@@ -232,11 +235,13 @@ impl TryFrom<&pb::InstanceCheck> for Check {
     type Error = RegistryError;
 
     fn try_from(given: &pb::InstanceCheck) -> Result<Self> {
-        build_check(given, check_kind(given)?)
+        build_check(given, parse_kind(given)?)
     }
 }
 
 impl Check {
+    /// Builds a check that mirrors the health of another instance or node.
+    ///
     /// # Errors
     /// Fails if a field is invalid.
     pub fn alias(given: &pb::InstanceCheck, node: &str, instance_id: &str) -> Result<Self> {
@@ -248,6 +253,8 @@ impl Check {
         build_check(given, CheckKind::Alias(Box::new(alias)))
     }
 
+    /// Builds a check that sends an HTTP/2 PING to `address`.
+    ///
     /// # Errors
     /// Fails if a field is invalid.
     pub fn h2ping(given: &pb::InstanceCheck, address: &str, tls: Option<Tls>) -> Result<Self> {
@@ -265,12 +272,12 @@ impl Check {
     }
 }
 
-fn check_kind(given: &pb::InstanceCheck) -> Result<CheckKind> {
+fn parse_kind(given: &pb::InstanceCheck) -> Result<CheckKind> {
     let tls = if given.tls_skip_verify { Tls::SkipVerify } else { Tls::Verify };
     let target = |target| valid_line("the check's target", target, MAX_VALUE_BYTES);
     Ok(match (given.ttl_ms, given.http.as_str(), given.tcp.as_str(), given.grpc.as_str()) {
         (0, "", "", "") => return Err(invalid("a check needs a TTL, or an HTTP, TCP or gRPC target")),
-        (ms, "", "", "") => CheckKind::Ttl { ms: time_ms("TTL", ms, &TTL_MS)? },
+        (ms, "", "", "") => CheckKind::Ttl { ms: valid_time_ms("TTL", ms, &TTL_MS)? },
         (0, url, "", "") => {
             let head = given.method.eq_ignore_ascii_case("HEAD");
             probe_kind(given, Probe::http(&target(url)?, head, valid_pairs("header", &given.headers)?, tls))?
@@ -286,11 +293,11 @@ fn check_kind(given: &pb::InstanceCheck) -> Result<CheckKind> {
 fn build_check(given: &pb::InstanceCheck, kind: CheckKind) -> Result<Check> {
     let id = if given.id.is_empty() { kind.as_str() } else { given.id.as_str() };
     Ok(Check {
-        id: valid_line("the check ID", id, 2 * MAX_NAME_BYTES)?,
+        id: valid_line("the check ID", id, MAX_NEW_CHECK_ID_BYTES)?,
         name: valid_line("the check's name", &given.name, MAX_NAME_BYTES)?,
         notes: given.notes.as_str().into(),
         deregister_after_ms: given.deregister_after_ms.unwrap_or(DEFAULT_DEREGISTER_AFTER_MS),
-        status: check_status(given.status, Health::Critical)?,
+        status: parse_status(given.status, Health::Critical)?,
         ..Check::new(kind)
     })
 }
@@ -303,7 +310,8 @@ fn probe_kind(given: &pb::InstanceCheck, probe: Probe) -> Result<CheckKind> {
         _ if given.http.is_empty() => Box::default(),
         other => valid_line("the check's method", other, MAX_NAME_BYTES)?,
     };
-    let time = |field, ms, default| if ms == 0 { Ok(default) } else { time_ms(field, ms, &PROBE_TIMES_MS) };
+    let time_or_default =
+        |field, ms, default| if ms == 0 { Ok(default) } else { valid_time_ms(field, ms, &PROBE_TIMES_MS) };
     let failures_before_critical = given.failures_before_critical.max(1);
     let failures_before_warning = match given.failures_before_warning {
         0 => failures_before_critical,
@@ -312,8 +320,8 @@ fn probe_kind(given: &pb::InstanceCheck, probe: Probe) -> Result<CheckKind> {
     };
     Ok(CheckKind::Probe(Box::new(ProbeSpec {
         probe,
-        interval_ms: time("interval", given.interval_ms, DEFAULT_INTERVAL_MS)?,
-        timeout_ms: time("timeout", given.timeout_ms, DEFAULT_TIMEOUT_MS)?,
+        interval_ms: time_or_default("interval", given.interval_ms, DEFAULT_INTERVAL_MS)?,
+        timeout_ms: time_or_default("timeout", given.timeout_ms, DEFAULT_TIMEOUT_MS)?,
         success_before_passing: given.success_before_passing.max(1),
         failures_before_warning,
         failures_before_critical,
@@ -321,7 +329,7 @@ fn probe_kind(given: &pb::InstanceCheck, probe: Probe) -> Result<CheckKind> {
     })))
 }
 
-fn time_ms(field: &str, ms: u64, range: &RangeInclusive<u64>) -> Result<u64> {
+fn valid_time_ms(field: &str, ms: u64, range: &RangeInclusive<u64>) -> Result<u64> {
     if range.contains(&ms) {
         return Ok(ms);
     }

@@ -2,7 +2,7 @@
 //!
 //! Clients match on both code *and* text, so both are exactly etcd 3.7's (`rpctypes/error.go` and the quirks of
 //! `togRPCError`). Apply returns the same error on every member. Fatal errors (see [`conclave_storage::engine`]) and connection
-//! errors are defined elsewhere.
+//! errors are defined elsewhere. Errors whose text starts with `conclave:` have no counterpart in etcd.
 
 /// gRPC status codes, by their numbers on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

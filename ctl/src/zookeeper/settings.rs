@@ -5,10 +5,15 @@ use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive, str::FromStr}
 use conclave_zookeeper::COMMANDS;
 
 const DEFAULT_TICK_MS: u32 = 3_000;
+const HOUR_MS: u64 = 3_600_000;
 /// The durations that a member accepts.
-const DURATIONS_MS: RangeInclusive<u64> = 10..=500 * 3_600_000;
-/// The default of `--max-request-bytes`, and what a request needs beyond its data.
-const MAX_REQUEST_BYTES: u64 = 3 << 19;
+const DURATIONS_MS: RangeInclusive<u64> = 10..=500 * HOUR_MS;
+const DEFAULT_PEER_PORT: usize = 2380;
+/// Members that share a host get peer ports that differ by multiples of this.
+const PEER_PORT_STEP: usize = 10;
+/// The default of `--max-request-bytes`.
+const DEFAULT_MAX_REQUEST_BYTES: u64 = 1_536 << 10;
+/// How much `--max-request-bytes` must exceed the largest ZooKeeper request.
 const REQUEST_OVERHEAD_BYTES: u64 = 128 << 10;
 
 const LOGS_NOTE: &str = "not needed: Conclave manages its log and snapshots itself";
@@ -16,7 +21,7 @@ const ELECTIONS_NOTE: &str = "not needed: see --heartbeat-interval and --electio
 const MEMBERSHIP_NOTE: &str = "not needed: members can always be added and removed";
 const USERS_NOTE: &str = "list the users of the JAAS file in --zookeeper-sasl-users-file; Kerberos is not supported";
 
-/// Notes by the starts of keys. The first match counts.
+/// Key prefixes, and the note for an untranslated key that has one of them. The first match counts.
 const NOTES: [(&[&str], &str); 14] = [
     (&["dataDir"], "import this directory, and give Conclave a new --data-dir"),
     (&["dataLogDir"], "pass this directory to the import with --log-dir"),
@@ -72,7 +77,7 @@ pub(crate) fn translate(settings: BTreeMap<String, String>, own_id: Option<&str>
     translator.translate_commands();
 
     for (key, value) in std::mem::take(&mut translator.untranslated) {
-        let known = NOTES.iter().find(|(starts, _)| starts.iter().any(|start| key.starts_with(start)));
+        let known = NOTES.iter().find(|(prefixes, _)| prefixes.iter().any(|prefix| key.starts_with(prefix)));
         let note = match known {
             Some((_, note)) => *note,
             None if value.ends_with(".SASLAuthenticationProvider") => USERS_NOTE,
@@ -97,6 +102,14 @@ fn items(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
+/// Returns the host of `HOST:PORT:PORT`. An IPv6 host keeps its brackets.
+fn leading_host(address: &str) -> Option<&str> {
+    match address.find(']') {
+        Some(bracket) if address.starts_with('[') => Some(&address[..=bracket]),
+        _ => address.split_once(':').map(|(host, _)| host),
+    }
+}
+
 impl Translator {
     fn add_flag(&mut self, name: &str, value: impl std::fmt::Display) {
         self.result.flags.push(format!("--{name}={value}"));
@@ -111,6 +124,7 @@ impl Translator {
         self.add_flag(name, format_args!("{accepted_ms}ms"));
     }
 
+    /// Replaces any earlier note for `key`.
     fn add_note(&mut self, key: &str, note: &str) {
         self.result.notes.insert(key.to_owned(), note.to_owned());
     }
@@ -129,14 +143,14 @@ impl Translator {
 
     /// Returns `None` if the setting is absent or -1, which ZooKeeper uses for a default.
     fn take_number(&mut self, key: &str) -> Result<Option<u32>, SettingError> {
-        let value = self.untranslated.remove(key).filter(|value| value != "-1");
-        let read = |value: String| match value.strip_prefix("0x").and_then(|hex| u32::from_str_radix(hex, 16).ok()) {
-            Some(number) => Ok(number),
-            None => parse(key, &value, "a whole number"),
-        };
-        value.map(read).transpose()
+        let Some(value) = self.untranslated.remove(key).filter(|value| value != "-1") else { return Ok(None) };
+        match value.strip_prefix("0x").and_then(|hex| u32::from_str_radix(hex, 16).ok()) {
+            Some(number) => Ok(Some(number)),
+            None => parse(key, &value, "a whole number").map(Some),
+        }
     }
 
+    /// Returns `None` if the setting is absent or 0.
     fn take_port(&mut self, key: &str) -> Result<Option<u16>, SettingError> {
         let port = self.untranslated.remove(key).map(|value| parse::<u16>(key, &value, "a port")).transpose()?;
         Ok(port.filter(|port| *port != 0))
@@ -156,13 +170,9 @@ impl Translator {
         let mut own_address = None;
         for (key, value) in &servers {
             let id = &key["server.".len()..];
-            // The value is `HOST:PORT:PORT[:ROLE][;[HOST:]CLIENT_PORT]`. An IPv6 host is in brackets.
+            // The value is `HOST:PORT:PORT[:ROLE][;[HOST:]CLIENT_PORT]`.
             let (quorum, client) = value.split_once(';').unwrap_or((value, ""));
-            let host_end = match quorum.find(']') {
-                Some(bracket) if quorum.starts_with('[') => Some(bracket + 1),
-                _ => quorum.find(':'),
-            };
-            let host = &quorum[..host_end.ok_or_else(|| invalid(key, value, "HOST:PORT:PORT"))?];
+            let host = leading_host(quorum).ok_or_else(|| invalid(key, value, "HOST:PORT:PORT"))?;
             if quorum.trim().to_ascii_lowercase().ends_with(":observer") {
                 self.add_note(key, "add this observer as a read replica once the cluster runs");
             } else {
@@ -185,21 +195,24 @@ impl Translator {
         }
 
         if voters.len() > 1 {
-            // Servers that share a host need different ports.
-            let shares_host = |host: &str| voters.iter().filter(|(_, other)| *other == host).count() > 1;
-            let scheme = if self.untranslated.get("sslQuorum").is_some_and(|on| on.eq_ignore_ascii_case("true")) {
-                "https"
-            } else {
-                "http"
-            };
-            let members = voters.iter().enumerate().map(|(index, (id, host))| {
-                format!("zk{id}={scheme}://{host}:{}", if shares_host(host) { 2380 + 10 * index } else { 2380 })
-            });
-            self.add_flag("initial-cluster", members.collect::<Vec<_>>().join(","));
-            let note = "give each member its --name, --listen-peer-urls and --initial-advertise-peer-urls";
-            self.add_note("server.N", note);
+            self.add_initial_cluster(&voters);
         }
         Ok(own_address)
+    }
+
+    /// `voters` holds the ID and host of each server that is not an observer.
+    fn add_initial_cluster(&mut self, voters: &[(&str, &str)]) {
+        let uses_tls = self.untranslated.get("sslQuorum").is_some_and(|value| value.eq_ignore_ascii_case("true"));
+        let scheme = if uses_tls { "https" } else { "http" };
+        let members = voters.iter().enumerate().map(|(index, (id, host))| {
+            let shares_host = voters.iter().filter(|(_, other)| other == host).count() > 1;
+            let port = if shares_host { DEFAULT_PEER_PORT + PEER_PORT_STEP * index } else { DEFAULT_PEER_PORT };
+            format!("zk{id}={scheme}://{host}:{port}")
+        });
+        self.add_flag("initial-cluster", members.collect::<Vec<_>>().join(","));
+
+        let note = "give each member its --name, --listen-peer-urls and --initial-advertise-peer-urls";
+        self.add_note("server.N", note);
     }
 
     fn translate_listeners(&mut self, server_address: Option<ClientAddress>) -> Result<(), SettingError> {
@@ -235,6 +248,7 @@ impl Translator {
         Ok(())
     }
 
+    /// Returns the host for a listener's URL: the setting `key`, or else `otherwise`, or else the wildcard address.
     fn take_host(&mut self, key: &str, otherwise: Option<String>) -> String {
         let host = self.untranslated.remove(key).or(otherwise).unwrap_or_else(|| "0.0.0.0".to_owned());
         match host.trim_matches(['[', ']']).parse() {
@@ -263,7 +277,7 @@ impl Translator {
         if let Some(bytes) = self.take_number("jute.maxbuffer")? {
             self.add_flag("zookeeper-max-request-bytes", bytes);
             let needed = u64::from(bytes) + REQUEST_OVERHEAD_BYTES;
-            if needed > MAX_REQUEST_BYTES {
+            if needed > DEFAULT_MAX_REQUEST_BYTES {
                 self.add_flag("max-request-bytes", needed);
             }
         }
@@ -314,7 +328,7 @@ impl Translator {
             self.add_flag("zookeeper-require-auth", "sasl");
             self.add_note("sessionRequireClientSASLAuth", USERS_NOTE);
         } else if is_enforced {
-            let (schemes, others): (Vec<_>, Vec<_>) =
+            let (schemes, unsupported): (Vec<_>, Vec<_>) =
                 items(&listed).partition(|scheme| matches!(*scheme, "sasl" | "digest" | "x509"));
             if schemes.is_empty() {
                 return Err(invalid("enforce.auth.schemes", &listed, "a list with sasl, digest or x509"));
@@ -323,8 +337,8 @@ impl Translator {
             if schemes != ["x509"] {
                 self.add_note("enforce.auth.enabled", USERS_NOTE);
             }
-            if !others.is_empty() {
-                self.add_note("enforce.auth.schemes", &format!("no equivalent for {}", others.join(", ")));
+            if !unsupported.is_empty() {
+                self.add_note("enforce.auth.schemes", &format!("no equivalent for {}", unsupported.join(", ")));
             }
         }
         if self.untranslated.remove("requireClientAuthScheme").is_some() {
@@ -344,15 +358,16 @@ impl Translator {
         const KEY: &str = "4lw.commands.whitelist";
         let Some(list) = self.untranslated.remove(KEY) else { return };
         if items(&list).any(|word| word == "*") {
-            return self.add_flag("zookeeper-commands", COMMANDS.join(","));
+            self.add_flag("zookeeper-commands", COMMANDS.join(","));
+            return;
         }
 
         // ZooKeeper always enables `srvr`.
         let enabled = COMMANDS.into_iter().filter(|word| *word == "srvr" || items(&list).any(|item| item == *word));
         self.add_flag("zookeeper-commands", enabled.collect::<Vec<_>>().join(","));
-        let others: Vec<_> = items(&list).filter(|word| !COMMANDS.contains(word)).collect();
-        if !others.is_empty() {
-            self.add_note(KEY, &format!("no equivalent for {}", others.join(", ")));
+        let unsupported: Vec<_> = items(&list).filter(|word| !COMMANDS.contains(word)).collect();
+        if !unsupported.is_empty() {
+            self.add_note(KEY, &format!("no equivalent for {}", unsupported.join(", ")));
         }
     }
 }

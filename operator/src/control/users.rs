@@ -91,10 +91,10 @@ impl Operator {
                 write_status(&self.client, user, &state, None).await?;
                 continue;
             }
-            let secret = Names::of(&objects.cluster).user_secret(&name);
-            let secret = objects.secret(&secret).map(ResourceExt::name_any);
+            let secret_name = Names::of(&objects.cluster).user_secret(&name);
+            let existing_secret = objects.secret(&secret_name).map(ResourceExt::name_any);
             let state = failures.remove(&name).map_or_else(|| default_state.clone(), UserState::Rejected);
-            write_status(&self.client, user, &state, secret).await?;
+            write_status(&self.client, user, &state, existing_secret).await?;
         }
 
         // Root has no `ConclaveUser`, so its failure is returned for the cluster's status.
@@ -118,13 +118,14 @@ impl Operator {
         let desired = DesiredAccess::declared(auth, &observation.objects.users);
         let declared_passwords = Passwords::declared(&observation.objects);
 
-        // Send no request while the last result is recent and nothing was declared since. Passwords are set only while
-        // authentication is on, so a changed password counts only then.
         let is_outdated =
             applied.as_ref().is_some_and(|last| last.cluster != leader_view.cluster || now_s >= last.recheck_at_s);
         if is_outdated {
             *applied = None;
         }
+
+        // Send no request if the declarations are unchanged. Passwords are set only while authentication is on, so a
+        // changed password counts only then.
         if let Some(last) = applied.as_ref()
             && last.desired == desired
             && (!last.auth_enabled || last.passwords == declared_passwords)

@@ -68,7 +68,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
         }
     }
 
-    /// Waits for the memory of a body that is one value, if the request gives its length.
+    /// Waits until `Content-Length` bytes, but at most `max_bytes`, can be charged. For a body that is a single value.
     pub(super) async fn reserve(&mut self, api: &Api, parts: &Parts) -> Result<(), Status> {
         let length = parts.headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
         let bytes = length.unwrap_or(0).min(self.max_bytes);
@@ -82,7 +82,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
 
     /// Returns the next framed message, or `None` at the end of the body.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        let value = self.value().await?;
+        let value = self.read_value().await?;
         // Keep this value's charge until it is converted, and start an empty one for the next value. `complete` takes
         // the value out of the backlog, since it no longer waits for the client.
         let _charge = std::mem::replace(&mut self.charge, RequestCharge::new(&self.memory, &self.backlog)).complete();
@@ -96,18 +96,18 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
         offload(&self.readers, value.len(), move || json::read(&value, &message_type)).await?.map(Some)
     }
 
-    /// Reads the next JSON value. At the end of the body, any rest other than whitespace counts as a value.
-    async fn value(&mut self) -> Result<Option<BytesMut>, Status> {
+    /// Reads the next JSON value. At the end of the body, the remaining bytes count as a value unless they are blank.
+    async fn read_value(&mut self) -> Result<Option<BytesMut>, Status> {
         loop {
             if let Some(end) = self.scan.end(&self.buffer) {
                 return Ok(Some(self.buffer.split_to(end)));
             }
-            let Some(data) = self.data().await? else {
+            let Some(data) = self.read_chunk().await? else {
                 let rest = self.buffer.split();
                 return Ok((!rest.trim_ascii().is_empty()).then_some(rest));
             };
             if self.buffer.len() + data.len() > self.max_bytes {
-                return Err(self.too_long().await);
+                return Err(self.discard_and_reject().await);
             }
             self.charge.grow_to(self.buffer.len() + data.len())?;
             self.backlog.record_transfer(data.len());
@@ -115,7 +115,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
         }
     }
 
-    async fn data(&mut self) -> Result<Option<Bytes>, Status> {
+    async fn read_chunk(&mut self) -> Result<Option<Bytes>, Status> {
         while !self.ended {
             match std::future::poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await {
                 None => self.ended = true,
@@ -133,10 +133,10 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
 
     /// Discards about `max_bytes` further bytes before returning the error, because a client that is still writing would
     /// miss the response.
-    async fn too_long(&mut self) -> Status {
+    async fn discard_and_reject(&mut self) -> Status {
         let mut discarded = 0;
         while discarded <= self.max_bytes
-            && let Ok(Some(data)) = self.data().await
+            && let Ok(Some(data)) = self.read_chunk().await
         {
             discarded += data.len();
         }
@@ -205,21 +205,23 @@ impl Scan {
 }
 
 /// A read in progress. It owns the [`Requests`] and hands them back, because a stored future cannot borrow them.
-type Next<B> = Pin<Box<dyn Future<Output = (Requests<B>, Result<Option<Bytes>, Status>)>>>;
+type PendingRead<B> = Pin<Box<dyn Future<Output = (Requests<B>, Result<Option<Bytes>, Status>)>>>;
 
 /// The request body of a streaming call. It ends at the first invalid request.
 pub(super) struct Stream<B> {
+    /// A message that the caller has already read from the body.
     first: Option<Bytes>,
-    next: Option<Next<B>>,
+    /// `None` once the stream has ended.
+    next: Option<PendingRead<B>>,
 }
 
 impl<B: http_body::Body<Data = Bytes> + Unpin + 'static> Stream<B> {
     pub(super) fn new(first: Option<Bytes>, rest: Requests<B>) -> Self {
-        Self { first, next: Some(Box::pin(next(rest))) }
+        Self { first, next: Some(Box::pin(read_next(rest))) }
     }
 }
 
-async fn next<B>(mut requests: Requests<B>) -> (Requests<B>, Result<Option<Bytes>, Status>)
+async fn read_next<B>(mut requests: Requests<B>) -> (Requests<B>, Result<Option<Bytes>, Status>)
 where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
@@ -241,7 +243,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin + 'static> http_body::Body for Str
             self.next = None;
             return Poll::Ready(None);
         };
-        self.next = Some(Box::pin(next(requests)));
+        self.next = Some(Box::pin(read_next(requests)));
         Poll::Ready(Some(Ok(Frame::data(message))))
     }
 }

@@ -44,6 +44,7 @@ pub(super) const PROBES: [Probe; 5] = [
 pub(super) struct Counts {
     pub(super) success: AtomicU64,
     pub(super) error: AtomicU64,
+    /// 1 if the last check passed, otherwise 0.
     pub(super) healthy: AtomicU64,
 }
 
@@ -141,6 +142,7 @@ impl Http {
         })
     }
 
+    /// Serves `/health`. `?exclude=ALARM` ignores an alarm, and with `?serializable=true` no leader is needed.
     pub(super) async fn health(&self, query: &str) -> Response<Bytes> {
         let serializable = values(query, "serializable").next() == Some("true");
         let reason = if let Some(alarm) = self.alarm(query) {

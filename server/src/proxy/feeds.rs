@@ -49,7 +49,7 @@ use crate::transport;
 
 pub(super) const WATCH_PATH: &str = "/etcdserverpb.Watch/Watch";
 /// Maximum response size. A revision is never split, and a transaction may hold many values.
-const MAX_BYTES: usize = 1 << 30;
+const MAX_RESPONSE_BYTES: usize = 1 << 30;
 /// Maximum watchers across all clients.
 const MAX_WATCHERS: usize = 1_000_000;
 /// Maximum concurrent non-main feeds; others wait. By default, a member allows 80,000 watchers per connection.
@@ -250,7 +250,7 @@ impl Feeds {
         }
     }
 
-    /// Keeps the feed open on some member for as long as it has watchers. It uses the first one's credentials.
+    /// Keeps the feed open on some member for as long as it has watchers. It uses the first watcher's credentials.
     async fn run(self: Rc<Self>, feed: Rc<Feed>) {
         let mut backoff = Duration::ZERO;
         let mut permit = self.catch_up_permits.acquire().await.ok();
@@ -310,7 +310,8 @@ impl Feeds {
         feed.next_revision.set(feed.next_revision.get().max(compacted));
     }
 
-    /// Opens the watch on a member and delivers its responses. A main feed gives up `permit`.
+    /// Opens the watch on a member and delivers its responses. After each response, a synced feed may merge into the
+    /// main feed, or become the main feed and give up its catch-up `permit`.
     ///
     /// A gRPC status in the response's headers means that the call has ended without any message.
     async fn watch_upstream<'a>(
@@ -341,7 +342,7 @@ impl Feeds {
             return Ended::Broken(Some(status));
         }
 
-        let mut messages = UpstreamResponse::messages(response.into_body(), MAX_BYTES);
+        let mut messages = UpstreamResponse::messages(response.into_body(), MAX_RESPONSE_BYTES);
         let mut catch_up_ticker = interval(CATCH_UP_PROGRESS_INTERVAL);
         let mut main_ticker = interval(MAIN_PROGRESS_INTERVAL);
         catch_up_ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -349,7 +350,7 @@ impl Feeds {
         loop {
             let is_main = self.is_main(feed);
             if is_main {
-                permit.take();
+                *permit = None;
             }
             // A feed can merge only after a response. A non-main feed therefore asks for progress often, so that it
             // also merges while its range has no events.
@@ -390,31 +391,9 @@ impl Feeds {
         feed.member_revision.set(revision);
         self.cluster_revision.set(self.cluster_revision.get().max(revision));
         if response.created {
-            // A watch that starts now or in the future has no history to catch up on. One that starts in the past is
-            // synced at its first progress notification.
-            let start = feed.next_revision.get();
-            let starts_now = start == 0;
-            feed.synced.set(starts_now || start > revision);
-            feed.next_revision.set(if starts_now { revision + 1 } else { start });
-            for watcher in feed.active_watchers().into_iter().filter(|watcher| !watcher.created.get()) {
-                watcher.created.set(true);
-                watcher.next_revision.set(feed.next_revision.get());
-                watcher.stream.queue_response(watcher.id, &pb::WatchResponse { watch_id: 0, ..response.clone() });
-            }
+            feed.handle_creation(revision, &response);
         } else if response.events.is_empty() {
-            // A progress notification: the member has sent all events up to `revision`.
-            feed.synced.set(true);
-            feed.next_revision.set(feed.next_revision.get().max(revision + 1));
-            feed.progress.send_replace(revision);
-            // The answer to a progress request has ID -1. Only periodic notifications go on to the clients.
-            if response.watch_id >= 0 {
-                response.watch_id = 0;
-                let body = Bytes::from(response.encode_to_vec());
-                for watcher in feed.active_watchers().into_iter().filter(|watcher| watcher.progress_notify) {
-                    // A lagging watcher needs no progress notification.
-                    let _ = watcher.stream.push(watcher.id, body.clone());
-                }
-            }
+            feed.handle_progress(revision, response);
         } else {
             self.namespace.strip_events(&mut response.events);
             response.watch_id = 0;
@@ -422,9 +401,10 @@ impl Feeds {
         }
     }
 
+    /// Queues the events for each watcher, pauses the watchers whose outbox is full, and advances the feed.
     fn deliver_events(&self, feed: &Rc<Feed>, response: &pb::WatchResponse) {
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-        let first = response.events.first().map_or(0, revision);
+        let first_revision = response.events.first().map_or(0, revision);
         let shared_body = Bytes::from(response.encode_to_vec());
         let watchers = feed.active_watchers();
         self.shared_events.set(self.shared_events.get() + watchers.len().saturating_sub(1) as u64);
@@ -432,7 +412,7 @@ impl Feeds {
 
         for watcher in watchers {
             let next = watcher.next_revision.get();
-            let body = if next <= first {
+            let body = if next <= first_revision {
                 shared_body.clone()
             } else {
                 // The watcher joined from a feed that was ahead of this one, so it must skip the events that it has.
@@ -499,6 +479,40 @@ impl Feed {
         *watcher.feed.borrow_mut() = Rc::downgrade(self);
         self.active_count.set(self.active_count.get() + 1);
         self.watchers.borrow_mut().push(watcher);
+    }
+
+    /// Records that the member created the watch at `revision`, and tells the watchers that still wait for that.
+    fn handle_creation(self: &Rc<Self>, revision: i64, response: &pb::WatchResponse) {
+        // A watch that starts now or in the future has no history to catch up on. One that starts in the past is
+        // synced at its first progress notification.
+        let start = self.next_revision.get();
+        let starts_now = start == 0;
+        self.synced.set(starts_now || start > revision);
+        self.next_revision.set(if starts_now { revision + 1 } else { start });
+
+        for watcher in self.active_watchers().into_iter().filter(|watcher| !watcher.created.get()) {
+            watcher.created.set(true);
+            watcher.next_revision.set(self.next_revision.get());
+            watcher.stream.queue_response(watcher.id, &pb::WatchResponse { watch_id: 0, ..response.clone() });
+        }
+    }
+
+    /// Records that the member has sent all events up to `revision`, and forwards its periodic notifications.
+    fn handle_progress(self: &Rc<Self>, revision: i64, mut response: pb::WatchResponse) {
+        self.synced.set(true);
+        self.next_revision.set(self.next_revision.get().max(revision + 1));
+        self.progress.send_replace(revision);
+
+        // The answer to `request_progress` has ID -1.
+        let is_periodic = response.watch_id >= 0;
+        if is_periodic {
+            response.watch_id = 0;
+            let body = Bytes::from(response.encode_to_vec());
+            for watcher in self.active_watchers().into_iter().filter(|watcher| watcher.progress_notify) {
+                // A lagging watcher needs no progress notification.
+                let _ = watcher.stream.push(watcher.id, body.clone());
+            }
+        }
     }
 
     fn move_watchers_to(self: &Rc<Self>, main: &Rc<Self>) {

@@ -37,7 +37,7 @@ const WINDOW: Duration = Duration::from_secs(10);
 /// After this many requests in a window, one in `SAMPLING_RATIO` is counted.
 const EXACT_REQUESTS: u64 = 2_000;
 const SAMPLING_RATIO: u32 = 64;
-/// A request with this much work or traffic is never left to the sample.
+/// A request with this much work or traffic always has its cost counted exactly.
 const EXPENSIVE_WORK: Duration = Duration::from_millis(1);
 const EXPENSIVE_BYTES: usize = 64 << 10;
 /// A table with this many prefixes or clients forgets the lighter half, which then counts only towards the total.
@@ -58,12 +58,12 @@ impl From<Sender<'_>> for Client {
     }
 }
 
-/// Counts the events of the current window, up to `EXACT_REQUESTS`.
+/// Chooses the requests to count. Holds how many it has seen in the current window, up to `EXACT_REQUESTS`.
 #[derive(Default)]
 struct Sampler(AtomicU64);
 
 impl Sampler {
-    /// Returns the number of events that the next one stands for, or `None` to skip it.
+    /// Returns the weight of the next request, or `None` to skip it.
     fn next_weight(&self) -> Option<u32> {
         if self.0.load(Relaxed) < EXACT_REQUESTS {
             self.0.fetch_add(1, Relaxed);
@@ -76,8 +76,8 @@ impl Sampler {
 #[derive(Default)]
 pub(crate) struct Activity {
     is_counting: AtomicBool,
-    accesses: Sampler,
-    costs: Sampler,
+    access_sampler: Sampler,
+    cost_sampler: Sampler,
     /// `None` while requests are not counted.
     windows: Mutex<Option<Windows>>,
     watch_clients: Mutex<HashMap<StreamId, Client>>,
@@ -113,7 +113,7 @@ struct Counts {
 impl Counts {
     /// Estimates a row's load in microseconds. The transport's work is not measured, so this adds 10 µs for each
     /// request or watcher, and 1 µs for each 1,000 bytes.
-    fn rank(&self) -> u128 {
+    fn estimated_load_us(&self) -> u128 {
         let transport =
             10 * (self.reads + self.writes + self.watchers) + (self.received_bytes + self.sent_bytes) / 1_000;
         self.work.as_micros() + u128::from(transport)
@@ -141,7 +141,7 @@ impl Activity {
     /// Counts one read or write.
     #[cold]
     pub(super) fn count(&self, sender: Sender<'_>, key: &[u8], is_write: bool) {
-        let Some(weight) = self.accesses.next_weight().map(u64::from) else { return };
+        let Some(weight) = self.access_sampler.next_weight().map(u64::from) else { return };
         self.add(sender, key, |counts| if is_write { counts.writes += weight } else { counts.reads += weight });
     }
 
@@ -149,7 +149,7 @@ impl Activity {
     #[cold]
     pub(super) fn charge(&self, sender: Sender<'_>, key: &[u8], cost: Cost) {
         let is_expensive = cost.work >= EXPENSIVE_WORK || cost.received_bytes + cost.sent_bytes >= EXPENSIVE_BYTES;
-        let weight = if is_expensive { Some(1) } else { self.costs.next_weight() };
+        let weight = if is_expensive { Some(1) } else { self.cost_sampler.next_weight() };
         let Some(weight) = weight else { return };
         self.add(sender, key, |counts| {
             counts.work += cost.work * weight;
@@ -158,17 +158,17 @@ impl Activity {
         });
     }
 
-    fn add(&self, sender: Sender<'_>, key: &[u8], add: impl Fn(&mut Counts)) {
+    fn add(&self, sender: Sender<'_>, key: &[u8], update: impl Fn(&mut Counts)) {
         let client = Client::from(sender);
         if let Some(windows) = self.advance_windows().as_mut() {
-            windows.both.add(key, &client, &add);
-            windows.current.add(key, &client, &add);
+            windows.both.add(key, &client, &update);
+            windows.current.add(key, &client, &update);
         }
     }
 
     fn restart_sampling(&self) {
-        self.accesses.0.store(0, Relaxed);
-        self.costs.0.store(0, Relaxed);
+        self.access_sampler.0.store(0, Relaxed);
+        self.cost_sampler.0.store(0, Relaxed);
     }
 
     /// Records which client owns a watch stream, so that reports can group its watchers by client.
@@ -213,8 +213,9 @@ impl Activity {
     pub(crate) fn report(&self, watchers: &[WatcherInfo]) -> pb::ActivityResponse {
         let (mut table, period) = self.keep_counting();
         let clients = lock(&self.watch_clients).clone();
-        // The member's own watchers have no client.
-        for (watcher, client) in watchers.iter().filter_map(|watcher| Some((watcher, clients.get(&watcher.stream)?))) {
+        for watcher in watchers {
+            // The member's own watchers have no client.
+            let Some(client) = clients.get(&watcher.stream) else { continue };
             table.add(&watcher.key, client, |counts| {
                 counts.watchers += 1;
                 counts.lagging_watchers += u64::from(watcher.lagging);
@@ -240,12 +241,12 @@ impl Activity {
 }
 
 impl Table {
-    fn add(&mut self, key: &[u8], client: &Client, add: impl Fn(&mut Counts)) {
+    fn add(&mut self, key: &[u8], client: &Client, update: impl Fn(&mut Counts)) {
         if !key.is_empty() {
-            add(row(&mut self.prefixes, prefix_of(key).to_vec()));
+            update(row(&mut self.prefixes, prefix_of(key).to_vec()));
         }
-        add(row(&mut self.clients, client.clone()));
-        add(&mut self.total);
+        update(row(&mut self.clients, client.clone()));
+        update(&mut self.total);
     }
 }
 
@@ -259,23 +260,23 @@ impl From<Counts> for pb::Load {
 /// Finds or adds a row. A full table first drops its lighter half.
 fn row<K: Ord>(rows: &mut BTreeMap<K, Counts>, name: K) -> &mut Counts {
     if rows.len() >= MAX_TRACKED {
-        *rows = ranked(mem::take(rows)).take(MAX_TRACKED / 2).collect();
+        *rows = heaviest_first(mem::take(rows)).take(MAX_TRACKED / 2).collect();
     }
     rows.entry(name).or_default()
 }
 
-fn ranked<K>(rows: BTreeMap<K, Counts>) -> impl Iterator<Item = (K, Counts)> {
+fn heaviest_first<K>(rows: BTreeMap<K, Counts>) -> impl Iterator<Item = (K, Counts)> {
     let mut rows = Vec::from_iter(rows);
-    rows.sort_by_key(|(_, counts)| Reverse(counts.rank()));
+    rows.sort_by_key(|(_, counts)| Reverse(counts.estimated_load_us()));
     rows.into_iter()
 }
 
 fn busiest<K>(rows: BTreeMap<K, Counts>) -> impl Iterator<Item = (K, pb::Load)> {
-    ranked(rows).take(MAX_REPORTED).map(|(name, counts)| (name, counts.into()))
+    heaviest_first(rows).take(MAX_REPORTED).map(|(name, counts)| (name, counts.into()))
 }
 
 /// Returns the first two directories of a key, or the key itself if it has none. A leading slash ends no directory, so
-/// `/registry/pods/default/web` gives `/registry/pods/`.
+/// `/registry/pods/default/web` gives `/registry/pods/`. Only the first [`MAX_PREFIX_BYTES`] are considered.
 pub(super) fn prefix_of(key: &[u8]) -> &[u8] {
     let key = &key[..key.len().min(MAX_PREFIX_BYTES)];
     let slashes = key.iter().enumerate().skip(1).filter(|(_, byte)| **byte == b'/');

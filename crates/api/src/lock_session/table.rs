@@ -1,6 +1,7 @@
 //! The acquisitions of one stream: admits them, passes on their releases, and collects their events.
 //!
-//! Each acquisition runs in a task, and has an entry here until its final event. A client that lost its stream *resumes* on a new
+//! An *acquisition* is one request for a lock, from waiting through holding to release. Each runs in a task, and has an
+//! entry here until its *final* event, such as released or lost. A client that lost its stream *resumes* on a new
 //! one by sending its acquisitions again. A *sweep* then deletes the session's other lock keys.
 
 use std::{collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
@@ -56,7 +57,8 @@ pub(super) struct Table {
     /// By the ID that the client gave the acquisition.
     entries: BTreeMap<u64, Entry>,
     bytes: usize,
-    /// The number of the latest release. Releases are numbered in order of arrival, after the first sweep.
+    /// The number of the latest release. Releases are numbered in order of arrival. The first sweep also deletes keys,
+    /// so it counts as the release with the lowest number, [`FIRST_SWEEP`].
     last_release: u64,
     /// Each returns a final event, or the error that ends the stream.
     tasks: JoinSet<Result<LockEvent, Error>>,
@@ -89,14 +91,14 @@ impl Table {
                 continue;
             };
             self.check_id(request.id)?;
-            let (release, released) = oneshot::channel();
-            let acquisition = Acquisition::new(&self.context, &request, released);
+            let (release_tx, release_rx) = oneshot::channel();
+            let acquisition = Acquisition::new(&self.context, &request, release_rx);
             // If that key still exists, adopting it protects it from the sweep.
             if let Some(waiter) = acquisition.adopt_key(&last_event) {
                 // The client may already hold this lock, so it is charged even beyond the budget.
                 let memory =
                     self.bytes_to_charge(&request).map(|bytes| self.context.api.memory.force(Pool::Watches, bytes));
-                self.insert(&request, release, memory);
+                self.insert(&request, release_tx, memory);
                 self.tasks.spawn_local(acquisition.resume(waiter, last_event));
             } else {
                 events.push(final_event(request.id, State::Lost));
@@ -124,9 +126,9 @@ impl Table {
             Err(exhausted) => return Ok(Some(rejection(request.id, exhausted.into()))),
         };
 
-        let (release, released) = oneshot::channel();
-        self.insert(&request, release, memory);
-        self.tasks.spawn_local(Acquisition::new(&self.context, &request, released).start(permit, self.last_release));
+        let (release_tx, release_rx) = oneshot::channel();
+        self.insert(&request, release_tx, memory);
+        self.tasks.spawn_local(Acquisition::new(&self.context, &request, release_rx).start(permit, self.last_release));
         Ok(None)
     }
 
@@ -204,9 +206,10 @@ impl Table {
     fn bytes_to_charge(&self, request: &AcquireLock) -> Option<usize> {
         const EXEMPT_BYTES: usize = 1 << 10;
         /// The name is also part of the queue's prefix and the key.
-        const COPIES: usize = 4;
+        const NAME_COPIES: usize = 4;
         let bytes = self.size_of(request);
-        (bytes > EXEMPT_BYTES).then(|| COPIES * (bytes - request.value.len()) + request.value.len())
+        let name_bytes = bytes - request.value.len();
+        (bytes > EXEMPT_BYTES).then(|| NAME_COPIES * name_bytes + request.value.len())
     }
 
     fn insert(&mut self, request: &AcquireLock, release: oneshot::Sender<ReleaseLock>, memory: Option<Charge>) {
@@ -216,7 +219,8 @@ impl Table {
     }
 }
 
-/// Ends the stream if this member stops applying the log. It could go on renewing the session, but would not see a lost lock.
+/// Ends the stream if this member stops applying the log. Such a member could go on renewing the session, but would not
+/// see a lost lock. This never returns `Ok`: it has that type only to run in `Table::tasks`.
 async fn fail_if_stale(context: Rc<Context>, ttl: Duration) -> Result<LockEvent, Error> {
     let max_lag = MIN_TOLERATED_LAG.max(ttl * MAX_LAG_TTLS);
     loop {

@@ -40,7 +40,7 @@ use crate::{
 /// Maximum number of waiting calls. Each costs a few KB and one of the member's 100,000 watchers.
 pub(crate) const MAX_WAITING: usize = 10_000;
 
-/// Creates the semaphore that limits waiters across a member's runtimes.
+/// Creates the semaphore that limits waiters across all of a member's request threads.
 #[must_use]
 pub fn waiter_permits() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(MAX_WAITING))
@@ -66,8 +66,9 @@ pub(crate) async fn enter_and_wait(
     options: AcquireOptions,
 ) -> Result<Acquisition, Status> {
     let Ok(permit) = Arc::clone(&api.waiter_permits).try_acquire_owned() else {
-        // Release these keys anyway, because the current waiters may be blocked on them. Each release is a
-        // proposal of its own here, so each counts against the user's rate limit.
+        // The request also lists keys to release, normally in the write that enters the queue. Release them despite
+        // the rejection, because the current waiters may be blocked on them. Each release is a proposal of its own
+        // here, so each counts against the user's rate limit.
         let metadata = Metadata { charges_rate_once: false, ..metadata };
         for release in &options.releases {
             waiter_key::release(api, &metadata, release).await?;
@@ -93,7 +94,10 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
     let started = Instant::now();
     let lease = match lease_or_new(api, metadata, options.lease).await {
         Ok(lease) => lease,
-        Err(status) => return drop(response.send(Err(status))),
+        Err(status) => {
+            let _ = response.send(Err(status));
+            return;
+        }
     };
 
     loop {
@@ -112,7 +116,7 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
             }
         };
 
-        // The releases are committed, so a further attempt must not repeat them.
+        // The releases are committed, so entering again must not repeat them.
         options.releases.clear();
         let outcome = match claim(api, metadata, &options, &mut entered).await {
             Ok(true) => tokio::select! {
@@ -164,14 +168,14 @@ async fn claim(api: &Api, metadata: &Metadata, options: &AcquireOptions, entered
     if entered.waiter.own_write.revision().is_some() {
         return Ok(true);
     }
-    let Some(found) = &entered.found else { return Ok(true) };
+    let Some(found_value) = &entered.found else { return Ok(true) };
 
-    let value = if options.kind == AcquireKind::Election { &options.value } else { found };
+    let value = if options.kind == AcquireKind::Election { &options.value } else { found_value };
     // No clean-up deletes a key that this member has granted, so a holder that asks again needs no write.
-    if value == found && api.queue_watchers.grants.contains(entered.waiter.revision) {
+    if value == found_value && api.queue_watchers.grants.contains(entered.waiter.revision) {
         return Ok(true);
     }
-    entered.waiter.rewrite(api, metadata, found.clone(), value.clone()).await
+    entered.waiter.rewrite(api, metadata, found_value.clone(), value.clone()).await
 }
 
 /// Completes when this member stops or drains, so that waiters can move to another member.
@@ -185,7 +189,8 @@ async fn stopping_or_draining(api: &Api) {
     }
 }
 
-/// Waits until the key is granted. Returns `None` if another attempt's clean-up removed it, so that this one must enter again.
+/// Waits until the key is granted. Returns `None` if another attempt's clean-up removed the key. The caller must
+/// then enter the queue again.
 async fn wait_for_grant(
     api: &Rc<Api>,
     metadata: &Metadata,
@@ -200,19 +205,16 @@ async fn wait_for_grant(
 
     let to_status = |error| options.kind.status(error);
     let has_lease = || lease::get(&api.handle.read_view().view, LeaseId(waiter.lease)).is_some();
-    // Calls of etcd's services use `Endless`, which waits for the key's turn even if the key is deleted. Their first
-    // wait must still end at a deletion: if another attempt's clean-up deleted the key, this attempt has to enter
-    // again.
+    // Calls of etcd's services use `Endless`, which waits for the key's turn even if the key is deleted. But if another
+    // attempt's clean-up deletes the key, this attempt has to enter again at once. So these calls first wait only while
+    // the key exists, and continue with `Endless` below if the deletion had another cause.
     let is_etcd = options.kind.wait_mode() == WaitMode::Endless;
     let wait_mode = if is_etcd { WaitMode::WhileKeyExists } else { options.kind.wait_mode() };
     let mut outcome = api.wait_queues.wait(api, waiter, options, wait_mode).await.map_err(to_status)?;
 
     let key_exists = waiter.exists_in(&api.handle.read_view());
-    if !key_exists
-        && !options.client_cleans_up
-        && has_lease()
-        && waiter.was_cleaned_up(api, options.kind.rule()).await.map_err(to_status)?
-    {
+    let may_be_cleaned_up = !key_exists && !options.client_cleans_up && has_lease();
+    if may_be_cleaned_up && waiter.was_cleaned_up(api, options.kind.rule()).await.map_err(to_status)? {
         return Ok(None);
     }
 

@@ -45,7 +45,7 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    /// Requires that a row is at commit as it is in `view`, or still absent.
+    /// Requires that the row still has the revision that it has in `view`, or is still absent.
     pub(crate) fn require_unchanged(&mut self, view: &ReadView, table: Table, name: &[u8]) {
         self.require_modified_at(&table.key(name), table.get(view, name).map_or(0, |row| row.mod_revision));
     }
@@ -128,8 +128,8 @@ pub(crate) fn held_key(session: &str, key: &[u8]) -> Bytes {
     Table::Held.key([session.as_bytes(), b"/", key].concat())
 }
 
-/// Proposes a command that was computed from `view`, and returns its revision. `None` means that it had no effect, because the
-/// data, the permissions or the leader changed.
+/// Proposes a command that was computed from `view`, and returns its revision. `None` means that it had no effect,
+/// because the data, the permissions or the leader changed, or a lease ended.
 pub(crate) async fn propose(
     handle: &Handle,
     view: &ReadView,

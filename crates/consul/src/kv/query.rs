@@ -21,8 +21,9 @@ use crate::{
     reply::{self, Error, Reply},
 };
 
-/// A client's index that is too high comes from another cluster or from before a restore, so the client needs the data. The
-/// short wait keeps a client that never lowers its index from spinning.
+/// The longest wait if the client's index is above the answer's. Such an index comes from another cluster or from
+/// before a restore, so the client needs the current data. Answering at once would make a client that never lowers its
+/// index spin.
 const FOREIGN_INDEX_WAIT: Duration = Duration::from_secs(1);
 
 struct Query<'a> {
@@ -35,9 +36,8 @@ struct Query<'a> {
 impl Consul {
     pub(crate) async fn query_store(&self, selection: Arc<Selection>, params: &Params, principal: &Principal) -> Reply {
         let handle = self.access.handle();
-        // Catch up with the leader, unless the client accepts stale data. Even then, try to if the client's index is
-        // ahead of this member: either the member lags, or the index is from another cluster. If catching up fails,
-        // `may_lag` is set, and the query blocks normally instead of for only `FOREIGN_INDEX_WAIT`.
+        // Catch up with the leader, unless the client accepts stale data. If such a client's index is ahead of this
+        // member, try to catch up anyway, to learn whether the member lags or the index is from another cluster.
         let mut may_lag = false;
         if !self.may_be_stale(params) {
             handle.linearizable().await?;
@@ -49,8 +49,8 @@ impl Consul {
 
         let is_raw = matches!(*selection, Selection::Key { raw: true, .. });
         let query = Query { consul: self, selection, params, principal };
-        let changed = if params.index > 0 { query.wait_for_change(may_lag).await? } else { None };
-        let Answer { index, body } = match changed {
+        let shared_answer = if params.index > 0 { query.wait_for_change(may_lag).await? } else { None };
+        let Answer { index, body } = match shared_answer {
             Some(answer) => answer,
             None => query.answer().await?,
         };
@@ -99,10 +99,14 @@ impl Query<'_> {
 
     /// Blocks until the index exceeds the client's or the time is up. If a change ends the wait, this returns the
     /// answer that the woken queries share. After `None`, the caller must read the answer itself.
+    ///
+    /// `may_lag` says that this member is behind the client's index and could not catch up. That index may then be
+    /// valid, so [`FOREIGN_INDEX_WAIT`] does not apply.
     async fn wait_for_change(&self, may_lag: bool) -> Result<Option<Answer>, Error> {
         let Self { consul, params, .. } = self;
         // The jitter spreads out the next requests of clients that woke up together.
-        let mut deadline = Instant::now() + params.wait + (params.wait / 16).mul_f64(rand::random());
+        let max_jitter = params.wait / 16;
+        let mut deadline = Instant::now() + params.wait + max_jitter.mul_f64(rand::random());
         loop {
             // Subscribe before reading, so that no change falls in between.
             let subscription = consul.changes.subscribe(&consul.access, self.selection.subject());
@@ -114,8 +118,8 @@ impl Query<'_> {
                 deadline = deadline.min(Instant::now() + FOREIGN_INDEX_WAIT);
             }
 
-            let woken = consul.access.waiting(pin!(self.block(&subscription, deadline))).await?;
-            match woken {
+            let change_revision = consul.access.waiting(pin!(self.block(&subscription, deadline))).await?;
+            match change_revision {
                 // Boxed, to keep the future of a blocked query small.
                 Some(revision) if revision > params.index => {
                     return Box::pin(self.answer_after(&subscription, revision)).await.map(Some);
@@ -136,7 +140,7 @@ impl Query<'_> {
             biased;
             error = self.consul.unable_to_answer(self.params) => return Err(error),
             () = sleep_until(deadline) => {
-                // A member that has just been cut off sees no change either, so confirm that with the leader.
+                // A member that has just been cut off would also see no change, so catch up before answering.
                 if !self.consul.may_be_stale(self.params) {
                     Box::pin(access.handle().linearizable()).await?;
                 }

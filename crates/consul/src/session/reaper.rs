@@ -25,11 +25,14 @@ use crate::kv::{
     commit::REQUIRED_LEVEL,
 };
 
+/// The shortest pause between two passes over the sessions.
 const TICK: Duration = Duration::from_millis(100);
 /// The tick of a member that does not lead or has no sessions.
 const IDLE_TICK: Duration = Duration::from_millis(500);
 /// Lengthens the tick, so that scans of many sessions take a small share of a core.
 const PAUSE_PER_SESSION: Duration = Duration::from_micros(20);
+/// The least time between a failure to end a session and the next attempt.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_CONCURRENT_ENDINGS: usize = 256;
 /// A tombstone lasts between once and twice this long, which exceeds the longest blocking query.
 const TOMBSTONE_AGE: Duration = Duration::from_secs(15 * 60);
@@ -41,7 +44,7 @@ pub async fn run_reaper(registry: &Registry, handle: &Handle) {
     let reaper = Reaper {
         registry,
         handle,
-        ending: Rc::default(),
+        ending_ids: Rc::default(),
         ending_permits: Semaphore::new(MAX_CONCURRENT_ENDINGS).into(),
     };
     tokio::join!(reaper.end_sessions(), reaper.remove_tombstones());
@@ -51,7 +54,7 @@ struct Reaper<'a> {
     registry: &'a Registry,
     handle: &'a Handle,
     /// The IDs of the sessions that are being ended.
-    ending: Rc<RefCell<HashSet<String>>>,
+    ending_ids: Rc<RefCell<HashSet<String>>>,
     ending_permits: Arc<Semaphore>,
 }
 
@@ -69,7 +72,7 @@ impl Reaper<'_> {
         // The last revision at which no session had to end.
         let mut settled_revision = None;
         let mut pause = IDLE_TICK;
-        // Whether the previous pass found equal counts and no expired session.
+        // Whether the previous pass found as many rows in `Alive` as in `Sessions`, and no expired session.
         let mut trusts_equal_counts = false;
         loop {
             sleep(pause).await;
@@ -96,8 +99,8 @@ impl Reaper<'_> {
                 let found_expired = if needs_scan { self.end_expired(&view).await } else { false };
                 trusts_equal_counts = counts_agree && !found_expired;
 
-                let found_unhealthy = self.end_unhealthy(&view).await;
-                is_settled = !found_expired && !found_unhealthy;
+                let may_have_unhealthy = self.end_unhealthy(&view).await;
+                is_settled = !found_expired && !may_have_unhealthy;
             }
             settled_revision = is_settled.then_some(view.position.revision);
         }
@@ -137,16 +140,16 @@ impl Reaper<'_> {
 
     /// Ends the session in a new task, unless one is already doing so.
     async fn start_ending(&self, session: Session) {
-        if !self.ending.borrow_mut().insert(session.id.clone()) {
+        if !self.ending_ids.borrow_mut().insert(session.id.clone()) {
             return;
         }
         let permit = self.ending_permits.clone().acquire_owned().await;
         let handle = self.handle.clone();
-        let ids = Rc::clone(&self.ending);
+        let ids = Rc::clone(&self.ending_ids);
         spawn_local(async move {
             if let Err(error) = ending::end(&handle, &session).await {
                 tracing::warn!(session = session.id, %error, "cannot end Consul session; retrying");
-                sleep(IDLE_TICK).await;
+                sleep(RETRY_DELAY).await;
             }
             ids.borrow_mut().remove(&session.id);
             drop(permit);
@@ -175,7 +178,7 @@ impl Reaper<'_> {
     }
 }
 
-/// Deletes those of the named tombstones that were written up to the revision `cutoff`.
+/// Returns a batch that deletes those of the named tombstones that were written up to the revision `cutoff`.
 fn removal(view: &ReadView, table: Table, names: &[Bytes], cutoff: i64) -> Batch {
     let mut batch = Batch::default();
     for row in names.iter().filter_map(|name| table.get(view, name)) {

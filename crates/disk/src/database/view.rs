@@ -87,7 +87,8 @@ impl RawView for RocksView {
         let rocks = self.borrow_owner();
         let Some(family) = rocks.families.get(family) else { return keys.map(|_| None).collect() };
         let options = &self.borrow_dependent().get;
-        let values = rocks.db().batched_multi_get_cf_opt(family, keys, false, options);
+        let is_sorted = false;
+        let values = rocks.db().batched_multi_get_cf_opt(family, keys, is_sorted, options);
         let value = |value: Result<Option<DBPinnableSlice<'_>>, _>| {
             value.unwrap_or_else(|error| failed("read keys", &error)).map(|value| Bytes::copy_from_slice(&value))
         };
@@ -149,7 +150,7 @@ impl RawView for RocksView {
 
 pub(super) struct RocksCursor<'a> {
     inner: RawIterator<'a>,
-    /// Saves several calls into RocksDB for each key.
+    /// Caches `inner.valid()`, which saves several calls into RocksDB for each key.
     is_valid: bool,
     gave_up: Option<&'a AtomicBool>,
 }
@@ -157,12 +158,12 @@ pub(super) struct RocksCursor<'a> {
 impl<'a> RocksCursor<'a> {
     pub(super) fn checked(inner: RawIterator<'a>) -> Self {
         let mut cursor = Self { inner, is_valid: false, gave_up: None };
-        cursor.check();
+        cursor.update_validity();
         cursor
     }
 
     /// Checks the iterator's status, which is the only way to distinguish a corrupt block from the end.
-    fn check(&mut self) {
+    fn update_validity(&mut self) {
         self.is_valid = self.inner.valid();
         if self.is_valid {
             return;
@@ -192,11 +193,11 @@ impl RawCursor for RocksCursor<'_> {
 
     fn next(&mut self) {
         self.inner.next();
-        self.check();
+        self.update_validity();
     }
 
     fn seek(&mut self, key: &[u8]) {
         self.inner.seek(key);
-        self.check();
+        self.update_validity();
     }
 }

@@ -105,6 +105,10 @@ impl CertificateInfo {
 
         let has_weak_key =
             matches!(parsed.public_key().parsed(), Ok(PublicKey::RSA(key)) if key.modulus.len() < MIN_RSA_BYTES);
+        // Old CAs use version 1 (encoded as 0), which has no extension to mark them.
+        let is_version_1 = parsed.version().0 == 0;
+        let may_sign_certificates =
+            parsed.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()));
         let validity = parsed.validity();
         Ok(Self {
             caller,
@@ -117,9 +121,7 @@ impl CertificateInfo {
                 unix_seconds: validity.not_after.timestamp(),
                 text: validity.not_after.to_string(),
             },
-            // Old CAs use version 1 (encoded as 0), which has no extension to mark them.
-            is_ca: (parsed.is_ca() || parsed.version().0 == 0)
-                && parsed.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign())),
+            is_ca: (parsed.is_ca() || is_version_1) && may_sign_certificates,
             has_weak_key,
             for_servers,
             for_clients,

@@ -51,6 +51,7 @@ pub struct PeerIdentity {
 pub enum Rejection {
     Protocol,
     Cluster,
+    /// The peer meant to reach a different member.
     Addressee,
     /// The peer claims the local member's ID.
     SameId,
@@ -149,7 +150,7 @@ pub fn validate(
     }
 }
 
-/// Builds this member's hello.
+/// Builds this member's hello. `last` is the end of its log.
 pub fn hello(
     local: &LocalIdentity,
     to: MemberId,
@@ -233,12 +234,10 @@ pub fn read_reply(reply: &pb::HelloReply, local_id: MemberId) -> (PeerIdentity, 
     let rejected = match reply.refusal() {
         // `refusal()` also returns `None` for an unknown code from a later version. Only a raw 0 means accepted.
         pb::Refusal::None if reply.refusal == 0 => None,
-        other => Some(
-            Rejection::ALL
-                .into_iter()
-                .find(|(_, refusal)| *refusal == other)
-                .map_or(Rejection::Malformed, |(rejection, _)| rejection),
-        ),
+        refusal => match Rejection::ALL.into_iter().find(|(_, listed)| *listed == refusal) {
+            Some((rejection, _)) => Some(rejection),
+            None => Some(Rejection::Malformed),
+        },
     };
     let peer = PeerIdentity {
         protocol: reply.protocol,

@@ -10,8 +10,8 @@
 //! - It flushes soon after a compaction, then drops history and rewrites the remainder at a configurable rate
 //!   ([`crate::maintenance::history`]). Only history below the *durable* compacted revision may be dropped, because a crash reverts
 //!   the store to its last flush but does not restore deleted files.
-//! - On a leader, it flushes shortly before a mass lease expiry. That fills most of the memtables, and a flush during
-//!   it would leave no core for clients.
+//! - On a leader, it flushes shortly before a mass lease expiry. The expiry fills most of the memtables, and a flush in
+//!   the middle of it would leave no core for clients.
 //! - It truncates the log below the flushed index, except for entries that followers may need (`log_retention`).
 //! - When the quota is *tight* (nearly used up), it rewrites the parts of the store that hold enough garbage. It
 //!   rewrites the whole store on `Defragment`, and when the quota is exhausted. This runs in chunks, interleaved with
@@ -64,8 +64,8 @@ pub(crate) struct Reclaim<Io: LogIo> {
     truncate_below: Arc<TruncationIndex>,
     keep: KeepLog,
     /// The rate-limited rewrite of the files that still hold dropped history. It is separate from `rewrite`.
-    history: ReclaimWork,
-    /// The newest compaction that is known.
+    history_rewrite: ReclaimWork,
+    /// The revision of the latest compaction that was signalled to this thread.
     compacted: Option<Revision>,
     /// Since when a compaction, or progress of its release, has waited for a flush.
     flush_wanted_since: Option<Instant>,
@@ -110,7 +110,8 @@ struct Rewrite {
     in_progress: Option<RunningRewrite>,
     /// The number of the last completed request.
     done: u64,
-    /// The store's smallest size since the last rewrite.
+    /// The store's smallest size since the last rewrite, from which its growth is measured. It is reset to 0 while the
+    /// quota is not tight, so that the whole size counts as growth once the quota becomes tight.
     smallest_size: u64,
     /// Whether history was compacted since the last rewrite began.
     has_new_compaction: bool,
@@ -133,7 +134,7 @@ impl<Io: LogIo> Reclaim<Io> {
         throttle: ReclaimThrottle,
     ) -> Self {
         Self {
-            history: ReclaimWork::new(&engine, throttle),
+            history_rewrite: ReclaimWork::new(&engine, throttle),
             shared,
             engine,
             reader,
@@ -153,8 +154,8 @@ impl<Io: LogIo> Reclaim<Io> {
     pub(crate) fn run(mut self) {
         self.resume();
         loop {
-            let history = self.history.next_delay(self.shared.host.now()).unwrap_or(POLL_INTERVAL);
-            let wait = if self.rewrite.in_progress.is_some() { Duration::ZERO } else { history.min(POLL_INTERVAL) };
+            let next_delay = self.history_rewrite.next_delay(self.shared.host.now()).unwrap_or(POLL_INTERVAL);
+            let wait = if self.rewrite.in_progress.is_some() { Duration::ZERO } else { next_delay.min(POLL_INTERVAL) };
             // The wait ends early for a compaction or a request other than the ones that this thread already knows.
             if self.shared.reclaim.wait(wait, self.compacted, self.rewrite.requested).stop {
                 return;
@@ -189,7 +190,7 @@ impl<Io: LogIo> Reclaim<Io> {
         }
 
         let hurry = self.is_low_on_space || self.shared.quota.is_tight();
-        self.history.step(&self.engine, &self.shared.throttle, self.shared.host.now(), hurry);
+        self.history_rewrite.step(&self.engine, &self.shared.throttle, self.shared.host.now(), hurry);
         // The engine flushes by itself too, when its buffers are full.
         self.drop_flushed_data();
         // A running rewrite continues during a release, but a new one waits until the release ends.
@@ -240,17 +241,18 @@ impl<Io: LogIo> Reclaim<Io> {
         self.release.as_ref().is_some_and(|release| now - release.since < RELEASE_STALL)
     }
 
-    /// Runs the next chunk of a rewrite, or starts a rewrite if one is due.
+    /// Runs the next chunk of a rewrite. If none is left, finishes that rewrite and starts another if one is due.
     fn step_rewrite(&mut self) {
         if let Some(running) = &mut self.rewrite.in_progress
             && let Some(chunk) = running.remaining.pop()
         {
-            return self.engine.compact(&chunk);
+            self.engine.compact(&chunk);
+            return;
         }
 
         let quota = &self.shared.quota;
-        // There is nothing to finish or start. Once the quota becomes tight, the whole size will count as growth.
-        if self.rewrite.in_progress.is_none() && self.rewrite.requested == self.rewrite.done && !quota.is_tight() {
+        let is_idle = self.rewrite.in_progress.is_none() && self.rewrite.requested == self.rewrite.done;
+        if is_idle && !quota.is_tight() {
             self.rewrite.smallest_size = 0;
             return;
         }
@@ -274,7 +276,7 @@ impl<Io: LogIo> Reclaim<Io> {
         }
     }
 
-    /// A rewrite is due on request. It is also due if the quota is *tight* (nearly used up), and the store may have new
+    /// A rewrite is due on request. It is also due if the quota is tight, and the store may have new
     /// garbage: since the last rewrite, history was compacted or the store has grown by `quota.step()` bytes.
     fn begin_rewrite_if_due(&mut self, size: u64) {
         let quota = &self.shared.quota;
@@ -287,8 +289,12 @@ impl<Io: LogIo> Reclaim<Io> {
         if is_requested || is_automatic {
             // A partial rewrite relies on estimates, which can miss garbage. So it is not used once the alarm has
             // stopped writes.
-            let is_full = is_requested || self.shared.has_space_alarm();
-            self.begin_rewrite(if is_full { RewriteScope::WholeStore } else { RewriteScope::RangesWithGarbage });
+            let needs_whole_store = is_requested || self.shared.has_space_alarm();
+            self.begin_rewrite(if needs_whole_store {
+                RewriteScope::WholeStore
+            } else {
+                RewriteScope::RangesWithGarbage
+            });
         }
     }
 
@@ -305,7 +311,7 @@ impl<Io: LogIo> Reclaim<Io> {
 
         let quota = &self.shared.quota;
         self.rewrite.in_progress = Some(if scope == RewriteScope::WholeStore {
-            self.history.cancel();
+            self.history_rewrite.cancel();
             RunningRewrite { remaining: self.engine.compaction_ranges(), request: Some(self.rewrite.requested) }
         } else {
             let remaining = self.engine.ranges_with_garbage(&|bytes| quota.garbage_worth_rewriting(bytes));
@@ -317,7 +323,7 @@ impl<Io: LogIo> Reclaim<Io> {
     fn drop_flushed_data(&mut self) {
         let keep = if self.is_low_on_space { self.keep.on_a_full_disk() } else { self.keep };
         let snapshots = &self.shared.snapshots;
-        let rewrite_remainder = |floor| self.history.plan(&self.engine, floor);
+        let rewrite_remainder = |floor| self.history_rewrite.plan(&self.engine, floor);
         // The floor is the revision below which history is dropped. `Revision::NEVER` drops nothing.
         let choose_floor = |compacted| {
             // The hash of a compaction is computed lazily, from the history that is about to be dropped.
@@ -347,6 +353,9 @@ pub fn reclaim_history(engine: &Engine, keep_entries: u64, dropped: &mut Revisio
 }
 
 /// Drops durably compacted history, up to the limit that `choose_floor` returns. Returns the flushed index.
+///
+/// `dropped` holds the previous limit. If the limit rises, `rewrite_remainder` is called with it, to deal with the
+/// history that could not be deleted as whole files.
 fn drop_history(
     engine: &Engine,
     choose_floor: &dyn Fn(Revision) -> Revision,

@@ -4,7 +4,7 @@
 //! [`check_recoverable`]. `recovery` fetches the data afterwards.
 //!
 //! The *state* is the applied data in the store. To *quarantine* files is to rename them out of the way instead of
-//! deleting them. The *sync watermark* records how far the log was durable.
+//! deleting them. The *sync watermark* records how far the log was durable. The *HardState* holds Raft's term and vote.
 //!
 //! # Recoverable damage
 //!
@@ -97,6 +97,8 @@ pub(crate) fn check_recoverable(
 /// 1. If the previous process reported corruption, quarantine the store without opening it.
 /// 2. Inspect the store read-only, and fail if opening it for writing would delete the only copy of some data.
 /// 3. Open it. If that finds corruption, quarantine the store and open an empty one.
+///
+/// Nothing is quarantined unless automatic repair (`integrity.heals`) is on.
 pub(crate) fn open_store(config: &NodeConfig, dir: &impl Volume) -> Result<Engine, StartError> {
     let open = || dir.open_store(&config.engine);
     if config.integrity.heals {
@@ -114,7 +116,7 @@ pub(crate) fn open_store(config: &NodeConfig, dir: &impl Volume) -> Result<Engin
         dir.reset_damage_report();
     }
 
-    // Ignore errors here. The real open reports them.
+    // If the read-only open fails, the open for writing reports the error.
     let inspected = dir.open_store_read_only(&config.engine).ok();
     let unlisted_tables = inspected.as_ref().map_or(Ok(0), Engine::unlisted_tables);
     // Opening for writing deletes the table files that RocksDB's manifest does not list.
@@ -127,11 +129,13 @@ pub(crate) fn open_store(config: &NodeConfig, dir: &impl Volume) -> Result<Engin
         opened => return Ok(opened?),
     };
     let can_recover = members_from_file_or_flags(config, dir).voters().has_other_than(dir.identity().member);
-    if can_recover && config.integrity.heals && try_quarantine(config, dir, &error.to_string())? {
-        Ok(open()?)
-    } else {
-        Err(error.into())
+    if can_recover && config.integrity.heals {
+        let is_quarantined = try_quarantine(config, dir, &error.to_string())?;
+        if is_quarantined {
+            return Ok(open()?);
+        }
     }
+    Err(error.into())
 }
 
 /// Quarantines the store. Returns `false` and keeps it if that would not help, as when the member's votes are lost.
@@ -154,8 +158,8 @@ fn try_quarantine(config: &NodeConfig, dir: &impl Volume, found: &str) -> Result
 /// the only copy. A gap between the store's applied index and the start of the Raft log reveals this case.
 fn protect_sole_copy(config: &NodeConfig, dir: &impl Volume, engine: &Engine) -> Result<(), Mismatch> {
     let identity = dir.identity();
-    let known = stored_members(engine);
-    let members = if known.is_empty() { members_from_file_or_flags(config, dir) } else { known.clone() };
+    let in_store = stored_members(engine);
+    let members = if in_store.is_empty() { members_from_file_or_flags(config, dir) } else { in_store.clone() };
     // A snapshot that is not installed yet also leaves such a gap. A member that has received a snapshot has peers,
     // even if its store lists none.
     let received_snapshot = dir.files_read_only(Area::Snapshots).list().is_ok_and(|files| !files.is_empty());
@@ -165,7 +169,7 @@ fn protect_sole_copy(config: &NodeConfig, dir: &impl Volume, engine: &Engine) ->
 
     let (applied, _) = State::persisted(engine);
     let inspected_log = log::inspect(&Arc::new(dir.files_read_only(Area::Log)), identity.incarnation);
-    if known.is_empty() {
+    if in_store.is_empty() {
         // The store has reverted so far that it lists no members.
         return Err(Mismatch::StateLost);
     }
@@ -195,10 +199,11 @@ fn stored_members(engine: &Engine) -> Members {
 /// Returns the members when no state is available: from the `members` file, or else from the command line if it yields
 /// this cluster's ID.
 fn members_from_file_or_flags(config: &NodeConfig, dir: &impl Volume) -> Members {
-    let stored = dir.identity();
-    let first = || first_members(config, stored.origin.as_ref()).ok().filter(|first| first.cluster() == stored.cluster);
-    saved_members(&dir.files_read_only(Area::Root), stored.cluster)
-        .or_else(|| Some(first()?.all))
-        .unwrap_or_default()
-        .into()
+    let identity = dir.identity();
+    let from_flags = || {
+        let initial = first_members(config, identity.origin.as_ref()).ok()?;
+        if initial.cluster() == identity.cluster { Some(initial.all) } else { None }
+    };
+    let from_file = saved_members(&dir.files_read_only(Area::Root), identity.cluster);
+    from_file.or_else(from_flags).unwrap_or_default().into()
 }

@@ -255,9 +255,9 @@ impl Catalog {
             let former = contents.services.get(&name).cloned();
             let index = update.revision;
             let current = former.as_ref().map_or(&[][..], |service| service.instances());
-            if let Some(instances) = contents.merge(current, update) {
+            if let Some(instances) = contents.apply_to_instances(current, update) {
                 names_changed |= former.is_none() || instances.is_empty();
-                replaced.extend(contents.replace(name, index, instances));
+                replaced.extend(contents.set_service(name, index, instances));
             }
         }
         let changed = contents.index != former_index;
@@ -277,18 +277,18 @@ impl Catalog {
 impl Contents {
     /// Returns a service's instances after `update`, or `None` if it changes nothing. Also updates `totals`, `by_node`
     /// and `registration_index`.
-    fn merge(&mut self, current: &[Arc<Instance>], update: ServiceUpdate) -> Option<Vec<Arc<Instance>>> {
-        let mut merged = Vec::with_capacity(current.len() + update.instances.len());
+    fn apply_to_instances(&mut self, current: &[Arc<Instance>], update: ServiceUpdate) -> Option<Vec<Arc<Instance>>> {
+        let mut updated = Vec::with_capacity(current.len() + update.instances.len());
         let mut rest = current;
         let mut changed = false;
         for (suffix, new) in update.instances {
             // Both lists are sorted by suffix. Copy the untouched instances up to this one.
             let (before, from) = rest.split_at(rest.partition_point(|instance| instance.suffix < suffix));
-            merged.extend_from_slice(before);
+            updated.extend_from_slice(before);
             let old = from.first().filter(|instance| instance.suffix == suffix);
             rest = if old.is_some() { &from[1..] } else { from };
             if old == new.as_ref() {
-                merged.extend(old.cloned());
+                updated.extend(old.cloned());
                 continue;
             }
 
@@ -304,15 +304,16 @@ impl Contents {
             if let Some(new) = new {
                 self.totals.add(&new);
                 self.by_node.add(&new);
-                merged.push(new);
+                updated.push(new);
             }
         }
-        merged.extend_from_slice(rest);
-        changed.then_some(merged)
+        updated.extend_from_slice(rest);
+        changed.then_some(updated)
     }
 
-    /// Sets the instances of a service, and returns the former snapshot, whose watchers the caller must wake.
-    fn replace(&mut self, name: Box<str>, index: i64, instances: Vec<Arc<Instance>>) -> Option<Arc<Service>> {
+    /// Sets the instances of a service, or removes the service if there are none. Returns the name's former merged
+    /// snapshot. The caller must wake that snapshot's watchers.
+    fn set_service(&mut self, name: Box<str>, index: i64, instances: Vec<Arc<Instance>>) -> Option<Arc<Service>> {
         self.index = self.index.max(index);
         let service = (!instances.is_empty()).then(|| Arc::new(Service::new(name.clone(), index, instances)));
         match &service {

@@ -9,7 +9,8 @@
 //! commit a write meanwhile. A vote request is the sign of such an election, unless it arrives on a connection that
 //! had stalled. TCP then delivers the request when the partition ends, perhaps long after the election.
 //!
-//! The driver reports each step and message, and each refused or stalled connection. `proposals` asks two questions:
+//! The Raft driver reports each of its steps, each message, and each connection that is refused or resumes after a
+//! stall. The module `proposals` asks two questions:
 //!
 //! - [`Isolation::may_be_overtaken`]: did a proposal wait while this member was suspended or heard from no leader?
 //! - [`Isolation::may_resubmit_in`]: did this member *witness* the start of a term? It did if it won the election, or
@@ -33,14 +34,14 @@ use super::{
 
 #[derive(Debug)]
 pub(crate) struct Isolation {
-    /// A silence or pause up to this long is ignored. A working network could delay a proposal just as much.
+    /// Being cut off or suspended for up to this long is ignored. A working network could delay a proposal as much.
     tolerance_ms: u64,
-    /// When this member last led, heard from a leader or took part in an election.
+    /// When this member last led, heard from a leader or took part in an election. The time since is a *silence*.
     contact_ms: Option<u64>,
     last_step_ms: u64,
     /// Proposals that have been delayed since before this time must fail.
     overtaken_before_ms: u64,
-    /// When this member, as the last leader, first heard from its successor.
+    /// When this member last learned from a successor that it no longer leads, or 0 if it never has.
     deposed_ms: u64,
     /// This member leads, or has led and has not heard from a successor yet.
     has_no_successor_yet: bool,
@@ -49,7 +50,8 @@ pub(crate) struct Isolation {
     leader_has_exited: bool,
     /// Until this time, messages may come from the backlog of a stalled connection.
     late_messages_until_ms: u64,
-    /// The last term whose start this member witnessed. Its leader committed nothing before this member could reach it.
+    /// The last term whose start this member witnessed. That term's leader committed nothing before this member could
+    /// reach that leader.
     witnessed_term: Term,
 }
 
@@ -69,7 +71,7 @@ impl Isolation {
         }
     }
 
-    /// Called in every step.
+    /// Detects a suspension of the process, and counts leading as contact. Called in every step of the driver.
     pub(crate) fn step(&mut self, now_ms: u64, status: RaftStatus) {
         // Steps run at every tick, so a long gap means that the process was suspended. It may not have noticed yet that
         // clients hung up meanwhile.
@@ -108,8 +110,9 @@ impl Isolation {
             MessageKind::RequestVote if now_ms < self.late_messages_until_ms => {}
             MessageKind::RequestVote if !self.has_missed_writes(now_ms, message, log_end()) => {
                 self.contact_ms = Some(now_ms);
-                // Resubmitting lost proposals needs more evidence, because a short stall goes unreported. A refused
-                // connection shows that the old leader exited and that its host was reachable.
+                // Resubmitting lost proposals needs more evidence than a vote request, which could have been held up
+                // by a stall too short to be reported. A refused connection shows that the old leader exited while
+                // its host was reachable, so it was not a partition that silenced it.
                 if self.leader_has_exited {
                     self.witnessed_term = message.term;
                 }
@@ -120,8 +123,8 @@ impl Isolation {
 
     /// Returns whether a candidate's log shows that the cluster went on without this member. An entry of a later term
     /// always does. A longer log does only after a silence, since the extra entries may otherwise have been in flight.
-    fn has_missed_writes(&self, now_ms: u64, vote_request: &Message, (term, index): (Term, LogIndex)) -> bool {
-        vote_request.log_term > term || (vote_request.index > index && self.is_out_of_contact(now_ms))
+    fn has_missed_writes(&self, now_ms: u64, vote_request: &Message, (own_term, own_index): (Term, LogIndex)) -> bool {
+        vote_request.log_term > own_term || (vote_request.index > own_index && self.is_out_of_contact(now_ms))
     }
 
     pub(crate) fn connection_refused(&mut self, member: MemberId) {
@@ -152,8 +155,9 @@ impl Isolation {
 
     /// Calls that began before the returned time must not propose anything.
     pub(crate) fn calls_overtaken_before_ms(&self, now_ms: u64) -> u64 {
-        // A leader counts as in contact, so it learns of a partition only from its successor. Proposals need no
-        // such rule: a leader appends them at once, and `may_resubmit_in` covers those that are lost.
+        // A leader always counts as in contact, even in a partition. So assume that a deposed leader was cut off until
+        // it heard from its successor. `may_be_overtaken` can ignore `deposed_ms`, because a leader appends proposals
+        // at once, and `may_resubmit_in` covers those that are then lost.
         let cut_off_until_ms = if self.is_out_of_contact(now_ms) { now_ms } else { self.deposed_ms };
         self.overtaken_before_ms.max(cut_off_until_ms.saturating_sub(self.tolerance_ms))
     }
@@ -168,43 +172,54 @@ impl Isolation {
 mod tests {
     use super::*;
 
-    /// Returns whether a call that began at 1 s is overtaken at 1.7 s. The member was in contact until 1 s, and
-    /// receives `messages` at 1.7 s.
-    fn is_call_overtaken(leading: bool, messages: &[MessageKind]) -> bool {
-        is_call_overtaken_in(Isolation::new(1_000), leading, messages)
+    const ELECTION_MS: u64 = 1_000;
+    /// When the call begins, and when a follower last hears from its leader.
+    const CALL_MS: u64 = 1_000;
+    /// Later than the call by more than the tolerance, but less than the election timeout.
+    const NOW_MS: u64 = 1_700;
+
+    #[derive(Clone, Copy, PartialEq)]
+    enum Role {
+        Leader,
+        Follower,
     }
 
-    fn is_call_overtaken_in(mut isolation: Isolation, leading: bool, messages: &[MessageKind]) -> bool {
-        isolation.record_leader(1_000, None);
-        for now_ms in (0..1_700).step_by(100) {
-            isolation.step(now_ms, RaftStatus { leading, ..RaftStatus::default() });
+    /// Returns whether the call is overtaken once the member has received `messages` at `NOW_MS`.
+    fn is_call_overtaken(role: Role, messages: &[MessageKind]) -> bool {
+        is_call_overtaken_in(Isolation::new(ELECTION_MS), role, messages)
+    }
+
+    fn is_call_overtaken_in(mut isolation: Isolation, role: Role, messages: &[MessageKind]) -> bool {
+        isolation.record_leader(CALL_MS, None);
+        for now_ms in (0..NOW_MS).step_by(100) {
+            isolation.step(now_ms, RaftStatus { leading: role == Role::Leader, ..RaftStatus::default() });
         }
 
         for kind in messages {
             let message = Message::new(*kind, MemberId(2), MemberId(1), Term(2));
-            isolation.record_message(1_700, &message, || (Term(0), LogIndex(0)));
+            isolation.record_message(NOW_MS, &message, || (Term(0), LogIndex(0)));
         }
-        1_000 < isolation.calls_overtaken_before_ms(1_700)
+        CALL_MS < isolation.calls_overtaken_before_ms(NOW_MS)
     }
 
     #[test]
     fn a_partition_overtakes_a_call_but_an_election_does_not() {
         use MessageKind::{Heartbeat, RequestVote};
 
-        assert!(is_call_overtaken(false, &[]), "still cut off");
-        assert!(is_call_overtaken(false, &[Heartbeat]), "a partition shorter than the election timeout");
-        assert!(is_call_overtaken(true, &[Heartbeat]), "a deposed leader");
-        assert!(!is_call_overtaken(true, &[]));
-        assert!(!is_call_overtaken(false, &[RequestVote, Heartbeat]));
+        assert!(is_call_overtaken(Role::Follower, &[]), "still cut off");
+        assert!(is_call_overtaken(Role::Follower, &[Heartbeat]), "a partition shorter than the election timeout");
+        assert!(is_call_overtaken(Role::Leader, &[Heartbeat]), "a deposed leader");
+        assert!(!is_call_overtaken(Role::Leader, &[]));
+        assert!(!is_call_overtaken(Role::Follower, &[RequestVote, Heartbeat]));
     }
 
     #[test]
     fn a_vote_request_from_a_stalled_connection_hides_no_partition() {
-        for (resumed_ms, is_overtaken) in [(1_700, true), (900, false)] {
-            let mut isolation = Isolation::new(1_000);
+        for (resumed_ms, is_overtaken) in [(NOW_MS, true), (CALL_MS - 100, false)] {
+            let mut isolation = Isolation::new(ELECTION_MS);
             isolation.connection_resumed(resumed_ms);
             let messages = [MessageKind::RequestVote, MessageKind::Heartbeat];
-            assert_eq!(is_call_overtaken_in(isolation, false, &messages), is_overtaken);
+            assert_eq!(is_call_overtaken_in(isolation, Role::Follower, &messages), is_overtaken);
         }
     }
 }

@@ -1,8 +1,10 @@
-//! Computes HashKV exactly as etcd does (etcd-v3.md 5.5; `server/storage/mvcc/{hash,kvstore,key_index}.go`).
+//! Computes HashKV exactly as etcd does (`server/storage/mvcc/{hash,kvstore,key_index}.go`).
 //!
 //! The hash is CRC32-Castagnoli over the name of etcd's bucket, then each record in revision order: its bucket key
-//! (revision, `_`, sub, and `t` for a deletion) and the marshalled `mvccpb.KeyValue` (only the key for a deletion). At
-//! revision Q with compacted revision C, the records are:
+//! (revision, `_`, sub, and `t` for a deletion) and the marshalled `mvccpb.KeyValue` (only the key for a deletion).
+//! The *sub* is the index of a change within its revision.
+//!
+//! At revision Q with compacted revision C, the records are:
 //!
 //! - Above C, up to Q: all changes.
 //! - Up to C: the versions still valid at Q, which etcd calls its *keep set*. If no key exists at Q, etcd treats the
@@ -110,7 +112,8 @@ pub fn hash_compaction(read: &impl Read, before: Position, revision: Revision) -
     hash_records(read, before, revision, revision, RECORDS_PER_PASS)
 }
 
-/// Hashes the compacted versions that are valid at `valid_at`, then all later changes up to `revision`.
+/// Hashes the versions made up to the compacted revision that are still valid at `valid_at`, then all changes after
+/// the compacted revision up to `revision`.
 fn hash_records(
     read: &impl Read,
     at: Position,
@@ -167,25 +170,25 @@ fn append_versions(
     let mut encoder = RecordEncoder::default();
     let mut last_hashed = (Revision(0), Sub(0));
     loop {
-        // The max-heap evicts its largest element to admit a smaller one.
-        let mut smallest: BinaryHeap<Digest> = BinaryHeap::new();
+        // This is a max-heap, so `peek` and `pop` give the newest of the versions kept so far.
+        let mut oldest: BinaryHeap<Digest> = BinaryHeap::new();
         read_revision.walk(read, &all_keys(), &mut |key, stored| {
             let position = (stored.modified, stored.sub);
             let is_pending = position > last_hashed && stored.modified <= compacted;
-            let is_full = smallest.len() == records_per_pass;
-            let fits_this_pass = !is_full || smallest.peek().is_some_and(|largest| position < largest.position);
+            let is_full = oldest.len() == records_per_pass;
+            let fits_this_pass = !is_full || oldest.peek().is_some_and(|newest| position < newest.position);
             if is_pending && fits_this_pass {
                 if is_full {
-                    smallest.pop();
+                    oldest.pop();
                 }
                 let (crc, len) = encoder.digest_version(read, key, &stored);
-                smallest.push(Digest { position, crc, len });
+                oldest.push(Digest { position, crc, len });
             }
             ControlFlow::Continue(())
         })?;
 
-        let is_full = smallest.len() == records_per_pass;
-        for Digest { position, crc, len } in smallest.into_sorted_vec() {
+        let is_full = oldest.len() == records_per_pass;
+        for Digest { position, crc, len } in oldest.into_sorted_vec() {
             hash = combine(hash, crc, len);
             last_hashed = position;
         }
@@ -206,11 +209,14 @@ struct RecordEncoder {
 
 /// Tags of `mvccpb.KeyValue`: field number and wire type.
 mod tag {
-    pub(super) const KEY: u8 = 1 << 3 | 2;
+    /// The wire type of bytes. That of integers is 0.
+    const LENGTH_DELIMITED: u8 = 2;
+
+    pub(super) const KEY: u8 = 1 << 3 | LENGTH_DELIMITED;
     pub(super) const CREATE_REVISION: u8 = 2 << 3;
     pub(super) const MOD_REVISION: u8 = 3 << 3;
     pub(super) const VERSION: u8 = 4 << 3;
-    pub(super) const VALUE: u8 = 5 << 3 | 2;
+    pub(super) const VALUE: u8 = 5 << 3 | LENGTH_DELIMITED;
     pub(super) const LEASE: u8 = 6 << 3;
 }
 
@@ -237,7 +243,7 @@ impl RecordEncoder {
         (crc, u32::try_from(len).expect("a request is far smaller than 4 GiB"))
     }
 
-    /// Returns the value, which lies between head and tail.
+    /// Fills `head` and `tail` with the record of a put. Returns the value, which belongs between them.
     fn encode_put<'v>(&mut self, key: &[u8], revision: Revision, sub: Sub, new: &NewVersion<'v>) -> Value<'v> {
         self.begin_record(revision, sub);
         self.write_key(key);

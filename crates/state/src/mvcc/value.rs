@@ -132,12 +132,12 @@ impl<'a> Stored<'a> {
         out.extend_from_slice(self.value.encoded());
     }
 
-    /// An owned version that shares the memory of `holder`, which `self` was decoded from.
+    /// Converts to a `KeyValue`. An inline value shares the memory of `holder`, which `self` was decoded from.
     pub(super) fn key_value(&self, read: &impl Read, key: Bytes, holder: &Bytes) -> KeyValue {
         self.with_value(key, self.value.to_shared(read, holder))
     }
 
-    /// An owned version, `value` being a copy of its value.
+    /// Converts to a `KeyValue`, with a `value` that the caller supplies.
     pub(super) fn with_value(&self, key: Bytes, value: Bytes) -> KeyValue {
         KeyValue {
             key,

@@ -1,4 +1,6 @@
-//! The snapshot format: a header, blocks of records and a footer. See also `docs/disk-format.md`.
+//! The snapshot format: a header (`head`), blocks of records and a footer (`end`). See also `docs/disk-format.md`.
+//!
+//! A *family* is one ordered key space of the store. The *ConfState* is Raft's list of members.
 //!
 //! ```text
 //! head   8 magic, u32 version, u32 length of the ConfState, u64 cluster, u64 index, u64 term, u64 revision,
@@ -34,6 +36,24 @@ pub(super) const HEAD_FIXED: usize = 48;
 /// Size of a block header.
 pub(super) const BLOCK_HEAD: usize = 16;
 
+/// Where each field of the snapshot's header starts.
+mod head_offset {
+    pub(super) const VERSION: usize = 8;
+    pub(super) const CONF_STATE_LENGTH: usize = 12;
+    pub(super) const CLUSTER: usize = 16;
+    pub(super) const INDEX: usize = 24;
+    pub(super) const TERM: usize = 32;
+    pub(super) const REVISION: usize = 40;
+}
+
+/// Where each field of a block header starts.
+mod block_offset {
+    pub(super) const BODY_LENGTH: usize = 0;
+    pub(super) const FAMILY: usize = 4;
+    pub(super) const RECORD_COUNT: usize = 8;
+    pub(super) const CRC: usize = 12;
+}
+
 /// Transfer chunk size. Large enough to amortize framing and acknowledgement, and small enough to take one second at 2
 /// Mbit/s.
 pub const CHUNK_BYTES: usize = 256 << 10;
@@ -41,7 +61,7 @@ pub const CHUNK_BYTES: usize = 256 << 10;
 pub(super) const BLOCK_TARGET: usize = 64 << 10;
 /// Maximum accepted body size. It fits the largest `log` record: a key and two values, each from one log entry.
 pub(super) const MAX_BLOCK: usize = 2 * conclave_storage::types::MAX_ENTRY_BYTES + 2 * BLOCK_TARGET;
-/// Maximum accepted size of the ConfState, Raft's list of members. This is generous: seven voters take 80 bytes.
+/// Maximum accepted size of the ConfState. This is generous: seven voters take 80 bytes.
 pub const MAX_CONF_STATE_BYTES: usize = 64 << 10;
 
 /// The family code of the footer.
@@ -54,7 +74,7 @@ pub(super) fn counted_families(version: u32) -> usize {
 }
 
 pub(super) fn version_of(head: &[u8]) -> u32 {
-    u32_at(head, 8)
+    u32_at(head, head_offset::VERSION)
 }
 
 /// Why a snapshot is invalid.
@@ -158,7 +178,7 @@ pub(super) fn write_head(version: u32, meta: &SnapshotMeta, out: &mut Vec<u8>) {
 
 /// Parses the header and returns it with its length, or `None` if more bytes are needed.
 pub(super) fn read_head(bytes: &[u8]) -> Result<Option<(SnapshotMeta, usize)>, InvalidSnapshot> {
-    if !bytes.starts_with(&MAGIC[..bytes.len().min(8)]) {
+    if !bytes.starts_with(&MAGIC[..bytes.len().min(MAGIC.len())]) {
         return Err(InvalidSnapshot::NotASnapshot);
     }
     if bytes.len() < HEAD_FIXED {
@@ -169,7 +189,7 @@ pub(super) fn read_head(bytes: &[u8]) -> Result<Option<(SnapshotMeta, usize)>, I
         return Err(InvalidSnapshot::Version(version));
     }
 
-    let conf_state_bytes = u32_at(bytes, 12) as usize;
+    let conf_state_bytes = u32_at(bytes, head_offset::CONF_STATE_LENGTH) as usize;
     if conf_state_bytes > MAX_CONF_STATE_BYTES {
         return Err(InvalidSnapshot::NotASnapshot);
     }
@@ -183,10 +203,12 @@ pub(super) fn read_head(bytes: &[u8]) -> Result<Option<(SnapshotMeta, usize)>, I
     }
 
     let meta = SnapshotMeta {
-        cluster: ClusterId(u64_at(bytes, 16)),
-        index: LogIndex(u64_at(bytes, 24)),
-        term: Term(u64_at(bytes, 32)),
-        revision: Revision(i64::try_from(u64_at(bytes, 40)).map_err(|_| InvalidSnapshot::NotASnapshot)?),
+        cluster: ClusterId(u64_at(bytes, head_offset::CLUSTER)),
+        index: LogIndex(u64_at(bytes, head_offset::INDEX)),
+        term: Term(u64_at(bytes, head_offset::TERM)),
+        revision: Revision(
+            i64::try_from(u64_at(bytes, head_offset::REVISION)).map_err(|_| InvalidSnapshot::NotASnapshot)?,
+        ),
         conf_state: Bytes::copy_from_slice(&bytes[HEAD_FIXED..crc_offset]),
     };
     Ok(Some((meta, length)))
@@ -238,20 +260,20 @@ pub(super) fn write_end(counts: &[u64], digest: Digest) -> Vec<u8> {
     seal(FOOTER_CODE, 0, bytes)
 }
 
-/// Fills in the block header, for which `bytes` starts with space.
+/// Writes the block header into the first [`BLOCK_HEAD`] bytes, which the caller has reserved.
 fn seal(code: u32, count: u32, mut bytes: Vec<u8>) -> Vec<u8> {
     let length = bytes.len() - BLOCK_HEAD;
     assert!(length <= MAX_BLOCK, "a record of {length} bytes is larger than any request may be");
-    bytes[..4].copy_from_slice(&u32::try_from(length).expect("checked above").to_le_bytes());
-    bytes[4..8].copy_from_slice(&code.to_le_bytes());
-    bytes[8..12].copy_from_slice(&count.to_le_bytes());
+    set_u32_at(&mut bytes, block_offset::BODY_LENGTH, u32::try_from(length).expect("checked above"));
+    set_u32_at(&mut bytes, block_offset::FAMILY, code);
+    set_u32_at(&mut bytes, block_offset::RECORD_COUNT, count);
     let crc = checksum(&bytes);
-    bytes[12..16].copy_from_slice(&crc.to_le_bytes());
+    set_u32_at(&mut bytes, block_offset::CRC, crc);
     bytes
 }
 
 fn checksum(block: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&block[..12]), &block[BLOCK_HEAD..])
+    crc32c::crc32c_append(crc32c::crc32c(&block[..block_offset::CRC]), &block[BLOCK_HEAD..])
 }
 
 /// A valid block.
@@ -266,10 +288,10 @@ pub(super) fn block_length(version: u32, bytes: &[u8], at: u64) -> Result<Option
     if bytes.len() < BLOCK_HEAD {
         return Ok(None);
     }
-    let length = u32_at(bytes, 0) as usize;
-    let code = u32_at(bytes, 4);
+    let length = u32_at(bytes, block_offset::BODY_LENGTH) as usize;
+    let code = u32_at(bytes, block_offset::FAMILY);
     let fits = if code == FOOTER_CODE {
-        length == 8 * counted_families(version) + DIGEST_BYTES
+        length == size_of::<u64>() * counted_families(version) + DIGEST_BYTES
     } else {
         length <= MAX_BLOCK && family_of(code).is_some()
     };
@@ -278,11 +300,11 @@ pub(super) fn block_length(version: u32, bytes: &[u8], at: u64) -> Result<Option
 
 /// Parses `bytes` as exactly one block, whose length [`block_length`] returned.
 pub(super) fn read_block(bytes: &Bytes, at: u64) -> Result<Block, InvalidSnapshot> {
-    if checksum(bytes) != u32_at(bytes, 12) {
+    if checksum(bytes) != u32_at(bytes, block_offset::CRC) {
         return Err(InvalidSnapshot::Checksum(at));
     }
-    let code = u32_at(bytes, 4);
-    let count = u32_at(bytes, 8);
+    let code = u32_at(bytes, block_offset::FAMILY);
+    let count = u32_at(bytes, block_offset::RECORD_COUNT);
     let body = bytes.slice(BLOCK_HEAD..);
     if code != FOOTER_CODE {
         let family = family_of(code).ok_or(InvalidSnapshot::Block(at))?;
@@ -294,7 +316,7 @@ pub(super) fn read_block(bytes: &Bytes, at: u64) -> Result<Block, InvalidSnapsho
     }
     let mut counts = [0; Family::ALL.len()];
     let (listed, &digest) = body.split_last_chunk().ok_or(InvalidSnapshot::Block(at))?;
-    for (count, bytes) in counts.iter_mut().zip(listed.chunks_exact(8)) {
+    for (count, bytes) in counts.iter_mut().zip(listed.chunks_exact(size_of::<u64>())) {
         *count = u64_at(bytes, 0);
     }
     Ok(Block::End { counts, digest })
@@ -307,6 +329,10 @@ pub(super) fn take_record(body: &mut Bytes) -> Option<(Bytes, Bytes)> {
         (length <= body.remaining()).then(|| body.split_to(length))
     };
     Some((part()?, part()?))
+}
+
+fn set_u32_at(bytes: &mut [u8], at: usize, value: u32) {
+    bytes[at..at + 4].copy_from_slice(&value.to_le_bytes());
 }
 
 pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {

@@ -7,7 +7,7 @@
 //! The rules follow etcd (`server/auth/store.go`, `apply/auth.go`), as does the order of errors: no user, old revision,
 //! no permission. See `docs/etcd-compatibility.md` for differences.
 //!
-//! The *auth revision* counts the changes to users and roles, and a caller's credentials carry the one at which they
+//! The *auth revision* counts the changes to users and roles, and a caller's credentials carry its value from when they
 //! were issued. A check of key permissions needs the current auth revision. A check for root, or for the user's own
 //! record, only needs one from `user.since` on, the auth revision at which the user got its current password.
 
@@ -115,22 +115,20 @@ impl<R: Read> Authorizer<'_, R> {
             Request::Txn(request) => self.check_txn(request),
             Request::WriteLease(id) => self.check_lease(id, Access::Write),
             Request::ReadLease(id) => self.check_lease(id, Access::Read),
-            Request::ReadLeases => self.check_leases(),
-            Request::User(name) => {
-                self.require_root().or_else(|reason| self.allow_own(name == self.caller.user, reason))
-            }
+            Request::ReadLeases => self.check_all_leases(),
+            Request::User(name) => self.require_root_or_owner(name == self.caller.user),
             Request::Role(name) => {
                 let has_role =
                     self.account.user.as_ref().is_some_and(|user| user.roles.iter().any(|role| role == name));
-                self.require_root().or_else(|reason| self.allow_own(has_role, reason))
+                self.require_root_or_owner(has_role)
             }
         }
     }
 
-    /// Allows access to the user's own data, unless the token predates a password change.
-    fn allow_own(&self, is_own: bool, otherwise: Error) -> Decision {
+    /// Allows root, or a user that asks for its own data. In both cases, the token must not predate a password change.
+    fn require_root_or_owner(&self, is_own: bool) -> Decision {
         let outdated = self.account.user.as_ref().is_some_and(|user| self.caller.auth_revision < user.since);
-        if is_own && !outdated { Ok(()) } else { Err(otherwise) }
+        if is_own && !outdated { Ok(()) } else { self.require_root() }
     }
 
     /// Requires the root role. As in etcd, an old auth revision is accepted because the role is looked up now. A token
@@ -233,7 +231,7 @@ impl<R: Read> Authorizer<'_, R> {
         Ok(true)
     }
 
-    fn check_leases(&self) -> Decision {
+    fn check_all_leases(&self) -> Decision {
         if self.require_root().is_ok() {
             return Ok(());
         }

@@ -11,7 +11,7 @@
 //! has not caught up.
 //!
 //! [`Work`] is the entry that is being applied. Each command here is one operation, between `begin_op` and `end_op`.
-//! It is not *due* if an earlier attempt has executed it, as when a client retries a request.
+//! The operation is *due* unless an earlier attempt has executed it, as when a client retries a request.
 
 use bytes::Bytes;
 use conclave_storage::{
@@ -162,7 +162,7 @@ fn apply_change(work: &mut Work<'_>, members: &Members, kind: &Kind, change: Cha
         (Kind::MemberJoin(r), _) => record_join(work, members, r),
         (_, Change::Remove(id)) => members::remove(work.batch(), id),
         (_, Change::Voter(id) | Change::Replace { new: id, .. }) => {
-            let member = members.iter().find(|member| member.id == id).expect("it was found");
+            let member = members.get(id).expect("the check of the command found this member");
             members::put(work.batch(), &Member { learner: false, ..member.clone() });
         }
         _ => unreachable!("each command makes a change of its own kind"),
@@ -219,7 +219,7 @@ fn check_claim(members: &Members, r: &entry::MemberJoin) -> Result<Claim, Error>
 }
 
 fn record_join(work: &mut Work<'_>, members: &Members, r: &entry::MemberJoin) {
-    let member = members.iter().find(|member| member.id.0 == r.id).expect("it was found");
+    let member = members.get(MemberId(r.id)).expect("`check_claim` found this member");
     members::put(work.batch(), &Member { joined: Joined::As(r.incarnation), ..member.clone() });
     work.members_changed = true;
 }

@@ -30,11 +30,13 @@ const EVENT_PREV_KV: u8 = 0x1a;
 /// `mvccpb.Event.EventType.DELETE`; PUT is 0 and is left out on the wire.
 const DELETE: u8 = 1;
 
-/// The most that a watch id adds to a message: a tag and a varint of 64 bits.
-const MAX_WATCH_ID_BYTES: usize = 11;
+const TAG_BYTES: usize = 1;
+/// A tag and a varint of 64 bits.
+const MAX_NUMBER_FIELD_BYTES: usize = TAG_BYTES + 10;
+const MAX_WATCH_ID_BYTES: usize = MAX_NUMBER_FIELD_BYTES;
 
-/// The longest header field: a tag, a length, and four tagged varints of 64 bits.
-const MAX_HEADER_BYTES: usize = 2 + 4 * 11;
+/// The longest header field: a tag, a length of one byte, and four numbers.
+const MAX_HEADER_BYTES: usize = TAG_BYTES + 1 + 4 * MAX_NUMBER_FIELD_BYTES;
 
 /// The most that a response holds beside its events: the watch ID, a header of four numbers and the fragment flag.
 pub(super) const MAX_ENVELOPE_BYTES: usize = MAX_WATCH_ID_BYTES + MAX_HEADER_BYTES + MORE_FRAGMENTS.len();
@@ -111,7 +113,7 @@ impl Encoder {
     /// split. `revision` goes in the header, and is the latest revision that the watch stage has received.
     pub(super) fn events(&self, revision: Revision, events: &[&Change], shape: Shape) -> Vec<Bytes> {
         let header = self.header(revision);
-        let header_len = 1 + delimited_len(header.encoded_len());
+        let header_len = delimited_field_len(header.encoded_len());
         let events_len: usize = events.iter().map(|change| field_len(change, shape)).sum();
         let unsplit_len = header_len + events_len + MAX_WATCH_ID_BYTES;
         if !shape.fragment || unsplit_len < self.max_fragment_bytes || events.len() < 2 {
@@ -174,19 +176,19 @@ fn body(header: &ResponseHeader, capacity: usize, events: &[&Change], shape: Sha
     out.freeze()
 }
 
-/// Length of an encoded `mvccpb.Event`. Each field has a tag of one byte.
+/// Length of an encoded `mvccpb.Event`.
 fn event_len(change: &Change, shape: Shape) -> usize {
     let kind = if change.kind == Kind::Delete { [EVENT_TYPE, DELETE].len() } else { 0 };
     let prev = match &change.prev {
-        Some(prev) if shape.prev_kv => 1 + delimited_len(shape.project(prev).encoded_len()),
+        Some(prev) if shape.prev_kv => delimited_field_len(shape.project(prev).encoded_len()),
         _ => 0,
     };
-    kind + 1 + delimited_len(shape.project(&change.kv).encoded_len()) + prev
+    kind + delimited_field_len(shape.project(&change.kv).encoded_len()) + prev
 }
 
 /// The number of bytes that [`write_field`] writes.
 pub(super) fn field_len(change: &Change, shape: Shape) -> usize {
-    1 + delimited_len(event_len(change, shape))
+    delimited_field_len(event_len(change, shape))
 }
 
 /// Writes one element of `WatchResponse.events`.
@@ -210,7 +212,7 @@ pub(super) fn write_field(change: &Change, shape: Shape, out: &mut BytesMut) {
     }
 }
 
-/// Length of a length-delimited field of `len` bytes without its tag.
-fn delimited_len(len: usize) -> usize {
-    encoded_len_varint(len as u64) + len
+/// Encoded length of a field with `len` bytes of content, including its tag and length prefix.
+fn delimited_field_len(len: usize) -> usize {
+    TAG_BYTES + encoded_len_varint(len as u64) + len
 }

@@ -57,7 +57,7 @@ type Versions = Vec<(u64, Option<Bytes>)>;
 
 struct MemoryState {
     families: [BTreeMap<Vec<u8>, Versions>; Family::STORED.len()],
-    /// Number of the last batch.
+    /// The *sequence*, or number, of the last batch.
     sequence: u64,
     /// The oldest batch that a crash can roll back to.
     flushed: u64,
@@ -325,8 +325,12 @@ impl MemoryState {
     /// Drops obsolete history from the flushed state. Open views lose it too, as with unlinked files.
     fn drop_history(&mut self, part: Part) {
         let Self { families, rng, flushed, floor, counts, .. } = self;
-        // `log` loses a prefix, file by file. Compaction filters can drop any subset.
-        let all = part == Part::All || rng.random();
+        let drops_all = match part {
+            Part::All => true,
+            Part::Random => rng.random(),
+        };
+        // Otherwise `log` loses its oldest revisions, as when files are unlinked. The other families lose any subset,
+        // as under a compaction filter.
         let first_kept_revision: u64 = rng.random_range(0..=u64::try_from(floor.0).unwrap_or(0));
         for family in [Family::Log, Family::Idx, Family::Gone] {
             families[family as usize].retain(|key, versions| {
@@ -334,12 +338,12 @@ impl MemoryState {
                 if !droppable(family, key, value, *floor) {
                     return true;
                 }
-                let is_dropped = all
-                    || match family {
-                        // These keys start with the big-endian revision.
-                        Family::Log => key[..] < first_kept_revision.to_be_bytes()[..],
-                        _ => rng.random(),
-                    };
+                let is_dropped = match family {
+                    _ if drops_all => true,
+                    // These keys start with the big-endian revision.
+                    Family::Log => key[..] < first_kept_revision.to_be_bytes()[..],
+                    _ => rng.random(),
+                };
                 if is_dropped {
                     versions.retain(|(sequence, _)| *sequence > *flushed);
                     counts.dropped += 1;

@@ -7,7 +7,10 @@
 //! requests W1, R, W2. W2 is proposed without waiting for W1, so both can share a log sync. R must see W1 but not W2: the
 //! registry keeps the tree as it was just before W2, and sets R's watch there. That state is R's *read point*.
 //!
-//! A client that *awaits login* has a provisional session, in which it can only authenticate. Nothing renews such a session.
+//! A client that *awaits login* must authenticate before it may resume its session. Until then it has a provisional
+//! session, which allows nothing else and is never renewed.
+//!
+//! A *large read* leaves the queue before its reply is ready, because the reader pool builds the body.
 //!
 //! ```text
 //! input ──take──► next_request ──start──► queue ──answer──► output
@@ -46,8 +49,8 @@ use crate::{
     watches::{ReadPoint, Registration},
 };
 
-/// Requests that a connection starts before it lets the other connections of its thread run.
-const REQUESTS_PER_POLL: usize = 256;
+/// Passes of [`Session::run`] before the other connections of the thread get a turn. Each starts at most one request.
+const PASSES_PER_POLL: usize = 256;
 
 /// The zxid in the reply to an unknown opcode.
 const UNIMPLEMENTED_ZXID: Zxid = -1;
@@ -93,7 +96,7 @@ pub(super) struct Session {
     /// The latest reply, and the traffic of the current poll. Each poll ends by moving that traffic to the shared
     /// statistics.
     activity: Activity,
-    /// Since when the member has not read the connection, so that the client's pings cannot arrive.
+    /// When the member stopped reading the socket, unless a full output is the cause. Pings cannot arrive meanwhile.
     paused_since_ms: Option<u64>,
     /// The time of the current poll.
     now_ms: u64,
@@ -238,7 +241,7 @@ impl Session {
             self.answer_handshake(output);
         }
 
-        let mut budget = REQUESTS_PER_POLL;
+        let mut budget = PASSES_PER_POLL;
         while self.finished_login().is_none() {
             self.take_request(input)?;
             if !self.writes.is_closing() && !self.registration.client.awaits_login() {
@@ -257,11 +260,13 @@ impl Session {
 
             // A `multiRead` can look up many nodes without filling the output, so it uses up the poll's budget.
             let is_multi = self.large_read.as_ref().is_some_and(|read| read.call.opcode == Opcode::MultiRead);
-            let has_started = !output.is_full() && self.start_next(output)?;
+            let has_started = if output.is_full() { false } else { self.start_next(output)? };
             let has_answered = self.answer_oldest(cx, output)?;
-            let has_progressed = has_started || has_answered || self.answer_blocked_ping(input, output)?;
-            if !has_progressed {
-                break;
+            if !has_started && !has_answered {
+                let has_answered_ping = self.answer_blocked_ping(input, output)?;
+                if !has_answered_ping {
+                    break;
+                }
             }
             budget = if is_multi && has_answered { 0 } else { budget - 1 };
         }
@@ -280,7 +285,8 @@ impl Session {
         }
     }
 
-    /// Returns when a ping stops waiting for the requests before it, if there may be one.
+    /// Returns when to answer a ping out of order. `None` if no ping can be waiting: there is none in the queue, and no
+    /// `next_request` holds up the input.
     fn ping_due_ms(&self) -> Option<u64> {
         let next = self.next_request.as_ref().map(|(call, _)| *call);
         if next.is_none() && !self.queue.has_ping() {
@@ -299,7 +305,7 @@ impl Session {
     }
 
     /// Answers a ping ahead of a request that is slow, or the client would give up its connection. Clients match such a
-    /// reply by its xid, not by its position. Returns whether there was a ping to answer.
+    /// reply by its xid, not by its position. Also sends heartbeats. Returns whether it sent a reply.
     fn answer_blocked_ping(&mut self, input: &mut Buffer, output: &mut Output) -> Result<bool, Close> {
         let is_past = |due_ms: Option<u64>| due_ms.is_some_and(|due_ms| self.now_ms >= due_ms);
         let needs_heartbeat = is_past(self.heartbeat_due_ms());
@@ -322,7 +328,7 @@ impl Session {
             self.liveness.record_activity();
         }
 
-        // The tree's zxid could be later than that of the unanswered write.
+        // Repeat the highest zxid so far. The tree's could exceed that of an unanswered write, whose reply comes later.
         let zxid = self.activity.last_zxid;
         let ping = Call::new(PING_XID, Opcode::Ping, 0, self.now_ms);
         self.record(ping, Access::Read, Some(Ok(())), 0, Vec::new);
@@ -350,7 +356,7 @@ impl Session {
         Ok(())
     }
 
-    /// Starts the next request, unless it has to wait. Returns whether it did.
+    /// Starts the next request, unless it has to wait. Returns whether it started.
     fn start_next(&mut self, output: &mut Output) -> Result<bool, Close> {
         let Some((mut call, request)) = self.next_request.take() else { return Ok(false) };
         let is_denied = self.is_denied(call.opcode);
@@ -403,7 +409,7 @@ impl Session {
         }
     }
 
-    /// Advances the oldest started request, unless it has to wait. Returns whether it did.
+    /// Advances the oldest started request, unless it has to wait. Returns whether it advanced.
     ///
     /// What the request waits for depends on its kind:
     ///
@@ -478,7 +484,8 @@ impl Session {
         Ok(true)
     }
 
-    /// An unverified client may only authenticate, and cannot keep its session alive by trying.
+    /// Returns whether the request must fail for lack of credentials. Where those are required, an unverified client
+    /// may only authenticate, and only for one session timeout, so that it cannot keep its session alive by trying.
     fn is_denied(&self, opcode: Opcode) -> bool {
         let client = &self.registration.client;
         let may_authenticate = self.now_ms < client.established_ms + u64::from(client.session.timeout_ms);
@@ -557,14 +564,15 @@ impl Session {
         let result = results.as_ref().map(|_| ()).map_err(|failed| failed.code);
         self.worker.counters.write_durations.observe(Duration::from_millis(self.now_ms - call.received_ms));
         // A multi reports its failure in the body.
-        let header = if call.opcode == Opcode::Multi { Ok(()) } else { result };
+        let header_result = if call.opcode == Opcode::Multi { Ok(()) } else { result };
         let bytes_before = output.total_bytes();
-        let sent =
-            self.responder(output).reply(call, zxid, header, |out, ()| match (call.opcode, results.as_deref()) {
+        let sent = self.responder(output).reply(call, zxid, header_result, |out, ()| {
+            match (call.opcode, results.as_deref()) {
                 (Opcode::Multi, _) => out.multi_results(&write.result_types, &results),
                 (opcode, Ok([result])) => out.write_result(opcode, result),
                 _ => out,
-            });
+            }
+        });
 
         let reply_bytes = output.total_bytes() - bytes_before;
         self.record(call, Access::Write, Some(result), reply_bytes, || audit::describe_writes(&write.ops));

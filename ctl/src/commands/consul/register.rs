@@ -95,6 +95,7 @@ struct Machine {
 }
 
 impl Machine {
+    /// Reads the files, and starts a task for each check that runs locally.
     fn load(args: &ConsulRegister, api: &Rc<Api>) -> Result<Self, Failure> {
         let Definitions { entries, node_name, node_meta, allows_scripts, warnings } = Definitions::read(&args.paths)?;
         warnings.iter().for_each(warn);
@@ -118,13 +119,13 @@ impl Machine {
         *self = next;
     }
 
-    /// Registers the missing definitions, and returns the number that the cluster refused.
+    /// Runs one round, and returns the number of registrations that the cluster refused.
     async fn synchronize(&mut self, api: &Api) -> Result<usize, ApiError> {
         // First deregister the definitions that a reload dropped. After a transient error, the next round continues.
         while let Some((kind, id)) = self.removed.first() {
             let outcome = api.put(&format!("agent/{}/deregister/{}", kind.name(), encoded(id)), &json!({})).await;
             let should_repeat = outcome.as_ref().is_err_and(ApiError::is_transient);
-            count_refusal(outcome, id)?;
+            warn_if_refused(outcome, id)?;
             if should_repeat {
                 break;
             }
@@ -132,17 +133,19 @@ impl Machine {
         }
 
         // Read the node before its registrations, because the cluster may lose both between two requests. In the
-        // opposite order, this could see the old services and then a node without a name. `describe_node` would
+        // opposite order, this could see the old services and then a node without a name. `register_node` would
         // conclude that the unnamed node is in use, and would ignore `node_name` from then on.
         let caller: Value = api.get("agent/self").await?;
         let services: Value = api.get("agent/services").await?;
         let checks: Value = api.get("agent/checks").await?;
         let has_no_registrations = services == json!({}) && checks == json!({});
-        let mut refused =
-            count_refusal(self.describe_node(api, &caller, has_no_registrations).await, "node_name and node_meta")?;
+
+        let outcome = self.register_node(api, &caller, has_no_registrations).await;
+        let mut refused = usize::from(warn_if_refused(outcome, "node_name and node_meta")?);
         for entry in &mut self.entries {
             if !entry.is_registered(&services, &checks) {
-                refused += count_refusal(entry.register(api, &checks).await, &entry.label())?;
+                let outcome = entry.register(api, &checks).await;
+                refused += usize::from(warn_if_refused(outcome, &entry.label())?);
             }
         }
         Ok(refused)
@@ -152,7 +155,7 @@ impl Machine {
     /// reply to `agent/self`.
     ///
     /// Only a new node gets the name, because existing registrations would stay behind under the previous name.
-    async fn describe_node(&mut self, api: &Api, caller: &Value, has_no_registrations: bool) -> Result<(), ApiError> {
+    async fn register_node(&mut self, api: &Api, caller: &Value, has_no_registrations: bool) -> Result<(), ApiError> {
         let address = text(&caller["Member"], "Addr");
         let current = text(&caller["Config"], "NodeName");
         // A node that has not been named is listed under its address.
@@ -174,25 +177,29 @@ impl Machine {
         }
 
         // Without an ID, the cluster would not assign requests from this address to the node.
-        let id = Some(text(node, "ID")).filter(|id| !id.is_empty()).map_or_else(random_node_id, str::to_owned);
+        let id = match text(node, "ID") {
+            "" => random_node_id(),
+            known => known.to_owned(),
+        };
         let node = json!({ "ID": id, "Node": name, "Address": address, "NodeMeta": self.node_meta });
         api.put("catalog/register", &node).await
     }
 }
 
+/// Returns a random ID in the form of a UUID.
 fn random_node_id() -> String {
     let hex = format!("{:032x}", rand::random::<u128>());
     [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
 }
 
 /// Turns a refused request into a warning, so that one bad definition does not keep the others out of service. Returns
-/// the number to add to the count of refusals: 1 or 0.
-fn count_refusal(outcome: Result<(), ApiError>, label: &str) -> Result<usize, ApiError> {
+/// whether the request was refused.
+fn warn_if_refused(outcome: Result<(), ApiError>, label: &str) -> Result<bool, ApiError> {
     match outcome {
-        Ok(()) => Ok(0),
+        Ok(()) => Ok(false),
         Err(ApiError::Refused { body, .. }) => {
             warn(format_args!("{label}: {body}"));
-            Ok(1)
+            Ok(true)
         }
         Err(error) => Err(error),
     }
@@ -200,7 +207,7 @@ fn count_refusal(outcome: Result<(), ApiError>, label: &str) -> Result<usize, Ap
 
 /// Whether the cluster lists this check as an active one. `consul import` copies only the last status of a check, and
 /// such a copy has no `Type`.
-fn is_running(check: &Value) -> bool {
+fn is_active(check: &Value) -> bool {
     !text(check, "Type").is_empty()
 }
 
@@ -249,7 +256,7 @@ impl Entry {
     /// The entry must then not be registered again. A registration restarts the timer of a TTL check, so registering in
     /// every round would keep an instance healthy after it has stopped sending heartbeats.
     fn is_registered(&self, services: &Value, checks: &Value) -> bool {
-        self.registered == Some(self.listing(services)) && self.check_ids.iter().all(|id| is_running(&checks[id]))
+        self.registered == Some(self.listing(services)) && self.check_ids.iter().all(|id| is_active(&checks[id]))
     }
 
     /// Returns this service's main fields from the reply to `agent/services`, or null for a separate check. They change
@@ -268,7 +275,7 @@ impl Entry {
     async fn register(&mut self, api: &Api, listed_checks: &Value) -> Result<(), ApiError> {
         // After a reload or restart, the initial status must not replace the current one.
         for check in self.definition.checks_mut() {
-            if is_running(&listed_checks[text(check, "id")]) {
+            if is_active(&listed_checks[text(check, "id")]) {
                 check["status"] = Value::Null;
             }
         }
@@ -296,11 +303,12 @@ async fn run_and_report(api: Rc<Api>, check: Weak<LocalCheck>, wake: Rc<Notify>)
     while let Some(interval) = check.upgrade().map(|check| check.interval) {
         // A registration ends the wait early.
         let _ = timeout(interval, wake.notified()).await;
-        // If only this task still holds the check after its run, a reload has dropped it, and the result is obsolete.
-        if let Some(check) = check.upgrade()
-            && let Some((status, output)) = check.run().await
-            && Rc::strong_count(&check) > 1
-        {
+        let Some(check) = check.upgrade() else { return };
+        let Some((status, output)) = check.run().await else { continue };
+
+        // The `Entry` holds the other reference, unless a reload dropped it during the run.
+        let is_still_defined = Rc::strong_count(&check) > 1;
+        if is_still_defined {
             let path = format!("agent/check/update/{}", encoded(&check.id));
             if let Err(error) = api.put(&path, &json!({ "Status": status, "Output": output })).await {
                 warn(format_args!("cannot report check {:?}: {error}", check.id));

@@ -56,7 +56,7 @@ struct Round {
     sources: Vec<(MemberId, ConversionSource)>,
     /// A member that has a leader but announces no source.
     serving: Option<MemberId>,
-    /// Why the remaining members do not count.
+    /// For the log: why each member that is not serving sent no ballot.
     missing: Vec<String>,
 }
 
@@ -73,9 +73,9 @@ impl Ballot {
 
     /// Returns the member to vote for now: the highest-ranked voter among `others`, if it outranks this member. Returns
     /// `None` if this member has already voted, or no majority is waiting yet.
-    fn choose(&self, others: &[Self]) -> Option<u64> {
+    fn choose_vote(&self, others: &[Self]) -> Option<u64> {
         let best = others.iter().filter(|other| other.is_voter).max_by_key(|other| other.rank())?;
-        // This member's list of voters may be outdated, so it also accepts the better member's count.
+        // This member's list of voters may be outdated, so it is enough that `best` sees a majority.
         let has_majority = self.sees_majority || best.sees_majority;
         (self.vote.is_none() && has_majority && best.rank() > self.rank()).then_some(best.member)
     }
@@ -151,7 +151,7 @@ impl Election<'_> {
         }
         self.announce.send_replace(Some(own));
 
-        let mut reported = None;
+        let mut last_logged = None;
         loop {
             let round = self.poll_all().await;
             if let Some(outcome) = own.way_to_enter(&round) {
@@ -160,7 +160,7 @@ impl Election<'_> {
 
             let waiting = round.ballots.iter().map(|ballot| MemberId(ballot.member)).chain([id]).collect();
             own.sees_majority = is_majority(&waiting, &membership.voter_sets);
-            if let Some(member) = own.choose(&round.ballots) {
+            if let Some(member) = own.choose_vote(&round.ballots) {
                 self.vote(member)?;
                 own.vote = Some(member);
             }
@@ -170,14 +170,15 @@ impl Election<'_> {
             }
 
             let missing = round.missing.join("; ");
-            if reported.as_ref() != Some(&missing) {
+            if last_logged.as_ref() != Some(&missing) {
                 tracing::info!(missing, "waiting for the other etcd members to start as Conclave");
-                reported = Some(missing);
+                last_logged = Some(missing);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
+    /// Blocks etcd, and then stores the vote durably.
     fn vote(&mut self, member: u64) -> Result<(), DataDirError> {
         let paths = &self.etcd.paths;
         etcd::block(&paths.data_dir)?;
@@ -193,7 +194,7 @@ impl Election<'_> {
         Ok(())
     }
 
-    /// Returns whether `source` is obsolete, because this member's etcd log has committed entries that it lacks. That
+    /// Returns whether `source` is obsolete, because it lacks entries that this member's etcd log has committed. That
     /// happens if the cluster went back to etcd, and the announcing member missed the rollback.
     ///
     /// Only a source that lists this member as a voter is checked. One that `--force-new-cluster` made may lack entries
@@ -291,19 +292,25 @@ mod tests {
                 Ballot { cluster: 1, member, is_voter: true, log_end, sees_majority: true, vote: None }
             };
             let mut all: Vec<_> = (0..size as u64).map(ballot).collect();
-            let (voters, mut winners) = ([(0..size as u64).map(MemberId).collect()], BTreeSet::new());
+            let voters = [(0..size as u64).map(MemberId).collect()];
+            let mut winners = BTreeSet::new();
+
+            // The members take turns: four rounds with random partitions, and then two without.
             for step in 0..6 * size {
-                let (n, is_healed) = (step % size, step >= 4 * size);
-                if winners.contains(&n) {
+                let own = step % size;
+                let is_healed = step >= 4 * size;
+                if winners.contains(&own) {
                     continue;
                 }
-                let reachable =
-                    (0..size).filter(|m| *m != n && !winners.contains(m) && (is_healed || random.random_bool(0.4)));
-                let others: Vec<_> = reachable.map(|m| all[m]).collect();
-                all[n].vote = all[n].choose(&others).or(all[n].vote);
-                if all[n].has_won(&others, &voters) {
-                    assert!(2 * all.iter().filter(|other| other.log_end <= all[n].log_end).count() > size, "{all:?}");
-                    winners.insert(n);
+
+                let waiting = (0..size).filter(|other| *other != own && !winners.contains(other));
+                let reachable = waiting.filter(|_| is_healed || random.random_bool(0.4));
+                let others: Vec<_> = reachable.map(|other| all[other]).collect();
+                all[own].vote = all[own].choose_vote(&others).or(all[own].vote);
+                if all[own].has_won(&others, &voters) {
+                    let not_ahead = all.iter().filter(|other| other.log_end <= all[own].log_end).count();
+                    assert!(2 * not_ahead > size, "the winner must be as up to date as a majority: {all:?}");
+                    winners.insert(own);
                 }
             }
             assert_eq!(winners.len(), 1, "{all:?}");

@@ -1,6 +1,6 @@
 //! Connects a ZooKeeper [`Connection`] to its socket, the clock and the memory budget.
 //!
-//! Each wake-up reads what has arrived, executes it, and sends all resulting replies and events with one write.
+//! Each *round* reads what has arrived, executes it, and sends all resulting replies and events with one write.
 //!
 //! The *memory budget* limits what a member holds for all its clients, and a *charge* is a reservation from it. A
 //! connection's *backlog* is the part that only its client can free, by reading replies or finishing a request. When
@@ -27,7 +27,7 @@ use tokio::{
 use super::Service;
 use crate::server::shutdown::ShutdownSignal;
 
-const READ_BYTES: usize = 32 << 10;
+const MAX_READ_BYTES_PER_ROUND: usize = 32 << 10;
 /// How long a client may take to receive the last replies.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long it may then take to close its end.
@@ -78,10 +78,10 @@ struct Driver<'a, S> {
     service: &'a Service,
     stream: S,
     connection: Connection,
-    /// The shares of the memory budget for buffered requests and for unsent replies.
+    /// The charges for buffered requests and for unsent replies.
     requests: Charge,
     replies: Charge,
-    /// The bytes that only the client can free. If memory is short and it makes no progress, the connection is closed.
+    /// The bytes that this driver has added to the connection's backlog.
     waiting_for_client: Pending,
 }
 
@@ -109,7 +109,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
         let is_unblocked = self.write(cx).map_err(|_| Close::Finished)?;
         self.update_charges();
 
-        // The deadline is when the connection wants its next poll. It is now if the connection yielded with work left.
+        // The deadline is when the connection wants its next poll. If it has work left, that is `now_ms`.
         let deadline_ms = self.connection.deadline_ms();
         let can_read_more = !is_socket_empty && self.connection.wants_input();
         if is_unblocked || can_read_more || deadline_ms == Some(now_ms) {
@@ -125,11 +125,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
     }
 
     /// Passes input to the connection. Returns `Pending` if it emptied the socket, even if it read some bytes first.
-    /// Returns `Ready` if it stopped earlier, at [`READ_BYTES`] or because the connection wants no more.
+    /// Returns `Ready` if it stopped earlier, at the limit for a round or because the connection wants no more.
     ///
     /// After a short read, tokio knows without a system call that the socket is empty.
     fn read(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut storage = [MaybeUninit::uninit(); READ_BYTES];
+        let mut storage = [MaybeUninit::uninit(); MAX_READ_BYTES_PER_ROUND];
         let mut buffer = ReadBuf::uninit(&mut storage);
         while self.connection.wants_input() && buffer.remaining() > 0 {
             let start = buffer.filled().len();
