@@ -22,11 +22,11 @@ pub(crate) mod code {
     pub(crate) const BROKEN_PIPE: i32 = 141;
 }
 
-/// Ends the run with a code; the first line on the standard error is etcdctl's where etcdctl has one.
+/// An error that ends the program with an exit code. If etcdctl has the same error, the first printed line matches it.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) code: i32,
-    /// `None` if the error was already printed.
+    /// `None` if there is nothing to print, for example because the command has printed the error itself.
     text: Option<String>,
     hints: Vec<String>,
     /// A long-running command can continue with a new session.

@@ -24,6 +24,9 @@ const BACKPRESSURE_BYTES: usize = BUFFER_BYTES + (64 << 10);
 /// Buffer capacity kept once all output is written. Small, because idle connections are numerous.
 const RETAINED_BYTES: usize = 4 << 10;
 
+/// When body data would take the output past this size, the output moves to a large buffer.
+const ENLARGE_ABOVE_BYTES: usize = 2 * RETAINED_BYTES;
+
 const PING_PAYLOAD_BYTES: usize = 8;
 const MAX_SPARE_BUFFERS: usize = 16;
 
@@ -100,12 +103,15 @@ impl Output {
         BUFFER_BYTES.saturating_sub(self.bytes.len()).min(usize::try_from(self.window).unwrap_or(0))
     }
 
+    /// Adds DATA frames. Empty `data` adds none, and so cannot end the stream.
     pub(crate) fn data(&mut self, stream: u32, data: &[u8], ends: bool) {
         self.window -= data.len() as i64;
-        let mut chunks = data.chunks(MAX_PAYLOAD);
-        if self.bytes.len() + data.len() > 2 * RETAINED_BYTES && self.bytes.capacity() < BACKPRESSURE_BYTES {
+        let has_small_buffer = self.bytes.capacity() < BACKPRESSURE_BYTES;
+        if has_small_buffer && self.bytes.len() + data.len() > ENLARGE_ABOVE_BYTES {
             self.enlarge();
         }
+
+        let mut chunks = data.chunks(MAX_PAYLOAD);
         while let Some(chunk) = chunks.next() {
             self.frame(kind::DATA, flag_if(ends && chunks.len() == 0, flag::END_STREAM), stream, chunk);
         }

@@ -148,10 +148,10 @@ impl Topic {
         }
 
         let prefix = &self.prefix;
-        let key = self.extent_key(partition)?;
+        let extent_suffix = self.extent_key(partition)?;
         let mut attempts = Attempts::default();
         loop {
-            let (extent, mod_revision) = prefix.get::<Extent>(&key).await?;
+            let (extent, mod_revision) = prefix.get::<Extent>(&extent_suffix).await?;
             let mut extent = extent.unwrap_or_default();
             let before = extent.offsets();
             extent.append_and_apply_retention(
@@ -169,19 +169,21 @@ impl Topic {
             let put =
                 |(offset, record): (_, &Record)| txn::put(self.record_key(partition, offset), record.encode_to_vec());
             let mut writes: Vec<_> = (before.end..).zip(records).map(put).collect();
-            writes.push(txn::put(prefix.key(&key), encode(&extent)));
+            writes.push(txn::put(prefix.key(&extent_suffix), encode(&extent)));
             let dropped = before.start..extent.offsets().start;
             if !dropped.is_empty() {
                 writes.push(txn::delete(self.record_keys(partition, dropped)));
             }
-            if prefix.write(vec![txn::written_at(prefix.key(&key), mod_revision)], writes).await?.is_some() {
+            let extent_is_unchanged = txn::written_at(prefix.key(&extent_suffix), mod_revision);
+            let is_committed = prefix.write(vec![extent_is_unchanged], writes).await?.is_some();
+            if is_committed {
                 return Ok(before.end);
             }
             attempts.back_off(&*prefix.store).await?;
         }
     }
 
-    /// Reads up to `max` records from `offset`, without a group. Returns none at the end.
+    /// Reads up to `max` records from `offset`, without a consumer group. The result is empty at the partition's end.
     ///
     /// # Errors
     /// [`Error::Trimmed`] or [`Error::NoSuch`].
@@ -207,6 +209,7 @@ impl Topic {
         read.collect()
     }
 
+    /// Returns the key of the partition's [`Extent`], without the topic's prefix.
     fn extent_key(&self, partition: u32) -> Result<String, Error> {
         if partition >= self.options.partitions {
             return Err(Error::NoSuch(format!("partition {partition}")));

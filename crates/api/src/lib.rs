@@ -1,8 +1,8 @@
 //! Implements etcd's v3 services and Conclave's own, independently of the transport.
 //!
-//! The server runs several *runtimes*, which are threads that serve client connections, and each has one [`Api`]. Its
-//! status codes, messages, headers and order of checks match etcd 3.7 on grpc-go. It holds no store state, and uses
-//! only [`conclave_node::handle::Handle`] and its views.
+//! The server runs several *runtimes*, which are threads that serve client connections, and each has one [`Api`].
+//! Status codes, messages, headers and the order of checks match etcd 3.7 on grpc-go. An `Api` holds no store state,
+//! and uses only [`conclave_node::handle::Handle`] and the handle's read views.
 //!
 //! # Invariants
 //!
@@ -174,7 +174,7 @@ pub struct Common {
     pub inspector: Arc<Inspector>,
     /// The waiter limit, created by [`waiter_permits`].
     pub waiter_permits: Arc<Semaphore>,
-    /// Tells lock waiters on other runtimes about a release. A follower here watches a wait queue, not a leader.
+    /// Tells lock waiters on other runtimes about a release.
     pub queue_watchers: Arc<QueueWatchers>,
     pub registry: Arc<Registry>,
     /// The loaded certificates, reported by the Admin service.

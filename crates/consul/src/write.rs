@@ -3,6 +3,8 @@
 //! The routes under `agent/` act on the caller's *node*, which is derived from its source address ([`Caller`]). A
 //! node's own checks and maintenance are stored in its *record*, an [`Instance`] of the hidden service [`NODES`].
 //! Lookups use the *catalog*, this member's in-memory copy of all services. A *heartbeat* updates a TTL check.
+//!
+//! `Writer::caller` says where a request comes from, and `Writer::principal` what its user may read and write.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -99,7 +101,7 @@ impl<'a> Writer<'a> {
         access.linearizable().await
     }
 
-    /// Returns the caller's instances that have this check, or else its node's record.
+    /// Returns the caller's instances that have this check. If none has it, looks in the record of the caller's node.
     ///
     /// Instances are stored under `caller.node()`, and the record under `caller.node_name`. The two differ only with
     /// `--consul-id-scope=cluster`, where all callers share their IDs and `node()` is empty.
@@ -114,7 +116,8 @@ impl<'a> Writer<'a> {
         let same_id = catalog.find_instances(&instance.node, &instance.id);
 
         // At another address, the instance is another process, whose health is unknown.
-        let former = same_id.iter().find(|one| one.key() == instance.key() && one.address() == instance.address());
+        let former =
+            same_id.iter().find(|other| other.key() == instance.key() && other.address() == instance.address());
         if let Some(former) = former {
             instance.checks.iter_mut().for_each(|check| keep_healthy_status(check, former));
         }
@@ -131,11 +134,11 @@ impl<'a> Writer<'a> {
     pub(crate) async fn remove_replaced(&self, catalog: &Catalog, instance: &Instance) -> Result<(), Error> {
         // The catalog is updated in place, so it may list the new instance by now.
         let same_id = catalog.find_instances(&instance.node, &instance.id);
-        let Some(new) = same_id.iter().find(|one| one.service == instance.service) else { return Ok(()) };
-        for old in same_id
-            .iter()
-            .filter(|old| old.create_revision < new.create_revision && self.principal.may_write(&old.service))
-        {
+        let Some(new) = same_id.iter().find(|other| other.service == instance.service) else { return Ok(()) };
+        for old in same_id.iter().filter(|other| other.create_revision < new.create_revision) {
+            if !self.principal.may_write(&old.service) {
+                continue;
+            }
             match self.commit_change(old, Change::Deregister).await {
                 Err(error) if error.status == StatusCode::NOT_FOUND => {}
                 result => result?,
@@ -150,36 +153,40 @@ impl<'a> Writer<'a> {
             Change::RemoveCheck(_) | Change::Heartbeat { .. } => ("check", self.find_by_check(catalog, id)),
             _ => ("service", catalog.find_instances(self.caller.node(), id)),
         };
-        for instance in self.write_targets(found).ok_or_else(|| self.caller.unknown_id_error(kind, id))? {
+        let targets = self.write_targets(found).ok_or_else(|| self.caller.unknown_id_error(kind, id))?;
+        for instance in targets {
             self.commit_change(&instance, change.clone()).await?;
         }
         Ok(())
     }
 
+    /// Adds a check to the instance that the body names, or to the caller's node if the body names none.
     async fn add_check(&self, catalog: &Catalog, body: &[u8]) -> Result<(), Error> {
-        let (service_id, check) = registration::agent_check(body)?;
-        let addition = |owner: &Instance| -> Result<Change, Error> {
-            let mut check = check.build(&self.caller, &owner.host)?;
+        let (service_id, definition) = registration::agent_check(body)?;
+        let change_for = |owner: &Instance| -> Result<Change, Error> {
+            let mut check = definition.build(&self.caller, &owner.host)?;
             self.authorize_alias(catalog, &mut check)?;
             keep_healthy_status(&mut check, owner);
             Ok(Change::AddCheck(check))
         };
         if service_id.is_empty() {
+            // This record is not stored. It gives `change_for` the caller's address and the node's current checks.
             let mut node = self.new_node_record()?;
             if let Some(stored) = catalog.node_record(&self.caller.node_name) {
                 node.checks.clone_from(&stored.checks);
             }
-            return self.change_node(catalog, addition(&node)?).await;
+            return self.change_node(catalog, change_for(&node)?).await;
         }
 
         let found = self.write_targets(catalog.find_instances(self.caller.node(), &service_id));
         for instance in found.ok_or_else(|| self.caller.unknown_id_error("service", &service_id))? {
-            self.commit_change(&instance, addition(&instance)?).await?;
+            self.commit_change(&instance, change_for(&instance)?).await?;
         }
         Ok(())
     }
 
-    /// An alias check reveals the health of its target, so it is bound to a service that the caller may read.
+    /// An *alias check* copies the health of another instance or node, so the caller must be allowed to read that
+    /// target. This also records the target's service in the check, because another service could reuse the ID.
     fn authorize_alias(&self, catalog: &Catalog, check: &mut Check) -> Result<(), Error> {
         let CheckKind::Alias(alias) = &mut check.kind else { return Ok(()) };
         if self.principal.caller().is_none() {
@@ -191,7 +198,8 @@ impl<'a> Writer<'a> {
             return if self.principal.may_read(NODES) { Ok(()) } else { Err(denied("read", NODES)) };
         }
 
-        let Some(target) = alias.find(catalog).into_iter().find(|one| self.principal.may_read(&one.service)) else {
+        let Some(target) = alias.find(catalog).into_iter().find(|target| self.principal.may_read(&target.service))
+        else {
             let id = &alias.instance_id;
             let text = format!(
                 "Permission denied: AliasService {id:?} must be registered first, and be readable by the caller"
@@ -237,8 +245,8 @@ impl<'a> Writer<'a> {
 
     /// Chooses which of the instances with one ID to change. Returns `None` if `found` is empty.
     ///
-    /// Different users may choose the same ID, so those that the caller may not write are skipped. If it may write none,
-    /// all are returned, so that the write fails with a denial.
+    /// Different users may choose the same ID, so instances that the caller may not write are skipped. If that would
+    /// leave none, all are returned, so that the write fails with a denial.
     fn write_targets(&self, mut found: Vec<Arc<Instance>>) -> Option<Vec<Arc<Instance>>> {
         if found.len() > 1 && found.iter().any(|instance| self.principal.may_write(&instance.service)) {
             found.retain(|instance| self.principal.may_write(&instance.service));

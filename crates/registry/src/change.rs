@@ -4,6 +4,10 @@
 //! [`Change::apply`], and the writer commits the result. Changes come from clients, and from the leader's health
 //! checks. The *endpoint record*, the key from which etcd clients learn the instance's address, is derived from the
 //! result.
+//!
+//! A *TTL check* stays healthy while a client sends heartbeats. A *probe* is a check that the leader runs against an
+//! address. An *alias check* copies the health of another instance or node. A *node* is the machine on which instances
+//! run, as in Consul. Its own checks are stored in an [`Instance`] too.
 
 use crate::{Alias, Check, CheckKind, Health, Instance, InstanceKey, RegistryError, error::invalid, probe::Probe};
 
@@ -25,7 +29,7 @@ pub enum Change {
     Maintenance(Option<Box<str>>),
     AddCheck(Check),
     RemoveCheck(Box<str>),
-    /// A report for a TTL check. An empty `check` means the only one.
+    /// A report for a TTL check. An empty `check` means the instance's only TTL check.
     Heartbeat {
         check: Box<str>,
         status: Health,
@@ -51,7 +55,8 @@ pub enum Change {
     },
     /// Updates the endpoint record after a change to the health of the instance's node, or after a client deleted it.
     UpdateRecord,
-    /// Removes the instance if the check has been critical ever since its count of status changes was `transitions`.
+    /// Removes the instance because a check has been critical for too long. `transitions` is the check's count of
+    /// status changes when the leader decided that. If the count differs by now, the instance stays.
     Reap {
         check: Box<str>,
         transitions: u32,
@@ -80,35 +85,35 @@ impl Change {
             // Nothing to do here: `Registry::plan` records the node's health with every change.
             Self::UpdateRecord => {}
             Self::Maintenance(reason) => next.maintenance.clone_from(reason),
-            Self::AddCheck(check) => match find(&mut next, &check.id) {
+            Self::AddCheck(check) => match find_check(&mut next, &check.id) {
                 Ok(former) => *former = with_status_of(check, former),
                 Err(_) => next.checks = next.checks.iter().chain([check]).cloned().collect(),
             },
             Self::RemoveCheck(id) => {
-                find(&mut next, id)?;
+                find_check(&mut next, id)?;
                 next.checks = next.checks.iter().filter(|check| check.id != *id).cloned().collect();
             }
             Self::Heartbeat { check, status, output } => find_ttl_check(&mut next, check)?.set_status(*status, output),
             Self::Probed { check, probe, status, output } => {
-                let check = find(&mut next, check)?;
+                let check = find_check(&mut next, check)?;
                 if check.target() == Some(probe) {
                     check.set_status(*status, output);
                 }
             }
             Self::Aliased { check, alias, status, output } => {
-                let check = find(&mut next, check)?;
+                let check = find_check(&mut next, check)?;
                 if matches!(&check.kind, CheckKind::Alias(current) if current == alias) {
                     check.set_status(*status, output);
                 }
             }
             Self::Expire { check } => {
-                let check = find(&mut next, check)?;
+                let check = find_check(&mut next, check)?;
                 if check.overdue {
                     check.set_status(Health::Critical, "TTL expired");
                 }
             }
             Self::Reap { check, transitions } => {
-                let check = find(&mut next, check)?;
+                let check = find_check(&mut next, check)?;
                 if check.status == Health::Critical && check.transitions == *transitions && next.may_be_reaped() {
                     return Ok(None);
                 }
@@ -165,13 +170,13 @@ impl Instance {
 
 /// Carries state over to a new registration, so that registering again does not interrupt traffic.
 fn inherit(next: &mut Instance, current: &Instance, keep_other_checks: bool) {
-    let named = next.checks.iter().map(|check| with_status_of(check, current.check(&check.id).unwrap_or(check)));
+    let listed = next.checks.iter().map(|check| with_status_of(check, current.check(&check.id).unwrap_or(check)));
     let others = current.checks.iter().filter(|check| keep_other_checks && next.check(&check.id).is_none());
     // An import from Consul copies each check with its last status, and the leader does not run the copies. Drop them
     // when the instance registers checks of its own, or a copy that was critical would keep it out of service.
     let has_own_checks = !next.is_node() && next.checks.iter().any(|check| !is_set_externally(check));
     let others = others.filter(|check| !has_own_checks || !is_set_externally(check));
-    next.checks = named.chain(others.cloned()).collect();
+    next.checks = listed.chain(others.cloned()).collect();
     next.maintenance = next.maintenance.take().or_else(|| current.maintenance.clone());
 }
 
@@ -182,11 +187,12 @@ fn is_set_externally(check: &Check) -> bool {
 
 /// Returns `check`, which replaces `former`, with the status that it starts in.
 ///
-/// It normally takes over the former status. It keeps the status from the request in three cases:
+/// The new check normally takes over the status of `former`. It keeps the status from the request in three cases:
 ///
-/// - Another program sets its status.
-/// - It probes another target, so the former status says nothing. Replacing an imported copy does not count as that.
-/// - It is a TTL check that is registered as healthy. That is believed, as a heartbeat would be.
+/// - Another program sets the new check's status.
+/// - The new check probes another target, about which the former status says nothing. This case does not apply if
+///   `former` was set externally, as an imported check is, because such a check has no target to compare.
+/// - The new check is a TTL check that is registered as healthy. The registration then counts as a heartbeat.
 fn with_status_of(check: &Check, former: &Check) -> Check {
     if is_set_externally(check) {
         return check.clone();
@@ -200,7 +206,7 @@ fn with_status_of(check: &Check, former: &Check) -> Check {
     Check { status: former.status, output: former.output.clone(), transitions: former.transitions, ..check.clone() }
 }
 
-fn find<'a>(instance: &'a mut Instance, id: &str) -> Result<&'a mut Check, RegistryError> {
+fn find_check<'a>(instance: &'a mut Instance, id: &str) -> Result<&'a mut Check, RegistryError> {
     let Instance { service, suffix, checks, .. } = instance;
     let missing = || RegistryError::NotFound(format!("instance {service}/{suffix} has no check {id:?}"));
     checks.iter_mut().find(|check| *check.id == *id).ok_or_else(missing)
@@ -210,7 +216,7 @@ fn find<'a>(instance: &'a mut Instance, id: &str) -> Result<&'a mut Check, Regis
 fn find_ttl_check<'a>(instance: &'a mut Instance, id: &str) -> Result<&'a mut Check, RegistryError> {
     let is_ttl = |check: &&mut Check| matches!(check.kind, CheckKind::Ttl { .. });
     if !id.is_empty() {
-        let check = find(instance, id)?;
+        let check = find_check(instance, id)?;
         let takes_heartbeats = is_ttl(&check) || is_set_externally(check);
         return if takes_heartbeats { Ok(check) } else { Err(invalid(format!("check {id:?} has no TTL"))) };
     }

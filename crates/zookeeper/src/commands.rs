@@ -1,4 +1,7 @@
 //! ZooKeeper's four-letter words, in the formats that its tools parse.
+//!
+//! A *word* is a monitoring command such as `ruok`, which a client sends as the first four bytes of a connection
+//! instead of opening a session. The response is plain text.
 
 use std::{collections::BTreeMap, fmt::Display};
 
@@ -50,7 +53,7 @@ pub(crate) fn run(word: &[u8; 4], worker: &Worker, peer: &Peer, now_ms: u64) -> 
         "isro" => return Some(if has_alarm(worker, Kind::NO_SPACE) { "ro" } else { "rw" }.to_owned()),
         "envi" => environment(),
         _ => match mode(worker) {
-            Some(mode) => Report { worker, peer, mode, now_ms }.lines(word, is_trusted)?,
+            Some(mode) => Report { worker, peer, mode, now_ms }.execute(word, is_trusted)?,
             None => vec!["This ZooKeeper instance is not currently serving requests".to_owned()],
         },
     };
@@ -97,6 +100,15 @@ fn environment() -> Vec<String> {
     ]
 }
 
+/// How much is shown of each connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Detail {
+    /// For `stat`: only the packet counts.
+    Brief,
+    /// For `cons`: also the session, its last request and its latencies.
+    Full,
+}
+
 /// Describes a member that serves clients.
 struct Report<'a> {
     worker: &'a Worker,
@@ -106,27 +118,19 @@ struct Report<'a> {
 }
 
 impl Report<'_> {
-    fn lines(&self, word: &str, may_list_clients: bool) -> Option<Vec<String>> {
+    /// Executes a word, and returns the lines of its response or `None` if it is unknown. `crst` and `srst` reset
+    /// statistics; the other words only read.
+    fn execute(&self, word: &str, may_list_clients: bool) -> Option<Vec<String>> {
         let registry = &self.worker.frontend.registry;
-        let clients = |detailed: bool| {
-            let clients = if may_list_clients { registry.clients() } else { Vec::new() };
-            // Parsers of `stat` expect the connection that sent the word. go-zookeeper's parser of `cons` fails on it.
-            let this_connection = (!detailed).then(|| format!(" /{}[0](queued=0,recved=1,sent=0)", self.peer.address));
-            clients
-                .iter()
-                .map(|client| self.client(client, detailed))
-                .chain(this_connection)
-                .chain([String::new()])
-                .collect()
-        };
+        let clients = |detail| self.client_lines(detail, may_list_clients);
         let watches = || registry.watches().into_iter().map(|(session, path)| (format!("{session:#x}"), path));
         let by_path = || group(watches().map(|(session, path)| (path, session)));
         let version = format!("Zookeeper version: {VERSION}");
 
         Some(match word {
             "srvr" => [vec![version], self.server()].concat(),
-            "stat" => [vec![version, "Clients:".to_owned()], clients(/* detailed */ false), self.server()].concat(),
-            "cons" => clients(/* detailed */ true),
+            "stat" => [vec![version, "Clients:".to_owned()], clients(Detail::Brief), self.server()].concat(),
+            "cons" => clients(Detail::Full),
             "mntr" => monitoring::lines(self.worker, self.mode, self.now_ms),
             "crst" => {
                 for client in registry.clients() {
@@ -204,7 +208,18 @@ impl Report<'_> {
         lines
     }
 
-    fn client(&self, client: &Client, detailed: bool) -> String {
+    /// Returns a line for each connection, followed by an empty line.
+    fn client_lines(&self, detail: Detail, may_list_clients: bool) -> Vec<String> {
+        let clients = if may_list_clients { self.worker.frontend.registry.clients() } else { Vec::new() };
+        // Parsers of `stat` expect the connection that sent the word. go-zookeeper's parser of `cons` fails on it.
+        let this_connection =
+            (detail == Detail::Brief).then(|| format!(" /{}[0](queued=0,recved=1,sent=0)", self.peer.address));
+        let lines = clients.iter().map(|client| self.client_line(client, detail));
+        lines.chain(this_connection).chain([String::new()]).collect()
+    }
+
+    /// In ZooKeeper's format, the `[1]` after the address means that the server reads from the connection.
+    fn client_line(&self, client: &Client, detail: Detail) -> String {
         let started_ms = self.worker.frontend.services.started_unix_ms;
         let statistics = *lock(&client.statistics);
         let activity = statistics.connection;
@@ -215,7 +230,7 @@ impl Report<'_> {
             format!("recved={}", traffic.received),
             format!("sent={}", traffic.sent()),
         ];
-        if detailed {
+        if detail == Detail::Full {
             fields.extend([
                 format!("sid={:#x}", client.session.session),
                 format!("lop={:.4}", activity.last_opcode.map_or("session", Opcode::name).to_uppercase()),

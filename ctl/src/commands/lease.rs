@@ -21,6 +21,7 @@ use crate::{
 const FIRST_TTL: Duration = Duration::from_secs(5);
 /// Delay before trying the next endpoint, as in etcd's client.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(globals: &Globals, command: Lease) -> Result<(), Failure> {
     match command {
@@ -98,7 +99,8 @@ async fn keep_alive(globals: &Globals, args: &[String], once: bool) -> Result<()
     Ok(())
 }
 
-/// Renews three times per TTL, until the lease is reported gone or must have expired.
+/// Renews three times per TTL, but at most once per [`MIN_RENEWAL_INTERVAL`], until the lease is reported gone or must
+/// have expired.
 ///
 /// The outer loop opens a stream to a member, and the inner loop renews on that stream until it fails.
 async fn renew_until_expired(
@@ -109,17 +111,16 @@ async fn renew_until_expired(
     // Every wait ends at this time, so a missed deadline counts as the lease's expiry.
     let mut expiry = Instant::now() + FIRST_TTL;
     loop {
-        let mut renewals =
-            match Renewals::open(client, Deadline::after(expiry.saturating_duration_since(Instant::now()))).await {
-                Ok(renewals) => renewals,
-                Err(Fault::Deadline { .. }) => return Ok(()),
-                Err(fault) => return Err(fault.failure(code::BAD_CONNECTION)),
-            };
+        let mut renewals = match Renewals::open(client, deadline_at(expiry)).await {
+            Ok(renewals) => renewals,
+            Err(Fault::Deadline { .. }) => return Ok(()),
+            Err(fault) => return Err(fault.failure(code::BAD_CONNECTION)),
+        };
 
         loop {
-            let remaining = Deadline::after(expiry.saturating_duration_since(Instant::now()));
+            let deadline = deadline_at(expiry);
             // The outer error says that another member should be used. The inner result is that of the renewal.
-            let renewal = client.with_failover(async { Ok(renewals.renew(id, remaining).await) }).await;
+            let renewal = client.with_failover(async { Ok(renewals.renew(id, deadline).await) }).await;
             match renewal.unwrap_or_else(|status| Err(Fault::Status(status))) {
                 // The lease has expired or was revoked.
                 Ok(response) if response.ttl <= 0 => return Ok(()),
@@ -127,19 +128,21 @@ async fn renew_until_expired(
                     let ttl = Duration::from_secs(response.ttl.unsigned_abs());
                     expiry = Instant::now() + ttl;
                     on_renewal(response)?;
-                    tokio::time::sleep((ttl / 3).max(RETRY_DELAY)).await;
+                    tokio::time::sleep((ttl / 3).max(MIN_RENEWAL_INTERVAL)).await;
                 }
                 Err(Fault::Deadline { .. }) => return Ok(()),
                 // Only connection, election and stale token errors are retried.
-                Err(fault) if !fault.is_unavailable() && !client.can_reauthenticate(&fault.text()) => {
-                    return Err(fault.failure(code::BAD_CONNECTION));
-                }
-                Err(_) => break,
+                Err(fault) if fault.is_unavailable() || client.can_reauthenticate(&fault.text()) => break,
+                Err(fault) => return Err(fault.failure(code::BAD_CONNECTION)),
             }
         }
         client.reset_connection();
         tokio::time::sleep(RETRY_DELAY).await;
     }
+}
+
+fn deadline_at(time: Instant) -> Deadline {
+    Deadline::after(time.saturating_duration_since(Instant::now()))
 }
 
 /// A stream of renewals.

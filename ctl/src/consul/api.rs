@@ -197,7 +197,8 @@ impl Api {
     }
 }
 
-/// Returns an address whose host is `name`, which the certificate must then have, and makes it lead to `origin`.
+/// Makes the client dial `origin` but verify the certificate for `name`. reqwest verifies the host of a URL, so this
+/// returns `origin` with `name` as its host, and a builder that resolves `name` to the addresses of `origin`.
 fn with_server_name(builder: ClientBuilder, origin: &str, name: &str) -> Result<(ClientBuilder, String), Failure> {
     let dialled = Url::parse(origin).map_err(|error| Failure::bad_args(error.to_string()))?;
     let sockets = dialled

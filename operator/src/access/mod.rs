@@ -176,7 +176,7 @@ fn range(permission: &Permission) -> Range {
     }
 }
 
-/// Whether a role is the operator's.
+/// Whether a role holds the permissions of a managed user. False for marker roles such as [`RESTORED_ROLE`].
 #[must_use]
 pub fn is_managed_role(role: &str) -> bool {
     role.starts_with(ROLE_PREFIX)

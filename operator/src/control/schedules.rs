@@ -32,6 +32,7 @@ use crate::{
     },
 };
 
+/// How soon a schedule is checked again if it has a problem or waits for its cluster.
 const RETRY_S: u64 = 10;
 /// Limits each sleep, because the wall clock can be adjusted.
 const MAX_SLEEP_S: u64 = 600;
@@ -41,9 +42,12 @@ pub(super) struct Report {
     pub(super) state: Readiness,
     reason: &'static str,
     message: String,
+    /// The delay until the next call of [`reconcile`].
     requeue_s: u64,
+    /// The span of time to which a continuous backup can restore the cluster.
     pub(super) restorable: Option<Restorable>,
-    /// A continuous backup has stored every write up to this time. It changes too often for the status.
+    /// A continuous backup has stored every write up to this time. Only the metrics show it, because it changes too
+    /// often to be written to the status.
     pub(super) current_at: Option<Time>,
 }
 
@@ -51,6 +55,12 @@ impl Report {
     pub(super) fn new(state: Readiness, reason: &'static str, message: impl Into<String>, requeue_s: u64) -> Self {
         Self { state, reason, message: message.into(), requeue_s, restorable: None, current_at: None }
     }
+}
+
+/// A failing or overdue backup, as the schedule's conditions describe it.
+struct Problem {
+    reason: &'static str,
+    message: String,
 }
 
 pub(super) async fn reconcile(backups: &Backups, schedule: &ConclaveBackupSchedule) -> Result<Action, ReconcileError> {
@@ -62,16 +72,17 @@ pub(super) async fn reconcile(backups: &Backups, schedule: &ConclaveBackupSchedu
 
     let old = schedule.status.clone().unwrap_or_default();
     let mut new = old.clone();
-    let Report { state, reason, message, requeue_s, restorable, current_at } =
-        match advance(backups, schedule, &mut new).await {
-            // A *stale* error comes from an outdated view of an object. It is retried without being reported.
-            Err(error) if !error.is_stale() => {
-                Report::new(Readiness::Reconciling, "ReconcileFailed", error.to_string(), RETRY_S)
-            }
-            report => report?,
-        };
+    let report = match advance(backups, schedule, &mut new).await {
+        Ok(report) => report,
+        // The operator acted on an outdated copy of an object. The controller retries without changing the status.
+        Err(error) if error.is_stale() => return Err(error),
+        Err(error) => Report::new(Readiness::Reconciling, "ReconcileFailed", error.to_string(), RETRY_S),
+    };
+    let Report { state, reason, message, requeue_s, restorable, current_at } = report;
 
-    new.last_success_time = new.last_success_time.max(restorable.as_ref().map(|span| span.to_time.clone()));
+    // `None` is less than any time, so `max` chooses the latest time that is known.
+    let restorable_until = restorable.as_ref().map(|span| span.to_time.clone());
+    new.last_success_time = new.last_success_time.max(restorable_until);
     let health = ScheduleHealth {
         failing: matches!(state, Readiness::Reconciling | Readiness::Stalled | Readiness::BackupsFail),
         last_success_s: current_at.as_ref().max(new.last_success_time.as_ref()).map_or(0, seconds),
@@ -90,7 +101,7 @@ pub(super) async fn reconcile(backups: &Backups, schedule: &ConclaveBackupSchedu
     Ok(Action::requeue(Duration::from_secs(requeue_s.min(MAX_SLEEP_S))))
 }
 
-/// Starts the backup that is due, and updates the times in `status`.
+/// Starts the backup that is due and updates the times in `status`, or manages the Pod of a continuous schedule.
 async fn advance(
     backups: &Backups,
     schedule: &ConclaveBackupSchedule,
@@ -121,8 +132,8 @@ async fn advance(
 
     let namespace = schedule.namespace().unwrap_or_default();
     let api: Api<ConclaveBackup> = Api::namespaced(backups.client.clone(), &namespace);
-    let mut created =
-        api.list(&ListParams::default().labels(&format!("{SCHEDULE}={}", schedule.name_any()))).await?.items;
+    let of_this_schedule = ListParams::default().labels(&format!("{SCHEDULE}={}", schedule.name_any()));
+    let mut created = api.list(&of_this_schedule).await?.items;
     created.sort_by_key(|backup| (backup.creation_timestamp(), backup.name_any()));
     status.last_success_time = status.last_success_time.take().max(last_success(&created));
 
@@ -135,13 +146,15 @@ async fn advance(
         cancel(&backups.client, newest).await?;
         due_s = Some(now_s - now_s % 60);
     }
-    let mut problem = failure(&created).map(|message| ("BackupFailing", message));
+
+    let mut problem = failure(&created).map(|message| Problem { reason: "BackupFailing", message });
     if let Some(due_s) = due_s {
-        if create_backup(&backups.client, schedule, &created, due_s).await? {
+        let backup_exists = create_backup_and_prune(&backups.client, schedule, &created, due_s).await?;
+        if backup_exists {
             status.last_time = time(due_s);
         } else {
-            problem
-                .get_or_insert(("BackupOverdue", "a backup is due, but the previous one has not finished".to_owned()));
+            let message = "a backup is due, but the previous one has not finished".to_owned();
+            problem.get_or_insert(Problem { reason: "BackupOverdue", message });
         }
     }
 
@@ -149,19 +162,14 @@ async fn advance(
     Ok(describe(cluster.as_ref(), problem, &times, now_s))
 }
 
-/// Reports a valid schedule. `problem` is the reason and message of a failing or overdue backup.
-fn describe(
-    cluster: Option<&ConclaveCluster>,
-    problem: Option<(&'static str, String)>,
-    times: &Times,
-    now_s: u64,
-) -> Report {
+/// Reports a valid schedule. A missing or hibernated cluster takes precedence over `problem`.
+fn describe(cluster: Option<&ConclaveCluster>, problem: Option<Problem>, times: &Times, now_s: u64) -> Report {
     match (cluster, problem) {
         (None, _) => Report::new(Readiness::Reconciling, "Pending", "the cluster does not exist", RETRY_S),
         (Some(cluster), _) if cluster.spec.hibernate => {
             Report::new(Readiness::Suspended, "Suspended", "the cluster is hibernated", RETRY_S)
         }
-        (_, Some((reason, message))) => Report::new(Readiness::BackupsFail, reason, message, RETRY_S),
+        (_, Some(Problem { reason, message })) => Report::new(Readiness::BackupsFail, reason, message, RETRY_S),
         (_, None) => {
             let next_s = times.after(now_s).unwrap_or(u64::MAX);
             let message =
@@ -171,7 +179,7 @@ fn describe(
     }
 }
 
-/// Ends an unfinished backup. Its controller then deletes its Pod.
+/// Marks the backup as failed, unless it has finished. The backup controller then deletes the backup's Pod.
 async fn cancel(client: &Client, backup: &ConclaveBackup) -> Result<(), ReconcileError> {
     let Some(old) = backup.status.clone().filter(|status| !status.phase.is_finished()) else { return Ok(()) };
     let message = format!("cancelled because its schedule changed: {}", old.message);
@@ -179,26 +187,32 @@ async fn cancel(client: &Client, backup: &ConclaveBackup) -> Result<(), Reconcil
     update_status(client, backup, &report::backup(backup, status, &Time(Timestamp::now()))).await
 }
 
-/// Creates the backup due at `due_s`. Returns `false` if one of those already `created` is still running.
-async fn create_backup(
+/// Creates the backup due at `due_s`, and deletes the finished `ConclaveBackup`s beyond the history limit.
+///
+/// Returns whether the due backup now exists. It is not created while another backup in `created` is unfinished.
+async fn create_backup_and_prune(
     client: &Client,
     schedule: &ConclaveBackupSchedule,
     created: &[ConclaveBackup],
     due_s: u64,
 ) -> Result<bool, ReconcileError> {
     let desired = backup_for_schedule(schedule, due_s);
-    // An operator created it but stopped before recording that.
+    // An earlier call may have created the backup, and stopped before recording that in the schedule's status.
     if created.iter().any(|backup| backup.name_any() == desired.name_any()) {
         return Ok(true);
     }
-    if created.iter().any(|backup| !backup.status.as_ref().is_some_and(|status| status.phase.is_finished())) {
+    let is_finished = |backup: &ConclaveBackup| backup.status.as_ref().is_some_and(|status| status.phase.is_finished());
+    if !created.iter().all(is_finished) {
         return Ok(false);
     }
 
-    let backups: Api<ConclaveBackup> = Api::namespaced(client.clone(), &schedule.namespace().unwrap_or_default());
-    check_name_conflict(client, &desired, SCHEDULE, backups.create(&PostParams::default(), &desired).await).await?;
-    for old in surplus(created, usize::try_from(schedule.spec.history_limit).unwrap_or(usize::MAX)) {
-        backups.delete(&old, &DeleteParams::default()).await?;
+    let api: Api<ConclaveBackup> = Api::namespaced(client.clone(), &schedule.namespace().unwrap_or_default());
+    let outcome = api.create(&PostParams::default(), &desired).await;
+    check_name_conflict(client, &desired, SCHEDULE, outcome).await?;
+
+    let history_limit = usize::try_from(schedule.spec.history_limit).unwrap_or(usize::MAX);
+    for name in surplus(created, history_limit) {
+        api.delete(&name, &DeleteParams::default()).await?;
     }
     Ok(true)
 }
@@ -207,7 +221,8 @@ async fn create_backup(
 mod tests {
     use super::*;
 
-    /// kstatus waits while `Ready` is false or `Reconciling` is true.
+    /// Deployment tools that use the kstatus library wait while `Ready` is false or `Reconciling` is true, so a
+    /// failing schedule must have neither condition.
     #[test]
     fn a_failing_schedule_is_not_ready_and_holds_up_no_release() {
         let cluster = serde_json::json!({ "metadata": { "name": "orders" }, "spec": { "version": "0.2.0" } });
@@ -220,6 +235,7 @@ mod tests {
         };
 
         assert_eq!(conditions(None), ["Ready=True"]);
-        assert_eq!(conditions(Some(("BackupFailing", "no such claim".to_owned()))), [""; 0]);
+        let problem = Problem { reason: "BackupFailing", message: "no such claim".to_owned() };
+        assert_eq!(conditions(Some(problem)), Vec::<String>::new());
     }
 }

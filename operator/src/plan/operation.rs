@@ -6,9 +6,9 @@
 //!
 //! `only_if` attaches a precondition, a [`Guard`], without which the step must not be executed.
 //!
-//! A call from a crashed operator can arrive late, but not after `lost_after_s`. An operation that is older than that
-//! is *overdue*. If it cannot proceed and a late call could still do harm, it is *abandoned*: the operation `Quiet`
-//! takes its place and blocks others for another `lost_after_s`.
+//! A call from a crashed operator can arrive late, but at most `lost_after_s` seconds after it was sent. An operation
+//! that has lasted that long is *overdue*. If an overdue operation cannot proceed and a late call could still do harm,
+//! the operation is *abandoned*: `Quiet` takes its place, and blocks other operations for another `lost_after_s`.
 //!
 //! For example, an operator sends the deletion of member 1's Pod and crashes. If its successor dropped that restart and
 //! restarted member 2 at once, the deletion could still arrive, and two of three voters would be down.
@@ -85,8 +85,8 @@ fn add(context: &Context<'_>, serial: Serial, replaces: Option<MemberId>, since_
         return plan;
     }
 
-    // Do not replace a voter that serves clients with a Pod that cannot. Readiness does not tell, because a learner's
-    // Pod is never ready. But a Pod with a failing container would not become ready as a voter either.
+    // Do not replace a voter that serves clients with a member that will be unable to. A learner's Pod is never ready,
+    // so readiness cannot predict that. A failing container can: it would keep the Pod unready after the promotion.
     let old = replaces.and_then(|old| context.member_list.members.get(&old));
     let would_lose_serving_pod =
         old.is_some_and(|old| context.is_serving(old)) && context.pod_of(member).is_some_and(|pod| pod.failing);
@@ -117,7 +117,7 @@ fn remove(context: &Context<'_>, id: MemberId, overdue: bool) -> Plan {
             Plan::act(step, format!("removing member {:x}", id.0)).only_if(Guard::MayRemove(id))
         }),
         Err(risk) if overdue => abandon(context, &risk.to_string()),
-        Err(reason) => Plan::wait(format!("a quorum without member {:x}: {reason}", id.0)),
+        Err(risk) => Plan::wait(format!("a quorum without member {:x}: {risk}", id.0)),
     }
 }
 
@@ -160,8 +160,8 @@ fn restart(context: &Context<'_>, serial: Serial, recorded: Stamp, overdue: bool
 
 /// Deletes the recorded Pod of a restart, once neither the quorum nor the clients need it.
 fn delete_when_safe(context: &Context<'_>, id: MemberId, serial: Serial, recorded: Stamp, overdue: bool) -> Plan {
-    // The old Pod is deleted only if a dry run of its successor passes, and the API server may keep rejecting that.
-    // Give up then if another voter is unreachable, because its repair cannot start during this operation.
+    // A restart can be stuck indefinitely: the old Pod is deleted only after a dry run of creating the new Pod, which
+    // the API server may keep rejecting. No repair starts during an operation, so give up if another voter needs one.
     if overdue && context.member_list.voters().any(|(other, voter)| other != id && !voter.is_reachable()) {
         return abandon(context, "another member is unreachable");
     }
@@ -177,7 +177,7 @@ fn delete_when_safe(context: &Context<'_>, id: MemberId, serial: Serial, recorde
             delete.only_if(Guard::Pod(serial, recorded)).only_if(Guard::MayStop(id))
         }),
         Err(risk) if overdue => abandon(context, &risk.to_string()),
-        Err(reason) => Plan::wait(format!("a quorum without {serial}: {reason}")),
+        Err(risk) => Plan::wait(format!("a quorum without {serial}: {risk}")),
     }
 }
 

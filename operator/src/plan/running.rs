@@ -75,8 +75,8 @@ pub(super) fn advance(observed: &Observed, cluster: ClusterId, operation: Option
             next.or_else(|| maintenance::await_backoff(observed)).unwrap_or_else(|| context.explain_pending())
         }
         Cluster::Silent { since_s } => {
-            // No leader responds, so the membership cannot change. `replace_silent_voter` replaces only a Pod, whose
-            // abandoned settings may be what prevents an election.
+            // No leader responds, so the membership cannot change. `replace_silent_voter` replaces only a Pod: one
+            // that still has settings which are no longer desired, and which may be preventing an election.
             let next = maintenance::ensure_pods(observed, None)
                 .or_else(|| rollout::replace_silent_voter(observed, *since_s))
                 .or_else(|| recovery::begin(observed, cluster));
@@ -103,7 +103,8 @@ fn report_no_leader(observed: &Observed, since_s: u64) -> Plan {
 
     let running_pods = observed.pods.values().filter(|pod| pod.state == PodState::Running).count();
     let voters = observed.disks.values().filter(|disk| !disk.retained && !disk.read_replica).count();
-    // If the quorum lacks only a member that fails on new Pod settings, reverting them restores it without losing data.
+    // If the quorum lacks only a member that fails on new Pod settings, reverting those settings restores the quorum
+    // without losing data.
     let one_more_makes_quorum = running_pods + 1 > voters / 2;
     if one_more_makes_quorum && let Some(serial) = observed.unhealthy_updated_members().next() {
         return rollout::report_halt(serial);

@@ -12,7 +12,7 @@ use super::{
 };
 
 /// The field of a log line that names a variable.
-const VARIABLE: &str = "environment-variable";
+const VARIABLE_FIELD: &str = "environment-variable";
 
 /// Flags for which etcd reads an empty value, or zero, as the default.
 const EMPTY_IS_DEFAULT: &[&str] =
@@ -119,7 +119,7 @@ pub(super) fn parse(
     }
     let is_ignored = |(name, _): &&(String, String)| name != "ETCD_CONFIG_FILE" && has_flag_prefix(name);
     for (variable, _) in environment.iter().filter(is_ignored) {
-        from_file.warn("ignored: the configuration comes from a file", "environment-variable", variable.clone());
+        from_file.warn("ignored: the configuration comes from a file", VARIABLE_FIELD, variable.clone());
     }
     Ok(from_file)
 }
@@ -172,7 +172,7 @@ fn from_arguments(
     Ok(())
 }
 
-/// Handles a flag that only older etcd versions define. Fails if none does.
+/// Handles a flag that is not in [`FLAGS`]. Fails unless an older etcd version defines it.
 fn set_legacy_flag(
     provided: &mut ProvidedValues,
     name: &str,
@@ -218,7 +218,7 @@ fn from_environment(
         }
         if variable == "ETCD_VERSION" {
             // Container images set this to their version. As a flag, it would print the version and exit.
-            provided.warn("cannot set special environment variable", VARIABLE, variable);
+            provided.warn("cannot set special environment variable", VARIABLE_FIELD, variable);
             continue;
         }
         let Some(flag) = FLAGS.iter().find(|flag| flag.variable() == variable) else {
@@ -230,7 +230,7 @@ fn from_environment(
             };
             if !is_applied {
                 // Never log the value: Bitnami's chart keeps the root password in such a variable.
-                provided.warn("unrecognized environment variable", VARIABLE, variable);
+                provided.warn("unrecognized environment variable", VARIABLE_FIELD, variable);
             }
             continue;
         };
@@ -247,7 +247,7 @@ fn from_environment(
         provided
             .set(flag, &value)
             .map_err(|reason| StartError::rejected(format!("invalid value {value:?} for {variable}: {reason}")))?;
-        provided.info("recognized and used environment variable", VARIABLE, variable);
+        provided.info("recognized and used environment variable", VARIABLE_FIELD, variable);
     }
     Ok(())
 }

@@ -118,6 +118,7 @@ pub(super) async fn serve_on_this_thread<F, R>(
         let shutdown = shutdown.clone();
         let memory = memory.clone();
         connections.spawn_local(async move {
+            // The connection counts against `limits` until its slot is dropped.
             let _slot = slot;
             let backlog = Backlog::default();
             let extensions = if memory.is_some() { Some((wire.origin(), backlog.clone())) } else { None };

@@ -2,7 +2,7 @@
 //!
 //! 1. [`join`] obtains an ID from an existing cluster, if this member was added to one.
 //! 2. [`connect`] starts the connections to the other members, and [`persist_addresses`] saves their addresses.
-//! 3. [`wait_until_expelled`] completes when they no longer accept this member.
+//! 3. [`wait_until_expelled`] completes when the other members no longer accept this member.
 //!
 //! An *incarnation* is a random number that identifies a data directory. Members record each other's, to recognize one
 //! that has lost its directory, and with it its votes.
@@ -61,11 +61,10 @@ pub(super) fn connect(
         Timing { election: config.election_timeout, read: config.raft_read_timeout, write: config.raft_write_timeout };
     let members = prepared.members();
     warn_of_ignored_peer_urls(config, identity.member, &members);
-    let members = members.iter().map(Member::address).collect();
     let config = PeersConfig {
         identity: local,
         role: prepared.role(),
-        members,
+        members: members.iter().map(Member::address).collect(),
         members_at_join: prepared.members_at_join(),
         timing,
         tls,

@@ -30,7 +30,7 @@ pub(super) const PREFIX_BYTES: usize = 5;
 /// Passes a body on, never more than one message at a time.
 pub(super) struct Reader {
     body: Incoming,
-    ended: bool,
+    body_ended: bool,
     max_bytes: usize,
     encoding: Option<String>,
     shape: Shape,
@@ -38,7 +38,7 @@ pub(super) struct Reader {
     chunk: Bytes,
     prefix: [u8; PREFIX_BYTES],
     state: State,
-    /// The owners of the member's budget and of the connection's backlog. With `None`, messages are not charged.
+    /// Messages are charged to this `Api`'s budget and counted in this connection's backlog. `None` disables both.
     account: Option<(Rc<Api>, ConnectionState)>,
     /// The charge of the message that is being read. Small messages have none.
     charge: Option<RequestCharge>,
@@ -65,11 +65,11 @@ enum State {
     Payload {
         remaining: usize,
     },
-    /// The call's only message was read. As in grpc-go, further data is ignored.
+    /// The call's only message was read, or its reservation failed. As in grpc-go, further data is ignored.
     Draining {
         message_bytes: usize,
         /// Counts the message in the backlog while the call waits for the end of the body.
-        pending: Option<Pending>,
+        in_backlog: Option<Pending>,
     },
 }
 
@@ -77,7 +77,7 @@ impl Reader {
     pub(super) fn new(body: Incoming, max_bytes: usize, encoding: Option<String>, shape: Shape) -> Self {
         Self {
             body,
-            ended: false,
+            body_ended: false,
             max_bytes,
             encoding,
             shape,
@@ -97,7 +97,7 @@ impl Reader {
     }
 
     /// Returns the message, without a copy, if the first DATA frame is exactly one message that fits the budget.
-    /// Otherwise consumes nothing.
+    /// In that case it also discards the rest of the body. Otherwise the frame stays for [`Self::poll_data`].
     pub(super) async fn take_whole(&mut self) -> Result<Option<Bytes>, Status> {
         poll_fn(|cx| self.poll_chunk(cx)).await?;
         let Some((prefix, payload)) = self.chunk.split_first_chunk() else { return Ok(None) };
@@ -154,8 +154,9 @@ impl Reader {
                 }
                 State::Waiting(ref mut reservation) => {
                     let charge = ready!(reservation.as_mut().poll(cx));
-                    // A completed future must not be polled again, even after an error.
-                    self.state = State::Draining { message_bytes: 0, pending: None };
+                    // Leave `Waiting` before `?` can return, because a completed future must not be polled again.
+                    // On success, `start_payload` replaces this state.
+                    self.state = State::Draining { message_bytes: 0, in_backlog: None };
                     self.charge = Some(charge?);
                     return Poll::Ready(Ok(Some(self.start_payload())));
                 }
@@ -198,7 +199,8 @@ impl Reader {
         Ok(Admission::Now)
     }
 
-    /// Returns the prefix without the compression flag, which [`Self::finish_message`] handles.
+    /// Enters the state `Payload`, and returns the prefix for tonic. Its compression flag is cleared, because
+    /// [`Self::finish_message`] decompresses the message instead of tonic.
     fn start_payload(&mut self) -> Bytes {
         self.state = State::Payload { remaining: self.announced_length() };
         with_prefix(self.announced_length(), &[])
@@ -206,11 +208,12 @@ impl Reader {
 
     /// Decompresses an assembled message and attaches its charge.
     pub(super) fn finish_message(&mut self, payload: Bytes) -> Result<Bytes, Status> {
-        let message = self.decompress(self.prefix[0], payload)?;
+        let [compression_flag, ..] = self.prefix;
+        let message = self.decompress(compression_flag, payload)?;
         self.grow_charge(message.len())?;
         self.state = match self.shape {
             Shape::BidiStream => State::Prefix { received: 0 },
-            Shape::Unary | Shape::ServerStream => State::Draining { message_bytes: message.len(), pending: None },
+            Shape::Unary | Shape::ServerStream => State::Draining { message_bytes: message.len(), in_backlog: None },
         };
         Ok(match self.charge.take() {
             Some(charge) => memory::attach(message, charge.complete()),
@@ -235,22 +238,24 @@ impl Reader {
             self.chunk = Bytes::new();
             match self.poll_chunk(cx) {
                 Poll::Ready(Ok(true)) => {}
-                outcome => break outcome.map(drop),
+                Poll::Ready(Ok(false) | Err(_)) => break Poll::Ready(()),
+                Poll::Pending => break Poll::Pending,
             }
         };
         // The call holds its message in memory until the client ends the body. During that wait the message counts in
         // the backlog, so that a client that never ends it is detected as stalled.
-        if let (State::Draining { message_bytes, pending }, Some((_, connection))) = (&mut self.state, &self.account) {
-            *pending = drained.is_pending().then(|| connection.backlog().add(*message_bytes));
+        if let (State::Draining { message_bytes, in_backlog }, Some((_, connection))) = (&mut self.state, &self.account)
+        {
+            *in_backlog = drained.is_pending().then(|| connection.backlog().add(*message_bytes));
         }
         drained
     }
 
     /// Waits until `chunk` has data. Returns false at the end of the body.
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, Status>> {
-        while self.chunk.is_empty() && !self.ended {
+        while self.chunk.is_empty() && !self.body_ended {
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
-                None => self.ended = true,
+                None => self.body_ended = true,
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => self.chunk = data,
                     Err(frame) => self.trailers = frame.into_trailers().ok().map(Box::new),
@@ -267,15 +272,17 @@ impl Reader {
         if bytes < self.chunk.len() { self.chunk.split_to(bytes) } else { std::mem::take(&mut self.chunk) }
     }
 
+    /// Raises the current message's charge to a total of `bytes`. Fails without waiting if the budget has no room.
     fn grow_charge(&mut self, bytes: usize) -> Result<(), Status> {
         self.charge_for(bytes).map_or(Ok(()), |charge| charge.grow_to(bytes))
     }
 
+    /// As [`Self::grow_charge`], for a caller that can wait for memory. Returns false if it must.
     fn try_grow_charge(&mut self, bytes: usize) -> bool {
         self.charge_for(bytes).is_none_or(|charge| charge.try_grow_to(bytes).is_ok())
     }
 
-    /// Returns `None` if a message of `bytes` needs no charge.
+    /// Returns the current message's charge, creating an empty one at first. `None` if a message of `bytes` needs none.
     fn charge_for(&mut self, bytes: usize) -> Option<&mut RequestCharge> {
         if bytes <= UNCHARGED_BYTES {
             return None;

@@ -27,7 +27,8 @@ pub struct Admission {
     audit: Option<Arc<Audit>>,
     counts: Box<Counts>,
     memory_waiters: AtomicU64,
-    /// The bytes that requests which wait for memory may have in the buffers of HTTP/2.
+    /// A request's body stays in HTTP/2's buffers while it waits for memory. This is the most that the currently
+    /// waiting requests can hold there, in bytes.
     pub(crate) unread: AtomicUsize,
     pub(crate) activity: Activity,
 }

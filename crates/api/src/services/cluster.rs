@@ -52,15 +52,17 @@ pub(crate) async fn member_list(api: &Api, message: Bytes) -> Result<Bytes, Stat
     Ok(codec::encode(&response))
 }
 
-/// Waits up to two seconds for a new member to publish its name and client URLs. etcd serves only after that, and
+/// Waits up to two seconds for this member to publish its name and client URLs. etcd serves only after that, and
 /// clients that replace their endpoints with the listed URLs would otherwise be left with none.
 async fn wait_until_listed(api: &Api) {
-    for _ in 0..200 {
+    const POLL_INTERVAL: Duration = Duration::from_millis(10);
+    const MAX_POLLS: u32 = 200;
+    for _ in 0..MAX_POLLS {
         let this_member = members::get(&api.handle.read_view().view, api.member);
         if this_member.is_none_or(|member| member.has_started()) || api.handle.status().leader.is_none() {
             return;
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -183,10 +185,10 @@ fn check_remove(api: &Api, id: MemberId) -> Result<(), Error> {
         return Err(Error::MemberNotEnoughStarted);
     }
 
-    // The count of connected voters includes the one to remove, hence the 1 more.
-    let is_disconnected = id != api.member && api.handle.connected_for(id).is_none();
+    let is_connected = id == api.member || api.handle.connected_for(id).is_some();
     let voters = members.listed_voters();
-    if !is_disconnected && count_connected(api, &voters) < 1 + voters.quorum_after(-1) {
+    // The voter to remove may be among those counted, so one more than the remaining quorum must be connected.
+    if is_connected && count_connected(api, &voters) < 1 + voters.quorum_after(-1) {
         return Err(Error::Unhealthy);
     }
     Ok(())

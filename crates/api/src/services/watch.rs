@@ -65,7 +65,7 @@ impl Drop for Stream<'_> {
     }
 }
 
-/// A request from either Watch service.
+/// A request to etcd's Watch service, or to Conclave's, which adds `extra_ranges` and `keys_only`.
 pub(crate) enum WatchCommand {
     Create {
         watch: pb::WatchCreateRequest,
@@ -102,13 +102,16 @@ pub(crate) fn decode_multi_range_request(message: Bytes) -> Result<WatchCommand,
     })
 }
 
+/// What the loop in [`watch`] handles next.
 enum Step {
+    /// The outbox has moved its frames to the loop's buffer.
     Frames(DrainState),
     Request(Bytes),
     /// The client closed its side. As with etcd, its watchers stay.
     HalfClosed,
 }
 
+/// Serves one stream of etcd's Watch service or of Conclave's multi-range one. They differ only in `decode`.
 pub(crate) async fn watch(
     api: &Api,
     mut messages: Requests,
@@ -175,7 +178,9 @@ async fn handle_request(
                 None => charge_ranges(&api.memory, &ranges).map_err(|full| Status::from(full).text.into_owned()),
             };
             stream.send(match admitted {
-                Ok(charge) => Input::Create { stream: id, create: parse(&watch, ranges, keys_only, charge.as_ref()) },
+                Ok(charge) => {
+                    Input::Create { stream: id, create: to_create(&watch, ranges, keys_only, charge.as_ref()) }
+                }
                 Err(reason) => Input::Reject { stream: id, reason },
             })
         }
@@ -188,7 +193,7 @@ async fn handle_request(
 /// Returns the reason to reject a watch, in the format that etcd clients expect. Ranges are authorized as the client
 /// sent them.
 async fn rejection(api: &Api, metadata: &Metadata, start_revision: i64, ranges: &[WatchRange]) -> Option<String> {
-    // This comes first, because etcd reports it even if the permission is missing too.
+    // etcd reports a negative revision as compacted, and does so before it checks permissions.
     if start_revision < 0 {
         return Some(Error::Compacted.text().to_owned());
     }
@@ -227,7 +232,8 @@ fn charge_ranges(budget: &Budget, ranges: &[WatchRange]) -> Result<Option<Arc<Ch
     Ok(Some(Arc::new(budget.charge(Pool::Watches, bytes)?)))
 }
 
-/// Copies a key, so that a watcher holds its own charge, and neither the buffer nor the charge of its request.
+/// Copies a key out of its request, and attaches the watcher's charge. A slice would keep the whole request, and the
+/// request's charge, alive for as long as the watcher.
 fn detach(key: &[u8], charge: Option<&Arc<Charge>>) -> Bytes {
     let key = Bytes::copy_from_slice(key);
     match charge {
@@ -236,7 +242,7 @@ fn detach(key: &[u8], charge: Option<&Arc<Charge>>) -> Bytes {
     }
 }
 
-fn parse(
+fn to_create(
     create: &pb::WatchCreateRequest,
     ranges: Vec<WatchRange>,
     keys_only: bool,
@@ -316,9 +322,10 @@ async fn send_stored(
         let (chunk, next) = read.await.map_err(interrupted)?;
         outbox.set_reading_store(false);
 
-        // Each fragment is a message of its own. Otherwise all chunks form one message.
+        // In a fragmented response, each chunk starts its own message. Otherwise all chunks form one message.
         if is_first || stored.is_fragmented() {
-            let length = response.message_len() + if stored.is_fragmented() { chunk.len() } else { stored.bytes() };
+            let event_bytes = if stored.is_fragmented() { chunk.len() } else { stored.bytes() };
+            let length = response.message_len() + event_bytes;
             codec::check_length(length)?;
             let mut head = Vec::new();
             response.write(&mut head);

@@ -1,5 +1,5 @@
-//! Tracks the wait queues that have waiters on this runtime. One watcher follows each queue, so the cost of passing on
-//! a lock does not depend on the number of waiters.
+//! Tracks the wait queues that have waiters on this *runtime*, one of the threads that serve clients. One watcher
+//! serves each queue, so the cost of passing on a lock does not depend on the number of waiters.
 //!
 //! A *wait queue* is the keys below a lock's or election's prefix, oldest first. Its *rule* says which keys hold the
 //! lock, such as the first N for a semaphore. A handler writes its key and calls [`WaitQueues::wait`]. The first waiter
@@ -11,7 +11,7 @@
 //!
 //! - A lock is granted at a revision at which the waiter's key existed and the queue's rule admitted it. Only that
 //!   key's deletion can end the grant, so no round trip to the leader is needed.
-//! - All queues together hold at most [`MAX_KEYS`] keys. Waiters in a queue that does not fit are rejected.
+//! - A runtime's queues hold at most [`MAX_KEYS`] keys in all. Waiters in a queue that does not fit are rejected.
 
 use std::{
     cell::{Cell, RefCell},
@@ -58,7 +58,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(1);
 pub(crate) struct WaitQueues {
     followed: RefCell<BTreeMap<Bytes, Rc<FollowedQueue>>>,
     /// The number of keys in all followed queues.
-    keys: Cell<usize>,
+    key_count: Cell<usize>,
     /// The end of the current batching window, if any.
     batch_deadline: Cell<Option<Instant>>,
 }
@@ -66,7 +66,10 @@ pub(crate) struct WaitQueues {
 type Notifier = oneshot::Sender<Result<WaitOutcome, Error>>;
 
 #[derive(Default)]
-struct FollowedQueue(RefCell<Waiters<Notifier>>);
+struct FollowedQueue {
+    /// A copy of the queue's keys, and this runtime's calls that wait in it.
+    state: RefCell<Waiters<Notifier>>,
+}
 
 /// A released key and its create revision.
 type Released = (Bytes, Revision);
@@ -93,9 +96,9 @@ impl QueueWatchers {
     /// queue.
     fn leave(&self, prefix: &Bytes) {
         let mut all = self.lock();
-        if let Some(followers) = all.get_mut(prefix) {
-            followers.retain(|follower| !follower.is_closed());
-            if followers.is_empty() {
+        if let Some(watchers) = all.get_mut(prefix) {
+            watchers.retain(|watcher| !watcher.is_closed());
+            if watchers.is_empty() {
                 all.remove(prefix);
             }
         }
@@ -104,8 +107,8 @@ impl QueueWatchers {
     /// Announces a release, best effort. A watcher that misses it sees the deletion later.
     pub(crate) fn announce_release(&self, key: &Bytes, created: Revision) {
         let Some(prefix) = queue_prefix(key) else { return };
-        for follower in self.lock().get(prefix).into_iter().flatten() {
-            let _ = follower.try_send((key.clone(), created));
+        for watcher in self.lock().get(prefix).into_iter().flatten() {
+            let _ = watcher.try_send((key.clone(), created));
         }
     }
 }
@@ -134,7 +137,7 @@ impl WaitQueues {
     ) -> Result<WaitOutcome, Error> {
         let followed = self.follow(api, &waiter.prefix);
         let (notifier, receiver) = oneshot::channel();
-        let (waiter_id, already_decided) = followed.0.borrow_mut().wait(
+        let (waiter_id, already_decided) = followed.state.borrow_mut().wait(
             (waiter.key.clone(), waiter.revision),
             options.kind.rule(),
             wait_mode,
@@ -149,7 +152,7 @@ impl WaitQueues {
             // stored. If the client sent this acquisition twice and cancelled one call, that call's clean-up would see
             // the old key, conclude that the lock was never granted, and delete the waiter's key. So wait for the
             // deletions.
-            let released = followed.0.borrow().released_before(waiter.revision);
+            let released = followed.state.borrow().released_before(waiter.revision);
             for (key, created) in released {
                 attempt::wait_for_deletion(api, &key, created).await?;
             }
@@ -162,7 +165,8 @@ impl WaitQueues {
     /// All such requests wait for the same deadline, so they share one write of the Raft log. The next holder is not
     /// delayed, because the release has already been announced.
     pub(crate) async fn batch_delay(&self, prefix: &[u8]) {
-        if self.followed.borrow().get(prefix).is_some_and(|queue| queue.0.borrow().waiters() >= LONG_QUEUE_WAITERS) {
+        let waiters = self.followed.borrow().get(prefix).map_or(0, |queue| queue.state.borrow().waiters());
+        if waiters >= LONG_QUEUE_WAITERS {
             let until = self.batch_deadline.get().unwrap_or_else(|| Instant::now() + BATCH_DELAY);
             self.batch_deadline.set(Some(until));
             tokio::time::sleep_until(until).await;
@@ -193,9 +197,9 @@ impl WaitQueues {
             // There is no await between the end of `keep_up` and this removal, so no waiter can join a queue that is no
             // longer followed.
             api.wait_queues.followed.borrow_mut().remove(&prefix);
-            api.wait_queues.update_key_count(queue.0.borrow().key_count(), 0);
+            api.wait_queues.update_key_count(queue.state.borrow().key_count(), 0);
             let error = outcome.err().unwrap_or(Error::Stopped);
-            queue.0.borrow_mut().drain().for_each(|waiter| {
+            queue.state.borrow_mut().drain().for_each(|waiter| {
                 let _ = waiter.send(Err(error));
             });
         });
@@ -203,7 +207,7 @@ impl WaitQueues {
     }
 
     fn update_key_count(&self, before: usize, now: usize) {
-        self.keys.set(self.keys.get() + now - before);
+        self.key_count.set(self.key_count.get() + now - before);
     }
 }
 
@@ -215,7 +219,7 @@ struct WaiterGuard<'f> {
 
 impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
-        self.followed.0.borrow_mut().cancel(self.waiter_id);
+        self.followed.state.borrow_mut().cancel(self.waiter_id);
     }
 }
 
@@ -231,14 +235,14 @@ impl FollowedQueue {
             loop {
                 tokio::select! {
                     seen = watcher.next() => match seen? {
-                        Some((_, event)) => self.change(&api.wait_queues, |waiters| observe(waiters, event))?,
+                        Some((_, event)) => self.change(&api.wait_queues, |waiters| apply_event(waiters, event))?,
                         // Events were missed, so reload the queue.
                         None => break,
                     },
                     Some((key, created)) = released.recv() => {
                         self.change(&api.wait_queues, |waiters| waiters.release(&key, created))?;
                     }
-                    () = tokio::time::sleep(LINGER) => if self.0.borrow().is_idle() {
+                    () = tokio::time::sleep(LINGER) => if self.state.borrow().is_idle() {
                         return Ok(());
                     },
                 }
@@ -252,17 +256,17 @@ impl FollowedQueue {
         queues: &WaitQueues,
         change: impl FnOnce(&mut Waiters<Notifier>) -> Vec<(Notifier, WaitOutcome)>,
     ) -> Result<(), Error> {
-        let mut waiters = self.0.borrow_mut();
+        let mut waiters = self.state.borrow_mut();
         let before = waiters.key_count();
         let notifications = change(&mut waiters);
         queues.update_key_count(before, waiters.key_count());
         drop(waiters);
         notify(notifications);
-        if queues.keys.get() > MAX_KEYS { Err(Error::RequestTooManyRequests) } else { Ok(()) }
+        if queues.key_count.get() > MAX_KEYS { Err(Error::RequestTooManyRequests) } else { Ok(()) }
     }
 }
 
-fn observe(waiters: &mut Waiters<Notifier>, event: Event) -> Vec<(Notifier, WaitOutcome)> {
+fn apply_event(waiters: &mut Waiters<Notifier>, event: Event) -> Vec<(Notifier, WaitOutcome)> {
     let Some(kv) = event.kv else { return Vec::new() };
     let at = Revision(kv.mod_revision);
     if event.r#type == EventType::Put as i32 {

@@ -45,7 +45,7 @@ pub(crate) struct WaiterKey {
     /// The prefix of all keys in the queue.
     pub(crate) prefix: Bytes,
     pub(crate) key: Bytes,
-    /// Its create revision: older ones come first.
+    /// The key's create revision, which is its position in the queue.
     pub(crate) revision: Revision,
     pub(crate) lease: i64,
     pub(crate) own_write: OwnWrite,
@@ -56,11 +56,12 @@ pub(crate) struct WaiterKey {
 /// That decides whether the attempt may delete the key when it fails, since another attempt may hold the lock by then.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum OwnWrite {
-    /// It only found the key, and must leave it.
+    /// The attempt only found the key, and must not delete it.
     Nothing,
-    /// It may delete the key if that is unchanged.
+    /// The attempt created the key, and may delete it unless it has been written since.
     Created(Revision),
-    /// It wrote an existing key again. It may delete the key only if that is unchanged and older keys still block it.
+    /// The attempt wrote an existing key again. It may delete the key only if the key has not been written since, and
+    /// still waits behind older keys.
     Rewrote(Revision),
 }
 

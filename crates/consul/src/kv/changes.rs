@@ -1,7 +1,8 @@
-//! Wakes blocked queries. All queries of a thread share one watcher, which runs only while some are blocked.
+//! Wakes Consul's blocking queries, the reads that wait for a key to change. All queries of a thread share one
+//! watcher, which stops soon after the last query has stopped waiting.
 //!
 //! A query subscribes to a key or a prefix, its *subject*. Queries with the same subject share one [`NextChange`]. When
-//! the watcher's task sees a matching key change, it removes that entry and wakes its queries. A subscription thus
+//! the watcher's task sees a matching key change, it forgets the subject and wakes those queries. A subscription thus
 //! reports one change, and a query that wants to wait longer subscribes again.
 
 use std::{
@@ -19,6 +20,8 @@ use tokio::sync::{Notify, OnceCell};
 use super::selection::{Answer, Selection};
 
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Announced in place of a revision if the watcher cannot tell which keys have changed.
+const UNKNOWN_REVISION: i64 = 0;
 
 /// The stored keys that a query waits for.
 pub(super) enum Subject {
@@ -26,13 +29,13 @@ pub(super) enum Subject {
     Prefix(Bytes),
 }
 
-/// A selection, and the user whose permissions limit it.
+/// What a query reads, and the name of its user, if any. Queries with equal questions can share an [`Answer`].
 type Question = (Selection, Option<String>);
 
 /// The next change of a subject.
 #[derive(Default)]
 struct NextChange {
-    /// The revision of the change, once it has happened. 0 if the watcher cannot tell which keys have changed.
+    /// `None` until the change has happened. Then its revision, or [`UNKNOWN_REVISION`].
     revision: Cell<Option<i64>>,
     happened: Notify,
     /// Queries that wake together read and encode their answer once.
@@ -80,15 +83,19 @@ impl Awaited {
             }
             KeyChange::Unknown => {
                 let Self { keys, prefixes } = std::mem::take(self);
-                prefixes.into_values().flatten().chain(keys).for_each(|(_, next)| next.announce(0));
+                for (_, next) in prefixes.into_values().flatten().chain(keys) {
+                    next.announce(UNKNOWN_REVISION);
+                }
             }
         }
     }
 
-    /// Drops unused tables, and returns whether any query still waits.
-    fn prune(&mut self) -> bool {
+    fn drop_empty_tables(&mut self) {
         self.prefixes.retain(|_, table| !table.is_empty());
-        !self.keys.is_empty() || !self.prefixes.is_empty()
+    }
+
+    fn is_empty(&self) -> bool {
+        self.keys.is_empty() && self.prefixes.values().all(HashMap::is_empty)
     }
 }
 
@@ -99,7 +106,8 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    /// The subscription reports any change that a view taken after this call lacks. It may also report an earlier one.
+    /// Subscribe first, and then read the keys. Any change that the read misses will then wake the subscription.
+    /// A change that the read already saw may wake it too.
     pub(super) fn subscribe(self: &Rc<Self>, access: &Admitted, subject: Subject) -> Subscription<'_> {
         if !self.is_watching.get() {
             self.is_watching.set(true);
@@ -116,9 +124,12 @@ impl Changes {
         let feed = access.key_feed(ROOT);
         let changes = Rc::clone(self);
         tokio::task::spawn_local(async move {
-            let is_needed = || changes.awaited.borrow_mut().prune();
             let idle = async {
-                while is_needed() {
+                loop {
+                    changes.awaited.borrow_mut().drop_empty_tables();
+                    if changes.awaited.borrow().is_empty() {
+                        break;
+                    }
                     tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
                 }
             };
@@ -139,7 +150,7 @@ pub(super) struct Subscription<'a> {
 }
 
 impl Subscription<'_> {
-    /// Waits for a change and returns its revision, or 0 if the subject only may have changed.
+    /// Waits for a change and returns its revision, or [`UNKNOWN_REVISION`] if the subject may be unchanged.
     pub(super) async fn changed(&self) -> i64 {
         loop {
             match self.next.revision.get() {

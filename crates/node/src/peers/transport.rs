@@ -1,8 +1,8 @@
 //! Message queues between this member's threads and the server's `peer` module, which owns the connections.
 //!
-//! Each peer has one [`Outbox`] with two lanes, so that a heartbeat never waits behind megabytes of entries. The Raft
-//! and log threads never wait for a peer: messages that a lane cannot take are dropped and counted, and Raft resends as
-//! needed.
+//! Each peer has one [`Outbox`] with two *lanes*, each a queue with its own connection, so that a heartbeat never waits
+//! behind megabytes of entries. The Raft and log threads never wait for a peer: messages that a lane cannot take are
+//! dropped and counted, and Raft resends as needed.
 //!
 //! - A disconnected lane accepts nothing.
 //! - A full append lane rejects new entries, because entries after a lost one are useless.
@@ -16,7 +16,8 @@
 //! in `peer` that owns the connection. A *hello* is the handshake message with which a peer connection begins.
 //!
 //! [`Transport::deliver`] queues up to `MAX_MESSAGES` incoming messages for the Raft thread. It drops all messages
-//! until Raft runs.
+//! while nothing reads that queue. The reader is Raft, or before that a *recovery*, in which a member with damaged data
+//! fetches the state from the leader.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -52,8 +53,8 @@ const MAX_WAITING: usize = 4_096;
 /// Maximum bytes queued in a lane: Raft's window of 64 messages of 1 MiB. Below this limit a message of any size is
 /// accepted, because Raft batches its entire window for a lagging follower.
 const MAX_WAITING_BYTES: usize = 64 << 20;
-/// Approximate size of a queued message, excluding entry data.
-const MESSAGE_BYTES: usize = 128;
+/// The approximate memory that a queued message takes apart from entry data. Each of its entries counts as much again.
+const OVERHEAD_BYTES: usize = 128;
 
 /// The connection to a member that a message uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,6 +101,10 @@ struct LaneQueue {
 }
 
 impl LaneQueue {
+    fn is_full(&self) -> bool {
+        self.messages.len() >= MAX_WAITING || self.bytes >= MAX_WAITING_BYTES
+    }
+
     fn take_all(&mut self) -> VecDeque<Message> {
         self.bytes = 0;
         std::mem::take(&mut self.messages)
@@ -109,14 +114,15 @@ impl LaneQueue {
 /// The messages that an operation dropped, and whether Raft must be notified.
 #[derive(Debug, Default)]
 struct Losses {
-    messages: usize,
-    notify: bool,
+    count: usize,
+    notify_raft: bool,
+    /// The dropped messages that carry proposals, which return to the Raft driver.
     proposals: Vec<Message>,
 }
 
 impl Losses {
     fn add(&mut self, message: Message) {
-        self.messages += 1;
+        self.count += 1;
         if message.kind == MessageKind::Propose {
             self.proposals.push(message);
         }
@@ -124,7 +130,7 @@ impl Losses {
 }
 
 fn queued_bytes(message: &Message) -> usize {
-    MESSAGE_BYTES + message.entries.iter().map(|entry| MESSAGE_BYTES + entry.data.len()).sum::<usize>()
+    OVERHEAD_BYTES + message.entries.iter().map(|entry| OVERHEAD_BYTES + entry.data.len()).sum::<usize>()
 }
 
 impl Outbox {
@@ -166,13 +172,12 @@ impl Outbox {
         if !queue.open {
             lost.add(message);
         } else {
-            let full = |queue: &LaneQueue| queue.messages.len() >= MAX_WAITING || queue.bytes >= MAX_WAITING_BYTES;
-            while lane == Lane::Control && full(&queue) {
+            while lane == Lane::Control && queue.is_full() {
                 let oldest = queue.messages.pop_front().expect("a full queue is not empty");
                 queue.bytes -= queued_bytes(&oldest);
                 lost.add(oldest);
             }
-            if full(&queue) {
+            if queue.is_full() {
                 lost.add(message);
             } else {
                 queue.bytes += size;
@@ -180,8 +185,8 @@ impl Outbox {
             }
         }
 
-        if lost.messages > 0 {
-            lost.notify = !queue.loss_reported;
+        if lost.count > 0 {
+            lost.notify_raft = !queue.loss_reported;
             queue.loss_reported = true;
         }
         drop(queue);
@@ -218,12 +223,11 @@ struct Inner {
     outboxes: RwLock<BTreeMap<MemberId, Arc<Outbox>>>,
     /// Whether Raft, or a recovery before it, consumes `events`.
     running: AtomicBool,
-    /// The last durable index of this member's log.
-    last: AtomicU64,
+    last_durable_index: AtomicU64,
     member_lists: Arc<MemberListPublisher>,
-    /// To other members: from node to `peer`.
+    /// Snapshots that this member sends. `node` opens these pipes, and `peer` reads them.
     outgoing: Pipes<ReceiverEnd>,
-    /// From other members: from `peer` to node.
+    /// Snapshots that this member receives. `peer` opens these pipes, and `node` reads them.
     incoming: Pipes<ReceiverEnd>,
 }
 
@@ -231,7 +235,7 @@ struct Inner {
 #[derive(Debug)]
 struct Pipes<End> {
     sender: mpsc::Sender<End>,
-    /// There is only one consumer; the lock just provides interior mutability.
+    /// `None` while the channel's only consumer holds the receiver.
     receiver: Mutex<Option<mpsc::Receiver<End>>>,
 }
 
@@ -261,7 +265,7 @@ impl Transport {
             events: Arc::new(Queue::new()),
             outboxes: RwLock::default(),
             running: AtomicBool::new(false),
-            last: AtomicU64::new(last.0),
+            last_durable_index: AtomicU64::new(last.0),
             member_lists: Arc::new(MemberListPublisher::new(member_list)),
             outgoing: Pipes::new(),
             incoming: Pipes::new(),
@@ -291,7 +295,7 @@ impl Transport {
         self.0.outboxes.write().unwrap_or_else(PoisonError::into_inner).remove(&member);
     }
 
-    /// Starts delivering messages to Raft.
+    /// Starts delivering messages to Raft or to a recovery.
     pub(crate) fn set_running(&self) {
         self.0.running.store(true, Release);
     }
@@ -304,13 +308,13 @@ impl Transport {
 
     /// Records the last durable index. Called by the log thread.
     pub(crate) fn set_last_durable_index(&self, last: LogIndex) {
-        self.0.last.store(last.0, Relaxed);
+        self.0.last_durable_index.store(last.0, Relaxed);
     }
 
     /// Returns the last durable log index, which this member advertises in a hello.
     #[must_use]
     pub fn last(&self) -> LogIndex {
-        LogIndex(self.0.last.load(Relaxed))
+        LogIndex(self.0.last_durable_index.load(Relaxed))
     }
 
     /// Returns a member's outbox, creating it on first use.
@@ -343,7 +347,7 @@ impl Transport {
             let mut queue = outbox.queue(lane);
             assert!(queue.open, "only an open lane is closed");
             queue.open = false;
-            let mut lost = Losses { notify: !queue.loss_reported, ..Losses::default() };
+            let mut lost = Losses { notify_raft: !queue.loss_reported, ..Losses::default() };
             queue.loss_reported = true;
             queue.take_all().into_iter().for_each(|message| lost.add(message));
             lost
@@ -357,11 +361,11 @@ impl Transport {
     }
 
     fn report_losses(&self, outbox: &Outbox, lost: Losses) {
-        if lost.messages > 0 {
-            Stats::add(&self.0.stats.messages_dropped, lost.messages as u64);
-            Stats::add(&outbox.traffic.send_failures, lost.messages as u64);
+        if lost.count > 0 {
+            Stats::add(&self.0.stats.messages_dropped, lost.count as u64);
+            Stats::add(&outbox.traffic.send_failures, lost.count as u64);
         }
-        if lost.notify && self.0.running.load(Acquire) {
+        if lost.notify_raft && self.0.running.load(Acquire) {
             self.0.events.offer(Event::Unreachable(outbox.member), MAX_MESSAGES);
         }
         for message in lost.proposals {
@@ -432,7 +436,7 @@ impl Transport {
         Some(sender_end)
     }
 
-    /// Gives `node` the pipes of incoming snapshots. Only the first caller gets the receiver.
+    /// Gives `node` the pipes of incoming snapshots. Returns `None` while an earlier caller holds the receiver.
     #[must_use]
     pub fn accepted_pipes(&self) -> Option<mpsc::Receiver<ReceiverEnd>> {
         self.0.incoming.take_receiver()

@@ -59,7 +59,7 @@ pub(super) struct LocatedRecord {
     pub(super) chain: u32,
     pub(super) first: LogIndex,
     pub(super) prev_term: Term,
-    /// The entries' terms, run-length encoded.
+    /// The entries' terms in order, each with its number of consecutive entries.
     pub(super) terms: Vec<(Term, u64)>,
 }
 

@@ -1,10 +1,10 @@
 //! Preallocates and recycles segment files. The Raft log is a series of *segments*, and appends to the *active* one. A
 //! *spare* is a file that is ready to become the next segment.
 //!
-//! A segment overwrites existing bytes, so a sync need not update the file's length or extents. A recycled file is
-//! ready as is. A new one is zero-filled in chunks while the current segment fills, so no batch waits for all of it.
-//! While batches are large, the chunks are only allocated: zeros would double the bytes written, and the extent update
-//! is a small part of such a sync.
+//! Appends overwrite bytes that already exist, so a sync need not update the file's length or block map. A recycled
+//! file is ready as is. A new file is zero-filled in chunks while the active segment fills, so that no *batch* (the
+//! entries of one sync) waits for a whole file. While batches are large, chunks are allocated without being written:
+//! zeros would double the bytes written, and updating the block map adds little to the sync of a large batch.
 //!
 //! The first segment is small, and each one doubles up to the configured size, so that a short log takes little space.
 //!
@@ -36,17 +36,17 @@ pub(super) struct Spares<I: LogIo> {
     max_size: u64,
     /// The size of the next segment.
     size: u64,
-    /// 2 if the next segment is larger than the active one, and otherwise 1.
-    growth: u64,
+    /// The bytes of the next file to prepare for each appended byte: 2 while segments double, and then 1.
+    fill_rate: u64,
     /// A moving average of the bytes per sync.
-    batch_bytes: u64,
+    mean_batch_bytes: u64,
     /// Oldest first; each has at least `size` bytes.
     ready: VecDeque<Arc<SegmentFile<I::File>>>,
     /// The file being zero-filled, and its length so far.
     partial: Option<(SegmentFile<I::File>, u64)>,
     next_file_number: u64,
-    /// How many more bytes of the next file should exist by now. Each appended byte adds `growth`, so that the file is
-    /// complete when the active segment is full.
+    /// How many more bytes of the next file should exist by now. Each appended byte adds `fill_rate`, so that the file
+    /// is complete when the active segment is full.
     due_bytes: u64,
 }
 
@@ -56,8 +56,8 @@ impl<I: LogIo> Spares<I> {
             io,
             size,
             max_size: size,
-            growth: 1,
-            batch_bytes: 0,
+            fill_rate: 1,
+            mean_batch_bytes: 0,
             ready: VecDeque::new(),
             partial: None,
             next_file_number,
@@ -72,7 +72,7 @@ impl<I: LogIo> Spares<I> {
     /// Sizes the next segment for an active one of `active_size` bytes.
     pub(super) fn size_next_after(&mut self, active_size: u64) {
         self.size = (2 * active_size).max(FIRST_SEGMENT_BYTES).min(self.max_size);
-        self.growth = if self.size > active_size { 2 } else { 1 };
+        self.fill_rate = if self.size > active_size { 2 } else { 1 };
     }
 
     /// Keeps an unused segment file as a spare, or deletes it.
@@ -94,22 +94,23 @@ impl<I: LogIo> Spares<I> {
         self.io.unlink(&file.name).map_err(|source| LogFailed::new("remove", &file.name, source))
     }
 
-    /// Records bytes appended to the log.
+    /// Records a batch that was appended to the log. It gets a weight of 1/8 in the moving average.
     pub(super) fn record_appended(&mut self, bytes: u64) {
-        self.batch_bytes = (7 * self.batch_bytes + bytes) / 8;
+        self.mean_batch_bytes = (7 * self.mean_batch_bytes + bytes) / 8;
         if self.ready.is_empty() {
-            self.due_bytes += bytes * self.growth;
+            self.due_bytes += bytes * self.fill_rate;
         }
     }
 
-    /// Writes one chunk of zeros if it is due. Ignores a full disk, since nothing needs the spare yet.
+    /// Adds a chunk to the next file if one is due. Ignores a full disk, since nothing needs the spare yet.
     pub(super) fn prepare(&mut self) -> Result<(), LogFailed> {
         if !self.ready.is_empty() {
             self.due_bytes = 0;
             return Ok(());
         }
-        if self.due_bytes >= CHUNK_BYTES.min(self.size) {
-            self.due_bytes -= CHUNK_BYTES.min(self.size);
+        let chunk_bytes = CHUNK_BYTES.min(self.size);
+        if self.due_bytes >= chunk_bytes {
+            self.due_bytes -= chunk_bytes;
             match self.add_chunk() {
                 Err(failed) if failed.is_full() => {}
                 filled => filled?,
@@ -121,10 +122,8 @@ impl<I: LogIo> Spares<I> {
     /// Returns a full-size file, zero-filling it now if necessary.
     pub(super) fn take(&mut self) -> Result<Arc<SegmentFile<I::File>>, LogFailed> {
         while self.ready.is_empty() {
-            match self.add_chunk() {
-                // Releasing the ballast has freed space for another attempt.
-                Err(failed) if failed.is_full() && self.io.release_reserve() => {}
-                filled => filled?,
+            if let Err(failed) = self.add_chunk() {
+                self.release_ballast_or_fail(failed)?;
             }
         }
         self.due_bytes = 0;
@@ -140,8 +139,7 @@ impl<I: LogIo> Spares<I> {
             let written = self.extend(&file.file, filled..end);
             match written.map_err(|source| LogFailed::new("fill", &file.name, source)) {
                 Ok(_) => filled = end,
-                Err(failed) if failed.is_full() && self.io.release_reserve() => {}
-                Err(failed) => return Err(failed),
+                Err(failed) => self.release_ballast_or_fail(failed)?,
             }
         }
 
@@ -152,14 +150,25 @@ impl<I: LogIo> Spares<I> {
         Ok(file)
     }
 
+    /// If the disk is full, releases ballast so that the caller can retry. Returns `failed` if it has another cause,
+    /// or if no ballast is left.
+    fn release_ballast_or_fail(&self, failed: LogFailed) -> Result<(), LogFailed> {
+        if !failed.is_full() {
+            return Err(failed);
+        }
+        let has_freed_space = self.io.release_reserve();
+        if has_freed_space { Ok(()) } else { Err(failed) }
+    }
+
     /// Adds one chunk to the next file, which is ready after its last chunk.
     fn add_chunk(&mut self) -> Result<(), LogFailed> {
         let (file, filled) = match self.partial.take() {
             Some(partial) => partial,
             None => (self.create()?, 0),
         };
-        let chunk = CHUNK_BYTES.min(self.size - filled);
-        let zeroed = match self.extend(&file.file, filled..filled + chunk) {
+        let end = filled + CHUNK_BYTES.min(self.size - filled);
+        let is_last_chunk = end == self.size;
+        let zeroed = match self.extend(&file.file, filled..end) {
             Ok(zeroed) => zeroed,
             Err(source) => {
                 // Keep the file, so that this chunk can be retried.
@@ -170,24 +179,27 @@ impl<I: LogIo> Spares<I> {
         };
 
         // Sync each chunk of zeros. One sync of the whole file would stall the log's own syncs.
-        if zeroed || filled + chunk == self.size {
+        if zeroed || is_last_chunk {
             self.io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
             // The zeros are cached in large pages, each of which a small write would mark dirty as a whole.
-            self.io.uncache(&file.file, filled..filled + chunk);
+            self.io.uncache(&file.file, filled..end);
         }
 
-        if filled + chunk == self.size {
+        if is_last_chunk {
             self.ready.push_back(Arc::new(file));
         } else {
-            self.partial = Some((file, filled + chunk));
+            self.partial = Some((file, end));
         }
         Ok(())
     }
 
     /// Extends the file over one chunk. Returns whether that took writing zeros.
     fn extend(&self, file: &I::File, chunk: Range<u64>) -> io::Result<bool> {
-        if self.batch_bytes >= LARGE_BATCH_BYTES && self.io.allocate(file, chunk.clone())? {
-            return Ok(false);
+        if self.mean_batch_bytes >= LARGE_BATCH_BYTES {
+            let is_allocated = self.io.allocate(file, chunk.clone())?;
+            if is_allocated {
+                return Ok(false);
+            }
         }
         let zeros = vec![0; usize::try_from(chunk.end - chunk.start).expect("a chunk fits memory")];
         self.io.write_at(file, chunk.start, &zeros).map(|()| true)

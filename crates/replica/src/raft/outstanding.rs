@@ -1,13 +1,15 @@
 //! This member's proposals that were appended or forwarded and have not committed yet.
 //!
-//! A proposal can enter the log only in the term in which it was submitted (see `forward`). Once an entry of a later
-//! term has committed without it, it is lost for good, and `proposals` decides whether to submit it again. Two cases
-//! have an unknown outcome, and fail instead:
+//! A proposal can enter the log only in the term in which it was submitted (see `forward`). If it is still here when
+//! an entry of a later term commits, it is therefore *lost*, and `proposals` decides whether to submit it again.
+//! In two cases the outcome is unknown, so the proposal is never submitted again:
 //!
-//! - A snapshot replaced the entries among which the proposal may have been.
-//! - It is a membership change. A deposed leader passes those on to its successor, which gets a grace period to commit them.
+//! - A snapshot replaced the entries among which the proposal may have been. The proposal fails at once.
+//! - The proposal is a membership change, which a deposed leader passes on to its successor. The change fails unless
+//!   the successor commits it within a *grace period*.
 //!
-//! Every proposal here belongs to a request that waits in the node's *mailbox*, which bounds their number and size.
+//! This module needs no size limit. Every proposal belongs to a request in the node's *mailbox*, the bounded table of
+//! requests that wait for their results. A request's *token* identifies it there.
 
 use std::collections::BTreeMap;
 
@@ -45,6 +47,7 @@ struct HeaderId {
 struct Submitted {
     proposal: Proposal,
     term: Term,
+    /// The end of the request timeout, or of a membership change's grace period if that is sooner.
     deadline_ms: u64,
 }
 
@@ -75,14 +78,15 @@ impl Outstanding {
     /// *housekeeping*, which the member proposes for itself and which has its own retries.
     pub(crate) fn add(&mut self, now_ms: u64, term: Term, mut proposal: Proposal) {
         if proposal.token != RequestToken::NONE {
-            // The proposal may be rejected or lost, and then wait for another leader. That wait counts from now, unless
-            // it has begun earlier.
+            // Before retrying a rejected or lost proposal, `proposals` checks whether this member was cut off during
+            // the delay. That delay begins now, unless the proposal is already marked.
             proposal.mark_delayed(now_ms);
             self.submitted.insert(proposal.token, Submitted { proposal, term, deadline_ms: now_ms + self.timeout_ms });
         }
     }
 
-    /// Takes back a proposal that the leader of `term` did not take, unless it has been resubmitted or given up since.
+    /// Removes and returns the proposal with this `data`, which the leader of `term` rejected or never received.
+    /// Returns `None` if the proposal is no longer tracked, or has since been submitted in another term.
     pub(crate) fn withdraw(&mut self, data: Bytes, term: Term) -> Option<Proposal> {
         let token = self.token_of(&data)?;
         if token == RequestToken::NONE {
@@ -92,10 +96,10 @@ impl Outstanding {
         if self.submitted.get(&token)?.term != term {
             return None;
         }
-        self.submitted.remove(&token).map(|attempt| attempt.proposal)
+        self.submitted.remove(&token).map(|submitted| submitted.proposal)
     }
 
-    /// Takes all committed entries, in order. Returns the proposals that can no longer commit.
+    /// Must be called with every committed entry, in order. Removes and returns the proposals that are now lost.
     pub(crate) fn committed(&mut self, now_ms: u64, entries: &[LogEntry]) -> Vec<Proposal> {
         self.forget_committed(entries);
         let term = entries.last().map_or(self.committed_term, |last| last.term);
@@ -122,21 +126,21 @@ impl Outstanding {
     /// Membership changes stay, and begin their grace period.
     fn take_lost_before(&mut self, now_ms: u64, term: Term) -> Vec<Proposal> {
         let mut lost = Vec::new();
-        // The mutant is a planted defect for tests, which leaves them to time out.
+        // The mutant is a planted defect for tests, which leaves lost proposals to time out.
         if term > self.committed_term && !mutants::is(Mutant::LostProposalWaits) {
             self.committed_term = term;
             let grace_ends_ms = now_ms + self.timeout_ms / GRACE_DIVISOR;
-            self.submitted.retain(|_, attempt| {
-                if attempt.term >= term {
+            self.submitted.retain(|_, submitted| {
+                if submitted.term >= term {
                     return true;
                 }
-                if conf_changes::is_change(&attempt.proposal.data) {
-                    attempt.deadline_ms = attempt.deadline_ms.min(grace_ends_ms);
+                if conf_changes::is_change(&submitted.proposal.data) {
+                    submitted.deadline_ms = submitted.deadline_ms.min(grace_ends_ms);
                     return true;
                 }
                 // After the deadline, the request has timed out and needs no retry.
-                if now_ms < attempt.deadline_ms {
-                    lost.push(attempt.proposal.clone());
+                if now_ms < submitted.deadline_ms {
+                    lost.push(submitted.proposal.clone());
                 }
                 false
             });
@@ -147,7 +151,7 @@ impl Outstanding {
     /// Call when Raft has accepted a snapshot whose last entry has this term. Fails the proposals of that and earlier
     /// terms, because the snapshot does not show whether they committed.
     pub(crate) fn fail_covered_by_snapshot(&mut self, term: Term, failed: &mut Vec<(RequestToken, Error)>) {
-        let covered = self.submitted.extract_if(.., |_, attempt| attempt.term <= term);
+        let covered = self.submitted.extract_if(.., |_, submitted| submitted.term <= term);
         failed.extend(covered.map(|(token, _)| (token, Error::TimeoutDueToConnectionLost)));
     }
 
@@ -155,9 +159,9 @@ impl Outstanding {
     pub(crate) fn expire(&mut self, now_ms: u64, failed: &mut Vec<(RequestToken, Error)>) {
         if now_ms >= self.next_sweep_ms {
             self.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS;
-            let expired = self.submitted.extract_if(.., |_, attempt| now_ms >= attempt.deadline_ms);
+            let expired = self.submitted.extract_if(.., |_, submitted| now_ms >= submitted.deadline_ms);
             // Of the proposals from earlier terms, `take_lost_before` has kept only membership changes.
-            let changes = expired.filter(|(_, attempt)| attempt.term < self.committed_term);
+            let changes = expired.filter(|(_, submitted)| submitted.term < self.committed_term);
             failed.extend(changes.map(|(token, _)| (token, Error::TimeoutDueToLeaderFail)));
         }
     }

@@ -59,12 +59,12 @@ pub(crate) struct Proposals {
     timeout_ms: u64,
     parked: VecDeque<Parked>,
     parked_bytes: usize,
-    /// In the last step, no leader could take proposals. Waiting for the next batch does not count as a delay.
+    /// The last call of `take_ready` found no usable leader or a `backoff`, and marked the parked proposals as delayed.
     was_delayed: bool,
     backoff: Option<Backoff>,
     /// Number of the last proposal message sent in this boot.
     last_number: u64,
-    /// Numbers of the messages that were rejected or unsent.
+    /// Numbers of the messages that came back rejected or unsent, so that a duplicate rejection causes no second retry.
     returned: ReplayWindow,
     /// Deduplicates the messages that other members forward to this one as leader.
     intake: Intake,

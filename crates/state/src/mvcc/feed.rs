@@ -52,7 +52,7 @@ pub enum Needs {
 pub type Interest<'i> = dyn Fn(&[u8]) -> Needs + 'i;
 
 impl Needs {
-    /// The length of the large values that are loaded.
+    /// The total length of the change's large values that a reader with these needs must load.
     fn loaded_bytes(self, change: &Record<'_>) -> usize {
         match self {
             Self::Nothing | Self::Metadata => 0,
@@ -73,8 +73,8 @@ pub fn feed(read: &impl Read, at: Position, from: Revision, max_bytes: usize) ->
     feed_matching(read, at, from, max_bytes, usize::MAX, &|_| Needs::BothValues)
 }
 
-/// As [`feed`], but omits the changes of which nothing is needed. Their records still count towards both limits, so a
-/// revision in the chunk may have no changes.
+/// As [`feed`], but omits the changes to keys for which `interest` returns [`Needs::Nothing`], so a revision in the
+/// chunk may have no changes. Omitted records still count towards `max_bytes` and `max_revision_bytes`.
 ///
 /// Ends before a revision that takes more than `max_revision_bytes` of memory, even if that leaves the chunk empty. Read
 /// such a revision with [`changes_of`].
@@ -96,13 +96,13 @@ pub fn feed_matching(
     }
 
     let mut chunk = FeedChunk { changes: Vec::new(), next: first };
-    let mut bytes = 0;
+    let mut chunk_bytes = 0;
     let mut revision_bytes = 0;
     walk(read, first, at.revision, &mut |revision, sub, encoded| {
         let starts_revision = chunk.next <= revision;
         if starts_revision {
-            // `bytes > 0` admits the first revision even if `max_bytes` is 0.
-            if bytes >= max_bytes && bytes > 0 {
+            // `chunk_bytes > 0` admits the first revision even if `max_bytes` is 0.
+            if chunk_bytes >= max_bytes && chunk_bytes > 0 {
                 return ControlFlow::Break(());
             }
             chunk.changes.push((revision, Vec::new()));
@@ -120,7 +120,7 @@ pub fn feed_matching(
             chunk.next = revision;
             return ControlFlow::Break(());
         }
-        bytes += loaded_bytes;
+        chunk_bytes += loaded_bytes;
 
         if needs > Needs::Nothing {
             let change = load_change(read, at, (revision, sub), encoded, needs);
@@ -133,14 +133,16 @@ pub fn feed_matching(
     for (_, changes) in &mut chunk.changes {
         fill_prev_values(changes);
     }
-    chunk.next = chunk.next.max(from);
     Ok(chunk)
 }
 
-/// Visits the changes of one revision as [`feed`] gives them, starting at `from`, which must exist. Returns the sub of the change
-/// that `visit` declined, or `None` at the end of the revision. `interest` omits only values, not changes.
+/// Visits the changes of one revision, starting at the sub `from`, which must exist. Returns the sub at which `visit`
+/// returned `Break`, or `None` at the end of the revision.
 ///
-/// A compaction may overtake the read, so the caller must check the compacted revision afterwards.
+/// Unlike [`feed_matching`], this visits every change. `interest` decides only which large values are loaded.
+///
+/// If a concurrent compaction removes the revision's last changes, that looks like the end of the revision. The caller
+/// must therefore check the compacted revision afterwards.
 pub fn changes_of(
     view: &super::ReadView,
     revision: Revision,
@@ -156,7 +158,8 @@ pub fn changes_of(
         let mut change = load_change(&view.view, view.position, (revision, sub), log.value(), needs);
         // If the revision changed the key twice, watchers get the version from before the revision.
         let prev_in_same_revision = change.prev.take_if(|prev| prev.mod_revision == revision.0).is_some();
-        if prev_in_same_revision && change.kv.create_revision != revision.0 {
+        let created_in_revision = change.kv.create_revision == revision.0;
+        if prev_in_same_revision && !created_in_revision {
             past::walk_one(&view.view, &change.kv.key, Revision(revision.0 - 1), &mut |_, stored| {
                 change.prev = Some(stored.with_value(change.kv.key.clone(), stored.value.to_bytes(&view.view)));
                 ControlFlow::Continue(())
@@ -174,7 +177,8 @@ pub fn changes_of(
     if has_gap { Err(Error::Compacted) } else { Ok(None) }
 }
 
-/// Returns whether the compacted revision has changes. Compaction keeps them, so `false` means that it never had any.
+/// Returns whether `log` holds a change of `revision`. A compaction keeps the changes of the compacted revision itself,
+/// so for that revision `false` means that it never had any.
 pub(super) fn has_changes(read: &impl Read, revision: Revision) -> bool {
     let bound = |revision| Key::Log { revision, sub: Sub(0) }.encode();
     read.scan(Family::Log, &bound(revision), Some(&bound(revision.next()))).valid()
@@ -203,6 +207,7 @@ fn load_change(
     encoded: &[u8],
     needs: Needs,
 ) -> Change {
+    // The key and the small values are slices of this one copy.
     let holder = &Bytes::copy_from_slice(encoded);
     let load = |value: Value<'_>, is_needed: bool| {
         if is_needed || !value.is_large() { value.to_shared(read, holder) } else { Bytes::new() }
@@ -229,7 +234,8 @@ pub(super) type VisitChange<'v> = dyn FnMut(Revision, Sub, &[u8]) -> ControlFlow
 
 /// Visits all changes of revisions `from..=to`, where `from` is above the first revision.
 ///
-/// Each revision has changes numbered consecutively from 0, so any gap before its last remaining change is detected.
+/// Fails if a revision is missing or its subs do not count up from 0. The number of changes in a revision is not
+/// stored, so the loss of only its last changes goes unnoticed.
 pub(super) fn walk(
     read: &impl Read,
     from: Revision,
@@ -306,7 +312,7 @@ impl GapCheck {
         Ok((revision, sub))
     }
 
-    /// The last revision must have been reached, and with it all before it.
+    /// Fails if the pass ended before it saw a change of revision `last`.
     fn finish(self, last: Revision) -> Result<(), MissingHistory> {
         let (current_revision, next_sub) = self.expected;
         if current_revision == last && next_sub > Sub(0) { Ok(()) } else { Err(MissingHistory) }

@@ -25,6 +25,7 @@ pub struct Checker {
     offset: u64,
     version: u32,
     digest: Digest,
+    /// The number of records so far in each family, which the footer must confirm.
     counts: [u64; Family::ALL.len()],
     /// The last record's family and key.
     last: Option<(Family, Bytes)>,

@@ -3,9 +3,11 @@
 //! A parent keeps its children's names in one extra record, the *child list*. If that grows too large, the parent
 //! becomes `unlisted`, and its children are found by a scan until the list is small enough to rebuild.
 //!
+//! A *zxid* is ZooKeeper's sequence number of a write.
+//!
 //! Each write to the tree opens an [`Edit`], which keeps an old and a new copy of every znode that it touches.
 //! [`Edit::commit`] compares the copies, and updates the records, the indexes and the tree's totals (its [`Summary`]).
-//! A failed write calls [`Edit::roll_back`] first.
+//! A failed write calls [`Edit::roll_back`] before it commits, and so stores only the summary.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -29,7 +31,7 @@ pub(super) struct Edit<'b> {
     pub(super) summary: Summary,
     /// The zxid of the changes.
     pub(super) zxid: Zxid,
-    /// Boxed, because each insertion shifts the values after it.
+    /// By path. A slot is large, and is boxed because an insertion into a B-tree node moves the values after it.
     slots: BTreeMap<String, Box<Slot>>,
     events: Vec<Event>,
 }
@@ -72,7 +74,8 @@ impl<'b> Edit<'b> {
         self.slot(path).after.as_mut()
     }
 
-    /// Returns a znode that an index or a child refers to, or that the caller has read.
+    /// Returns a znode that must exist, such as the parent of another. If it is missing, the store is corrupt and the
+    /// process stops.
     pub(super) fn existing(&mut self, path: &str) -> &mut Node {
         self.node(path).unwrap_or_else(|| table::corrupt(path.as_bytes()))
     }
@@ -140,6 +143,7 @@ impl<'b> Edit<'b> {
         quota::account(self, path, Usage { count: -count, bytes: -bytes });
     }
 
+    /// Returns this edit's copy of the child list, which is read from the store on first use.
     fn child_list_mut(&mut self, path: &str) -> &mut Vec<u8> {
         let slot = self.slots.get_mut(path).expect("the znode was read");
         let is_stored = slot.before.as_ref().is_some_and(child_list::is_stored);
@@ -157,7 +161,7 @@ impl<'b> Edit<'b> {
     /// [`Version`]), to `changes`.
     pub(super) fn commit(self, changes: &mut Changes) {
         let Self { batch, mut summary, slots, events, zxid } = self;
-        // Children come first, because a rebuild of their parent's list reads them.
+        // Reverse path order stores children before their parent, because rebuilding a child list reads the children.
         for (path, slot) in slots.into_iter().rev().filter(|(_, slot)| slot.before != slot.after) {
             slot.update_totals(&mut summary, &path);
             slot.update_index(batch, &path);
@@ -171,31 +175,44 @@ impl<'b> Edit<'b> {
 }
 
 impl Slot {
+    /// Adds the new znode's share of each total, and subtracts the old one's.
     fn update_totals(&self, summary: &mut Summary, path: &str) {
-        let update = |total: &mut u64, amount_per_node: &dyn Fn(&Node) -> u64| {
-            *total = *total + self.after.as_ref().map_or(0, amount_per_node)
-                - self.before.as_ref().map_or(0, amount_per_node);
-        };
-        update(&mut summary.nodes, &|_| 1);
-        update(&mut summary.ephemerals, &|node| (node.fields.owner != 0).into());
-        update(&mut summary.bytes, &|node| path.len() as u64 + node.data_bytes());
-        update(&mut summary.quotas, &|_| quota::is_limits_node(path).into());
+        let has_owning_session = |node: &Node| node.fields.owner != 0;
+        let defines_quota = quota::is_limits_node(path);
+        if let Some(new) = &self.after {
+            summary.nodes += 1;
+            summary.ephemerals += u64::from(has_owning_session(new));
+            summary.bytes += path.len() as u64 + new.data_bytes();
+            summary.quotas += u64::from(defines_quota);
+        }
+        if let Some(old) = &self.before {
+            summary.nodes -= 1;
+            summary.ephemerals -= u64::from(has_owning_session(old));
+            summary.bytes -= path.len() as u64 + old.data_bytes();
+            summary.quotas -= u64::from(defines_quota);
+        }
     }
 
-    /// Updates the znode's entry among its session's ephemerals, or among the containers and TTL nodes to be deleted.
+    /// Updates the two indexes, of which a znode is in at most one. `EPHEMERALS` lists ephemeral znodes by session.
+    /// `REAPABLE` lists childless containers and TTL znodes by the time at which the cluster may delete them.
     fn update_index(&self, batch: &mut Batch, path: &str) {
         let key = |node: &Node| match node.kind() {
             NodeKind::Ephemeral(session) => Some(table::numbered_key(table::EPHEMERALS, session, path)),
-            _ => Some(table::numbered_key(table::REAPABLE, node.reap_after_ms()?, path)),
+            _ => node.reap_after_ms().map(|time_ms| table::numbered_key(table::REAPABLE, time_ms, path)),
         };
         let old = self.before.as_ref().and_then(key);
         let new = self.after.as_ref().and_then(key);
         if old != new {
-            old.iter().for_each(|key| table::delete(batch, key));
-            new.iter().for_each(|key| table::put(batch, key, &()));
+            if let Some(key) = &old {
+                table::delete(batch, key);
+            }
+            if let Some(key) = &new {
+                table::put(batch, key, &());
+            }
         }
     }
 
+    /// Writes or deletes the znode's records: its large data, its child list, and last the main record.
     fn store(mut self, batch: &mut Batch, path: &str) {
         if let Some(node) = &mut self.after {
             if let Some(data) = node.fields.inline.take_if(|data| data.len() > MAX_INLINE_BYTES) {

@@ -1,4 +1,8 @@
 //! Decodes requests. As in ZooKeeper, bytes after the last field are ignored. The state machine validates writes.
+//!
+//! An *xid* is the client's number for a request, and a *zxid* the cluster's number for a write. A *multi* is a request
+//! with several operations. Each call on a `Reader` consumes a field, so the order of fields in the struct literals
+//! below is their order on the wire.
 
 use std::ops::RangeInclusive;
 
@@ -11,6 +15,16 @@ use crate::watches::Modes;
 /// A create's `flags` are a mode, not bits: 0 to 3 are persistent or ephemeral, 4 is a container, and 5 and 6 have a TTL.
 const CONTAINER_FLAGS: i32 = 4;
 const TTL_FLAGS: RangeInclusive<i32> = 5..=6;
+
+/// The kinds of watch for which `setWatches` and `setWatches2` send a list of paths, in the order of those lists.
+const SET_WATCHES_KINDS: &[RestoredWatch] = &[RestoredWatch::Data, RestoredWatch::Exists, RestoredWatch::Children];
+const SET_WATCHES2_KINDS: &[RestoredWatch] = &[
+    RestoredWatch::Data,
+    RestoredWatch::Exists,
+    RestoredWatch::Children,
+    RestoredWatch::Persistent,
+    RestoredWatch::Recursive,
+];
 
 /// The handshake, which opens a session or resumes one.
 #[derive(Clone)]
@@ -152,7 +166,9 @@ fn read(opcode: Opcode, record: &mut Reader<'_>) -> Result<Option<Read>, Malform
     // The flag that asks for a watch follows the path, in the requests that can set one.
     let mut node = |projection: Projection| {
         let can_watch = !matches!(projection, Projection::Acl | Projection::DescendantCount);
-        Ok(Read::Node { projection, path: required_path(record)?, watch: can_watch && record.bool()? })
+        let path = required_path(record)?;
+        let watch = if can_watch { record.bool()? } else { false };
+        Ok(Read::Node { projection, path, watch })
     };
     Ok(Some(match opcode {
         Opcode::Exists => node(Projection::Stat)?,
@@ -186,22 +202,22 @@ fn read(opcode: Opcode, record: &mut Reader<'_>) -> Result<Option<Read>, Malform
             },
             remove: opcode == Opcode::RemoveWatches,
         },
-        Opcode::SetWatches => set_watches(record, 3)?,
-        Opcode::SetWatches2 => set_watches(record, 5)?,
+        Opcode::SetWatches => set_watches(record, SET_WATCHES_KINDS)?,
+        Opcode::SetWatches2 => set_watches(record, SET_WATCHES2_KINDS)?,
         _ => return Ok(None),
     }))
 }
 
+/// Reads a path that must not be null.
 fn required_path(record: &mut Reader<'_>) -> Result<String, Malformed> {
     Ok(String::from_utf8_lossy(record.buffer()?.ok_or(Malformed)?).into_owned())
 }
 
-/// Decodes `lists` lists of paths, one for each kind of watch. Only `setWatches2` has the persistent kinds.
-fn set_watches(record: &mut Reader<'_>, lists: usize) -> Result<Read, Malformed> {
-    use RestoredWatch::{Children, Data, Exists, Persistent, Recursive};
+/// Decodes the last zxid that the client has seen, and then a list of paths for each of `kinds`.
+fn set_watches(record: &mut Reader<'_>, kinds: &[RestoredWatch]) -> Result<Read, Malformed> {
     let since = record.i64()?;
     let mut watches = Vec::new();
-    for kind in [Data, Exists, Children, Persistent, Recursive].into_iter().take(lists) {
+    for &kind in kinds {
         watches.extend(record.list(|record| Ok((kind, record.string()?)))?);
     }
     Ok(Read::SetWatches { since, watches })
@@ -216,7 +232,7 @@ fn operation(opcode: Opcode, record: &mut Reader<'_>) -> Result<Op, Malformed> {
             data: data(record)?,
             acl: record.acls()?,
             flags: record.i32()?,
-            ttl_ms: (opcode == Opcode::CreateTtl).then(|| record.i64()).transpose()?,
+            ttl_ms: if opcode == Opcode::CreateTtl { Some(record.i64()?) } else { None },
         }),
         Opcode::Delete => Op::Delete(Delete { path, version: record.i32()? }),
         Opcode::SetData => Op::SetData(SetData { path, data: data(record)?, version: record.i32()? }),

@@ -39,7 +39,7 @@ pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> 
     eprintln!("Test keys are written under {} and deleted at the end.", shared.prefix);
 
     let mut leases = Vec::new();
-    let load = async {
+    let run_load = async {
         // Reads need keys. If writing them fails or is stopped, that run is reported instead.
         if kind == Kind::Get {
             let fill = load::run(Pacer::for_count(args.keys), Fill::all(&clients, &shared), &mut stop).await;
@@ -53,7 +53,7 @@ pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> 
         let pacer = Pacer::new(rate, Some(Duration::from_secs(args.seconds.into())), max_requests);
         Ok::<_, Failure>(load::run(pacer, bench_clients, &mut stop).await)
     };
-    let load = load.await;
+    let load = run_load.await;
 
     // Clean up even if the load failed, and print the report even if the clean-up failed.
     let revoked = workload::end_leases(&mut cleaner, leases).await;
@@ -101,12 +101,13 @@ fn check(args: &Bench) -> Result<Kind, Failure> {
 
 #[derive(Debug, Serialize)]
 struct Report<'a> {
+    /// The request type, such as `put`.
     what: &'a str,
     clients: usize,
     connections: usize,
     /// Target requests per second, or `None` if unlimited.
     rate: Option<f64>,
-    /// How long it took.
+    /// The measured duration of the run.
     seconds: f64,
     requests: u64,
     per_second: f64,
@@ -202,8 +203,8 @@ mod tests {
     #[test]
     fn invalid_arguments_are_rejected() {
         assert_eq!(check(&args()).unwrap(), Kind::Put);
-        type Harm = fn(&mut Bench);
-        let damages: [(Harm, &str); 7] = [
+        type Damage = fn(&mut Bench);
+        let damages: [(Damage, &str); 7] = [
             (|args| args.args.clear(), "needs 1 argument"),
             (|args| args.args[0] = "putt".to_owned(), "unknown request type \"putt\""),
             (|args| args.key_size = 3, "--key-size must be at least 4"),

@@ -39,6 +39,7 @@ async fn back_off(backoff: &mut Backoff, error: &Error) {
     backoff.wait().await;
 }
 
+/// Connects to both clusters. The [`Leases`] are a second pair of clients, with which `--finish` copies leases.
 async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(Mirror, Leases), Failure> {
     let [destination] = &ends.args[..] else {
         return Err(Failure::bad_args(format!("{command} takes one destination argument")));
@@ -63,8 +64,8 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(M
     let prefix = bytes(ends.prefix);
     let dest_prefix = match (ends.no_dest_prefix, bytes(ends.dest_prefix)) {
         (true, _) => Bytes::new(),
-        (false, other) if other.is_empty() => prefix.clone(),
-        (false, other) => other,
+        (false, given) if given.is_empty() => prefix.clone(),
+        (false, given) => given,
     };
 
     let mut leases = Leases { source: Client::new(source_config), destination: Client::new(destination_config) };
@@ -90,7 +91,8 @@ pub(super) async fn run_make_mirror(globals: &Globals, args: cli::MakeMirror) ->
         let from = if args.rev > 0 {
             args.rev
         } else {
-            mirror.copy(CURRENT_REVISION, /* leases */ None).await? + 1
+            let copied_revision = mirror.copy(CURRENT_REVISION, /* leases */ None).await?;
+            copied_revision + 1
         };
         // The closure formats a progress line, which here is only the number of changes copied.
         mirror.follow(from, |copied, _| copied.to_string()).await
@@ -103,8 +105,10 @@ pub(super) async fn run_make_mirror(globals: &Globals, args: cli::MakeMirror) ->
 
 pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Failure> {
     let (mut mirror, mut leases) = connect(globals, "mirror", args.ends).await?;
-    let key =
-        args.checkpoint_key.map_or_else(|| [b"__conclave/mirror/", &mirror.dest_prefix[..]].concat().into(), bytes);
+    let key = match args.checkpoint_key {
+        Some(key) => bytes(key),
+        None => [b"__conclave/mirror/", &mirror.dest_prefix[..]].concat().into(),
+    };
     claim_checkpoint(&mut mirror, key, args.overwrite).await?;
     // `--finish` makes one last copy, this time with the leases, and removes the checkpoint.
     if args.finish {
@@ -131,7 +135,8 @@ async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> R
     let (source, destination_has_keys) = mirror.read_both_sides().await.map_err(failure)?;
     let fresh = Checkpoint::new(source.cluster_id, &mirror.prefix, &mirror.dest_prefix);
     let resumed = stored.as_ref().and_then(|stored| fresh.try_resume_from(&stored.value, source.revision));
-    if resumed.is_none() && (destination_has_keys || stored.is_some()) && !overwrite {
+    let has_other_data = resumed.is_none() && (destination_has_keys || stored.is_some());
+    if has_other_data && !overwrite {
         let prefix = quote(&mirror.dest_prefix);
         return Err(Failure::new(
             code::ERROR,
@@ -142,12 +147,17 @@ async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> R
         ));
     }
 
-    let claimed = mirror.destination.claim(key.clone(), resumed.unwrap_or(fresh)).await.map_err(failure)?;
+    let written_value = mirror.destination.claim(key.clone(), resumed.unwrap_or(fresh)).await.map_err(failure)?;
     // If both sides are the same cluster and the prefixes overlap, the mirror would copy its own writes endlessly.
     // Cluster IDs cannot identify a cluster here, because separate clusters that start with the same flags have the
     // same ID. Instead, check whether the checkpoint that was just written to the destination appears at the source.
     let overlap = mirror.prefix.starts_with(&mirror.dest_prefix) || mirror.dest_prefix.starts_with(&mirror.prefix);
-    if overlap && mirror.source.get(key).await.is_ok_and(|seen| seen.is_some_and(|seen| seen.value == claimed)) {
+    if !overlap {
+        return Ok(());
+    }
+    let at_source = mirror.source.get(key).await;
+    let is_same_cluster = matches!(at_source, Ok(Some(checkpoint)) if checkpoint.value == written_value);
+    if is_same_cluster {
         mirror.destination.release().await.map_err(failure)?;
         return Err(Failure::bad_args(
             "source and destination are one cluster, and the mirror would copy its own copies",
@@ -182,10 +192,11 @@ async fn mirror_until_error(mirror: &mut Mirror) -> Result<Infallible, Failure> 
     }
 }
 
-/// Compares all keys, and then follows changes until the connection to the source ends.
+/// Makes the destination equal to the source, and then follows changes. Returns only with an error.
 ///
-/// The comparison is at the checkpoint's revision. If there is none or the source has compacted it, a full copy at the
-/// current revision takes its place, and clears `is_compacted`.
+/// `Mirror::copy` compares all keys and repairs those that differ. It normally runs at the checkpoint's revision. If
+/// no copy has finished yet (revision 0), or the source has compacted that revision (`is_compacted`), it runs at the
+/// current revision instead. That gives the checkpoint a new revision, so `is_compacted` is cleared.
 async fn compare_and_follow(mirror: &mut Mirror, is_compacted: &mut bool) -> Result<Infallible, Error> {
     let can_resume = !*is_compacted && mirror.destination.revision() > 0;
     if !can_resume {

@@ -1,9 +1,9 @@
 //! `queue work` and `cron`, which run a program repeatedly and rejoin after an outage.
 //!
-//! Both work under a session, which is a lease that heartbeats renew, and which a `Holder` owns. In each round they
-//! wait for a job or a scheduled time, and pass the program to `supervise`. That stops the program if the job's claim,
-//! the schedule's leadership or the session is about to be lost. `run_in_session` then opens a new session and
-//! continues.
+//! Both work under a *session*: a lease that a `Holder` owns and renews. (`context.session` is unrelated, and holds the
+//! connection settings.) In each round they wait for a job or a scheduled time, and pass the program to `supervise`.
+//! `supervise` stops the program if the job's claim, the schedule's leadership or the session is about to be lost.
+//! `run_in_session` then opens a new session and continues.
 
 use std::{convert::Infallible, fs::File, os::unix::fs::FileExt, process::Command, slice, time::Duration};
 
@@ -23,6 +23,9 @@ use crate::{
     failure::{Failure, is_quota_error},
     print::warn,
 };
+
+/// A claim is extended this many times per visibility timeout, so that it survives a failed extension.
+const EXTENSIONS_PER_TIMEOUT: u32 = 4;
 
 /// Whether the same request can succeed later: the cluster is unreachable or busy, or a quota is used up.
 fn can_retry(error: &Error) -> bool {
@@ -61,7 +64,8 @@ pub(super) async fn retry_until_stopped<T>(
 
 /// Runs `work`, and again with a new session after each retryable failure, until it succeeds or a signal arrives.
 ///
-/// `work` gets the number of runs that remain of `count`, and decrements it. `None` means no limit.
+/// `count` limits the runs of the program across all sessions, and `None` means no limit. The last argument of `work`
+/// is the number of runs left, which `work` decrements before each run.
 pub(super) async fn run_in_session(
     context: &RecipeContext,
     ttl: i64,
@@ -117,7 +121,7 @@ pub(super) async fn work(
                 ended = supervise(holder, job_id.as_bytes(), &job, &program.words, program.kill_after, prepare) => {
                     ended
                 }
-                never = extend(&claim, visibility / 4) => match never {},
+                never = extend(&claim, visibility / EXTENSIONS_PER_TIMEOUT) => match never {},
             };
             let status = match ended {
                 // The program could not be started. Record the reason in the job before this worker exits.
@@ -140,7 +144,7 @@ pub(super) async fn work(
     .await
 }
 
-/// Retries while the claim lasts, because a job that is not marked as done runs again.
+/// Marks the job as done. Retries while the claim lasts, because the job would otherwise run again.
 async fn complete(queue: &Queue, claim: &Claim) -> Result<(), Error> {
     let mut backoff = Backoff::default();
     loop {
@@ -183,7 +187,8 @@ pub(super) async fn cron(
                 command.env("CONCLAVE_CRON_TIME", run.time_s.to_string());
                 command.env("CONCLAVE_CRON_TOKEN", run.office.token().to_string());
             };
-            // `run.office` is this process's leadership of the schedule. Losing it stops the program.
+            // `run.office` is this process's leadership of the schedule, held in the same way as a shard. Losing the
+            // leadership stops the program.
             let ended = supervise(
                 holder,
                 name.as_bytes(),

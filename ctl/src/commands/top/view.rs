@@ -78,8 +78,8 @@ struct Column {
 /// One member's current and previous samples.
 struct Interval<'a> {
     status: &'a pb::StatusResponse,
-    /// The highest committed index in the cluster.
-    newest: u64,
+    /// The highest among all members.
+    highest_commit_index: u64,
     /// The member's `/metrics` page in the current sample.
     page: Option<&'a Page>,
     /// The same page in the previous sample, which is `seconds` older.
@@ -178,7 +178,7 @@ fn percent(value: f64) -> String {
 
 impl Interval<'_> {
     fn lag(&self) -> f64 {
-        self.newest.saturating_sub(self.status.raft_applied_index) as f64
+        self.highest_commit_index.saturating_sub(self.status.raft_applied_index) as f64
     }
 
     fn gauge(&self, name: &str) -> Option<f64> {
@@ -228,7 +228,7 @@ impl View {
         let seconds = now.at - before.at;
         // Per second, rounded to one decimal.
         let rate = |count: f64, seconds: f64| if seconds > 0.0 { (count / seconds * 10.0).round() / 10.0 } else { 0.0 };
-        let increase = (report.revision() - before.report.revision()).max(0);
+        let new_revisions = (report.revision() - before.report.revision()).max(0);
         let members = report.members.iter().map(|member_report| {
             let earlier = before.report.members.iter().find(|earlier| earlier.member.id == member_report.member.id);
             row(report, member_report, earlier, seconds)
@@ -242,18 +242,20 @@ impl View {
             prefixes.map(prefix).collect()
         });
 
-        let wrong = findings(report).into_iter().filter(|finding| finding.severity != Severity::Note);
+        let leader =
+            report.members.iter().map(|listed| &listed.member).find(|member| report.leader() == Some(member.id));
+        let cluster_problems = findings(report).into_iter().filter(|finding| finding.severity != Severity::Note);
         let client_problems = now.clients.iter().flat_map(|clients| clients.problems.clone());
         Self {
             cluster: format!("{:x}", report.cluster),
-            leader: report.members.iter().find(|s| report.leader() == Some(s.member.id)).map(|s| name(&s.member)),
+            leader: leader.map(name),
             revision: report.revision(),
-            changes: rate(increase as f64, seconds),
+            changes: rate(new_revisions as f64, seconds),
             leases: now.leases,
             members: members.collect(),
             prefixes,
             clients: now.clients.as_ref().map(|clients| clients.rows.clone()),
-            wrong: wrong.map(|finding| finding.description).chain(client_problems).collect(),
+            wrong: cluster_problems.map(|finding| finding.description).chain(client_problems).collect(),
         }
     }
 
@@ -338,7 +340,7 @@ fn row(report: &ClusterReport, member_report: &MemberReport, before: Option<&Mem
         let before = before.and_then(|member_report| member_report.page.as_ref());
         let interval = Interval {
             status,
-            newest: report.highest_commit_index(),
+            highest_commit_index: report.highest_commit_index(),
             page: member_report.page.as_ref(),
             before,
             seconds,
@@ -389,12 +391,24 @@ mod tests {
     #[test]
     fn rates_cover_the_interval_between_samples() {
         let view = json(&View::new(&sample(10.0, 100, 50), &sample(12.0, 300, 250)));
-        assert_eq!((&view["changes"], &view["leases"], &view["leader"]), (&100.0.into(), &4.into(), &"m2".into()));
-        let member = &view["members"][0];
-        assert_eq!((&member["writes"], &member["disk_p99_seconds"]), (&200.0.into(), &0.002.into()));
-        assert_eq!((&member["memory"], member.get("reads")), (&5_000_000.0.into(), None));
-        assert_eq!((view["members"][1].get("writes"), &view["members"][1]["size"]), (None, &10.0.into()));
-        assert_eq!((&view["members"][2]["answers"], view["members"][2].get("size")), (&false.into(), None));
+        assert_eq!(view["changes"], 100.0);
+        assert_eq!(view["leases"], 4);
+        assert_eq!(view["leader"], "m2");
+
+        // 200 puts and 200 transactions in two seconds.
+        let with_metrics = &view["members"][0];
+        assert_eq!(with_metrics["writes"], 200.0);
+        assert_eq!(with_metrics["disk_p99_seconds"], 0.002);
+        assert_eq!(with_metrics["memory"], 5_000_000.0);
+        assert_eq!(with_metrics.get("reads"), None);
+
+        let without_metrics = &view["members"][1];
+        assert_eq!(without_metrics.get("writes"), None);
+        assert_eq!(without_metrics["size"], 10.0);
+
+        let down = &view["members"][2];
+        assert_eq!(down["answers"].as_bool(), Some(false));
+        assert_eq!(down.get("size"), None);
     }
 
     #[test]
@@ -412,9 +426,11 @@ mod tests {
         let index =
             |text: &str, description: &str| text.find(description).unwrap_or_else(|| panic!("{description}: {text}"));
         assert!(index(&text, "│   m1 │") < index(&text, "│   m2 │"));
-        let largest = view.columns().iter().position(|column| column.name == "size").map_or(0, |index| index + 1);
+
+        // Give m2 the largest size, and sort by that column.
+        let size_column = view.columns().iter().position(|column| column.name == "size").map_or(0, |index| index + 1);
         view.members[1].figures.insert("size".to_owned(), 11.0.into());
-        let text = view.text(largest);
+        let text = view.text(size_column);
         assert!(index(&text, "SIZE ▼") < index(&text, " m2 │") && index(&text, " m2 │") < index(&text, " m1 │"));
         assert_eq!(view.sort_order_count(), view.columns().len() + 1);
     }

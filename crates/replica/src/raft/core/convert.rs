@@ -131,6 +131,7 @@ pub(super) fn message_out(mut message: eraftpb::Message) -> Option<Message> {
 }
 
 /// Converts snapshot metadata to Raft's type. The cluster ID and revision go in its opaque data.
+/// Returns `None` if the membership is invalid or the index is 0.
 pub(super) fn snapshot_in(snapshot: &SnapshotMeta) -> Option<eraftpb::Snapshot> {
     let membership = conf_state(&snapshot.conf_state).ok().filter(is_valid)?;
     let data = [snapshot.cluster.0.to_be_bytes(), snapshot.revision.0.to_be_bytes()].concat().into();
@@ -145,7 +146,7 @@ pub(super) fn snapshot_in(snapshot: &SnapshotMeta) -> Option<eraftpb::Snapshot> 
 /// # Panics
 /// Panics if the snapshot was not created by [`snapshot_in`].
 pub(super) fn snapshot_meta_out(snapshot: &eraftpb::Snapshot) -> SnapshotMeta {
-    let (cluster, revision) = snapshot.data.split_at(8);
+    let (cluster, revision) = snapshot.data.split_at(size_of::<u64>());
     let metadata = snapshot.get_metadata();
     SnapshotMeta {
         cluster: ClusterId(u64::from_be_bytes(cluster.try_into().expect("eight bytes"))),

@@ -46,9 +46,10 @@ pub struct FeedConfig {
 }
 
 impl Default for FeedConfig {
-    /// Keeps eight full append messages in memory. A batch applies in a few milliseconds, which bounds the delay for
-    /// clients of members on the same CPUs. It is also far below half the apply lag at which a follower defers appends,
-    /// so the two batches in flight cannot cause that lag by themselves.
+    /// `keep_bytes` holds eight full append messages.
+    ///
+    /// A follower applies 500 entries in a few milliseconds, so catching up barely delays other members that share its
+    /// CPUs. The two batches in flight also stay far below the 5,000 unapplied entries at which it defers appends.
     fn default() -> Self {
         Self { keep_bytes: 8 << 20, batch_entries: 500 }
     }
@@ -149,8 +150,9 @@ impl<Io: LogIo> Core<Io> {
             return Vec::new();
         }
 
-        // Start a read for each requested index at which a follower has room for another batch. If the followers there
-        // have no room, keep the request for the next call. If no follower is there any more, drop it.
+        // Each request is the index of an entry that Raft wanted to send. Start a read if a follower needs that entry
+        // next and has room for another batch. If it has no room, keep the request for the next call. If no follower
+        // needs the entry next, drop the request.
         let term = Term(raft.term);
         let followers: Vec<_> = raft.prs().iter().filter(|(id, _)| **id != raft.id).collect();
         let followers_at = |from: u64| followers.iter().filter(move |(_, progress)| progress.next_idx == from);
@@ -166,10 +168,11 @@ impl<Io: LogIo> Core<Io> {
             }
         }
 
+        self.feed.reading.extend(fetches.iter().map(|fetch| fetch.from.0));
+
         // Forget removed members, and batches that no follower needs any more.
         let waited_for: BTreeSet<_> = followers.iter().map(|(_, progress)| progress.next_idx).collect();
         let members: BTreeSet<_> = followers.iter().map(|(id, _)| **id).collect();
-        self.feed.reading.extend(fetches.iter().map(|fetch| fetch.from.0));
         self.feed.last_sent.retain(|id, _| members.contains(id));
         self.feed.stalls.retain(|id, _| members.contains(id));
         let store = self.raw.mut_store();
@@ -187,8 +190,9 @@ impl<Io: LogIo> Core<Io> {
 
         let timeout = raft.election_timeout();
         let mut stalled = Vec::new();
-        for (&id, progress) in raft.prs().iter() {
-            if id != raft.id && self.feed.tick_stalled(id, progress, timeout) {
+        for (&id, progress) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
+            let is_stalled = self.feed.tick_stalled(id, progress, timeout);
+            if is_stalled {
                 stalled.push(id);
             }
         }

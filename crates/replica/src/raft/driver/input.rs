@@ -38,7 +38,9 @@ pub enum Input {
     LeaseQueries(Vec<LeaseQuery>),
     /// This leader's responses to lease queries.
     LeaseResponses(Vec<AddressedResponse>),
+    /// The log has synced the output of a step.
     Persisted(Persisted),
+    /// The state machine has applied the entries up to this index.
     Applied(LogIndex),
     /// The apply result of a configuration change. Arrives for each change in order, and Raft's applied index stays
     /// below the change until then.
@@ -56,7 +58,7 @@ pub enum Input {
     ConnectionRefused(MemberId),
     /// A peer's connection delivers data again after a stall, so its next messages may be old.
     ConnectionResumed,
-    /// These proposals were not sent because there is no connection.
+    /// These proposals were not sent, because there is no connection or its queue is full.
     Unsent(Message),
     /// A peer reported its last log index in the handshake.
     PeerOffers {
@@ -165,7 +167,11 @@ impl<Io: LogIo> Driver<Io> {
     fn handle_leader_exit(&mut self, now_ms: u64) {
         let status = self.core.raft_status();
         let Some(leader) = status.leader else { return };
-        if !status.leading && self.links.take_down_event(leader, now_ms) {
+        if status.leading {
+            return;
+        }
+        let has_exited = self.links.take_down_event(leader, now_ms);
+        if has_exited {
             self.core.forget_leader();
         }
     }
