@@ -18,6 +18,8 @@ use crate::{
 const RECIPE: &str = "saga";
 /// Small enough for the outputs of all steps to fit in one request.
 const MAX_OUTPUT_BYTES: usize = 16 << 10;
+/// How often [`SagaOptions::pause`] is doubled at most.
+const MAX_DOUBLINGS: u32 = 10;
 
 #[derive(Clone, Copy, Debug)]
 pub struct SagaOptions {
@@ -200,7 +202,8 @@ impl Saga {
         Ok(record)
     }
 
-    /// Runs or undoes a step with retries. Returns `None` if it fails permanently.
+    /// Runs or undoes a step with retries. Returns its output, which is null for an undo. Returns `None` if it fails
+    /// permanently or runs out of attempts, and leaves the reason in `record.setback`.
     async fn attempt_step(
         &self,
         session: &dyn Lease,
@@ -215,7 +218,7 @@ impl Saga {
 
         while record.attempts < self.options.attempts {
             if record.attempts > 0 {
-                let doublings = (record.attempts - 1).min(10);
+                let doublings = (record.attempts - 1).min(MAX_DOUBLINGS);
                 store.pause(millis(self.options.pause) << doublings).await;
             }
             // Count the attempt first, so that a step that crashes the process is not retried forever.

@@ -173,7 +173,7 @@ impl TwoPhase {
         self.journal.wait_until_unowned(session).await
     }
 
-    /// Continues another coordinator's transaction. Without a logged decision, it aborts.
+    /// Continues a transaction that an earlier owner began. One without a logged decision is aborted.
     async fn resume(&self, claimed: ClaimOutcome<Transaction>) -> Result<Transaction, Error> {
         let (entry, mut state) = match claimed {
             ClaimOutcome::Finished(state) => return Ok(state),
@@ -192,9 +192,11 @@ impl TwoPhase {
             // Participants that timed out may have decided among themselves (`resolve_in_doubt`). Adopt their decision.
             // If none reports one, commit only once all have responded, because an unreachable one may have aborted.
             let stages: Vec<_> = self.notify(&entry, &mut state).await.into_values().collect();
-            if stages.contains(&Stage::Aborted) && !stages.contains(&Stage::Committed) {
+            let any_committed = stages.contains(&Stage::Committed);
+            let all_responded = state.waiting.is_empty();
+            if stages.contains(&Stage::Aborted) && !any_committed {
                 state.abort("its participants timed out");
-            } else if stages.contains(&Stage::Committed) || state.waiting.is_empty() {
+            } else if any_committed || all_responded {
                 state.stage = Stage::Committed;
             } else {
                 let blocked = entry.blocked(format_args!("waiting for {:?}", state.waiting));
@@ -221,7 +223,7 @@ impl TwoPhase {
         split.map_or(Ok(state), Err)
     }
 
-    /// Sends the stage to all participants and returns their stages. Those that fail are added to `waiting`.
+    /// Sends the stage to all participants and returns their stages. Replaces `waiting` with those that fail.
     async fn notify(&self, entry: &Entry, state: &mut Transaction) -> BTreeMap<String, Stage> {
         let mut stages = BTreeMap::new();
         state.waiting.clear();

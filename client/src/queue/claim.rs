@@ -74,8 +74,8 @@ impl Claim {
         cancel_on(self.unprotected_within(Duration::ZERO), work).await.ok_or(Error::Fenced)
     }
 
-    /// Completes when at most `notice` is left of the visibility timeout, the session is in jeopardy, or the claim was
-    /// deleted.
+    /// Completes when at most `notice` is left of the visibility timeout, the session may have expired, or the claim
+    /// was deleted.
     pub async fn unprotected_within(&self, notice: Duration) {
         let timed_out = async {
             // Check again after each pause, because `extend` may have restarted the timeout.

@@ -2,8 +2,10 @@
 //! maintenance.
 //!
 //! A job's record is under `later/` while it is delayed, `ready/` while it waits, and `claimed/` while it runs. A worker
-//! that has claimed jobs has a key under `worker/`, which ends with its lease. In a range, `later0` is the first key
-//! after all of `later/`.
+//! that has claimed jobs has a key under `worker/`, which is deleted when the worker's lease ends. A claim expires with
+//! that key, or after its *visibility timeout*.
+//!
+//! `0` follows `/` in ASCII, so a range that ends at `later0` includes all of `later/`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,13 +30,15 @@ const SWEEP_MS: u64 = 250;
 const NO_DELAY_MS: u64 = 0;
 /// Job records per page of a sweep.
 const PAGE_RECORDS: usize = 1_024;
+/// Each of two clocks may be off by a millisecond through rounding.
+const CLOCK_ROUNDING_MS: u64 = 2;
 
 /// Claims jobs from a queue. Reuse it: it tracks the age of other workers' claims.
 pub struct Worker {
     queue: Queue,
     lease: Arc<dyn Lease>,
-    /// When each current claim was first seen, keyed by its revision.
-    seen_ms: BTreeMap<i64, u64>,
+    /// When each current claim was first seen, keyed by the `mod_revision` of its record.
+    first_seen_ms: BTreeMap<i64, u64>,
     next_sweep_ms: u64,
 }
 
@@ -52,7 +56,7 @@ impl IdlePeriod {
 
 impl Worker {
     pub(super) fn new(queue: Queue, lease: Arc<dyn Lease>) -> Self {
-        Self { queue, lease, seen_ms: BTreeMap::new(), next_sweep_ms: 0 }
+        Self { queue, lease, first_seen_ms: BTreeMap::new(), next_sweep_ms: 0 }
     }
 
     /// Waits for jobs without polling, and claims the first `max` (up to [`MAX_BATCH`]). Jobs claimed by a cancelled
@@ -68,7 +72,8 @@ impl Worker {
                 claimed => return claimed,
             }
 
-            // Sleep until a job is ready. The watched range covers delayed jobs, ready jobs and workers.
+            // Sleep until a job is ready. `later/`, `ready/` and `worker/` sort in this order, so one range covers
+            // them.
             loop {
                 let idle = self.sweep().await?;
                 if idle.for_ms == Some(0) {
@@ -91,7 +96,7 @@ impl Worker {
         }
 
         let prefix = &self.queue.prefix;
-        let mut attempts = Attempts::default();
+        let mut retries = Attempts::default();
         loop {
             let ([ready], _) = prefix.read([txn::first(prefix.all("ready/"), max)]).await?;
             if ready.kvs.is_empty() {
@@ -101,7 +106,7 @@ impl Worker {
             if !claims.is_empty() {
                 return Ok(claims);
             }
-            attempts.back_off(&*prefix.store).await?;
+            retries.back_off(&*prefix.store).await?;
         }
     }
 
@@ -110,13 +115,7 @@ impl Worker {
         let Queue { prefix, options } = &self.queue;
         let lease = self.lease.id();
         let mut records = ready.iter().map(decode).collect::<Result<Vec<JobRecord>, _>>()?;
-        // A job that crashes its worker costs every job in the batch an attempt. To keep that from turning the others
-        // into dead letters, a job's last attempt runs alone: the batch ends before such a job, or holds only that job
-        // if it is at the front. First attempts are exempt, or a queue with `max_attempts` of 1 could never batch.
-        let attempts_before_last = options.max_attempts.max(2) - 1;
-        if let Some(position) = records.iter().position(|record| record.attempts >= attempts_before_last) {
-            records.truncate(position.max(1));
-        }
+        records.truncate(batch_len(&records, options.max_attempts));
 
         let mut writes = Vec::new();
         for (record, kv) in records.iter_mut().zip(ready) {
@@ -138,7 +137,7 @@ impl Worker {
         Ok(self.queue.with_bodies(won).await?.into_iter().map(claim).collect())
     }
 
-    /// Makes due jobs ready and revokes expired claims. Returns how long there will be nothing more to do.
+    /// Makes due jobs ready, and revokes expired claims. Returns how long there will be nothing more to do.
     async fn sweep(&mut self) -> Result<IdlePeriod, Error> {
         let prefix = &self.queue.prefix;
         let first_not_due = format!("later/{:016}", prefix.store.wall_ms() + 1);
@@ -152,7 +151,10 @@ impl Worker {
         let ([due, next_delayed, ready, mut claimed, mut workers], revision) = prefix.read(reads).await?;
 
         // The worker may sleep until the next delay or claim expires, but not at all if a job is ready or gets moved.
-        let mut idle = IdlePeriod { revision, for_ms: (!ready.kvs.is_empty()).then_some(0) };
+        let mut idle = IdlePeriod { revision, for_ms: None };
+        if !ready.kvs.is_empty() {
+            idle.shorten_to(0);
+        }
         if let Some(kv) = next_delayed.kvs.first() {
             idle.shorten_to(due_time_ms(prefix, kv)?.saturating_sub(prefix.store.wall_ms()));
         }
@@ -162,9 +164,9 @@ impl Worker {
         }
 
         // Each page of claims is read together with the workers, so that a new worker is not taken for a dead one.
-        let mut seen_ms = BTreeMap::new();
+        let mut next_first_seen_ms = BTreeMap::new();
         loop {
-            moves.extend(self.revocations(&claimed.kvs, &workers.kvs, &mut seen_ms, &mut idle)?);
+            moves.extend(self.revocations(&claimed.kvs, &workers.kvs, &mut next_first_seen_ms, &mut idle)?);
             for batch in std::mem::take(&mut moves).chunks(MAX_BATCH) {
                 prefix.write_each(batch.to_vec()).await?;
                 idle.shorten_to(0);
@@ -174,7 +176,8 @@ impl Worker {
                 break;
             }
             let Some(last) = claimed.kvs.last() else { break };
-            let rest = Keys::between([&last.key[..], &[0]].concat(), prefix.key("claimed0"));
+            let after_last = [&last.key[..], &[0]].concat();
+            let rest = Keys::between(after_last, prefix.key("claimed0"));
             let (next_page, _) =
                 prefix.read([txn::first(rest, PAGE_RECORDS), txn::read(prefix.all("worker/"))]).await?;
             [claimed, workers] = next_page;
@@ -182,16 +185,19 @@ impl Worker {
 
         // If more jobs are due than one page held, the next claim sweeps again.
         self.next_sweep_ms = if due.more { 0 } else { prefix.store.steady_ms() + SWEEP_MS };
-        self.seen_ms = seen_ms;
+        self.first_seen_ms = next_first_seen_ms;
         Ok(idle)
     }
 
-    /// Returns the writes that revoke expired claims. Notes each claim in `seen_ms`, and ends `idle` at the next expiry.
+    /// Returns the writes that revoke expired claims. Shortens `idle` to the next expiry.
+    ///
+    /// Adds each claim to `next_first_seen_ms`. That map replaces `self.first_seen_ms` after the sweep, so that
+    /// finished claims are forgotten.
     fn revocations(
         &self,
         claims: &[KeyValue],
         workers: &[KeyValue],
-        seen_ms: &mut BTreeMap<i64, u64>,
+        next_first_seen_ms: &mut BTreeMap<i64, u64>,
         idle: &mut IdlePeriod,
     ) -> Result<Vec<RequestOp>, Error> {
         let Queue { prefix, options } = &self.queue;
@@ -203,11 +209,10 @@ impl Worker {
             let record: JobRecord = decode(kv)?;
             let terms = record.claim.unwrap_or_default();
             // Clocks need not agree, so the timeout runs from when this worker first saw the claim at this revision.
-            let since_ms = *self.seen_ms.get(&kv.mod_revision).unwrap_or(&now_ms);
-            seen_ms.insert(kv.mod_revision, since_ms);
+            let since_ms = *self.first_seen_ms.get(&kv.mod_revision).unwrap_or(&now_ms);
+            next_first_seen_ms.insert(kv.mod_revision, since_ms);
 
-            // Allow for 0.1% clock drift, and for rounding on both clocks.
-            let expires_ms = since_ms + u64::from(terms.visibility_ms) * 1_001 / 1_000 + 2;
+            let expires_ms = since_ms + with_clock_margin(u64::from(terms.visibility_ms));
             let reason = if !live_leases.contains(&terms.lease) {
                 "its worker is gone"
             } else if now_ms >= expires_ms {
@@ -221,6 +226,27 @@ impl Worker {
         }
         Ok(writes)
     }
+}
+
+/// Returns how many of the leading `records` may be claimed together.
+///
+/// A job that crashes its worker costs every job in the batch an attempt. So that no job loses its last attempt through
+/// another's fault, a last attempt runs alone. First attempts are exempt, or a queue with `max_attempts` of 1 could
+/// never batch.
+fn batch_len(records: &[JobRecord], max_attempts: u32) -> usize {
+    let must_run_alone = |record: &JobRecord| record.attempts > 0 && record.attempts.saturating_add(1) >= max_attempts;
+    match records.iter().position(must_run_alone) {
+        Some(0) => 1,
+        Some(jobs_before) => jobs_before,
+        None => records.len(),
+    }
+}
+
+/// Lengthens a timeout so that it ends here no earlier than on the clock of the claim's holder, which may be 0.1%
+/// slower.
+fn with_clock_margin(timeout_ms: u64) -> u64 {
+    let drift_ms = timeout_ms / 1_000;
+    timeout_ms + drift_ms + CLOCK_ROUNDING_MS
 }
 
 /// Reads the time from a key `later/TIME/ID`.

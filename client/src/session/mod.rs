@@ -72,7 +72,7 @@ struct SessionShared {
     started: Instant,
     heartbeat: StdMutex<Heartbeat>,
     locks: StdMutex<LockTable>,
-    /// The current server lacks `LockSession`.
+    /// The current server lacks the `LockSession` RPC, so `fallback` emulates it.
     is_emulated: AtomicBool,
     /// Signalled on each renewal and when the session ends.
     changed: watch::Sender<()>,
@@ -144,7 +144,8 @@ impl Session {
         self.inner.shared.state()
     }
 
-    /// Returns when the session will be in jeopardy unless it is renewed. For the watchdog of `conclavectl`.
+    /// Returns when the session becomes [unprotected](Self::unprotected) unless it is renewed.
+    /// For the watchdog of `conclavectl`.
     #[doc(hidden)]
     #[must_use]
     pub fn protected_until(&self) -> Instant {

@@ -14,8 +14,8 @@
 //!
 //! - A managed instance has an endpoint record exactly while it is healthy. Both change in one transaction, so etcd
 //!   clients follow health without knowing about the registry. After a change to a node, the leader updates the records of
-//!   its instances. If a client deletes a record, the instance's checks count as critical until they pass again. If it
-//!   has no checks, the leader writes the record again.
+//!   its instances. If a client deletes a record, the instance's checks count as critical until they pass again. If the
+//!   instance has no checks, the leader writes the record again.
 //! - A catalog is served only when it is complete. It stays readable without a leader.
 //! - Time without a leader never counts against an instance.
 //! - A cluster that does not use the registry has no catalog, and the registry writes nothing to it.
@@ -81,6 +81,8 @@ pub use writer::{NODES_LEVEL, Transition, system_caller};
 const CATALOG_WAIT: Duration = Duration::from_secs(10);
 /// The text of all instances is limited to this many bytes per allowed instance.
 const AVERAGE_INSTANCE_BYTES: usize = 2 << 10;
+/// The lowest value of that limit, however few instances are allowed.
+const MIN_TEXT_LIMIT_BYTES: usize = 1 << 20;
 
 /// A member's registry settings.
 #[derive(Clone, Debug, Default)]
@@ -106,7 +108,7 @@ pub struct Options {
 
 impl Options {
     fn max_text_bytes(&self) -> usize {
-        self.max_instances.saturating_mul(AVERAGE_INSTANCE_BYTES).max(1 << 20)
+        self.max_instances.saturating_mul(AVERAGE_INSTANCE_BYTES).max(MIN_TEXT_LIMIT_BYTES)
     }
 }
 

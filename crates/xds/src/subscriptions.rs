@@ -1,7 +1,7 @@
 //! Tracks the resources that one client has requested and received.
 //!
-//! Each request names all wanted resources of its type. A response is due only for a new name or for changed endpoints,
-//! so neither an ACK nor a NACK causes one.
+//! Each request names all wanted resources of its type. A response is due only for a new name, for changed endpoints,
+//! or for a changed list of services if the client wants all clusters. So neither an ACK nor a NACK causes one.
 //!
 //! The stream passes each request to [`Subscriptions::handle`], sends what [`Subscriptions::next_response`] returns,
 //! and then waits in [`Subscriptions::changed`]. Resources come from the *catalog*, the member's in-memory copy of all
@@ -32,18 +32,18 @@ const RESPONSE_BYTES: usize = 1 << 20;
 
 /// A subscription to listeners or clusters. Each is built from its name alone, so only the set of names can change.
 #[derive(Default)]
-struct Fixed {
+struct NameSubscription {
     names: BTreeSet<String>,
     is_due: bool,
 }
 
-impl Fixed {
+impl NameSubscription {
     fn request(&mut self, names: BTreeSet<String>) {
         self.is_due |= !names.is_subset(&self.names);
         self.names = names;
     }
 
-    /// Returns all resources if any is new, because a client deletes those that a response omits.
+    /// Returns all resources if a response is due, because a client deletes those that a response omits.
     fn take_due(&mut self, build: fn(&str) -> Bytes) -> Option<Vec<Bytes>> {
         std::mem::take(&mut self.is_due).then(|| self.names.iter().map(|name| build(name)).collect())
     }
@@ -52,6 +52,7 @@ impl Fixed {
 /// The endpoints that a client has for one service, and the state that they reflect.
 #[derive(Default)]
 struct Sent {
+    /// The service's index in the catalog.
     index: i64,
     /// The number of instances that the client may read. New permissions can change it without changing `index`.
     readable: usize,
@@ -60,8 +61,8 @@ struct Sent {
 
 #[derive(Default)]
 pub(crate) struct Subscriptions {
-    listeners: Fixed,
-    clusters: Fixed,
+    listeners: NameSubscription,
+    clusters: NameSubscription,
     /// The names in the last request for clusters, without `*`. `None` until a request has had any name.
     named_clusters: Option<BTreeSet<String>>,
     wants_all_clusters: bool,

@@ -19,9 +19,11 @@ use crate::{
     print::escaped,
 };
 
-/// Initial delay after all endpoints fail. Doubles up to `MAX_PAUSE`.
+/// Initial delay after no endpoint could be connected to. Doubles up to `MAX_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_millis(25);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// Delay before a request is sent again, to the next endpoint.
+const RESEND_PAUSE: Duration = Duration::from_millis(25);
 /// The version of the API that this client was written for; etcd logs and counts it.
 const API_VERSION: &str = "3.7";
 
@@ -141,7 +143,7 @@ impl Fault {
 
     /// Whether a long-running command can continue with a new session.
     fn is_retryable(&self) -> bool {
-        // etcd's lock services report every error with the code `Unknown`.
+        // etcd's lock services report every error with the code `Unknown`, so only the text identifies these.
         const TRANSIENT_ERRORS: [&str; 8] = [
             "etcdserver: request timed out",
             "etcdserver: no leader",
@@ -194,6 +196,12 @@ fn is_transport_failure(status: &Status) -> bool {
     status.source().is_some() && status.code() != Code::OutOfRange
 }
 
+/// Whether to leave this endpoint. Unlike [`Fault::is_unavailable`], this excludes a server's `Internal` errors.
+fn is_member_down(status: &Status) -> bool {
+    is_transport_failure(status) || status.code() == Code::Unavailable
+}
+
+/// Describes the failure by its innermost cause.
 fn transport_failure_text(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut cause = status.source();
@@ -208,10 +216,7 @@ fn transport_failure_text(status: &Status) -> String {
 enum ConnectAttempt {
     Connected,
     /// A transient failure.
-    Failed {
-        endpoint: String,
-        reason: String,
-    },
+    Failed(ConnectError),
 }
 
 impl Client {
@@ -270,24 +275,24 @@ impl Client {
                 has_renewed_token = true;
                 continue;
             }
+            // A later attempt goes to another endpoint, which may need another login.
             has_renewed_token = false;
 
-            let is_member_down = is_transport_failure(&status) || status.code() == Code::Unavailable;
-            if is_member_down {
+            if is_member_down(&status) {
                 self.disconnect();
             }
-            let should_retry = repeat == Repeat::Yes && is_member_down;
+            let should_retry = repeat == Repeat::Yes && is_member_down(&status);
             if !should_retry || attempt >= MAX_ATTEMPTS || deadline.has_expired() {
                 return Err(Fault::Status(status));
             }
-            tokio::time::sleep(FIRST_PAUSE).await;
+            tokio::time::sleep(RESEND_PAUSE).await;
         }
     }
 
     /// Waits for a response on the current connection, and meanwhile probes the member's health.
     ///
     /// Fails as unavailable once this member is unhealthy and another is healthy, which never happens with a single
-    /// endpoint. `failover` only waits for that moment. The caller must switch to another endpoint.
+    /// endpoint. The connection stays as it is: the caller must switch to another endpoint.
     pub(crate) async fn with_failover<T>(
         &self,
         response: impl Future<Output = Result<T, Status>>,
@@ -331,9 +336,9 @@ impl Client {
             if let Some(channel) = &self.channel {
                 return Ok(channel.clone());
             }
-            let (endpoint, reason) = match Box::pin(self.try_connect(deadline)).await? {
+            let ConnectError { endpoint, reason } = match Box::pin(self.try_connect(deadline)).await? {
                 ConnectAttempt::Connected => continue,
-                ConnectAttempt::Failed { endpoint, reason } => (endpoint, reason),
+                ConnectAttempt::Failed(error) => error,
             };
 
             self.debug(|| format!("{endpoint}: {reason}"));
@@ -354,9 +359,10 @@ impl Client {
         let dialed = deadline.limit(self.config.transport.dial_any(&self.config.targets, self.current)).await;
         let (current, channel) = match dialed.ok_or_else(|| self.deadline_fault())? {
             Err(conclave_client::Error::Unreachable { endpoint, why }) => {
-                return Ok(ConnectAttempt::Failed { endpoint, reason: why });
+                return Ok(ConnectAttempt::Failed(ConnectError { endpoint, reason: why }));
             }
-            dialed => dialed?,
+            Err(error) => return Err(error.into()),
+            Ok(connected) => connected,
         };
         self.current = current;
         self.debug(|| format!("connected to {}", self.endpoint()));
@@ -370,12 +376,13 @@ impl Client {
             }
         };
         match login {
-            Err(Fault::Login(status)) if is_transport_failure(&status) || status.code() == Code::Unavailable => {
+            Err(Fault::Login(status)) if is_member_down(&status) => {
                 self.disconnect();
                 let endpoint = config.targets[current].text.clone();
-                return Ok(ConnectAttempt::Failed { endpoint, reason: status_text(&status) });
+                return Ok(ConnectAttempt::Failed(ConnectError { endpoint, reason: status_text(&status) }));
             }
-            login => login?,
+            Err(fault) => return Err(fault),
+            Ok(()) => {}
         }
 
         // Clients that are created later from this configuration try this endpoint first.

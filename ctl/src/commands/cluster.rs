@@ -51,8 +51,9 @@ pub(super) fn session(globals: &Globals) -> Result<Session, Failure> {
 
 /// How long to look for a leader: an election with etcd's timers takes a second or two.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(150);
 
-/// Connects to the leader, found through any endpoint. Only it knows the followers' progress.
+/// Connects to the leader, found through any endpoint. Only the leader knows the followers' progress.
 async fn connect_to_leader(session: &Session) -> Result<Client, Failure> {
     let until = Instant::now() + ELECTION_TIMEOUT;
     loop {
@@ -69,7 +70,7 @@ async fn connect_to_leader(session: &Session) -> Result<Client, Failure> {
             return Err(Failure::new(code::ERROR, "no member reports being the leader")
                 .hint("`conclavectl status` shows the state of each member."));
         }
-        tokio::time::sleep(ELECTION_TIMEOUT / 20).await;
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
     }
 }
 

@@ -35,7 +35,7 @@ pub(super) async fn run(globals: &Globals, args: Locks) -> Result<(), Failure> {
         ([], None) => "No lock is held, or none that you may read.\n".to_owned(),
         ([], Some(name)) => format!("The lock {} is free, or you may not read its keys.\n", quote(&name)),
         (_, None) => overview(&locks) + &keys_without_lease(&locks),
-        ([lock, ..], Some(_)) => queue(lock) + &keys_without_lease(&locks),
+        ([lock, ..], Some(_)) => queue_table(lock) + &keys_without_lease(&locks),
     };
     emit(text.as_bytes())
 }
@@ -73,12 +73,12 @@ fn overview(locks: &[LockEntry]) -> String {
         let waiting =
             if lock.truncated { "unknown".to_owned() } else { lock.length.saturating_sub(lock.holders).to_string() };
         let holder = lock.queue.first().map(entry_cells).unwrap_or_default();
-        [&[quote(name(lock))][..], &holder, &[waiting]].concat()
+        [&[quote(lock_name(lock))][..], &holder, &[waiting]].concat()
     };
     draw(&[&["NAME"][..], &ENTRY_COLUMNS, &["WAITING"]].concat(), &locks.iter().map(row).collect::<Vec<_>>())
 }
 
-fn queue(lock: &LockEntry) -> String {
+fn queue_table(lock: &LockEntry) -> String {
     let row = |(position, entry): (u64, &QueueEntry)| {
         let state = if position < lock.holders { "holds" } else { "waits" };
         let mode = if entry.shared { " (shared)" } else { "" };
@@ -106,7 +106,7 @@ fn entry_cells(entry: &QueueEntry) -> [String; 6] {
     let key = entry.key.clone().unwrap_or_default();
     let [host, process, user, since] = match &entry.client {
         Some(client) => [cell(&client.host), process(client), cell(&client.user), since(client)],
-        None => [""; 4].map(cell),
+        None => ["-"; 4].map(str::to_owned),
     };
     [host, process, user, since, format!("{:x}", key.lease), key.create_revision.to_string()]
 }
@@ -126,16 +126,16 @@ fn to_json(lock: &LockEntry) -> Value {
         })
     };
     json!({
-        "name": String::from_utf8_lossy(name(lock)), "length": lock.length, "truncated": lock.truncated,
+        "name": String::from_utf8_lossy(lock_name(lock)), "length": lock.length, "truncated": lock.truncated,
         "queue": (0..).zip(&lock.queue).map(entry).collect::<Vec<_>>(),
     })
 }
 
-fn name(lock: &LockEntry) -> &[u8] {
+fn lock_name(lock: &LockEntry) -> &[u8] {
     lock.prefix.strip_suffix(b"/").unwrap_or(&lock.prefix)
 }
 
-/// Quotes a client's text unless it is plain.
+/// Formats a client's text for a table: `-` if empty, and quoted unless it is printable ASCII without spaces.
 fn cell(text: &str) -> String {
     match text {
         "" => "-".to_owned(),

@@ -1,4 +1,5 @@
-//! The process between `conclavectl` and its program. If `conclavectl` dies, it stops the program and its descendants.
+//! The process between `conclavectl` and its program. If `conclavectl` dies, the watchdog stops the *tree*: the program
+//! and its descendants.
 //!
 //! `conclavectl` starts the watchdog by running its own executable with [`FLAG`]. The watchdog starts the user's
 //! program. It is a Linux *subreaper*: a descendant whose parent exits becomes the watchdog's child, so no daemon can
@@ -24,10 +25,12 @@ pub(crate) const FLAG: &str = "--internal-watchdog";
 pub(super) const WAIT_FOR_TREE: &str = "tree";
 /// The mode in which it exits with the program.
 pub(super) const WAIT_FOR_PROGRAM: &str = "program";
-/// The time between SIGTERM and SIGKILL when the parent has died and no lock is about to expire.
+/// The time between SIGTERM and SIGKILL in the mode [`WAIT_FOR_PROGRAM`]. The other mode sends no SIGTERM.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// The state of the program. An exit code could not distinguish its failure from the watchdog's.
+/// The state of the program. The watchdog's exit code could not tell the program's failure from its own.
+///
+/// Stored at the start of the report file, as a tag byte and an `i32`.
 #[derive(Clone, Copy)]
 pub(super) enum Report {
     Running,
@@ -43,7 +46,7 @@ pub(super) enum Report {
 
 impl Report {
     fn write(self, file: &File) -> io::Result<()> {
-        // No tag is 0, because the file starts with zeros if the deadline was written first.
+        // No tag is 0, because these bytes read as zeros if only the deadline, further on, has been written.
         let (tag, number) = match self {
             Self::NotStarted(errno) => (1, errno),
             Self::Exited(status) => (2, status),
@@ -56,7 +59,7 @@ impl Report {
 
     /// Returns `None` until the watchdog has written its first report.
     pub(super) fn read(file: &File) -> Option<Self> {
-        let mut bytes = [0; 5];
+        let mut bytes = [0; 1 + size_of::<i32>()];
         file.read_exact_at(&mut bytes, 0).ok()?;
         let [tag, number @ ..] = bytes;
         let number = i32::from_ne_bytes(number);
@@ -78,7 +81,7 @@ pub(crate) async fn run(args: &[OsString]) -> Result<(), Failure> {
 }
 
 async fn watch(args: &[OsString]) -> io::Result<()> {
-    let [mode, parent, report_fd, program, args @ ..] = args else { return Err(Errno::INVAL.into()) };
+    let [mode, parent, report_fd, program, program_args @ ..] = args else { return Err(Errno::INVAL.into()) };
     let parent_id = parent.to_string_lossy().parse::<i32>().map_err(io::Error::other)?;
     let parent_lives = || Pid::as_raw(getppid()) == parent_id;
 
@@ -92,14 +95,15 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
     }
 
     let report_path = format!("/proc/{}/fd/{}", parent.display(), report_fd.display());
-    let report = File::options().read(true).write(true).open(report_path)?;
-    if deadline::remaining(&report) == Some(Duration::ZERO) {
-        return Report::TimedOut.write(&report);
+    let report_file = File::options().read(true).write(true).open(report_path)?;
+    if deadline::remaining(&report_file) == Some(Duration::ZERO) {
+        return Report::TimedOut.write(&report_file);
     }
-    let program_pid = match Command::new(program).args(args).spawn() {
+    let program_pid = match Command::new(program).args(program_args).spawn() {
         Ok(child) => Pid::from_child(&child),
         Err(error) => {
-            return Report::NotStarted(error.raw_os_error().unwrap_or(Errno::INVAL.raw_os_error())).write(&report);
+            let errno = error.raw_os_error().unwrap_or(Errno::INVAL.raw_os_error());
+            return Report::NotStarted(errno).write(&report_file);
         }
     };
 
@@ -120,15 +124,15 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
         });
         let has_exited = matches!(state, Report::Exited(_));
         if !has_children || (mode == WAIT_FOR_PROGRAM && has_exited) {
-            return state.write(&report);
+            return state.write(&report_file);
         }
         let progress = if has_exited { Report::BackgroundOnly } else { Report::Running };
-        progress.write(&report)?;
+        progress.write(&report_file)?;
 
         // Without a deadline, only a signal ends the wait.
-        let remaining = deadline::remaining(&report).unwrap_or(Duration::MAX);
+        let remaining = deadline::remaining(&report_file).unwrap_or(Duration::MAX);
         if remaining.is_zero() {
-            Report::TimedOut.write(&report)?;
+            Report::TimedOut.write(&report_file)?;
             break;
         }
         let _ = tokio::time::timeout(remaining, sigchld.recv()).await;
@@ -147,6 +151,7 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
 async fn ask_descendants_to_exit(sigchld: &mut unix::Signal) {
     processes::signal_descendants(getpid(), Signal::TERM, /* skipped_group */ None);
     let all_exited = async {
+        // `reap` collects the children that have exited, and returns whether any remain.
         while processes::reap(|_, _| {}) {
             sigchld.recv().await;
         }

@@ -64,7 +64,7 @@ pub(crate) fn read(data_dir: &Path, log_dir: Option<&Path>) -> Result<SourceTree
         if tree.zxid < required_zxid {
             return Err(SourceError::Gap(tree.zxid));
         }
-        // `replay_logs` has removed those that the logs make up for.
+        // `replay_logs` has removed each snapshot whose transaction it found. The rest cannot be replaced.
         if let Some((_, path)) = unreadable_snapshots.pop() {
             return Err(SourceError::SnapshotNotInLogs(path));
         }
@@ -73,6 +73,8 @@ pub(crate) fn read(data_dir: &Path, log_dir: Option<&Path>) -> Result<SourceTree
 }
 
 /// Reads the newest usable snapshot, and sets `tree.zxid` to the zxid in its name.
+///
+/// Falls back to an older snapshot only if `has_logs`, because the logs must supply the changes that it lacks.
 fn read_snapshot(
     dir: &Path,
     snapshots: &Listing,
@@ -81,14 +83,17 @@ fn read_snapshot(
 ) -> Result<Replay, SourceError> {
     let (newest, older) = snapshots.split_last().ok_or_else(|| SourceError::NoSnapshot(dir.to_owned()))?;
     let load = |(zxid, path): &(Zxid, PathBuf)| with_path(path, snapshot::read(path)).map(|replay| (*zxid, replay));
-    let (zxid, replay) = load(newest).or_else(|error| {
-        // A server that stops while it writes a snapshot leaves it incomplete. The logs then make up for it.
-        tree.warnings.push(format!("looking for an older snapshot instead of {error}"));
-        if !has_logs {
-            return Err(error);
+    let (zxid, replay) = match load(newest) {
+        Ok(loaded) => loaded,
+        // A server that stops while it writes a snapshot leaves it incomplete.
+        Err(error) => {
+            tree.warnings.push(format!("looking for an older snapshot instead of {error}"));
+            if !has_logs {
+                return Err(error);
+            }
+            older.iter().rev().find_map(|file| load(file).ok()).ok_or(error)?
         }
-        older.iter().rev().find_map(|file| load(file).ok()).ok_or(error)
-    })?;
+    };
     tree.zxid = zxid;
     Ok(replay)
 }
@@ -117,7 +122,9 @@ fn replay_logs(
                 continue;
             }
             let is_consecutive = transaction.zxid == tree.zxid + 1;
-            let starts_epoch = transaction.zxid & COUNTER_MASK <= 1;
+            // A new leader restarts the counter, so the zxid jumps even if no transaction is missing.
+            let counter = transaction.zxid & COUNTER_MASK;
+            let starts_epoch = counter <= 1;
             if !is_consecutive && !starts_epoch {
                 return Err(SourceError::Gap(tree.zxid));
             }
@@ -132,7 +139,7 @@ fn replay_logs(
     Ok(())
 }
 
-/// Lists the files named `PREFIX` `ZXID`, with or without the extension of a compression method.
+/// Lists the files whose name is `prefix`, a hexadecimal zxid, and optionally `.gz` or `.snappy`.
 fn list(dir: &Path, prefix: &str) -> Result<Listing, SourceError> {
     // The user may name the subdirectory or its parent.
     let inner = dir.join(VERSION_DIR);
@@ -164,19 +171,34 @@ mod tests {
 
     use super::*;
 
+    /// Encodes a transaction log that creates a session at each zxid.
+    fn log_with(zxids: &[Zxid]) -> Vec<u8> {
+        const MAGIC: &[u8] = b"ZKLG";
+        const FORMAT_VERSION: i32 = 2;
+        const DATABASE_ID: i64 = 0;
+        const SESSION_ID: i64 = 1;
+        const CLIENT_XID: i32 = 0;
+        const TIME_MS: i64 = 0;
+        const END_OF_RECORD: &[u8] = b"B";
+
+        let mut log = Vec::new();
+        Writer(&mut log).raw(MAGIC).i32(FORMAT_VERSION).i64(DATABASE_ID);
+        for &zxid in zxids {
+            let mut transaction = Vec::new();
+            let opcode = Opcode::CreateSession.number();
+            Writer(&mut transaction).i64(SESSION_ID).i32(CLIENT_XID).i64(zxid).i64(TIME_MS).i32(opcode);
+            let checksum = crate::zookeeper::checksum(&transaction);
+            Writer(&mut log).i64(checksum).buffer(Some(&transaction)).raw(END_OF_RECORD);
+        }
+        log
+    }
+
     #[test]
     fn logs_replace_a_corrupt_snapshot_only_if_they_reach_it() -> std::io::Result<()> {
         let dir = tempfile::tempdir()?;
         let file = |name: &str| dir.path().join(name);
         let import = || read(dir.path(), Some(dir.path()));
-        let mut log = Vec::new();
-        Writer(&mut log).raw(b"ZKLG").i32(2).i64(0);
-        for zxid in [0x1_0000_0001, 0x2_0000_0001] {
-            let mut transaction = Vec::new();
-            Writer(&mut transaction).i64(1).i32(0).i64(zxid).i64(0).i32(Opcode::CreateSession.number());
-            Writer(&mut log).i64(crate::zookeeper::checksum(&transaction)).buffer(Some(&transaction)).raw(b"B");
-        }
-        fs::write(file("log.100000001"), log)?;
+        fs::write(file("log.100000001"), log_with(&[0x1_0000_0001, 0x2_0000_0001]))?;
         assert!(import().is_ok());
 
         // The server was down for the rest of the first epoch, and then received this from the leader.
@@ -185,6 +207,7 @@ mod tests {
         fs::write(file("snapshot.0"), snapshot::encode(&[Record { path: "/".into(), ..Record::default() }]))?;
         assert!(matches!(import(), Err(SourceError::SnapshotNotInLogs(_))));
 
+        // The log does have transaction 100000001, so it can replace a corrupt snapshot of that name.
         fs::rename(file("snapshot.100000050"), file("snapshot.100000001"))?;
         assert!(import().is_ok());
         Ok(())

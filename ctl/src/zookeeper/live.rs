@@ -20,8 +20,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const TIMEOUT_MS: u16 = 30_000;
 const MAX_REPLY_BYTES: u64 = 256 << 20;
 /// The znodes that are requested at a time.
-const WINDOW: usize = 128;
+const WINDOW_ZNODES: usize = 128;
 const DEFAULT_PORT: u16 = 2181;
+/// The first field of an auth request, which servers ignore.
+const AUTH_TYPE: i32 = 0;
 
 /// Reads from the first of the comma-separated `servers` that accepts a session. `credentials` are `user:password`.
 pub(crate) fn read(servers: &str, credentials: &[String]) -> Result<SourceTree, SourceError> {
@@ -36,7 +38,7 @@ pub(crate) fn read(servers: &str, credentials: &[String]) -> Result<SourceTree, 
     let mut session = opened?;
 
     for credential in credentials {
-        session.enqueue(Opcode::Auth, |out| out.i32(0).string("digest").string(credential));
+        session.enqueue(Opcode::Auth, |out| out.i32(AUTH_TYPE).string("digest").string(credential));
         session.receive("/")?;
     }
 
@@ -105,7 +107,7 @@ impl Session {
         })
     }
 
-    /// Returns the body of the next reply, which is about `path`.
+    /// Returns the body of the next reply, after sending any queued requests. `path` is only for errors.
     fn receive(&mut self, path: &str) -> Result<Vec<u8>, SourceError> {
         let frame = self.flush_and_read()?;
         let mut fields = Reader::new(&frame);
@@ -129,7 +131,7 @@ impl Session {
 
         let mut unread = vec!["/".to_owned()];
         while !unread.is_empty() {
-            let window = unread.split_off(unread.len().saturating_sub(WINDOW));
+            let window = unread.split_off(unread.len().saturating_sub(WINDOW_ZNODES));
             let set_watch = false;
             for path in &window {
                 self.enqueue(Opcode::GetChildren2, |out| out.string(path).bool(set_watch));
@@ -153,7 +155,7 @@ impl Session {
         let Stat { czxid, mzxid, pzxid, ctime, mtime, version, aversion, .. } = stat;
         let acl = Reader::new(&self.receive(&path)?).acls()?;
         let data = Reader::new(&self.receive(&path)?).buffer()?.map(Bytes::copy_from_slice);
-        // Without the admin permission, the server hides password hashes.
+        // Without the admin permission, the server replaces each password hash with `x`.
         if acl.iter().any(|entry| entry.scheme == "digest" && entry.id.ends_with(":x")) {
             return Err(SourceError::Denied(path));
         }
@@ -172,9 +174,12 @@ fn connect(server: &str) -> io::Result<TcpStream> {
     }
     let addresses =
         if server.contains(':') { server.to_socket_addrs() } else { (server, DEFAULT_PORT).to_socket_addrs() };
-    let mut stream = Err(io::ErrorKind::AddrNotAvailable.into());
+    let mut stream: io::Result<TcpStream> = Err(io::ErrorKind::AddrNotAvailable.into());
     for address in addresses? {
-        stream = stream.or_else(|_: io::Error| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
+        stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
+        if stream.is_ok() {
+            break;
+        }
     }
 
     let stream = stream?;

@@ -1,5 +1,7 @@
 //! The reconcile loop: observes a cluster, gets one step from [`plan`](crate::plan), executes it, and repeats.
 //!
+//! One reconciliation of one cluster is called a *pass*.
+//!
 //! Observation uses the watch [`caches`] and the members' responses, so it puts no load on the API server. Objects are
 //! read directly ([`live`]) only before a step.
 //!
@@ -64,6 +66,12 @@ use users::AppliedAccess;
 
 /// Maximum number of concurrent reconciliations. They mostly wait for members.
 const CONCURRENCY: u16 = 16;
+/// Changes to a cluster that come within this time cause only one pass.
+const DEBOUNCE: Duration = Duration::from_millis(50);
+/// The back-off is this, doubled for each consecutive failure.
+const BASE_PAUSE: Duration = Duration::from_millis(250);
+/// Keeps the doubling from overflowing.
+const MAX_COUNTED_FAILURES: u32 = 16;
 /// Maximum back-off after repeated failures. It also bounds how long a lost member or an alarm goes unnoticed meanwhile.
 const MAX_PAUSE: Duration = Duration::from_secs(15);
 
@@ -119,7 +127,7 @@ pub async fn run(
 
     let (caches, triggers) = Caches::watch(&client, namespace, platform.may_list_nodes);
     let reporter = Reporter { controller: "conclave-operator".to_owned(), instance: Some(identity.to_owned()) };
-    let config = Config::default().concurrency(CONCURRENCY).debounce(Duration::from_millis(50));
+    let config = Config::default().concurrency(CONCURRENCY).debounce(DEBOUNCE);
     let controller = Controller::new(clusters, watcher::Config::default())
         .with_config(config)
         .reconcile_on(triggers)
@@ -139,12 +147,12 @@ pub async fn run(
     });
 
     tracing::info!(namespace = namespace.unwrap_or("all"), "managing clusters");
-    let clusters = controller.run(reconcile, after_failure, operator).for_each(async |result| {
+    let reconciling = controller.run(reconcile, after_failure, operator).for_each(async |result| {
         if let Err(error) = result {
             tracing::debug!(%error, "reconciliation ended early");
         }
     });
-    tokio::join!(clusters, backups, users);
+    tokio::join!(reconciling, backups, users);
     Ok(())
 }
 
@@ -217,14 +225,14 @@ fn after_failure(
     let key = (cluster.namespace().unwrap_or_default(), cluster.name_any());
     operator.metrics.record_failure();
 
-    // The memory lock is held only briefly. If it is contended, this failure does not increase the back-off.
+    // The memory lock is held only briefly. If it is contended, this failure is not counted and gets the shortest
+    // pause.
     let failures = operator.memory.try_lock().map_or(1, |mut memories| {
         let memory = memories.entry(key.clone()).or_default();
-        // The cap keeps the power below from overflowing.
-        memory.failures = (memory.failures + 1).min(16);
+        memory.failures = (memory.failures + 1).min(MAX_COUNTED_FAILURES);
         memory.failures
     });
-    let pause = MAX_PAUSE.min(Duration::from_millis(250) * 2_u32.pow(failures));
+    let pause = MAX_PAUSE.min(BASE_PAUSE * 2_u32.pow(failures));
     let (namespace, name) = key;
     tracing::warn!(namespace, cluster = name, %error, pause_s = pause.as_secs_f32(), "reconciliation failed");
     Action::requeue(pause)

@@ -18,8 +18,8 @@ use crate::{
     resource::{ConclaveCluster, Unreadable, seconds},
 };
 
-/// The exit causes which prove that a disk does not hold its member's data (`docs/reference/exit-codes.md`). Their exit
-/// code is not enough: `newer-data` has it too, and only means that the image is too old.
+/// The exit causes which prove that a disk does not hold its member's data (`docs/reference/exit-codes.md`). The exit
+/// code is not enough: `newer-data` has the same code, and only means that the image is too old.
 const DISK_CAUSES: [&str; 10] = [
     "data-corrupt",
     "data-lost",
@@ -46,7 +46,7 @@ pub fn pods(
     nodes: &BTreeMap<String, Node>,
 ) -> Result<BTreeMap<Serial, Pod>, Unreadable> {
     let ours = pods.iter().filter_map(|pod| Some((serial_of(&pod.metadata)?, pod)));
-    ours.map(|(serial, pod)| Ok((serial, read(cluster, pod, nodes)?))).collect()
+    ours.map(|(serial, pod)| Ok((serial, convert(cluster, pod, nodes)?))).collect()
 }
 
 /// Returns the name of the Pod's node, if it is scheduled.
@@ -55,14 +55,14 @@ pub fn node_of(pod: &KubePod) -> Option<&str> {
     pod.spec.as_ref()?.node_name.as_deref()
 }
 
-fn read(cluster: &ConclaveCluster, pod: &KubePod, nodes: &BTreeMap<String, Node>) -> Result<Pod, Unreadable> {
+fn convert(cluster: &ConclaveCluster, pod: &KubePod, nodes: &BTreeMap<String, Node>) -> Result<Pod, Unreadable> {
     let node_name = node_of(pod);
     let node = node_name.and_then(|name| nodes.get(name));
     let is_out_of_service = |node: &Node| {
         let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
         taints.iter().any(|taint| taint.key == OUT_OF_SERVICE)
     };
-    let (state, since_s) = state(pod);
+    let (state, since_s) = state_and_since_s(pod);
     let ready_s = if state == PodState::Running { ready_since_s(pod) } else { None };
     Ok(Pod {
         stamp: stamp(&pod.metadata)?,
@@ -93,7 +93,7 @@ fn ready_since_s(pod: &KubePod) -> Option<u64> {
 ///
 /// `Rejected` means that a restart will not help: the disk does not hold the member's data, or a restore or recovery
 /// failed. `Done` is a recovery that succeeded, and `Ended` is any other Pod that has stopped for good.
-fn state(pod: &KubePod) -> (PodState, u64) {
+fn state_and_since_s(pod: &KubePod) -> (PodState, u64) {
     let meta = &pod.metadata;
     let created_s = meta.creation_timestamp.as_ref().map_or(0, seconds);
     if let Some(deleted) = &meta.deletion_timestamp {
@@ -102,7 +102,7 @@ fn state(pod: &KubePod) -> (PodState, u64) {
 
     // The phase comes first: the container statuses of a terminal Pod may be missing or out of date.
     if is_terminal(pod) {
-        return match server(pod).and_then(last_exit) {
+        return match server_status(pod).and_then(last_exit) {
             Some(Exit { code: 0, at_s }) if mode_of(pod) == Some(Mode::Recover) => (PodState::Done, at_s),
             // `Backoff::apply` sets `backing_off` later.
             end => (PodState::Ended { backing_off: false }, end.map_or(created_s, |exit| exit.at_s)),
@@ -112,7 +112,7 @@ fn state(pod: &KubePod) -> (PodState, u64) {
         return (PodState::Rejected, rejected_s);
     }
 
-    let Some(server) = server(pod) else {
+    let Some(server) = server_status(pod) else {
         return (PodState::Waiting, created_s);
     };
     if let Some(running) = server.state.as_ref().and_then(|state| state.running.as_ref()) {
@@ -151,6 +151,6 @@ fn last_exit(container: &ContainerStatus) -> Option<Exit> {
     Some(Exit { code: end.exit_code, at_s: end.finished_at.as_ref().map_or(0, seconds) })
 }
 
-fn server(pod: &KubePod) -> Option<&ContainerStatus> {
+fn server_status(pod: &KubePod) -> Option<&ContainerStatus> {
     pod.status.as_ref()?.container_statuses.as_deref()?.iter().find(|container| container.name == "conclave")
 }

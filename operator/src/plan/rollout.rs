@@ -42,8 +42,8 @@ pub(super) fn replace_stopped(observed: &Observed, serial: Serial) -> Option<Pla
     Some(Plan::act(Step::WriteStatus(status), format!("{serial} does not start, so it is updated next")))
 }
 
-/// Replaces a voter's running Pod whose revision was abandoned, once there has been no leader for a while. That revision
-/// may be the cause, and then no leader could ever permit the restart.
+/// Replaces a voter's running Pod that has an abandoned revision, once there has been no leader for a while. A normal
+/// restart needs a leader, and so would never happen if that revision is what prevents the election.
 pub(super) fn replace_silent_voter(observed: &Observed, silent_since_s: u64) -> Option<Plan> {
     if observed.status.working.is_none() || !observed.has_passed(silent_since_s, LEADERLESS_TIMEOUT_S) {
         return None;
@@ -72,19 +72,22 @@ pub(super) fn record_working_revision(context: &Context<'_>) -> Option<Plan> {
 
     // A member without a serial was not added by the operator, and has no Pod.
     let voters = || context.member_list.voters().map(|(_, member)| member).filter(|member| member.serial.is_some());
-    let works = match status.working {
+    let is_newly_proven = match status.working {
         Some(working) => working != desired && voters().all(|member| context.is_steadily_ready(member)),
         // There is no working revision to fall back on, so one serving voter is enough.
         None => voters().any(|member| context.is_serving(member)),
     };
     let has_desired = |member| context.pod_of(member).is_some_and(|pod| pod.has(desired));
-    (works && voters().all(has_desired)).then(|| {
-        let status = Status { working: Some(desired), moved: None, ..status.clone() };
-        Plan::act(Step::WriteStatus(status), "all voters run the current specification")
-    })
+    if !is_newly_proven || !voters().all(has_desired) {
+        return None;
+    }
+    let status = Status { working: Some(desired), moved: None, ..status.clone() };
+    Some(Plan::act(Step::WriteStatus(status), "all voters run the current specification"))
 }
 
-/// The member with the least value is resized first. Fields are compared from the top, and `false` sorts first.
+/// The member with the least value is resized first. Fields are compared from the top, and `false` sorts first. So
+/// voters and learners precede read replicas. Among them, those that do not serve come first, and a serving leader
+/// last.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ResizeOrder {
     is_read_replica: bool,

@@ -24,6 +24,9 @@ pub(super) struct Entry {
 
 const MAX_DEPTH: usize = 32;
 const MAX_ANCHORS: usize = 256;
+/// YAML has a similar bound for plain keys.
+const MAX_KEY_BYTES: usize = 1024;
+const BYTE_ORDER_MARK: char = '\u{feff}';
 /// Bounds the flattened size, which aliases can make exponential in the size of the file.
 const MAX_EXPANDED_BYTES: usize = 4 << 20;
 
@@ -38,7 +41,7 @@ enum Node {
 /// Returns the values of the first document in order, or an error with its line.
 pub(super) fn entries(text: &str) -> Result<Vec<Entry>, String> {
     let mut reader =
-        Reader { parser: Parser::new_from_str(text.trim_start_matches('\u{feff}')), anchors: BTreeMap::new() };
+        Reader { parser: Parser::new_from_str(text.trim_start_matches(BYTE_ORDER_MARK)), anchors: BTreeMap::new() };
     let mut flat = Flattened { entries: Vec::new(), bytes: 0 };
     if let Some((root, line)) = reader.node(0)? {
         if !matches!(*root, Node::Null | Node::Mapping(_)) {
@@ -92,8 +95,7 @@ impl Reader<'_> {
                 let mut pairs = Vec::new();
                 while let Some((key, line)) = self.node(depth + 1)? {
                     match (&*key, self.node(depth + 1)?) {
-                        // YAML has the same bound for plain keys.
-                        (Node::Scalar(key), Some((value, _))) if key.len() <= 1024 => {
+                        (Node::Scalar(key), Some((value, _))) if key.len() <= MAX_KEY_BYTES => {
                             pairs.push((key.clone(), line, value))
                         }
                         _ => return Err(format!("line {line}: expected a key and a value")),
@@ -116,6 +118,7 @@ impl Reader<'_> {
 
 struct Flattened {
     entries: Vec<Entry>,
+    /// The size so far, as counted against [`MAX_EXPANDED_BYTES`].
     bytes: usize,
 }
 
@@ -124,40 +127,51 @@ impl Flattened {
         self.charge(path, line, depth)?;
         let value = match node {
             Node::Null => Value::Nothing,
-            Node::Scalar(text) => Value::Scalar(self.charge(text, line, depth)?.to_owned()),
+            Node::Scalar(text) => {
+                self.charge(text, line, depth)?;
+                Value::Scalar(text.clone())
+            }
             Node::Sequence(items) => {
                 let mut texts = Vec::new();
                 for item in items {
-                    let text = if let Node::Scalar(text) = &**item { text } else { "" };
-                    texts.push(self.charge(text, line, depth)?.to_owned());
+                    let text = if let Node::Scalar(text) = &**item { text.as_str() } else { "" };
+                    self.charge(text, line, depth)?;
+                    texts.push(text.to_owned());
                 }
                 let is_flat = items.iter().all(|item| matches!(**item, Node::Scalar(_) | Node::Null));
                 if is_flat { Value::List(texts) } else { Value::NestedList }
             }
             Node::Mapping(pairs) => {
-                return pairs.iter().try_for_each(|(key, line, value)| match (&**key, &**value) {
-                    // The merge key `<<` adds the keys of other mappings to this one.
-                    // Of several merged mappings the first takes precedence. It is added last, because the caller lets
-                    // a later entry replace an earlier one with the same path.
-                    ("<<", Node::Sequence(all)) => {
-                        all.iter().rev().try_for_each(|mapping| self.add(path, *line, mapping, depth + 1))
-                    }
-                    ("<<", _) => self.add(path, *line, value, depth + 1),
-                    _ if path.is_empty() => self.add(key, *line, value, depth + 1),
-                    _ => self.add(&format!("{path}.{key}"), *line, value, depth + 1),
-                });
+                for (key, line, value) in pairs {
+                    self.add_pair(path, key, *line, value, depth + 1)?;
+                }
+                return Ok(());
             }
         };
         self.entries.push(Entry { path: path.to_owned(), value, line });
         Ok(())
     }
 
-    /// Counts `text` against the size limit and returns it.
-    fn charge<'a>(&mut self, text: &'a str, line: usize, depth: usize) -> Result<&'a str, String> {
+    /// Adds one key of the mapping at `path`. The merge key `<<` adds the keys of other mappings to that mapping.
+    fn add_pair(&mut self, path: &str, key: &str, line: usize, value: &Node, depth: usize) -> Result<(), String> {
+        match (key, value) {
+            // Of several merged mappings the first takes precedence. It is added last, because the caller of `entries`
+            // lets a later entry replace an earlier one with the same path.
+            ("<<", Node::Sequence(mappings)) => {
+                mappings.iter().rev().try_for_each(|mapping| self.add(path, line, mapping, depth))
+            }
+            ("<<", _) => self.add(path, line, value, depth),
+            _ if path.is_empty() => self.add(key, line, value, depth),
+            _ => self.add(&format!("{path}.{key}"), line, value, depth),
+        }
+    }
+
+    /// Counts `text` against the size limit. Also checks the depth, which aliases can raise above that of the file.
+    fn charge(&mut self, text: &str, line: usize, depth: usize) -> Result<(), String> {
         self.bytes += size_of::<Entry>() + text.len();
         if self.bytes > MAX_EXPANDED_BYTES || depth > MAX_DEPTH {
             return Err(format!("line {line}: the file is too large once its aliases are expanded"));
         }
-        Ok(text)
+        Ok(())
     }
 }

@@ -180,7 +180,7 @@ impl PeerContext {
         self.publish_status();
     }
 
-    /// Records that a peer knows a different incarnation of this member.
+    /// Records that a peer knows this member by another incarnation, `known`: its data directory was replaced.
     pub(super) fn record_emptied(&self, by: MemberId, known: u64) {
         self.handshakes.borrow_mut().emptied(by, known);
         self.publish_status();
@@ -378,7 +378,7 @@ impl Peers {
         self.gate.identity().member
     }
 
-    /// Returns the gate, which decides whether a first start may continue.
+    /// Returns the gate, which validates handshakes and decides whether a member's first start may continue.
     #[must_use]
     pub fn gate(&self) -> &Gate<RealIo> {
         &self.gate

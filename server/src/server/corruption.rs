@@ -104,7 +104,7 @@ async fn check_compactions(handle: Handle, tls: Arc<Dialer>, interval: Duration)
     loop {
         tokio::time::sleep(interval).await;
         let compacted = handle.read_view().position.compacted;
-        let is_new = compacted > checked.max(Revision(0));
+        let is_new = compacted > checked && compacted > Revision(0);
         if !is_leader(&handle) || !is_new {
             continue;
         }
@@ -125,7 +125,7 @@ fn is_leader(handle: &Handle) -> bool {
 /// Compares the voters, and raises the alarm if they differ. Returns false if the check is inconclusive: it found no
 /// difference, but not all voters could be compared.
 ///
-/// The other members are compared in the task `non_voter_check`, one round at a time, so that they delay neither an
+/// The non-voters are compared in the task `non_voter_check`, one round at a time, so that they delay neither an
 /// alarm nor the next check.
 async fn compare_members(
     handle: &Handle,

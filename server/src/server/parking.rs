@@ -36,18 +36,23 @@ const STAND_IN: &[u8] = b"GET / HTTP/1.1\r\n\r\n";
 /// The stand-in during a shutdown. It makes hyper close the connection after the response.
 const LAST_STAND_IN: &[u8] = b"GET / HTTP/1.1\r\nConnection: close\r\n\r\n";
 
-/// Whether the request is a blocking query whose response is framed like that of [`STAND_IN`].
+/// Whether the request is a blocking query whose response is framed like that of [`STAND_IN`]: an HTTP/1.1 GET
+/// without a body, after which the connection stays open.
 fn may_park(request: &Request<hyper::body::Incoming>) -> bool {
     request.uri().query().is_some_and(|query| query.contains("index="))
         && request.uri().path().starts_with("/v1/")
         && request.method() == Method::GET
         && request.version() == Version::HTTP_11
         && request.body().is_end_stream()
-        && request
-            .headers()
-            .get_all(header::CONNECTION)
-            .iter()
-            .all(|value| value.as_bytes().eq_ignore_ascii_case(b"keep-alive"))
+        && keeps_connection_open(request)
+}
+
+fn keeps_connection_open(request: &Request<hyper::body::Incoming>) -> bool {
+    request
+        .headers()
+        .get_all(header::CONNECTION)
+        .iter()
+        .all(|value| value.as_bytes().eq_ignore_ascii_case(b"keep-alive"))
 }
 
 /// The handler of the current blocking query, which outlives hyper.
@@ -77,6 +82,7 @@ struct Responder<'a> {
     query: Query,
 }
 
+/// The type of `Ok` as a function. hyper needs a named future that yields a `Result`, and a closure has no name.
 type IntoResult = fn(Response<Body>) -> Result<Response<Body>, Infallible>;
 
 impl hyper::service::Service<Request<hyper::body::Incoming>> for Responder<'_> {
@@ -85,7 +91,7 @@ impl hyper::service::Service<Request<hyper::body::Incoming>> for Responder<'_> {
     type Future = Map<PendingResponse, IntoResult>;
 
     fn call(&self, request: Request<hyper::body::Incoming>) -> Self::Future {
-        // hyper handles one request at a time, so one that arrives during a query is its stand-in.
+        // hyper handles one request at a time, so a request that arrives while a query is pending is the stand-in.
         if !self.query.is_pending() {
             let is_query = may_park(&request);
             let handler = (self.call)(request.map(Incoming::Hyper));
@@ -181,6 +187,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + 'static> Connection<'a, S> {
     }
 
     /// Fails if the client has closed the connection. Like hyper, it stops reading once a further request has begun.
+    ///
+    /// The check reads one byte. If there is one, it is kept in `unread` for hyper.
     fn fail_if_client_closed(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let mut byte = [0];
         let mut input = ReadBuf::new(&mut byte);

@@ -2,8 +2,11 @@
 //!
 //! The ping policy and GOAWAY text match grpc-go, whose clients then reconnect and ping half as often.
 //!
-//! The policy covers both HTTP/2 implementations. hyper does not expose pings and cannot send GOAWAY with text, so this
-//! module inspects frame headers in both directions and inserts its own GOAWAY at a frame boundary.
+//! The policy covers both HTTP/2 servers: Conclave's own, and hyper. hyper does not expose pings and cannot send GOAWAY
+//! with text, so this module inspects frame headers in both directions and inserts its own GOAWAY at a frame boundary.
+//!
+//! A *frame header* is the fixed start of any frame. A *header block* holds a request's HTTP headers, in a HEADERS
+//! frame and any CONTINUATION frames. The header timeout applies to both.
 
 use std::{
     cell::Cell,
@@ -29,7 +32,7 @@ const MIN_INTERVAL_WITHOUT_CALLS: Duration = Duration::from_secs(2 * 60 * 60);
 const GOAWAY_GRACE: Duration = Duration::from_secs(1);
 
 /// Size of a frame header: length, type, flags and stream (RFC 9113, 4.1).
-const HEADER_BYTES: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 /// Size of the client preface (RFC 9113, 3.4).
 const PREFACE_BYTES: usize = 24;
 /// The top bit of a header's stream field is reserved.
@@ -77,7 +80,7 @@ impl Drop for Call {
 
 /// Tracks frame boundaries in one direction.
 struct FrameTracker {
-    head: [u8; HEADER_BYTES],
+    head: [u8; FRAME_HEADER_BYTES],
     /// How much of `head` has arrived.
     head_len: usize,
     /// Payload bytes remaining in the current frame.
@@ -93,7 +96,7 @@ struct FrameHeader {
 impl FrameTracker {
     /// Creates a tracker for a stream whose first frame starts after this many bytes.
     fn after(bytes: usize) -> Self {
-        Self { head: [0; HEADER_BYTES], head_len: 0, remaining: bytes }
+        Self { head: [0; FRAME_HEADER_BYTES], head_len: 0, remaining: bytes }
     }
 
     /// Advances past the next frame header, or to the end of `bytes`.
@@ -102,31 +105,33 @@ impl FrameTracker {
         *bytes = &bytes[passed..];
         self.remaining -= passed;
 
-        let taken = (HEADER_BYTES - self.head_len).min(bytes.len());
+        let taken = (FRAME_HEADER_BYTES - self.head_len).min(bytes.len());
         self.head[self.head_len..self.head_len + taken].copy_from_slice(&bytes[..taken]);
         *bytes = &bytes[taken..];
         self.head_len += taken;
-        if self.head_len < HEADER_BYTES {
+        if self.head_len < FRAME_HEADER_BYTES {
             return None;
         }
 
-        let [a, b, c, kind, flags, stream @ ..] = self.head;
+        let [length_high, length_middle, length_low, kind, flags, stream @ ..] = self.head;
         self.head_len = 0;
-        self.remaining = u32::from_be_bytes([0, a, b, c]) as usize;
+        self.remaining = u32::from_be_bytes([0, length_high, length_middle, length_low]) as usize;
         Some(FrameHeader { kind, flags, stream: u32::from_be_bytes(stream) & STREAM_ID_MASK })
     }
 
     /// Returns the bytes known to remain in the current frame, or 0 at a frame boundary.
     fn missing(&self) -> usize {
-        if self.head_len > 0 { HEADER_BYTES - self.head_len } else { self.remaining }
+        if self.head_len > 0 { FRAME_HEADER_BYTES - self.head_len } else { self.remaining }
     }
 }
 
-/// grpc-go's `keepalive.EnforcementPolicy`, with pings disallowed while no call is active.
+/// grpc-go's `keepalive.EnforcementPolicy`, with `PermitWithoutStream` off: see [`MIN_INTERVAL_WITHOUT_CALLS`].
 struct Policy {
+    /// Minimum ping interval while a call is active.
     min_time: Duration,
     calls: ActiveCalls,
-    last: Option<Instant>,
+    last_ping: Option<Instant>,
+    /// The early pings since the last excused one.
     strikes: u32,
     /// Data or headers were sent since the last ping, so the next ping is allowed.
     excused: bool,
@@ -135,7 +140,7 @@ struct Policy {
 impl Policy {
     /// Records a ping. Returns false if it exceeds the limit.
     fn record_ping(&mut self, now: Instant) -> bool {
-        let last = self.last.replace(now);
+        let last = self.last_ping.replace(now);
         if std::mem::take(&mut self.excused) {
             self.strikes = 0;
             return true;
@@ -153,7 +158,7 @@ enum State {
     /// The unsent part of the GOAWAY frame.
     SendingGoAway(Vec<u8>),
     /// GOAWAY was sent, and the client has time to read it. Closing with unread input would reset the connection and
-    /// discard it.
+    /// discard the GOAWAY.
     GoAwaySent(Pin<Box<Sleep>>),
 }
 
@@ -214,7 +219,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Monitored<S> {
     /// Wraps a connection whose preface is still unread. `min_time` is the minimum ping interval, and `timeout` the
     /// header timeout.
     pub(super) fn new(stream: S, min_time: Duration, timeout: Duration, calls: ActiveCalls) -> Self {
-        let policy = Policy { min_time, calls, last: None, strikes: 0, excused: false };
+        let policy = Policy { min_time, calls, last_ping: None, strikes: 0, excused: false };
         let headers = HeaderDeadline { timeout, in_headers: false, needs_continuation: false, until: None };
         let incoming = FrameTracker::after(PREFACE_BYTES);
         let outgoing = FrameTracker::after(0);
@@ -281,9 +286,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Monitored<S> {
 }
 
 fn goaway(last_stream_id: u32) -> Vec<u8> {
-    // The payload is a stream ID, an error code and the text. The header has no flags, and stream 0.
-    let length = 8 + GOAWAY_TEXT.len();
-    let mut frame = vec![0, 0, u8::try_from(length).expect("the length is small"), GOAWAY, 0, 0, 0, 0, 0];
+    let payload_bytes = size_of_val(&last_stream_id) + size_of_val(&ENHANCE_YOUR_CALM) + GOAWAY_TEXT.len();
+    let length = u8::try_from(payload_bytes).expect("the length is small");
+    let flags = 0;
+    // The length takes three bytes. The last four name stream 0, the connection itself.
+    let mut frame = vec![0, 0, length, GOAWAY, flags, 0, 0, 0, 0];
     frame.extend(last_stream_id.to_be_bytes());
     frame.extend(ENHANCE_YOUR_CALM.to_be_bytes());
     frame.extend(GOAWAY_TEXT);
@@ -364,7 +371,7 @@ mod tests {
 
     use super::*;
 
-    const MIN: Duration = Duration::from_secs(5);
+    const MIN_PING_INTERVAL: Duration = Duration::from_secs(5);
 
     fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
         let mut frame = u32::try_from(payload.len()).unwrap().to_be_bytes()[1..].to_vec();
@@ -385,7 +392,13 @@ mod tests {
     }
 
     fn policy() -> Policy {
-        Policy { min_time: MIN, calls: ActiveCalls::default(), last: None, strikes: 0, excused: false }
+        Policy {
+            min_time: MIN_PING_INTERVAL,
+            calls: ActiveCalls::default(),
+            last_ping: None,
+            strikes: 0,
+            excused: false,
+        }
     }
 
     #[test]
@@ -408,7 +421,8 @@ mod tests {
 
     #[test]
     fn frame_headers_are_found_at_any_split() {
-        let frames = [frame(HEADERS, 4, 5, &[1; 30]), ping(), frame(DATA, 1, 5, &[]), frame(DATA, 0, 7, &[2; 300])];
+        let frames =
+            [frame(HEADERS, END_HEADERS, 5, &[1; 30]), ping(), frame(DATA, 1, 5, &[]), frame(DATA, 0, 7, &[2; 300])];
         let bytes = [&[0; PREFACE_BYTES][..], &frames.concat()].concat();
         for size in 1..bytes.len() {
             let mut seen = FrameTracker::after(PREFACE_BYTES);
@@ -418,15 +432,19 @@ mod tests {
                     heads.push((head.kind, head.flags, head.stream));
                 }
             }
-            assert_eq!(heads, [(HEADERS, 4, 5), (PING, 0, 0), (DATA, 1, 5), (DATA, 0, 7)], "cut after {size}");
+            assert_eq!(
+                heads,
+                [(HEADERS, END_HEADERS, 5), (PING, 0, 0), (DATA, 1, 5), (DATA, 0, 7)],
+                "cut after {size}"
+            );
             assert_eq!(seen.missing(), 0);
         }
     }
 
-    fn watched() -> (DuplexStream, Monitored<DuplexStream>) {
+    fn monitored_pair() -> (DuplexStream, Monitored<DuplexStream>) {
         // Small, so that a frame does not fit.
         let (client, server) = duplex(64);
-        (client, Monitored::new(server, MIN, Duration::from_millis(50), ActiveCalls::default()))
+        (client, Monitored::new(server, MIN_PING_INTERVAL, Duration::from_millis(50), ActiveCalls::default()))
     }
 
     /// Headers may be long or fragmented but must complete in time. Other frames have no deadline.
@@ -436,13 +454,13 @@ mod tests {
         let unended = frame(HEADERS, 0, 1, &[1]);
         let more = [unended.clone(), frame(CONTINUATION, 0, 1, &[1])].concat();
         for bytes in [&half[..], &half[..3], &unended, &more] {
-            let (mut client, mut server) = watched();
+            let (mut client, mut server) = monitored_pair();
             client.write_all(&[&[0; PREFACE_BYTES][..], bytes].concat()).await.unwrap();
             let mut received = Vec::new();
             let ended = server.read_to_end(&mut received).await.unwrap_err();
             assert_eq!((ended.kind(), received.len()), (io::ErrorKind::TimedOut, PREFACE_BYTES + bytes.len()));
         }
-        let (mut client, mut server) = watched();
+        let (mut client, mut server) = monitored_pair();
         let whole = [more, frame(CONTINUATION, END_HEADERS, 1, &[1]), frame(DATA, 0, 1, &[1; 9])[..10].to_vec()];
         client.write_all(&[&[0; PREFACE_BYTES][..], &whole.concat()].concat()).await.unwrap();
         let mut received = Vec::new();
@@ -453,13 +471,13 @@ mod tests {
     /// GOAWAY follows the frame in progress, and nothing follows GOAWAY.
     #[tokio::test]
     async fn goaway_does_not_interrupt_a_frame() {
-        let (mut client, mut server) = watched();
+        let (mut client, mut server) = monitored_pair();
         let long = frame(DATA, 0, 1, &[9; 200]);
-        let mut reader = vec![0; 64];
-        let mut writer = &long[..];
-        let started = server.write(writer).await.unwrap();
+        let mut input = vec![0; 64];
+        let mut unwritten = &long[..];
+        let started = server.write(unwritten).await.unwrap();
         assert!(started < long.len());
-        writer = &writer[started..];
+        unwritten = &unwritten[started..];
         // The first ping is allowed because data was sent. Three more exceed the limit.
         let client = tokio::spawn(async move {
             let mut received = vec![0; started];
@@ -472,14 +490,14 @@ mod tests {
             received
         });
         while matches!(server.state, State::Open) {
-            assert!(server.read(&mut reader).await.unwrap() > 0);
+            assert!(server.read(&mut input).await.unwrap() > 0);
         }
-        while !writer.is_empty() {
-            let written = server.write(writer).await.unwrap();
-            writer = &writer[written..];
+        while !unwritten.is_empty() {
+            let written = server.write(unwritten).await.unwrap();
+            unwritten = &unwritten[written..];
         }
         server.write_all(&frame(DATA, 0, 3, &[8; 10])).await.unwrap();
-        assert_eq!(server.read(&mut reader).await.unwrap(), 0, "the connection is over");
+        assert_eq!(server.read(&mut input).await.unwrap(), 0, "the connection is over");
         drop(server);
         assert_eq!(client.await.unwrap(), [long, goaway(0)].concat());
     }

@@ -113,8 +113,9 @@ impl Context {
         if let Some(place) = self.free_places.borrow_mut().pop() {
             return Ok(place);
         }
-        self.places_taken.set(self.places_taken.get().checked_add(1).ok_or(Error::RequestTooManyRequests)?);
-        Ok(self.stream << PLACE_BITS | u64::from(self.places_taken.get()))
+        let counter = self.places_taken.get().checked_add(1).ok_or(Error::RequestTooManyRequests)?;
+        self.places_taken.set(counter);
+        Ok(self.stream << PLACE_BITS | u64::from(counter))
     }
 
     pub(super) fn free_place(&self, place: u64) {
@@ -133,12 +134,12 @@ impl Context {
     }
 
     /// Deletes a key, and keeps retrying for as long as the cluster is unavailable.
-    /// Returns `false` if it is certain that something else deleted it.
+    /// Returns `false` only if something else has certainly deleted the key.
     pub(super) async fn delete(&self, release: &ReleaseRequest) -> Result<bool, Error> {
         let mut had_unknown_outcome = false;
         loop {
             match retry_write(&mut had_unknown_outcome, async || self.try_delete(release).await).await {
-                // A rate quota or a corruption alarm may pass. Giving up would leave the key to block the lock.
+                // A rate quota or a corruption alarm may end soon. Giving up would leave the key to block the lock.
                 Err(Error::PrefixBusy | Error::Corrupt) => tokio::time::sleep(RETRY_DELAY).await,
                 // If the key is gone after an attempt with an unknown outcome, that attempt may have deleted it.
                 deleted => return Ok(deleted? || had_unknown_outcome),

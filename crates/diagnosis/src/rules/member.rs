@@ -20,7 +20,8 @@ const SLOW_SYNC_S: f64 = 0.01;
 const TOO_SLOW_SYNC_S: f64 = 0.1;
 /// Minimum free disk space, in percent.
 const MIN_FREE_PERCENT: f64 = 10.0;
-const DAY_S: i64 = 86_400;
+const HOUR_S: i64 = 3_600;
+const DAY_S: i64 = 24 * HOUR_S;
 
 /// Applies `rule` to each member and its display name.
 fn per_member(report: &ClusterReport, rule: impl Fn(&MemberReport, &str) -> Option<Finding>) -> Vec<Finding> {
@@ -238,7 +239,7 @@ pub(super) fn certificates(report: &ClusterReport) -> Vec<Finding> {
         let expiring = expiries(member).into_iter().filter(move |expiry| expiry.not_after - now < expiry.notice_s);
         expiring.map(move |Expiry { listener, not_after, .. }| {
             let days = (not_after - now) / DAY_S;
-            let hours = (not_after - now) / 3600;
+            let hours = (not_after - now) / HOUR_S;
             let when = match not_after - now {
                 remaining if remaining <= 0 => "has expired".to_owned(),
                 remaining if remaining < 2 * DAY_S => format!("expires in {hours} hours"),

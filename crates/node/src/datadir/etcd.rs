@@ -1,9 +1,9 @@
 //! Manages a data directory that holds the files of both etcd and Conclave.
 //!
 //! Started on an etcd member's directory, Conclave *converts* the data: it builds its own files next to etcd's `member`
-//! directory, and leaves that in place. etcd's files are outdated after Conclave's first write, so [`block`] creates a
-//! file that keeps etcd from starting. [`hand_back`] undoes a conversion: it deletes Conclave's files, and that file
-//! last.
+//! directory, and leaves that in place. etcd's files are outdated after Conclave's first write, so [`block`] creates
+//! the *blocker*, a file that keeps etcd from starting. [`hand_back`] undoes a conversion: it deletes Conclave's files,
+//! and then the blocker.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -26,8 +26,8 @@ pub const MEMBER: &str = "member";
 pub const SNAPSHOTS: &str = "member/snap";
 pub const WAL: &str = "member/wal";
 
-/// etcd takes this name for the data of its former v2 proxy. With it, etcd 3.4 to 3.7 exit before they open or create
-/// a store, whether or not `member` exists.
+/// etcd's former v2 proxy kept its data under this name. If a file has the name, etcd 3.4 to 3.7 exit before they open
+/// or create a store, whether or not `member` exists.
 pub(super) const BLOCKER: &str = "proxy";
 const BLOCKER_TEXT: &str = "\
 Conclave uses this directory. This file keeps etcd from starting here with outdated or no data.
@@ -88,6 +88,9 @@ pub(super) fn resolve(path: &Path) -> PathBuf {
 
 /// Moves a Raft log that version 0.1.0 put under `member` to its usual place. Returns whether there was one.
 ///
+/// In that layout, [`LOG`] is a symbolic link into `member`. A directory cannot be renamed over a link, so the log
+/// first moves to [`LOG_MOVED`], then the link is deleted, and then the log takes the link's name.
+///
 /// # Errors
 /// If the member is running, or the log cannot be moved. The next call continues.
 pub fn move_log_out_of_member(path: &Path) -> Result<bool, DataDirError> {
@@ -111,7 +114,8 @@ pub fn move_log_out_of_member(path: &Path) -> Result<bool, DataDirError> {
         fs::remove_file(&link).map_err(&failed)?;
     }
     fs::rename(&moved, &link).map_err(failed)?;
-    dir.sync().map(|()| true)
+    dir.sync()?;
+    Ok(true)
 }
 
 /// Makes `from` appear at `to` in one step. Between file systems it is copied by way of `partial`.
@@ -169,8 +173,9 @@ pub fn hand_back(path: &Path, wal_dir: &Path) -> Result<(), DataDirError> {
     let conversion = Conversion::read(path)?.unwrap_or_default();
     if conversion.undoing || has_conclave_files(path) {
         let log_dir = conversion.log_dir(wal_dir);
-        // If `path` is a copy of a data directory, this may be the original's log.
-        let _log_lock = log_dir.exists().then(|| dir.lock_own_log(&log_dir)).transpose()?;
+        // If `path` is a copy of a data directory, this may be the original's log. Locking then fails, which keeps
+        // that log from being deleted.
+        let _log_lock = if log_dir.exists() { Some(dir.lock_own_log(&log_dir)?) } else { None };
         // After a crash, this keeps a member from starting on the remaining files, and lets the next call continue.
         Conversion { undoing: true, ..conversion }.write(path)?;
 
@@ -187,7 +192,8 @@ pub fn hand_back(path: &Path, wal_dir: &Path) -> Result<(), DataDirError> {
         dir.sync()?;
     }
 
-    // The conversion file, with this member's vote for a source of the data, must be gone before etcd can start.
+    // The conversion file records this member's vote on whose etcd data the cluster converts. The vote is outdated once
+    // etcd runs again, so the file must be gone before the blocker.
     for name in [conversion::FILE.name, BLOCKER] {
         remove(&dir, name)?;
         dir.sync()?;
@@ -230,11 +236,15 @@ mod tests {
             fs::create_dir_all(&old).unwrap();
             fs::write(old.join("segment"), "entries").unwrap();
             symlink(&old, at(LOG)).unwrap();
-            let steps: [&dyn Fn() -> io::Result<()>; 3] =
-                [&|| copy_durably(&old, &at(LOG_COPYING)), &|| fs::rename(at(LOG_COPYING), at(LOG_MOVED)), &|| {
-                    fs::remove_file(at(LOG))
-                }];
-            steps[..finished_steps].iter().for_each(|step| step().unwrap());
+            if finished_steps >= 1 {
+                copy_durably(&old, &at(LOG_COPYING)).unwrap();
+            }
+            if finished_steps >= 2 {
+                fs::rename(at(LOG_COPYING), at(LOG_MOVED)).unwrap();
+            }
+            if finished_steps >= 3 {
+                fs::remove_file(at(LOG)).unwrap();
+            }
 
             assert!(move_log_out_of_member(root.path()).unwrap());
             assert!(!move_log_out_of_member(root.path()).unwrap());

@@ -145,7 +145,8 @@ pub(crate) fn receive(
         let Some(frame) = pipe.receive(RECEIVE_TIMEOUT) else { break };
         let Some(response) = handle_frame(&mut incoming, frame)? else { break };
         let wants_more = matches!(response, ToSender::Have(_));
-        if !pipe.send(response) || !wants_more {
+        let was_sent = pipe.send(response);
+        if !was_sent || !wants_more {
             break;
         }
     }
@@ -155,6 +156,7 @@ pub(crate) fn receive(
 /// The state of one incoming snapshot connection.
 #[derive(Default)]
 pub struct Incoming {
+    /// Set by `Begin`. The term is that of the sending leader.
     started: Option<(Session, Term, SnapshotMeta)>,
 }
 

@@ -5,8 +5,9 @@
 //! 1. Raft requests a snapshot. [`OpenSnapshots::open`] takes the *published view*, the store as of the last applied
 //!    batch.
 //! 2. Raft emits its snapshot message. [`OpenSnapshots::take_outgoing`] hands an [`Outgoing`] to a transfer thread.
-//! 3. The snapshot is closed when the follower has it, after [`STALL_MS`] without progress, or when this member loses
-//!    leadership.
+//! 3. The snapshot is closed when its transfer ends or stalls, or when this member loses leadership.
+//!
+//! A snapshot makes *progress* when it is opened, when a chunk is sent, and when the follower responds.
 //!
 //! # Priorities
 //!
@@ -54,20 +55,26 @@ use conclave_storage::{
 
 use super::priority::Priority;
 
-/// A follower waits while this many transfers are ahead of it. Each consumes disk and network bandwidth, and a
+/// The number of active transfers that makes another follower wait. Each consumes disk and network bandwidth, and a
 /// five-member cluster tolerates two lagging followers.
 const SLOTS: usize = 2;
-/// A transfer loses its slot after this long without progress, and a snapshot that Raft has not sent is closed.
-const IDLE_MS: u64 = 5_000;
-/// While a transfer has progressed within this time, those of a lower priority pause this long after each chunk.
-const YIELD_MS: u64 = 2_000;
+/// After this long without progress, a transfer no longer counts towards [`SLOTS`]. It stays open.
+const SLOT_IDLE_MS: u64 = 5_000;
+/// A snapshot is closed if Raft has not sent it this long after it was opened.
+const UNSENT_TIMEOUT_MS: u64 = 5_000;
+/// A transfer makes those of a lower priority yield for this long after its last progress.
+const PRECEDENCE_MS: u64 = 2_000;
+/// The pause of a yielding transfer after each chunk.
+const YIELD_PAUSE: Duration = Duration::from_secs(2);
 /// Maximum snapshots being read for one follower: the open one, and a closed one whose sender has yet to notice.
 const MAX_READERS: usize = 2;
 /// Maximum concurrent backups: one scheduled and one manual. Each pins history and reads the whole store.
 const MAX_BACKUPS: usize = 2;
-/// A snapshot is closed after this long without an accepted chunk. Long enough for a follower to restart and resume.
+/// A transfer is closed after this long without progress. Long enough for a follower to restart and resume.
 pub(super) const STALL_MS: u64 = 60_000;
-/// Time for a newly opened snapshot to reach Raft. Until then, Raft may repeat its request.
+/// After a delivery, the log stays pinned for a silent follower this long.
+const SILENT_FOLLOWER_MS: u64 = STALL_MS;
+/// Time for a newly opened snapshot to reach Raft. A request that Raft repeats within this time is ignored.
 const OFFER_MS: u64 = 1_000;
 
 /// The registry of open snapshots. The lock is held only for lookups.
@@ -91,8 +98,8 @@ struct Inner {
     /// Followers that have received a snapshot but not yet the log after it.
     /// Only members receive snapshots, which bounds the map.
     delivered: BTreeMap<MemberId, Delivered>,
-    /// The commit index at the last poll.
-    committed: LogIndex,
+    /// The commit index at the last call of `release_delivered`.
+    previous_commit: LogIndex,
     /// Pins of all snapshots still being read, including closed ones.
     pins: Vec<(MemberId, Weak<Pin>)>,
     /// Pins of backups. They retain no log, since no follower resumes from them.
@@ -178,13 +185,17 @@ impl OpenSnapshots {
         lock(&self.inner)
     }
 
-    /// Opens a snapshot of the published view. Returns `None` if one is open for this follower, it has to wait, or
-    /// an entry is partly applied.
+    /// Opens a snapshot of the published view for the follower `to`.
     ///
-    /// A snapshot that was never sent is replaced. Raft cannot use it once the log after it has been truncated.
+    /// First discards the follower's snapshot if it is still unsent after [`OFFER_MS`]. A request that comes so late
+    /// suggests that Raft could not use that snapshot, for example because the log after it was truncated.
+    ///
+    /// Returns `None` if the follower still has an open snapshot, has [`MAX_READERS`], or must wait for a slot, or if
+    /// the view holds a partly applied entry.
     pub fn open(&self, to: MemberId, cluster: ClusterId, published: &Published, now_ms: u64) -> Option<SnapshotMeta> {
         let mut inner = self.lock();
-        if inner.open.get(&to).is_some_and(|open| open.unsent.is_some() && now_ms >= open.last_progress_ms + OFFER_MS) {
+        let is_stale_offer = |open: &OpenSnapshot| open.unsent.is_some() && now_ms >= open.last_progress_ms + OFFER_MS;
+        if inner.open.get(&to).is_some_and(is_stale_offer) {
             inner.open.remove(&to);
         }
         inner.pins.retain(|(_, pin)| pin.strong_count() > 0);
@@ -225,10 +236,10 @@ impl OpenSnapshots {
     pub(crate) fn chunk_sent(&self, outgoing: &Outgoing, now_ms: u64) -> Duration {
         self.record_progress(outgoing, now_ms);
         let inner = self.lock();
-        let yields = inner.open.get(&outgoing.to).is_some_and(|own| {
-            inner.open.values().any(|other| other.priority > own.priority && now_ms < other.last_progress_ms + YIELD_MS)
-        });
-        if yields { Duration::from_millis(YIELD_MS) } else { Duration::ZERO }
+        let Some(own) = inner.open.get(&outgoing.to) else { return Duration::ZERO };
+        let has_precedence =
+            |other: &OpenSnapshot| other.priority > own.priority && now_ms < other.last_progress_ms + PRECEDENCE_MS;
+        if inner.open.values().any(has_precedence) { YIELD_PAUSE } else { Duration::ZERO }
     }
 
     /// Opens a snapshot for a recovering member, which is not running Raft, unless a recent enough one is in flight.
@@ -263,7 +274,8 @@ impl OpenSnapshots {
             return RecoverySnapshot { outgoing: None, closed_older };
         }
 
-        // This opens nothing if a recent snapshot waits to be sent, and that one is taken below.
+        // `open` keeps an unsent snapshot that is younger than `OFFER_MS`, and otherwise tries to open a new one. Both
+        // are recent enough, so send whichever is open afterwards.
         let _ = self.open(recovery.to, cluster, published, now_ms);
         let mut inner = self.lock();
         let Some(open) = inner.open.get_mut(&recovery.to) else {
@@ -315,8 +327,10 @@ impl OpenSnapshots {
     #[must_use]
     pub fn handle_response(&self, outgoing: &mut Outgoing, response: ToSender, now_ms: u64) -> TransferProgress {
         match outgoing.sender.handle_response(response) {
-            TransferState::InProgress if self.record_progress(outgoing, now_ms) => TransferProgress::InProgress,
-            TransferState::InProgress => TransferProgress::Closed,
+            TransferState::InProgress => {
+                let is_open = self.record_progress(outgoing, now_ms);
+                if is_open { TransferProgress::InProgress } else { TransferProgress::Closed }
+            }
             end_state => {
                 let delivered = end_state == TransferState::Done;
                 let was_open = self.close(outgoing, delivered, now_ms);
@@ -335,35 +349,30 @@ impl OpenSnapshots {
     fn close(&self, outgoing: &Outgoing, delivered: bool, now_ms: u64) -> bool {
         let mut inner = self.lock();
         let is_open = inner.open.get(&outgoing.to).is_some_and(|open| open.number == outgoing.number);
-        if is_open && delivered {
-            let delivered = Delivered { matched: outgoing.meta().index, last_contact_ms: now_ms };
-            inner.delivered.insert(outgoing.to, delivered);
+        if !is_open {
+            return false;
         }
-        is_open && inner.open.remove(&outgoing.to).is_some()
+
+        if delivered {
+            let progress = Delivered { matched: outgoing.meta().index, last_contact_ms: now_ms };
+            inner.delivered.insert(outgoing.to, progress);
+        }
+        inner.open.remove(&outgoing.to).is_some()
     }
 
-    /// Closes stalled snapshots, or all of them if this member is not the leader. Returns their followers, to report to
-    /// Raft.
+    /// The periodic cleanup, which has two steps:
     ///
-    /// `followers` lists the recently active followers and their match indexes. Call this periodically: a follower has
-    /// caught up once it reaches the commit index of the previous call.
+    /// 1. Unpins the log of delivered snapshots whose followers no longer need it. `followers` lists the recently
+    ///    active followers and their match indexes.
+    /// 2. Closes stalled snapshots, or all snapshots if this member is not the leader. Returns their followers, to
+    ///    report to Raft.
     #[must_use]
     pub fn close_stalled(&self, status: &RaftStatus, followers: &[(MemberId, LogIndex)], now_ms: u64) -> Vec<MemberId> {
         let mut inner = self.lock();
-        let leading = status.leading;
-        let previous_commit = std::mem::replace(&mut inner.committed, status.commit);
-
-        // Unpin the log of the followers that have caught up or fallen silent.
-        inner.delivered.retain(|member, delivered| {
-            if let Some((_, matched)) = followers.iter().find(|(follower, _)| follower == member) {
-                *delivered = Delivered { matched: delivered.matched.max(*matched), last_contact_ms: now_ms };
-            }
-            leading && delivered.matched < previous_commit && now_ms < delivered.last_contact_ms + STALL_MS
-        });
-
+        inner.release_delivered(status, followers, now_ms);
         inner.close_where(|open| {
-            let timeout_ms = if open.unsent.is_some() { IDLE_MS } else { STALL_MS };
-            !leading || now_ms >= open.last_progress_ms + timeout_ms
+            let timeout_ms = if open.unsent.is_some() { UNSENT_TIMEOUT_MS } else { STALL_MS };
+            !status.leading || now_ms >= open.last_progress_ms + timeout_ms
         })
     }
 
@@ -407,10 +416,27 @@ impl Inner {
 
     /// Returns the holders of the slots that `to` could use, or nothing if one is free.
     fn ahead_of(&self, to: MemberId, priority: Priority, now_ms: u64) -> Vec<MemberId> {
-        let holds_slot = |open: &OpenSnapshot| open.priority >= priority && now_ms < open.last_progress_ms + IDLE_MS;
+        let holds_slot =
+            |open: &OpenSnapshot| open.priority >= priority && now_ms < open.last_progress_ms + SLOT_IDLE_MS;
         let holders = self.open.iter().filter(|(member, open)| **member != to && holds_slot(open));
         let holders: Vec<_> = holders.map(|(member, _)| *member).collect();
         if holders.len() < SLOTS { Vec::new() } else { holders }
+    }
+
+    /// Stops pinning the log for followers that have caught up or fallen silent, or for all if leadership was lost.
+    ///
+    /// A follower has caught up once it reaches the commit index of the previous call. Under constant writes, it might
+    /// never be seen at the current one.
+    fn release_delivered(&mut self, status: &RaftStatus, followers: &[(MemberId, LogIndex)], now_ms: u64) {
+        let previous_commit = std::mem::replace(&mut self.previous_commit, status.commit);
+        self.delivered.retain(|member, delivered| {
+            if let Some((_, matched)) = followers.iter().find(|(follower, _)| follower == member) {
+                *delivered = Delivered { matched: delivered.matched.max(*matched), last_contact_ms: now_ms };
+            }
+            status.leading
+                && delivered.matched < previous_commit
+                && now_ms < delivered.last_contact_ms + SILENT_FOLLOWER_MS
+        });
     }
 
     fn close_where(&mut self, condition: impl Fn(&OpenSnapshot) -> bool) -> Vec<MemberId> {
@@ -420,7 +446,7 @@ impl Inner {
     }
 }
 
-/// Builds the Raft message for a staged snapshot, as if sent by the leader of `term`.
+/// Builds the Raft message for a snapshot that a follower has fully received, as if sent by the leader of `term`.
 #[must_use]
 pub fn snapshot_message(from: MemberId, to: MemberId, term: Term, snapshot: &SnapshotMeta) -> Message {
     let message = Message::new(MessageKind::Snapshot, from, to, term);

@@ -1,8 +1,8 @@
 //! The Raft thread: takes all queued events, drives Raft once, executes the effects, and repeats.
 //!
 //! It blocks only on its queue, until the next tick. Disk, apply and peers have their own threads, so they never delay
-//! a heartbeat. The queue holds batches of proposals and reads (bounded by the mailbox slots), one report per sync, and
-//! up to `MAX_MESSAGES` messages.
+//! a heartbeat. The queue holds batches of proposals and reads (bounded by `handle::mailbox`), one report per sync, and
+//! a bounded number of messages from peers.
 //!
 //! While the Raft thread sleeps, a thread that queues a proposal, message or sync report runs the step itself instead
 //! of waking it. That is an *inline* step (see `runtime::queue`).
@@ -57,17 +57,21 @@ use crate::{
 };
 
 /// Heartbeats more than this many intervals apart indicate an overloaded leader, and are counted and logged as in etcd.
-const LATE_HEARTBEATS: u64 = 2;
+const LATE_HEARTBEAT_INTERVALS: u64 = 2;
 
 /// Minimum interval between logs about invalid messages.
 const REJECTED_LOG_MS: u64 = 1_000;
 
 /// Poll interval for housekeeping proposals, integrity checks and snapshots.
 const POLL_INTERVAL_MS: u64 = 100;
-const IDLE_POLL_INTERVAL_MS: u64 = 250;
+/// The same while the member rests.
+const RESTING_POLL_INTERVAL_MS: u64 = 250;
 
 /// Interval between scans for timed-out waiters. Small relative to the 7 s request timeout.
 const SWEEP_MS: u64 = 500;
+
+/// Spare capacity for the inputs that a step adds to those from events, such as a tick and the applied index.
+const SPARE_INPUTS: usize = 3;
 
 /// The Raft stage, with the queues of the stages that it feeds.
 pub(crate) struct RaftStage<Io: LogIo> {
@@ -86,7 +90,7 @@ pub(crate) struct RaftStage<Io: LogIo> {
     pub(crate) is_upgraded: bool,
     /// Compares digests of this member's data with those of its peers, to detect divergence.
     pub(crate) digest_comparison: DigestComparison,
-    /// An active alarm that names a member without a vote, and when this leader first saw it.
+    /// An active alarm that names a member without a vote, and when this leader first saw the alarm.
     pub(crate) non_voter_alarm: Option<(Alarm, u64)>,
     /// Whether damaged data is repaired from the peers, instead of only reported.
     pub(crate) heals: bool,
@@ -138,6 +142,7 @@ impl Timers {
 }
 
 impl<Io: LogIo> Step<Event> for Mutex<RaftStage<Io>> {
+    /// Runs an inline step. Returns whether to wake the Raft thread.
     fn step(&self, events: &mut Vec<Event>) -> bool {
         run_as("raft", || {
             let mut raft = lock(self);
@@ -170,8 +175,8 @@ impl<Io: LogIo> RaftStage<Io> {
         timers.ticks.end_rest();
         let until_ms = timers.rest.until_ms(self.shared.now_ms(), &self.shared, timers.last_heartbeat_ms);
         let Some(until_ms) = until_ms else { return Duration::ZERO };
-        // Times in milliseconds are rounded down. Without the extra one, a limit that falls on a tick would seem to lie
-        // just before it, and the rest would end one tick early.
+        // Times in milliseconds are rounded down. Without the `+ 1`, a limit that falls on a tick would seem to lie
+        // just before that tick, and the rest would end one tick early.
         timers.ticks.begin_rest(self.shared.instant(until_ms + 1))
     }
 
@@ -196,7 +201,7 @@ impl<Io: LogIo> RaftStage<Io> {
     /// on the Raft thread itself.
     fn step(&mut self, events: &mut Vec<Event>, thread: StepThread) -> Option<Instant> {
         let now_ms = self.shared.now_ms();
-        let mut inputs = Vec::with_capacity(events.len() + 3);
+        let mut inputs = Vec::with_capacity(events.len() + SPARE_INPUTS);
         self.add_slept_ticks(now_ms, &mut inputs);
         events.iter().for_each(|event| self.timers.rest.observe(now_ms, event));
         let ends_rest = self.timers.ticks.is_resting() && !self.timers.rest.is_idle(now_ms);
@@ -227,6 +232,7 @@ impl<Io: LogIo> RaftStage<Io> {
         if let Some(simulator) = &self.shared.host.simulator {
             simulator.raft_stepped(&effects);
         }
+        // Step again at once if the driver has work left, or if the sleeping thread must return to regular ticks.
         let next_step_ms = if effects.more || ends_rest { Some(now_ms) } else { effects.next_step_ms };
         self.execute_snapshot_actions(now_ms, &mut effects);
         self.execute(now_ms, effects);
@@ -299,7 +305,7 @@ impl<Io: LogIo> RaftStage<Io> {
         self.shared.set_coarse_ms(now_ms);
         self.propose_lease_commands(inputs, |lessor, term| lessor.due(term, &self.shared.throttle, now_ms));
 
-        let interval_ms = if self.timers.ticks.is_resting() { IDLE_POLL_INTERVAL_MS } else { POLL_INTERVAL_MS };
+        let interval_ms = if self.timers.ticks.is_resting() { RESTING_POLL_INTERVAL_MS } else { POLL_INTERVAL_MS };
         if self.timers.last_poll_ms.is_none_or(|last_ms| now_ms >= last_ms + interval_ms) {
             self.timers.last_poll_ms = Some(now_ms);
             self.poll_integrity(now_ms);
@@ -318,13 +324,13 @@ impl<Io: LogIo> RaftStage<Io> {
 
     /// Proposes the due lease commands. Runs on each tick and after revocations, so a mass expiry proceeds in small
     /// consecutive batches.
-    fn propose_lease_commands(&self, inputs: &mut Vec<Input>, due: impl FnOnce(&Lessor, Term) -> Vec<Kind>) {
+    fn propose_lease_commands(&self, inputs: &mut Vec<Input>, take_due: impl FnOnce(&Lessor, Term) -> Vec<Kind>) {
         let term = self.driver.raft_status().term;
         // Only a leader expires leases. It must first apply the entries of earlier terms, which may record a renewal.
         if !self.driver.has_applied_earlier_terms() {
             return;
         }
-        let due = due(&self.shared.lessor, term);
+        let due = take_due(&self.shared.lessor, term);
         if due.is_empty() {
             return;
         }
@@ -452,7 +458,7 @@ impl<Io: LogIo> RaftStage<Io> {
         } else if send.iter().any(|message| message.kind == MessageKind::Heartbeat) {
             let since_ms = self.timers.last_heartbeat_ms.map_or(0, |last_ms| now_ms - last_ms);
             self.timers.last_heartbeat_ms = Some(now_ms);
-            if since_ms > LATE_HEARTBEATS * self.timers.heartbeat_ms {
+            if since_ms > LATE_HEARTBEAT_INTERVALS * self.timers.heartbeat_ms {
                 Stats::add(&self.shared.stats.late_heartbeats, 1);
                 tracing::warn!(target: "conclave", since_ms, "this leader sent heartbeats late; it is overloaded");
             }

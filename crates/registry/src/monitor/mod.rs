@@ -43,7 +43,7 @@ use plain::PlainJobs;
 use slots::{Pools, Slots};
 
 const TICK: Duration = Duration::from_millis(100);
-/// The tick of a member that has no managed instances.
+/// The tick of a member that does not lead, or has no managed instances.
 const IDLE_TICK: Duration = Duration::from_millis(250);
 /// A longer time between two ticks means that the process was paused, and could not receive heartbeats.
 const MAX_TICK_GAP: Duration = Duration::from_millis(1_500);
@@ -152,9 +152,8 @@ impl ServiceJobs {
         // The jobs that remain in `former` end when it is dropped.
         let mut former = std::mem::take(&mut self.running);
         for instance in service.instances() {
-            for job in
-                instance.checks.iter().flat_map(|check| Job::of(instance, check)).chain(Job::update_record(instance))
-            {
+            let check_jobs = instance.checks.iter().flat_map(|check| Job::of(instance, check));
+            for job in check_jobs.chain(Job::update_record(instance)) {
                 let start = || Running::spawn(job.clone().run(Rc::clone(leader), Rc::clone(&self.slots)));
                 let task = former.remove(&job).unwrap_or_else(start);
                 self.running.insert(job, task);

@@ -4,7 +4,7 @@
 //! the read.
 //!
 //! Raft silently drops a request if no leader is known or the leader has not committed in its term, so an unanswered
-//! round is followed by another with a new context. A late response still confirms the reads that arrived before its
+//! round is followed by another with a new number. A late response still confirms the reads that arrived before its
 //! round began. Otherwise no read would complete on a link that is slower than the retry interval.
 //!
 //! Lease queries, such as renewals, wait here too. They need a *recent* confirmation, or a deposed leader could renew a
@@ -55,7 +55,7 @@ pub struct Reads {
     last_sequence: u64,
     /// Oldest first.
     waiting: VecDeque<Group>,
-    /// Unanswered rounds, oldest first. They are [`RETRY_MS`] apart and expire like reads.
+    /// Unanswered rounds, oldest first. They are at least [`RETRY_MS`] apart and expire like reads.
     rounds: VecDeque<Round>,
     /// The number of tokens in `waiting`.
     len: usize,
@@ -93,7 +93,8 @@ impl Reads {
     }
 
     /// Returns the context for a new round, if one should start now. `restart` abandons all rounds because they may
-    /// have been dropped (a new leader, or its first commit). The reads that have timed out are appended to `expired`.
+    /// have been dropped (a new leader, or its first commit). The reads that have timed out are appended to `expired`,
+    /// except while the latest round is still within its [`RETRY_MS`].
     pub fn begin(&mut self, now_ms: u64, restart: bool, expired: &mut Vec<RequestToken>) -> Option<Vec<u8>> {
         // The latest round may still be answered.
         if !restart && self.rounds.back().is_some_and(|round| now_ms < round.started_ms + RETRY_MS) {
@@ -105,8 +106,11 @@ impl Reads {
             self.last_sequence -= 1;
         }
 
+        if restart {
+            self.rounds.clear();
+        }
         // Forget the rounds and reads that have timed out.
-        self.rounds.retain(|round| !restart && now_ms < round.started_ms + self.timeout_ms);
+        self.rounds.retain(|round| now_ms < round.started_ms + self.timeout_ms);
         while let Some(group) = self.waiting.front_mut()
             && now_ms >= group.since_ms + self.timeout_ms
         {
@@ -125,7 +129,7 @@ impl Reads {
     }
 
     /// Completes the round with `context` and returns its reads, to be served once `index` is applied. Returns `None`
-    /// if it confirms none.
+    /// if it confirms none. If the round is older than `fresh_ms`, lease queries keep waiting.
     pub fn confirmed(
         &mut self,
         now_ms: u64,

@@ -28,13 +28,13 @@ use super::{call::Proposal, request::RequestToken};
 const WINDOW_US: u64 = 10_000;
 /// The apply time that each client may have in flight without taking turns.
 const ALLOWANCE_US: u64 = 1_000;
-/// Cheaper writes are limited only by their number.
+/// The highest cost of a trivial write.
 const TRIVIAL_US: u64 = 50;
 /// The lowest estimate for a *scan*: a write that touches too many keys to count, so that its cost must be measured.
 const MIN_SCAN_US: u64 = 100;
 /// A scan's estimate is the mean of about this many recent runs.
 const AVERAGED_RUNS: u64 = 32;
-/// The most apply time that a new client gets before the least charged of the waiting ones.
+/// How far a new client's charge may start below that of the least charged waiting client.
 const MAX_HEAD_START_US: u64 = 200_000;
 
 /// The expected time to apply a write.
@@ -64,6 +64,14 @@ pub struct Demand {
     pub is_ordered: bool,
 }
 
+/// A waiting client's place in the queue for turns. Fields are compared from the top, and the least goes next.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    charged_us: u64,
+    arrival: u64,
+    client: u64,
+}
+
 /// A client with waiting or running writes.
 #[derive(Default)]
 struct Account {
@@ -76,11 +84,17 @@ struct Account {
     arrival: u64,
 }
 
+impl Account {
+    fn place(&self, client: u64) -> Place {
+        Place { charged_us: self.charged_us, arrival: self.arrival, client }
+    }
+}
+
 /// A write that was proposed and has no outcome yet.
 struct Running {
     demand: Demand,
     /// Its part of the window, or `None` if it uses its client's allowance.
-    window_us: Option<u64>,
+    reserved_us: Option<u64>,
 }
 
 /// The measurements for one signature. They are forgotten with its last write, because ranges grow and shrink.
@@ -96,8 +110,8 @@ struct ScanTimes {
 #[derive(Default)]
 pub struct Turns {
     accounts: BTreeMap<u64, Account>,
-    /// The charge, arrival and ID of each client that has waiting writes.
-    order: BTreeSet<(u64, u64, u64)>,
+    /// The clients that have waiting writes.
+    order: BTreeSet<Place>,
     running: BTreeMap<RequestToken, Running>,
     scans: BTreeMap<u64, ScanTimes>,
     window_used_us: u64,
@@ -108,7 +122,9 @@ pub struct Turns {
     /// The part of apply's total busy time that is accounted for: it was split among finished turns, or passed while no
     /// turn was running. The turns that end next share the rest.
     attributed_us: u64,
+    /// The next [`Account::arrival`].
     arrivals: u64,
+    /// The number of waiting writes of all clients.
     waiting: usize,
 }
 
@@ -156,7 +172,7 @@ impl Turns {
             return false;
         }
 
-        self.running.insert(proposal.token, Running { demand, window_us: None });
+        self.running.insert(proposal.token, Running { demand, reserved_us: None });
         self.update(demand.client, |account| {
             account.running += 1;
             account.allowance_used_us += cost_us;
@@ -173,9 +189,9 @@ impl Turns {
 
         let window_us = WINDOW_US + self.round_trip_us;
         let mut released = Vec::new();
-        while let Some(&(charged_us, _, client)) = self.order.first() {
-            // If some clients use less than an equal share, the others' charges grow faster than the clock. Keep it
-            // close to them, or a new client would get every turn until its charge had caught up.
+        while let Some(&Place { charged_us, client, .. }) = self.order.first() {
+            // If some clients use less than an equal share, the others' charges grow faster than the clock. Keep the
+            // clock close to those charges, or a new client would get every turn until its charge had caught up.
             self.clock_us = self.clock_us.max(charged_us.saturating_sub(MAX_HEAD_START_US));
 
             let &(ref proposal, demand) = &self.accounts[&client].waiting[0];
@@ -188,7 +204,7 @@ impl Turns {
                     break;
                 }
                 self.window_used_us += cost_us;
-                self.running.insert(token, Running { demand, window_us: Some(cost_us) });
+                self.running.insert(token, Running { demand, reserved_us: Some(cost_us) });
             } else {
                 self.forget_scan(demand.cost);
             }
@@ -207,12 +223,12 @@ impl Turns {
     /// fewer scans on a busy cluster.
     pub fn finish(&mut self, tokens: &[RequestToken], apply_busy_us: u64) {
         let ended: Vec<_> = tokens.iter().filter_map(|token| self.running.remove(token)).collect();
-        let turns = ended.iter().filter(|write| write.window_us.is_some()).count() as u64;
+        let turns = ended.iter().filter(|write| write.reserved_us.is_some()).count() as u64;
         // Split the apply time that is not yet attributed evenly among the turns that ended.
         let measured_us = apply_busy_us.saturating_sub(self.attributed_us) / turns.max(1);
         self.attributed_us += measured_us * turns;
 
-        for Running { demand, window_us } in ended {
+        for Running { demand, reserved_us } in ended {
             let cost_us = match demand.cost {
                 Cost::Micros(cost_us) => cost_us,
                 Cost::Scan { signature } => {
@@ -222,13 +238,13 @@ impl Turns {
             };
             self.forget_scan(demand.cost);
 
-            if let Some(window_us) = window_us {
-                self.window_used_us -= window_us;
+            if let Some(reserved_us) = reserved_us {
+                self.window_used_us -= reserved_us;
                 self.clock_us += cost_us.div_ceil(self.accounts.len() as u64);
             }
             self.update(demand.client, |account| {
                 account.running -= 1;
-                match window_us {
+                match reserved_us {
                     Some(_) => account.charged_us += cost_us,
                     None => account.allowance_used_us -= cost_us,
                 }
@@ -241,7 +257,7 @@ impl Turns {
         let may_wait =
             |(proposal, _): &(Proposal, Demand)| proposal.is_wanted() && proposal.queued_ms >= Some(before_ms);
         let mut expired = Vec::new();
-        for (_, _, client) in self.order.clone() {
+        for Place { client, .. } in self.order.clone() {
             self.update(client, |account| {
                 let (kept, removed): (VecDeque<_>, _) = account.waiting.drain(..).partition(may_wait);
                 account.waiting = kept;
@@ -253,6 +269,7 @@ impl Turns {
         expired.into_iter().map(|(proposal, _)| proposal).collect()
     }
 
+    /// Returns `None` for a scan that has not been measured yet.
     fn estimate_us(&self, cost: Cost) -> Option<u64> {
         match cost {
             Cost::Micros(cost_us) => Some(cost_us),
@@ -284,7 +301,7 @@ impl Turns {
             account.arrival = self.arrivals;
             self.arrivals += 1;
         } else {
-            self.order.remove(&(account.charged_us, account.arrival, client));
+            self.order.remove(&account.place(client));
         }
 
         self.waiting -= account.waiting.len();
@@ -292,7 +309,7 @@ impl Turns {
         self.waiting += account.waiting.len();
 
         if !account.waiting.is_empty() {
-            self.order.insert((account.charged_us, account.arrival, client));
+            self.order.insert(account.place(client));
         } else if account.running == 0 {
             self.accounts.remove(&client);
         }
@@ -307,6 +324,7 @@ fn is_untracked(proposal: &Proposal, demand: Demand) -> bool {
 
 impl ScanTimes {
     fn record(&mut self, elapsed_us: u64) {
+        // Halving keeps the mean, and gives newer runs more weight.
         if self.runs == AVERAGED_RUNS {
             self.runs /= 2;
             self.total_us /= 2;

@@ -5,7 +5,7 @@
 //!
 //! etcd keeps all versions of all keys in one bucket, ordered by revision. Conclave stores only the changes after the
 //! compacted revision in that order. The older versions that survived the compaction are stored by key, so they pass
-//! through a [`Sorter`] and are written first.
+//! through a [`Sorter`] and are written first. They are called the *survivors* here.
 //!
 //! The file has no storage version, as in etcd 3.5. All later versions accept such a file.
 
@@ -45,11 +45,11 @@ use crate::{
 };
 
 /// Memory for sorting records by revision.
-const SORTED_BYTES: usize = 32 << 20;
-/// Sorting never uses this much of the free disk space, which keeps it well clear of the low-space threshold.
+const SORT_MEMORY_BYTES: usize = 32 << 20;
+/// Sorting leaves at least this much disk space free, to stay well clear of the low-space threshold.
 const RESERVED_DISK_BYTES: u64 = 1 << 30;
-/// The length of a deletion's key in the file. Other keys are one byte shorter.
-const MAX_POSITION_BYTES: usize = 18;
+/// etcd's key for a version: 8 bytes of revision, `_`, 8 bytes of sub-revision, and for a deletion a marker byte.
+const MAX_REVISION_KEY_BYTES: usize = 18;
 
 type Records = Vec<(Vec<u8>, Vec<u8>)>;
 /// A bucket's name, and the function that returns its records.
@@ -84,9 +84,8 @@ pub struct Export {
     view: View,
     point: Point,
     bytes: u64,
-    /// The records up to the compacted revision, which the store holds in key order.
-    /// `None` before they are measured and after they are written.
-    compacted: Option<Sorter>,
+    /// `None` before the survivors are measured and after they are written.
+    survivors: Option<Sorter>,
     /// Whether no record has the current revision, as between a restore and the first write. etcdutl takes a file's
     /// revision from its last record, so the file then ends with an empty record, as after etcdutl's own restore.
     needs_placeholder: bool,
@@ -94,46 +93,46 @@ pub struct Export {
 
 impl Export {
     /// Reads the whole view once to compute the file's length. `point` is the view's position, and `progress` receives
-    /// the size of each key version. The view's history must not be dropped while the export exists.
+    /// the size of each key version and znode record. The view's history must not be dropped while the export exists.
     ///
     /// A large state is sorted in a temporary file in `temp_dir`, if that has space.
     #[must_use]
     pub fn measure(view: View, point: Point, temp_dir: &Path, progress: &mut dyn FnMut(usize)) -> Self {
-        let export = Self { view, point, bytes: 0, compacted: None, needs_placeholder: false };
+        let export = Self { view, point, bytes: 0, survivors: None, needs_placeholder: false };
         let mut sizes = vec![Size::default(); small_buckets().count()];
         for (size, (_, read_records)) in sizes.iter_mut().zip(small_buckets()) {
             read_records(&export).iter().for_each(|(key, value)| size.add(key.len(), value.len()));
         }
 
-        // The pass that measures the compacted records also feeds them to the sorter.
-        let mut keys = Size::default();
+        // The pass that measures the survivors also feeds them to the sorter.
+        let mut key_bucket = Size::default();
         let mut last_revision = Revision::FIRST;
-        let mut measure = |record: Exported<'_>| {
+        let mut count_record = |record: Exported<'_>| {
             last_revision = last_revision.max(record.revision);
             let len = record.encoded_len();
-            keys.add(MAX_POSITION_BYTES, len);
-            progress(MAX_POSITION_BYTES + len);
+            key_bucket.add(MAX_REVISION_KEY_BYTES, len);
+            progress(MAX_REVISION_KEY_BYTES + len);
         };
         let space = Workspace {
-            memory_bytes: SORTED_BYTES,
+            memory_bytes: SORT_MEMORY_BYTES,
             dir: temp_dir.to_owned(),
             reserved_disk_bytes: RESERVED_DISK_BYTES,
         };
         let first_rank = 0;
-        let compacted = Some(export.sort(Sorter::new(space, first_rank), &mut measure));
+        let survivors = Some(export.feed_survivors(Sorter::new(space, first_rank), &mut count_record));
         mvcc::export_history(&export.view, export.position(), &mut |record| {
-            measure(record);
+            count_record(record);
             ControlFlow::Continue(())
         });
 
         let needs_placeholder = last_revision < export.point.revision;
         if needs_placeholder {
-            keys.add(MAX_POSITION_BYTES, 0);
+            key_bucket.add(MAX_REVISION_KEY_BYTES, 0);
         }
 
-        sizes.push(keys);
+        sizes.push(key_bucket);
         sizes.extend(export.measure_znodes(progress));
-        Self { bytes: Size::of_file(&sizes), compacted, needs_placeholder, ..export }
+        Self { bytes: Size::of_file(&sizes), survivors, needs_placeholder, ..export }
     }
 
     fn measure_znodes(&self, progress: &mut dyn FnMut(usize)) -> Option<Size> {
@@ -169,11 +168,11 @@ impl Export {
             file.close_bucket(name)?;
         }
 
-        // etcd orders keys by revision. Those up to the compaction need sorting, and the history is in that order.
-        while let Some(sorter) = self.compacted.take() {
+        // etcd orders keys by revision. The survivors come first. The history follows, and needs no sorting.
+        while let Some(sorter) = self.survivors.take() {
             // A sorter that lacked disk space yields only the lowest records, and needs another pass for the rest.
             let next_pass = sorter.finish(|rank, value| file.add(&key_of(rank), value))?;
-            self.compacted = next_pass.map(|sorter| self.sort(sorter, &mut |_| {}));
+            self.survivors = next_pass.map(|sorter| self.feed_survivors(sorter, &mut |_| {}));
         }
 
         let mut written = Ok(());
@@ -204,8 +203,8 @@ impl Export {
         Position { revision: self.point.revision, compacted: self.point.compacted }
     }
 
-    /// Passes the records up to the compacted revision to `sorter` and `visit`.
-    fn sort(&self, mut sorter: Sorter, visit: &mut dyn FnMut(Exported<'_>)) -> Sorter {
+    /// Passes the survivors to `sorter` and `visit`.
+    fn feed_survivors(&self, mut sorter: Sorter, visit: &mut dyn FnMut(Exported<'_>)) -> Sorter {
         let mut buffer = Vec::new();
         mvcc::export_compacted(&self.view, self.position(), &mut |record| {
             visit(record);
@@ -237,6 +236,7 @@ impl Export {
         }
     }
 
+    /// etcd's TTLs are whole seconds. They are rounded up, so that no lease is shortened.
     fn leases(&self) -> Records {
         let all = lease::all(&self.view).into_iter();
         all.map(|(id, grant)| schema::Lease { id: id.0, ttl: (grant.ttl_ms + 999) / 1_000 })
@@ -244,6 +244,7 @@ impl Export {
             .collect()
     }
 
+    /// etcd stores an alarm as a key with an empty value.
     fn alarms(&self) -> Records {
         let all = alarm::all(&self.view).into_iter();
         all.map(|active| (AlarmMember { member_id: active.member.0, alarm: active.kind.0 }.encode_to_vec(), Vec::new()))

@@ -1,7 +1,8 @@
 //! Reads etcd's write-ahead log.
 //!
-//! A segment is a series of frames: eight bytes of length (little-endian; the top byte holds the padding), a protobuf record, and
-//! padding to eight bytes. Each record carries a CRC-32C of all record data so far, across segments.
+//! A segment is a series of frames: eight bytes of length (little-endian; the top byte describes the padding), a
+//! protobuf record, and padding to eight bytes. Each record carries a CRC-32C of all record data so far, across
+//! segments.
 //!
 //! A migration of an etcd data directory creates a [`Wal`] with the database's *consistent index*, the index of the
 //! last entry that the database reflects. It then passes each segment file to [`Wal::read_segment`], oldest first. The
@@ -24,7 +25,7 @@ const SNAPSHOT: i64 = 5;
 
 /// The size of a frame's length field.
 const LENGTH_BYTES: usize = 8;
-/// Clears the top byte of that field, which holds the padding.
+/// Clears the top byte of that field, which describes the padding.
 const LENGTH_MASK: u64 = u64::MAX >> 8;
 const FRAME_ALIGNMENT: usize = 8;
 const SECTOR_BYTES: usize = 512;
@@ -95,7 +96,7 @@ pub(super) struct ConfState {
     pub(super) learners: Vec<u64>,
 }
 
-/// The part of a WAL that matters next to a database.
+/// What a migration needs from the WAL to complete a database.
 #[derive(Default)]
 pub struct Wal {
     /// The database's consistent index.
@@ -106,11 +107,13 @@ pub struct Wal {
     pub(super) snapshot: Option<Snapshot>,
     /// All membership changes, and all entries after `applied`.
     pub(super) entries: Vec<Entry>,
+    /// The size of everything that was added to `entries`, including entries that were replaced since.
     entry_bytes: usize,
     /// Term and index of the last entry.
     last: (u64, u64),
     /// The index of the last entry that sets a key in the v2 store, or 0.
     pub(super) last_v2_write: u64,
+    /// The running checksum. `None` before the first record.
     crc: Option<u32>,
 }
 
@@ -199,7 +202,7 @@ impl Wal {
         Ok(Some(end))
     }
 
-    /// An entry replaces all earlier ones from its index on.
+    /// Adds an entry. As in Raft, it replaces any entries with the same or a higher index.
     fn append(&mut self, entry: Entry) -> Result<(), InvalidFile> {
         self.entries.truncate(self.entries.partition_point(|kept| kept.index < entry.index));
         self.last = (entry.term, entry.index);
@@ -223,7 +226,8 @@ impl Wal {
         if self.metadata.member == 0 {
             return Err(InvalidFile::Damaged("the WAL has no member ID".to_owned()));
         }
-        if end < commit.max(applied) || self.tail().count() as u64 != end - applied {
+        let is_complete = end >= self.committed() && self.tail().count() as u64 == end - applied;
+        if !is_complete {
             return Err(InvalidFile::Damaged(format!(
                 "WAL entries are missing: the database is at index {applied}, {commit} is committed, and the WAL ends at {end}"
             )));
@@ -247,6 +251,7 @@ fn record_at(segment: &[u8], offset: usize) -> Option<(Record, usize)> {
     (record.kind != 0 && padded <= segment.len()).then_some((record, padded))
 }
 
+/// `bytes` must be at most a sector long.
 fn is_zero(bytes: &[u8]) -> bool {
     *bytes == [0; SECTOR_BYTES][..bytes.len()]
 }
@@ -254,6 +259,7 @@ fn is_zero(bytes: &[u8]) -> bool {
 /// Returns whether a crash explains the bad frame at `offset`: part of it never reached the disk, and etcd wrote no
 /// records after it. Any other bad frame is corruption.
 fn is_torn(segment: &[u8], offset: usize) -> bool {
+    // The segment may end within the length field.
     let Some(end) = record_end(segment, offset) else { return true };
     let record_start = offset + LENGTH_BYTES;
     let frame_end = end.next_multiple_of(FRAME_ALIGNMENT);
@@ -289,7 +295,7 @@ mod tests {
 
     use super::*;
 
-    /// A segment with entries of these terms and indexes.
+    /// A segment with entries of these terms and indexes. Each entry is a little longer than a sector.
     fn segment(entries: &[(u64, u64)]) -> Vec<u8> {
         let entry = |&(term, index)| (ENTRY, Entry { kind: 0, term, index, data: vec![7; 600].into() }.encode_to_vec());
         let mut out = Vec::new();
@@ -300,7 +306,7 @@ mod tests {
             let record = Record { kind, crc, data: data.into() }.encode_to_vec();
             out.extend((record.len() as u64).to_le_bytes());
             out.extend(record);
-            out.resize(out.len().next_multiple_of(8), 0);
+            out.resize(out.len().next_multiple_of(FRAME_ALIGNMENT), 0);
         }
         out
     }
@@ -318,14 +324,16 @@ mod tests {
 
     #[test]
     fn missing_entries_are_an_error() {
-        assert!(tail(1, &segment(&[(1, 3)])).is_err() && tail(4, &segment(&[(1, 3)])).is_err());
+        assert!(tail(1, &segment(&[(1, 3)])).is_err(), "entry 2 is missing");
+        assert!(tail(4, &segment(&[(1, 3)])).is_err(), "the WAL ends before the database");
     }
 
     #[test]
     fn only_the_last_segment_may_be_torn() {
         let mut torn = segment(&[(1, 1), (1, 2)]);
+        // The second entry spans the second and third sectors. First cut it off, then leave its end unwritten.
         assert_eq!(tail(0, &torn[..1000]).unwrap(), [(1, 1)]);
-        torn[1024..].fill(0);
+        torn[2 * SECTOR_BYTES..].fill(0);
         assert_eq!(tail(0, &torn).unwrap(), [(1, 1)]);
         assert!(Wal::new(0).read_segment(&torn[..], false).is_err());
     }
@@ -336,7 +344,10 @@ mod tests {
         for bit in 0..segment(&entries[..1]).len() * 8 {
             let mut damaged = segment(&entries);
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(tail(0, &damaged).ok().is_none_or(|tail| tail == entries), "bit {bit}");
+            // A flip may go unnoticed, for example in padding, but must then lose no entry.
+            if let Ok(tail) = tail(0, &damaged) {
+                assert_eq!(tail, entries, "bit {bit}");
+            }
         }
     }
 }

@@ -26,7 +26,7 @@ use super::{Grant, StoredLease};
 /// uses the same interval.
 pub(super) const RETRY_MS: u64 = 3_000;
 
-/// Maximum leases per expiry command. A client's write waits for the commands ahead of it.
+/// Maximum leases per expiry command. It is small because a client's write waits for the commands ahead of it.
 pub const EXPIRY_BATCH: usize = 128;
 
 /// The number of leases that counts as a mass expiry, before which the store is flushed. Expiring this many leases with
@@ -42,7 +42,10 @@ const LOOKAHEAD_MS: u64 = 3_000;
 /// interval.
 const CHECKPOINT_INTERVAL_MS: std::ops::RangeInclusive<u64> = 1_000..=300_000;
 /// Clocks of two members drift apart by less than 1 part in this many, ten times the worst case for quartz.
-const DRIFT: u64 = 1_000;
+const DRIFT_DIVISOR: u64 = 1_000;
+
+/// Stands for a lease that this leader has not seen renewed on any stream.
+const NO_STREAM: u64 = 0;
 
 /// The leader's lease deadlines. On other members it is empty and ignores updates.
 ///
@@ -56,15 +59,15 @@ struct Deadlines {
     grace_ms: u64,
     leases: BTreeMap<LeaseId, Lease>,
     /// Deadlines of the `leases` not yet taken for expiry.
-    due: BTreeSet<(u64, LeaseId)>,
+    first_attempts: BTreeSet<(u64, LeaseId)>,
     /// Retry times of the leases already taken for expiry.
     retries: BTreeSet<(u64, LeaseId)>,
     /// When each of `leases` next needs a checkpoint, unless it has been renewed.
-    checkpoints: BTreeSet<(u64, LeaseId)>,
+    checkpoint_times: BTreeSet<(u64, LeaseId)>,
     /// Leases whose holder is waiting for the checkpoint to be cleared through the log.
     clears: BTreeSet<LeaseId>,
-    /// Sequence number of the last checkpoint.
-    number: u64,
+    /// The last [`TtlCheckpoint::number`] that was assigned.
+    last_number: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -73,14 +76,15 @@ struct Lease {
     granted: LogIndex,
     ttl_ms: u64,
     deadline: u64,
-    /// When to propose the expiry: at the deadline, or later for a retry. The lease's key in `due` or `retries`.
-    due: u64,
-    /// When to check whether the lease needs a checkpoint. The lease's key in `checkpoints`.
+    /// When to propose the expiry: at the deadline, or later for a retry.
+    /// The lease's key in `first_attempts` or `retries`.
+    propose_at: u64,
+    /// When to check whether the lease needs a checkpoint. The lease's key in `checkpoint_times`.
     checkpoint_at: u64,
     /// Time of the last renewal or checkpoint.
     last_activity_ms: u64,
     checkpoint: CheckpointState,
-    /// It was taken for expiry, so it is listed in `retries` instead of `due`.
+    /// It was taken for expiry, so it is listed in `retries` instead of `first_attempts`.
     expiring: bool,
     /// For a session, the latest stream on which it was renewed. See [`Expiry::record_stream`].
     stream: u64,
@@ -95,17 +99,19 @@ enum CheckpointState {
     Absent,
     /// A checkpoint is stored or in flight.
     Present,
-    /// The lease was renewed, and its checkpoint is being cleared by the [`TtlCheckpoint`] with `number`, created at time `at`.
-    Clearing { number: u64, at: u64 },
+    /// The lease was renewed, and the [`TtlCheckpoint`] with this `number` is on its way to clear the checkpoint.
+    Clearing { number: u64, proposed_at: u64 },
 }
 
 /// A checkpoint of a lease's remaining TTL, to be proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TtlCheckpoint {
     pub id: LeaseId,
+    /// The log index of the lease's grant.
     pub granted: LogIndex,
     /// `None` clears the checkpoint, restoring the full TTL.
     pub remaining_ms: Option<i64>,
+    /// Counts this leader's checkpoints and clears, so that it can recognize each one when it is applied.
     pub number: u64,
 }
 
@@ -133,15 +139,15 @@ impl Expiry {
         let start_ms = now_ms.saturating_add(extend_ms);
         let mut deadlines = Deadlines { grace_ms, ..Deadlines::default() };
         for (id, StoredLease { grant, remaining_ms }) in leases {
-            let ttl_ms = millis(grant.ttl_ms);
+            let ttl_ms = unsigned(grant.ttl_ms);
             // Planted defect for tests: a lease without a checkpoint gets no TTL.
             let full_ttl_ms = if mutants::is(Mutant::LeaseEarly) { 0 } else { ttl_ms };
-            let remaining = remaining_ms.map_or(full_ttl_ms, millis).min(ttl_ms);
+            let remaining = remaining_ms.map_or(full_ttl_ms, unsigned).min(ttl_ms);
             // The old leader measured the used part of the TTL on its own clock, which may have run fast. Add the
             // largest possible error.
-            let deadline = start_ms.saturating_add(remaining).saturating_add((ttl_ms - remaining) / DRIFT);
-            let checkpointed = if remaining_ms.is_some() { CheckpointState::Present } else { CheckpointState::Absent };
-            deadlines.begin(id, grant, deadline, now_ms, checkpointed);
+            let deadline = start_ms.saturating_add(remaining).saturating_add((ttl_ms - remaining) / DRIFT_DIVISOR);
+            let checkpoint = if remaining_ms.is_some() { CheckpointState::Present } else { CheckpointState::Absent };
+            deadlines.track(id, grant, deadline, now_ms, checkpoint);
             deadlines.mark_inherited(id, now_ms);
         }
         self.0 = Some(deadlines);
@@ -160,8 +166,8 @@ impl Expiry {
 
     pub fn granted(&mut self, id: LeaseId, grant: Grant, now_ms: u64) {
         if let Some(deadlines) = &mut self.0 {
-            let deadline = now_ms.saturating_add(millis(grant.ttl_ms)).saturating_add(deadlines.grace_ms);
-            deadlines.begin(id, grant, deadline, now_ms, CheckpointState::Absent);
+            let deadline = now_ms.saturating_add(unsigned(grant.ttl_ms)).saturating_add(deadlines.grace_ms);
+            deadlines.track(id, grant, deadline, now_ms, CheckpointState::Absent);
         }
     }
 
@@ -195,7 +201,7 @@ impl Expiry {
         if is_cleared_by_earlier_leader {
             let renewed = now_ms.saturating_add(lease.ttl_ms).saturating_add(deadlines.grace_ms);
             let deadline = lease.deadline.max(renewed);
-            deadlines.set(id, Lease { deadline, due: deadline, expiring: false, ..lease });
+            deadlines.set(id, Lease { deadline, propose_at: deadline, expiring: false, ..lease });
         }
 
         let Some(lease) = deadlines.leases.get_mut(&id) else { return };
@@ -232,16 +238,16 @@ impl Expiry {
             CheckpointState::Absent => false,
             CheckpointState::Present => true,
             // The earlier proposal may have been lost.
-            CheckpointState::Clearing { at, .. } => at.saturating_add(RETRY_MS) <= now_ms,
+            CheckpointState::Clearing { proposed_at, .. } => proposed_at.saturating_add(RETRY_MS) <= now_ms,
         };
         if needs_clearing {
             deadlines.clears.insert(id);
         }
 
-        // A new leader may have extended it beyond its TTL. A renewal never shortens it.
+        // `promote` may have set the deadline more than one TTL ahead. A renewal never shortens the lease.
         let renewed = now_ms.saturating_add(lease.ttl_ms).saturating_add(deadlines.grace_ms);
         let deadline = lease.deadline.max(renewed);
-        deadlines.set(id, Lease { deadline, due: deadline, last_activity_ms: now_ms, ..lease });
+        deadlines.set(id, Lease { deadline, propose_at: deadline, last_activity_ms: now_ms, ..lease });
         Some(signed(lease.ttl_ms))
     }
 
@@ -258,8 +264,7 @@ impl Expiry {
         self.0.as_ref().and_then(|deadlines| deadlines.leases.get(&id)).is_some_and(|lease| lease.stream < stream)
     }
 
-    /// Shortens a session to at most `remaining_ms` after its stream broke. The holder can still renew on another
-    /// stream.
+    /// Makes a session whose stream broke expire within `remaining_ms`. The holder can still renew on another stream.
     ///
     /// Has no effect unless `stream` is the latest one that this leader has seen.
     ///
@@ -270,9 +275,9 @@ impl Expiry {
         let Some(deadlines) = &mut self.0 else { return };
         let Some(&lease) = deadlines.leases.get(&id) else { return };
         let deadline = now_ms.saturating_add(remaining_ms).max(lease.promised_until);
-        let is_latest_stream = stream > 0 && lease.stream == stream;
+        let is_latest_stream = stream != NO_STREAM && lease.stream == stream;
         if is_latest_stream && deadline < lease.deadline {
-            deadlines.set(id, Lease { deadline, due: deadline, ..lease });
+            deadlines.set(id, Lease { deadline, propose_at: deadline, ..lease });
         }
     }
 
@@ -295,12 +300,12 @@ impl Expiry {
         let mut taken = Vec::new();
         let may_take_new = deadlines.retries.len() <= EXPIRY_BATCH;
         while taken.len() < max
-            && let Some((due, id)) = deadlines.next(may_take_new)
+            && let Some((due, id)) = deadlines.next_to_propose(may_take_new)
             && due <= now_ms
         {
             let lease = deadlines.leases[&id];
             assert!(lease.deadline <= due, "a lease is checked before its deadline");
-            deadlines.set(id, Lease { due: now_ms + RETRY_MS, expiring: true, ..lease });
+            deadlines.set(id, Lease { propose_at: now_ms + RETRY_MS, expiring: true, ..lease });
             taken.push((id, lease.granted));
         }
         taken
@@ -318,8 +323,11 @@ impl Expiry {
     /// order serves as a sample: if it has a checkpoint, it has gone half its TTL without a renewal.
     #[must_use]
     pub fn many_expire_soon(&self, now_ms: u64) -> bool {
-        let Some(deadlines) = self.0.as_ref().filter(|deadlines| deadlines.due.len() >= MANY) else { return false };
-        let mut soon = deadlines.due.iter().take_while(|(due, _)| due.saturating_sub(now_ms) <= LOOKAHEAD_MS);
+        let Some(deadlines) = self.0.as_ref().filter(|deadlines| deadlines.first_attempts.len() >= MANY) else {
+            return false;
+        };
+        let mut soon =
+            deadlines.first_attempts.iter().take_while(|(due, _)| due.saturating_sub(now_ms) <= LOOKAHEAD_MS);
         soon.nth(MANY - 1)
             .is_some_and(|(due, id)| *due > now_ms && deadlines.leases[id].checkpoint == CheckpointState::Present)
     }
@@ -336,8 +344,8 @@ impl Expiry {
 
         // Each iteration examines one lease and reschedules it, so `max_due` also bounds the work.
         for _ in 0..max_due {
-            let Some(&(_, id)) = deadlines.checkpoints.first().filter(|(at, _)| *at <= now_ms) else { break };
-            checkpoints.extend(deadlines.checkpoint(id, now_ms));
+            let Some(&(_, id)) = deadlines.checkpoint_times.first().filter(|(at, _)| *at <= now_ms) else { break };
+            checkpoints.extend(deadlines.checkpoint_if_idle(id, now_ms));
         }
         checkpoints
     }
@@ -346,7 +354,11 @@ impl Expiry {
     #[must_use]
     pub fn next_due_ms(&self) -> Option<u64> {
         let deadlines = self.0.as_ref()?;
-        [&deadlines.due, &deadlines.retries].into_iter().filter_map(|set| set.first()).map(|(due, _)| *due).min()
+        [&deadlines.first_attempts, &deadlines.retries]
+            .into_iter()
+            .filter_map(|set| set.first())
+            .map(|(due, _)| *due)
+            .min()
     }
 
     /// Ids by remaining time, least first.
@@ -360,19 +372,19 @@ impl Expiry {
 }
 
 impl Deadlines {
-    fn begin(&mut self, id: LeaseId, grant: Grant, deadline: u64, now_ms: u64, checkpoint: CheckpointState) {
-        let ttl_ms = millis(grant.ttl_ms);
+    fn track(&mut self, id: LeaseId, grant: Grant, deadline: u64, now_ms: u64, checkpoint: CheckpointState) {
+        let ttl_ms = unsigned(grant.ttl_ms);
         let checkpoint_at = now_ms.saturating_add(checkpoint_interval_ms(ttl_ms));
         let lease = Lease {
             granted: grant.index,
             ttl_ms,
             deadline,
-            due: deadline,
+            propose_at: deadline,
             checkpoint_at,
             last_activity_ms: now_ms,
             checkpoint,
             expiring: false,
-            stream: 0,
+            stream: NO_STREAM,
             promised_until: 0,
         };
         self.remove(id);
@@ -381,70 +393,71 @@ impl Deadlines {
 
     fn mark_inherited(&mut self, id: LeaseId, now_ms: u64) {
         if let Some(lease) = self.leases.get_mut(&id) {
-            lease.promised_until = now_ms.saturating_add(lease.ttl_ms).saturating_add(lease.ttl_ms / DRIFT);
+            lease.promised_until = now_ms.saturating_add(lease.ttl_ms).saturating_add(lease.ttl_ms / DRIFT_DIVISOR);
         }
     }
 
     /// Returns the next lease to take. A retry already counts as in flight, so it is exempt from the in-flight limit.
-    fn next(&self, may_take_new: bool) -> Option<(u64, LeaseId)> {
-        let new = if may_take_new { self.due.first() } else { None };
+    fn next_to_propose(&self, may_take_new: bool) -> Option<(u64, LeaseId)> {
+        let new = if may_take_new { self.first_attempts.first() } else { None };
         [new, self.retries.first()].into_iter().flatten().min().copied()
     }
 
-    /// Stores a lease, and moves its entries in `due`, `retries` and `checkpoints` to match.
+    /// Stores a lease, and moves its entries in `first_attempts`, `retries` and `checkpoint_times` to match.
     fn set(&mut self, id: LeaseId, lease: Lease) {
         let before = self.leases.insert(id, lease);
         if let Some(before) = before {
-            self.forget_due(id, before);
+            self.expiry_queue(before).remove(&(before.propose_at, id));
         }
         if before.is_none_or(|before| before.checkpoint_at != lease.checkpoint_at) {
             if let Some(before) = before {
-                self.checkpoints.remove(&(before.checkpoint_at, id));
+                self.checkpoint_times.remove(&(before.checkpoint_at, id));
             }
-            self.checkpoints.insert((lease.checkpoint_at, id));
+            self.checkpoint_times.insert((lease.checkpoint_at, id));
         }
 
-        let due = if lease.expiring { &mut self.retries } else { &mut self.due };
-        due.insert((lease.due, id));
+        self.expiry_queue(lease).insert((lease.propose_at, id));
     }
 
-    fn forget_due(&mut self, id: LeaseId, lease: Lease) {
-        let due = if lease.expiring { &mut self.retries } else { &mut self.due };
-        due.remove(&(lease.due, id));
+    /// Returns the set that lists this lease's `propose_at`.
+    fn expiry_queue(&mut self, lease: Lease) -> &mut BTreeSet<(u64, LeaseId)> {
+        if lease.expiring { &mut self.retries } else { &mut self.first_attempts }
     }
 
     fn remove(&mut self, id: LeaseId) {
         if let Some(before) = self.leases.remove(&id) {
-            self.forget_due(id, before);
-            self.checkpoints.remove(&(before.checkpoint_at, id));
+            self.expiry_queue(before).remove(&(before.propose_at, id));
+            self.checkpoint_times.remove(&(before.checkpoint_at, id));
             self.clears.remove(&id);
         }
     }
 
     fn next_number(&mut self) -> u64 {
-        self.number += 1;
-        self.number
+        self.last_number += 1;
+        self.last_number
     }
 
     /// Returns the proposal that clears a renewed lease's checkpoint.
     fn clear_checkpoint(&mut self, id: LeaseId, now_ms: u64) -> Option<TtlCheckpoint> {
         let lease = *self.leases.get(&id)?;
         let number = self.next_number();
-        self.set(id, Lease { checkpoint: CheckpointState::Clearing { number, at: now_ms }, ..lease });
+        self.set(id, Lease { checkpoint: CheckpointState::Clearing { number, proposed_at: now_ms }, ..lease });
         Some(TtlCheckpoint { id, granted: lease.granted, remaining_ms: None, number })
     }
 
-    /// Creates a checkpoint, unless the lease was renewed, has expired, or its checkpoint is being cleared.
-    fn checkpoint(&mut self, id: LeaseId, now_ms: u64) -> Option<TtlCheckpoint> {
+    /// Schedules the lease's next check, and returns a checkpoint if it has gone a whole interval without a renewal.
+    ///
+    /// There is no checkpoint for a lease that has expired, still has its full TTL, or waits for a clear.
+    fn checkpoint_if_idle(&mut self, id: LeaseId, now_ms: u64) -> Option<TtlCheckpoint> {
         let lease = self.leases[&id];
         let interval_ms = checkpoint_interval_ms(lease.ttl_ms);
-        let due = lease.last_activity_ms.saturating_add(interval_ms);
+        let idle_at = lease.last_activity_ms.saturating_add(interval_ms);
         let remaining = lease.deadline.saturating_sub(now_ms);
         let is_clearing = self.clears.contains(&id) || matches!(lease.checkpoint, CheckpointState::Clearing { .. });
-        let was_renewed = due > now_ms;
+        let was_renewed = idle_at > now_ms;
         let is_partly_used = remaining > 0 && remaining < lease.ttl_ms;
         if was_renewed || !is_partly_used || is_clearing {
-            let checkpoint_at = if was_renewed { due } else { now_ms.saturating_add(interval_ms) };
+            let checkpoint_at = if was_renewed { idle_at } else { now_ms.saturating_add(interval_ms) };
             self.set(id, Lease { checkpoint_at, ..lease });
             return None;
         }
@@ -460,7 +473,7 @@ fn checkpoint_interval_ms(ttl_ms: u64) -> u64 {
     (ttl_ms / 2).clamp(*CHECKPOINT_INTERVAL_MS.start(), *CHECKPOINT_INTERVAL_MS.end())
 }
 
-fn millis(ttl_ms: i64) -> u64 {
+fn unsigned(ttl_ms: i64) -> u64 {
     u64::try_from(ttl_ms).unwrap_or(0)
 }
 

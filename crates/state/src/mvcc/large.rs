@@ -1,4 +1,5 @@
-//! Stores each large value once, in the family `val`. `cur` and `log` hold a reference in its place.
+//! Stores each large value once, in the family `val`. The families `cur` (current versions) and `log` (history) hold a
+//! reference in its place.
 //!
 //! A change that replaces a large value lists it in `superseded`, under the first revision that no longer needs it.
 //! After a compaction, [`release_values`] deletes the listed values in bounded steps. Each step is a log entry, so all
@@ -21,8 +22,8 @@ use conclave_storage::{
 
 use super::value::{ChangePosition, V1, corrupt, share};
 
-/// The size from which a value is stored once. Below it, a lookup for each listed key costs more than the copies.
-/// Members compare their records, so a change needs a new feature level.
+/// The size from which a value is stored once. Below it, a range read's extra lookups cost more than the copies.
+/// Members compare their records, so changing this size needs a new feature level.
 pub const LARGE_VALUE_BYTES: usize = 3 << 10;
 /// The feature level that an entry must require for its large values to be stored once.
 pub const LARGE_VALUE_LEVEL: u32 = 3;
@@ -157,6 +158,7 @@ pub(super) fn supersede(batch: &mut Batch, revision: Revision, value: Value<'_>)
 }
 
 /// Returns the encoded key at which [`release_values`] continues, or `None` if it has nothing left to delete.
+/// The key is stored after the format byte [`V1`].
 pub fn pending_release(read: &impl Read) -> Option<Bytes> {
     let stored = read.get(&Key::Meta(MetaKey::Releasing))?;
     if stored.first() != Some(&V1) {

@@ -19,8 +19,8 @@
 //!
 //! # Transfer steps
 //!
-//! 1. The sender opens an [`SnapshotWriter`] on a view and keeps both until the transfer ends. A view does not protect
-//!    history, so `node` keeps it from being dropped meanwhile.
+//! 1. The sender opens a [`SnapshotWriter`] on a view and keeps both until the transfer ends. A view does not protect
+//!    history, so `node` keeps the history from being dropped meanwhile.
 //! 2. The sender announces the snapshot ([`ToReceiver::Begin`]). The receiver reports the chunks that it has
 //!    ([`ToSender::Have`]) or rejects it.
 //! 3. [`Sender`] produces chunks while its window is open. [`Receiver`] validates each, and acknowledging written

@@ -56,14 +56,14 @@ pub enum Rejection {
 pub enum TransferState {
     InProgress,
     Done,
-    /// The response is a rejection or invalid, so the connection is unusable.
+    /// The response is invalid, or a rejection other than [`Rejection::Unwanted`].
     Failed,
 }
 
 /// Produces chunks as fast as the receiver acknowledges them.
 pub struct Sender {
     snapshot: SnapshotWriter,
-    /// The number of chunks that the receiver has. Reported before any chunk is sent.
+    /// The number of chunks that the receiver has. `None` until its first response on this connection.
     have: Option<u64>,
     /// The number of the next chunk to send.
     next: u64,

@@ -114,7 +114,7 @@ impl Fingerprint {
         }
     }
 
-    /// Returns false if the fingerprint names no user.
+    /// Whether the fingerprint names a user, and that user is not `caller`.
     fn belongs_to_other_than(&self, caller: &entry::Caller) -> bool {
         matches!(self, Self::Sha256 { user: Some(user), .. } if *user != sha256(caller.user.as_bytes()))
     }
@@ -125,7 +125,9 @@ impl Fingerprint {
             Self::Sha256 { command, user } => {
                 out.put_slice(command);
                 out.put_u8(u8::from(user.is_some()));
-                out.put_slice(user.as_slice().as_flattened());
+                if let Some(user) = user {
+                    out.put_slice(user);
+                }
             }
         }
     }
@@ -155,6 +157,7 @@ fn sha256(bytes: &[u8]) -> Hash {
     digest(&SHA256, bytes).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
+/// The length prefix keeps user `a` with key `bc` apart from user `ab` with key `c`.
 fn scoped_key(user: &str, key: &[u8]) -> Hash {
     sha256(&[&(user.len() as u64).to_le_bytes()[..], user.as_bytes(), key].concat())
 }
@@ -185,7 +188,7 @@ pub(super) enum Slot {
 /// An anonymous request starts at case 3. A record proves a retry only if it also passes [`Remembered::is_for`].
 pub(super) fn find(read: &impl Read, header: &entry::Header) -> Slot {
     let key = &header.idempotency_key;
-    let unscoped = lookup(read, key);
+    let plain = lookup(read, key);
     if let Some(caller) = &header.caller {
         let scoped = scoped_key(&caller.user, key);
         // Scoped keys exist only from `SHA256_LEVEL` on. Below it, a match is a plain key that happens to equal the
@@ -195,12 +198,12 @@ pub(super) fn find(read: &impl Read, header: &entry::Header) -> Slot {
         {
             return Slot::Used(remembered);
         }
-        if unscoped.as_ref().is_some_and(|other| other.fingerprint.belongs_to_other_than(caller)) {
+        if plain.as_ref().is_some_and(|other| other.fingerprint.belongs_to_other_than(caller)) {
             return Slot::Free(Bytes::copy_from_slice(&scoped));
         }
     }
 
-    match unscoped {
+    match plain {
         Some(remembered) => Slot::Used(remembered),
         None => Slot::Free(key.clone()),
     }

@@ -120,7 +120,7 @@ impl ResumePoint {
 pub(super) struct Outcome {
     /// Whether the compares of each txn held, in the order in which txns are entered.
     pub(super) path: Vec<bool>,
-    /// Keys removed by each delete, in execution order. The last count may be incomplete.
+    /// Keys removed by each delete, in execution order. In a [`ResumePoint`], the last count may be incomplete.
     pub(super) deleted: Vec<u64>,
 }
 

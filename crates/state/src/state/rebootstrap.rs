@@ -29,8 +29,12 @@ use crate::{
 
 /// Bytes per engine batch, as in a snapshot install.
 const BATCH_BYTES: usize = 2 << 20;
-/// Records scanned per batch.
-const BATCH_RECORDS: usize = 10_000;
+/// Leases scanned per batch.
+const BATCH_LEASES: usize = 10_000;
+/// Large values that the conversion itself deletes. The new cluster deletes the rest.
+const MAX_RELEASED_VALUES: usize = 10_000;
+/// A new cluster starts below this revision, which leaves half of the range for its own writes.
+const REVISION_LIMIT: i64 = i64::MAX / 2;
 
 /// How a record is treated when a new cluster is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,13 +61,13 @@ pub fn record_action(key: &Key<'_>) -> RecordAction {
         Table::AuthStatus | Table::Users | Table::Roles | Table::PrefixQuotas | Table::StorageQuota => {
             RecordAction::Kept
         }
-        // Removed IDs are dropped too, because the new IDs derive from new inputs.
+        // The list of removed members' IDs is not carried over, because the new cluster derives its own IDs.
         Table::Members | Table::Position => RecordAction::Replaced,
         // Keep the feature level, which the records may need. The etcd cluster version is negotiated again.
         Table::AgreedVersions => RecordAction::Replaced,
         // New members determine these again.
         Table::Alarms | Table::MemberVersions => RecordAction::Dropped,
-        // A complete state has no resume point.
+        // A resume point marks a partly applied entry, and `rebootstrap` accepts no such state.
         Table::ResumePoint => RecordAction::Dropped,
     }
 }
@@ -86,7 +90,7 @@ impl BootstrapParams {
     #[must_use]
     pub fn position(&self, before: Position) -> Option<Position> {
         let bump = i64::try_from(self.bump).ok()?;
-        let revision = Revision(before.revision.0.checked_add(bump).filter(|revision| *revision < i64::MAX / 2)?);
+        let revision = Revision(before.revision.0.checked_add(bump).filter(|revision| *revision < REVISION_LIMIT)?);
         let compacted = if bump == 0 { before.compacted } else { revision };
         Some(Position { revision, compacted })
     }
@@ -97,7 +101,8 @@ impl State {
     /// crash.
     ///
     /// # Panics
-    /// Panics if the state is incomplete or the revision is too large ([`BootstrapParams::position`]).
+    /// Panics if no entry was applied, an entry is partly applied, or the revision is too large
+    /// ([`BootstrapParams::position`]).
     pub fn rebootstrap(&mut self, params: &BootstrapParams) {
         let is_fully_applied = self.resume_point.is_none() && self.last_applied.index.0 > 0;
         assert!(is_fully_applied, "a new cluster starts from a fully applied state");
@@ -131,7 +136,7 @@ impl State {
         version::put_cluster(&mut batch, &agreed);
         znode::mark_restored(&mut batch, params.bump);
         // Start to delete the large values that only the dropped history refers to.
-        mvcc::release_values(&mut batch, self.last_applied.position.compacted, position.compacted, BATCH_RECORDS);
+        mvcc::release_values(&mut batch, self.last_applied.position.compacted, position.compacted, MAX_RELEASED_VALUES);
         batch.put(&Key::Meta(MetaKey::Applied), last_applied.encode());
         self.engine.write(batch);
         self.engine.flush();
@@ -164,11 +169,12 @@ impl State {
             let mut batch = Batch::new(view.clone());
             let mut cursor = view.scan(Family::Leases, &from, None);
             let mut scanned = 0;
-            while cursor.valid() && scanned < BATCH_RECORDS && batch.bytes() < BATCH_BYTES {
+            while cursor.valid() && scanned < BATCH_LEASES && batch.bytes() < BATCH_BYTES {
                 if let Ok(Key::Lease(id)) = Key::decode(Family::Leases, cursor.key()) {
                     clear_checkpoint(&view, &mut batch, id);
                 }
                 scanned += 1;
+                // Appending a zero byte gives the next possible key.
                 from = [cursor.key(), &[0]].concat();
                 cursor.next();
             }
@@ -198,8 +204,10 @@ impl znode::ChunkedWriter for DirectWriter<'_> {
 
     fn write_if_full(&mut self) {
         if self.batch.bytes() >= BATCH_BYTES {
-            self.engine.write(std::mem::replace(&mut self.batch, Batch::new(self.engine.view())));
-            // The placeholder above has a view from before the write.
+            let placeholder = Batch::new(self.engine.view());
+            let full = std::mem::replace(&mut self.batch, placeholder);
+            self.engine.write(full);
+            // The next batch must see this write, which the placeholder's view does not.
             self.batch = Batch::new(self.engine.view());
         }
     }
@@ -224,7 +232,8 @@ fn delete_old_records(view: &View, family: Family, batch: &mut Batch) {
     }
 }
 
-/// Decodes the feature level from the cluster version record in `meta`. No record needs a higher level.
+/// Decodes the feature level from the cluster version record in `meta`. A member that supports this level can read
+/// every record of the store.
 #[must_use]
 pub fn level_of(value: &Bytes) -> Option<u32> {
     version::agreed_versions(value).map(|agreed| agreed.level)

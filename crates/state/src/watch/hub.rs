@@ -6,7 +6,11 @@
 //!
 //! A watcher is *synced* (it gets each revision as it is published), *lagging* (it is catching up from history) or
 //! *future* (its start revision does not exist yet). A stream is *held* from when its outbox rejects a frame until its
-//! task has drained it. A watcher is identified by its stream and its watch ID, an `i64`.
+//! task has drained that outbox, and otherwise *free*. A watcher is identified by its stream and its watch ID, an
+//! `i64`.
+//!
+//! Events that an outbox rejects can be read again from history. A *control response*, such as the answer to a create
+//! or cancel request, cannot, so the hub buffers it.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -47,6 +51,9 @@ const MAX_HELD_RESPONSES: usize = 1024;
 /// Bounds on the work of [`Hub::deliver_now`], which delays a write: watchers times changes, and bytes of changes.
 const MAX_INLINE_EVENTS: usize = 512;
 const MAX_INLINE_BYTES: usize = 16 << 10;
+
+/// The watch ID by which clients recognize the response to a rejected create request.
+const REJECTED_WATCH_ID: i64 = -1;
 
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -122,7 +129,7 @@ pub struct Hub {
     pub(super) lagging_by_revision: BTreeSet<(Revision, StreamId, i64)>,
     /// Watchers that start in the future, by their start.
     pub(super) future: BTreeSet<(Revision, StreamId, i64)>,
-    /// Streams by when progress is due.
+    /// Streams by when their next progress notification is due.
     pub(super) ticks: BTreeSet<(u64, StreamId)>,
     /// Chooses the lagging watchers that get the next batch of history.
     pub(super) turns: Turns,
@@ -135,9 +142,11 @@ pub struct Hub {
     pub(super) stats: Arc<HubStats>,
     /// Scratch buffer for the groups that a revision matches.
     pub(super) matched_groups: Vec<GroupId>,
+    /// Scratch buffer for one step's arrivals.
     arrivals: Vec<Arrival>,
-    watchers: usize,
-    lagging: usize,
+    watcher_count: usize,
+    /// Unlike `lagging_by_revision`, this includes the watchers of held streams.
+    lagging_count: usize,
 }
 
 impl Hub {
@@ -164,8 +173,8 @@ impl Hub {
             stats: Arc::default(),
             matched_groups: Vec::new(),
             arrivals: Vec::new(),
-            watchers: 0,
-            lagging: 0,
+            watcher_count: 0,
+            lagging_count: 0,
             options,
         }
     }
@@ -217,23 +226,23 @@ impl Hub {
             self.wake();
         }
 
-        // Free what only lagging watchers, or any watchers, need.
-        if self.lagging == 0 {
+        // Free the memory that no remaining watcher needs.
+        if self.lagging_count == 0 {
             self.wide = WideRevisions::default();
             self.turns = Turns::default();
         }
-        if self.watchers == 0 {
+        if self.watcher_count == 0 {
             self.ring.clear();
             inbox.set_idle();
         }
-        self.stats.set(self.streams.len(), self.watchers, self.lagging);
+        self.stats.set(self.streams.len(), self.watcher_count, self.lagging_count);
         has_more_work || !self.lagging_by_revision.is_empty()
     }
 
     /// Delivers a revision without queueing it, if that is cheap and nothing in the inbox must come first. No step is
     /// needed afterwards. If this returns false, the caller must publish the revision to the inbox.
     pub fn deliver_now(&mut self, inbox: &Inbox, revision: Revision, changes: &Arc<[Change]>) -> bool {
-        let max_events = self.watchers * changes.len();
+        let max_events = self.watcher_count * changes.len();
         if !(1..=MAX_INLINE_EVENTS).contains(&max_events) || revision != self.revision.next() {
             return false;
         }
@@ -244,7 +253,7 @@ impl Hub {
 
         self.publish(revision, Arc::clone(changes), bytes);
         self.wake();
-        self.stats.set(self.streams.len(), self.watchers, self.lagging);
+        self.stats.set(self.streams.len(), self.watcher_count, self.lagging_count);
         true
     }
 
@@ -279,7 +288,7 @@ impl Hub {
         if create.ranges.iter().any(is_empty) {
             return self.reject(id, EMPTY_RANGE);
         }
-        if self.watchers >= self.options.max_watchers.total {
+        if self.watcher_count >= self.options.max_watchers.total {
             return self.reject(id, MEMBER_FULL);
         }
         if stream.outbox.watcher_count().count() >= self.options.max_watchers.per_connection {
@@ -294,7 +303,7 @@ impl Hub {
 
         // Responding closes a held stream that has too many responses.
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        self.watchers += 1;
+        self.watcher_count += 1;
         stream.outbox.watcher_count().join();
         if create.progress_notify {
             stream.notify.insert(watch_id);
@@ -329,7 +338,7 @@ impl Hub {
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
         stream.watchers.insert(watch_id, Watcher::Lagging { group, next, had_events });
         if stream.lagging.insert(watch_id) {
-            self.lagging += 1;
+            self.lagging_count += 1;
         }
         if stream.is_free() {
             self.lagging_by_revision.insert((next, id, watch_id));
@@ -341,14 +350,14 @@ impl Hub {
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
         let was_lagging = stream.lagging.remove(&member.watch_id);
         assert!(was_lagging, "only a lagging watcher catches up");
-        self.lagging -= 1;
+        self.lagging_count -= 1;
         stream.watchers.insert(member.watch_id, Watcher::Synced { group });
         self.groups.sync(group, id, &stream.outbox, member);
     }
 
-    /// Rejects a create request. Clients recognize the response by its watch ID of -1.
+    /// Rejects a create request.
     fn reject(&mut self, stream: StreamId, reason: &str) {
-        self.respond(stream, Frame::new(-1, self.encoder.rejected(self.revision, reason)));
+        self.respond(stream, Frame::new(REJECTED_WATCH_ID, self.encoder.rejected(self.revision, reason)));
     }
 
     /// Cancels a watcher. As in etcd, an unknown ID is ignored.
@@ -368,7 +377,7 @@ impl Hub {
         let stream = self.streams.get_mut(&id).expect("the entry was just found");
         stream.watchers.remove(&watch_id);
         stream.outbox.watcher_count().leave();
-        self.watchers -= 1;
+        self.watcher_count -= 1;
         true
     }
 
@@ -386,7 +395,7 @@ impl Hub {
             Watcher::Lagging { group, next, .. } => {
                 self.lagging_by_revision.remove(&(next, id, watch_id));
                 stream.lagging.remove(&watch_id);
-                self.lagging -= 1;
+                self.lagging_count -= 1;
                 group
             }
             Watcher::Future { group, start } => {
@@ -411,7 +420,8 @@ impl Hub {
         stream.outbox.close();
     }
 
-    /// Sends a response that must not be lost. If the outbox is held, it is buffered and later sent first.
+    /// Sends a response that must not be lost. A held stream buffers it, to send it before any further events. A stream
+    /// that already has [`MAX_HELD_RESPONSES`] is closed instead.
     pub(super) fn respond(&mut self, id: StreamId, frame: Frame) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         match &mut stream.flow {

@@ -25,6 +25,8 @@ use crate::sync::lock;
 
 /// Per family. The range with the fewest tombstones is evicted first.
 const MAX_RANGES: usize = 256;
+/// An eviction leaves some room, so that the ranges are sorted rarely.
+const RANGES_AFTER_EVICTION: usize = MAX_RANGES * 3 / 4;
 /// Longer keys are not stored, which bounds the memory.
 const MAX_KEY_BYTES: usize = 4096;
 /// Adjacent ranges are merged once both are this many batches old. The result is only valid from the later
@@ -62,7 +64,7 @@ pub(super) struct Gap {
 struct Range {
     end: End,
     is_confirmed: bool,
-    /// The batch at which the range entered its state. No later batch has put a key in it.
+    /// The batch at which the range was confirmed, or else first watched. No later batch has put a key in the range.
     since: u64,
     /// An estimate.
     tombstones: u64,
@@ -74,7 +76,7 @@ struct Ranges(BTreeMap<Vec<u8>, Range>);
 
 struct State {
     families: [Ranges; Family::STORED.len()],
-    /// Includes the batch being written, so no view is newer.
+    /// The number of batches so far. It includes the batch being written, so no view is newer.
     batches: u64,
 }
 
@@ -93,9 +95,10 @@ impl EmptyRanges {
     pub(super) fn before_write(&self, batch: &Batch) {
         let mut state = lock(&self.state);
         state.batches += 1;
-        for (family, ranges) in
-            Family::STORED.into_iter().zip(&mut state.families).filter(|(_, ranges)| !ranges.0.is_empty())
-        {
+        for (family, ranges) in Family::STORED.into_iter().zip(&mut state.families) {
+            if ranges.0.is_empty() {
+                continue;
+            }
             for (key, _) in batch.written(family).filter(|(_, value)| value.is_some()) {
                 ranges.remove_key(key, self.min_tombstones);
             }
@@ -111,7 +114,9 @@ impl EmptyRanges {
 
     /// Records a gap found in a view with at least `view_batches` batches.
     pub(super) fn record(&self, family: Family, gap: &Gap, view_batches: u64) {
-        if gap.from.len().max(gap.end.key().map_or(0, <[u8]>::len)) > MAX_KEY_BYTES || !gap.end.is_after(&gap.from) {
+        let has_long_key = gap.from.len() > MAX_KEY_BYTES || gap.end.key().is_some_and(|end| end.len() > MAX_KEY_BYTES);
+        let is_zero_width = !gap.end.is_after(&gap.from);
+        if has_long_key || is_zero_width {
             return;
         }
         let mut state = lock(&self.state);
@@ -198,15 +203,10 @@ impl Ranges {
         let mut parts = Vec::<(Vec<u8>, Range)>::new();
         let mut next = Some(gap.from.clone());
         while let Some(start) = next.filter(|start| gap.end.is_after(start)) {
-            let mut range = self.0.remove(&start).unwrap_or_else(|| {
-                // No range starts here. Watch the keys up to the next range or the end of the gap.
-                let following = self.0.range::<[u8], _>((Included(start.as_slice()), Unbounded)).next();
-                let end = following.map_or(End::Unbounded, |(key, _)| End::Before(key.clone())).min(gap.end.clone());
-                Range { end, is_confirmed: false, since: latest_batch, tombstones: gap.tombstones }
-            });
+            let mut range = self.0.remove(&start).unwrap_or_else(|| self.new_watched(&start, gap, latest_batch));
             if !range.is_confirmed && range.since <= view_batches {
-                // `view_batches` is only a lower bound, so the range may be empty because of later deletes. Only views
-                // from `latest_batch` on are sure to include those.
+                // The scan's view may be newer than `view_batches`, and the range may have become empty only in
+                // between. Only views from `latest_batch` on are sure to include those deletes.
                 range.is_confirmed = true;
                 range.since = latest_batch;
             }
@@ -223,12 +223,20 @@ impl Ranges {
         self.0.extend(parts);
     }
 
-    /// Drops the ranges with the fewest tombstones once there are too many. It leaves some room, so that it sorts rarely.
+    /// Returns a watched range from `start` up to the next known range or the end of the gap.
+    fn new_watched(&self, start: &[u8], gap: &Gap, latest_batch: u64) -> Range {
+        let following = self.0.range::<[u8], _>((Included(start), Unbounded)).next();
+        let before_following = following.map_or(End::Unbounded, |(key, _)| End::Before(key.clone()));
+        let end = before_following.min(gap.end.clone());
+        Range { end, is_confirmed: false, since: latest_batch, tombstones: gap.tombstones }
+    }
+
+    /// Drops the ranges with the fewest tombstones once there are too many.
     fn evict(&mut self) {
         if self.0.len() > MAX_RANGES {
             let mut all: Vec<_> = std::mem::take(&mut self.0).into_iter().collect();
             all.sort_by_key(|(_, range)| std::cmp::Reverse(range.tombstones));
-            self.0.extend(all.into_iter().take(MAX_RANGES * 3 / 4));
+            self.0.extend(all.into_iter().take(RANGES_AFTER_EVICTION));
         }
     }
 }

@@ -1,7 +1,8 @@
 //! One client connection, from its first bytes to its end.
 //!
-//! After the `handshake`, a `session` takes one request at a time from the input. It passes writes to the pipeline in
-//! `writes` and executes `reads` itself, as long as `liveness` allows. The `responder` writes the output.
+//! The submodules divide the work. `handshake` opens or resumes a session. `session` then takes one request at a time
+//! from the input, and passes it to `writes` or `reads`. `liveness` decides when a reply is safe to send, and
+//! `responder` writes the output.
 //!
 //! # Deferred handshakes
 //!
@@ -55,13 +56,14 @@ use session::Session;
 
 /// The pause before a rejected proposal, a failed renewal or a request for memory is tried again.
 const RETRY_MS: u64 = 20;
+/// This many bytes of `Connection::random` become a new session's password. The rest is the SASL nonce.
 const PASSWORD_BYTES: usize = 16;
 
 /// A call to the member that is in progress.
 type Operation<T> = Pin<Box<dyn Future<Output = T>>>;
 
 enum Phase {
-    /// Waits for a handshake or a four-letter word.
+    /// Waits for a handshake or a *four-letter word*, an admin command such as `ruok`.
     New,
     /// Opens or resumes the session through the Raft log.
     Attaching {
@@ -136,6 +138,15 @@ impl Connection {
         }
     }
 
+    /// Returns whether the member has stopped reading, because a request waits for its turn or for memory.
+    fn is_input_paused(&self) -> bool {
+        match self.frame_memory {
+            FrameMemory::NotNeeded => self.input.is_full() && self.is_input_blocked(),
+            FrameMemory::Waiting { .. } => true,
+            FrameMemory::Reserved(_) => false,
+        }
+    }
+
     pub fn receive(&mut self, bytes: &[u8]) {
         self.input.writer().raw(bytes);
     }
@@ -153,7 +164,7 @@ impl Connection {
         self.output.chunk()
     }
 
-    /// Discards bytes that were sent. Returns whether that lets the connection make progress.
+    /// Discards bytes that were sent. Returns whether the output was full, so that a poll may now make progress.
     pub fn consume_output(&mut self, count: usize) -> bool {
         let was_full = self.output.is_full();
         self.output.consume(count);
@@ -255,14 +266,10 @@ impl Connection {
             self.establish(connect, session, credentials, started_ms)?;
         }
 
-        let is_late = now_ms >= self.handshake_deadline_ms();
-        let is_input_paused = match self.frame_memory {
-            FrameMemory::NotNeeded => self.input.is_full() && self.is_input_blocked(),
-            FrameMemory::Waiting { .. } => true,
-            FrameMemory::Reserved(_) => false,
-        };
+        let is_past_handshake_deadline = now_ms >= self.handshake_deadline_ms();
+        let is_input_paused = self.is_input_paused();
         let is_idle = match &mut self.phase {
-            Phase::Established(_) if is_late && self.deferred_handshake.is_some() => {
+            Phase::Established(_) if is_past_handshake_deadline && self.deferred_handshake.is_some() => {
                 return Err(Close::HandshakeTimeout);
             }
             Phase::Established(session) => {
@@ -278,7 +285,7 @@ impl Connection {
             Phase::Attaching { .. } if self.input_ended && self.worker.handle.status().leader.is_none() => {
                 return Err(Close::Unavailable);
             }
-            _ if is_late => return Err(Close::HandshakeTimeout),
+            _ if is_past_handshake_deadline => return Err(Close::HandshakeTimeout),
             Phase::New => true,
             Phase::Attaching { .. } => false,
         };
@@ -290,7 +297,7 @@ impl Connection {
         if self.input_ended && is_idle { Err(Close::Finished) } else { Ok(()) }
     }
 
-    /// Returns whether a deferred handshake has now started.
+    /// Starts a deferred handshake if its client has logged in. Returns whether the phase went back to `Attaching`.
     fn resume_after_login(&mut self, now_ms: u64) -> bool {
         let Phase::Established(session) = &mut self.phase else { return false };
         let Some(verified) = session.finished_login() else { return false };
@@ -377,9 +384,9 @@ impl Connection {
         started_ms: u64,
     ) -> Result<(), Close> {
         // A client that has logged in already has the response to its handshake.
-        let handshake = verified.is_none().then_some(connect);
+        let unanswered = verified.is_none().then_some(connect);
         let Some(session) = session else {
-            if let Some(connect) = &handshake {
+            if let Some(connect) = &unanswered {
                 self.output.writer().connected(connect, None);
             }
             return Err(Close::SessionEnded);
@@ -395,10 +402,10 @@ impl Connection {
         let credentials = verified
             .unwrap_or_else(|| Credentials::new(self.worker.options(), &self.peer, &self.random[PASSWORD_BYTES..]));
         if registration.client.awaits_login() {
-            self.deferred_handshake.clone_from(&handshake);
+            self.deferred_handshake.clone_from(&unanswered);
         }
         self.phase =
-            Phase::Established(Box::new(Session::new(Rc::clone(&self.worker), registration, credentials, handshake)));
+            Phase::Established(Box::new(Session::new(Rc::clone(&self.worker), registration, credentials, unanswered)));
         Ok(())
     }
 }

@@ -188,22 +188,24 @@ mod tests {
 
     use super::*;
 
-    /// Responds immediately, except for one slow request.
-    struct Stalls(u32);
+    /// Responds immediately, except that the 10th request takes 200 ms. The 20th fails.
+    struct Stalls {
+        requests: u32,
+    }
 
     impl Worker for Stalls {
         async fn send_one(&mut self) -> Result<(), Fault> {
-            self.0 += 1;
-            if self.0 == 10 {
+            self.requests += 1;
+            if self.requests == 10 {
                 let _ = tokio::time::timeout(Duration::from_millis(200), std::future::pending::<()>()).await;
             }
-            if self.0 == 20 { Err(Fault::Rejected("no".to_owned())) } else { Ok(()) }
+            if self.requests == 20 { Err(Fault::Rejected("no".to_owned())) } else { Ok(()) }
         }
     }
 
     async fn load(pacer: Pacer) -> Load {
         let mut stop = Stop::new().unwrap();
-        tokio::task::LocalSet::new().run_until(run(pacer, vec![Stalls(0)], &mut stop)).await
+        tokio::task::LocalSet::new().run_until(run(pacer, vec![Stalls { requests: 0 }], &mut stop)).await
     }
 
     /// A 200 ms stall at 500 requests per second delays the 100 requests due during it.

@@ -3,7 +3,7 @@
 //! An import is a `Begin` step, the batches and a `Finish` step, all under one random ID. The cluster either builds the
 //! tree in place, and refuses ZooKeeper clients until the end, or *stages* the batches: it stores them beside the old
 //! tree, and builds the new one in the last step. It stages them if it already holds a complete tree and has feature
-//! level 4, which the messages call *finalized*. An import below `--chroot` is always staged.
+//! level 4, which the user-facing messages call *finalized*. An import below `--chroot` is always staged.
 
 use std::{collections::BTreeMap, iter::Peekable, path::Path};
 
@@ -37,8 +37,8 @@ const BATCH_BYTES: usize = 128 << 10;
 /// An estimate of what the store needs for a znode beyond its record.
 const NODE_OVERHEAD_BYTES: usize = 128;
 /// The last step of a staged import builds the whole tree, which can take longer than `--command-timeout`. The step is
-/// therefore retried once for every this many znodes.
-const ZNODES_PER_ATTEMPT: u64 = 20_000;
+/// therefore allowed one retry for each multiple of this many znodes.
+const ZNODES_PER_RETRY: u64 = 20_000;
 
 pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(), Failure> {
     if args.chroot.is_some() && (args.replace || args.abort) {
@@ -60,6 +60,7 @@ pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(),
     let report = report(&tree, args, session.printer.format);
 
     if !args.dry_run {
+        // The cluster rejects ID 0, which stands for no import.
         let mut upload = Upload { client: session.client(), id: rand::random_range(1..=u64::MAX) };
         let has_protected_nodes = tree.nodes.values().any(is_protected);
         if args.abort {
@@ -130,6 +131,7 @@ fn read_source(source: &Path, args: &ZookeeperImport) -> Result<SourceTree, Fail
     tree.map_err(|error| Failure::new(code::ERROR, error.to_string()).hint("Nothing was imported."))
 }
 
+/// Completes `USER` to `USER:PASSWORD` by prompting, unless it has a password.
 fn with_password(credentials: &str) -> Result<String, Failure> {
     if credentials.contains(':') {
         return Ok(credentials.to_owned());
@@ -204,7 +206,7 @@ impl Upload {
         }
 
         self.upload(batches, finish.total, is_staged).await?;
-        let finished = self.finish(Step::Finish(finish), (old_znodes + finish.total) / ZNODES_PER_ATTEMPT).await;
+        let finished = self.finish(Step::Finish(finish), (old_znodes + finish.total) / ZNODES_PER_RETRY).await;
         finished.map_err(|failure| failure.hint("The import may have finished. If not, run it again."))
     }
 
@@ -226,7 +228,7 @@ impl Upload {
         begun.map_err(|failure| explain(failure, "Nothing was imported. --chroot needs a finalized cluster."))?;
         let is_staged = true;
         self.upload(batches, finish.total, is_staged).await?;
-        let finished = self.finish(Step::FinishSubtree(finish), finish.total / ZNODES_PER_ATTEMPT).await;
+        let finished = self.finish(Step::FinishSubtree(finish), finish.total / ZNODES_PER_RETRY).await;
         finished
             .map_err(|failure| explain(failure, "If the chroot exists, the import has finished. If not, run it again."))
     }
@@ -274,7 +276,8 @@ impl Upload {
         }
     }
 
-    /// Fails if the cluster would reject a batch, or lacks the space for `copies` of all. Changes no znode.
+    /// Fails if the cluster would reject a batch, or lacks the space to store all batches `copies` times.
+    /// Changes no znode.
     async fn check_fit(&mut self, batches: &[ZnodeImportBatch], copies: u64) -> Result<(), Failure> {
         let Some(largest) = batches.iter().max_by_key(|batch| batch.encoded_len()) else { return Ok(()) };
         let cost = |batch: &ZnodeImportBatch| (batch.encoded_len() + batch.nodes.len() * NODE_OVERHEAD_BYTES) as u64;

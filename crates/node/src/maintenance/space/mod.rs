@@ -2,7 +2,7 @@
 //!
 //! A full disk must not take the cluster down, but recovering from one (deleting, compacting, disarming the alarm)
 //! needs space for log segments, flushes and rewritten files. So writes that add data are rejected early
-//! ([`Space::is_low`]), and a [`ballast`] file reserves space that other programs on the volume cannot take.
+//! ([`Space::is_low`]), and a filler file, the [`Ballast`], reserves space that other programs cannot take.
 //!
 //! # When the disk fills
 //!
@@ -16,11 +16,12 @@
 //!
 //! # Invariants
 //!
-//! - Low space is reported before the disk is full: below [`Floors::low`], until 25% more is free (`floors`, process
-//!   test `disk_full`). Callers read a cached value and never wait for the disk.
+//! - Low space is reported before the disk is full. It begins below [`Floors::low`], and ends 25% above that threshold,
+//!   so that it does not flap. The process test `disk_full` checks the report.
+//! - Callers read a cached value and never wait for the disk.
 //! - The ballast holds no data and may be deleted at any time, even by hand.
-//! - The ballast is released before failing: by the monitor when almost nothing is free, by start-up before opening
-//!   anything, and by the log when it needs a file (`log::LogIo::release_reserve`).
+//! - The ballast is deleted before the member fails for lack of space: by the monitor when almost nothing is free, by
+//!   start-up before opening anything, and by the log when it needs a file (`log::LogIo::release_reserve`).
 //! - Durability does not depend on this module. The log and the engine stop the process on any failed call.
 
 mod floors;
@@ -38,8 +39,8 @@ use conclave_storage::{fs::ballast::Ballast, sync::lock};
 
 use floors::Floors;
 
-/// An alarm should be raised within a second, which this interval divides into four polls. At 500 MB/s a disk loses 125
-/// MB between polls, less than the reserve.
+/// Short enough to raise an alarm within a second. At 500 MB/s a disk loses 125 MB between polls, less than the
+/// reserve.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The latest disk space measurement.
@@ -59,8 +60,8 @@ pub(crate) struct SpaceStatus {
     free: AtomicU64,
     total: AtomicU64,
     is_low: AtomicBool,
-    stop: Mutex<bool>,
-    stopped: Condvar,
+    must_stop: Mutex<bool>,
+    stop_requested: Condvar,
 }
 
 impl SpaceStatus {
@@ -73,14 +74,14 @@ impl SpaceStatus {
     }
 
     pub(crate) fn stop(&self) {
-        *lock(&self.stop) = true;
-        self.stopped.notify_all();
+        *lock(&self.must_stop) = true;
+        self.stop_requested.notify_all();
     }
 
     /// Waits for one poll interval and returns whether to stop.
     fn wait_for_stop(&self) -> bool {
-        let stop = lock(&self.stop);
-        let waited = self.stopped.wait_timeout_while(stop, POLL_INTERVAL, |stop| !*stop);
+        let stop = lock(&self.must_stop);
+        let waited = self.stop_requested.wait_timeout_while(stop, POLL_INTERVAL, |stop| !*stop);
         let (stop, _) = waited.unwrap_or_else(PoisonError::into_inner);
         *stop
     }
@@ -114,7 +115,7 @@ impl SpaceMonitor {
     /// Runs until stopped.
     pub(crate) fn run(mut self) {
         while !self.status.wait_for_stop() {
-            // Start-up no longer waits for these polls, so they may create the ballast.
+            // `true` allows creating the ballast, which on this thread does not delay start-up.
             self.poll(true);
         }
     }
@@ -125,14 +126,7 @@ impl SpaceMonitor {
         let floors = Floors::of(total);
         let previous = self.status.read();
         if let Some(ballast) = &self.ballast {
-            let bytes = floors.ballast_for(free, ballast.bytes());
-            let is_nearly_full = free < floors.release_ballast_below;
-            // `release` and `make` return whether they deleted or created the file.
-            if is_nearly_full && ballast.release() {
-                tracing::warn!(target: "conclave", free, "disk is full; deleted the ballast file");
-            } else if may_create_ballast && free >= floors.resume_at + bytes && ballast.make(bytes) {
-                tracing::info!(target: "conclave", bytes, "created the ballast file");
-            }
+            adjust_ballast(ballast, &floors, free, may_create_ballast);
         }
 
         // Measure again after any ballast change, keeping the earlier values on failure.
@@ -148,7 +142,7 @@ impl SpaceMonitor {
 
     /// Returns the free and the total bytes, or `None` if they cannot be measured.
     fn measure(&mut self) -> Option<(u64, u64)> {
-        match measure(&self.dir) {
+        match free_and_total_bytes(&self.dir) {
             Ok(found) => Some(found),
             Err(error) => {
                 if !self.error_logged {
@@ -161,18 +155,40 @@ impl SpaceMonitor {
     }
 }
 
+/// Deletes the ballast if the disk is nearly full. Creates or resizes it if that is allowed and would not make space
+/// low.
+fn adjust_ballast(ballast: &Ballast, floors: &Floors, free: u64, may_create: bool) {
+    let bytes = floors.ballast_for(free, ballast.bytes());
+    if free < floors.release_ballast_below {
+        let was_deleted = ballast.release();
+        if was_deleted {
+            tracing::warn!(target: "conclave", free, "disk is full; deleted the ballast file");
+            return;
+        }
+    }
+    if may_create && free >= floors.resume_at + bytes {
+        let was_created = ballast.make(bytes);
+        if was_created {
+            tracing::info!(target: "conclave", bytes, "created the ballast file");
+        }
+    }
+}
+
 /// Returns the bytes available to non-root users, and the total.
-fn measure(dir: &Path) -> std::io::Result<(u64, u64)> {
+fn free_and_total_bytes(dir: &Path) -> std::io::Result<(u64, u64)> {
     let found = rustix::fs::statvfs(dir)?;
     Ok((found.f_bavail.saturating_mul(found.f_frsize), found.f_blocks.saturating_mul(found.f_frsize)))
 }
 
-/// Deletes the ballast if the disk is nearly full. Call before start-up opens anything, since it writes.
+/// Deletes the ballast if the disk is nearly full. Call before start-up opens anything, because opening writes.
 pub(crate) fn free_space_for_start(dir: &Path) {
-    if let Ok((free, total)) = measure(dir)
-        && free < Floors::of(total).release_ballast_below
-        && Ballast::of(dir).release()
-    {
+    let Ok((free, total)) = free_and_total_bytes(dir) else { return };
+    if free >= Floors::of(total).release_ballast_below {
+        return;
+    }
+
+    let was_deleted = Ballast::of(dir).release();
+    if was_deleted {
         tracing::warn!(target: "conclave", free, "disk is full; deleted the ballast file in order to start");
     }
 }

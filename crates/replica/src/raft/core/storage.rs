@@ -1,8 +1,10 @@
 //! Implements Raft's storage: recent entries come from memory, older ones from the log on disk.
 //!
-//! With `advance_append_async`, Raft must be able to read an entry before the log thread has written it. Entries
-//! therefore stay in memory until both persisted and applied. No index from the first in-memory entry on is ever read
-//! from disk, which may still hold entries there that a new leader has since replaced.
+//! The log is written asynchronously, so Raft must be able to read an entry before the log thread has written it.
+//! Entries therefore stay in memory until both persisted and applied.
+//!
+//! Only indexes below the first in-memory entry are read from disk. At higher indexes, the disk may still hold entries
+//! that a new leader has replaced.
 
 use std::{
     cell::RefCell,
@@ -28,7 +30,7 @@ pub(super) struct Storage<Io: LogIo> {
     reader: LogReader<Io>,
     /// Bytes of applied entries kept in memory for slightly lagging followers.
     keep_bytes: usize,
-    start: RaftState,
+    initial_state: RaftState,
     /// Consecutive entries up to the end of the log. Earlier ones are read from disk.
     recent: VecDeque<eraftpb::Entry>,
     /// The index of the first entry in `recent` or, if it is empty, of the next entry to be appended.
@@ -49,12 +51,12 @@ pub(super) struct Storage<Io: LogIo> {
 }
 
 impl<Io: LogIo> Storage<Io> {
-    pub(super) fn new(reader: LogReader<Io>, start: RaftState, keep_bytes: usize) -> Self {
+    pub(super) fn new(reader: LogReader<Io>, initial_state: RaftState, keep_bytes: usize) -> Self {
         let recent_first = reader.last_index().0 + 1;
         Self {
             reader,
             keep_bytes,
-            start,
+            initial_state,
             recent: VecDeque::new(),
             recent_first,
             recent_bytes: 0,
@@ -173,7 +175,7 @@ fn to_raft_error(error: ReadError) -> raft::Error {
 
 impl<Io: LogIo> raft::Storage for Storage<Io> {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(self.start.clone())
+        Ok(self.initial_state.clone())
     }
 
     fn entries(
@@ -188,7 +190,7 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
         if low < self.recent_first && context.can_async() {
-            // Raft wants on-disk entries for a follower. Another thread reads them, and Raft then asks again (`feed`).
+            // Raft wants on-disk entries for a follower. Another thread reads them, and Raft then asks again.
             if let Some(read) = self.fetched.borrow_mut().remove(&low) {
                 assert!((1..=high - low).contains(&(read.len() as u64)), "prefetched entries lie within the range");
                 return Ok(read);
@@ -200,24 +202,26 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
             return Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
         }
 
+        // `low..disk_end` comes from disk, and `disk_end..high` from memory.
+        //
         // Only `max_size` may shorten the result. Before it campaigns, raft-rs searches one unlimited read for
         // unapplied configuration changes, and takes a short result as complete.
-        let boundary = self.recent_first.clamp(low, high);
-        let read = self.reader.read(LogIndex(low), LogIndex(boundary), max_bytes).map_err(to_raft_error)?;
+        let disk_end = self.recent_first.clamp(low, high);
+        let read = self.reader.read(LogIndex(low), LogIndex(disk_end), max_bytes).map_err(to_raft_error)?;
         let mut entries: Vec<_> = read.into_iter().map(entry_in).collect();
-        let reached_size_limit = (entries.len() as u64) < boundary - low;
+        let reached_size_limit = (entries.len() as u64) < disk_end - low;
         if reached_size_limit {
             return Ok(entries);
         }
         // Planted defects for tests: omit the entries in memory.
-        if [Mutant::ShortLogRead, Mutant::StaleCampaign].into_iter().any(mutants::is) && low < boundary {
+        if [Mutant::ShortLogRead, Mutant::StaleCampaign].into_iter().any(mutants::is) && low < disk_end {
             return Ok(entries);
         }
 
         // Continue with the entries in memory.
         let mut bytes: u64 = entries.iter().map(|entry| entry.data.len() as u64).sum();
-        entries.reserve(usize::try_from(high - boundary).unwrap_or_default());
-        for index in boundary..high {
+        entries.reserve(usize::try_from(high - disk_end).unwrap_or_default());
+        for index in disk_end..high {
             let entry = self.in_memory(index).ok_or(raft::Error::Store(StorageError::Unavailable))?;
             bytes += entry.data.len() as u64;
             if bytes > max_bytes && !entries.is_empty() {
@@ -232,7 +236,8 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
         if let Some(entry) = self.in_memory(index) {
             return Ok(entry.term);
         }
-        if index <= self.snapshot_index && self.snapshot_index > 0 {
+        let has_snapshot = self.snapshot_index > 0;
+        if has_snapshot && index <= self.snapshot_index {
             return if index == self.snapshot_index {
                 Ok(self.snapshot_term)
             } else {
@@ -269,7 +274,7 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
     }
 }
 
-/// Copies for the log thread, and keeps the originals for raft.
+/// Copies entries for the log thread. Raft keeps the originals.
 pub(super) fn share(entries: &[eraftpb::Entry]) -> Vec<LogEntry> {
     entries.iter().map(entry_copy).collect()
 }

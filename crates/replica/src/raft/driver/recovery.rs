@@ -6,8 +6,10 @@
 //! 1. At the first request, the leader takes its own last log index as the target, and starts a ReadIndex round.
 //! 2. Until that round has confirmed its leadership, it answers `Confirms`. If the round times out, step 1 is repeated.
 //! 3. Afterwards it answers with the target. If the member's state is older, the leader also sends a snapshot, once it
-//!    has applied the target itself. If it is deposed before that, the member asks the next leader.
+//!    has applied the target itself. If the leader is deposed first, the member asks the next leader.
 //! 4. The member reports `Recovered`, and the leader resumes replication.
+//!
+//! A member that is not the leader answers `Follows`.
 //!
 //! The leader keeps one record per member, for the current term only. Only a request triggers a snapshot, so none is
 //! sent to a member that has died.
@@ -24,6 +26,9 @@ use crate::raft::{
     message::{Extension, Message, MessageKind, Recover, RecoverState},
     request::RequestToken,
 };
+
+/// The index in a response that names no target.
+const NO_TARGET: LogIndex = LogIndex(0);
 
 /// A recovering member and the minimum index of the snapshot that it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +66,7 @@ pub(super) struct RecoveryRequests {
 /// The status of a recovery request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RequestStatus {
-    /// A round must be started with the given token.
+    /// The caller must start a round, with the token that it passed to `handle_request`.
     NeedsRound,
     /// The round is in progress.
     Confirming,
@@ -74,7 +79,8 @@ impl RecoveryRequests {
         Self { timeout_ms, term: Term(0), requests: BTreeMap::new() }
     }
 
-    /// Handles a request received by the leader of `term`, whose log ends at `last`.
+    /// Handles a request received by the leader of `term`, whose log ends at `last`. `token` is used only if the
+    /// request needs a new round, and then identifies that round.
     fn handle_request(
         &mut self,
         now_ms: u64,
@@ -100,8 +106,8 @@ impl RecoveryRequests {
         }
     }
 
-    /// Removes the tokens of recovery rounds from `tokens`, and marks those rounds as confirmed if the term is
-    /// unchanged.
+    /// Takes the recovery rounds out of `tokens`, the reads that Raft has confirmed in `term`. The other reads remain
+    /// for the caller. A round counts as confirmed only if it also began in `term`.
     pub(super) fn confirmed(&mut self, term: Term, tokens: &mut Vec<RequestToken>) {
         if self.requests.is_empty() {
             return;
@@ -137,12 +143,12 @@ impl<Io: LogIo> Driver<Io> {
                 self.recoveries.finish(message.from);
                 self.core.peer_resumes(message.from, message.index);
             }
-            // A response to a request from an earlier boot.
+            // For example, a late response to this member's own recovery request.
             _ => {}
         }
     }
 
-    /// Returns the state to report to the recovering member, and its target index, which is 0 until it is confirmed.
+    /// Returns the state to report to the recovering member, and its target index or [`NO_TARGET`].
     fn answer_recovery_request(
         &mut self,
         now_ms: u64,
@@ -152,12 +158,12 @@ impl<Io: LogIo> Driver<Io> {
     ) -> (RecoverState, LogIndex) {
         let status = self.core.raft_status();
         if !status.leading {
-            return (RecoverState::Follows, LogIndex(0));
+            return (RecoverState::Follows, NO_TARGET);
         }
         if request.term > status.term {
             // The member has a later term and would not trust this leader, so step down.
             self.core.defer_to(request.from, request.term);
-            return (RecoverState::Follows, LogIndex(0));
+            return (RecoverState::Follows, NO_TARGET);
         }
 
         let token = self.next_query_token();
@@ -165,9 +171,9 @@ impl<Io: LogIo> Driver<Io> {
         match self.recoveries.handle_request(now_ms, (request.from, nonce), term_and_last_index, token) {
             RequestStatus::NeedsRound => {
                 self.reads.add(now_ms, vec![token]);
-                (RecoverState::Confirms, LogIndex(0))
+                (RecoverState::Confirms, NO_TARGET)
             }
-            RequestStatus::Confirming => (RecoverState::Confirms, LogIndex(0)),
+            RequestStatus::Confirming => (RecoverState::Confirms, NO_TARGET),
             RequestStatus::Target(min_index) => {
                 // The member needs a snapshot only if its own state is older than the target.
                 if min_index > request.index {
@@ -183,34 +189,58 @@ impl<Io: LogIo> Driver<Io> {
 mod tests {
     use super::*;
 
-    const M: MemberId = MemberId(7);
+    const MEMBER: MemberId = MemberId(7);
+    const TIMEOUT_MS: u64 = 1_000;
+
+    /// The leader's records, and the circumstances of the next request.
+    struct Leader {
+        recoveries: RecoveryRequests,
+        now_ms: u64,
+        nonce: u64,
+        term: Term,
+    }
+
+    impl Leader {
+        fn receive(&mut self, last: LogIndex, token: RequestToken) -> RequestStatus {
+            self.recoveries.handle_request(self.now_ms, (MEMBER, self.nonce), (self.term, last), token)
+        }
+
+        /// Returns the tokens that belong to no recovery round.
+        fn confirm(&mut self, mut tokens: Vec<RequestToken>) -> Vec<RequestToken> {
+            self.recoveries.confirmed(self.term, &mut tokens);
+            tokens
+        }
+    }
 
     #[test]
     fn a_recovery_target_needs_a_read_round_in_the_current_term() {
-        let mut recoveries = RecoveryRequests::new(1_000);
-        let send = |recoveries: &mut RecoveryRequests, now_ms, nonce, term, last, token| {
-            recoveries.handle_request(now_ms, (M, nonce), (Term(term), LogIndex(last)), RequestToken(token))
-        };
-        assert_eq!(send(&mut recoveries, 0, 1, 5, 100, 1), RequestStatus::NeedsRound);
-        assert_eq!(send(&mut recoveries, 999, 1, 5, 120, 2), RequestStatus::Confirming);
-        let mut tokens = vec![RequestToken(9), RequestToken(2)];
-        recoveries.confirmed(Term(5), &mut tokens);
-        assert_eq!(tokens.len(), 2, "not of a round of ours");
-        assert_eq!(send(&mut recoveries, 1_000, 1, 5, 130, 3), RequestStatus::NeedsRound, "the first round was lost");
-        tokens = vec![RequestToken(3), RequestToken(9)];
-        recoveries.confirmed(Term(5), &mut tokens);
-        assert_eq!(tokens, [RequestToken(9)]);
-        assert_eq!(send(&mut recoveries, 5_000, 1, 5, 200, 4), RequestStatus::Target(LogIndex(130)));
-        assert_eq!(send(&mut recoveries, 5_000, 2, 5, 200, 5), RequestStatus::NeedsRound, "another life asks");
-        assert_eq!(send(&mut recoveries, 5_000, 2, 6, 210, 6), RequestStatus::NeedsRound, "another leadership");
-        tokens = vec![RequestToken(5)];
-        recoveries.confirmed(Term(6), &mut tokens);
-        assert_eq!(
-            send(&mut recoveries, 5_001, 2, 6, 220, 7),
-            RequestStatus::Confirming,
-            "a round of the earlier one proves nothing"
-        );
-        recoveries.finish(M);
-        assert_eq!(send(&mut recoveries, 5_002, 2, 6, 230, 8), RequestStatus::NeedsRound);
+        let mut leader = Leader { recoveries: RecoveryRequests::new(TIMEOUT_MS), now_ms: 0, nonce: 1, term: Term(5) };
+        let client_read = RequestToken(9);
+        assert_eq!(leader.receive(LogIndex(100), RequestToken(1)), RequestStatus::NeedsRound);
+
+        // A repeated request starts no round, so its token is unused.
+        leader.now_ms = TIMEOUT_MS - 1;
+        assert_eq!(leader.receive(LogIndex(120), RequestToken(2)), RequestStatus::Confirming);
+        assert_eq!(leader.confirm(vec![client_read, RequestToken(2)]), [client_read, RequestToken(2)]);
+
+        // The first round times out. The second is confirmed, and its target stays although the log grows.
+        leader.now_ms = TIMEOUT_MS;
+        assert_eq!(leader.receive(LogIndex(130), RequestToken(3)), RequestStatus::NeedsRound);
+        assert_eq!(leader.confirm(vec![RequestToken(3), client_read]), [client_read]);
+        leader.now_ms = 5 * TIMEOUT_MS;
+        assert_eq!(leader.receive(LogIndex(200), RequestToken(4)), RequestStatus::Target(LogIndex(130)));
+
+        // The member restarts.
+        leader.nonce = 2;
+        assert_eq!(leader.receive(LogIndex(200), RequestToken(5)), RequestStatus::NeedsRound);
+
+        // In a new term, the round of the earlier term proves nothing.
+        leader.term = Term(6);
+        assert_eq!(leader.receive(LogIndex(210), RequestToken(6)), RequestStatus::NeedsRound);
+        leader.confirm(vec![RequestToken(5)]);
+        assert_eq!(leader.receive(LogIndex(220), RequestToken(7)), RequestStatus::Confirming);
+
+        leader.recoveries.finish(MEMBER);
+        assert_eq!(leader.receive(LogIndex(230), RequestToken(8)), RequestStatus::NeedsRound);
     }
 }

@@ -23,7 +23,7 @@ use crate::{
 
 /// Keys that are read in one transaction, and then written concurrently.
 const BATCH_KEYS: usize = 32;
-/// In base64, this still fits a request of 512 KiB.
+/// The largest value that is written in a transaction. In base64, it still fits a request of 512 KiB.
 const MAX_TXN_VALUE_BYTES: usize = 360 << 10;
 
 #[derive(Deserialize)]
@@ -48,6 +48,7 @@ impl Entry {
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct TxnReply {
+    /// Each result has the form `{"KV": entry}`.
     results: Option<Vec<BTreeMap<String, Entry>>>,
     errors: Option<Vec<TxnError>>,
 }
@@ -131,7 +132,8 @@ impl Import<'_> {
     }
 }
 
-/// Puts or deletes a key. Returns false if another client has given it other content since `index`.
+/// Puts `wanted`, or deletes the key if that is `None`. `index` is the key's `modify_index` when it was read. Returns
+/// false if another client has given the key other content since then.
 async fn write(api: &Api, name: &str, wanted: Option<&Entry>, index: u64) -> Result<bool, ApiError> {
     if compare_and_swap(api, name, wanted, index).await? {
         return Ok(true);
