@@ -38,7 +38,7 @@ use crate::{
 /// half and twice the grace period. A member can vanish without closing the connection, and the session needs a new
 /// stream before its locks stop being safe.
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(1_200);
-/// Delay between connection attempts.
+/// Delay between connection attempts. `reopen` starts with this, and backs off.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long to wait for the server to confirm a close, and then for the revocation that replaces it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -61,7 +61,7 @@ struct KeepAliveTask {
     shared: Arc<SessionShared>,
     /// The session's ID, or 0 until the server has assigned one.
     session: i64,
-    /// Number of the last stream.
+    /// Counts the attempts to open a stream, so that the server can tell the newest stream from stale ones.
     stream_number: u64,
     /// The server does not support sessions, so a lease is used.
     is_lease: bool,
@@ -71,7 +71,9 @@ struct KeepAliveTask {
 
 #[derive(Clone, Copy)]
 enum StreamKind {
+    /// The server's `LockSession` stream.
     Native,
+    /// The client's emulation of that stream (`fallback`).
     Emulated,
 }
 
@@ -120,7 +122,7 @@ pub(super) async fn begin(
         };
         match classify(&status) {
             // The server has no sessions. The next attempt uses a lease.
-            _ if status.code() == Code::Unimplemented && !task.is_lease => task.grant_lease().await?,
+            _ if status.code() == Code::Unimplemented && !task.is_lease => task.fall_back_to_lease().await?,
             AttemptOutcome::Rejected => return Err(Error::rejected(&status)),
             AttemptOutcome::Unauthenticated => task.client.renew_token(&status)?,
             AttemptOutcome::NotDone | AttemptOutcome::Lost => task.client.switch_member(&link, &status),
@@ -134,7 +136,8 @@ pub(super) async fn begin(
 }
 
 impl KeepAliveTask {
-    async fn grant_lease(&mut self) -> Result<(), Error> {
+    /// Makes the session a plain lease, and adopts the TTL that the server granted.
+    async fn fall_back_to_lease(&mut self) -> Result<(), Error> {
         let ttl = i64::try_from(self.options.ttl.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX);
         let request = pb::LeaseGrantRequest { ttl, id: 0 };
         // Safe to retry: a duplicate lease expires.
@@ -243,7 +246,9 @@ impl KeepAliveTask {
     /// With the default grace of 600 ms, a session sends a heartbeat every 200 ms, and waits 1 s for its response.
     fn heartbeat_timing(&self) -> HeartbeatTiming {
         let grace = self.options.grace;
-        let interval = if self.is_lease { grace / 6 } else { grace / 3 };
+        let heartbeats_per_grace: u32 = if self.is_lease { 6 } else { 3 };
+        let interval = grace / heartbeats_per_grace;
+        // The longest acceptable time between two responses: one interval, plus the wait for the response.
         let max_response_gap = if self.is_lease {
             // etcd's proxy responds only after its own next renewal: a third of the TTL, and up to half a second more.
             grace / 2 + Duration::from_millis(600)
@@ -278,9 +283,11 @@ impl KeepAliveTask {
                 }
                 response = stream.next_response() => match response {
                     Ok(response) => {
-                        // A member's events also show that it is alive, while a heartbeat waits behind many requests.
-                        // Emulated events come from this process, and show nothing.
-                        if response.status.is_some() || !self.shared.is_emulated.load(Relaxed) {
+                        // A status answers a heartbeat. Lock events also show that the member is alive, which matters
+                        // if a heartbeat waits behind many requests. Emulated events come from this process, and do
+                        // not.
+                        let is_from_member = response.status.is_some() || !self.shared.is_emulated.load(Relaxed);
+                        if is_from_member {
                             response_due = None;
                         }
                         let has_ended = reports_session_end(&response);
@@ -323,7 +330,8 @@ impl KeepAliveTask {
                     self.client.disconnect(&link);
                     // The members may only be slow, or the session may have many locks to resume. Double the timeout,
                     // up to a third of the TTL, but never shorten it.
-                    attempt_timeout = attempt_timeout.max((attempt_timeout * 2).min(self.options.ttl / 3));
+                    let doubled = (attempt_timeout * 2).min(self.options.ttl / 3);
+                    attempt_timeout = attempt_timeout.max(doubled);
                 }
             }
             tokio::time::sleep(pause).await;
@@ -333,7 +341,7 @@ impl KeepAliveTask {
 
     /// Ends the session through its stream, or by revoking its lease if the server does not confirm that.
     async fn close(&self, mut stream: Stream, link: &Link) {
-        // Other clients get the locks before the confirmation arrives, so the guards must stop protecting them now.
+        // Other clients get the locks before the confirmation arrives, so report them as lost to the application now.
         locked(&self.shared.locks).end();
         if !self.is_lease {
             stream.send(Request::Close(Close {}));
@@ -353,7 +361,8 @@ impl KeepAliveTask {
         self.revoke().await;
     }
 
-    /// Ends the session without a stream. It waits, because the process may exit next, and then continues in the background.
+    /// Ends the session by revoking its lease. Waits up to [`CLOSE_TIMEOUT`] for that, because the process may exit
+    /// next. A slower revocation continues in the background.
     async fn revoke(&self) {
         locked(&self.shared.locks).end();
         let client = self.client.clone();

@@ -2,12 +2,13 @@
 //! Reyhanitabar, Rogaway and Vizár, CRYPTO 2015, section 7).
 //!
 //! ```text
-//! head      `CNCLVENC`, u32 version, 8-byte key ID, 32 random bytes
+//! header    `CNCLVENC`, u32 version, 8-byte key ID, 32 random bytes
 //! segment   64 KiB (the last may be shorter), 16-byte tag
 //! nonce     3 zeros, u64 segment number (big-endian), 1 for the last segment and otherwise 0
 //! ```
 //!
-//! Each object's key is derived with HKDF-SHA256, salted with its header, so nonces are never reused.
+//! Each object's key is derived with HKDF-SHA256, salted with its header, so no nonce is used twice with one key. The
+//! nonces are not stored. As in `ring`, to *seal* is to encrypt, and to *open* is to verify and decrypt.
 
 use std::{fmt, path::Path, sync::Arc};
 
@@ -25,7 +26,7 @@ use crate::BackupError;
 const MAGIC: &[u8; 12] = b"CNCLVENC\x01\0\0\0";
 const KEY_ID_BYTES: usize = 8;
 const SALT_BYTES: usize = 32;
-const HEAD_BYTES: usize = MAGIC.len() + KEY_ID_BYTES + SALT_BYTES;
+const HEADER_BYTES: usize = MAGIC.len() + KEY_ID_BYTES + SALT_BYTES;
 const SEGMENT_BYTES: usize = 64 << 10;
 
 type Key = [u8; 32];
@@ -113,15 +114,22 @@ impl Segments {
         let count = segments_followed_by_data + usize::from(is_last);
         let segment = |_| {
             let segment = pending.split_to(size.min(pending.len()));
-            let mut nonce = [0; 12];
-            nonce[3..11].copy_from_slice(&self.number.to_be_bytes());
             let is_last_segment = pending.is_empty();
-            nonce[11] = is_last_segment.into();
+            let nonce = segment_nonce(self.number, is_last_segment);
             self.number += 1;
-            (Nonce::assume_unique_for_key(nonce), segment)
+            (nonce, segment)
         };
         (0..count).map(segment).collect()
     }
+}
+
+/// Binds a segment to its position, so that reordering or truncating the segments makes decryption fail.
+fn segment_nonce(number: u64, is_last: bool) -> Nonce {
+    let mut nonce = [0_u8; 12];
+    let [_, _, _, number_bytes @ .., last_flag] = &mut nonce;
+    *number_bytes = number.to_be_bytes();
+    *last_flag = u8::from(is_last);
+    Nonce::assume_unique_for_key(nonce)
 }
 
 /// Encrypts one object.
@@ -173,7 +181,7 @@ impl Opener {
             Some(segments) => segments,
             None if !self.keys.are_set() => return Ok(bytes),
             None => {
-                let head = bytes.split_to(HEAD_BYTES.min(bytes.len()));
+                let head = bytes.split_to(HEADER_BYTES.min(bytes.len()));
                 let after_magic = head.strip_prefix(MAGIC).ok_or(DecryptError::Format)?;
                 let key =
                     self.keys.0.iter().find(|key| after_magic.starts_with(&key_id(key))).ok_or(DecryptError::Key)?;
@@ -198,6 +206,7 @@ mod tests {
 
     fn open(keys: &[Key], sealed: &[u8]) -> Result<Vec<u8>, DecryptError> {
         let (mut opener, mut all) = (Keys(keys.into()).opener(), Vec::new());
+        // Chunks do not line up with segments. An empty chunk marks the end.
         for chunk in sealed.chunks(50_000).chain([&[][..]]) {
             all.extend(opener.open(Bytes::copy_from_slice(chunk), chunk.is_empty())?);
         }
@@ -219,13 +228,17 @@ mod tests {
             let sealed = [sealer.seal(plain.clone().into(), false), sealer.seal(Bytes::new(), true)].concat();
             assert_eq!(open(&[other, key], &sealed), Ok(plain));
             assert_eq!(open(&[other], &sealed), Err(DecryptError::Key));
-            for at in (0..HEAD_BYTES).chain((HEAD_BYTES..sealed.len()).step_by(whole / 2)) {
+
+            // Flip a bit, or cut the object off, at every byte of the header and twice per segment.
+            for at in (0..HEADER_BYTES).chain((HEADER_BYTES..sealed.len()).step_by(whole / 2)) {
                 let mut altered = sealed.clone();
                 altered[at] ^= 1;
                 assert!(open(&[key], &altered).is_err() && open(&[key], &sealed[..at]).is_err(), "{at} of {length}");
             }
+
+            // Swap the first two segments, if both are full.
             let mut swapped = sealed;
-            if let Some(two) = swapped.get_mut(HEAD_BYTES..HEAD_BYTES + 2 * whole) {
+            if let Some(two) = swapped.get_mut(HEADER_BYTES..HEADER_BYTES + 2 * whole) {
                 two.rotate_left(whole);
                 assert_eq!(open(&[key], &swapped), Err(DecryptError::Altered));
             }

@@ -1,11 +1,12 @@
 //! Decides which backups and increments to delete, and deletes them.
 //!
-//! An *increment* holds a run of Raft log entries, and consecutive increments form a *chain*. A *schedule* is the
-//! process that keeps storing increments and full backups. A backup's manifest *names* the chain that continues it.
+//! An *increment* holds a run of Raft log entries, and consecutive increments form a *chain*. A chain can be
+//! restored only on top of a full backup, its *base*, whose manifest *names* the chain. A *schedule* is the process
+//! that keeps storing increments and full backups. A chain is *live* if a schedule may still be extending it.
 //!
-//! The rules apply to each history (the backups of one Raft log) separately. A chain of increments is *live* if a
-//! schedule may still be extending it. It can be restored only on top of a full backup, so the newest backup that names
-//! a live chain always stays ([`KeepReason::ChainBase`]). Every undamaged backup is listed as a [`Base`].
+//! The rules apply to each *history* (the backups of one Raft log) separately. `History::bases` lists all its undamaged
+//! backups, with or without a chain. The newest backup that names a live chain always stays
+//! ([`KeepReason::ChainBase`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,15 +21,16 @@ use super::{
     name::{Name, Part},
 };
 
-/// An upload or a chain that has had no manifest for this long is abandoned.
+/// An unfinished upload, or a chain that no kept backup names, is abandoned once it has not changed for this long.
 const ABANDONED_AFTER: TimeDelta = TimeDelta::days(1);
 /// A chain that was extended this recently may still catch up with a newer full backup.
 const CHAIN_ACTIVE: TimeDelta = TimeDelta::hours(1);
 
 /// For each chain, identified by its last increment, the lowest Raft index that must stay.
 type FirstNeeded = BTreeMap<Increment, u64>;
-/// The first needed indexes that keep all of a chain's increments, and none of them.
+/// In [`FirstNeeded`], keeps the whole chain.
 const KEEP_ALL: u64 = 0;
+/// In [`FirstNeeded`], lets the whole chain be deleted.
 const KEEP_NONE: u64 = u64::MAX;
 
 /// A backup is kept if either rule keeps it.
@@ -105,9 +107,9 @@ pub struct Plan {
 ///
 /// It first chooses the backups to keep. Then it shortens each chain of increments from the front:
 ///
-/// - If kept backups name the chain, the increments that end before the oldest of them are deleted.
+/// - If kept backups name the chain, the increments that end before the oldest of those backups are deleted.
 /// - If no kept backup names it, the whole chain is deleted once it has not grown for a day.
-/// - A chain of a history outside `scope` stays whole.
+/// - A chain of a history outside `scope` stays whole, and so does every chain while any backup is damaged.
 pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime<Utc>) -> Plan {
     let mut plan = Plan::default();
     let mut first_needed_by_chain = FirstNeeded::new();
@@ -129,7 +131,8 @@ pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime
             if let Some(end) = chain_end {
                 // Each older backup of the chain overwrites this entry, so the oldest kept one decides. The index is
                 // capped, because a schedule resumes from the last increment and needs it to stay.
-                first_needed_by_chain.insert(*end, if is_in_scope { backup.index.min(end.last) } else { KEEP_ALL });
+                let first_needed = if is_in_scope { backup.index.min(end.last) } else { KEEP_ALL };
+                first_needed_by_chain.insert(*end, first_needed);
             }
         }
     }
@@ -137,7 +140,8 @@ pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime
     let damaged = inventory.catalog.backups.iter().filter(|entry| entry.state.is_err());
     plan.keep.extend(damaged.map(|entry| (entry.name.clone(), KeepReason::Damaged)));
     // Delete no increment while a backup is damaged: it may be repaired, and its chain is unknown.
-    if plan.keep.iter().all(|(_, reason)| *reason != KeepReason::Damaged) {
+    let any_damaged = plan.keep.iter().any(|(_, reason)| *reason == KeepReason::Damaged);
+    if !any_damaged {
         plan.increments = unneeded_increments(inventory, &first_needed_by_chain, now);
     }
 
@@ -199,8 +203,8 @@ fn unneeded_increments(
     unneeded
 }
 
-/// Carries out a plan and reports each deletion. Manifests go before snapshots and increments, so that every backup that
-/// is listed after an interruption is complete.
+/// Carries out a plan, and removes stale temporary files. Calls `on_deleted` for each backup or upload, and once for
+/// all increments. Manifests are deleted first, so that every backup that is listed after an interruption is complete.
 ///
 /// # Errors
 /// At the first deletion that fails.
@@ -295,8 +299,10 @@ mod tests {
         catalog
     }
 
-    fn ages(names: &[Name], backups: &[(u8, i64, bool)]) -> Vec<(u8, i64)> {
-        let number = |name: &Name| usize::from_str_radix(&name.to_string()[46..], 16).unwrap();
+    fn clusters_and_ages(names: &[Name], backups: &[(u8, i64, bool)]) -> Vec<(u8, i64)> {
+        // `make_catalog` put the backup's position in `backups` at the end of its name, in hexadecimal.
+        const POSITION_OFFSET: usize = 46;
+        let number = |name: &Name| usize::from_str_radix(&name.to_string()[POSITION_OFFSET..], 16).unwrap();
         names.iter().map(|name| (backups[number(name)].0, backups[number(name)].1)).collect()
     }
 
@@ -305,7 +311,7 @@ mod tests {
         let backups: Vec<_> = (0..6).map(|day| (1, day * DAY, true)).collect();
         let plan = |last, days| {
             let plan = plan(&make_catalog(&backups), Rules { last, days }, time(NOW));
-            ages(&plan.delete, &backups).into_iter().map(|(_, age)| age / DAY).collect::<Vec<_>>()
+            clusters_and_ages(&plan.delete, &backups).into_iter().map(|(_, age)| age / DAY).collect::<Vec<_>>()
         };
         assert_eq!(plan(2, 0), [5, 4, 3, 2]);
         assert_eq!(plan(2, 4), [5, 4]);
@@ -317,7 +323,7 @@ mod tests {
     fn damaged_backups_are_neither_counted_nor_deleted() {
         let backups = [(1, 0, false), (1, DAY, false), (1, 2 * DAY, true), (1, 3 * DAY, true), (1, 4 * DAY, false)];
         let plan = plan(&make_catalog(&backups), Rules { last: 1, days: 0 }, time(NOW));
-        assert_eq!(ages(&plan.delete, &backups), [(1, 3 * DAY)]);
+        assert_eq!(clusters_and_ages(&plan.delete, &backups), [(1, 3 * DAY)]);
         assert_eq!(plan.keep.iter().filter(|(_, reason)| *reason == KeepReason::Damaged).count(), 3);
     }
 
@@ -368,12 +374,13 @@ mod tests {
             for cluster in 0..3 {
                 let mut good: Vec<_> = backups.iter().filter(|(of, _, good)| *of == cluster && *good).collect();
                 good.sort_by_key(|(_, age, _)| *age);
-                let over = good.iter().enumerate().skip(rules.last.max(1)).map(|(_, backup)| backup);
-                expected.extend(
-                    over.filter(|(_, age, _)| *age >= i64::from(rules.days) * DAY).map(|(of, age, _)| (*of, *age)),
-                );
+                for (_, age, _) in good.into_iter().skip(rules.last.max(1)) {
+                    if *age >= i64::from(rules.days) * DAY {
+                        expected.push((cluster, *age));
+                    }
+                }
             }
-            let mut deleted = ages(&plan.delete, &backups);
+            let mut deleted = clusters_and_ages(&plan.delete, &backups);
             expected.sort_unstable();
             deleted.sort_unstable();
             assert_eq!(deleted, expected, "seed {seed}");

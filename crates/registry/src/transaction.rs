@@ -1,11 +1,14 @@
 //! Turns an instance's next state into one transaction, which compares every key that the state was computed from.
 //!
-//! A healthy TTL check has a heartbeat key on a lease. A transaction cannot grant or revoke leases, so new ones are
-//! granted before it, and those left without a key are revoked after it.
+//! `Registry::write` builds one [`Transaction`] for each attempt, and retries if a compared key has changed. A service
+//! instance has three kinds of keys:
 //!
-//! `Registry::write` builds one [`Transaction`] for each attempt, and retries if a compared key has changed. An
-//! instance has three kinds of keys: its registration, its heartbeat keys, and its *endpoint record*, from which etcd
-//! clients learn its address.
+//! - Its *registration* describes the instance and its health checks.
+//! - Its *endpoint record* gives its address to etcd clients, and exists while the instance is healthy.
+//! - A *heartbeat key* exists for each healthy TTL check. It is on a lease, which the instance's heartbeats renew.
+//!
+//! A transaction cannot grant or revoke leases. New leases are therefore granted before it, and leases that it leaves
+//! without a key are revoked after it.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Instant};
 
@@ -31,7 +34,7 @@ use conclave_wire::{
 
 use crate::{Change, Instance, InstanceKey, RegistryError, heartbeat, propose_essential, record, store, system_caller};
 
-/// Apply raises a shorter TTL to this, and a renewal reports the raised value.
+/// The state machine raises a shorter TTL to this, and a renewal reports the raised value.
 const MIN_LEASE_TTL_MS: i64 = 1_000;
 const NO_LEASE: i64 = 0;
 
@@ -64,7 +67,8 @@ impl<'a> Transaction<'a> {
         Self { handle, view, key, max_leases, request, is_essential, started, granted: Vec::new(), freed: Vec::new() }
     }
 
-    /// Replaces `current` with `next`.
+    /// Replaces `current` with `next`, which is the result of `change`. `None` means that the instance is not
+    /// registered.
     pub(crate) async fn store(
         mut self,
         change: &Change,
@@ -84,14 +88,14 @@ impl<'a> Transaction<'a> {
         mut self,
         current: Option<&Instance>,
     ) -> Result<Revision, RegistryError> {
-        self.read_guarded(&self.key.registration());
+        self.read_and_guard(&self.key.registration());
         self.set_endpoint(None);
         self.set_heartbeats(&Change::Deregister, current, None).await?;
         self.commit().await
     }
 
     /// Reads a key and requires that it is unchanged at commit.
-    fn read_guarded(&mut self, key: &Bytes) -> Option<KeyValue> {
+    fn read_and_guard(&mut self, key: &Bytes) -> Option<KeyValue> {
         let stored = mvcc::get(&self.view.view, key);
         let revision = stored.as_ref().map_or(0, |kv| kv.mod_revision);
         self.request.compare.push(is(key, CompareTarget::Mod, TargetUnion::ModRevision(revision)));
@@ -109,17 +113,18 @@ impl<'a> Transaction<'a> {
         self.request.success.extend(ops([operation]));
     }
 
+    /// Puts or deletes the registration and the endpoint record.
     fn set_instance(&mut self, change: &Change, next: Option<&Instance>) -> Result<(), RegistryError> {
         let key = self.key;
-        let stored = self.read_guarded(&key.registration());
+        let stored = self.read_and_guard(&key.registration());
         self.set(key.registration(), stored, next.map(store::encode), NO_LEASE);
-        // A node has no endpoint record.
+        // A Consul node, the host of instances, is stored like an instance but has no endpoint record.
         if key.is_node() {
             return Ok(());
         }
 
-        let is_ours = self.set_endpoint(next);
-        if !is_ours && matches!(change, Change::Register { .. }) {
+        let is_free_or_record = self.set_endpoint(next);
+        if !is_free_or_record && matches!(change, Change::Register { .. }) {
             let reason = format!("the key {key} holds other data; choose another service name or instance ID");
             return Err(RegistryError::Rejected(reason));
         }
@@ -130,12 +135,13 @@ impl<'a> Transaction<'a> {
     /// the key holds something other than an endpoint record.
     fn set_endpoint(&mut self, next: Option<&Instance>) -> bool {
         let endpoint = self.key.endpoint();
-        let stored = self.read_guarded(&endpoint);
-        let is_ours = stored.as_ref().is_none_or(|kv| record::decode(self.key, &kv.value).is_some());
-        if is_ours {
-            self.set(endpoint, stored, next.filter(|next| next.health().is_healthy()).map(record::encode), NO_LEASE);
+        let stored = self.read_and_guard(&endpoint);
+        let is_free_or_record = stored.as_ref().is_none_or(|kv| record::decode(self.key, &kv.value).is_some());
+        if is_free_or_record {
+            let healthy = next.filter(|next| next.health().is_healthy());
+            self.set(endpoint, stored, healthy.map(record::encode), NO_LEASE);
         }
-        is_ours
+        is_free_or_record
     }
 
     /// Gives each healthy TTL check a key on a lease, and deletes the keys of the others.
@@ -148,19 +154,21 @@ impl<'a> Transaction<'a> {
         current: Option<&Instance>,
         next: Option<&Instance>,
     ) -> Result<(), Error> {
-        // These checks were removed or have turned critical, and need no more heartbeats.
-        for (id, _) in
-            healthy_ttl_checks(current).filter(|(id, _)| healthy_ttl_checks(next).all(|(kept, _)| kept != *id))
-        {
+        // A check that was removed or has turned critical needs no more heartbeats.
+        for (id, _) in healthy_ttl_checks(current) {
+            let stays_healthy = healthy_ttl_checks(next).any(|(next_id, _)| next_id == id);
+            if stays_healthy {
+                continue;
+            }
             let key = self.key.heartbeat(id);
-            let stored = self.read_guarded(&key);
+            let stored = self.read_and_guard(&key);
             self.freed.extend(stored.as_ref().map(|kv| LeaseId(kv.lease)));
             self.set(key, stored, None, NO_LEASE);
         }
 
         for (id, ttl_ms) in healthy_ttl_checks(next).filter(|(id, _)| change.renews(id)) {
             let key = self.key.heartbeat(id);
-            let stored = self.read_guarded(&key);
+            let stored = self.read_and_guard(&key);
             let former = stored.as_ref().map(|kv| LeaseId(kv.lease));
             let status = |instance: Option<&Instance>| Some(instance?.check(id)?.status);
             let changes_status = status(current) != status(next);
@@ -193,6 +201,7 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
+    /// Grants a lease with the `wanted` ID, or else with a random one.
     async fn grant(&mut self, wanted: Option<LeaseId>, ttl_ms: i64) -> Result<LeaseId, Error> {
         // ID 1 would be paired with 0, which means no lease.
         let id = wanted.unwrap_or_else(|| LeaseId(rand::random_range(2..=i64::MAX)));
@@ -213,6 +222,7 @@ impl<'a> Transaction<'a> {
         self.handle.propose_for(system_caller(self.view), command, Bytes::new()).await
     }
 
+    /// Proposes the transaction unless it writes nothing, and revokes the leases that its outcome leaves unused.
     async fn commit(mut self) -> Result<Revision, RegistryError> {
         if self.request.success.is_empty() {
             return Ok(self.view.position.revision);

@@ -112,6 +112,7 @@ impl Config {
 
     /// Returns equivalent options for the client library.
     pub(crate) fn options(&self) -> conclave_client::Options {
+        // Rotate the list, so that the preferred target comes first.
         let endpoints = self.targets.iter().cycle().skip(self.preferred.load(Relaxed)).take(self.targets.len());
         let endpoints = endpoints.map(|target| target.text.clone());
         let options =

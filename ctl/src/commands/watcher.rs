@@ -3,9 +3,9 @@
 //! The library's `Watcher` cannot serve here. As in etcdctl, all watches share one stream, and the output includes each
 //! response's header, compaction revision and cancel reason.
 //!
-//! `watch` calls [`run_until_cancelled`] with a channel of commands. Watches are created one at a time, because a
-//! create response does not say which request it belongs to. If the stream breaks, every watch is created again on a
-//! new stream, from its `next_revision`.
+//! `conclavectl watch` calls [`run_until_cancelled`] with a channel of commands. Watches are created one at a time,
+//! because a create response does not say which request it belongs to. If the stream breaks with a transient error,
+//! every watch is created again on a new stream, from its `next_revision`.
 
 use std::{
     collections::VecDeque,
@@ -35,6 +35,8 @@ use crate::{
 const REQUEST_QUEUE_CAPACITY: usize = 16;
 /// The watch id that means all watches of the stream.
 const ALL_WATCHES: i64 = -1;
+/// The start revision that asks only for changes after the watch is created.
+const FROM_NOW: i64 = 0;
 
 /// A watch's options, and the command to run for each event.
 pub(super) struct WatchOptions {
@@ -51,6 +53,7 @@ pub(super) enum WatchCommand {
     Watch(Box<WatchOptions>),
     /// Request a progress notification.
     Progress,
+    /// Exit with this failure, because interactive input ended or was invalid.
     End(Failure),
 }
 
@@ -107,9 +110,9 @@ struct WatchSession<'a> {
 
 struct Watch {
     options: WatchOptions,
-    /// The revision to resume from, or 0 if unknown.
+    /// The revision to resume from, or `FROM_NOW` until the first create response supplies one.
     next_revision: i64,
-    /// The watch ID on the current stream.
+    /// The watch ID on the current stream. `None` while the watch awaits creation.
     id: Option<i64>,
 }
 
@@ -136,7 +139,8 @@ impl Watch {
 }
 
 impl WatchSession<'_> {
-    /// Opens a stream and resumes all watches on it.
+    /// Opens a stream and requests the first watch, which must exist. `on_created` requests each of the others in turn.
+    /// Returns without a stream if a permanent error has cancelled all watches.
     async fn open(&mut self) -> Result<(), Failure> {
         loop {
             self.watches.iter_mut().for_each(|watch| watch.id = None);
@@ -186,7 +190,7 @@ impl WatchSession<'_> {
         }
     }
 
-    /// Prints a response for each watch that it concerns, and advances their resume points.
+    /// Prints a response for each watch that it concerns, advances their resume points, and runs their commands.
     async fn on_response(&mut self, response: pb::WatchResponse) -> Result<(), Failure> {
         // The auth token is stale. Reconnecting logs in again.
         if response.canceled && self.client.can_reauthenticate(&response.cancel_reason) {
@@ -200,12 +204,13 @@ impl WatchSession<'_> {
         let affected: Vec<usize> = (0..self.watches.len())
             .filter(|index| response.watch_id == ALL_WATCHES || self.watches[*index].id == Some(response.watch_id))
             .collect();
-        // Iterate in reverse, because a cancellation shifts later indices.
+        let last_revision = response.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
+        let after_last_event = last_revision.map_or(0, |revision| revision + 1);
+        let is_progress = response.events.is_empty() && !response.canceled && response.compact_revision == 0;
+
+        // Iterate in reverse, because removing a cancelled watch shifts later indices.
         for index in affected.into_iter().rev() {
-            let last_revision = response.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
-            let is_progress = response.events.is_empty() && !response.canceled && response.compact_revision == 0;
             let watch = &mut self.watches[index];
-            let after_last_event = last_revision.map_or(0, |revision| revision + 1);
             watch.next_revision = watch.next_revision.max(after_last_event);
             if is_progress {
                 // A notification for the whole stream covers only the watches that the server has created. Advancing a
@@ -228,14 +233,14 @@ impl WatchSession<'_> {
             } else {
                 self.session.print(&Printable::Watch(watched))?;
                 for event in &response.events {
-                    execute(&self.watches[index].options.exec, header.revision, event).await?;
+                    run_event_command(&self.watches[index].options.exec, header.revision, event).await?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Handles the create response for the first pending watch.
+    /// Handles the create response for the first pending watch, and requests the next one.
     async fn on_created(&mut self, response: &pb::WatchResponse) -> Result<(), Failure> {
         let Some(stream) = &mut self.stream else { return Ok(()) };
         let Some(index) = stream.pending_creates.pop_front() else { return Ok(()) };
@@ -249,24 +254,26 @@ impl WatchSession<'_> {
         }
         let watch = &mut self.watches[index];
         watch.id = Some(response.watch_id);
-        if watch.next_revision == 0 {
+        if watch.next_revision == FROM_NOW {
             // Pin the start revision, so that a reconnect resumes from it.
             watch.next_revision = response.header.unwrap_or_default().revision + 1;
         }
         Ok(())
     }
 
-    /// Removes one cancelled watch.
+    /// Reports a watch's cancellation, and removes the watch.
     fn remove_cancelled(&mut self, index: usize, reason: &str, watched: &Watched) -> Result<(), Failure> {
         eprintln!("watch was canceled ({reason})");
         self.watches.remove(index);
         if let Some(stream) = &mut self.stream {
+            // The watches after the removed one have moved down by one place.
             stream.pending_creates.iter_mut().filter(|later| **later > index).for_each(|later| *later -= 1);
         }
         self.session.print(&Printable::Watch(watched.clone()))
     }
 
-    /// Handles a broken stream: reconnects, or cancels all watches.
+    /// Handles a broken stream. After a transient error, backs off, and leaves it to `open` to reconnect. After any
+    /// other error, cancels all watches.
     async fn on_disconnect(&mut self, status: &Status) -> Result<(), Failure> {
         self.stream = None;
         let fault = Fault::Status(status.clone());
@@ -296,8 +303,8 @@ fn cancel_reason(response: &pb::WatchResponse) -> String {
     }
 }
 
-/// Runs the command of a watch for one event, to its end.
-async fn execute(command: &[OsString], revision: i64, event: &mvccpb::Event) -> Result<(), Failure> {
+/// Runs the command of a watch for one event, and waits for it to exit. If it fails, so does `conclavectl`.
+async fn run_event_command(command: &[OsString], revision: i64, event: &mvccpb::Event) -> Result<(), Failure> {
     if command.is_empty() {
         return Ok(());
     }
@@ -314,7 +321,7 @@ async fn execute(command: &[OsString], revision: i64, event: &mvccpb::Event) -> 
 
     let words = command.to_vec();
     let run = move || crate::supervisor::run(&words, prepare).map(|output| output.status);
-    // Use a blocking thread, so that the connection is still driven.
+    // Use a blocking thread, so that the runtime keeps serving the connection.
     let ended = tokio::task::spawn_blocking(run).await.expect("the task neither panics nor is aborted");
 
     let reason = match ended {

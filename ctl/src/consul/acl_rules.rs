@@ -17,7 +17,7 @@ const KEY_PREFIX: &str = "/consul/kv/";
 const ALL_SERVICES: &str = "*";
 const ALL_NODES: &str = "_nodes";
 
-/// In order of precedence among rules for the same name.
+/// The access that one rule gives, from its `policy` field. Among rules for the same name, the later variant wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Policy {
     Read,
@@ -50,13 +50,14 @@ pub(crate) struct Rules {
 }
 
 impl Rules {
-    /// Adds a policy in HCL or JSON.
+    /// Adds the rules of a policy document in HCL or JSON.
     pub(crate) fn add(&mut self, source: &str) -> Result<(), String> {
+        // Skip a byte order mark.
         let source = source.trim_start_matches('\u{feff}');
-        let policy: Value =
+        let document: Value =
             if source.trim_start().starts_with('{') { json::parse(source)? } else { hcl::parse(source)? };
 
-        for (resource, blocks) in policy.as_object().into_iter().flatten() {
+        for (resource, blocks) in document.as_object().into_iter().flatten() {
             let rules = match resource.to_ascii_lowercase().as_str() {
                 "key" => &mut self.keys,
                 "key_prefix" => &mut self.key_prefixes,
@@ -83,6 +84,7 @@ impl Rules {
         Ok(())
     }
 
+    /// Returns the permissions for the rules so far, and adds the rules that they cannot express to `left_out`.
     pub(crate) fn permissions(&mut self) -> Vec<Permission> {
         [self.key_permissions(), self.catalog_permissions()].concat()
     }
@@ -95,6 +97,7 @@ impl Rules {
         let stored = |name: &str| Bytes::from(format!("{KEY_PREFIX}{name}"));
         let prefixes =
             self.key_prefixes.iter().map(|(name, policy)| (stored(name)..prefix_end(&stored(name)), *policy));
+        // `NAME\0` is the first key after `NAME`.
         let keys = self.keys.iter().map(|(name, policy)| (stored(name)..stored(&format!("{name}\0")), *policy));
         // A prefix sorts before its extensions, and exact keys follow. So the last rule that covers a key decides.
         let rules: Vec<_> = prefixes.chain(keys).collect();
@@ -200,10 +203,12 @@ mod tests {
         rules.add(r#"key_prefix "a/s" { policy = "deny" } key "a/s" { policy = "read" } operator = "read""#)?;
         rules.add(r#"{"key_prefix": {"a/s": {"policy": "write"}}}"#)?;
 
-        let found =
-            ["", "a", "a/", "a/s", "a/s1", "a/t", "b"].map(|key| access(&mut rules, &format!("{KEY_PREFIX}{key}")));
         let [read, write] = [Type::Read, Type::Readwrite].map(Some);
-        assert_eq!(found, [read, read, write, read, None, write, read]);
+        for (key, expected) in
+            [("", read), ("a", read), ("a/", write), ("a/s", read), ("a/s1", None), ("a/t", write), ("b", read)]
+        {
+            assert_eq!(access(&mut rules, &format!("{KEY_PREFIX}{key}")), expected, "{key}");
+        }
         assert_eq!(access(&mut rules, "/consul/~state/"), None);
         assert_eq!(Vec::from_iter(rules.left_out), [r#"the rules for "operator""#]);
         Ok(())
@@ -238,6 +243,8 @@ mod tests {
     #[test]
     fn all_nodes_get_the_access_that_every_rule_allows() -> Result<(), String> {
         let mut rules = Rules::default();
+        // Each row adds to the rules of the rows above. It gives the access to all nodes, and how many rules are left
+        // out.
         for (source, expected, left_out) in [
             (r#"node "a" { policy = "write" }"#, None, 1),
             (r#"node_prefix "" { policy = "Write" }"#, Some(Type::Readwrite), 0),

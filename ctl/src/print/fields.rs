@@ -35,7 +35,7 @@ pub(super) fn write(hex: bool, reply: &Printable, out: &mut Vec<u8>) -> bool {
         }
         Printable::Leases(response) => {
             lines.header(&response.header);
-            response.leases.iter().for_each(|lease| lines.lease_id(lease.id));
+            response.leases.iter().for_each(|lease| lines.lease_id("ID", lease.id));
         }
         Printable::MemberList(response) => lines.members(response),
         Printable::Health(all) => {
@@ -98,8 +98,8 @@ impl Lines<'_> {
         if self.hex { self.field(name, format_args!("{id:x}")) } else { self.field(name, id) }
     }
 
-    fn lease_id(&mut self, id: i64) {
-        if self.hex { self.field("ID", format_args!("{id:016x}")) } else { self.field("ID", id) }
+    fn lease_id(&mut self, name: &str, id: i64) {
+        if self.hex { self.field(name, format_args!("{id:016x}")) } else { self.field(name, id) }
     }
 
     fn header(&mut self, header: &Option<pb::ResponseHeader>) {
@@ -119,8 +119,7 @@ impl Lines<'_> {
         self.field(&format!("{prefix}ModRevision"), kv.mod_revision);
         self.field(&format!("{prefix}Version"), kv.version);
         self.field(&format!("{prefix}Value"), quote(&kv.value));
-        let lease = format!("{prefix}Lease");
-        if self.hex { self.field(&lease, format_args!("{:016x}", kv.lease)) } else { self.field(&lease, kv.lease) }
+        self.lease_id(&format!("{prefix}Lease"), kv.lease);
     }
 
     fn range(&mut self, response: &pb::RangeResponse) {
@@ -158,7 +157,7 @@ impl Lines<'_> {
 
     fn lease(&mut self, header: &Option<pb::ResponseHeader>, id: i64, ttl: i64) {
         self.header(header);
-        self.lease_id(id);
+        self.lease_id("ID", id);
         self.field("TTL", ttl);
     }
 

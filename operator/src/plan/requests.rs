@@ -1,7 +1,11 @@
 //! Validates, tracks and plans one-off operations other than recovery.
 //!
-//! A request's acceptance is recorded in its status before any step runs. Its progress is observed from Pod ages, the
-//! membership or the compacted revision, so an operator crash repeats no work.
+//! A *request* is a user's order to transfer leadership, restart or replace members, or compact. It names a member by
+//! its *serial*, the number in the Pod's name. [`request_status`] decides whether a request is accepted and when it is
+//! done. The planner (`running`) gets the steps of accepted requests from [`replace`], [`compact`] and [`lead`].
+//!
+//! A request's acceptance is recorded in its status before any step runs. Progress is not recorded: it is observed from
+//! Pod ages, the membership or the compacted revision, so an operator crash repeats no work.
 
 use super::{
     observed::{
@@ -25,8 +29,8 @@ pub enum RequestStatus {
     Done,
 }
 
-/// Returns a request's status. `started` means that it was already accepted, so disruption from its own steps does not
-/// block it.
+/// Returns a request's status. `started` means that the request was already accepted. It then never waits again,
+/// because its own steps may be the reason why a member is down or the cluster has no leader.
 #[must_use]
 pub fn request_status(observed: &Observed, request: &Request, started: bool) -> RequestStatus {
     // The member list comes from the leader, so there is none without a leader.
@@ -59,14 +63,16 @@ fn is_done(member_list: &MemberList, operation: Option<&Operation>, request: &Re
         Request::Lead(serial) => member_list.find(*serial).is_some_and(|(id, _)| id == member_list.leader),
         Request::Restart(remaining_pods) => {
             // After the last Pod has been replaced, its member may still be rejoining.
-            remaining_pods.is_empty()
-                && !operation.is_some_and(|operation| matches!(operation.kind, OperationKind::Restart { .. }))
+            let is_rejoining = matches!(operation, Some(Operation { kind: OperationKind::Restart { .. }, .. }));
+            remaining_pods.is_empty() && !is_rejoining
         }
         Request::Replace(serial) => member_list.find(*serial).is_none(),
         Request::Compact(revision) => member_list.compacted >= *revision,
     }
 }
 
+/// Checks whether a request can run now.
+///
 /// # Errors
 /// Returns why the request is rejected or must wait.
 fn check_request(observed: &Observed, member_list: &MemberList, request: &Request) -> Result<(), RequestStatus> {
@@ -76,24 +82,28 @@ fn check_request(observed: &Observed, member_list: &MemberList, request: &Reques
             (_, member) if member.is_reachable() => Ok(()),
             _ => rejected(format!("{serial} is unreachable, so it cannot lead")),
         },
-        Request::Restart(old) if old.is_empty() => rejected("there is no such Pod".to_owned()),
-        Request::Restart(old) => old.iter().try_for_each(|serial| {
-            let (id, _) = member_list.find(*serial).ok_or_else(|| no_member(*serial))?;
-            if observed.pods.get(serial).is_some_and(|pod| pod.state == PodState::Rejected) {
-                return rejected(format!(
-                    "{serial} cannot start from its disk, so a restart will not help; replace it"
-                ));
-            }
-            // Often transient: a new leader does not know its followers' progress yet.
-            let needed = |reason| RequestStatus::Waits(format!("a quorum without {serial}: {reason}"));
-            member_list.may_stop(id).map_err(needed)
-        }),
+        Request::Restart(serials) if serials.is_empty() => rejected("there is no such Pod".to_owned()),
+        Request::Restart(serials) => {
+            serials.iter().try_for_each(|serial| check_restart(observed, member_list, *serial))
+        }
         Request::Replace(serial) => voter(member_list, *serial).map(drop),
         Request::Compact(revision) if *revision > member_list.revision => {
             rejected(format!("the newest revision is {}", member_list.revision))
         }
         Request::Compact(_) => Ok(()),
     }
+}
+
+/// Checks that the member could start again, and that the cluster can do without it meanwhile.
+fn check_restart(observed: &Observed, member_list: &MemberList, serial: Serial) -> Result<(), RequestStatus> {
+    let (id, _) = member_list.find(serial).ok_or_else(|| no_member(serial))?;
+    let is_disk_unusable = observed.pods.get(&serial).is_some_and(|pod| pod.state == PodState::Rejected);
+    if is_disk_unusable {
+        let reason = format!("{serial} cannot start from its disk, so a restart will not help; replace it");
+        return Err(RequestStatus::Rejected(reason));
+    }
+    // Wait rather than reject: the risk often passes, as when a new leader does not know its followers' progress yet.
+    member_list.may_stop(id).map_err(|risk| RequestStatus::Waits(format!("a quorum without {serial}: {risk}")))
 }
 
 /// Finds the voter that a request names, or returns the request's rejection.
@@ -116,26 +126,24 @@ fn no_member(serial: Serial) -> RequestStatus {
 pub(super) fn pending(context: &Context<'_>) -> Option<Plan> {
     // The planner sees only accepted requests.
     let started = true;
-    let open = context
-        .observed
-        .desired
-        .requests
-        .iter()
-        .any(|request| request_status(context.observed, request, started) == RequestStatus::Runs);
-    open.then(|| Plan::wait("all members to be healthy before the requested operation continues"))
+    let is_running = |request: &Request| request_status(context.observed, request, started) == RequestStatus::Runs;
+    let any_running = context.observed.desired.requests.iter().any(is_running);
+    any_running.then(|| Plan::wait("all members to be healthy before the requested operation continues"))
 }
 
-/// Replaces a member as if it were lost; it stays a voter until the new one has caught up. Waits until the Pod
-/// template is known to work and the client Service can do without the member.
+/// Starts a requested replacement. The old member stays a voter until the new one has caught up. Returns `None` until
+/// the Pod template is known to work and the Kubernetes Service for clients can do without the old member.
 pub(super) fn replace(context: &Context<'_>) -> Option<Plan> {
     let (serial, id) = context.observed.desired.requests.iter().find_map(|request| match request {
-        Request::Replace(serial) => Some((*serial, voter(context.member_list, *serial).ok()?.0)),
+        Request::Replace(serial) => voter(context.member_list, *serial).ok().map(|(id, _)| (*serial, id)),
         _ => None,
     })?;
     let reason = format!("replacing {serial} on request");
-    (repair::template_works(context) && context.may_lose_endpoint(id)).then(|| context.begin_adding(Some(id), reason))
+    let is_safe = repair::template_works(context) && context.may_lose_endpoint(id);
+    is_safe.then(|| context.begin_adding(Some(id), reason))
 }
 
+/// Plans the first requested compaction that has not happened yet.
 pub(super) fn compact(context: &Context<'_>) -> Option<Plan> {
     context.observed.desired.requests.iter().find_map(|request| match *request {
         Request::Compact(revision) if context.member_list.compacted < revision => {

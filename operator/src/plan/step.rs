@@ -1,4 +1,6 @@
 //! The planner's output: one step and its preconditions.
+//!
+//! A *serial* is a member's sequence number, which names its Pod and its *disk* (a PersistentVolumeClaim).
 
 use super::observed::{
     ClusterId, DiskState, MemberId, Mode, Observed, PodState, Request, Retention, Serial, Stage, Stamp, Status,
@@ -165,7 +167,9 @@ pub enum Guard {
     OnlyPod(Serial),
     /// The Pod's node is gone, so the Pod is no longer running.
     NodeGone(Serial),
+    /// The cluster can do without this member for a while (`MemberList::may_stop`).
     MayStop(MemberId),
+    /// The cluster can do without this member permanently (`MemberList::may_remove`).
     MayRemove(MemberId),
     /// The leadership request is still open. A finished request must not be repeated if the member loses leadership
     /// again.
@@ -191,8 +195,8 @@ impl Guard {
         }
     }
 
-    /// Returns whether the call itself enforces the precondition, however late it arrives. Other preconditions are
-    /// checked just before the call.
+    /// Returns whether the API server enforces the precondition as part of the step's write, however late that arrives.
+    /// The operator can check the other preconditions only just before it sends the write.
     #[must_use]
     pub fn is_enforced_by(&self, step: &Step) -> bool {
         match self {

@@ -169,7 +169,7 @@ pub struct Config {
     /// Rejects membership changes that would leave fewer started members than a quorum.
     pub strict_reconfiguration: bool,
     pub max_learners: u32,
-    /// None: simple tokens.
+    /// `None` selects etcd's simple tokens instead of JWTs.
     pub jwt: Option<JwtConfig>,
     /// How long a simple token stays valid after its last use.
     pub token_ttl: Duration,
@@ -282,11 +282,15 @@ const DEFAULT_QUOTA: i64 = 2 * 1024 * 1024 * 1024;
 /// etcd's longest election timeout (`embed.maxElectionMs`).
 const MAX_ELECTION_MS: u64 = 50_000;
 
-/// HTTP/2 lets a client open as many streams as it likes, and each costs about a kilobyte: 64 MiB a connection.
-const MAX_STREAMS: u64 = 65_536;
+/// Caps `--max-concurrent-streams`. Each stream costs about a kilobyte, so this allows 64 MiB per connection.
+const MAX_STREAMS_PER_CONNECTION: u64 = 65_536;
 
 /// Minimum interval between client pings if the flag is zero, as in etcd (grpc-go's `defaultKeepalivePolicyMinTime`).
 const GRPC_MIN_TIME: Duration = Duration::from_secs(5 * 60);
+
+const MIN_WATCH_OUTBOX_BYTES: usize = 64 * 1024;
+const DEFAULT_TOKEN_TTL: Duration = Duration::from_secs(300);
+const DEFAULT_BCRYPT_COST: u32 = 10;
 
 /// etcd's `minWatchProgressInterval`.
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -378,7 +382,7 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
         api_threads: threads(&values, "api-threads")?,
         reader_threads: threads(&values, "reader-threads")?,
         limits: limits::check(&values)?,
-        watch_outbox_bytes: values.size("watch-outbox-bytes")?.max(64 * 1024),
+        watch_outbox_bytes: values.size("watch-outbox-bytes")?.max(MIN_WATCH_OUTBOX_BYTES),
         strict_reconfiguration: values.boolean("strict-reconfig-check"),
         max_learners: learners(&values)?,
         jwt: tokens::parse(&values.text("auth-token"), &mut deferred_logs)?,
@@ -404,7 +408,8 @@ fn keepalive_interval(values: &Values<'_>) -> Option<Duration> {
 }
 
 fn streams(values: &Values<'_>) -> u32 {
-    u32::try_from(values.number("max-concurrent-streams").min(MAX_STREAMS)).expect("the value was range-checked")
+    u32::try_from(values.number("max-concurrent-streams").min(MAX_STREAMS_PER_CONNECTION))
+        .expect("the value was range-checked")
 }
 
 fn learners(values: &Values<'_>) -> Result<u32, String> {
@@ -414,7 +419,7 @@ fn learners(values: &Values<'_>) -> Result<u32, String> {
 /// As in etcd, 0 stands for the default.
 fn token_ttl(values: &Values<'_>) -> Duration {
     match values.number("auth-token-ttl") {
-        0 => Duration::from_secs(300),
+        0 => DEFAULT_TOKEN_TTL,
         seconds => Duration::from_secs(seconds.min(u64::from(u32::MAX))),
     }
 }
@@ -429,11 +434,11 @@ fn bcrypt_cost(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> u32 {
             message: "--bcrypt-cost must be from 4 to 31; using the default".to_owned(),
             field: ("given", provided.to_string()),
         });
-        10
+        DEFAULT_BCRYPT_COST
     })
 }
 
-/// Warns about settings that have no effect.
+/// Warns about settings that have no effect, and about a cluster member that keeps the default name.
 fn warn_about_unsupported(provided: &ProvidedValues, messages: &mut Vec<DeferredLog>) -> Result<(), String> {
     for (flag, value) in provided.all() {
         if is_default(flag, value) {

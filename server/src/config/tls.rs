@@ -20,8 +20,8 @@ pub struct TlsConfig {
     pub pre_auth: PreAuth,
 }
 
-/// An explicit certificate overrides automatic TLS.
-fn check_auto(tls: &mut TlsFlags, flag: &'static str, messages: &mut Vec<DeferredLog>) -> Result<(), String> {
+/// Turns automatic TLS off if a certificate or key was given. If it stays on, checks the validity period.
+fn resolve_auto_tls(tls: &mut TlsFlags, flag: &'static str, messages: &mut Vec<DeferredLog>) -> Result<(), String> {
     let has_cert_or_key = !tls.is_empty();
     if tls.auto && has_cert_or_key {
         messages.push(DeferredLog::warning("ignoring auto TLS since certs given", "flag", flag.to_owned()));
@@ -103,8 +103,8 @@ fn flags(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<TlsConf
                 .to_owned(),
         );
     }
-    check_auto(&mut client, "--auto-tls", messages)?;
-    check_auto(&mut peer, "--peer-auto-tls", messages)?;
+    resolve_auto_tls(&mut client, "--auto-tls", messages)?;
+    resolve_auto_tls(&mut peer, "--peer-auto-tls", messages)?;
     if peer.auto && peer.requires_client_cert() {
         return Err("--peer-auto-tls generates self-signed certificates, which --peer-client-cert-auth and --peer-trusted-ca-file \
                     cannot verify: remove those two flags, or set --peer-cert-file and --peer-key-file"

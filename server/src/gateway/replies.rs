@@ -23,7 +23,7 @@ use super::{
 };
 use crate::transport::Body;
 
-/// Converted in about a millisecond. Other calls run between two chunks.
+/// This many bytes take about a millisecond to convert. Other calls run between two chunks.
 const CHUNK_BYTES: usize = 32 << 10;
 
 /// The replies of one call.
@@ -110,22 +110,22 @@ impl Replies {
 }
 
 /// A read in progress. It owns the [`Replies`] and hands them back, because a stored future cannot borrow them.
-type Next = Pin<Box<dyn Future<Output = (Replies, Result<Option<Bytes>, Status>)>>>;
+type PendingRead = Pin<Box<dyn Future<Output = (Replies, Result<Option<Bytes>, Status>)>>>;
 
 /// The body of a stream or of a large response. The call continues only while this is read.
 pub(super) struct Lines {
     first: Option<Bytes>,
     /// `None` after the last line.
-    next: Option<Next>,
+    next: Option<PendingRead>,
 }
 
 impl Lines {
     pub(super) fn new(first: Bytes, rest: Replies) -> Self {
-        Self { first: Some(first), next: Some(Box::pin(next(rest))) }
+        Self { first: Some(first), next: Some(Box::pin(read_next(rest))) }
     }
 }
 
-async fn next(mut replies: Replies) -> (Replies, Result<Option<Bytes>, Status>) {
+async fn read_next(mut replies: Replies) -> (Replies, Result<Option<Bytes>, Status>) {
     let line = replies.next().await;
     (replies, line)
 }
@@ -144,7 +144,7 @@ impl http_body::Body for Lines {
 
         let line = match outcome {
             Ok(Some(line)) => {
-                self.next = Some(Box::pin(next(replies)));
+                self.next = Some(Box::pin(read_next(replies)));
                 line
             }
             Ok(None) => return Poll::Ready(None),

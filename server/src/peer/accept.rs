@@ -34,8 +34,12 @@ use super::{
     wire::{self, MAGIC, Reader, WireError},
 };
 
-/// A control connection that delivers no frame for this long has stalled. Its peer checks once per [`POLL_INTERVAL`]
-/// whether the last ping is that old, so a working connection is silent for at most two intervals.
+/// The number in a pong that answers no particular ping. Pings are numbered from 1.
+const NO_PING: u64 = 0;
+
+/// A *control* connection carries heartbeats and votes. It has stalled if it delivers no frame for this long. The peer
+/// wakes once per [`POLL_INTERVAL`], and pings if a whole interval has passed since its last ping. A working connection
+/// is therefore silent for at most two intervals.
 pub(super) const STALLED_AFTER: Duration = POLL_INTERVAL.saturating_mul(3);
 
 /// Serves connections from the listener until it closes.
@@ -71,7 +75,9 @@ async fn serve(mut inbound: Inbound, context: &PeerContext, slot: ConnectionSlot
     };
 
     let traffic = &context.transport.outbox(admitted.member()).traffic;
-    if !matches!(outcome, Ok(()) | Err(WireError::Closed | WireError::Io(_) | WireError::TimedOut)) {
+    let was_input_invalid =
+        !matches!(outcome, Ok(()) | Err(WireError::Closed | WireError::Io(_) | WireError::TimedOut));
+    if was_input_invalid {
         Stats::add(&traffic.receive_failures, 1);
         let member = format_args!("{:x}", admitted.member().0);
         tracing::warn!(target: "conclave", %member, error = ?outcome, "closed peer connection after invalid input");
@@ -144,11 +150,11 @@ impl Inbound {
     /// Responds to a join request. The cluster decides on it, and no connection is admitted until the new member runs.
     async fn handle_join(&mut self, context: &PeerContext, hello: &pb::Hello) -> Result<(), WireError> {
         let decision = if hello.protocol == PROTOCOL { Ok(()) } else { Err(Rejection::Protocol) };
-        let response =
-            match (decision, hello.join.clone().and_then(join::request_from_proto), context.join_handler.get()) {
-                (Ok(()), Some(request), Some(handler)) => handler(request).await,
-                _ => JoinResponse::Unavailable,
-            };
+        let request = hello.join.clone().and_then(join::request_from_proto);
+        let response = match (decision, request, context.join_handler.get()) {
+            (Ok(()), Some(request), Some(handler)) => handler(request).await,
+            _ => JoinResponse::Unavailable,
+        };
 
         let local = context.gate.identity();
         let mut out = BytesMut::from(&MAGIC[..]);
@@ -186,7 +192,8 @@ impl Inbound {
                         next = self.reader.ready_frame()?;
                     }
 
-                    // Raft must not take a vote request that waited out a partition for a current one.
+                    // After a stall, these messages may have been in transit for a whole partition. Tell Raft before
+                    // delivering them, so that it does not mistake an old vote request for a current one.
                     let now = Instant::now();
                     if purpose == Purpose::Control && now - last_frame > STALLED_AFTER {
                         context.transport.connection_resumed();
@@ -203,8 +210,7 @@ impl Inbound {
                         last_received = Instant::now();
                         Stats::add(&outbox.traffic.received_bytes, received);
                         // On a slow network a ping may queue behind megabytes, so treat any data as a ping.
-                        // Pings are numbered from 1, so this pong matches none of them.
-                        self.pong(0)?;
+                        self.pong(NO_PING)?;
                     } else if last_received.elapsed() > context.timing.receive_idle_timeout() {
                         return Err(WireError::TimedOut);
                     }
@@ -233,7 +239,7 @@ impl Inbound {
                 }
                 Ok(())
             }
-            frame::Kind::Ping(ping) if ping.number > 0 => self.pong(ping.number),
+            frame::Kind::Ping(ping) if ping.number != NO_PING => self.pong(ping.number),
             _ => Err(WireError::Unexpected("wrong frame type for this connection")),
         }
     }

@@ -45,7 +45,7 @@ const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// A connection that lasts this long resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
-/// The operating system's connect timeout is several minutes.
+/// Replaces the operating system's connect timeout, which is several minutes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A member to dial.
@@ -364,7 +364,7 @@ async fn write_messages(
     }
 }
 
-/// Reads pongs, and fails if none arrives in time.
+/// Reads pongs and records the round-trip time. Fails if no byte arrives within the lane's idle timeout.
 async fn read_pongs(
     open: &OpenLane<'_>,
     reader: &mut Reader<ReadEnd>,

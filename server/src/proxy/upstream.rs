@@ -1,8 +1,8 @@
 //! Calls to members, over one lazily opened connection each.
 //!
 //! The gRPC proxy sends all its calls through [`Upstream::send`], which picks a member, connects if necessary, and
-//! tries the next member if that fails. A request that may have reached a member is never sent again, because a write
-//! could then be applied twice.
+//! tries the next member if that fails. A gRPC request that may have reached a member is never sent again, because a
+//! write could then be applied twice.
 
 use std::{
     io,
@@ -247,7 +247,8 @@ impl Upstream {
         }
     }
 
-    /// Sends an HTTP GET request to a member.
+    /// Sends an HTTP GET request on a new connection, to each member in turn until one responds. The wait for the
+    /// response headers counts towards `CONNECT_TIMEOUT`.
     ///
     /// # Errors
     /// Fails if no member is reachable.

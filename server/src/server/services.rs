@@ -261,8 +261,10 @@ impl Services {
 /// By default each pool may occupy half the cores, which leaves the others to short calls and replication.
 fn start_pools(config: &Config) -> std::io::Result<(Arc<Readers>, Arc<Passwords>)> {
     let half_the_cores = std::thread::available_parallelism().map_or(1, usize::from) / 2;
-    let size = |configured, at_least| if configured == 0 { half_the_cores.max(at_least) } else { configured };
-    let readers = Readers::start(size(config.reader_threads, 2))?;
-    let passwords = Passwords::start(config.bcrypt_cost, size(config.limits.password_threads, 1))?;
+    // A configured size of 0 selects the default.
+    let pool_size = |configured, default| if configured == 0 { default } else { configured };
+    let readers = Readers::start(pool_size(config.reader_threads, half_the_cores.max(2)))?;
+    let passwords =
+        Passwords::start(config.bcrypt_cost, pool_size(config.limits.password_threads, half_the_cores.max(1)))?;
     Ok((Arc::new(readers), Arc::new(passwords)))
 }

@@ -1,7 +1,7 @@
 //! The tonic codec of all methods. Its items are encoded messages, which the handlers decode and encode.
 //!
 //! In a body, each message follows a *prefix*: a compression flag and the length. tonic requires `Send`, but a call
-//! never leaves its thread, so `SendWrapper` provides it.
+//! never leaves its thread, so its state is wrapped in a `SendWrapper`.
 
 use std::{
     cell::RefCell,
@@ -44,7 +44,8 @@ impl Codec {
         Self(SendWrapper::new(Rc::new(RefCell::new(reader))))
     }
 
-    /// Keeps the original status, because tonic reports a cancelled request as one that ended normally.
+    /// Converts a read error for tonic, and stores the original for [`Self::take_failure`]. Without that copy the error
+    /// could be lost, because tonic reports a cancelled request as one that ended normally.
     fn fail(&self, status: Status) -> tonic::Status {
         to_tonic(self.0.borrow_mut().failure.insert(status))
     }
@@ -149,7 +150,8 @@ impl Messages {
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         let message = ready!(self.stream.poll_next_unpin(cx)).transpose();
         self.codec.take_failure()?;
-        // tonic would keep the buffer of a large message. It holds no unread bytes here, so it can be replaced.
+        // After a large message, tonic's stream would keep its enlarged buffer. That buffer holds no unread bytes now,
+        // so free it by replacing the stream.
         if self.codec.0.borrow().announced_length() > UNCHARGED_BYTES {
             self.stream = self.codec.streaming();
         }
@@ -193,7 +195,7 @@ pub fn in_frame(message: &Bytes) -> Bytes {
     with_prefix(message.len(), message)
 }
 
-/// Returns the prefix of a message of `length` bytes, followed by `head`.
+/// Returns the prefix of a message of `length` bytes, followed by `head`: the message or its first part.
 pub(super) fn with_prefix(length: usize, head: &[u8]) -> Bytes {
     let mut buffer = Vec::with_capacity(PREFIX_BYTES + head.len());
     put_prefix(&mut buffer, length);
@@ -205,6 +207,6 @@ pub(super) fn with_prefix(length: usize, head: &[u8]) -> Bytes {
 pub fn put_prefix(buffer: &mut impl BufMut, length: usize) {
     // Not compressed.
     buffer.put_u8(0);
-    // A message that does not fit is rejected before it is sent.
+    // A message whose length exceeds 32 bits is rejected before it is sent.
     buffer.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
 }

@@ -47,6 +47,10 @@ use crate::{
 /// The heartbeat number in a status that does not respond to a heartbeat.
 const NO_HEARTBEAT: u64 = 0;
 
+/// The resumed requests may exceed the table's limits by this factor. Each also carries its last event, and the client
+/// may repeat requests whose rejection it never received.
+const RESUME_LIMIT_FACTOR: usize = 4;
+
 const OUT_OF_ORDER: Status = Status::new(
     Code::InvalidArgument,
     "conclave: a lock session begins with one StartSession, followed by as many AcquireLock messages as it resumes",
@@ -57,14 +61,15 @@ const BAD_STREAM_NUMBER: Status =
 /// Serves one stream until it or its session ends.
 ///
 /// A broken stream normally leaves the client only a grace period to resume. An error that passes through
-/// `session.detach` leaves it the rest of the TTL, so that it can log in again or find another member.
+/// `session.detach` gives the client the rest of the TTL instead, to log in again or find another member.
 pub(crate) async fn run(
     api: &Rc<Api>,
     mut messages: Requests,
     metadata: Metadata,
     out: &Outgoing,
 ) -> Result<(), Status> {
-    let Request::Start(start) = decode(messages.next().await?.ok_or(OUT_OF_ORDER)?)? else { return Err(OUT_OF_ORDER) };
+    let first_message = messages.next().await?.ok_or(OUT_OF_ORDER)?;
+    let Request::Start(start) = decode(first_message)? else { return Err(OUT_OF_ORDER) };
     let open = start.open.filter(|open| (1..=u64::from(u32::MAX)).contains(&open.stream)).ok_or(BAD_STREAM_NUMBER)?;
     let mut session = HeldSession::open(api, metadata, open).await?;
     if session.has_ended() {
@@ -135,9 +140,7 @@ async fn read_resumed(messages: &mut Requests, count: u32) -> Result<Vec<Acquire
     for _ in 0..count {
         let message = messages.next().await?.ok_or(OUT_OF_ORDER)?;
         bytes += message.len();
-        // These limits are looser than the table's. Each resumed request also carries its last event, and the client
-        // may repeat requests whose rejection it never received.
-        if resumed.len() >= 4 * MAX_ACQUISITIONS || bytes > 4 * MAX_TABLE_BYTES {
+        if resumed.len() >= RESUME_LIMIT_FACTOR * MAX_ACQUISITIONS || bytes > RESUME_LIMIT_FACTOR * MAX_TABLE_BYTES {
             return Err(table::FULL);
         }
         let Request::Acquire(acquire) = decode(message)? else { return Err(OUT_OF_ORDER) };

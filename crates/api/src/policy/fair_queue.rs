@@ -1,13 +1,17 @@
 //! Orders the jobs of several clients, so that each gets an equal share of a pool's time.
 //!
-//! A job's cost is known only after it has run, so each client is charged afterwards. The client that would be charged
-//! least after another job like its last one goes next, so a light job need not wait for a round of heavy clients.
+//! A job's *cost* is its running time. That is known only afterwards, and is then *charged* to the client's account.
+//! Charges are compared with a virtual *clock*, which advances by the time that a continuously busy client is due. A
+//! client charged beyond the clock is *in debt*. A new account starts at the clock, so an idle client cannot save up
+//! time, and a stream of new clients cannot starve an old one.
 //!
-//! A clock advances by the share that a continuously busy client is due. A client that was idle starts from that clock,
-//! so it cannot save up time, and a stream of new clients cannot starve an old one.
+//! [`FairQueue::pop`] alternates between two rules:
 //!
-//! Charges alone do not bound a light job's wait: heavy clients may be owed time, or may all return from idleness at
-//! once. So every second turn goes to the client whose last job was cheapest, among those within their share.
+//! - *Least charged*: the client whose charge would be lowest after another job like its last. This evens out the
+//!   shares.
+//! - *Cheapest*: the client whose last job cost least, among those without debt or a running job. If there is none, the
+//!   first rule applies. Under the first rule alone, a cheap job could wait behind many clients with expensive jobs
+//!   that are owed time, or that all return from idleness at once.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -15,9 +19,16 @@ use std::{
     time::Duration,
 };
 
-/// The most time that a new client gets before the least charged of the waiting ones.
+/// How far the clock may lag behind the least charged waiting client. A new client starts at the clock, so this limits
+/// how long it is preferred to all others.
 const MAX_HEAD_START: Duration = Duration::from_millis(200);
+/// Beyond this multiple of the queue's capacity in accounts, the debts of idle clients are forgotten.
+const MAX_ACCOUNTS_FACTOR: usize = 2;
+/// Beyond this multiple of the capacity in known costs, those of clients without an account are forgotten. It is well
+/// above the factor for accounts, so that each clean-up frees many entries.
+const MAX_KNOWN_COSTS_FACTOR: usize = 4;
 
+/// Queues jobs of type `J` for clients that are identified by `C`.
 pub(super) struct FairQueue<C, J> {
     accounts: HashMap<C, Account<J>>,
     /// The virtual time with which charges are compared. Each job adds its cost divided by the number of busy clients.
@@ -25,9 +36,11 @@ pub(super) struct FairQueue<C, J> {
     /// The most jobs that may wait.
     capacity: usize,
     waiting: usize,
+    /// Numbers the jobs as they arrive, to break ties.
     arrivals: u64,
     /// The cost of each client's last job. Unlike its account, this is kept while the client is idle.
     known_costs: HashMap<C, Duration>,
+    /// Whether the latest `pop` tried the *cheapest* rule.
     is_cheapest_turn: bool,
 }
 
@@ -35,9 +48,9 @@ struct Account<J> {
     /// The waiting jobs, with their arrival numbers.
     jobs: VecDeque<(u64, J)>,
     running: usize,
-    /// The clock's value when the account was opened, plus the cost of the client's jobs since. A client that is ahead
-    /// of the clock has had more than its share, and is *in debt*.
+    /// The clock's value when the account was opened, plus the cost of the client's jobs since.
     charged: Duration,
+    /// Zero until a job of this account has finished, even if `known_costs` remembers an earlier one.
     last_cost: Duration,
 }
 
@@ -84,6 +97,7 @@ impl<C: Copy + Eq + Hash, J> FairQueue<C, J> {
             return None;
         }
 
+        // Among equally long backlogs, the one with the newest job counts as the longest.
         let backlog = |account: &Account<J>| (account.jobs.len(), account.jobs.back().map(|(arrival, _)| *arrival));
         let (&longest, account) = self.accounts.iter_mut().max_by_key(|(_, account)| backlog(account))?;
         let (_, rejected) = account.jobs.pop_back()?;
@@ -142,14 +156,13 @@ impl<C: Copy + Eq + Hash, J> FairQueue<C, J> {
         self.clock += cost / u32::try_from(busy_clients).unwrap_or(u32::MAX);
 
         self.known_costs.insert(client, cost);
-        // Bound the memory for idle clients. The limit is well above the usual number of accounts, so this runs rarely.
-        if self.known_costs.len() > 4 * self.capacity {
+        if self.known_costs.len() > MAX_KNOWN_COSTS_FACTOR * self.capacity {
             self.known_costs.retain(|client, _| self.accounts.contains_key(client));
         }
 
         // A client that sends one job at a time is idle between them, and removing its account would cancel its debt.
         // So such accounts stay while other jobs wait, unless there are too many.
-        let keeps_debts = self.waiting > 0 && self.accounts.len() <= 2 * self.capacity;
+        let keeps_debts = self.waiting > 0 && self.accounts.len() <= MAX_ACCOUNTS_FACTOR * self.capacity;
         self.accounts.retain(|_, account| account.is_busy() || (keeps_debts && account.expected_charge() > self.clock));
     }
 }

@@ -230,9 +230,9 @@ impl<V: Volume> Prepared<V> {
         }
     }
 
-    /// Returns whether a handshake with peers must precede Raft, which holds for the first start of one of several
-    /// initial members. An earlier directory with the same ID may have voted or acknowledged entries, and only the
-    /// peers know.
+    /// Returns whether a handshake with peers must precede Raft. That is so at an initial member's first start, unless
+    /// it is the only member. An earlier directory with the same ID may have voted or acknowledged entries, and only
+    /// the peers know.
     ///
     /// A member that was added later needs none, because it has claimed its ID through the log (`join`).
     #[must_use]
@@ -416,7 +416,8 @@ impl Node {
     }
 }
 
-/// Opens the log and installs any pending snapshot.
+/// Opens the log, installs any pending snapshot, and checks that the log fits the store. On a first start, determines
+/// the initial members instead of making that check.
 pub(super) fn open_log<V: Volume>(
     config: &NodeConfig,
     dir: &V,

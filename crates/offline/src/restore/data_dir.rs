@@ -91,8 +91,8 @@ impl Restore {
     /// Validates the file, then creates the data directory. `progress` receives the completed and total bytes.
     ///
     /// # Errors
-    /// A failure leaves nothing behind. After a crash, no member can start in the directory, and the restore can be
-    /// repeated.
+    /// A failure before step 4 removes what the restore created. After a later failure or a crash, no member can start
+    /// in the directory, and the restore can be repeated.
     pub fn run(&self, progress: &mut dyn FnMut(Stage, u64, u64)) -> Result<Restored, RestoreFailed> {
         RestoreDir::may_begin(&self.data_dir)?;
         let source = Source::check(&self.file, self.bare, &mut |at, total| progress(Stage::Checking, at, total))?;
@@ -118,7 +118,8 @@ impl Restore {
         progress: &mut dyn FnMut(Stage, u64, u64),
     ) -> Result<Restored, RestoreFailed> {
         let source = Source::check(&self.file, self.bare, &mut |at, total| progress(Stage::Checking, at, total));
-        match source.map_err(RestoreFailed::from).and_then(|source| self.check(&source).map(|()| source)) {
+        let checked = source.map_err(RestoreFailed::from).and_then(|source| self.check(&source).map(|()| source));
+        match checked {
             Ok(source) => self.complete(building, source, progress),
             Err(error) => {
                 building.abandon();

@@ -41,6 +41,7 @@ pub struct EtcdDir {
     pub paths: EtcdPaths,
     database: EtcdFile<LockedFile>,
     contents: Contents,
+    /// Whether etcd's v2 store may hold keys, which a conversion leaves behind.
     may_have_v2_keys: bool,
 }
 
@@ -70,6 +71,8 @@ impl EtcdDir {
         let contents = database.check(&mut |bytes| progress(Stage::Checking, bytes)).map_err(invalid(db))?;
 
         let wal = read_wal(paths, database.consistent_index())?;
+        // etcd's `.snap` files hold its old v2 store. The one that the WAL continues helps to determine the members.
+        // The check for v2 keys uses the newest of all.
         let base = newest_v2_snapshot(paths, |snapshot| snapshot.is_base_of(&wal))?;
         let membership = Membership::read(&mut database, &wal, &base).map_err(invalid(db))?;
         let may_have_v2_keys = newest_v2_snapshot(paths, |_| true)?.may_have_keys(&wal);
@@ -167,6 +170,7 @@ impl EtcdDir {
         drop(state);
 
         let incarnation = rand::random();
+        // Opening the log creates it, empty.
         let log = LogOptions { segment_bytes: LogOptions::SEGMENT_BYTES, log_id: incarnation, must_exist: false };
         LogStore::open(RealIo::new(&building.log_dir()), log).map_err(RestoreFailed::from)?;
         // `committed` allows etcd's files to be deleted, so each member sets it only when it has the data.
@@ -191,7 +195,8 @@ impl EtcdDir {
         Ok(building)
     }
 
-    /// Blocks etcd, and then makes the member usable.
+    /// Blocks etcd, records `source`, and then writes the identity, which lets the member start. `incarnation` is the
+    /// random number that identifies this data directory.
     fn finish(
         &self,
         building: RestoreDir,
@@ -221,7 +226,7 @@ impl EtcdDir {
     ) -> Result<Point, ConversionError> {
         let loaded = self.database.load(engine, &mut |bytes| progress(Stage::Writing, bytes));
         loaded.map_err(invalid(&self.paths.database()))?;
-        self.write_members(engine)?;
+        self.adopt_members_and_znodes(engine)?;
 
         let mut state = State::open(engine.clone());
         state.set_watched(false);
@@ -237,8 +242,9 @@ impl EtcdDir {
         self.membership.members.iter().filter(|member| !member.learner)
     }
 
-    /// etcd's voters become the initial members. Its learners join like added ones.
-    fn write_members(&self, engine: &Engine) -> Result<(), ConversionError> {
+    /// Writes the member table and Raft's configuration, and marks any znodes as restored. etcd's voters become the
+    /// initial members. Its learners join like added members.
+    fn adopt_members_and_znodes(&self, engine: &Engine) -> Result<(), ConversionError> {
         let mut batch = Batch::new(engine.view());
         self.membership.removed.iter().for_each(|id| members::remove(&mut batch, *id));
 
@@ -270,17 +276,21 @@ fn read_wal(paths: &EtcdPaths, applied: u64) -> Result<Wal, ConversionError> {
     let last = segments.last().ok_or_else(|| ConversionError::NoWal(paths.wal()))?;
     let mut wal = Wal::new(applied);
     for path in &segments {
-        wal.read_segment(File::open(path).map_err(io_error(path))?, path == last).map_err(invalid(path))?;
+        let file = File::open(path).map_err(io_error(path))?;
+        let is_last = path == last;
+        wal.read_segment(file, is_last).map_err(invalid(path))?;
     }
     Ok(wal)
 }
 
+/// Returns the newest `.snap` file that can be decoded and that `is_wanted` accepts, or else an empty snapshot.
 fn newest_v2_snapshot(
     paths: &EtcdPaths,
     is_wanted: impl Fn(&V2Snapshot) -> bool,
 ) -> Result<V2Snapshot, ConversionError> {
     for path in files_with_extension(&paths.data_dir.join(etcd::SNAPSHOTS), "snap")?.iter().rev() {
-        if let Some(snapshot) = V2Snapshot::decode(fs::read(path).map_err(io_error(path))?.into())
+        let bytes = fs::read(path).map_err(io_error(path))?;
+        if let Some(snapshot) = V2Snapshot::decode(bytes.into())
             && is_wanted(&snapshot)
         {
             return Ok(snapshot);

@@ -79,17 +79,18 @@ pub struct Recovery {
     old: Identity,
     /// [`Recovery::check_peers`] has passed.
     peers_checked: bool,
-    /// Must be the last field, so that it is dropped after the store is closed.
+    /// If root recovers another user's directory, dropping this gives the new files to that user. It must be the last
+    /// field, so that the store is closed first.
     _owner: Option<OwnerGuard>,
 }
 
 enum Progress {
     /// Recovery has not started.
     NotStarted(Box<OfflineMember>),
-    /// An attempt was interrupted before the new log was installed.
+    /// An attempt was interrupted before it moved the old log aside. Steps 3 to 5 are repeated.
     Interrupted(Box<OfflineMember>, Successor),
-    /// Only the new identity remains to be written.
-    LogInstalled(Box<DataDir>, Successor),
+    /// An attempt was interrupted after it created the new log and moved the old one aside. Only [`finish`] remains.
+    LogCreated(Box<DataDir>, Successor),
 }
 
 /// Where the state stands once it belongs to the new cluster.
@@ -109,7 +110,8 @@ pub struct Recovered {
 
 impl Recovery {
     /// Opens the data directory as start-up would: truncates an incomplete write, installs a pending snapshot, and
-    /// applies committed entries to get the latest peer addresses. Changes nothing else.
+    /// applies committed entries to get the latest peer addresses. Changes nothing else. If an interrupted attempt has
+    /// already moved the old log aside, this only locks the directory.
     ///
     /// # Errors
     /// Fails if the directory is in use, holds no member, or would be rejected at start-up.
@@ -122,7 +124,7 @@ impl Recovery {
             && (!dir.needs_successor_log() || old.incarnation == successor.incarnation)
         {
             return Ok(Self {
-                progress: Progress::LogInstalled(Box::new(dir), successor),
+                progress: Progress::LogCreated(Box::new(dir), successor),
                 members: Vec::new(),
                 old,
                 peers_checked: true,
@@ -163,7 +165,7 @@ impl Recovery {
         &self.old
     }
 
-    /// Returns whether this resumes an interrupted attempt, whose decisions are kept.
+    /// Returns whether this resumes an interrupted attempt. That attempt's IDs and bump are then used again.
     #[must_use]
     pub fn is_resumed(&self) -> bool {
         !matches!(self.progress, Progress::NotStarted(_))
@@ -175,14 +177,16 @@ impl Recovery {
         &self.members
     }
 
-    /// Returns the last log index and the applied index.
+    /// Returns the last log index and the applied index. `None` if only the final step remains.
     #[must_use]
     pub fn indexes(&self) -> Option<(LogIndex, LogIndex)> {
         match &self.progress {
             Progress::NotStarted(offline) | Progress::Interrupted(offline, _) => {
-                Some((offline.last.0, offline.state.applied().0))
+                let (last_index, _) = offline.last;
+                let (applied_index, _) = offline.state.applied();
+                Some((last_index, applied_index))
             }
-            Progress::LogInstalled(..) => None,
+            Progress::LogCreated(..) => None,
         }
     }
 
@@ -201,21 +205,22 @@ impl Recovery {
     /// may include acknowledged writes.
     ///
     /// # Errors
-    /// If recovery fails or crashes partway, no member can start in the directory until it is repeated.
+    /// Fails if the old cluster is alive, the member's data had diverged, or `bump` is too large. After a failure or
+    /// crash beyond step 2, no member can start in the directory until the recovery is repeated.
     pub fn run(mut self, bump: u64) -> Result<Recovered, RecoverFailed> {
         if !self.peers_checked {
             self.check_peers(&BTreeMap::new())?;
         }
 
-        // Record the new IDs before anything changes, so that a repeated attempt uses the same ones.
-        let new_ids = self.draw_successor(bump);
+        // Record the new IDs before anything changes. A repeated attempt uses the recorded ones and ignores `new_ids`.
+        let new_ids = self.random_successor(bump);
         let (mut offline, successor) = match self.progress {
-            Progress::LogInstalled(dir, successor) => return finish(*dir, successor, &self.old, None),
+            Progress::LogCreated(dir, successor) => return finish(*dir, successor, &self.old, None),
             Progress::Interrupted(offline, successor) => (*offline, successor),
             Progress::NotStarted(offline) => {
-                let marker = diverged_marker(offline.dir.path());
-                if marker.exists() {
-                    return Err(RecoverFailed::Fenced(marker));
+                let diverged_file = diverged_marker(offline.dir.path());
+                if diverged_file.exists() {
+                    return Err(RecoverFailed::Fenced(diverged_file));
                 }
                 let position = offline.state.read_view().position;
                 let is_bump_too_large = BootstrapParams { members: Vec::new(), bump }.position(position).is_none();
@@ -230,7 +235,8 @@ impl Recovery {
         // Apply the whole log, and make this the only member in the state.
         let (last_index, _) = offline.last;
         apply_to(&mut offline, last_index)?;
-        let urls = urls_of(&self.members, &[self.old.member, successor.member]);
+        // If an interrupted attempt has converted the state, the member is already listed under its new ID.
+        let urls = peer_urls_of(&self.members, &[self.old.member, successor.member]);
         let params = BootstrapParams { members: vec![Member::initial(successor.member, urls)], bump: successor.bump };
         offline.state.rebootstrap(&params);
         let base = offline.state.applied();
@@ -245,9 +251,9 @@ impl Recovery {
     }
 
     /// Generates new random IDs.
-    fn draw_successor(&self, bump: u64) -> Successor {
+    fn random_successor(&self, bump: u64) -> Successor {
         let incarnation = rand::random();
-        let urls = urls_of(&self.members, &[self.old.member]);
+        let urls = peer_urls_of(&self.members, &[self.old.member]);
         let member = members::member_id(&urls, &format!("recovered {incarnation:016x}"));
         Successor {
             cluster: members::cluster_id(&[member]),
@@ -259,8 +265,8 @@ impl Recovery {
     }
 }
 
-/// Returns the peer URLs of the member with one of these IDs (its old or new one).
-fn urls_of(members: &[Member], ids: &[MemberId]) -> Vec<String> {
+/// Returns the peer URLs of the member with one of these IDs, or none if it is not listed.
+fn peer_urls_of(members: &[Member], ids: &[MemberId]) -> Vec<String> {
     members.iter().find(|member| ids.contains(&member.id)).map(|member| member.peer_urls.clone()).unwrap_or_default()
 }
 
@@ -277,8 +283,8 @@ fn apply_to(offline: &mut OfflineMember, last: LogIndex) -> Result<(), RecoverFa
     Ok(())
 }
 
-/// Gives the data directory its new identity. `final_state` is `None` if an earlier, interrupted attempt converted
-/// the state. It is then read from the store.
+/// Switches the data directory to the new log and identity, and removes the marker. `final_state` is `None` if an
+/// interrupted attempt converted the state, and is then read from the store.
 fn finish(
     dir: DataDir,
     successor: Successor,
@@ -294,9 +300,8 @@ fn finish(
         let FinalState { last_applied: (index, term), position } = match final_state {
             Some(known) => known,
             None => {
-                let state = State::open(
-                    conclave_disk::open(&dir.kv_dir(), &EngineOptions::default()).map_err(RestoreFailed::Store)?,
-                );
+                let engine = conclave_disk::open(&dir.kv_dir(), &EngineOptions::default());
+                let state = State::open(engine.map_err(RestoreFailed::Store)?);
                 FinalState { last_applied: state.applied(), position: state.read_view().position }
             }
         };

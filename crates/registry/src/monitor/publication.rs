@@ -3,7 +3,9 @@
 //! A client stores a check's *definition* at `conclave/checks/SERVICE/ADDRESS`, with the record inside it. While the
 //! check passes, the leader keeps a copy of that record at `SERVICE/ADDRESS`, on the definition's lease.
 //!
-//! Every write compares the revision of the check's definition, so a check that was changed or removed writes nothing.
+//! If the check keeps failing, the leader *withdraws* the record by deleting that copy. Later it may *remove* the check
+//! by deleting the definition. Every put and delete is conditional on the definition's revision, so a check that was
+//! changed or removed meanwhile writes no key.
 
 use std::time::Duration;
 
@@ -42,9 +44,11 @@ struct Limits {
     remove_after_ms: Option<u64>,
 }
 
+/// The record that one version of a check's definition publishes.
 pub(super) struct Publication {
     definition: KeyValue,
-    key: Bytes,
+    /// `SERVICE/ADDRESS`.
+    record_key: Bytes,
     record: Bytes,
     limits: Limits,
 }
@@ -60,15 +64,15 @@ impl Publication {
             return Err(InvalidCheck::Key);
         }
         let limits = serde_json::from_slice(&definition.value)?;
-        Ok(Some(Self { definition: definition.clone(), key, record, limits }))
+        Ok(Some(Self { definition: definition.clone(), record_key: key, record, limits }))
     }
 
-    fn stored(&self, handle: &Handle) -> Option<KeyValue> {
-        mvcc::get(&handle.read_view().view, &self.key)
+    fn stored_record(&self, handle: &Handle) -> Option<KeyValue> {
+        mvcc::get(&handle.read_view().view, &self.record_key)
     }
 
     pub(super) fn is_published(&self, handle: &Handle) -> bool {
-        self.stored(handle).is_some()
+        self.stored_record(handle).is_some()
     }
 
     pub(super) fn is_withdrawal_due(&self, failing_for: Duration) -> bool {
@@ -80,9 +84,10 @@ impl Publication {
         self.limits.remove_after_ms.is_some_and(|ms| failing_for >= Duration::from_millis(ms))
     }
 
+    /// Writes the record, unless it was already written after the definition.
     pub(super) async fn publish(&self, registry: &Registry, handle: &Handle) -> Result<(), Error> {
         // A record that is older than the definition may have the contents of a former definition.
-        let is_up_to_date = self.stored(handle).is_some_and(|kv| kv.mod_revision > self.definition.mod_revision);
+        let is_up_to_date = self.stored_record(handle).is_some_and(|kv| kv.mod_revision > self.definition.mod_revision);
         if is_up_to_date {
             return Ok(());
         }
@@ -91,12 +96,12 @@ impl Publication {
         }
 
         let put = pb::PutRequest {
-            key: self.key.clone(),
+            key: self.record_key.clone(),
             value: self.record.clone(),
             lease: self.definition.lease,
             ..Default::default()
         };
-        let command = self.guarded(None, Request::RequestPut(put));
+        let command = self.txn_if_unchanged(None, Request::RequestPut(put));
         match propose(handle, command.clone()).await {
             // A recovered instance must return to service even in a full store, so retry as an essential write, which
             // is exempt from the quota. Each member has an *allowance*, a limited number of bytes, for such writes.
@@ -108,47 +113,55 @@ impl Publication {
             }
             outcome => outcome?,
         }
+        // The write counts against the allowance only during an alarm.
         registry.charge_or_reset_allowance(handle, self.record.len());
         Ok(())
     }
 
+    /// Deletes the record, unless another registration owns it.
     pub(super) async fn withdraw(&self, handle: &Handle) -> Result<(), Error> {
         // A record on another lease belongs to a live registration of the same address.
-        let Some(published) = self.stored(handle).filter(|kv| kv.lease == self.definition.lease) else { return Ok(()) };
-        // A healthy instance that was registered through the registry may have the same key. Its own record stays,
-        // because the leader would only restore it. Any other value may name the address that has failed.
+        let Some(published) = self.stored_record(handle).filter(|kv| kv.lease == self.definition.lease) else {
+            return Ok(());
+        };
+
+        // A *managed* instance, one registered through the Registry API, may publish under the same key. If it is
+        // healthy and the stored value is its record, the leader would only restore a deleted key. Any other value may
+        // name the address that has failed, and must go.
         let managed =
-            InstanceKey::from_endpoint(&self.key).and_then(|key| store::registration(&handle.read_view(), &key));
-        if managed
-            .is_some_and(|instance| instance.health().is_healthy() && published.value == record::encode(&instance))
-        {
+            InstanceKey::from_endpoint(&self.record_key).and_then(|key| store::registration(&handle.read_view(), &key));
+        let belongs_to_healthy_instance = managed
+            .is_some_and(|instance| instance.health().is_healthy() && published.value == record::encode(&instance));
+        if belongs_to_healthy_instance {
             return Ok(());
         }
-        propose(handle, self.guarded(Some(&published), delete(&self.key))).await
+        propose(handle, self.txn_if_unchanged(Some(&published), delete(&self.record_key))).await
     }
 
     /// Deletes the check, and revokes its lease unless that has other keys.
     pub(super) async fn remove(&self, handle: &Handle) -> Result<(), Error> {
         let handle = handle.clone();
-        let deletion = self.guarded(None, delete(&self.definition.key));
+        let deletion = self.txn_if_unchanged(None, delete(&self.definition.key));
         let id = self.definition.lease;
 
         // This method runs in the check's task, which is aborted once the definition is deleted. A separate task
         // survives to revoke the lease.
         let removal = tokio::task::spawn_local(async move {
             propose(&handle, deletion).await?;
+            let has_lease = id != 0;
+            let max_keys = 1;
             let is_unused =
-                id != 0 && lease::attached_keys(&handle.read_view().view, &[LeaseId(id)], &[], 1).is_empty();
+                has_lease && lease::attached_keys(&handle.read_view().view, &[LeaseId(id)], &[], max_keys).is_empty();
             if is_unused { propose(&handle, Kind::LeaseRevoke(LeaseRevoke { id })).await } else { Ok(()) }
         });
         removal.await.unwrap_or(Err(Error::Stopped))
     }
 
-    /// A transaction that runs `request` unless the definition or `unchanged` has changed.
-    fn guarded(&self, unchanged: Option<&KeyValue>, request: Request) -> Kind {
-        let compare = unchanged.into_iter().chain([&self.definition]);
-        let compare =
-            compare.map(|kv| is(&kv.key, CompareTarget::Mod, TargetUnion::ModRevision(kv.mod_revision))).collect();
+    /// Builds a transaction that runs `request` only if the definition, and `record` if given, are still as they were
+    /// read.
+    fn txn_if_unchanged(&self, record: Option<&KeyValue>, request: Request) -> Kind {
+        let is_unchanged = |kv: &KeyValue| is(&kv.key, CompareTarget::Mod, TargetUnion::ModRevision(kv.mod_revision));
+        let compare = record.into_iter().chain([&self.definition]).map(is_unchanged).collect();
         Kind::Txn(pb::TxnRequest { compare, success: ops([request]), failure: Vec::new() })
     }
 }

@@ -13,12 +13,13 @@
 //!
 //! # Znodes
 //!
-//! Znodes have no history, so an overwritten one is garbage that no operator can prevent. It must therefore not raise
-//! the alarm. But only a *full compaction*, which rewrites the store's files without their garbage, shows how much is
-//! live. (It is unrelated to etcd's `Compact` request.) Until one has run, every znode write may be an overwrite:
+//! ZooKeeper's znodes have no history that an operator could compact. An overwritten znode is garbage that only the
+//! member can remove, so it must not raise the alarm. But only a *full compaction*, which rewrites the store's files
+//! without their garbage, shows how much is live. (It is unrelated to etcd's `Compact` request.) Until one has run,
+//! every znode write may be an overwrite:
 //!
 //! - Just below the quota ([`Quota::is_nearly_exhausted_by`]), the member starts a full compaction if that may help
-//!   ([`Quota::may_gain_room_for`]). Its own znode writes wait for it.
+//!   ([`Quota::may_gain_room_for`]). Znode writes from the member's own clients wait for the compaction.
 //! - Znode writes through other members can still take the store over the quota. The member then admits a bounded
 //!   amount of requests while the compaction runs ([`Quota::admits_while_reclaiming`]).
 
@@ -34,7 +35,7 @@ const TIGHT_DIVISOR: u64 = 8;
 /// A step is an eighth of what is left when the quota becomes tight.
 const STEPS_PER_QUOTA: u64 = TIGHT_DIVISOR * TIGHT_DIVISOR;
 
-/// During one full compaction, a member admits `1 / EXCESS_DIVISOR` of the quota beyond it.
+/// During one full compaction, a member that is over its quota admits requests worth `1 / EXCESS_DIVISOR` of the quota.
 const EXCESS_DIVISOR: u64 = 4;
 
 /// Stands for the size until it is first measured. It exceeds every quota, so the first request triggers a measurement.
@@ -47,15 +48,16 @@ pub struct Quota {
     own_limit: Option<u64>,
     /// The cluster's quota in bytes: 0 if it has none, and negative for no limit.
     cluster_limit: AtomicI64,
+    /// The store's size at the last measurement, or [`UNMEASURED`].
     measured: AtomicU64,
     /// Cost of the requests admitted since the last measurement.
     admitted_cost: AtomicU64,
     /// The smallest size since the last full compaction began. Anything above it may be garbage.
     smallest: AtomicU64,
     /// The size of the znode writes that no completed full compaction has covered, through whichever member they came.
-    recent_znodes: AtomicU64,
-    /// The part of `recent_znodes` that the running full compaction covers.
-    compacting_znodes: AtomicU64,
+    recent_znode_bytes: AtomicU64,
+    /// The part of `recent_znode_bytes` that the running full compaction covers.
+    compacting_znode_bytes: AtomicU64,
     /// Cost of the requests admitted above the quota since the last full compaction ended.
     excess: AtomicU64,
 }
@@ -68,8 +70,8 @@ impl Quota {
             measured: AtomicU64::new(UNMEASURED),
             admitted_cost: AtomicU64::new(0),
             smallest: AtomicU64::new(0),
-            recent_znodes: AtomicU64::new(0),
-            compacting_znodes: AtomicU64::new(0),
+            recent_znode_bytes: AtomicU64::new(0),
+            compacting_znode_bytes: AtomicU64::new(0),
             excess: AtomicU64::new(0),
         }
     }
@@ -95,20 +97,20 @@ impl Quota {
     /// Records that a full compaction begins on a store of this size.
     pub fn begin_full_compaction(&self, bytes: u64) {
         self.smallest.store(bytes, Relaxed);
-        self.compacting_znodes.store(self.recent_znodes.load(Relaxed), Relaxed);
+        self.compacting_znode_bytes.store(self.recent_znode_bytes.load(Relaxed), Relaxed);
     }
 
     pub fn finish_full_compaction(&self) {
-        self.recent_znodes.fetch_sub(self.compacting_znodes.swap(0, Relaxed), Relaxed);
+        self.recent_znode_bytes.fetch_sub(self.compacting_znode_bytes.swap(0, Relaxed), Relaxed);
         self.excess.store(0, Relaxed);
     }
 
     /// Records that znode writes of about this size were applied.
     pub fn add_znode_writes(&self, bytes: u64) {
-        self.recent_znodes.fetch_add(bytes, Relaxed);
+        self.recent_znode_bytes.fetch_add(bytes, Relaxed);
     }
 
-    /// Returns the bytes that are left.
+    /// Returns the estimated bytes left below the quota, or `u64::MAX` if there is no limit.
     pub fn free(&self) -> u64 {
         self.limit().map_or(u64::MAX, |limit| limit.saturating_sub(self.used()))
     }
@@ -125,9 +127,10 @@ impl Quota {
 
     /// Returns whether a full compaction may free enough for this request and a [`Quota::step`] of further ones.
     pub fn may_gain_room_for(&self, cost: u64) -> bool {
-        // There are two estimates of the size after a compaction. Use the more optimistic one.
-        let without_recent_znodes = self.used().saturating_sub(self.recent_znodes.load(Relaxed));
-        self.leaves_room(self.smallest.load(Relaxed).min(without_recent_znodes), cost)
+        // At best, a compaction shrinks the store to its smallest recent size, or frees as much as the recent znode
+        // writes added. Use the more optimistic of these estimates.
+        let without_recent_znodes = self.used().saturating_sub(self.recent_znode_bytes.load(Relaxed));
+        self.leaves_two_steps(self.smallest.load(Relaxed).min(without_recent_znodes), cost)
     }
 
     /// Returns whether a request would fit if all recent znode writes were overwrites, and counts it if so.
@@ -135,13 +138,13 @@ impl Quota {
     /// Requests that are admitted this way may total a quarter of the quota per full compaction. The store's size
     /// cannot be the limit: a member that catches up may apply any number of overwrites before it reclaims them.
     pub fn admits_while_reclaiming(&self, cost: u64, measure: impl FnOnce() -> u64) -> bool {
-        // A compaction that ends during the measurement lowers `recent_znodes`, and applied writes raise it. The size
-        // may be from before or after either, so use the larger value.
-        let garbage_before = self.recent_znodes.load(Relaxed);
+        // A compaction that ends during the measurement lowers `recent_znode_bytes`, and applied writes raise it. The
+        // size may be from before or after either, so use the larger value.
+        let garbage_before = self.recent_znode_bytes.load(Relaxed);
         let size = measure();
-        let garbage = garbage_before.max(self.recent_znodes.load(Relaxed));
+        let garbage = garbage_before.max(self.recent_znode_bytes.load(Relaxed));
 
-        if !self.leaves_room(size.saturating_sub(garbage), cost) {
+        if !self.leaves_two_steps(size.saturating_sub(garbage), cost) {
             return false;
         }
         let Some(limit) = self.limit() else { return false };
@@ -153,13 +156,17 @@ impl Quota {
     ///
     /// One step is the margin at which [`Quota::is_nearly_exhausted_by`] asks for a full compaction. The other is room
     /// for further requests, without which the next compaction would be due at once.
-    fn leaves_room(&self, size: u64, cost: u64) -> bool {
+    fn leaves_two_steps(&self, size: u64, cost: u64) -> bool {
         self.limit().is_some_and(|limit| size.saturating_add(cost) < limit - 2 * (limit / STEPS_PER_QUOTA))
     }
 
-    /// Returns the garbage that justifies rewriting `bytes`: a quarter of them, or less as free space runs out.
+    /// Returns how much garbage justifies rewriting files of this total size.
     pub fn garbage_worth_rewriting(&self, bytes: u64) -> u64 {
-        (bytes / 4).min(self.free() / 2).max(self.step() / 4)
+        let usual = bytes / 4;
+        // As free space runs out, less garbage suffices. The minimum keeps a full store from being rewritten for
+        // nothing.
+        let minimum = self.step() / 4;
+        usual.min(self.free() / 2).max(minimum)
     }
 
     /// Whether a request of this cost fits, and counts it if so.
@@ -178,6 +185,7 @@ impl Quota {
         true
     }
 
+    /// Estimates the store's size. Returns [`UNMEASURED`] before the first measurement.
     fn used(&self) -> u64 {
         self.measured.load(Relaxed).saturating_add(self.admitted_cost.load(Relaxed))
     }

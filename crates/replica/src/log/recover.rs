@@ -34,6 +34,8 @@ use super::{
 
 /// Bytes read at a time during a scan. Grows for a longer record.
 const WINDOW_BYTES: u64 = 1024 * 1024;
+/// A segment's header lies within the file's first sector.
+const HEADER_SECTOR_BYTES: usize = 512;
 
 /// An interrupted write, truncated because its batch was never reported as durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,7 +140,7 @@ pub(super) fn inspect_segment<I: LogIo>(io: &Arc<I>, name: &str) -> Result<Inspe
     let len = io.len(&file).map_err(|source| LogFailed::new("measure", name, source))?;
     let mut header = None;
     if len >= RECORDS_OFFSET {
-        let mut head = [0; 512];
+        let mut head = [0; HEADER_SECTOR_BYTES];
         io.read_at(&file, 0, &mut head).map_err(|source| LogFailed::new("read", name, source))?;
         match Header::decode(&head) {
             HeaderRead::Header(found) if found.size <= len => header = Some(found),
@@ -314,7 +316,10 @@ impl<I: LogIo> IndexBuilder<'_, I> {
             }
             let Some(located) = locate(header.generation, offset, chain_before, record) else { return };
             // Indexing ends at the first record that is out of order.
-            if out_of_order_at.is_none() && index.append(&located).is_err() {
+            if out_of_order_at.is_some() {
+                return;
+            }
+            if index.append(&located).is_err() {
                 out_of_order_at = Some(offset);
             }
         })?;
@@ -346,12 +351,12 @@ impl<I: LogIo> IndexBuilder<'_, I> {
 }
 
 /// Describes a record for the index. Returns `None` for one that only marks an opening of the log.
-fn locate(generation: u64, offset: u64, chain: u32, record: &Record<'_>) -> Option<LocatedRecord> {
+fn locate(generation: u64, offset: u64, chain_before: u32, record: &Record<'_>) -> Option<LocatedRecord> {
     matches!(record.content, Content::Entries { .. }).then(|| LocatedRecord {
         generation,
         offset,
         bytes: u32::try_from(record.len).expect("a record fits a segment"),
-        chain,
+        chain: chain_before,
         first: record.meta.first,
         prev_term: record.meta.prev_term,
         terms: term_runs(record.terms()),
@@ -397,8 +402,10 @@ fn scan<I: LogIo>(
     loop {
         let bytes_left = limit.saturating_sub(offset);
         let window_end = window_start + window.len() as u64;
-        if window_end < offset + needed_bytes.min(bytes_left) {
-            window.resize(usize::try_from(WINDOW_BYTES.max(needed_bytes).min(bytes_left)).expect("fits memory"), 0);
+        let needed_end = offset + needed_bytes.min(bytes_left);
+        if window_end < needed_end {
+            let read_bytes = WINDOW_BYTES.max(needed_bytes).min(bytes_left);
+            window.resize(usize::try_from(read_bytes).expect("fits memory"), 0);
             window_start = offset;
             io.read_at(&file.file, offset, &mut window).map_err(|source| LogFailed::new("read", &file.name, source))?;
         }

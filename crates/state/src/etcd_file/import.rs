@@ -43,13 +43,16 @@ use crate::{
 };
 
 /// The newest etcd version whose schema is known.
-const NEWEST: (u32, u32) = (3, 7);
+const NEWEST_ETCD_VERSION: (u32, u32) = (3, 7);
 const DIGEST_BYTES: u64 = 32;
 /// A database's length is a multiple of this, so a remainder of [`DIGEST_BYTES`] shows that a digest follows it.
 const ALIGNMENT: u64 = 512;
+/// A batch of imported records is written once it reaches this size.
 const BATCH_BYTES: usize = 2 << 20;
+/// Limits text from the file that may appear in an error message.
+const MAX_QUOTED_BYTES: usize = 64;
 
-/// Returns the bucket from which a table's records are imported.
+/// Returns the bucket (a key space of etcd's bbolt file) from which one of Conclave's tables is imported.
 fn bucket_of(table: Table) -> Option<&'static [u8]> {
     match table {
         Table::Leases => Some(schema::LEASE),
@@ -61,7 +64,7 @@ fn bucket_of(table: Table) -> Option<&'static [u8]> {
         Table::PrefixQuotas => Some(schema::QUOTAS),
         Table::StorageQuota => Some(schema::STORAGE_QUOTA),
         Table::Znodes => Some(schema::ZNODES),
-        // It shares the bucket of the keys.
+        // etcd keeps all versions of the keys in one bucket, which `Table::Keys` imports.
         Table::History => None,
         // `EtcdFile` reads these separately, before the import.
         Table::Position | Table::AuthStatus | Table::Members => None,
@@ -114,7 +117,7 @@ enum Item {
 }
 
 fn unreadable(bucket: &[u8], key: &[u8]) -> InvalidFile {
-    let key = key[..key.len().min(64)].escape_ascii();
+    let key = key[..key.len().min(MAX_QUOTED_BYTES)].escape_ascii();
     InvalidFile::Damaged(format!("the record \"{key}\" of the bucket `{}` cannot be read", bucket.escape_ascii()))
 }
 
@@ -174,7 +177,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                         let (revision, ..) = decode_position(&value).ok_or_else(|| unreadable(bucket, &key))?;
                         point.compacted = point.compacted.max(revision);
                     }
-                    schema::STORAGE_VERSION => version = known_version(&value)?,
+                    schema::STORAGE_VERSION => version = check_storage_version(&value)?,
                     schema::AUTH_ENABLED => auth.enabled = value[..] != [0],
                     schema::AUTH_REVISION => auth.revision = at_least_one()?,
                     _ => {}
@@ -303,9 +306,9 @@ impl<R: Read + Seek> EtcdFile<R> {
     pub fn load(&mut self, engine: &Engine, progress: &mut dyn FnMut(u64)) -> Result<(), InvalidFile> {
         let mut batch = Batch::new(engine.view());
         let mut keys = KeyImporter::new(self.point.compacted);
+        // The file does not say when a lease was granted or a password was set. Leases are dated to the file's applied
+        // index, and passwords to its auth revision.
         let index = self.point.index;
-        // The file does not say when a lease was granted or a password was set. Leases are dated to its applied index,
-        // and passwords to its auth revision.
         let since = self.auth.revision;
         let revision = self.visit_items(progress, &mut |item| {
             match item {
@@ -344,7 +347,7 @@ impl<R: Read + Seek> EtcdFile<R> {
         if digest == self.digest { Ok(()) } else { Err(InvalidFile::Altered) }
     }
 
-    /// Visits all records, and returns the final revision.
+    /// Decodes and visits the records to import, checks that the history has no gaps, and returns the final revision.
     fn visit_items(
         &mut self,
         progress: &mut dyn FnMut(u64),
@@ -366,7 +369,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                 {
                     return Ok(());
                 }
-                // The new cluster negotiates etcd's versions again.
+                // The other records of this bucket hold etcd's versions, which the new cluster negotiates again.
                 if bucket == schema::CLUSTER && key != schema::FEATURE_LEVEL {
                     return Ok(());
                 }
@@ -399,13 +402,16 @@ fn hash_key(key: &[u8]) -> [u8; 16] {
     *ring::digest::digest(&SHA256, key).as_ref().first_chunk().expect("a digest has 32 bytes")
 }
 
-fn known_version(value: &[u8]) -> Result<String, InvalidFile> {
-    let text = value[..value.len().min(64)].escape_ascii().to_string();
+/// Returns a storage version such as `3.6.0` as text. Fails if it is malformed or newer than this program knows.
+fn check_storage_version(value: &[u8]) -> Result<String, InvalidFile> {
+    let text = value[..value.len().min(MAX_QUOTED_BYTES)].escape_ascii().to_string();
     let mut numbers = text.split('.').map_while(|number| number.parse().ok());
-    let is_known = numbers.next().zip(numbers.next()).is_some_and(|version| version <= NEWEST);
+    let major_and_minor = numbers.next().zip(numbers.next());
+    let is_known = major_and_minor.is_some_and(|version| version <= NEWEST_ETCD_VERSION);
     if is_known { Ok(text) } else { Err(InvalidFile::Newer(format!("the schema of etcd {text}"))) }
 }
 
+/// Decodes one record of a bucket. Returns `None` if the record is invalid.
 fn decode(bucket: &[u8], key: &Bytes, value: Bytes) -> Option<Item> {
     let name = || String::from_utf8(key.to_vec()).ok();
     match bucket {
@@ -459,6 +465,7 @@ fn import_change(batch: &mut Batch, keys: &mut KeyImporter, change: &Change) {
     }
 }
 
+/// Stores a prefix quota, and counts the imported keys under the prefix towards it.
 fn set_quota(batch: &mut Batch, QuotaSet { prefix, keys, bytes, writes, .. }: QuotaSet) -> Result<(), InvalidFile> {
     let limits = quotas::Limits { keys, bytes, writes };
     quotas::set(batch, &prefix, limits).map_err(|error| InvalidFile::Damaged(error.to_string()))?;

@@ -1,10 +1,11 @@
 //! Stores the member records, keyed by ID.
 //!
-//! A value (version 1) starts with flags (bit 0: learner, bit 1: removed, bit 2: added but not joined, bit 3: added and
-//! joined, bit 4: the learner is a read replica). For a removed member nothing follows. Otherwise the name, peer URLs
-//! and client URLs follow, and with bit 3 the data directory's incarnation (8 bytes, big-endian). Strings and lists have
-//! a varint length prefix. An added member *joins* when a data directory claims its ID. The *incarnation* is the random
-//! number that identifies that directory.
+//! An added member *joins* when a data directory claims its ID. The *incarnation* is the random number that identifies
+//! that directory.
+//!
+//! A value starts with a version byte and a byte of flags. With `REMOVED`, nothing follows. Otherwise the name, peer
+//! URLs and client URLs follow, and with `JOINED` the incarnation (8 bytes, big-endian). Strings and lists have a
+//! varint length prefix.
 //!
 //! The initial members (version 1) are stored as a count, then each member's ID (8 bytes, big-endian) and peer URLs.
 
@@ -25,8 +26,10 @@ const VERSION: u8 = 1;
 // The flags, in the second byte of a member's value.
 const LEARNER: u8 = 1;
 const REMOVED: u8 = 2;
+/// Added, but not joined yet. An initial member has neither this flag nor `JOINED`.
 const UNCLAIMED: u8 = 4;
 const JOINED: u8 = 8;
+/// Valid only together with `LEARNER`.
 const READ_REPLICA: u8 = 16;
 
 /// The ID and peer URLs of an initial member.

@@ -2,6 +2,7 @@
 //!
 //! A change appends a record to `log` and updates the key's current version in `cur`. It also maintains the indexes:
 //! `count` (keys per range), `heads` (versions without their values), `idx` (changes by key) and `gone` (deleted keys).
+//! These names are column families of the store. A *sub-revision* (`Sub`) is a change's index within its revision.
 
 use std::ops::ControlFlow;
 
@@ -20,8 +21,9 @@ use super::{
     value::{ChangePosition, NewVersion, Record, Stored, encode_gone},
 };
 
-/// Maximum bytes deleted by one call of [`Changes::delete`]; the last key may exceed it. With the copies in `log`, the
-/// batch is about twice this size, well below the 16 MiB at which `state` writes it.
+/// The size of one *chunk*: the keys that one call deletes, measured by [`delete_cost`]. The last key may exceed it.
+/// With the copies in `log`, a chunk adds about twice this to the batch, well below the 16 MiB at which `state` writes
+/// a batch.
 const DELETE_BYTES: usize = 1 << 20;
 
 /// Extra bytes charged per deleted key, so that a million tiny keys do not form one chunk.
@@ -55,15 +57,15 @@ pub struct Deleted {
 ///
 /// A revision too large for one batch is written in chunks. The caller stores [`Changes::count`] in a resume point,
 /// writes the batch, and continues with a new `Changes`. A large deletion continues with the last chunk's `rest`. After
-/// a crash between chunks, the entry is reapplied from the resume point: a partial deletion is requested in full and
-/// finds only the remaining keys.
+/// a crash between chunks, the entry is reapplied from the resume point. An interrupted deletion then runs over its
+/// whole range again, which is correct because only the keys that it has not deleted yet remain.
 ///
 /// As in etcd, some transactions may change a key more than once. Responses then show the immediately preceding
 /// version, and watchers see the version from before the revision.
 pub struct Changes<'b> {
     batch: &'b mut Batch,
     revision: Revision,
-    next: Sub,
+    next_sub: Sub,
     collecting: bool,
     separating_large_values: bool,
     returning_values: bool,
@@ -77,7 +79,7 @@ impl<'b> Changes<'b> {
         Self {
             batch,
             revision,
-            next: from,
+            next_sub: from,
             collecting: true,
             separating_large_values: true,
             returning_values: true,
@@ -93,8 +95,8 @@ impl<'b> Changes<'b> {
 
     /// Sets whether a large value is stored once, in a record of its own. That needs feature level 3.
     ///
-    /// Even with `false`, a large value is stored that way if it replaces one that was, because the cluster must then
-    /// already have that level.
+    /// Even with `false`, a large value gets its own record if the value that it replaces had one. That record proves
+    /// that the cluster has reached the level.
     #[must_use]
     pub fn separating_large_values(self, separating_large_values: bool) -> Self {
         Self { separating_large_values, ..self }
@@ -115,7 +117,7 @@ impl<'b> Changes<'b> {
     /// Returns the number of changes so far, including earlier chunks.
     #[must_use]
     pub fn count(&self) -> Sub {
-        self.next
+        self.next_sub
     }
 
     /// Returns this chunk's changes in sub-revision order. Empty if collection is disabled.
@@ -128,10 +130,10 @@ impl<'b> Changes<'b> {
     pub fn put(&mut self, key: &Bytes, value: &Bytes, lease: LeaseId) -> Option<KeyValue> {
         let encoded = self.batch.get(&Key::Cur(key));
         let before = encoded.as_ref().map(|bytes| Stored::decode(bytes));
-        let is_large = value.len() >= LARGE_VALUE_BYTES
+        let needs_own_record = value.len() >= LARGE_VALUE_BYTES
             && (self.separating_large_values || before.is_some_and(|before| before.value.is_large()));
-        // A large value gets a record of its own, to which `cur` and `log` refer.
-        let reference = is_large.then(|| large::store(self.batch, (self.revision, self.next), value));
+        // `cur` and `log` then hold this reference instead of the value.
+        let reference = needs_own_record.then(|| large::store(self.batch, (self.revision, self.next_sub), value));
         let new = NewVersion {
             create: before.map_or(self.revision, |before| before.create),
             version: before.map_or(1, |before| before.version + 1),
@@ -150,7 +152,7 @@ impl<'b> Changes<'b> {
         }
 
         let prev = match (before, &encoded) {
-            (Some(before), Some(encoded)) => Some(self.previous(key.clone(), &before, encoded)),
+            (Some(before), Some(encoded)) => Some(self.replaced_version(key.clone(), &before, encoded)),
             _ => None,
         };
         if self.collecting {
@@ -190,7 +192,8 @@ impl<'b> Changes<'b> {
 
     /// Deletes `keys` in order, up to one chunk. The keys must exist and be distinct.
     ///
-    /// They are batched because finding a key's count bucket costs as much as deleting the key.
+    /// This is faster than one call per key. `count` has a counter for each range of keys, and finding a key's counter
+    /// costs as much as deleting the key, so the counters are updated for all keys together.
     pub fn delete_each(&mut self, keys: &[&Bytes]) -> Vec<KeyValue> {
         let records = self.batch.get_each(&keys.iter().map(|key| Key::Cur(key)).collect::<Vec<_>>(), DELETE_BYTES);
         let mut kvs = Vec::with_capacity(records.len());
@@ -212,7 +215,7 @@ impl<'b> Changes<'b> {
         kvs
     }
 
-    /// Returns the next chunk of keys and values, and the remainder of the range.
+    /// Returns the next chunk of keys, each with its encoded record in `cur`, and the remainder of the range.
     fn next_chunk(
         &self,
         range: &KeyRange,
@@ -242,7 +245,7 @@ impl<'b> Changes<'b> {
         heads::update(self.batch, &key, Some(before), None);
         self.batch.put(&Key::Gone(&key), encode_gone(self.revision));
 
-        let prev = self.previous(key, &before, encoded);
+        let prev = self.replaced_version(key, &before, encoded);
         if self.collecting {
             let kv = KeyValue { key: prev.key.clone(), mod_revision: self.revision.0, ..KeyValue::default() };
             self.collect(Kind::Delete, sub, kv, Some(&prev));
@@ -251,7 +254,7 @@ impl<'b> Changes<'b> {
     }
 
     /// Returns the replaced version, which was decoded from `encoded`. Loads a large value only if it is needed.
-    fn previous(&self, key: Bytes, before: &Stored<'_>, encoded: &Bytes) -> KeyValue {
+    fn replaced_version(&self, key: Bytes, before: &Stored<'_>, encoded: &Bytes) -> KeyValue {
         if before.value.is_large() && !self.collecting && !self.returning_values {
             return before.with_value(key, Bytes::new());
         }
@@ -260,13 +263,13 @@ impl<'b> Changes<'b> {
 
     /// Writes the change at the next sub-revision.
     fn append_to_log(&mut self, record: Record<'_>) -> Sub {
-        let sub = self.next;
+        let sub = self.next_sub;
         log(self.batch, (self.revision, sub), record);
         if let Some(before) = record.before {
             // If the old value has a record of its own, list that record for deletion by a later compaction.
             large::supersede(self.batch, self.revision, before.value);
         }
-        self.next = sub.next();
+        self.next_sub = sub.next();
         sub
     }
 
@@ -286,8 +289,8 @@ impl<'b> Changes<'b> {
     /// Returns the version that a changed key had before this revision.
     fn before_revision(&self, key: &Bytes) -> Option<KeyValue> {
         let mut found = None;
-        let last = Revision(self.revision.0 - 1);
-        let walked = past::walk_one(self.batch, key, last, &mut |_, stored| {
+        let previous_revision = Revision(self.revision.0 - 1);
+        let walked = past::walk_one(self.batch, key, previous_revision, &mut |_, stored| {
             found = Some(stored.with_value(key.clone(), stored.value.to_bytes(self.batch())));
             ControlFlow::Continue(())
         });

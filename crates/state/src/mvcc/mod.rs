@@ -12,7 +12,7 @@
 //! - `log`: revision, sub → the change and the version it replaced. Serves the feed and historical reads.
 //! - `idx`: user key, revision, sub → empty. Locates a change that superseded a version (`past`).
 //! - `gone`: user key → revision of its deletion. Serves historical lists.
-//! - `count`: end of a bucket → number of keys in it.
+//! - `count`: end of a key range (a *bucket*) → number of keys in that range.
 //! - `val` and `superseded`: large values, and the revisions at which they can be deleted (`large`).
 //! - `heads`: user key → current version without its value. Local to the member, and serves reads that need no values.
 //!
@@ -163,6 +163,7 @@ pub fn read_unless_compacted<T>(
         return Err(Error::Compacted);
     }
     match response {
+        // The read missed history that no compaction can have dropped.
         Err(Error::Compacted) if revision.0 > 0 && revision >= view.position.compacted => {
             lost_history(view.position, revision)
         }

@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Keys read per step when revoking leases, which may hold more keys than fit in memory.
-const REVOKE_STEP: usize = 1_000;
+const KEYS_PER_REVOKE_STEP: usize = 1_000;
 /// The lowest TTL that a lease is granted with.
 const MIN_TTL_MS: i64 = 1_000;
 
@@ -83,7 +83,7 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: EntryTerms) -> Resu
         Kind::Zookeeper(r) => zookeeper(work, r, terms),
         Kind::MemberPublish(r) => membership::publish(work, r),
         Kind::MemberUpdate(r) => membership::update(work, r),
-        // A learner is already in Raft's configuration. A voter gets its vote when it joins, which changes that.
+        // A learner's join leaves Raft's configuration unchanged. A voter's join changes it, by granting the vote.
         Kind::MemberJoin(r) if !r.voter => membership::join_as_learner(work, r),
         Kind::MemberJoin(_)
         | Kind::MemberAdd(_)
@@ -172,16 +172,16 @@ pub(super) fn check_prefix_quotas<'r>(
 /// Puts a key with a unique, increasing number as its suffix.
 fn put_numbered(work: &mut Work<'_>, r: &entry::PutNumbered) -> Result<Reply, Error> {
     let given = r.put.as_ref().ok_or(Error::EmptyKey)?;
-    let numbered = pb::PutRequest { key: numbered(&given.key, work.next_revision()), ..given.clone() };
+    let request = pb::PutRequest { key: numbered(&given.key, work.next_revision()), ..given.clone() };
     if work.is_first_attempt() {
-        check_put(work.read(), &numbered)?;
-        check_prefix_quotas(work, [&numbered])?;
-        // A client wrote this key directly. A retry gets another key once the revision has advanced.
-        if mvcc::get(work.read(), &numbered.key).is_some() {
+        check_put(work.read(), &request)?;
+        check_prefix_quotas(work, [&request])?;
+        // The key exists only if a client wrote it directly. A retry gets another key once the revision has advanced.
+        if mvcc::get(work.read(), &request.key).is_some() {
             return Err(Error::DuplicateKey);
         }
     }
-    Ok(Reply::Put(put(work, &numbered)))
+    Ok(Reply::Put(put(work, &request)))
 }
 
 /// The key that [`Kind::PutNumbered`] makes at a revision.
@@ -339,8 +339,8 @@ fn end_leases(work: &mut Work<'_>, ids: &[LeaseId]) {
     let mut rest = ids;
     let mut from = Vec::new();
     loop {
-        let attached = lease::attached_keys(work.read(), rest, &from, REVOKE_STEP);
-        let is_last = attached.len() < REVOKE_STEP;
+        let attached = lease::attached_keys(work.read(), rest, &from, KEYS_PER_REVOKE_STEP);
+        let is_last = attached.len() < KEYS_PER_REVOKE_STEP;
         if let Some((id, key)) = attached.last() {
             // The next step continues in the same lease, just after this key.
             rest = &rest[rest.partition_point(|other| other < id)..];

@@ -95,6 +95,7 @@ impl TxnRead {
         effort: &mut Effort,
     ) -> Result<Option<pb::TxnResponse>, Error> {
         let header = header(view.position.revision);
+        // Each finished range has a response, so their number is the index of the next operation.
         while let Some(op) = branch(request, self.succeeded).get(self.responses.len()) {
             let (mut read, mut kvs) = match (self.paused.take(), &op.request) {
                 (Some(paused), _) => paused,
@@ -199,7 +200,8 @@ struct Validation<'a, R> {
     read: &'a R,
     at: Position,
     path: Iter<'a, bool>,
-    /// Deletes seen but not yet added to `deleted`. Only a put that keeps a value or lease needs that set.
+    /// Deletes seen but not yet added to `deleted`. That set is built lazily, because only a put with `ignore_value` or
+    /// `ignore_lease` needs it.
     pending_deletes: Vec<&'a pb::DeleteRangeRequest>,
     deleted: Spans,
     puts: Vec<&'a pb::PutRequest>,
@@ -220,8 +222,8 @@ impl<'a, R: Read> Validation<'a, R> {
         Ok(())
     }
 
-    /// Unlike in a standalone Range, etcd compares a negative revision with the compacted revision before treating it
-    /// as the current one.
+    /// Only revision 0 skips the checks. A negative revision also reads the current state, but inside a transaction
+    /// etcd first compares it with the compacted revision, so it can fail with `Compacted`.
     fn check_range(&self, request: &pb::RangeRequest) -> Result<(), Error> {
         // Only validates the options.
         query(request)?;

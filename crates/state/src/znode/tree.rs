@@ -1,7 +1,8 @@
-//! Reads the tree.
+//! Reads the tree of ZooKeeper's znodes.
 //!
-//! The store has views only between batches of entries, but a read between two pipelined writes needs the tree within
-//! a batch. Such a tree is the view before the batch, overlaid with the batch's *recent versions* of the changed znodes.
+//! The store has views only between batches of Raft entries. If a client pipelines a write, a read and another write,
+//! both writes may land in one batch, yet the read must see only the first. It therefore uses the view from before the
+//! batch plus an *overlay*: the znode versions that the batch created, up to a given zxid (ZooKeeper's change number).
 
 use std::{
     collections::BTreeMap,
@@ -17,37 +18,45 @@ use super::{Node, RecentVersions, SessionId, Summary, Zxid, child_list, path, se
 pub struct Tree {
     view: View,
     summary: OnceLock<Summary>,
-    /// The overlay: the changes after `view`, and the zxid of the last change that this tree includes.
-    recent: Option<(Arc<RecentVersions>, Zxid)>,
+    overlay: Option<Overlay>,
+}
+
+/// The changes that a tree includes beyond its view.
+struct Overlay {
+    versions: Arc<RecentVersions>,
+    /// Versions with a later zxid are ignored.
+    up_to: Zxid,
 }
 
 impl Tree {
     #[must_use]
     pub fn new(view: View) -> Self {
-        Self { view, summary: OnceLock::new(), recent: None }
+        Self { view, summary: OnceLock::new(), overlay: None }
     }
 
-    /// Returns the tree at a zxid within the next batch, whose versions are `recent`. This advances what ZooKeeper's
-    /// requests read, but not the summary, the sessions or [`Self::children_after`].
+    /// Returns the tree at a zxid within the next batch. `recent` holds the znode versions that the batch created.
+    ///
+    /// Only `zxid`, `node`, `data`, `children`, `descendants` and `ephemerals` use the overlay. The other methods still
+    /// describe the tree before the batch.
     #[must_use]
     pub fn advanced_to(&self, zxid: Zxid, recent: Arc<RecentVersions>) -> Self {
-        Self { recent: Some((recent, zxid)), ..Self::new(self.view.clone()) }
+        Self { overlay: Some(Overlay { versions: recent, up_to: zxid }), ..Self::new(self.view.clone()) }
     }
 
     /// Returns the overlay's versions of a znode, newest first. `None` is a deletion.
-    fn recent_versions(&self, path: &str) -> impl Iterator<Item = Option<&Node>> {
-        self.recent.as_ref().map(|(recent, zxid)| recent.of(path, *zxid)).into_iter().flatten()
+    fn overlay_versions(&self, path: &str) -> impl Iterator<Item = Option<&Node>> {
+        self.overlay.as_ref().map(|overlay| overlay.versions.of(path, overlay.up_to)).into_iter().flatten()
     }
 
     /// Returns the newest version of each descendant in the overlay. `None` is a deletion.
-    fn recent_below(&self, path: &str) -> Vec<(&str, Option<&Node>)> {
-        self.recent.as_ref().map(|(recent, zxid)| recent.below(path, *zxid)).unwrap_or_default()
+    fn overlay_descendants(&self, path: &str) -> Vec<(&str, Option<&Node>)> {
+        self.overlay.as_ref().map(|overlay| overlay.versions.below(path, overlay.up_to)).unwrap_or_default()
     }
 
     /// Returns the zxid of the last change.
     #[must_use]
     pub fn zxid(&self) -> Zxid {
-        self.recent.as_ref().map_or_else(|| self.summary().zxid, |(_, zxid)| *zxid)
+        self.overlay.as_ref().map_or_else(|| self.summary().zxid, |overlay| overlay.up_to)
     }
 
     #[must_use]
@@ -61,10 +70,10 @@ impl Tree {
         Staging::read(&self.view).is_some()
     }
 
-    /// Returns the znode at a path, which need not be valid.
+    /// Returns the znode at a path. The caller need not validate the path.
     #[must_use]
     pub fn node(&self, path: &str) -> Option<Node> {
-        match self.recent_versions(path).next() {
+        match self.overlay_versions(path).next() {
             Some(newest) => newest.cloned(),
             None => table::node(&self.view, path),
         }
@@ -73,16 +82,16 @@ impl Tree {
     /// Returns the data of `node`, which this view has at `path`. `None` is ZooKeeper's null.
     #[must_use]
     pub fn data(&self, path: &str, node: &Node) -> Option<Bytes> {
-        // In the overlay, a version that sets data holds it inline. One with `external_bytes` changed something else.
-        // So take the data of the newest inline version, or else the data in the store.
-        let last_set = self.recent_versions(path).flatten().find(|version| version.fields.external_bytes == 0);
+        // An overlay version that set the data holds it inline. A version with `external_bytes` changed something else,
+        // and only refers to data outside its record. So take the newest inline data, or else the data in the store.
+        let last_set = self.overlay_versions(path).flatten().find(|version| version.fields.external_bytes == 0);
         table::data(&self.view, path, last_set.unwrap_or(node))
     }
 
     /// Visits the sorted names of the children of `node`, which this view has at `path`.
     pub fn children(&self, path: &str, node: &Node, mut visit: impl FnMut(&str)) {
         // Creating or deleting a child also changes its parent, so an unchanged parent has the stored children.
-        if self.recent_versions(path).next().is_none() {
+        if self.overlay_versions(path).next().is_none() {
             return self.stored_children(path, node, visit);
         }
 
@@ -91,11 +100,13 @@ impl Tree {
             let (parent, name) = path::split_path(below)?;
             (parent == path).then_some((name, node))
         };
-        let changed: BTreeMap<&str, Option<&Node>> = self.recent_below(path).into_iter().filter_map(as_child).collect();
-        let mut present = changed.iter().filter(|(_, node)| node.is_some()).map(|(name, _)| *name).peekable();
+        let changed: BTreeMap<&str, Option<&Node>> =
+            self.overlay_descendants(path).into_iter().filter_map(as_child).collect();
+        let mut changed_and_existing =
+            changed.iter().filter(|(_, node)| node.is_some()).map(|(name, _)| *name).peekable();
         if let Some(stored) = table::node(&self.view, path) {
             self.stored_children(path, &stored, |name| {
-                while let Some(earlier) = present.next_if(|other| *other < name) {
+                while let Some(earlier) = changed_and_existing.next_if(|other| *other < name) {
                     visit(earlier);
                 }
                 if !changed.contains_key(name) {
@@ -103,17 +114,17 @@ impl Tree {
                 }
             });
         }
-        present.for_each(visit);
+        changed_and_existing.for_each(visit);
     }
 
-    /// Visits the children in the store, without the overlay. Their names are normally listed in one record. An
-    /// `unlisted` znode needs a scan instead, which calls `visit` as it advances. A znode without children has no list.
+    /// Visits the children in the store, without the overlay. Their names are normally listed in one record, which a
+    /// childless znode lacks. If the names do not fit one record, the znode is `unlisted` and its children are scanned.
     fn stored_children(&self, path: &str, node: &Node, mut visit: impl FnMut(&str)) {
         if node.fields.unlisted {
-            // The names do not fit one record. Stop the scan at the last child, because tombstones may follow.
-            table::children(&self.view, path, "", |name, _| visit(name))
-                .take(node.fields.children as usize)
-                .for_each(drop);
+            // The scan calls `visit` as it advances. Stop at the last child, to avoid stepping over tombstones after
+            // it.
+            let scan = table::children(&self.view, path, "", |name, _| visit(name));
+            scan.take(node.fields.children as usize).for_each(drop);
         } else if child_list::is_stored(node) {
             child_list::names(&table::get_part(&self.view, table::CHILD_LISTS, path)).map(table::text).for_each(visit);
         }
@@ -130,11 +141,13 @@ impl Tree {
     #[must_use]
     pub fn descendants(&self, path: &str) -> u64 {
         let stored = if path == path::ROOT {
+            // Every znode but the root itself.
             self.summary().nodes.saturating_sub(1)
         } else {
             table::descendants(&self.view, path, |_, _| 1_u64).sum()
         };
-        self.recent_below(path).into_iter().fold(stored, |count, (below, node)| {
+        // Add the znodes that the overlay created, and subtract those that it deleted.
+        self.overlay_descendants(path).into_iter().fold(stored, |count, (below, node)| {
             let existed = table::node(&self.view, below).is_some();
             count + u64::from(node.is_some()) - u64::from(existed)
         })
@@ -144,8 +157,8 @@ impl Tree {
     #[must_use]
     pub fn ephemerals(&self, session: SessionId) -> Vec<String> {
         let stored = table::ephemerals(&self.view, session, "");
-        let mut paths: Vec<_> = stored.filter(|path| self.recent_versions(path).next().is_none()).collect();
-        for (path, node) in self.recent_below(path::ROOT) {
+        let mut paths: Vec<_> = stored.filter(|path| self.overlay_versions(path).next().is_none()).collect();
+        for (path, node) in self.overlay_descendants(path::ROOT) {
             if node.is_some_and(|node| node.fields.owner == session) {
                 paths.push(path.to_owned());
             }
@@ -166,7 +179,8 @@ impl Tree {
         session::all_sessions(&self.view).map(|attached| (attached.session, attached.timeout_ms)).collect()
     }
 
-    /// Returns `false` if a short scan shows that no container or TTL node is due for deletion.
+    /// Returns `false` if a short scan shows that no container or TTL node is due for deletion. Returns `true` if one
+    /// is due, or if the scan reached its limit without an answer.
     #[must_use]
     pub fn may_need_reaping(&self, now_ms: i64) -> bool {
         self.view.with_bounded_scans(|view| table::reapable(&view, now_ms).next().is_some()).unwrap_or(true)

@@ -1,4 +1,5 @@
-//! Checks and executes a client's operations. The order of the checks decides between errors, and is ZooKeeper's.
+//! Checks and executes a client's operations. The checks run in ZooKeeper's order, so that an operation with
+//! several faults gets the same error as there.
 //!
 //! A write is one operation, or the several operations of a `multi`. `command` calls [`apply`] once it has found the
 //! write to be its session's next. The operations change an in-memory [`Edit`], which is rolled back if any of them
@@ -69,9 +70,11 @@ pub(super) fn apply(
     for result in results.iter().flatten() {
         if let OpResult::Created { path, .. } = result
             && quota::is_stats_node(path)
-            && measured.insert(path)
         {
-            quota::measure(batch, path, changes);
+            let is_first_creation = measured.insert(path);
+            if is_first_creation {
+                quota::measure(batch, path, changes);
+            }
         }
     }
     WriteOutcome::Applied { zxid, results }
@@ -112,7 +115,8 @@ impl Executor<'_, '_> {
 
         require(is_valid_path(&path), Code::BadArguments)?;
         require(self.edit.node(&path).is_none(), Code::NodeExists)?;
-        require(parent_owner == 0, Code::NoChildrenForEphemerals)?;
+        let is_parent_ephemeral = parent_owner != 0;
+        require(!is_parent_ephemeral, Code::NoChildrenForEphemerals)?;
 
         let node = Node { acl, fields };
         self.check_quotas(&path, Usage::of(&node))?;
@@ -121,6 +125,7 @@ impl Executor<'_, '_> {
         Ok(OpResult::Created { path, stat })
     }
 
+    /// Returns a new znode's fields. Fails if the create mode is unknown or does not fit the TTL.
     fn new_fields(&self, create: &Create) -> Result<Fields, Code> {
         let zxid = self.edit.zxid;
         let time = self.time_ms;
@@ -128,6 +133,7 @@ impl Executor<'_, '_> {
         let fields =
             Fields { czxid: zxid, mzxid: zxid, pzxid: zxid, ctime: time, mtime: time, inline, ..Fields::default() };
         let owner = self.write.order.unwrap_or_default().session;
+        // A negative TTL stands for none.
         match (create.flags, create.ttl_ms.filter(|ttl_ms| *ttl_ms >= 0)) {
             (mode::PERSISTENT | mode::SEQUENTIAL, None) => Ok(fields),
             (mode::EPHEMERAL | mode::EPHEMERAL_SEQUENTIAL, None) => Ok(Fields { owner, ..fields }),
@@ -221,6 +227,7 @@ impl Executor<'_, '_> {
         Ok(resolved)
     }
 
+    /// Rejects growth in a full store, and checks ZooKeeper's quotas on subtrees if the write asks for that.
     fn check_quotas(&mut self, path: &str, change: Usage) -> Result<(), Code> {
         let grows = change.count > 0 || change.bytes > 0;
         require(!(self.no_space && grows), Code::SystemError)?;

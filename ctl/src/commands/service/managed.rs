@@ -49,18 +49,24 @@ fn checks(args: &ServiceInstance) -> Vec<InstanceCheck> {
     probe.into_iter().chain(ttl).collect()
 }
 
+/// Splits `HOST:PORT`. The host may contain colons only if it is an IPv6 address in brackets.
+fn split_address(address: &str) -> Option<(String, u32)> {
+    let (host, port) = address.rsplit_once(':')?;
+    if host.contains(':') && !host.starts_with('[') {
+        return None;
+    }
+    Some((host.to_owned(), port.parse().ok()?))
+}
+
 pub(super) async fn register(client: &Client, args: ServiceInstance) -> Result<(), Failure> {
     if args.withdraw_after.is_some() {
         return Err(Failure::new(code::BAD_ARGS, "--withdraw-after does not apply to a managed instance")
             .hint("Use --interval and --failures-before-critical."));
     }
 
-    // A host may contain colons only if it is an IPv6 address in brackets.
-    let address = args.address.rsplit_once(':').filter(|(host, _)| host.starts_with('[') || !host.contains(':'));
-    let (host, port) =
-        address.and_then(|(host, port)| Some((host.to_owned(), port.parse().ok()?))).ok_or_else(|| {
-            Failure::new(code::BAD_ARGS, "the address must be HOST:PORT, with an IPv6 address in brackets")
-        })?;
+    let Some((host, port)) = split_address(&args.address) else {
+        return Err(Failure::new(code::BAD_ARGS, "the address must be HOST:PORT, with an IPv6 address in brackets"));
+    };
 
     let instance = registry::ServiceInstance {
         checks: checks(&args),

@@ -1,8 +1,11 @@
-//! `service`: instances, with the records that client libraries read.
+//! `service`: registers, lists and watches the instances of services.
 //!
-//! An instance is registered in one of three ways. A *managed* instance goes through the Registry API (`managed`), and
-//! any flag of `ManagedOptions` selects that. Otherwise the instance is a plain record, which the cluster keeps while
-//! its `--check` passes or, without a check, while this process runs.
+//! An instance is registered in one of three ways:
+//!
+//! - With any flag of `ManagedOptions`, it is a *managed* instance, which goes through the Registry API (`managed`).
+//! - Otherwise it is a *plain record*, a key with its address. With `--check`, the cluster keeps the record while the
+//!   check passes.
+//! - A plain record without `--check` exists only while this process runs.
 
 mod managed;
 

@@ -1,7 +1,8 @@
 //! Encodes membership changes as log entries and passes them to Raft.
 //!
-//! A change is stored as a `ConfChangeV2`, because raft-rs inspects it on the leader. Conclave's entry is in its
-//! context. Raft itself creates an empty one to leave a joint configuration.
+//! A change is stored as raft-rs's `ConfChangeV2`, because raft-rs inspects it on the leader. That message's `context`
+//! field holds Conclave's own entry. A replacement passes through a *joint configuration*, which needs majorities of
+//! both the old and the new voters. To leave that, raft-rs itself proposes an empty `ConfChangeV2`.
 //!
 //! The state machine decides a change's outcome at apply time, and only then is Raft notified. Raft recomputes the
 //! configuration, and a mismatch stops the process, since it could allow two disjoint majorities.
@@ -90,14 +91,15 @@ fn encode_for_storage(state: &eraftpb::ConfState) -> Bytes {
 }
 
 impl<Io: LogIo> Core<Io> {
-    /// Returns whether a change may be proposed. No other change may be pending, and an entry of this term must be
-    /// committed, or the leader might not know that an earlier change is committed.
+    /// Returns whether this member may propose a change. It must be the leader, with no other change or leadership
+    /// transfer under way. An entry of its term must also be committed, or it might not know that an earlier change is.
     pub(crate) fn may_change(&self) -> bool {
         let raft = &self.raw.raft;
         raft.state == StateRole::Leader
             && (raft.commit_to_current_term() || mutants::is(Mutant::ChangeBeforeOwnTerm))
             && (!raft.has_pending_conf() || mutant_accepts_early())
             && raft.lead_transferee.is_none()
+            // There are outgoing voters only in a joint configuration.
             && raft.prs().conf().to_conf_state().voters_outgoing.is_empty()
     }
 
@@ -129,7 +131,7 @@ impl<Io: LogIo> Core<Io> {
         is_alive: impl Fn(MemberId) -> bool,
     ) -> (Bytes, Option<MemberId>) {
         let leading = self.raw.raft.state == StateRole::Leader;
-        // Choose first, while Raft still has the followers' progress.
+        // The change may remove this leader. Choose a successor first, while Raft still has the followers' progress.
         let successor = if leading { self.best_successor(is_alive) } else { None };
         let state = self
             .raw
@@ -191,14 +193,13 @@ impl<Io: LogIo> Core<Io> {
         let raft = &self.raw.raft;
         let member_matched = raft.prs().get(member.0)?.matched;
         let leader_matched = raft.prs().get(raft.id)?.matched;
-        Some(
-            u128::from(member_matched) * 100 >= u128::from(leader_matched) * READY_PERCENT
-                && !self.installing.contains(&member),
-        )
+        let is_caught_up = u128::from(member_matched) * 100 >= u128::from(leader_matched) * READY_PERCENT;
+        Some(is_caught_up && !self.installing.contains(&member))
     }
 }
 
-/// Fills in the learner's readiness, which only the leader knows.
+/// Records in a promotion or replacement whether the learner has caught up. Only the leader knows that, but every
+/// member needs it to apply the entry with the same outcome. `ready` answers as [`Core::is_ready`] does.
 pub(crate) fn with_readiness(mut entry: entry::Entry, ready: impl Fn(MemberId) -> Option<bool>) -> entry::Entry {
     let not_ready = |id: u64| ready(MemberId(id)) == Some(false);
     match entry.command.as_mut().and_then(|command| command.kind.as_mut()) {
@@ -217,7 +218,7 @@ mod tests {
 
     use super::*;
 
-    fn take(tracker: &mut ProgressTracker, change: Change) {
+    fn apply_to_tracker(tracker: &mut ProgressTracker, change: Change) {
         let request = to_raft(change);
         let mut changer = Changer::new(tracker);
         let outcome = if request.leave_joint() {
@@ -234,12 +235,12 @@ mod tests {
     /// Every change that `Configuration` accepts gives the same result in raft-rs.
     #[test]
     fn configuration_changes_match_raft_rs() {
-        let (mut taken, mut joint) = (0, 0);
+        let (mut accepted, mut joint) = (0, 0);
         for seed in 0..200 {
             let mut rng = ChaCha8Rng::seed_from_u64(seed);
             let mut tracker = ProgressTracker::new(256);
             let mut ours = Configuration::of_voters(&[MemberId(1)]);
-            take(&mut tracker, Change::Voter(MemberId(1)));
+            apply_to_tracker(&mut tracker, Change::Voter(MemberId(1)));
             for _ in 0..100 {
                 let mut member = || MemberId(rng.random_range(1..9));
                 let (a, b) = (member(), member());
@@ -251,9 +252,9 @@ mod tests {
                     _ => Change::Leave,
                 };
                 let Some(after) = ours.after(change) else { continue };
-                take(&mut tracker, change);
+                apply_to_tracker(&mut tracker, change);
                 ours = after;
-                taken += 1;
+                accepted += 1;
                 joint += u64::from(ours.is_joint());
                 assert_eq!(
                     encode_for_storage(&tracker.conf().to_conf_state()),
@@ -262,7 +263,7 @@ mod tests {
                 );
             }
         }
-        assert!(taken > 5_000 && joint > 100, "{taken} changes, {joint} of them joint");
+        assert!(accepted > 5_000 && joint > 100, "{accepted} changes, {joint} of them joint");
     }
 
     #[test]

@@ -4,9 +4,9 @@
 //! pages, with one *element* for each record or child. The headers of pages, elements and buckets all have
 //! `HEADER_BYTES`.
 //!
-//! The first page must give the root's position and the page count in advance. The file therefore gets the worst-case
-//! number of pages ([`Size`]), with the root last. Spare pages stay empty: in a file without a free list, like etcd's,
-//! all unreachable pages are free.
+//! The file starts with two *meta pages*, which must give the root's position and the page count in advance. The file
+//! therefore gets the worst-case number of pages ([`Size`]), with the root last. Spare pages stay empty: in a file
+//! without a free list, like etcd's, all unreachable pages are free.
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +23,8 @@ const PAGE_BYTES: usize = 4096;
 const LEAF_BYTES: usize = 16 * PAGE_BYTES;
 /// Children per branch, which fit one page if the keys are revisions. The last branch of a level has up to twice as
 /// many, because bbolt does not allow a branch with one child.
-const CHILDREN: usize = 100;
+const CHILDREN_PER_BRANCH: usize = 100;
+/// In a meta page, replaces the free list's page number if the file has no such list.
 const NO_FREE_LIST: u64 = u64::MAX;
 
 /// The measured size of a bucket's contents.
@@ -44,7 +45,7 @@ impl Size {
         let pages = |size: &Self| {
             let leaves = size.bytes / LEAF_BYTES + 1;
             // With C children per branch, the levels of branches add leaves/C + leaves/C² + … < leaves/(C - 1) nodes.
-            let nodes = leaves + leaves / (CHILDREN - 1) + 1;
+            let nodes = leaves + leaves / (CHILDREN_PER_BRANCH - 1) + 1;
             // Each node has a header, is an element of its parent, and wastes less than a page.
             (size.bytes + nodes * (2 * HEADER_BYTES + size.max_key_len)) / PAGE_BYTES + nodes
         };
@@ -72,13 +73,14 @@ enum Content<'a> {
 pub(in crate::etcd_file) struct Writer<W> {
     out: W,
     next_page: u64,
-    root: u64,
+    /// The file's last page, which lists the buckets.
+    root_page: u64,
     /// The current bucket's open leaf: the ranges of each key and value in `leaf_data`.
     leaf: Vec<[Range<usize>; 2]>,
     leaf_data: Vec<u8>,
     /// For each level of the tree, the nodes that are written but have no parent yet. Index 0 lists leaves.
-    branches: Vec<Vec<Child>>,
-    /// The root page of each closed bucket.
+    parentless: Vec<Vec<Child>>,
+    /// The page of each closed bucket's top node.
     buckets: BTreeMap<&'static [u8], u64>,
 }
 
@@ -89,10 +91,10 @@ impl<W: Write> Writer<W> {
         let mut writer = Self {
             out,
             next_page: 0,
-            root,
+            root_page: root,
             leaf: Vec::new(),
             leaf_data: Vec::new(),
-            branches: Vec::new(),
+            parentless: Vec::new(),
             buckets: BTreeMap::new(),
         };
 
@@ -129,11 +131,11 @@ impl<W: Write> Writer<W> {
     pub(in crate::etcd_file) fn close_bucket(&mut self, name: &'static [u8]) -> io::Result<()> {
         self.close_leaf()?;
 
-        // Close the open branches from the bottom up, until a level has a single node.
+        // Give each level's remaining nodes a parent, from the leaves up, until a single node is left at the top.
         loop {
-            let lowest = self.branches.remove(0);
-            if let [(_, root)] = lowest[..] {
-                self.buckets.insert(name, root);
+            let lowest = self.parentless.remove(0);
+            if let [(_, top_page)] = lowest[..] {
+                self.buckets.insert(name, top_page);
                 return Ok(());
             }
             // After the removal, the parent level has index 0.
@@ -146,14 +148,14 @@ impl<W: Write> Writer<W> {
     /// # Panics
     /// Panics if the contents exceed the size given to `begin`.
     pub(in crate::etcd_file) fn finish(mut self) -> io::Result<W> {
-        while self.next_page < self.root {
+        while self.next_page < self.root_page {
             // A spare page has no kind and no elements.
             self.write_page(0, 0, &[])?;
         }
 
         let bucket = |(name, root): (&&'static [u8], &u64)| Element { key: name, content: Content::Bucket(*root) };
         self.write_node(LEAF, &self.buckets.iter().map(bucket).collect::<Vec<_>>())?;
-        assert_eq!(self.next_page, self.root + 1, "the content fits the pages that were announced");
+        assert_eq!(self.next_page, self.root_page + 1, "the content fits the pages that were announced");
         Ok(self.out)
     }
 
@@ -176,22 +178,22 @@ impl<W: Write> Writer<W> {
         self.write_child(level, BRANCH, &elements)
     }
 
-    /// Writes a node and adds it to the open branch at `level`.
+    /// Writes a node of `level`. Once enough nodes of that level lack a parent, also writes a branch above them.
     fn write_child(&mut self, level: usize, kind: u16, elements: &[Element<'_>]) -> io::Result<()> {
         let page = self.next_page;
         self.write_node(kind, elements)?;
 
-        if level == self.branches.len() {
-            self.branches.push(Vec::new());
+        if level == self.parentless.len() {
+            self.parentless.push(Vec::new());
         }
-        let parent = &mut self.branches[level];
-        parent.push((elements.first().map_or_else(Vec::new, |first| first.key.to_vec()), page));
-        if parent.len() < 2 * CHILDREN {
+        let siblings = &mut self.parentless[level];
+        siblings.push((elements.first().map_or_else(Vec::new, |first| first.key.to_vec()), page));
+        if siblings.len() < 2 * CHILDREN_PER_BRANCH {
             return Ok(());
         }
 
         // Give only half of the nodes a parent, so that the level's last branch cannot be left with a single child.
-        let full: Vec<_> = parent.drain(..CHILDREN).collect();
+        let full: Vec<_> = siblings.drain(..CHILDREN_PER_BRANCH).collect();
         self.write_branch(level + 1, &full)
     }
 
@@ -201,10 +203,12 @@ impl<W: Write> Writer<W> {
         let mut body = Vec::with_capacity(LEAF_BYTES + PAGE_BYTES);
         body.resize(elements.len() * HEADER_BYTES, 0);
         for (at, Element { key, content }) in (0..).step_by(HEADER_BYTES).zip(elements) {
+            // A key's offset is relative to its own element's header.
             let key_offset = to_u32(body.len() - at);
             let key_len = to_u32(key.len());
             body.extend_from_slice(key);
             let element_header = match content {
+                // The 64-bit page number takes two words, the low one first.
                 Content::Child(page) => [key_offset, key_len, *page as u32, (page >> 32) as u32],
                 Content::Value(value) => {
                     body.extend_from_slice(value);
@@ -222,13 +226,15 @@ impl<W: Write> Writer<W> {
         self.write_page(kind, u16::try_from(elements.len()).expect("leaf size is bounded"), &body)
     }
 
+    /// Writes a page header for `count` elements, then `body`, padded to a whole number of pages.
     fn write_page(&mut self, kind: u16, count: u16, body: &[u8]) -> io::Result<()> {
         let page_count = (HEADER_BYTES + body.len()).div_ceil(PAGE_BYTES);
         let mut header = Vec::with_capacity(HEADER_BYTES);
         header.put_u64_le(self.next_page);
         header.put_u16_le(kind);
         header.put_u16_le(count);
-        header.put_u32_le(u32::try_from(page_count - 1).expect("a node is far smaller than 4 GiB"));
+        let overflow_pages = page_count - 1;
+        header.put_u32_le(u32::try_from(overflow_pages).expect("a node is far smaller than 4 GiB"));
 
         self.next_page += page_count as u64;
         let padding = &[0; PAGE_BYTES][..page_count * PAGE_BYTES - HEADER_BYTES - body.len()];
