@@ -25,6 +25,9 @@ use crate::{
 
 /// Payload of the ping that follows the first GOAWAY.
 const SHUTDOWN_PING: &[u8] = b"farewell";
+/// The stream ID of frames that concern the whole connection.
+const WHOLE_CONNECTION: u32 = 0;
+const NO_FLAGS: u8 = 0;
 
 pub(crate) struct Connection<F, R: ResponseFuture> {
     pub(crate) limits: Limits,
@@ -33,15 +36,16 @@ pub(crate) struct Connection<F, R: ResponseFuture> {
     pub(crate) streams: Streams<Stream<R>>,
     pub(crate) out: Output,
     /// The connection's receive window. Its send window is in `out`.
-    window: Window,
+    receive_window: Window,
     /// The highest stream that the client has opened.
-    newest: u32,
+    highest_opened: u32,
     /// The highest stream reset locally. Frames for closed streams up to it may have been in flight, and are ignored.
     highest_reset: u32,
     shutdown: Shutdown,
     /// Streams reset for an error of the client, in the current period.
     error_resets: usize,
-    /// Calls that the client cancelled before their first poll, in the current period and since a call last completed.
+    /// Calls that the client cancelled before their first poll. The count restarts with each period, and whenever both
+    /// the request and the response of a call have ended.
     pending_resets: usize,
 }
 
@@ -51,8 +55,8 @@ enum Shutdown {
     NotStarted,
     /// A first GOAWAY and a ping were sent. The ping's acknowledgement proves that the client has seen the GOAWAY.
     Announced,
-    /// Streams after this one are refused.
-    After(u32),
+    /// A second GOAWAY named this stream as the last. Open calls may finish, and new streams are refused.
+    Draining(u32),
 }
 
 impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
@@ -70,16 +74,18 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
         ];
         let settings = settings.map(|(name, value)| [&name.to_be_bytes()[..], &value.to_be_bytes()].concat());
         let mut out = Output::new();
-        out.frame(kind::SETTINGS, 0, 0, &settings.concat());
-        out.window_update(0, Some(limits.connection_window - window::INITIAL).filter(|more| *more > 0));
+        out.frame(kind::SETTINGS, NO_FLAGS, WHOLE_CONNECTION, &settings.concat());
+        // No setting covers the connection's window, so an update raises it from the protocol's default.
+        let extra_window = limits.connection_window - window::INITIAL;
+        out.window_update(WHOLE_CONNECTION, (extra_window > 0).then_some(extra_window));
 
         Self {
             limits,
             handler,
             streams: Streams::new(),
             out,
-            window: Window::new(limits.connection_window),
-            newest: 0,
+            receive_window: Window::new(limits.connection_window),
+            highest_opened: 0,
             highest_reset: 0,
             shutdown: Shutdown::NotStarted,
             error_resets: 0,
@@ -90,7 +96,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
     /// Handles a complete header block.
     pub(crate) fn headers(&mut self, id: u32, fields: Fields, ends: bool) -> Result<()> {
         require(id % 2 == 1, Code::Protocol, "client used an even stream ID")?;
-        if id <= self.newest {
+        if id <= self.highest_opened {
             // On a stream that was opened earlier, only trailers are valid.
             return match self.streams.get(id) {
                 Some((stream, _)) if stream.recv.has_ended() => self.reject(id, Code::StreamClosed),
@@ -100,9 +106,9 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
             };
         }
 
-        self.newest = id;
-        if matches!(self.shutdown, Shutdown::After(_)) {
-            // The client may not have seen GOAWAY yet, so this is not counted as its error.
+        self.highest_opened = id;
+        if matches!(self.shutdown, Shutdown::Draining(_)) {
+            // The client may not have seen the second GOAWAY yet, so this is not counted as its error.
             self.reset(id, Code::RefusedStream);
             return Ok(());
         }
@@ -110,11 +116,13 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
             return self.reject(id, Code::RefusedStream);
         }
 
-        let (request, length) = match fields.request() {
+        let (request, content_length) = match fields.request() {
             Ok(request) => request,
             Err(Rejection::Malformed) => return self.reject(id, Code::Protocol),
             Err(Rejection::TooLarge) => {
-                self.out.headers(id, Some(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE), &HeaderMap::new(), true);
+                let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
+                self.out.headers(id, Some(status), &HeaderMap::new(), /* ends */ true);
+                // If a body follows, tell the client to stop sending it.
                 return if ends { Ok(()) } else { self.reject(id, Code::NoError) };
             }
         };
@@ -122,7 +130,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
         self.streams.insert(id, |waker| {
             let (feed, body) = body::open(waker.clone());
             let is_head_request = request.method() == Method::HEAD;
-            let recv = RecvHalf::new(feed, self.limits.stream_window, length);
+            let recv = RecvHalf::new(feed, self.limits.stream_window, content_length);
             Stream::new(id, recv, (self.handler)(request.map(|()| body)), is_head_request)
         });
         if ends { self.end_request(id) } else { Ok(()) }
@@ -130,22 +138,21 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
 
     /// Ends a request's body, as an empty DATA frame would.
     fn end_request(&mut self, id: u32) -> Result<()> {
-        let ends = true;
-        self.data(id, &[], 0, ends)
+        self.data(id, &[], /* padded_length */ 0, /* ends */ true)
     }
 
     /// Handles a DATA frame. `padded_length` is its length including padding.
     pub(crate) fn data(&mut self, id: u32, data: &[u8], padded_length: usize, ends: bool) -> Result<()> {
         self.require_opened(id)?;
-        require(self.window.admit(padded_length), Code::FlowControl, "data exceeds the flow-control window")?;
+        require(self.receive_window.admit(padded_length), Code::FlowControl, "data exceeds the flow-control window")?;
         let Some((stream, _)) = self.streams.get(id) else {
-            self.window.free(padded_length);
+            self.receive_window.free(padded_length);
             return if id <= self.highest_reset { Ok(()) } else { self.reject(id, Code::StreamClosed) };
         };
         if let Err(code) = stream.recv.receive(data, padded_length, ends) {
             return self.reject(id, code);
         }
-        stream.release_consumed(&mut self.window, &mut self.out);
+        stream.release_consumed(&mut self.receive_window, &mut self.out);
         Ok(())
     }
 
@@ -155,7 +162,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
         self.error_resets = 0;
     }
 
-    /// The client cancels a call.
+    /// Handles a `RST_STREAM` frame, with which the client cancels a call.
     pub(crate) fn cancel(&mut self, id: u32) -> Result<()> {
         self.require_opened(id)?;
         let was_pending = self.close(id).is_some_and(|stream| !stream.was_polled);
@@ -165,9 +172,9 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
         require(self.pending_resets <= self.limits.pending_resets, Code::EnhanceYourCalm, "too_many_resets")
     }
 
-    /// Handles a WINDOW_UPDATE for a stream, or for the connection if `id` is 0.
+    /// Handles a WINDOW_UPDATE for a stream, or for [`WHOLE_CONNECTION`].
     pub(crate) fn grant(&mut self, id: u32, bytes: u32) -> Result<()> {
-        if id == 0 {
+        if id == WHOLE_CONNECTION {
             self.out.window += i64::from(bytes);
             require(bytes > 0, Code::Protocol, "window increment is zero")?;
             return require(self.out.window <= MAX_U31.into(), Code::FlowControl, "flow-control window is too large");
@@ -177,7 +184,8 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
         if bytes == 0 {
             return self.reject(id, Code::Protocol);
         }
-        if !stream.grant(bytes, &self.out) {
+        let is_window_valid = stream.grant(bytes, &self.out);
+        if !is_window_valid {
             return self.reject(id, Code::FlowControl);
         }
         if stream.has_unsent() {
@@ -186,7 +194,8 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
         Ok(())
     }
 
-    /// The initial window has grown, and with it that of every stream (RFC 9113, 6.9.2).
+    /// Wakes the streams with unsent data after the client has raised its initial window size. Their send windows are
+    /// relative to that size, so they have already grown (RFC 9113, 6.9.2).
     pub(crate) fn grow_stream_windows(&mut self) -> Result<()> {
         for (stream, waker) in self.streams.all() {
             // Granting nothing only checks for an overflow.
@@ -199,10 +208,11 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
     }
 
     fn require_opened(&self, id: u32) -> Result<()> {
-        require(id % 2 == 1 && id <= self.newest, Code::Protocol, "frame on an idle stream")
+        require(id % 2 == 1 && id <= self.highest_opened, Code::Protocol, "frame on an idle stream")
     }
 
-    /// Raises a stream error (RFC 9113, 5.4.2).
+    /// Resets a stream for an error of the client (RFC 9113, 5.4.2). Fails only if the period has had too many of
+    /// those.
     fn reject(&mut self, id: u32, code: Code) -> Result<()> {
         self.reset(id, code);
         self.error_resets += 1;
@@ -217,22 +227,22 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
 
     fn close(&mut self, id: u32) -> Option<Stream<R>> {
         let stream = self.streams.remove(id)?;
-        self.window.free(stream.recv.unreleased_bytes);
+        self.receive_window.free(stream.recv.unreleased_bytes);
         Some(stream)
     }
 
     /// Polls ready streams while `may_continue` returns true.
     pub(crate) fn poll_streams_while(&mut self, mut may_continue: impl FnMut(&Output) -> bool) {
         while may_continue(&self.out)
-            && let Some(slot) = self.streams.next(self.out.remaining_capacity() > 0)
+            && let Some(slot) = self.streams.next(/* can_send */ self.out.remaining_capacity() > 0)
         {
             let Some((stream, waker)) = self.streams.at(slot) else { continue };
             let id = stream.id;
             match stream.poll(&mut Context::from_waker(waker), &mut self.out) {
-                Progress::Waits => stream.release_consumed(&mut self.window, &mut self.out),
+                Progress::Waits => stream.release_consumed(&mut self.receive_window, &mut self.out),
                 // The stream has output, and is polled again once the connection can send.
                 Progress::Blocked => {
-                    stream.release_consumed(&mut self.window, &mut self.out);
+                    stream.release_consumed(&mut self.receive_window, &mut self.out);
                     self.streams.block(slot);
                 }
                 Progress::Done if stream.recv.has_ended() => {
@@ -244,31 +254,37 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
                 Progress::Failed => self.reset(id, Code::Internal),
             }
         }
-        self.out.window_update(0, self.window.update());
+        self.out.window_update(WHOLE_CONNECTION, self.receive_window.update());
     }
 
     /// Starts a graceful shutdown.
     pub(crate) fn begin_shutdown(&mut self) {
         self.shutdown = Shutdown::Announced;
+        // Naming the highest possible stream as the last one refuses no call that is already on its way.
         self.out.go_away(MAX_U31, Code::NoError, "");
-        self.out.frame(kind::PING, 0, 0, SHUTDOWN_PING);
+        self.out.frame(kind::PING, NO_FLAGS, WHOLE_CONNECTION, SHUTDOWN_PING);
     }
 
+    /// Handles the acknowledgement of a ping.
     pub(crate) fn pong(&mut self, payload: &[u8]) {
         if self.shutdown == Shutdown::Announced && payload == SHUTDOWN_PING {
-            self.shutdown = Shutdown::After(self.newest);
-            self.out.go_away(self.newest, Code::NoError, "");
+            self.shutdown = Shutdown::Draining(self.highest_opened);
+            self.out.go_away(self.highest_opened, Code::NoError, "");
         }
     }
 
     pub(crate) fn has_shut_down(&self) -> bool {
-        matches!(self.shutdown, Shutdown::After(_)) && self.streams.count() == 0 && self.out.unwritten().is_empty()
+        matches!(self.shutdown, Shutdown::Draining(_)) && self.streams.count() == 0 && self.out.unwritten().is_empty()
     }
 
     /// Drops all calls and returns the unwritten output, with a GOAWAY if `reason` is set.
     pub(crate) fn end(mut self, reason: Option<(Code, &str)>) -> Output {
         if let Some((code, text)) = reason {
-            self.out.go_away(if let Shutdown::After(last) = self.shutdown { last } else { self.newest }, code, text);
+            let last_accepted = match self.shutdown {
+                Shutdown::Draining(last) => last,
+                Shutdown::NotStarted | Shutdown::Announced => self.highest_opened,
+            };
+            self.out.go_away(last_accepted, code, text);
         }
         self.out
     }

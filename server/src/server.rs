@@ -3,7 +3,7 @@
 //! Start-up order:
 //!
 //! 1. Read the configuration and bind the sockets. A port conflict must fail before anything is written. From here
-//!    on, [`starting`] responds to probes.
+//!    on, [`starting`] responds to health probes.
 //! 2. Convert or open the data directory. A joining member gets its identity from the cluster.
 //! 3. Connect to the other members. A first start needs their approval.
 //! 4. Start the node and one runtime per core with its services, then accept connections.
@@ -113,6 +113,8 @@ const VERSION_WAIT: Duration = Duration::from_secs(2);
 
 const NOT_READY_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
+const USAGE_EXIT_CODE: u8 = 2;
+
 /// Runs the program.
 #[must_use]
 pub fn main() -> ExitCode {
@@ -131,7 +133,7 @@ pub fn main() -> ExitCode {
         Ok(Invocation::Serve(config)) => serve(*config),
         Err(StartError { text, usage: true }) => {
             eprintln!("{text}\n{}", config::usage());
-            ExitCode::from(2)
+            ExitCode::from(USAGE_EXIT_CODE)
         }
         Err(StartError { text, usage: false }) => {
             eprintln!("conclave: {text}");
@@ -147,7 +149,7 @@ fn completion(shell: Option<String>) -> ExitCode {
         return print(&script);
     }
     eprintln!("Usage:\n\n  conclave completion bash|zsh|fish");
-    ExitCode::from(2)
+    ExitCode::from(USAGE_EXIT_CODE)
 }
 
 fn print(text: &str) -> ExitCode {
@@ -199,7 +201,7 @@ fn serve(config: Config) -> ExitCode {
 /// Bound sockets that are not accepting yet. Each is paired with the URL schemes that it serves.
 struct Bound {
     client: Vec<(ListenSocket, Schemes)>,
-    /// A peer socket serves a single scheme: TLS if the flag is true, and otherwise plaintext.
+    /// A peer socket serves a single scheme: TLS if the `bool` is true, and otherwise plaintext.
     peer: Vec<(ListenSocket, bool)>,
     metrics: Vec<(ListenSocket, Schemes)>,
     http: Vec<(ListenSocket, Schemes)>,
@@ -266,7 +268,8 @@ impl Opened {
     /// - Without self-signed certificates, it comes first, so that an invalid file fails before anything is written.
     /// - Self-signed certificates are stored in the data directory, so they are normally generated last, once the
     ///   directory is known to be this member's.
-    /// - If it holds etcd's data, they are generated before the conversion, which contacts the other members.
+    /// - If the directory holds etcd's data, self-signed certificates are generated before the conversion, which
+    ///   contacts the other members.
     fn open(
         mut config: Config,
         main_runtime: &runtime::Runtime,
@@ -400,13 +403,13 @@ impl Server {
         let zookeeper = threads.start("zookeeper", zookeeper)?;
         let mut joins = threads.joins;
 
-        let limits = non_client_limits();
+        let peer_limits = non_client_limits();
         self.peers.serve_http(move |stream| {
             let wire = match stream {
                 HttpConnection::Plain(stream) => Wire::Plain(Stream::Tcp(stream)),
                 HttpConnection::Tls(stream) => Wire::Decrypted(stream),
             };
-            peer_http.dispatch_within_limits(wire, &limits);
+            peer_http.dispatch_within_limits(wire, &peer_limits);
         });
 
         let limits = descriptors::client_limits(&self.config);

@@ -1,8 +1,10 @@
 //! The interface through which recipes access transactions, watches, time and randomness.
 //!
+//! A *recipe* is a coordination tool that this library builds from keys, such as a queue or latch.
+//!
 //! *Invariants*
 //!
-//! - These recipes use no socket, clock, task or runtime directly, so the simulator runs them unchanged on one thread
+//! - Recipes use no socket, clock, task or runtime directly, so the simulator runs them unchanged on one thread
 //!   (`docs/decisions/leases-and-locks.md`).
 //! - Each write is conditional on the state that it was based on, so a delayed write is harmless. Writes contain no
 //!   reads: the server answers a retry of an applied write without executing it, and that response has no values.
@@ -40,7 +42,8 @@ pub trait Store: Send + Sync + 'static {
     fn read(&self, reads: Vec<RequestOp>) -> BoxFuture<'_, Result<TxnResponse, Error>>;
     /// Applies a write at most once. After an error, it may have been or may still be applied.
     fn write(&self, request: TxnRequest) -> BoxFuture<'_, Result<TxnResponse, Error>>;
-    /// Sends a background write that releases state which would expire with the lease anyway.
+    /// Sends a write in the background, without reporting its outcome. It is for releasing keys that are attached to a
+    /// lease: if the write fails, they still end with the lease.
     fn give_back(&self, request: TxnRequest);
     /// Completes when a key changes after revision `after`. May wake spuriously.
     fn changed(&self, keys: Keys, after: i64) -> BoxFuture<'_, Result<(), Error>>;

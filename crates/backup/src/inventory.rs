@@ -1,18 +1,20 @@
 //! The restorable points of a backup location. `list`, `restore`, `fetch`, `verify`, `prune` and `run` all use this view.
 //!
-//! A later name does not mean later data: clusters can share a location or an ID, a member can lag, and an older backup
-//! can reach further through its increments. Backups are therefore grouped into histories, and Raft indexes are compared
-//! only within a history. When in doubt a backup starts a new history, which costs storage but never data.
-//!
-//! A backup continues a history if it has the same cluster ID and lineage, and the cluster has not gone back to an
-//! earlier state. For example, successive backups at the indexes 100, 200, 150 and 300 form two histories: 100 and 200,
-//! then 150 and 300.
-//!
 //! - A *history* is the set of backups that come from one Raft log.
 //! - A backup's *lineage* lists random fingerprints of the cluster's data directories. A cluster that is bootstrapped
 //!   again can have the same ID, but has other fingerprints.
 //! - A *chain* is a series of *increments*, objects that hold the log entries written after a full backup. That backup
 //!   is a *base* of the chain.
+//!
+//! A backup that was taken later need not hold later data: clusters can share a location or an ID, a member can lag,
+//! and an older backup can reach further through its increments.
+//!
+//! Backups are therefore grouped into histories, and Raft indexes are compared only within a history. When in doubt a
+//! backup starts a new history, which costs storage but never data.
+//!
+//! A backup continues a history if it has the same cluster ID and lineage, and the cluster has not gone back to an
+//! earlier state. For example, successive backups at the indexes 100, 200, 150 and 300 form two histories: 100 and 200,
+//! then 150 and 300.
 //!
 //! Each [`Mutant`] is a defect planted for tests. In a normal build, `mutants::is` is always false.
 
@@ -103,7 +105,7 @@ impl History {
         backup.lineage.iter().any(|fingerprint| self.lineage.contains(fingerprint))
     }
 
-    /// Whether the identities allow `backup` to belong here. Older releases record no lineage.
+    /// Whether the cluster ID and the lineage allow `backup` to belong here. Older releases record no lineage.
     fn may_include(&self, backup: &Manifest) -> bool {
         let is_lineage_unknown = self.lineage.is_empty() || backup.lineage.is_empty();
         self.newest().cluster == backup.cluster
@@ -130,7 +132,8 @@ impl History {
         // Look in the latest chain for a write that is clearly older than the backup, but missing from it.
         // Only a backup with a shared lineage gets the tolerance. For any other, doubt starts a new history.
         let cutoff = backup.created - if is_related { CLOCK_TOLERANCE } else { TimeDelta::zero() };
-        let lacks_increments = self.bases.iter().rfind(|base| base.chain_end.is_some()).is_some_and(|base| {
+        let latest_with_chain = self.bases.iter().rfind(|base| base.chain_end.is_some());
+        let lacks_increments = latest_with_chain.is_some_and(|base| {
             base.backup.chain != backup.chain
                 && time_of_first_missing(chains.of(&base.backup), backup).is_some_and(|time| time < cutoff)
         });
@@ -221,7 +224,8 @@ impl Inventory {
         self.histories.iter().flat_map(|history| &history.bases)
     }
 
-    /// The oldest backup of each chain. Every point from there to [`Base::end`] can be restored.
+    /// The oldest backup of each chain, if the chain reaches beyond it. Every point from there to [`Base::end`] can be
+    /// restored.
     pub fn spans(&self) -> Vec<&Base> {
         let mut seen_chains = BTreeSet::new();
         let mut spans = Vec::new();

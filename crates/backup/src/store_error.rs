@@ -97,7 +97,6 @@ fn without_signature(word: &str) -> String {
 fn hint(kind: Kind, error: &object_store::Error, message: &str) -> Option<String> {
     use object_store::Error as E;
     let contains = |words: &[&str]| words.iter().any(|word| message.contains(word));
-    // Words without their first letter match in both lower and upper case.
     let no_bucket = ["NoSuchBucket", "ContainerNotFound", "bucket does not exist", "Bucket not found"];
     let auth_errors = [
         "InvalidAccessKeyId",
@@ -113,6 +112,7 @@ fn hint(kind: Kind, error: &object_store::Error, message: &str) -> Option<String
         "403 Forbidden",
         // Without other credentials, the client asks the cloud's instance metadata service for some.
         "metadata",
+        // Without its first letter, a word matches whether or not it is capitalized. So does "onnection" below.
         "redential",
     ];
     let connect_errors = ["error sending request", "onnection refused", "dns error", "timed out", "tcp connect error"];

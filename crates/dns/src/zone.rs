@@ -1,4 +1,6 @@
-//! Finds the records for a query.
+//! Finds the records for a DNS query, such as `web.service.conclave`, in the [`Catalog`] of registered services.
+//!
+//! An *instance* is one address of a service, and a *node* is the machine that it runs on.
 //!
 //! A name that does not exist gets NXDOMAIN. One that exists, but has no records of the queried type, gets an empty
 //! answer (`Answer::default()`). That includes every name with other names below it.
@@ -26,12 +28,13 @@ use crate::{
     targets::{Selection, Target},
 };
 
-/// Ends a loop of instances whose addresses name each other.
+/// The longest chain of CNAME records that is followed. An instance's address may be another name in this zone.
 const MAX_ALIASES: usize = 8;
 
 /// The data that one query may see.
 pub(crate) struct View<'a> {
     pub(crate) catalog: &'a Catalog,
+    /// Returns whether the client may read the service with this name.
     pub(crate) may_read: &'a dyn Fn(&str) -> bool,
     /// The address that received the query.
     pub(crate) server: IpAddr,
@@ -88,7 +91,7 @@ impl View<'_> {
         self.catalog.on_node(node).into_iter().find(|instance| (self.may_read)(&instance.service))
     }
 
-    /// The readable nodes and instances at an address. Those whose node has the address come first.
+    /// The readable nodes and instances at an address. Those that share the address with their node come first.
     fn at_address(&self, address: &Host) -> Vec<Arc<Instance>> {
         let mut found = self.catalog.nodes_at(address);
         found.extend(self.catalog.instances_at(address));
@@ -101,7 +104,8 @@ impl View<'_> {
         found
     }
 
-    /// Splits `[TAG.]NAME` so that the service name is as long as possible.
+    /// Finds the service for `[TAG.]NAME`, in which both parts may contain dots. For `a.b.c`, it tries the service
+    /// `a.b.c`, then `b.c` with the tag `a`, and then `c` with the tag `a.b`.
     fn select_dotted<'t>(&self, name: &'t str) -> Option<Selection<'t>> {
         self.select(name, None).or_else(|| splits(name).find_map(|(tag, service)| self.select(service, Some(tag))))
     }
@@ -112,12 +116,17 @@ fn has_address_of_node(instance: &Instance) -> bool {
     (!instance.node.is_empty() || instance.node_record.is_some()) && instance.node_host() == instance.host
 }
 
+/// Formats a node's metadata entry for a TXT record. The prefix `rfc1035-` asks for the value without its name.
+fn metadata_text(name: &str, value: &str) -> String {
+    if name.starts_with("rfc1035-") { value.to_owned() } else { format!("{name}={value}") }
+}
+
 /// Returns the text before and after each dot.
 fn splits(name: &str) -> impl Iterator<Item = (&str, &str)> {
     name.match_indices('.').map(|(dot, _)| (&name[..dot], &name[dot + 1..]))
 }
 
-/// The label below which a name is: `service` or `node`.
+/// The label that follows a name, as in `NAME.service` or `NAME.node`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Parent {
     Service,
@@ -159,6 +168,7 @@ impl SuffixTable {
 }
 
 impl Suffixes {
+    /// Returns whether `name` is a suffix that the client may see. First rebuilds the table if it is outdated.
     fn contains(&mut self, view: &View<'_>, parent: Parent, name: &str) -> bool {
         let table = self.0.entry(parent).or_default();
         if table.registration_index != view.catalog.registration_index() {
@@ -178,7 +188,7 @@ impl Zone {
         Self { options, suffixes: RefCell::default() }
     }
 
-    /// Answers with at most `capacity` records.
+    /// Answers a query. `capacity` limits how many of a service's addresses or SRV records are chosen.
     pub(crate) fn answer(&self, view: &View<'_>, query: &Query, capacity: usize) -> Answer {
         let supported = matches!(query.query_class, DNSClass::IN | DNSClass::ANY)
             && !matches!(query.query_type, RecordType::AXFR | RecordType::IXFR);
@@ -202,7 +212,8 @@ impl Zone {
         answer
     }
 
-    /// Names the node, or else a service, at an address. The reverse zones are not ours, so there is no negative answer.
+    /// Answers a PTR query with the node, or else a service, at the address. Returns `None` if there is neither: this
+    /// server has no authority over the reverse zones, so it must refuse the query and not deny that the name exists.
     fn answer_reverse(&self, view: &View<'_>, query: &Query) -> Option<Answer> {
         let Options { domain, datacenter, .. } = &self.options;
         let address = reversed_address(&query.name)?;
@@ -279,7 +290,7 @@ impl Zone {
         })
     }
 
-    /// Answers for a name that has one record of each of these types.
+    /// Answers with the first item of `data` that has the queried type. For ANY, that is the very first item.
     fn answer_by_type(&self, query: &Query, data: impl IntoIterator<Item = RData>) -> Answer {
         let wanted = |data: &RData| [data.record_type(), RecordType::ANY].contains(&query.query_type);
         self.answer_with(query, data.into_iter().find(wanted))
@@ -290,15 +301,9 @@ impl Zone {
         const MAX_STRING_BYTES: usize = 255;
 
         if query.query_type == RecordType::TXT {
-            // Each metadata entry is one record. The prefix `rfc1035-` asks for the value without its name.
+            // Each metadata entry is one record.
             let meta = on_node.described_node().into_iter().flat_map(|node| &node.meta);
-            let texts =
-                meta.map(
-                    |(name, value)| {
-                        if name.starts_with("rfc1035-") { value.to_string() } else { format!("{name}={value}") }
-                    },
-                );
-            let texts = texts.filter(|text| !text.is_empty());
+            let texts = meta.map(|(name, value)| metadata_text(name, value)).filter(|text| !text.is_empty());
             let data = texts.filter_map(|text| TXT::try_new(text.as_bytes().chunks(MAX_STRING_BYTES)).ok());
             return self.answer_with(query, data.map(RData::TXT));
         }
@@ -339,7 +344,7 @@ impl Zone {
 
         let endpoints = selection.endpoints();
         let mut answer = Answer::default();
-        let mut resolved = BTreeSet::new();
+        let mut resolved = BTreeSet::<&Target>::new();
         for ((host, port), weight) in endpoints.sample(capacity, &mut rand::rng()) {
             let target = match host {
                 Target::Name(name) => Name::clone(name),
@@ -348,7 +353,8 @@ impl Zone {
 
             // Add the addresses of each host once, even if it has several ports.
             let space = capacity.saturating_sub(answer.additional.len());
-            if space > 0 && resolved.insert(host) {
+            if space > 0 && !resolved.contains(host) {
+                resolved.insert(host);
                 match host {
                     Target::Name(name) => answer.additional.extend(self.addresses_of(view, name, space)),
                     Target::Address(address) => answer.additional.push(self.record(target.clone(), (*address).into())),
@@ -361,7 +367,8 @@ impl Zone {
         answer
     }
 
-    /// The addresses of an SRV target. HAProxy would ask this server for them, which refuses names outside its zone.
+    /// The addresses of an SRV target, for the answer's additional section. Without them, HAProxy would query this
+    /// server for the target, and be refused if the target is outside the zone.
     fn addresses_of(&self, view: &View<'_>, host: &Name, capacity: usize) -> Vec<Record> {
         let of_kind = |kind| {
             let mut records = self.resolve(view, host, kind, capacity);

@@ -28,7 +28,8 @@ const MAX_TTL: Duration = Duration::from_secs(24 * 3_600);
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// The number of keys in a lock's queue that `explain_wait` reads, to find any that is not a lock key.
 const CHECKED_KEYS: u32 = 100;
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROTECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A command's current session, and the signals that stop it.
 pub(super) struct Holder {
@@ -91,12 +92,12 @@ impl OpenSession {
         now + left
     }
 
-    /// Waits until the session is not close to expiry. Just after an outage it can be, and a program that started then
-    /// would get SIGTERM at once.
+    /// Waits until the session is not close to expiry. Just after an outage, little protected time may be left, and a
+    /// program that started then would get SIGTERM at once.
     async fn wait_until_protected(&self) {
         // A timeout of zero tests the condition without waiting for it.
         while timeout(Duration::ZERO, self.session.unprotected_within(self.ttl / SIGTERM_TTL_DIVISOR)).await.is_ok() {
-            sleep(POLL_INTERVAL).await;
+            sleep(PROTECTION_POLL_INTERVAL).await;
         }
     }
 
@@ -139,7 +140,7 @@ pub(super) fn warn_if_foreign(name: &[u8], kv: &KeyValue) {
 }
 
 impl Holder {
-    /// Opens a session that ends at most `ttl` seconds after this process.
+    /// Opens a session that ends at most `ttl` seconds after this process. Zero or less means [`DEFAULT_TTL`].
     pub(super) async fn new(command: &Session, ttl: i64) -> Result<Self, Failure> {
         // Catch signals first. Otherwise one could end the process before it has closed the new session.
         let stop = Stop::new()?;
@@ -246,7 +247,7 @@ impl Holder {
     pub(super) async fn close(self) {
         let session = self.current.session;
         if session.state() == State::Alive {
-            let _ = timeout(Duration::from_secs(5), session.close()).await;
+            let _ = timeout(CLOSE_TIMEOUT, session.close()).await;
         }
     }
 }

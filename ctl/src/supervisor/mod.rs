@@ -1,15 +1,17 @@
-//! Runs a program so that none of its processes outlives this one.
+//! Runs a program so that it cannot outlive `conclavectl`. The *tree* is the program with all its descendants.
 //!
 //! ```text
 //! conclavectl → watchdog → program → its descendants
 //! ```
 //!
-//! The watchdog is this executable again. It is a subreaper, so orphans stay below it, and it exits only when it has no
-//! descendants. If `conclavectl` dies, the watchdog kills the tree. If the watchdog dies, `conclavectl` does.
+//! The watchdog is this executable again. It is a subreaper, so it adopts the orphans of the tree. If `conclavectl`
+//! dies, the watchdog kills the tree.
 //!
 //! The program stays in the process group of `conclavectl`, so it can read from the terminal.
 //!
-//! [`Tree`] runs a program under a lock. [`run`] runs every other program, and lets it leave daemons behind.
+//! - [`Tree`] runs a program under a lock. The watchdog exits only when the tree is empty, and if the watchdog dies,
+//!   `conclavectl` kills the tree.
+//! - [`run`] runs every other program. The watchdog exits with the program, which may leave daemons behind.
 
 mod deadline;
 mod processes;
@@ -51,7 +53,7 @@ pub(crate) fn run(words: &[OsString], prepare: impl FnOnce(&mut Command)) -> io:
     Ok(Output { status: exit_status(output.status, &report)?, ..output })
 }
 
-/// Returns the watchdog and the file to which it writes its [`Report`].
+/// Returns the watchdog and the file to which it writes its [`Report`]. The same file passes the deadline to it.
 fn spawn_watchdog(
     mode: &str,
     words: &[OsString],

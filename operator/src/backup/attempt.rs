@@ -124,7 +124,7 @@ fn retry_or_abandon(old: BackupStatus, reason: &str, failed_s: u64, now_s: u64) 
 }
 
 /// Returns the status of a backup whose Pod the API server rejects. Without a Pod no attempt is counted, so the backup
-/// fails after the time that all attempts would have had to start.
+/// fails once it is as old as the start timeouts of all attempts together.
 #[must_use]
 pub fn after_pod_rejection(backup: &ConclaveBackup, status: BackupStatus, now_s: u64) -> BackupStatus {
     let created_s = backup.metadata.creation_timestamp.as_ref().map_or(now_s, seconds);
@@ -217,7 +217,7 @@ fn container<'p>(pod: &'p Pod, name: &str) -> Option<&'p ContainerStatus> {
 }
 
 fn ended_s(end: &ContainerStateTerminated) -> u64 {
-    end.finished_at.as_ref().map_or(0, seconds)
+    end.finished_at.as_ref().map_or(LONG_AGO_S, seconds)
 }
 
 /// Returns the termination message on one line.

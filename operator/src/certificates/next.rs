@@ -1,10 +1,11 @@
-//! Chooses the next Secret to write. The first rule that applies wins.
+//! Chooses the next write that creates, renews or rotates a cluster's certificates, one Secret at a time.
 //!
-//! The CA Secret holds the *desired* CA and, during a rotation, the *former* one. The Secrets of members and clients
-//! each hold a certificate, its key and a *bundle* of trusted CAs.
+//! The CA Secret holds the *desired* CA, which should sign everything, and during a rotation also the *former* one.
+//! All members share one Secret. It and each client Secret hold an *identity*: a certificate with its key (a [`Pair`]),
+//! and a *bundle* of trusted CAs (`trusted`).
 //!
 //! A rotation creates a CA, adds it to the bundles, reissues the certificates from it, removes the former CA from the
-//! bundles, and deletes it. Each change goes to the members' Secret first, and the client Secrets follow that one.
+//! bundles, and deletes that CA. Each change goes to the members' Secret first, and then to the client Secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,7 @@ use crate::{
     manifest::{self, CERTIFICATE, Names},
     members::Loaded,
     observe::Objects,
-    plan::{self, CertificateSet, Rotation, Serial, Trust, rotate},
+    plan::{self, CertificateSet, Rotation, Serial, Trust},
     resource::{TlsMode, declared_users},
 };
 
@@ -47,6 +48,7 @@ pub enum CertificateState {
 }
 
 /// Returns the next action. `loaded` holds the members' responses, if they were queried since the last write.
+/// A member that did not respond maps to `None`.
 ///
 /// # Errors
 /// Fails if a Secret needs manual intervention.
@@ -75,16 +77,11 @@ pub fn next(
             StoredCas { desired: CertificateAuthority::new(&cluster.name_any(), now_s)?, former: None, request: None };
         return Ok(write_cas(objects, &cas, "created the cluster's CA"));
     };
-    let inputs = RotationInputs { objects, now_s, stored_cas: StoredCas::read(secret)?, hosts: hosts(cluster, domain) };
+    let inputs = Inputs { objects, now_s, stored_cas: StoredCas::read(secret)?, hosts: hosts(cluster, domain) };
     let members = objects.secret(&names.members_secret()).and_then(|secret| TlsIdentity::read(secret, now_s));
     let Some(members) = members else {
         let pair = inputs.sign_for_members(None)?;
-        return Ok(inputs.write_identity(
-            inputs.empty_member_secret(),
-            &inputs.stored_cas.trusted(),
-            &pair,
-            "issued the member certificate",
-        ));
+        return Ok(inputs.write_member_identity(&inputs.stored_cas.trusted(), &pair, "issued the member certificate"));
     };
 
     // A rotation advances only when all Secrets are up to date.
@@ -97,18 +94,15 @@ pub fn next(
     inputs.rotate(&members, loaded)
 }
 
-struct RotationInputs<'a> {
+struct Inputs<'a> {
     objects: &'a Objects,
     now_s: u64,
     stored_cas: StoredCas,
+    /// The host names that the members' certificate must cover.
     hosts: BTreeSet<String>,
 }
 
-impl RotationInputs<'_> {
-    fn empty_member_secret(&self) -> Secret {
-        manifest::secret(&self.objects.cluster, Names::of(&self.objects.cluster).members_secret())
-    }
-
+impl Inputs<'_> {
     /// Issues the members' certificate from the CA of `same_issuer_as`, or from the desired CA if that is `None`.
     fn sign_for_members(&self, same_issuer_as: Option<&CertificateInfo>) -> Result<Pair, rcgen::Error> {
         self.stored_cas.sign(Subject::members(self.hosts.clone()), same_issuer_as, self.now_s)
@@ -122,12 +116,7 @@ impl RotationInputs<'_> {
             return Ok(None);
         }
         let pair = self.sign_for_members(Some(&members.info))?;
-        Ok(Some(self.write_identity(
-            self.empty_member_secret(),
-            &members.trusted,
-            &pair,
-            "renewed the member certificate",
-        )))
+        Ok(Some(self.write_member_identity(&members.trusted, &pair, "renewed the member certificate")))
     }
 
     /// Updates the shared client Secret and the per-user Secrets to use the members' CA bundle and issuer.
@@ -136,7 +125,7 @@ impl RotationInputs<'_> {
         let shared = ("client".to_owned(), manifest::secret(cluster, Names::of(cluster).client_secret()));
         let users = declared_users(&self.objects.users);
         let per_user = users.into_iter().map(|(name, user)| (name, manifest::secret_of(cluster, user)));
-        for (name, empty) in std::iter::once(shared).chain(per_user) {
+        for (user_name, empty) in std::iter::once(shared).chain(per_user) {
             let client =
                 self.objects.secret(&empty.name_any()).and_then(|secret| TlsIdentity::read(secret, self.now_s));
             let needs_reissue = |client: &TlsIdentity| {
@@ -148,7 +137,7 @@ impl RotationInputs<'_> {
                 // Only the bundle is outdated.
                 Some(client) => client.pair,
                 // The certificate is missing, unusable or due to be reissued.
-                None => self.stored_cas.sign(Subject::client(&name), Some(&members.info), self.now_s)?,
+                None => self.stored_cas.sign(Subject::client(&user_name), Some(&members.info), self.now_s)?,
             };
             return Ok(Some(self.write_identity(
                 empty,
@@ -175,28 +164,25 @@ impl RotationInputs<'_> {
             return self.begin_rotation_if_due(members);
         }
 
-        let Some(loaded) = loaded else { return Ok(Next::QueryMembers) };
-        // A member that presents an older certificate maps to `None`, like a silent one. The rotation waits for both.
-        let loaded_set = |loaded: &Loaded| {
-            let presents_current = loaded.presented == members.info.fingerprint;
-            presents_current.then(|| CertificateSet { trusted: loaded.trusted.clone(), signed_by: provided.signed_by })
+        let Some(responses) = loaded else { return Ok(Next::QueryMembers) };
+        // A member that presents an older certificate maps to `None`, like one that did not respond. The rotation
+        // waits for both.
+        let loaded_set = |response: &Loaded| {
+            let presents_current = response.presented == members.info.fingerprint;
+            presents_current
+                .then(|| CertificateSet { trusted: response.trusted.clone(), signed_by: provided.signed_by })
         };
-        let loaded = loaded.iter().map(|(serial, loaded)| (*serial, loaded.as_ref().and_then(loaded_set))).collect();
+        let loaded =
+            responses.iter().map(|(serial, response)| (*serial, response.as_ref().and_then(loaded_set))).collect();
 
         let mut trusted = members.trusted.clone();
-        Ok(match rotate(&Trust { desired, provided, loaded }) {
+        Ok(match plan::rotate(&Trust { desired, provided, loaded }) {
             Rotation::Trust(_) => {
                 trusted.insert(desired, self.stored_cas.desired.pair.certificate.clone());
-                self.write_identity(
-                    self.empty_member_secret(),
-                    &trusted,
-                    &members.pair,
-                    "added the new CA to the bundle",
-                )
+                self.write_member_identity(&trusted, &members.pair, "added the new CA to the bundle")
             }
             Rotation::Await(serial) => wait(format!("{serial} to load its new certificates")),
-            Rotation::Sign(_) => self.write_identity(
-                self.empty_member_secret(),
+            Rotation::Sign(_) => self.write_member_identity(
                 &trusted,
                 &self.sign_for_members(None)?,
                 "issued the member certificate from the new CA",
@@ -206,12 +192,7 @@ impl RotationInputs<'_> {
             }
             Rotation::Forget(old) => {
                 trusted.remove(&old);
-                self.write_identity(
-                    self.empty_member_secret(),
-                    &trusted,
-                    &members.pair,
-                    "removed the old CA from the bundle",
-                )
+                self.write_member_identity(&trusted, &members.pair, "removed the old CA from the bundle")
             }
             Rotation::Done => {
                 let cas = StoredCas { former: None, ..self.stored_cas };
@@ -223,14 +204,13 @@ impl RotationInputs<'_> {
     /// Starts a CA rotation if one is due or requested.
     fn begin_rotation_if_due(self, members: &TlsIdentity) -> Result<Next, Unusable> {
         // A request is the UID of a `rotateAuthority` operation. The CA Secret records it, so that it runs once.
-        // If a rotation begins, the CA that was desired so far becomes the former one.
-        let StoredCas { desired: former, request: last_request, .. } = self.stored_cas;
+        let StoredCas { desired: current, request: last_request, .. } = self.stored_cas;
         let request = request::next(&self.objects.operations, last_request.as_deref());
-        if request.is_none() && !former.info.needs_renewal(self.now_s) {
+        if request.is_none() && !current.info.needs_renewal(self.now_s) {
             return Ok(valid(&members.info));
         }
         let desired = CertificateAuthority::new(&self.objects.cluster.name_any(), self.now_s)?;
-        let cas = StoredCas { desired, former: Some(former), request: request.or(last_request) };
+        let cas = StoredCas { desired, former: Some(current), request: request.or(last_request) };
         Ok(write_cas(self.objects, &cas, "created a new CA"))
     }
 
@@ -242,6 +222,18 @@ impl RotationInputs<'_> {
         self.now_s >= signed_s + request::client_grace_s(&self.objects.operations, self.stored_cas.request.as_deref())
     }
 
+    fn write_member_identity(
+        &self,
+        trusted: &BTreeMap<plan::CaFingerprint, String>,
+        pair: &Pair,
+        reason: &'static str,
+    ) -> Next {
+        let cluster = &self.objects.cluster;
+        let empty = manifest::secret(cluster, Names::of(cluster).members_secret());
+        self.write_identity(empty, trusted, pair, reason)
+    }
+
+    /// `empty` is the Secret to write, without its data.
     fn write_identity(
         &self,
         empty: Secret,

@@ -5,7 +5,7 @@
 //! resources, with which an administrator requests a task such as a recovery.
 //!
 //! An error is *stale* if the pass acted on an outdated view. That is normal, so the pass is soon repeated without
-//! reporting it.
+//! reporting it, unless the step was stale [`MAX_STALE_STEPS`] times in a row.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ use crate::{
     resource::{ConclaveCluster, ConclaveOperation, Retention, Task, TlsMode},
 };
 
-/// A step that is out of date this many times in a row counts as failed.
+/// A step that is stale this many times in a row counts as failed.
 const MAX_STALE_STEPS: u32 = 20;
 
 /// Keeps the resource until its disks are deleted. Set only if the spec requests their deletion.
@@ -44,7 +44,7 @@ const WAITING_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Operator {
-    /// Reconciles a cluster once, and returns when to do so again. None: the cluster is gone.
+    /// Reconciles a cluster once, and returns when to do so again. Returns `None` if the cluster is gone.
     ///
     /// # Errors
     /// If the state cannot be read, the step fails, or the status cannot be written. Other failures are only reported.
@@ -55,7 +55,7 @@ impl Operator {
     ) -> Result<Option<Duration>, ReconcileError> {
         let deleted = cluster.metadata.deletion_timestamp.is_some();
         // Without the finalizer, Kubernetes deletes the Pods and the disks stay, so there is nothing to do.
-        if deleted && !cluster.finalizers().iter().any(|name| name == FINALIZER) {
+        if deleted && !has_finalizer(cluster) {
             return Ok(None);
         }
 
@@ -80,7 +80,7 @@ impl Operator {
         let plan = plan(&observation.observed);
         // The teardown is complete, so remove the finalizer.
         if deleted && plan == Plan::Settled {
-            match self.set_finalizer(cluster, false).await {
+            match self.set_finalizer(cluster, /* should_be_present */ false).await {
                 Ok(()) => return Ok(None),
                 Err(error) => outcome.failures.push(error),
             }
@@ -120,7 +120,8 @@ impl Operator {
         }
 
         match outcome.step_error {
-            // A foreign object has the name that the step needs. No watch reports its deletion, so keep polling.
+            // An object of another owner has the name that the step needs. No watch reports its deletion, so keep
+            // polling.
             Some(ReconcileError::NameConflict { .. }) => return Ok(Some(IDLE_INTERVAL)),
             Some(error) => return Err(error),
             None => {}
@@ -187,7 +188,7 @@ impl Operator {
     /// Adds or removes the finalizer to match the disk retention policy. Returns whether it changed.
     async fn sync_finalizer(&self, cluster: &ConclaveCluster) -> Result<bool, ReconcileError> {
         let desired = cluster.spec.storage.when_deleted == Retention::Delete;
-        let is_present = cluster.finalizers().iter().any(|name| name == FINALIZER);
+        let is_present = has_finalizer(cluster);
         if desired != is_present {
             self.set_finalizer(cluster, desired).await?;
         }
@@ -205,8 +206,10 @@ impl Operator {
         Ok(())
     }
 
-    /// Updates the status of operations. Writes from a stale view fail, because accepting an operation again would
-    /// repeat it.
+    /// Updates the status of unfinished operations, and deletes those that have outlived their TTL.
+    ///
+    /// A write fails if the operation has changed since it was read. Otherwise an outdated view could mark an operation
+    /// as accepted again, and it would run twice.
     async fn update_operations(&self, observation: &Observation) -> Result<(), ReconcileError> {
         for operation in &observation.objects.operations {
             let old = operation.status.clone().unwrap_or_default();
@@ -234,6 +237,10 @@ impl Operator {
     pub(super) fn api(&self, cluster: &ConclaveCluster) -> Api<ConclaveCluster> {
         Api::namespaced(self.client.clone(), &cluster.namespace().unwrap_or_default())
     }
+}
+
+fn has_finalizer(cluster: &ConclaveCluster) -> bool {
+    cluster.finalizers().iter().any(|name| name == FINALIZER)
 }
 
 /// Returns the step's name in events and metrics.

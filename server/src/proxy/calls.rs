@@ -3,7 +3,8 @@
 //! [`Proxy::call`] gets every gRPC request of a client, and handles it in one of these ways:
 //!
 //! - Watch and lease keep-alive streams are served from streams to the members that many clients share.
-//! - `MemberList` returns the proxies instead of the members, so that clients keep using a proxy.
+//! - `MemberList` returns the proxies instead of the members, so that clients keep using a proxy. This needs
+//!   [`Options::advertised`].
 //! - Key-value calls are decoded, because reads may be cached and writes make cached responses outdated.
 //! - Other calls are forwarded to a member.
 //!
@@ -36,8 +37,9 @@ use crate::transport::{self, Body, Incoming, Messages};
 pub struct Options {
     /// The prefix added to all client keys.
     pub namespace: String,
-    /// Maximum sizes of messages from clients and from members.
+    /// Maximum size of a client's message, which the proxy sends on to a member.
     pub max_send_bytes: usize,
+    /// Maximum size of a member's message.
     pub max_receive_bytes: usize,
     /// The proxy's address in the member list. If empty, the real members are listed.
     pub advertised: String,
@@ -161,31 +163,32 @@ impl Proxy {
         let mut messages = Messages::new(body, self.options.max_send_bytes, encoding, Shape::Unary);
         let message = messages.next().await?.ok_or(Status::new(Code::Unknown, "EOF"))?;
         let path = parts.uri.path();
-        match path {
-            RANGE => self.range(&parts.headers, conclave_api::decode(message)?, seen).await,
-            _ => {
-                let message = self.add_namespace(path, message)?;
-                let written = written_ranges(path, &message)?;
-                let reply = if path == TXN && written.is_empty() {
-                    self.read(path, &parts.headers, message, seen).await
-                } else {
-                    self.send_request(path, &parts.headers, message).await
-                };
-
-                // A failed write may still have been applied, so it invalidates cached responses too.
-                let revision = reply.as_ref().ok().map(revision_of);
-                self.cache.record_write(written, revision);
-                seen.observe(revision.unwrap_or_default());
-                self.strip_namespace(path, reply?)
-            }
+        if path == RANGE {
+            return self.range(&parts.headers, conclave_api::decode(message)?, seen).await;
         }
+
+        let message = self.add_namespace(path, message)?;
+        let written = written_ranges(path, &message)?;
+        let is_read_only_txn = path == TXN && written.is_empty();
+        let reply = if is_read_only_txn {
+            self.read(path, &parts.headers, message, seen).await
+        } else {
+            self.send_request(path, &parts.headers, message).await
+        };
+
+        // A failed write may still have been applied, so it invalidates cached responses too.
+        let revision = reply.as_ref().ok().map(revision_of);
+        self.cache.record_write(written, revision);
+        seen.observe(revision.unwrap_or_default());
+        self.strip_namespace(path, reply?)
     }
 
     async fn send_request(&self, path: &str, headers: &HeaderMap, message: Bytes) -> Result<Bytes, Status> {
         self.upstream.unary(path, headers, message, self.options.max_receive_bytes).await
     }
 
-    /// Makes a read-only call. With ordering, its response is no older than any that the connection had when it began.
+    /// Makes a read-only call. With [`Options::ordered`], the response's revision is at least the highest that the
+    /// connection had seen before this call.
     async fn read(
         &self,
         path: &str,
@@ -217,9 +220,9 @@ impl Proxy {
         // Both kinds therefore use the cache key of the serializable request.
         let serializable = request.serializable;
         request.serializable = true;
-        let key = (CallerKey::of(headers), Bytes::from(request.encode_to_vec()));
+        let cache_key = (CallerKey::of(headers), Bytes::from(request.encode_to_vec()));
         let range = Range(request.key, request.range_end);
-        if serializable && let Some(response) = self.cache.get(&key, seen) {
+        if serializable && let Some(response) = self.cache.get(&cache_key, seen) {
             return Ok(response);
         }
 
@@ -227,7 +230,7 @@ impl Proxy {
         let revision = revision_of(&reply);
         seen.observe(revision);
         let reply = self.strip_namespace(RANGE, reply)?;
-        self.cache.put(key, range, reply.clone(), revision);
+        self.cache.put(cache_key, range, reply.clone(), revision);
         Ok(reply)
     }
 

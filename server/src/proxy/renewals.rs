@@ -29,8 +29,8 @@ use super::{
 use crate::transport::{self, Incoming, Messages};
 
 pub(super) const KEEP_ALIVE_PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
-/// Maximum pending renewals across all clients with the same credentials.
-const MAX_IN_FLIGHT: usize = 16_384;
+/// Maximum renewals that wait to be written to one upstream stream.
+const MAX_UNSENT: usize = 16_384;
 /// Maximum pending renewals per client stream. Reading pauses at this limit.
 const MAX_PER_CLIENT_STREAM: usize = 256;
 /// Maximum message size. A request holds only a lease ID.
@@ -71,7 +71,7 @@ impl Renewals {
         }
 
         streams.retain(|_, stream| stream.strong_count() > 0);
-        let (requests, request_rx) = mpsc::channel(MAX_IN_FLIGHT);
+        let (requests, request_rx) = mpsc::channel(MAX_UNSENT);
         let stream = Rc::new(RenewalStream { requests, waiting: RefCell::default(), broken: Cell::new(false) });
         streams.insert(caller.clone(), Rc::downgrade(&stream));
         tokio::task::spawn_local(read_responses(
@@ -106,7 +106,7 @@ async fn read_responses(
 }
 
 impl RenewalStream {
-    /// Requests a renewal. Returns `None` if too many are pending or the stream is broken.
+    /// Requests a renewal. Returns `None` if too many are unsent or the stream is broken.
     pub(super) fn renew(&self, id: i64) -> Option<oneshot::Receiver<Bytes>> {
         let mut waiting = self.waiting.borrow_mut();
         let (response, response_rx) = oneshot::channel();

@@ -33,13 +33,14 @@ use super::{
 };
 use crate::transport::{self, Incoming, Messages};
 
-/// Bytes that a client may leave unread before its watchers lag.
+/// Bytes that a client may leave unread before its watchers are paused.
 const OUTBOX_BYTES: usize = 1 << 20;
 /// Maximum request size. A request holds one key range.
-const MAX_BYTES: usize = 2 << 20;
+const MAX_REQUEST_BYTES: usize = 2 << 20;
 /// How long to wait for a progress response before retrying with the current feeds.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// An attempt may fail without waiting, so the retry must give the other tasks their turn.
+/// Asking the feeds for their progress can fail without yielding. Without this delay, the retries would block the
+/// thread.
 const PROGRESS_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// etcd's watch ID for responses that belong to no watcher.
 const NO_WATCH_ID: i64 = -1;
@@ -51,7 +52,7 @@ pub(super) struct Stream {
     watchers: RefCell<BTreeMap<i64, Rc<Watcher>>>,
     /// Watchers paused until the outbox has space.
     paused: RefCell<Vec<Rc<Watcher>>>,
-    /// How often a watcher was paused.
+    /// Counts the pauses of all this stream's watchers, so that `send_progress` notices a pause during its wait.
     pauses: Cell<u64>,
     /// Responses waiting for outbox space. Bounded by the requests read before it filled.
     pending: RefCell<VecDeque<Frame>>,
@@ -75,7 +76,10 @@ impl Stream {
 
     /// Queues a response. Returns false if the outbox is full or earlier responses are waiting.
     pub(super) fn push(&self, watch_id: i64, body: Bytes) -> bool {
-        self.pending.borrow().is_empty() && self.outbox.push(Frame::new(watch_id, body))
+        if !self.pending.borrow().is_empty() {
+            return false;
+        }
+        self.outbox.push(Frame::new(watch_id, body))
     }
 
     /// Queues a response that must not be dropped.
@@ -116,13 +120,18 @@ impl Stream {
     /// Moves waiting responses to the outbox. Returns whether all fit.
     fn flush_pending(&self) -> bool {
         let mut pending = self.pending.borrow_mut();
-        while pending.front().is_some_and(|frame| self.outbox.push(frame.clone())) {
+        while let Some(frame) = pending.front() {
+            let fits = self.outbox.push(frame.clone());
+            if !fits {
+                break;
+            }
             pending.pop_front();
         }
         pending.is_empty()
     }
 
-    /// Sends the client the revision that all its watchers have reached. As in etcd, it gets none if a watcher lags.
+    /// Sends the client the revision that all its watchers have reached. As in etcd, a lagging watcher prevents the
+    /// response: nothing is sent if a watcher is paused, or if there are no watchers.
     async fn send_progress(self: Rc<Self>) {
         while !self.watchers.borrow().is_empty() && self.paused.borrow().is_empty() {
             let pauses_before = self.pauses.get();
@@ -173,6 +182,7 @@ pub(super) struct WatchBody {
     frames: Vec<Frame>,
     /// The next automatically assigned watch ID.
     next_id: i64,
+    /// False once the client has closed its side of the stream.
     reads_requests: bool,
     finished: bool,
 }
@@ -187,7 +197,7 @@ impl WatchBody {
     ) -> Self {
         let stream = Rc::new(Stream::new());
         feeds.add_stream(&stream);
-        let messages = Messages::new(body, MAX_BYTES, encoding, Shape::BidiStream);
+        let messages = Messages::new(body, MAX_REQUEST_BYTES, encoding, Shape::BidiStream);
         Self {
             feeds,
             namespace,

@@ -35,10 +35,11 @@ use crate::{
     transport::{Body, Incoming},
 };
 
-/// How long an unreachable member is tried last.
+/// After a member was unreachable, the others are preferred for this long.
 const ENDPOINT_COOLDOWN: Duration = Duration::from_secs(1);
 /// TLS handshake timeout for validating a member found through DNS.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const MEMBER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const CLIENT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// This limit and the next three equal the defaults of a member's listeners.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const HEADER_BYTES: u32 = 16 << 10;
@@ -173,7 +174,7 @@ async fn verified_members(
 
     let mut verified = Vec::new();
     for (priority, url) in member_urls {
-        let handshake = timeout(HANDSHAKE_TIMEOUT, async {
+        let handshake = timeout(MEMBER_HANDSHAKE_TIMEOUT, async {
             let stream = tokio::net::TcpStream::connect((url.host.as_str(), url.port)).await?;
             tls.connect(name.clone(), stream).await
         });
@@ -369,7 +370,7 @@ fn client_tls(flags: &ProxyFlags) -> Result<Option<Arc<tls::Server>>, String> {
         return Ok(None);
     }
     let checks_source_address = false;
-    Ok(Some(Arc::new(tls::Server::new("client", &tls, checks_source_address, HEADER_TIMEOUT)?)))
+    Ok(Some(Arc::new(tls::Server::new("client", &tls, checks_source_address, CLIENT_HANDSHAKE_TIMEOUT)?)))
 }
 
 /// Returns the TLS configuration for members. With `None`, only `https` endpoints use TLS.

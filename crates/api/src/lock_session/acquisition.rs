@@ -3,15 +3,16 @@
 //! A client sends all lock requests of a session on one gRPC *stream*. If that breaks, the client opens another and
 //! lists its acquisitions, each with the last event that it received. `adopt_key` and `resume` continue those.
 //!
-//! A release has `writes_completed` set if no write that was made under the lock is still in flight. The next waiter
-//! may then get the lock before the release has committed.
-//!
 //! An acquisition's task writes a key into the lock's queue (`enter`), waits for the grant (`wait`), and holds the lock
 //! until the client releases it or the key disappears (`hold`). The task returns the final event. An error ends the
 //! whole stream.
 //!
-//! The key is `NAME/SESSION/PLACE`, where the *place* is a number that tells a session's keys apart. The stream's *sweep* deletes
-//! the session's keys that are not in `Context::keys_in_use`.
+//! The key is `NAME/SESSION/PLACE`, where the *place* is a number that tells a session's keys apart. A client may ask
+//! for an *etcd key* instead: `NAME/SESSION`, as etcd's clients write it. The stream's *sweep* deletes the session's
+//! keys that are not in `Context::keys_in_use`.
+//!
+//! A release has `writes_completed` set if no write that was made under the lock is still in flight. The next waiter
+//! may then get the lock before the release has committed.
 
 use std::{rc::Rc, time::Duration};
 
@@ -59,14 +60,15 @@ pub(super) struct Acquisition {
     context: Rc<Context>,
     id: u64,
     options: AcquireOptions,
-    /// The key is `NAME/SESSION`, as etcd's clients write it.
     has_etcd_key: bool,
+    /// Receives the client's request to release the lock, or to stop waiting for it.
     released: oneshot::Receiver<ReleaseLock>,
     /// Counts towards the member's limit on waiters until the grant.
     waiter_permit: Option<OwnedSemaphorePermit>,
-    /// Shows operators which client is behind the key.
+    /// The key's entry in the list that shows administrators which client holds or awaits each lock.
     listing: Option<Listing>,
     is_held: bool,
+    /// The wait or the hold has reached its final state, and was not just cut off by the end of the stream.
     has_ended: bool,
     /// When the wait or the hold began. This is wall time, because the acquisition may resume on another member.
     since_unix_us: i64,
@@ -81,7 +83,7 @@ impl Acquisition {
             lease: context.session.0,
             // A slice would keep the connection's read buffer alive.
             value: Bytes::copy_from_slice(&request.value),
-            // `start` chooses the number.
+            // The number is the place, which `start` chooses.
             kind: AcquireKind::NumberedLock { number: 0, rule, wait_mode },
             releases: Vec::new(),
             // With this set, the lock can be granted before the previous holder's key is deleted. etcd's clients expect
@@ -128,7 +130,7 @@ impl Acquisition {
         let numbered = AcquireKind::NumberedLock { number: place, rule, wait_mode };
         self.options.kind = if self.has_etcd_key { AcquireKind::EtcdLock } else { numbered };
         let key = self.options.key(context.session.0);
-        // Places are unique, so only etcd's key can be in use already.
+        // Places are unique, so only an etcd key can be in use already.
         let is_new_key = context.keys_in_use.borrow_mut().insert(key.clone());
         if !is_new_key {
             return Ok(rejection(self.id, BAD_ETCD_KEY));
@@ -181,8 +183,8 @@ impl Acquisition {
     /// Continues from the last event that an earlier stream delivered.
     pub(super) async fn resume(mut self, waiter: WaiterKey, last: LockEvent) -> Result<LockEvent, Error> {
         self.is_held = last.state() == State::Held;
-        let is_in_the_past = (1..self.since_unix_us / 1_000).contains(&last.since_unix_ms);
-        if is_in_the_past {
+        // Keep the original start time, unless it is unset or not in the past by this member's clock.
+        if last.since_unix_ms > 0 && last.since_unix_ms < self.since_unix_ms() {
             self.since_unix_us = last.since_unix_ms * 1_000;
         }
         self.update_listing(&waiter);
@@ -198,7 +200,7 @@ impl Acquisition {
 
     /// Writes the key. A release does not interrupt this, so that the deletion follows the write.
     ///
-    /// Sets `had_unknown_outcome` if an attempt failed with an unknown outcome.
+    /// Sets `had_unknown_outcome` if any try of the write failed in a way that may still let it be applied.
     async fn enter(&mut self, had_unknown_outcome: &mut bool) -> Result<Entered, Error> {
         let Context { api, metadata, session, offered_release, .. } = &*self.context;
         let prefix = queue_prefix(&self.options.name);
@@ -277,7 +279,8 @@ impl Acquisition {
         if !waiter.exists_in(&api.handle.read_view()) {
             return Ok(State::Lost);
         }
-        if self.offer_release(release_request(waiter, release.writes_completed)).await {
+        let is_deleted = self.offer_release(release_request(waiter, release.writes_completed)).await;
+        if is_deleted {
             return Ok(State::Released);
         }
         self.delete(waiter, release.writes_completed).await
@@ -312,7 +315,7 @@ impl Acquisition {
         self.report_state(waiter, revision);
     }
 
-    /// Tells the client and operators of the current state.
+    /// Sends the current state to the client, and updates `listing`.
     fn report_state(&mut self, waiter: &WaiterKey, revision: Revision) {
         self.update_listing(waiter);
         let event = LockEvent {
@@ -321,7 +324,7 @@ impl Acquisition {
             key: waiter.key.slice(self.context.key_prefix.len()..),
             token: waiter.revision.0,
             revision: revision.0,
-            since_unix_ms: self.since_unix_us / 1_000,
+            since_unix_ms: self.since_unix_ms(),
             ..Default::default()
         };
         // Without a receiver, this task is about to be stopped.
@@ -330,8 +333,13 @@ impl Acquisition {
 
     fn update_listing(&mut self, waiter: &WaiterKey) {
         let Context { api, client, .. } = &*self.context;
+        let since_unix_ms = self.since_unix_ms();
         let listing = self.listing.get_or_insert_with(|| api.inspector.lock_clients.listing(client, waiter.revision));
-        listing.update(self.is_held, self.since_unix_us / 1_000);
+        listing.update(self.is_held, since_unix_ms);
+    }
+
+    fn since_unix_ms(&self) -> i64 {
+        self.since_unix_us / 1_000
     }
 
     fn elapsed(&self) -> Duration {

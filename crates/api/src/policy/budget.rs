@@ -110,7 +110,7 @@ enum Attempt<T> {
     /// The estimated memory was not free, so no work was done.
     NotStarted(Exhausted),
     /// The reader pool could not run the job.
-    PoolFailed(Error),
+    NoReader(Error),
     Ran(Result<T, BuildError>),
 }
 
@@ -122,7 +122,11 @@ fn check_free(memory: &Budget, bytes: usize) -> Result<(), Exhausted> {
 impl Api {
     /// The size of one chunk of a streamed response, which is all that a stalled stream holds.
     pub(crate) fn chunk_bytes(&self) -> usize {
-        (self.memory.largest(Pool::Replies) / 256).clamp(64 << 10, 1 << 20)
+        const CHUNKS_PER_POOL: usize = 256;
+        const MIN_BYTES: usize = 64 << 10;
+        const MAX_BYTES: usize = 1 << 20;
+
+        (self.memory.largest(Pool::Replies) / CHUNKS_PER_POOL).clamp(MIN_BYTES, MAX_BYTES)
     }
 
     /// Runs `build` on a reader thread once `needed` bytes are free. If it runs out of memory, waits for more and runs it again.
@@ -142,12 +146,12 @@ impl Api {
                 Ok(()) => {
                     let build = Arc::clone(&build);
                     let memory = self.memory.clone();
-                    // The job checks again, because other calls may take the memory while it is in the pool's queue.
+                    // The job checks again, because other calls may take the memory while it is queued.
                     let job = move || match check_free(&memory, needed) {
                         Ok(()) => Attempt::Ran(build(&memory)),
                         Err(exhausted) => Attempt::NotStarted(exhausted),
                     };
-                    self.readers.run(job).await.unwrap_or_else(Attempt::PoolFailed)
+                    self.readers.run(job).await.unwrap_or_else(Attempt::NoReader)
                 }
             };
 
@@ -165,15 +169,16 @@ impl Api {
                     exhausted.into()
                 }
                 Attempt::NotStarted(exhausted) => exhausted.into(),
-                // The pool's queue is full.
-                Attempt::PoolFailed(error @ Error::RequestTooManyRequests) => error.into(),
-                Attempt::PoolFailed(error) => return Err(error.into()),
+                // The reader pool's queue is full.
+                Attempt::NoReader(error @ Error::RequestTooManyRequests) => error.into(),
+                Attempt::NoReader(error) => return Err(error.into()),
             };
             wait.pause(failure).await?;
         }
     }
 
-    /// Every unary response passes here. It stays charged to the budget and to its connection until the client has read it.
+    /// Charges a unary response to the budget, unless it is small or already charged. The charge also counts against
+    /// the connection's `backlog`, until the client has read the response.
     pub(crate) fn charge_reply(
         &self,
         method: Method,
@@ -192,7 +197,7 @@ impl Api {
     }
 }
 
-/// The most that a read asks for before it knows its size. A busy member never has the whole pool free.
+/// The most that a read asks for before it knows its size. A busy member never has all reply memory free.
 pub(crate) fn max_speculative_bytes(memory: &Budget) -> usize {
     memory.largest(Pool::Replies) / 4 * 3
 }

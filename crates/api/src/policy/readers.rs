@@ -17,30 +17,31 @@ use tokio::{sync::oneshot, task};
 
 use super::fair_queue::FairQueue;
 
-/// Maximum queued reads. This bounds latency more than memory: 1,000 lists of 10 ms take two threads five seconds,
+/// This bounds latency more than memory: 1,000 lists of 10 ms take two threads five seconds,
 /// which is etcd's request timeout.
-const QUEUE: usize = 1024;
+const MAX_QUEUED_JOBS: usize = 1024;
 
 thread_local! {
     static JOBS_AHEAD: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Returns and resets this thread's count of the jobs that its requests waited behind, for the slow-request log.
+/// Returns how many jobs the request that was just polled has waited behind, for the slow-request log.
 ///
-/// [`Readers::run`] adds to it when a result arrives, so taking it after a poll attributes it to the polled request.
+/// [`Readers::run`] adds to a thread-local count in the poll that receives its result. This function resets that count,
+/// so it must be called after the poll, before the thread polls another request.
 #[inline]
 pub fn take_jobs_ahead() -> u64 {
     JOBS_AHEAD.take()
 }
 
-/// Its argument is the number of jobs that ended while it was queued.
-type Run = Box<dyn FnOnce(u64) + Send>;
+/// The code of a job. The argument is the number of other jobs that ended while this job was queued.
+type Work = Box<dyn FnOnce(u64) + Send>;
 
 struct Job {
-    queued: Instant,
+    queued_at: Instant,
     /// [`State::ended_jobs`] when it was queued.
     ended_before: u64,
-    run: Run,
+    run: Work,
 }
 
 /// A pool's figures, for metrics.
@@ -57,10 +58,12 @@ pub struct PoolLoad {
 }
 
 struct State {
+    /// Jobs by connection. `None` stands for all callers outside a tokio task.
     queue: FairQueue<Option<task::Id>, Job>,
     load: PoolLoad,
     ended_jobs: u64,
-    /// The thread that worked last is woken first, because each thread in use keeps some memory to itself.
+    /// A stack of parked threads. Waking the one that worked last keeps few threads in use, which saves the memory that
+    /// each used thread retains.
     idle: Vec<thread::Thread>,
     is_closed: bool,
 }
@@ -79,8 +82,13 @@ impl Readers {
 
     pub(crate) fn start_named(name: &'static str, threads: usize) -> io::Result<Self> {
         let load = PoolLoad { name, threads, ..PoolLoad::default() };
-        let state =
-            Mutex::new(State { queue: FairQueue::new(QUEUE), load, ended_jobs: 0, idle: Vec::new(), is_closed: false });
+        let state = Mutex::new(State {
+            queue: FairQueue::new(MAX_QUEUED_JOBS),
+            load,
+            ended_jobs: 0,
+            idle: Vec::new(),
+            is_closed: false,
+        });
         let pool = Self(Arc::new(Shared { state }));
         for number in 0..threads {
             let shared = Arc::clone(&pool.0);
@@ -131,9 +139,9 @@ impl Drop for Readers {
 
 impl Shared {
     /// Queues a job for the calling task. Returns the job that a full queue rejects.
-    fn push(&self, run: Run) -> Option<Job> {
+    fn push(&self, run: Work) -> Option<Job> {
         let mut state = lock(&self.state);
-        let job = Job { queued: Instant::now(), ended_before: state.ended_jobs, run };
+        let job = Job { queued_at: Instant::now(), ended_before: state.ended_jobs, run };
         let rejected = state.queue.push(task::try_id(), job);
         if rejected.is_some() {
             state.load.rejected += 1;
@@ -151,7 +159,7 @@ impl Shared {
         let own_id = thread::current().id();
         let mut state = lock(&self.state);
         while !state.is_closed {
-            let Some((client, job)) = state.queue.pop() else {
+            let Some((connection, job)) = state.queue.pop() else {
                 state.idle.push(thread::current());
                 drop(state);
                 thread::park();
@@ -162,7 +170,7 @@ impl Shared {
                 continue;
             };
             let started = Instant::now();
-            state.load.waited += started - job.queued;
+            state.load.waited += started - job.queued_at;
             let jobs_ahead = state.ended_jobs - job.ended_before;
             drop(state);
 
@@ -172,7 +180,7 @@ impl Shared {
             state = lock(&self.state);
             state.load.busy += cost;
             state.ended_jobs += 1;
-            state.queue.finish(client, cost);
+            state.queue.finish(connection, cost);
         }
     }
 }

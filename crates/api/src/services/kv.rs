@@ -41,6 +41,10 @@ use crate::{
 
 /// The most bytes that an inline txn may read. They are charged only afterwards, once the response is encoded.
 const INLINE_TXN_BYTES: usize = 1 << 20;
+/// The factor by which a [`LongTxn`]'s allowance grows with each restart.
+const ALLOWANCE_GROWTH: usize = 4;
+/// The number of restarts in which the first allowance grows to the most that a read may ask for.
+const GROWTH_STEPS: u32 = 3;
 
 /// Extracts a response from apply and completes its header with this member's details.
 macro_rules! response_with_header {
@@ -110,12 +114,15 @@ pub(crate) async fn delete_range(api: &Api, message: Bytes, metadata: Metadata) 
 
 pub(crate) async fn txn(api: &Api, message: Bytes, metadata: Metadata) -> Result<Encoded, Status> {
     let size = message.len();
+    // Count the operations before decoding allocates memory for them.
     crate::pipeline::wire_count::check_txn(&message, api.limits.max_txn_all_ops)?;
     let request: pb::TxnRequest = codec::decode(message)?;
     state::check_txn(&request, api.limits.max_txn_ops)?;
     state::check_nesting(&request, api.limits.max_txn_all_ops, api.limits.max_txn_depth)?;
     if state::is_read_only(&request) {
-        return read_only(api, request, &metadata).await.inspect(|_| api.calls.reads.add(1));
+        let reply = read_only(api, request, &metadata).await?;
+        api.calls.reads.add(1);
+        return Ok(reply);
     }
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::Txn(&request)).await?;
@@ -150,15 +157,18 @@ async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> R
     Box::pin(slices::run(api, None, move |memory, paused: Option<LongTxn>| {
         let txn = match paused {
             Some(txn) => txn,
-            // Starting at 1/64 of the maximum lets `LongTxn::step` quadruple the allowance three times.
-            None => LongTxn::start(memory, &view, &request, max_speculative_bytes(memory) / 64)?,
+            None => {
+                let first_allowance = max_speculative_bytes(memory) / ALLOWANCE_GROWTH.pow(GROWTH_STEPS);
+                LongTxn::start(memory, &view, &request, first_allowance)?
+            }
         };
         txn.step(memory, &published, &view, &request, encode)
     }))
     .await
 }
 
-/// A read-only txn on the reader pool. Its size is unknown, so it starts again with a larger allowance until it fits.
+/// A read-only txn on the reader pool. The size of its response is unknown, so it reserves an *allowance* of memory,
+/// and starts again with a larger one if the response does not fit.
 struct LongTxn {
     read: TxnRead,
     /// The bytes that the txn may use. Half of them are for the encoded copy.
@@ -171,6 +181,7 @@ impl LongTxn {
         Ok(Self { read: TxnRead::start(view, request, allowance / 2)?, allowance, charge: memory.empty(Pool::Replies) })
     }
 
+    /// Runs one slice: a few milliseconds of reading.
     fn step(
         mut self,
         memory: &Budget,
@@ -193,11 +204,14 @@ impl LongTxn {
                 self.charge.set(self.read.held_bytes());
                 Ok(Slice::Paused { held_bytes: self.charge.bytes(), state: self })
             }
-            // Start again with four times the allowance, unless that would exceed what a read may ask for.
-            Err(Error::TxnReplyTooLarge) if (1..=max_speculative_bytes(memory) / 4).contains(&self.allowance) => {
-                Ok(Slice::Paused { held_bytes: 0, state: Self::start(memory, view, request, 4 * self.allowance)? })
+            Err(Error::TxnReplyTooLarge) => {
+                let larger = self.allowance.saturating_mul(ALLOWANCE_GROWTH);
+                let can_grow = larger > self.allowance && larger <= max_speculative_bytes(memory);
+                if !can_grow {
+                    return Err(memory.too_large(Pool::Replies).into());
+                }
+                Ok(Slice::Paused { held_bytes: 0, state: Self::start(memory, view, request, larger)? })
             }
-            Err(Error::TxnReplyTooLarge) => Err(memory.too_large(Pool::Replies).into()),
             Err(error) => Err(error.into()),
         }
     }

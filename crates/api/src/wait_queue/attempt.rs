@@ -9,7 +9,8 @@
 //!
 //! *Invariant*: once any attempt was granted the lock, no clean-up deletes its key (`tests::attempts`). Three rules ensure it:
 //!
-//! 1. An attempt that finds the key writes it again before it can be granted. Only the last writer may clean up.
+//! 1. An attempt that finds the key already there must rewrite it before getting the lock. Only the key's last writer
+//!    may clean up.
 //! 2. The attempt that created the key deletes it if it is unchanged: by rule 1, no other attempt was granted.
 //! 3. Any other attempt deletes the key in a transaction that also checks that older keys still block it.
 //!
@@ -59,8 +60,10 @@ use super::{
 use crate::{Api, pipeline::metadata::Metadata, services::kv::response_with_header};
 
 const MAX_RECENT_GRANTS: usize = 4_096;
+/// As in etcd, a read at revision 0 sees the current state.
+const LATEST: Revision = Revision(0);
 
-/// Create revisions of the keys that this member granted last through etcd's services.
+/// Create revisions of the keys that this member recently granted through etcd's lock and election services.
 ///
 /// No clean-up can delete these keys, so a holder that asks again needs no write, as in etcd.
 #[derive(Debug, Default)]
@@ -82,7 +85,7 @@ impl RecentGrants {
 
 impl WaiterKey {
     /// Writes `value` to a key that another attempt created (rule 1). Returns `false` if the key is gone, or no longer
-    /// has the value `found`, which this attempt read earlier.
+    /// has `expected_value`, which this attempt read earlier.
     ///
     /// The value is compared because this write may be applied after its call has ended. By then the client may have
     /// won the election and set a new value with `Proclaim`, which this write must not undo.
@@ -90,16 +93,18 @@ impl WaiterKey {
         &mut self,
         api: &Api,
         metadata: &Metadata,
-        found: Bytes,
+        expected_value: Bytes,
         value: Bytes,
     ) -> Result<bool, Error> {
         let put = pb::PutRequest { key: self.key.clone(), value, lease: self.lease, ..Default::default() };
-        let compare =
-            vec![created_at(&self.key, self.revision), is(&self.key, CompareTarget::Value, TargetUnion::Value(found))];
+        let compare = vec![
+            created_at(&self.key, self.revision),
+            is(&self.key, CompareTarget::Value, TargetUnion::Value(expected_value)),
+        ];
         let txn = pb::TxnRequest { compare, success: ops([Request::RequestPut(put)]), failure: Vec::new() };
         let idempotency_key = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
         let reply =
-            retry_transient(async || propose(api, metadata, txn.clone(), idempotency_key.clone()).await).await?;
+            retry_transient(async || propose(api, metadata, txn.clone(), Some(idempotency_key.clone())).await).await?;
         self.own_write = match reply.header {
             Some(header) if reply.succeeded => OwnWrite::Rewrote(Revision(header.revision)),
             _ => OwnWrite::Nothing,
@@ -107,7 +112,7 @@ impl WaiterKey {
         Ok(reply.succeeded)
     }
 
-    /// Removes the key of an attempt that was not granted, unless another attempt may have been.
+    /// Deletes the key after this attempt has failed or was cancelled, unless another attempt may hold the lock.
     ///
     /// Retries through outages: the lease may live on, and the key would block every later waiter.
     pub(crate) async fn clean_up(&self, api: &Api, metadata: &Metadata, options: &AcquireOptions) {
@@ -123,25 +128,25 @@ impl WaiterKey {
 
         // Rule 2. `CleanupDeletesGrantedKey` is a defect planted for tests: it applies this rule to every attempt.
         if matches!(self.own_write, OwnWrite::Created(_)) || mutants::is(Mutant::CleanupDeletesGrantedKey) {
-            return propose(api, metadata, delete_if(&self.key, vec![unchanged]), Bytes::new()).await.map(drop);
+            let deletion = delete_if(&self.key, vec![unchanged]);
+            return propose(api, metadata, deletion, /* idempotency_key */ None).await.map(drop);
         }
         if options.client_cleans_up {
             return Ok(());
         }
 
-        // Rule 3. The deletion is tried again if a blocking key was deleted first. No older key can be added, so the
-        // loop ends.
+        // Rule 3. The transaction fails if one of the blocking keys is deleted first, and the loop then tries again
+        // with those that remain. It ends, because the set of older keys can only shrink.
         loop {
             // Stop if the key is gone, as after a successful deletion, or if another attempt has written it.
             let current = mvcc::get(&api.handle.read_view().view, &self.key);
             let Some(current) = current.filter(|kv| kv.mod_revision == written.0) else { return Ok(()) };
-            let latest = Revision(0);
-            let older = reads::older_keys(api, &self.prefix, Revision(current.create_revision), latest).await?;
+            let older = reads::older_keys(api, &self.prefix, Revision(current.create_revision), LATEST).await?;
             // If no older keys block this one, an earlier attempt may hold the lock, so the key must stay.
             let Some(blockers) = options.kind.rule().blockers(&older) else { return Ok(()) };
-            let blocked = blockers.iter().map(|(key, created)| created_at(key, *created));
-            propose(api, metadata, delete_if(&self.key, blocked.chain([unchanged.clone()]).collect()), Bytes::new())
-                .await?;
+            let still_blocked = blockers.iter().map(|(key, created)| created_at(key, *created));
+            let deletion = delete_if(&self.key, still_blocked.chain([unchanged.clone()]).collect());
+            propose(api, metadata, deletion, /* idempotency_key */ None).await?;
         }
     }
 
@@ -170,7 +175,7 @@ impl WaiterKey {
     }
 }
 
-/// Waits until this member has applied the deletion of a key.
+/// Waits until this member has applied the deletion of the key that was created at revision `created`.
 pub(crate) async fn wait_for_deletion(api: &Api, key: &Bytes, created: Revision) -> Result<(), Error> {
     loop {
         let view = api.handle.read_view();
@@ -184,17 +189,17 @@ pub(crate) async fn wait_for_deletion(api: &Api, key: &Bytes, created: Revision)
     }
 }
 
-/// Proposes a transaction with the caller's permissions. An empty `idempotency` means no idempotency key.
+/// Proposes a transaction with the caller's permissions.
 ///
 /// `--max-txn-ops` does not apply: the clean-up of a semaphore's waiter compares one key for each permit.
 async fn propose(
     api: &Api,
     metadata: &Metadata,
     txn: pb::TxnRequest,
-    idempotency: Bytes,
+    idempotency_key: Option<Bytes>,
 ) -> Result<pb::TxnResponse, Error> {
     api.check_size(txn.encoded_len())?;
     let caller = api.permit(metadata, &state::Request::Txn(&txn)).await?;
-    let response = api.handle.propose_for(caller, command::Kind::Txn(txn), idempotency).await?;
+    let response = api.handle.propose_for(caller, command::Kind::Txn(txn), idempotency_key.unwrap_or_default()).await?;
     Ok(response_with_header!(api, response, Txn))
 }

@@ -17,8 +17,9 @@ use super::{
 };
 
 const MAX_BYTES: usize = 16 << 10;
-/// Limits the nesting of operands, and the number of names in a selector.
+/// Limits the nesting of operands.
 const MAX_DEPTH: usize = 32;
+const MAX_SELECTOR_NAMES: usize = 32;
 const MAX_COMPARISONS: usize = 256;
 const MAX_PATTERNS: usize = 8;
 /// Limits the size of a compiled regular expression, and separately that of its cache.
@@ -118,7 +119,7 @@ impl Parser<'_> {
     fn selector(&mut self) -> Result<Vec<String>, FilterError> {
         let mut names = vec![self.word()?];
         loop {
-            check_limit(names.len(), MAX_DEPTH, "names in a selector")?;
+            check_limit(names.len(), MAX_SELECTOR_NAMES, "names in a selector")?;
             if self.eat_symbol(".") {
                 names.push(self.word()?);
             } else if self.eat_symbol("[") {
@@ -155,7 +156,11 @@ impl Parser<'_> {
     }
 
     fn eat_keyword(&mut self, keyword: &str) -> bool {
-        self.peek_word() == keyword && self.eat_symbol(keyword)
+        let is_next = self.peek_word() == keyword;
+        if is_next {
+            self.skip(keyword.len());
+        }
+        is_next
     }
 
     /// Consumes `symbol` if it comes next, and returns whether it did.

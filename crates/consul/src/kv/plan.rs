@@ -1,4 +1,4 @@
-//! Evaluates a transaction on a view of the store, and builds the batch that makes its outcome true.
+//! Evaluates a Consul transaction on a view of the store, and builds a *batch*: the etcd transaction that applies it.
 //!
 //! The operations run in order on in-memory copies of their keys ([`KeyState`]), and note how much of the stored state
 //! they relied on ([`Dependence`]). `finish` turns the changed copies into writes and the dependences into compares, so
@@ -35,6 +35,8 @@ use crate::session::id;
 
 /// In a result, stands for the revision at which the batch commits.
 pub(super) const COMMIT_INDEX: i64 = -1;
+/// The revision that a compare sees for a row that does not exist.
+const ABSENT: i64 = 0;
 /// A key occurs about ten times in the compares and writes of a batch, and the batch must fit in one request.
 const MAX_KEY_BYTES: usize = 32 << 10;
 /// Bounds the rows of [`Table::Held`] that a recursive deletion removes. The others go when their session ends.
@@ -83,6 +85,7 @@ struct Planner<'a> {
     deleted_trees: Vec<&'a str>,
     /// One of `deleted_trees` has stored keys, so there is something to write.
     deletes_stored_tree: bool,
+    /// The bytes counted towards [`MAX_HELD_ROW_BYTES`] so far.
     held_row_bytes: usize,
     /// Waived until an operation may add data.
     quotas: Quotas,
@@ -107,8 +110,12 @@ pub(super) fn plan(view: &ReadView, permissions: &Permissions, txn: &Transaction
 
     // As in Consul, an operation that is not admitted keeps all others from being evaluated.
     let numbered = || txn.operations.iter().enumerate();
-    let mut failures: Vec<_> =
-        numbered().filter_map(|(at, operation)| Some((at, planner.admit(operation).err()?))).collect();
+    let mut failures = Vec::new();
+    for (at, operation) in numbered() {
+        if let Err(failure) = planner.admit(operation) {
+            failures.push((at, failure));
+        }
+    }
     if failures.is_empty() {
         for (at, operation) in numbered() {
             // If the meter refuses, the whole read is repeated or fails, and this plan is discarded.
@@ -125,7 +132,8 @@ fn ensure(condition: bool, otherwise: impl FnOnce() -> String) -> Result<(), Fai
 }
 
 impl<'a> Planner<'a> {
-    /// Checks an operation's key and permission, and the lock delay of a key that it locks.
+    /// Checks an operation's key and permission, and the lock delay of a key that it locks. For such a key, it also
+    /// adds a compare that fails the batch if a lock delay begins.
     fn admit(&mut self, Operation { verb, key, .. }: &Operation) -> Result<(), Failure> {
         if key.is_empty() && *verb != Verb::DeleteTree {
             return Err(Failure::Invalid("Must provide key".to_owned()));
@@ -149,8 +157,7 @@ impl<'a> Planner<'a> {
             ensure(Table::Delays.get(self.view, key).is_none(), || {
                 format!("failed to lock key {key:?} due to lock delay")
             })?;
-            // Revision 0 requires that the row is still absent.
-            self.batch.require_modified_at(&Table::Delays.key(key), 0);
+            self.batch.require_modified_at(&Table::Delays.key(key), ABSENT);
         }
         Ok(())
     }
@@ -189,16 +196,16 @@ impl<'a> Planner<'a> {
                 let differs =
                     || format!("failed index check for key {key:?}, current modify index {current} != {index}");
                 ensure(current == i128::from(*index), differs)?;
-                self.report(key);
+                self.add_result(key);
             }
             Verb::CheckSession(session) => {
                 let entry = self.read(key).ok_or_else(|| missing("failed to check session, "))?;
                 // An expired session's keys are released a little later. The check must already fail in between.
-                let holder = entry.session.filter(|holder| self.is_alive(holder)).unwrap_or_default();
+                let holder = entry.session.filter(|holder| self.observe_alive(holder)).unwrap_or_default();
                 let differs =
                     || format!("failed session check for key {key:?}, current session {holder:?} != {session:?}");
                 ensure(holder == *session, differs)?;
-                self.report(key);
+                self.add_result(key);
             }
             Verb::CheckNotExists => ensure(self.read(key).is_none(), || format!("key {key:?} exists"))?,
             Verb::Unknown(name) => return Err(Failure::Invalid(format!("unknown KV verb {name:?}"))),
@@ -238,18 +245,18 @@ impl<'a> Planner<'a> {
     }
 
     /// Adds a key to the results, without its value.
-    fn report(&mut self, key: &'a str) {
+    fn add_result(&mut self, key: &'a str) {
         if self.wants_results {
             let entry = self.key_state(key, Dependence::Holder).current.clone();
             self.results.extend(entry.map(|entry| Entry { value: Bytes::new(), ..entry }));
         }
     }
 
-    /// Returns whether the session is valid, and makes the batch depend on the answer.
-    fn is_alive(&mut self, session: &str) -> bool {
-        let revision = Table::Alive.get(self.view, session).map_or(0, |alive| alive.mod_revision);
+    /// Returns whether the session is valid, and adds a compare that fails the batch if that changes.
+    fn observe_alive(&mut self, session: &str) -> bool {
+        let revision = Table::Alive.get(self.view, session).map_or(ABSENT, |alive| alive.mod_revision);
         self.batch.require_modified_at(&Table::Alive.key(session), revision);
-        revision != 0
+        revision != ABSENT
     }
 
     /// Checks that a session is given, and that the caller may use it.
@@ -273,7 +280,7 @@ impl<'a> Planner<'a> {
     fn lock(&mut self, operation: &'a Operation, session: &str) -> Result<(), Failure> {
         self.check_owner(session)?;
         id::check(session).map_err(|error| Failure::Invalid(error.to_string()))?;
-        if !self.is_alive(session) {
+        if !self.observe_alive(session) {
             return Err(Failure::Invalid(format!("invalid session {session:?}")));
         }
 
@@ -293,13 +300,14 @@ impl<'a> Planner<'a> {
         self.check_owner(session)?;
         let key = &operation.key;
         let entry = self.key_state(key, Dependence::LockIndex).current.clone().unwrap_or_default();
-        let holds = entry.session.as_deref() == Some(session) && self.is_alive(session);
-        ensure(holds, || format!("failed to unlock key {key:?}, lock isn't held, or is held by another session"))?;
+        let not_held = || format!("failed to unlock key {key:?}, lock isn't held, or is held by another session");
+        ensure(entry.session.as_deref() == Some(session), not_held)?;
+        ensure(self.observe_alive(session), not_held)?;
 
         if operation.value.len() > entry.value.len() {
             self.quotas = Quotas::Enforced;
         }
-        self.write(operation, entry.meta.lock_index, None);
+        self.write(operation, entry.meta.lock_index, /* session */ None);
         Ok(())
     }
 
@@ -321,7 +329,7 @@ impl<'a> Planner<'a> {
                 modify_index: COMMIT_INDEX,
             });
         }
-        self.report(key);
+        self.add_result(key);
     }
 
     fn delete(&mut self, key: &'a str) {
@@ -350,7 +358,7 @@ impl<'a> Planner<'a> {
             Browse::Stop
         });
         if is_empty {
-            // A tombstone would move the prefix's index, and take space without freeing any.
+            // A tombstone would raise the index that queries report for the prefix, and take space without freeing any.
             self.batch.require_no_put_since(view, &Table::Values.key(prefix));
             return;
         }
@@ -406,8 +414,7 @@ impl KeyState {
     fn add_compares(&self, view: &ReadView, key: &[u8], batch: &mut Batch) {
         match (self.dependence, &self.stored) {
             (Dependence::Nothing, _) => {}
-            // The key must still be absent.
-            (_, None) => batch.require_modified_at(&Table::Values.key(key), 0),
+            (_, None) => batch.require_modified_at(&Table::Values.key(key), ABSENT),
             // The other rows change only together with the value, so its revision covers them too.
             (Dependence::Everything, Some(stored)) => {
                 batch.require_modified_at(&Table::Values.key(key), stored.modify_index)

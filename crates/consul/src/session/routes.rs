@@ -40,6 +40,7 @@ use crate::{
 
 /// A session outlasts its TTL by this factor, as in Consul.
 const TTL_FACTOR: u32 = 2;
+const NO_LEASE: i64 = 0;
 
 impl Consul {
     pub(crate) async fn create_session(&self, body: &[u8], caller: &Caller, principal: &Principal) -> Reply {
@@ -75,7 +76,7 @@ impl Consul {
         }
     }
 
-    /// Finds the session's node, and requires that its checks pass. Returns whether any of them can fail later.
+    /// Sets `session.check_node`, and requires that the session's checks pass. Returns whether any can fail later.
     async fn resolve_checks(&self, session: &mut Session, caller: &Caller) -> Result<bool, Error> {
         let is_own_node = session.node.eq_ignore_ascii_case(&caller.node_name);
         if is_own_node {
@@ -112,7 +113,7 @@ impl Consul {
         let handle = self.access.handle();
         // Sessions without a TTL need no lease, but the same limit bounds their number.
         let (lease, in_use) = if ttl.is_zero() {
-            (0, mvcc::count_in(&view.view, &[Table::Sessions.range("")]))
+            (NO_LEASE, mvcc::count_in(&view.view, &[Table::Sessions.range("")]))
         } else {
             (id::lease(&session.id).0, handle.stats().leases.load(Relaxed))
         };
@@ -127,14 +128,14 @@ impl Consul {
         batch.put(Table::Sessions.key(&session.id), encode(session));
         batch.mark(Table::Alive.key(&session.id), lease);
         if is_checked {
-            batch.mark(Table::Checked.key(&session.id), 0);
+            batch.mark(Table::Checked.key(&session.id), NO_LEASE);
         }
         let request = batch.into_request();
         self.access.charge_write_rates([Table::Sessions.key(&session.id)])?;
 
-        if lease != 0 {
+        if lease != NO_LEASE {
             let grant = LeaseGrant { id: lease, ttl_ms: (ttl * TTL_FACTOR).as_millis() as i64 };
-            // If the grant has no effect, the transaction below finds no lease and has none either.
+            // If the grant has no effect, the transaction below finds no lease, and stores nothing.
             propose(handle, view, Kind::LeaseGrant(grant), Quotas::Enforced).await?;
         }
         Ok(propose(handle, view, Kind::Txn(request), Quotas::Enforced).await?.is_some())
@@ -148,13 +149,13 @@ impl Consul {
 
         let mut view = handle.read_view();
         // Without a lease to renew, only a current view can tell whether the session is valid.
-        if lease_in(&view).is_none_or(|lease| lease == 0) {
+        if lease_in(&view).is_none_or(|lease| lease == NO_LEASE) {
             view = self.catch_up_while_renewing(id).await?;
         }
 
         let session = permitted_session(&view, id, principal)?.ok_or_else(not_found)?;
         let lease = lease_in(&view).ok_or_else(not_found)?;
-        if lease != 0 {
+        if lease != NO_LEASE {
             handle.lease_renew(LeaseId(lease)).await?.ok_or_else(not_found)?;
         }
         Ok(reply::json(serde_json::to_vec(&[SessionJson::of(&session)]).expect("a session contains no maps")))

@@ -21,6 +21,9 @@ use crate::{error::failed, garbage};
 /// share, so write amplification stays at four even if the floor rises in small steps.
 const REWRITE_DIVISOR: i64 = 4;
 
+/// `val` is rewritten once one in this many of its values or bytes is deleted.
+const VAL_REWRITE_DIVISOR: u64 = 4;
+
 /// Target size of a range compacted in one step. That blocks the calling thread for a second or two.
 const CHUNK_BYTES: u64 = 128 << 20;
 
@@ -30,13 +33,12 @@ impl Rocks {
         self.floor.fetch_max(floor.0, Ordering::Relaxed);
         let Some(last) = last_droppable(floor) else { return };
         let last = last.encode();
-        let is_droppable = |file: &LiveFile| {
-            file.column_family_name == Family::Log.name() && file.end_key.as_ref().is_some_and(|end| *end <= last)
-        };
+        let is_droppable =
+            |file: &LiveFile| is_in(file, Family::Log) && file.end_key.as_ref().is_some_and(|end| *end <= last);
         // An unlinked file keeps its space while it is open. Open the files before RocksDB unlinks them, so that
         // `removal::release` can free their space gradually. Files beyond `MAX_WAITING` are freed all at once.
-        let tables = self.live_files().into_iter().filter(is_droppable).take(removal::MAX_WAITING);
-        let held: Vec<_> = tables.filter_map(|table| removal::hold(&self.path_of(&table)).ok()).collect();
+        let files = self.live_files().into_iter().filter(is_droppable).take(removal::MAX_WAITING);
+        let held: Vec<_> = files.filter_map(|file| removal::hold(&self.path_of(&file)).ok()).collect();
         // The upper bound is *inclusive*, so it must be a droppable key.
         self.db()
             .delete_file_in_range_cf(self.required(Family::Log), &FIRST_LOG_KEY.encode(), &last)
@@ -44,7 +46,8 @@ impl Rocks {
         held.into_iter().for_each(removal::release);
     }
 
-    /// Raises the floor, and returns the ranges to rewrite, if that is worthwhile. Assumes that the caller compacts them.
+    /// Raises the floor, and returns the ranges to rewrite, if that is worthwhile. The floor is then recorded as
+    /// rewritten, so the caller must pass each range to [`Rocks::compact`].
     pub(crate) fn stale(&self, floor: Revision) -> Vec<CompactionRange> {
         self.floor.fetch_max(floor.0, Ordering::Relaxed);
         let Some(last) = last_droppable(floor) else { return Vec::new() };
@@ -57,7 +60,7 @@ impl Rocks {
         self.rewritten_floor.fetch_max(floor.0, Ordering::Relaxed);
         // `log` is ordered by revision, so only its start is stale. `idx` and `gone` are ordered by key.
         let to = Some(last.encode());
-        let overlaps = |file: &&LiveFile| file.column_family_name == Family::Log.name() && file.start_key <= to;
+        let overlaps = |file: &&LiveFile| is_in(file, Family::Log) && file.start_key <= to;
         let bytes = files.iter().filter(overlaps).map(|file| file.size as u64).sum();
         let mut ranges = vec![CompactionRange { family: Family::Log, from: None, to, bytes }];
         ranges.extend([Family::Idx, Family::Gone].into_iter().flat_map(|family| compaction_ranges_of(family, &files)));
@@ -72,7 +75,7 @@ impl Rocks {
     fn stale_values(&self, floor: Revision, files: &[LiveFile]) -> Vec<CompactionRange> {
         let mut entries = 0_u64;
         let mut deletes = 0_u64;
-        for file in files.iter().filter(|file| file.column_family_name == Family::Val.name()) {
+        for file in files.iter().filter(|file| is_in(file, Family::Val)) {
             entries += file.num_entries;
             deletes += file.num_deletions;
         }
@@ -80,7 +83,7 @@ impl Rocks {
             return Vec::new();
         }
 
-        let is_large_share = |part: u64, all: u64| part * REWRITE_DIVISOR.unsigned_abs() >= all;
+        let is_large_share = |part: u64, all: u64| part * VAL_REWRITE_DIVISOR >= all;
         // RocksDB counts deletes among the entries.
         let many_values = is_large_share(deletes, entries.saturating_sub(deletes));
         let many_bytes = || {
@@ -116,14 +119,16 @@ impl Rocks {
         };
 
         let oldest = self.rewritten_floor.load(Ordering::Relaxed);
-        floor.0 > oldest && (floor.0 - oldest).saturating_mul(REWRITE_DIVISOR) >= newest.0 - oldest
+        let droppable = floor.0 - oldest;
+        let stored = newest.0 - oldest;
+        droppable > 0 && droppable.saturating_mul(REWRITE_DIVISOR) >= stored
     }
 
     /// Flushes, and returns ranges that together cover the whole store.
     pub(crate) fn compaction_ranges(&self) -> Vec<CompactionRange> {
         self.flush();
         let files = self.live_files();
-        let has_files = |family: &Family| files.iter().any(|file| file.column_family_name == family.name());
+        let has_files = |family: &Family| files.iter().any(|file| is_in(file, *family));
         Family::STORED.into_iter().filter(has_files).flat_map(|family| compaction_ranges_of(family, &files)).collect()
     }
 
@@ -134,8 +139,7 @@ impl Rocks {
         let floor = Revision(self.floor.load(Ordering::Relaxed));
         let mut ranges = Vec::new();
         for family in Family::STORED {
-            let mut family_files: Vec<_> =
-                files.iter().filter(|file| file.column_family_name == family.name()).collect();
+            let mut family_files: Vec<_> = files.iter().filter(|file| is_in(file, family)).collect();
             let garbage = match family {
                 // Only the files that start below the floor have garbage, so only they are measured and rewritten.
                 Family::Log => {
@@ -182,10 +186,14 @@ impl Rocks {
     }
 }
 
+fn is_in(file: &LiveFile, family: Family) -> bool {
+    file.column_family_name == family.name()
+}
+
 /// Splits a family into ranges by grouping the files of its deepest level. Data in higher levels or memtables is
 /// compacted with the range that it overlaps.
 fn compaction_ranges_of(family: Family, files: &[LiveFile]) -> Vec<CompactionRange> {
-    let family_files = || files.iter().filter(|file| file.column_family_name == family.name());
+    let family_files = || files.iter().filter(|file| is_in(file, family));
     let deepest = family_files().map(|file| file.level).max();
     let mut ranges = Vec::new();
     let mut from = None;

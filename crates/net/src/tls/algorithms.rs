@@ -4,7 +4,7 @@
 //! [`SUPPORTED`], which is given to rustls, lists ring's algorithms (`stock`) and adds two implementations:
 //!
 //! - [`Ecdsa`], for the curve P-521, and for SHA-512 with any curve.
-//! - [`Rsa`], for keys of 1024 to 2047 bits.
+//! - [`Rsa`], for keys of at least 1024 bits that are too short for ring, which needs 2048.
 
 use ring::digest::{self, SHA256, SHA384, SHA512, digest};
 use rustls::{
@@ -20,26 +20,28 @@ use super::{der, ecdsa::Curve};
 type Algorithm = &'static dyn SignatureVerificationAlgorithm;
 type Hash = &'static digest::Algorithm;
 
+const MIN_RSA_MODULUS_BITS: u64 = 1024;
+const MIN_STOCK_RSA_MODULUS_BYTES: usize = 2048 / 8;
 /// The last byte of every PSS encoding.
 const PSS_TRAILER: u8 = 0xbc;
 
-static P256_SHA512: Algorithm = &Ecdsa { curve: Curve::P256, hash: &SHA512, id: alg_id::ECDSA_SHA512 };
-static P384_SHA512: Algorithm = &Ecdsa { curve: Curve::P384, hash: &SHA512, id: alg_id::ECDSA_SHA512 };
-static P521_SHA256: Algorithm = &Ecdsa { curve: Curve::P521, hash: &SHA256, id: alg_id::ECDSA_SHA256 };
-static P521_SHA384: Algorithm = &Ecdsa { curve: Curve::P521, hash: &SHA384, id: alg_id::ECDSA_SHA384 };
-static P521_SHA512: Algorithm = &Ecdsa { curve: Curve::P521, hash: &SHA512, id: alg_id::ECDSA_SHA512 };
+static P256_SHA512: Algorithm = &Ecdsa { curve: Curve::P256, hash_function: &SHA512, id: alg_id::ECDSA_SHA512 };
+static P384_SHA512: Algorithm = &Ecdsa { curve: Curve::P384, hash_function: &SHA512, id: alg_id::ECDSA_SHA512 };
+static P521_SHA256: Algorithm = &Ecdsa { curve: Curve::P521, hash_function: &SHA256, id: alg_id::ECDSA_SHA256 };
+static P521_SHA384: Algorithm = &Ecdsa { curve: Curve::P521, hash_function: &SHA384, id: alg_id::ECDSA_SHA384 };
+static P521_SHA512: Algorithm = &Ecdsa { curve: Curve::P521, hash_function: &SHA512, id: alg_id::ECDSA_SHA512 };
 static PKCS1_SHA256: Algorithm =
-    &Rsa { stock: stock::RSA_PKCS1_2048_8192_SHA256, hash: &SHA256, padding: Padding::Pkcs1 { hash_arc: 1 } };
+    &Rsa { stock: stock::RSA_PKCS1_2048_8192_SHA256, hash_function: &SHA256, padding: Padding::Pkcs1 { hash_arc: 1 } };
 static PKCS1_SHA384: Algorithm =
-    &Rsa { stock: stock::RSA_PKCS1_2048_8192_SHA384, hash: &SHA384, padding: Padding::Pkcs1 { hash_arc: 2 } };
+    &Rsa { stock: stock::RSA_PKCS1_2048_8192_SHA384, hash_function: &SHA384, padding: Padding::Pkcs1 { hash_arc: 2 } };
 static PKCS1_SHA512: Algorithm =
-    &Rsa { stock: stock::RSA_PKCS1_2048_8192_SHA512, hash: &SHA512, padding: Padding::Pkcs1 { hash_arc: 3 } };
+    &Rsa { stock: stock::RSA_PKCS1_2048_8192_SHA512, hash_function: &SHA512, padding: Padding::Pkcs1 { hash_arc: 3 } };
 static PSS_SHA256: Algorithm =
-    &Rsa { stock: stock::RSA_PSS_2048_8192_SHA256_LEGACY_KEY, hash: &SHA256, padding: Padding::Pss };
+    &Rsa { stock: stock::RSA_PSS_2048_8192_SHA256_LEGACY_KEY, hash_function: &SHA256, padding: Padding::Pss };
 static PSS_SHA384: Algorithm =
-    &Rsa { stock: stock::RSA_PSS_2048_8192_SHA384_LEGACY_KEY, hash: &SHA384, padding: Padding::Pss };
+    &Rsa { stock: stock::RSA_PSS_2048_8192_SHA384_LEGACY_KEY, hash_function: &SHA384, padding: Padding::Pss };
 static PSS_SHA512: Algorithm =
-    &Rsa { stock: stock::RSA_PSS_2048_8192_SHA512_LEGACY_KEY, hash: &SHA512, padding: Padding::Pss };
+    &Rsa { stock: stock::RSA_PSS_2048_8192_SHA512_LEGACY_KEY, hash_function: &SHA512, padding: Padding::Pss };
 
 pub(super) static SUPPORTED: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorithms {
     all: &[
@@ -81,13 +83,13 @@ pub(super) static SUPPORTED: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorith
 #[derive(Debug)]
 struct Ecdsa {
     curve: Curve,
-    hash: Hash,
+    hash_function: Hash,
     id: AlgorithmIdentifier,
 }
 
 impl SignatureVerificationAlgorithm for Ecdsa {
     fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
-        self.curve.verify(key, digest(self.hash, message).as_ref(), signature).ok_or(InvalidSignature)
+        self.curve.verify(key, digest(self.hash_function, message).as_ref(), signature).ok_or(InvalidSignature)
     }
 
     fn public_key_alg_id(&self) -> AlgorithmIdentifier {
@@ -103,7 +105,7 @@ impl SignatureVerificationAlgorithm for Ecdsa {
 #[derive(Debug)]
 struct Rsa {
     stock: Algorithm,
-    hash: Hash,
+    hash_function: Hash,
     padding: Padding,
 }
 
@@ -119,22 +121,25 @@ enum Padding {
 impl SignatureVerificationAlgorithm for Rsa {
     fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
         let [modulus, exponent] = der::integer_pair(key).ok_or(InvalidSignature)?;
-        if modulus.len() >= 2048 / 8 {
+        if modulus.len() >= MIN_STOCK_RSA_MODULUS_BYTES {
             return self.stock.verify_signature(key, message, signature);
         }
 
         // RFC 8017, sections 8.1.2 and 8.2.2. All values are public, so timing does not matter.
         let [n, e, s] = [modulus, exponent, signature].map(BigUint::from_bytes_be);
         let are_both_odd = n.bit(0) && e.bit(0);
-        let key_is_valid = n.bits() >= 1024 && are_both_odd && (2..=31).contains(&e.bits());
+        // As in Go, the exponent must be above 1 and fit an `i32`.
+        let is_exponent_in_range = (2..=31).contains(&e.bits());
+        let key_is_valid = n.bits() >= MIN_RSA_MODULUS_BITS && are_both_odd && is_exponent_in_range;
         if !key_is_valid || signature.len() != modulus.len() || s >= n {
             return Err(InvalidSignature);
         }
 
         let encoded = s.modpow(&e, &n);
-        let hash = digest(self.hash, message);
+        let hash = digest(self.hash_function, message);
         let is_valid = match self.padding {
             Padding::Pkcs1 { hash_arc } => encoded == pkcs1_encoding(hash_arc, hash.as_ref(), modulus.len()),
+            // A PSS encoding has one bit less than the modulus.
             Padding::Pss => is_pss_encoding(&encoded, n.bits() as usize - 1, &hash),
         };
         is_valid.then_some(()).ok_or(InvalidSignature)
@@ -155,27 +160,39 @@ fn pkcs1_encoding(hash_arc: u8, hash: &[u8], length: usize) -> BigUint {
     // The object identifier 2.16.840.1.101.3.4.2.`hash_arc`, followed by NULL parameters.
     let algorithm = der::encode(der::SEQUENCE, &[6, 9, 0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2, hash_arc, 5, 0]);
     let info = der::encode(der::SEQUENCE, &[algorithm, der::encode(der::BYTES, hash)].concat());
-    BigUint::from_bytes_be(&[vec![0, 1], vec![0xff; length - info.len() - 3], vec![0], info].concat())
+
+    let header = vec![0, 1];
+    let separator = vec![0];
+    let padding = vec![0xff; length - header.len() - separator.len() - info.len()];
+    BigUint::from_bytes_be(&[header, padding, separator, info].concat())
 }
 
 /// Returns whether `encoded` is a PSS encoding of `hash` in `bits` bits, with a salt as long as the hash (RFC 8017,
-/// section 9.1.2).
+/// section 9.1.2). The RFC calls the block `DB` and the seed `H`:
+///
+/// ```text
+/// encoding = (block XOR mask) | seed | trailer
+/// block    = zeros | 01 | salt
+/// seed     = digest(eight zeros | hash | salt)
+/// ```
 fn is_pss_encoding(encoded: &BigUint, bits: usize, hash: &digest::Digest) -> bool {
     let algorithm = hash.algorithm();
     let length = bits.div_ceil(8);
     let hash_length = hash.as_ref().len();
-    if encoded.bits() > bits as u64 || length < 2 * hash_length + 2 {
+    // The salt and the seed, plus the `01` and the trailer.
+    let min_length = 2 * hash_length + 2;
+    if encoded.bits() > bits as u64 || length < min_length {
         return false;
     }
 
-    // In `length` big-endian bytes, the encoding is a masked block, the seed and one trailer byte.
+    // Convert to big-endian bytes, with leading zeros up to `length`.
     let mut bytes = encoded.to_bytes_le();
     bytes.resize(length, 0);
     bytes.reverse();
     let trailer = bytes.pop();
     let (block, seed) = bytes.split_at_mut(length - hash_length - 1);
 
-    // Remove the mask, which MGF1 derives from the seed.
+    // Remove the mask, which consists of the digests of the seed with a counter (MGF1).
     for (counter, chunk) in (0_u32..).zip(block.chunks_mut(hash_length)) {
         let mask = digest(algorithm, &[&*seed, &counter.to_be_bytes()].concat());
         chunk.iter_mut().zip(mask.as_ref()).for_each(|(byte, mask)| *byte ^= mask);
@@ -183,7 +200,6 @@ fn is_pss_encoding(encoded: &BigUint, bits: usize, hash: &digest::Digest) -> boo
     // Clear the leading bits that are not part of the encoding.
     block[0] &= 0xff >> (8 * length - bits);
 
-    // The unmasked block is zeros, a 1 and the salt. The seed must be the digest of eight zeros, the hash and the salt.
     let (padding, salt) = block.split_at(block.len() - hash_length);
     let is_padding_valid = matches!(padding, [zeros @ .., 1] if zeros.iter().all(|byte| *byte == 0));
     trailer == Some(PSS_TRAILER)

@@ -10,8 +10,10 @@
 //! 3. The round ends when a majority agrees on a sum, all voters have answered, or it times out. `integrity` acts on
 //!    the result.
 //!
-//! A member judges only itself, and has diverged only if a majority of voters agree on a different sum. A majority
-//! therefore never discards its state. Data that no entry touches is left to `scrub` and `--corrupt-check-time`.
+//! A member judges only itself, and has diverged only if a majority of voters agree on a different sum. A diverged
+//! member may discard its state, and this rule keeps a majority from doing so.
+//!
+//! Data that no entry touches is left to `scrub` and `--corrupt-check-time`.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -70,9 +72,12 @@ impl Digests {
 
     /// Sums the digests of the entries above `after` up to `last`. Returns `None` unless all of them are covered.
     fn sum(&self, after: LogIndex, last: LogIndex) -> Option<u64> {
-        let running_sum =
-            |index: LogIndex| self.sums.get(usize::try_from(index.0.checked_sub(self.first().0)?).ok()?).copied();
-        Some(running_sum(last)?.wrapping_sub(running_sum(after)?))
+        Some(self.running_sum(last)?.wrapping_sub(self.running_sum(after)?))
+    }
+
+    fn running_sum(&self, index: LogIndex) -> Option<u64> {
+        let offset = index.0.checked_sub(self.first().0)?;
+        self.sums.get(usize::try_from(offset).ok()?).copied()
     }
 
     /// Builds the response, or returns `None` if the range is not applied yet. The requester retries.
@@ -119,7 +124,7 @@ impl FinishedRound {
 struct Round {
     after: LogIndex,
     last: LogIndex,
-    since_ms: u64,
+    started_ms: u64,
     /// The responses so far, and this member's own sum. `None` means that a member's sums do not cover the range.
     sums: BTreeMap<MemberId, Option<u64>>,
 }
@@ -131,6 +136,7 @@ pub(crate) struct DigestComparison {
     compared_through: LogIndex,
     round: Option<Round>,
     next_request_ms: u64,
+    /// When each healthy peer last responded. `due_requests` removes those that have been silent for too long.
     last_contact_ms: BTreeMap<MemberId, u64>,
 }
 
@@ -145,8 +151,8 @@ impl DigestComparison {
         }
     }
 
-    /// Returns the requests that are due. They are sent even for an empty range, because responses show which peers are
-    /// healthy.
+    /// Returns the requests that are due, and begins a round if none is open. Requests are sent even for an empty
+    /// range, because responses show which peers are healthy.
     pub(crate) fn due_requests(&mut self, now_ms: u64, term: Term, digests: &Digests, voters: &Voters) -> Vec<Message> {
         if now_ms < self.next_request_ms {
             return Vec::new();
@@ -156,10 +162,12 @@ impl DigestComparison {
 
         // An unfinished round keeps its range, and its requests are repeated.
         let local = self.local_id;
-        let after = self.compared_through.max(digests.first());
-        let last = digests.last;
-        let begin = || Round { after, last, since_ms: now_ms, sums: [(local, digests.sum(after, last))].into() };
-        let Round { after, last, .. } = *self.round.get_or_insert_with(begin);
+        let round = self.round.get_or_insert_with(|| {
+            let after = self.compared_through.max(digests.first());
+            let last = digests.last;
+            Round { after, last, started_ms: now_ms, sums: [(local, digests.sum(after, last))].into() }
+        });
+        let Round { after, last, .. } = *round;
 
         let request_to = |to| Message { index: last, ..Message::new(MessageKind::CompareRequest, local, to, term) };
         voters
@@ -184,14 +192,14 @@ impl DigestComparison {
     pub(crate) fn finish_round(&mut self, now_ms: u64, voters: &Voters) -> Option<FinishedRound> {
         let round = self.round.as_ref()?;
         let own_sum = round.sums[&self.local_id];
-        let sum_of = |voter| *round.sums.get(&voter)?;
-        let is_finished =
-            voters.iter().all(|voter| round.sums.contains_key(&voter)) || now_ms >= round.since_ms + ROUND_TIMEOUT_MS;
+        let sum_of = |voter| round.sums.get(&voter).copied().flatten();
+        let expects_no_more =
+            voters.iter().all(|voter| round.sums.contains_key(&voter)) || now_ms >= round.started_ms + ROUND_TIMEOUT_MS;
         let majority_sum = voters.agreed(sum_of);
         let result = match majority_sum {
             Some(sum) if Some(sum) == own_sum => RoundResult::Same,
             Some(_) => RoundResult::Outvoted,
-            None if !is_finished => return None,
+            None if !expects_no_more => return None,
             None if voters.iter().filter_map(sum_of).all(|sum| Some(sum) == own_sum) => RoundResult::Unknown,
             None => RoundResult::Disputed,
         };
@@ -210,45 +218,73 @@ impl DigestComparison {
 mod tests {
     use super::*;
 
-    /// Builds digests for the entries after `behind` up to `last`. Entry 7 has the digest `seventh`.
-    fn digests(behind: u64, last: u64, seventh: u32) -> Digests {
-        let mut digests = Digests::after(LogIndex(behind));
-        (behind + 1..=last).for_each(|index| digests.add(LogIndex(index), Some(if index == 7 { seventh } else { 5 })));
+    const USUAL_DIGEST: u32 = 5;
+
+    /// Builds digests for the entries above `after` up to `last`. Only entry 7 has a digest of its own, `seventh`.
+    fn digests(after: u64, last: u64, seventh: u32) -> Digests {
+        let mut digests = Digests::after(LogIndex(after));
+        for index in after + 1..=last {
+            digests.add(LogIndex(index), Some(if index == 7 { seventh } else { USUAL_DIGEST }));
+        }
         digests
     }
 
-    /// Returns the result for the first of three voters, immediately and after the timeout, and whether it can be
-    /// spared.
-    fn found(others: [Digests; 2]) -> (Option<RoundResult>, Option<RoundResult>, bool) {
-        let voters = Voters::among((0..5).map(|id| (MemberId(id), id < 3)));
-        let mut comparing = DigestComparison::new(MemberId(0));
-        for (request, other) in comparing.due_requests(0, Term(1), &digests(4, 9, 1), &voters).iter().zip(&others) {
-            other.respond(request).inspect(|response| comparing.handle_response(1, response));
+    /// When a round ended, and with which result.
+    #[derive(Debug, PartialEq, Eq)]
+    enum Ended {
+        AtOnce(RoundResult),
+        AtTimeout(RoundResult),
+    }
+
+    /// Runs a round over entries 5 to 9 on one of three voters, where entry 7 had the digest 1. Also returns whether
+    /// the healthy peers form a quorum without that voter.
+    fn compare_with(peers: [Digests; 2]) -> (Ended, bool) {
+        let voters = Voters::among((0..5).map(|id| (MemberId(id), /* is_voter */ id < 3)));
+        let mut comparison = DigestComparison::new(MemberId(0));
+        let requests = comparison.due_requests(0, Term(1), &digests(4, 9, 1), &voters);
+        for (request, peer) in requests.iter().zip(&peers) {
+            if let Some(response) = peer.respond(request) {
+                comparison.handle_response(1, &response);
+            }
         }
-        let [at_once, later] =
-            [2, ROUND_TIMEOUT_MS].map(|ms| comparing.finish_round(ms, &voters).map(|round| round.result));
-        (at_once, later, voters.has_quorum(|voter| comparing.is_healthy(voter)))
+
+        let at_once = comparison.finish_round(2, &voters);
+        let at_timeout = comparison.finish_round(ROUND_TIMEOUT_MS, &voters);
+        let ended = match (at_once, at_timeout) {
+            (Some(round), None) => Ended::AtOnce(round.result),
+            (None, Some(round)) => Ended::AtTimeout(round.result),
+            both => unreachable!("a round ends exactly once: {both:?}"),
+        };
+        (ended, voters.has_quorum(|voter| comparison.is_healthy(voter)))
     }
 
     #[test]
     fn only_an_agreeing_majority_marks_a_member_as_diverged() {
-        let with = |seventh| digests(2, 12, seventh);
+        let agreeing = || digests(2, 12, 1);
+        let differing = |seventh| digests(2, 12, seventh);
+        // Has not applied entry 9, so it does not respond.
         let behind = || digests(0, 8, 1);
+        // Knows no digest before entry 9, so it responds without a sum.
         let restarted = || digests(8, 12, 1);
-        assert_eq!(found([with(1), with(2)]), (Some(RoundResult::Same), None, true));
-        assert_eq!(found([with(1), behind()]), (Some(RoundResult::Same), None, false));
-        assert_eq!(found([with(2), with(2)]), (Some(RoundResult::Outvoted), None, true));
-        assert_eq!(found([with(2), with(3)]), (Some(RoundResult::Disputed), None, true));
-        assert_eq!(found([with(2), behind()]), (None, Some(RoundResult::Disputed), false));
-        assert_eq!(found([restarted(), restarted()]), (Some(RoundResult::Unknown), None, true));
-        assert_eq!(found([behind(), restarted()]), (None, Some(RoundResult::Unknown), false));
+
+        assert_eq!(compare_with([agreeing(), differing(2)]), (Ended::AtOnce(RoundResult::Same), true));
+        assert_eq!(compare_with([agreeing(), behind()]), (Ended::AtOnce(RoundResult::Same), false));
+        assert_eq!(compare_with([differing(2), differing(2)]), (Ended::AtOnce(RoundResult::Outvoted), true));
+        assert_eq!(compare_with([differing(2), differing(3)]), (Ended::AtOnce(RoundResult::Disputed), true));
+        assert_eq!(compare_with([differing(2), behind()]), (Ended::AtTimeout(RoundResult::Disputed), false));
+        assert_eq!(compare_with([restarted(), restarted()]), (Ended::AtOnce(RoundResult::Unknown), true));
+        assert_eq!(compare_with([behind(), restarted()]), (Ended::AtTimeout(RoundResult::Unknown), false));
     }
 
     #[test]
     fn sums_cover_only_locally_applied_entries() {
-        let mut all = digests(0, MAX_SUMS as u64 + 9, 5);
-        assert_eq!([9, 10].map(|after| all.sum(LogIndex(after), LogIndex(12))), [None, Some(10)]);
-        for (step, digest) in [(1, None), (2, Some(5))] {
+        // The running sums at indexes 0 to 9 no longer fit.
+        let mut all = digests(0, MAX_SUMS as u64 + 9, USUAL_DIGEST);
+        assert_eq!(all.sum(LogIndex(9), LogIndex(12)), None);
+        assert_eq!(all.sum(LogIndex(10), LogIndex(12)), Some(2 * u64::from(USUAL_DIGEST)));
+
+        // The sums restart after an entry without a digest, and after a skipped index.
+        for (step, digest) in [(1, None), (2, Some(USUAL_DIGEST))] {
             let before = all.last;
             all.add(LogIndex(before.0 + step), digest);
             assert_eq!((all.sum(before, all.last), all.sum(all.last, all.last)), (None, Some(0)));

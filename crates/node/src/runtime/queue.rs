@@ -1,12 +1,14 @@
 //! A multi-producer queue whose consumer thread takes all items at once.
 //!
-//! A push wakes the thread only if it sleeps, so under load it costs one uncontended lock. The queue is unbounded, and
-//! each user documents its bound: mailbox slots for proposals and reads, Raft's uncommitted limit for batches and
-//! committed entries, and [`Queue::offer`] for messages.
+//! A push wakes the consumer only if it sleeps, so under load a push costs one uncontended lock.
 //!
-//! Waking a thread costs more latency and CPU than a Raft step. So while the consumer sleeps, a producer may run its
-//! step inline ([`Queue::with_inline_steps`]). Only one thread steps at a time, and items are processed in order
-//! (`tests::schedules`). Under load the consumer stays awake as a pipeline stage.
+//! The queue has no limit of its own. Proposals and reads are limited by the number of calls that may be in flight,
+//! batches and committed entries by Raft's limit on uncommitted entries, and messages by [`Queue::offer`].
+//!
+//! A *step* is the consumer's processing of the items that it has taken. Waking a thread costs more latency and CPU
+//! than a step of Raft. So while the consumer sleeps, a producer may run the consumer's step *inline*, on the
+//! producer's own thread ([`Queue::with_inline_steps`]). Only one thread steps at a time, and items are processed in
+//! order (`tests::schedules`). Under load the consumer stays awake, and works in parallel with the producers.
 
 use std::{
     sync::{Arc, OnceLock, PoisonError, Weak},
@@ -15,7 +17,8 @@ use std::{
 
 use conclave_storage::sync::{Condvar, Mutex, MutexGuard};
 
-/// Maximum inline steps: one for the producer's items and one for their follow-ups. The consumer handles the rest.
+/// Maximum inline steps: one for the producer's items and one for the items that were pushed during that step.
+/// The consumer handles the rest.
 const MAX_INLINE_STEPS: usize = 2;
 
 #[derive(Debug)]
@@ -149,8 +152,8 @@ impl<T> Queue<T> {
         }
         let before = inner.items.len();
         inner.items.extend(items.into_iter().take(bound.saturating_sub(before)));
-        let taken = inner.items.len() - before;
-        let wake = taken > 0 && !inner.stepping_inline && inner.sleeping;
+        let accepted = inner.items.len() - before;
+        let wake = accepted > 0 && !inner.stepping_inline && inner.sleeping;
         if wake {
             inner.sleeping = false;
         }
@@ -158,7 +161,7 @@ impl<T> Queue<T> {
         if wake {
             self.arrived.notify_one();
         }
-        taken
+        accepted
     }
 
     /// Moves all queued items to `into`, waiting up to `timeout` (indefinitely if `None`) for the first.
@@ -166,12 +169,12 @@ impl<T> Queue<T> {
         let mut inner = self.lock();
         if inner.items.is_empty() && !inner.closed && timeout != Some(Duration::ZERO) {
             inner.sleeping = true;
-            let idle = |inner: &mut Inner<T>| inner.sleeping;
+            let asleep = |inner: &mut Inner<T>| inner.sleeping;
             inner = match timeout {
                 Some(timeout) => {
-                    self.arrived.wait_timeout_while(inner, timeout, idle).unwrap_or_else(PoisonError::into_inner).0
+                    self.arrived.wait_timeout_while(inner, timeout, asleep).unwrap_or_else(PoisonError::into_inner).0
                 }
-                None => self.arrived.wait_while(inner, idle).unwrap_or_else(PoisonError::into_inner),
+                None => self.arrived.wait_while(inner, asleep).unwrap_or_else(PoisonError::into_inner),
             };
             inner.sleeping = false;
             // A producer that is stepping inline holds earlier items, so it must finish first.

@@ -120,7 +120,8 @@ pub(crate) struct Shared {
     elected_ms: AtomicU64,
     /// Since when no leader has been known, or [`NEVER`] while there is a leader.
     lost_ms: AtomicU64,
-    /// Since when the leader, or on the leader a quorum, has been connected. [`NEVER`] while disconnected.
+    /// Since when this member has been connected to the leader, or to a quorum if it is the leader itself. [`NEVER`]
+    /// while disconnected.
     connected_since_ms: AtomicU64,
     /// A call that began before this time has waited through a partition, and must not propose: its client may have
     /// written through another member since. Stored before reads are confirmed, so that a call sees it on waking.
@@ -142,7 +143,8 @@ pub(crate) struct Shared {
     pub(crate) compaction_hashes: Arc<CompactionHashes>,
     /// Clients' authentication tokens. Locked only while authentication is enabled.
     tokens: Mutex<Tokens>,
-    /// Tokens from entries up to this index are ignored. They date from an earlier boot and may have expired.
+    /// Authentication tokens from entries up to this index are ignored. They date from an earlier boot and may have
+    /// expired.
     tokens_above: LogIndex,
 
     // Disk space, and the readers that keep it from being reclaimed.

@@ -1,7 +1,7 @@
 //! Takes a member that has lost synced data to a normal start, with the help of its peers.
 //!
-//! `damage` has already found that the loss is recoverable. [`RecoveryLoop`] does the I/O for the protocol's state
-//! machine, [`Recovering`], and publishes its progress in a [`Recovery`].
+//! The `damage` module has already found that the loss is recoverable. [`RecoveryLoop`] does the I/O for the protocol's
+//! state machine, [`Recovering`], and publishes its progress in a [`Recovery`].
 //!
 //! The *state* is the applied data in the store. A snapshot is *staged* once it is complete on disk, ready to be
 //! installed. To *quarantine* files is to rename them out of the way instead of deleting them.
@@ -82,8 +82,8 @@ impl<V: Volume> Prepared<V> {
         }
     }
 
-    /// Fetches the lost data from peers, blocking until done. Returns `None` if `stop` is set first. The `peer` module
-    /// must be running.
+    /// Fetches the lost data from peers, blocking until done. Returns `None` if `stop` is set first. The server must
+    /// already be handling peer connections.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -202,9 +202,9 @@ impl<Io: LogIo> RecoveryLoop<Io> {
                 // The other events concern Raft.
                 _ => None,
             });
-            let mut send: Vec<_> = responses.collect();
-            send.extend(protocol.due(now_ms));
-            self.transport.send(send);
+            let mut outgoing: Vec<_> = responses.collect();
+            outgoing.extend(protocol.due(now_ms));
+            self.transport.send(outgoing);
             protocol.progress(now_ms)
         };
 
@@ -238,7 +238,8 @@ impl<Io: LogIo> RecoveryLoop<Io> {
         u64::try_from((self.host.now() - self.started).as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Returns where the new log begins, once this member's own state or a staged snapshot is recent enough.
+    /// Returns where the new log begins, once this member's own state or a staged snapshot is recent enough. In the
+    /// second case, it also claims the snapshot.
     fn try_finish(&self) -> Option<Begin> {
         let mut staging = lock(&self.staging);
         let begin = lock(&self.protocol).begin(staging.staged())?;

@@ -1,13 +1,15 @@
 //! Replaces a log that is corrupt or inconsistent with the state by an empty one that starts after a peer's snapshot.
 //! The intact HardState, with its votes, is kept.
 //!
-//! The old files are quarantined as `NNNNNNNN.seg.aside-EPOCH` and `hard-state.aside-EPOCH`, with the epoch of the last
-//! open. They are never overwritten, and only an operator deletes them. At most [`MAX_QUARANTINED`] logs are quarantined,
-//! since a disk that keeps losing data cannot be trusted.
+//! - The *epoch* counts how often the log was opened.
+//! - A *segment* is one file of the log, and its *generation* is its position in the sequence of segments. That differs
+//!   from the number in the file's name, because files are reused.
+//! - The HardState file has two *slots*, which are written in turn. Each holds the term, the vote and the range of
+//!   generations that form the log.
 //!
-//! The *epoch* counts how often the log was opened. A segment's *generation* is its position in the sequence of
-//! segments. It differs from the number in the file's name, because files are reused. The HardState file has two
-//! *slots*, which are written in turn. Each holds the term, the vote and the range of generations that form the log.
+//! The old log is *quarantined*: its segments are renamed to `NNNNNNNN.seg.aside-EPOCH`, and the HardState is copied to
+//! `hard-state.aside-EPOCH`. These files are never overwritten, and only an administrator deletes them. At most
+//! [`MAX_QUARANTINED`] logs are quarantined, since a disk that keeps losing data cannot be trusted.
 //!
 //! # Crash safety
 //!
@@ -40,9 +42,11 @@ pub const MAX_QUARANTINED: usize = 3;
 const QUARANTINE_INFIX: &str = ".aside-";
 /// Temporary file names. Such files are discarded if left by a crash.
 const NEW_SEGMENT: &str = "segment.new";
-const NEW_QUARANTINED: &str = "aside.new";
+const NEW_HARD_STATE_COPY: &str = "aside.new";
 /// Bytes written at a time when creating a segment, as in [`super::spare`].
-const CHUNK: u64 = 1 << 20;
+const FILL_CHUNK_BYTES: u64 = 1 << 20;
+/// Bounds the memory for copying a HardState file, whatever length it has.
+const MAX_HARD_STATE_COPY_BYTES: u64 = 1 << 20;
 
 /// The surviving metadata of a damaged log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,6 +99,7 @@ pub fn renew<I: LogIo>(
     let before = *hard_state_file.current();
     let highest = quarantine(&io, &before)?;
 
+    // No segment precedes this one, so the `prev_` fields name only the entry after which the log starts.
     let header = Header {
         log_id: options.log_id,
         generation: highest.generation + 1,
@@ -133,7 +138,9 @@ struct HighestNumbers {
     generation: u64,
 }
 
-/// Renames the log's files. Returns the highest numbers in use, which the new segment must exceed.
+/// Quarantines the log, and removes temporary files and empty segments.
+///
+/// Returns the highest numbers in use, which the new segment must exceed.
 fn quarantine<I: LogIo>(io: &Arc<I>, slot: &Slot) -> Result<HighestNumbers, OpenError> {
     let names = recover::list(io)?;
     let quarantined = |name: &str| format!("{name}{QUARANTINE_INFIX}{}", slot.epoch);
@@ -145,7 +152,7 @@ fn quarantine<I: LogIo>(io: &Arc<I>, slot: &Slot) -> Result<HighestNumbers, Open
         generation: slot.active_generation,
     };
 
-    for name in names.iter().filter(|name| [NEW_SEGMENT, NEW_QUARANTINED].contains(&name.as_str())) {
+    for name in names.iter().filter(|name| [NEW_SEGMENT, NEW_HARD_STATE_COPY].contains(&name.as_str())) {
         remove(io, name)?;
     }
     copy_hard_state(io, &names, &quarantined(hard_state::FILE))?;
@@ -161,7 +168,7 @@ fn quarantine<I: LogIo>(io: &Arc<I>, slot: &Slot) -> Result<HighestNumbers, Open
             Some(header) if header.generation > slot.active_generation => remove(io, name)?,
             // A spare file awaiting reuse.
             Some(header) if header.generation < slot.first_generation => {}
-            // A file with an unreadable header may be the missing segment.
+            // A segment of the log, or a file with an unreadable header, which may be one.
             _ => {
                 let failed = |source| LogFailed::new("quarantine", name, source);
                 // The rename would silently replace a file that was quarantined earlier under this name.
@@ -184,14 +191,14 @@ fn copy_hard_state<I: LogIo>(io: &Arc<I>, names: &[String], to: &str) -> Result<
     let failed = |action| move |source| LogFailed::new(action, hard_state::FILE, source);
     let from = io.open(hard_state::FILE).map_err(failed("open"))?;
     let length = io.len(&from).map_err(failed("measure"))?;
-    let mut bytes = vec![0; usize::try_from(length.min(CHUNK)).expect("bounded")];
+    let mut bytes = vec![0; usize::try_from(length.min(MAX_HARD_STATE_COPY_BYTES)).expect("bounded")];
     io.read_at(&from, 0, &mut bytes).map_err(failed("read"))?;
 
-    let failed = |action| move |source| LogFailed::new(action, NEW_QUARANTINED, source);
-    let copy = io.create(NEW_QUARANTINED).map_err(failed("create"))?;
+    let failed = |action| move |source| LogFailed::new(action, NEW_HARD_STATE_COPY, source);
+    let copy = io.create(NEW_HARD_STATE_COPY).map_err(failed("create"))?;
     io.write_at(&copy, 0, &bytes).map_err(failed("write"))?;
     io.sync_data(&copy).map_err(failed("sync"))?;
-    io.rename(NEW_QUARANTINED, to).map_err(failed("rename"))
+    io.rename(NEW_HARD_STATE_COPY, to).map_err(failed("rename"))
 }
 
 fn create_segment<I: LogIo>(io: &Arc<I>, header: &Header, name: &str) -> Result<(), LogFailed> {
@@ -199,11 +206,17 @@ fn create_segment<I: LogIo>(io: &Arc<I>, header: &Header, name: &str) -> Result<
     let file = io.create(NEW_SEGMENT).map_err(failed("create"))?;
     let mut offset = 0;
     while offset < header.size {
-        let chunk = CHUNK.min(header.size - offset);
+        let chunk = FILL_CHUNK_BYTES.min(header.size - offset);
         let zeros = vec![0; usize::try_from(chunk).expect("a chunk fits memory")];
         match io.write_at(&file, offset, &zeros).map_err(failed("fill")) {
-            // If releasing the reserve frees disk space, retry this chunk.
-            Err(full) if full.is_full() && io.release_reserve() => continue,
+            Err(error) if error.is_full() => {
+                // The reserve is disk space that was set aside for a full disk. If any is freed, retry this chunk.
+                let has_freed_space = io.release_reserve();
+                if has_freed_space {
+                    continue;
+                }
+                return Err(error);
+            }
             filled => filled?,
         }
         io.sync_data(&file).map_err(failed("sync"))?;

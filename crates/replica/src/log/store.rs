@@ -1,15 +1,16 @@
 //! The log's writer, owned by a single thread.
 //!
-//! It appends records to the *active* segment, and *rolls* to a new one when that is full. Each segment has a higher
-//! *generation* than the last. A segment joins or leaves the log only when the HardState file, which names the first
-//! and the active generation, is saved. Each record has a *chain*: a checksum that also covers the previous record's.
-//!
-//! A segment's *head* precedes its records, and holds its header and sync watermarks. The HardState file keeps two
-//! copies of its contents, called *slots*. The *epoch* counts how often the log was opened. The `Index` is the
-//! in-memory table that locates entries in the segments, and is shared with readers.
-//!
-//! The *sync watermark* in the active segment records how far that was synced, so that the next open can distinguish
-//! lost data from an interrupted write. It is written with the next batch, and so trails the end by one batch.
+//! - The log is a series of files, called *segments*, each with a higher *generation* than the one before. The writer
+//!   appends records to the *active* segment, and *rolls* to a new one when that is full. A *spare* is a file that is
+//!   ready to become a segment.
+//! - Each record has a *chain*: a checksum of the record and of the previous record's chain.
+//! - The *sync watermark* records how far the active segment was synced, so that the next open can distinguish lost
+//!   data from an interrupted write. It is written with the next batch, and so trails the end by one batch.
+//! - A segment's *head* precedes its records, and holds its header and two sync watermarks, which are written in turn.
+//! - The HardState file names the first and the active generation, so a segment joins or leaves the log only when that
+//!   file is saved. The file keeps two copies of its contents, called *slots*.
+//! - The *epoch* counts how often the log was opened.
+//! - The `Index` is the in-memory table that locates entries in the segments, and is shared with readers.
 
 use std::sync::Arc;
 
@@ -30,6 +31,11 @@ use super::{
     segment::{Header, PAGE, RECORDS_OFFSET, SyncWatermark},
     spare::{FIRST_SEGMENT_BYTES, Spares},
 };
+
+/// Write buffer capacity kept between batches, which are rarely larger.
+const RETAINED_BUFFER_BYTES: usize = 1024 * 1024;
+/// The `prev_generation` of a segment that has no predecessor.
+const NO_SEGMENT: u64 = 0;
 
 /// How a log is opened.
 #[derive(Clone, Copy, Debug)]
@@ -259,7 +265,8 @@ impl<I: LogIo> LogStore<I> {
         })
     }
 
-    /// Makes a new log start after the entry `base`, which counts as committed. It has no vote, and at least `term`.
+    /// Makes a new log start after the entry `base`, which counts as committed. The HardState gets no vote, and
+    /// the later of `term` and the term of `base`.
     ///
     /// # Errors
     /// Any error is fatal to the process.
@@ -272,8 +279,8 @@ impl<I: LogIo> LogStore<I> {
         self.write_watermark()
     }
 
-    /// Writes the sync watermark, so that a loss up to here is detected. Each batch does this for the previous one, so
-    /// call this only when idle or at a clean stop.
+    /// Writes the sync watermark, so that a loss up to here is detected. Each batch does this for the previous batch,
+    /// so call this only when idle or at a clean stop.
     ///
     /// # Errors
     /// Any error is fatal to the process.
@@ -332,7 +339,7 @@ impl<I: LogIo> LogStore<I> {
         assert!(index > self.shared.index().base().0, "the log cannot move back to entry {index}");
         assert!(term <= self.hard_state_file.current().hard_state.term, "the snapshot's term exceeds the HardState's");
 
-        let header = Header { prev_generation: 0, prev_index: index, prev_term: term, ..self.next_header() };
+        let header = Header { prev_generation: NO_SEGMENT, prev_index: index, prev_term: term, ..self.next_header() };
         let active = self.create_segment(header)?;
         let commit = self.commit.max(index);
         self.hard_state_file.save(|slot| {
@@ -413,8 +420,8 @@ impl<I: LogIo> LogStore<I> {
         assert!(first > self.commit.min(index.last()), "entry {first} would replace a committed one");
         let mut term = index.term(LogIndex(first.0 - 1)).expect("between base and last");
         drop(index);
-        for (entry, index) in entries.iter().zip(first.0..) {
-            assert!(entry.index.0 == index && entry.term >= term, "entries are consecutive");
+        for (entry, expected) in entries.iter().zip(first.0..) {
+            assert!(entry.index.0 == expected && entry.term >= term, "entries are consecutive");
             term = entry.term;
         }
     }
@@ -545,6 +552,7 @@ impl<I: LogIo> LogStore<I> {
         Ok(())
     }
 
+    /// Uses up a generation, and returns the header of a segment that follows the active one.
     fn next_header(&mut self) -> Header {
         let generation = self.next_generation;
         self.next_generation += 1;
@@ -567,7 +575,7 @@ impl<I: LogIo> LogStore<I> {
         self.io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
         self.io.uncache(&file.file, 0..RECORDS_OFFSET);
         self.spares.size_next_after(header.size);
-        // A new head holds the watermarks with counters 1 and 2.
+        // A new head holds the watermarks with counters 1 and 2, so the latest is 2.
         Ok(ActiveSegment {
             file,
             end: RECORDS_OFFSET,
@@ -605,9 +613,6 @@ impl<I: LogIo> LogStore<I> {
         self.shared.index().last_term()
     }
 }
-
-/// Write buffer capacity kept between batches, which are rarely larger.
-const RETAINED_BUFFER_BYTES: usize = 1024 * 1024;
 
 impl<I: LogIo> ActiveSegment<I> {
     fn failed(&self, action: &'static str, source: std::io::Error) -> LogFailed {

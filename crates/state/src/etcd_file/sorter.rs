@@ -1,11 +1,14 @@
 //! Sorts more records than fit in memory.
 //!
-//! Full buffers go to an unnamed temporary file as sorted runs, which are then merged. A snapshot must also work when
-//! the disk is nearly full or read-only. The sorter then keeps only the lowest records, and asks for another pass.
+//! A full buffer is sorted and *spilled*: written to an unnamed temporary file, where it forms a *run*. The runs are
+//! merged at the end. The sort must also work when the disk is nearly full or read-only. The sorter then keeps only the
+//! lowest records, and *postpones* the others to another pass over the input.
 //!
-//! An export uses this to order key versions by revision. It passes every record to [`Sorter::add`], and then calls
-//! [`Sorter::finish`]. If that returns a new sorter, the export adds all records again. The new sorter ignores those
-//! that earlier passes have already returned.
+//! The export of a snapshot in etcd's format uses this to order key versions by revision. It passes every record to
+//! [`Sorter::add`], and then calls [`Sorter::finish`].
+//!
+//! If that returns a new sorter, the export adds all records again. The new sorter ignores those that earlier passes
+//! have already returned.
 
 use std::{
     cmp::Reverse,
@@ -25,8 +28,8 @@ use rustix::fs::{Mode, OFlags};
 pub(super) type Rank = u128;
 
 /// A record in a run starts with its rank, length and checksum.
-const HEADER_BYTES: usize = 16 + 8 + 4;
-const BUFFER_BYTES: usize = 256 << 10;
+const HEADER_BYTES: usize = size_of::<Rank>() + size_of::<u64>() + size_of::<u32>();
+const IO_BUFFER_BYTES: usize = 256 << 10;
 
 /// The resources of a sort.
 #[derive(Clone, Debug)]
@@ -78,14 +81,23 @@ impl Sorter {
         let start = self.data.len();
         self.data.extend_from_slice(record());
         self.index.push((rank, start..self.data.len()));
-        while self.data.len() + size_of_val(&self.index[..]) > self.space.memory_bytes && self.index.len() > 1 {
+        // A single record may exceed the limit, so that every pass makes progress.
+        while self.buffered_bytes() > self.space.memory_bytes && self.index.len() > 1 {
             self.index.sort_unstable_by_key(|(rank, _)| *rank);
             // After one failed spill, do not try another in this pass. The failure may have left part of a run in the
             // file, so the offsets of later runs would be wrong.
-            if self.has_postponed() || self.spill().is_err() {
+            if self.has_postponed() {
+                self.postpone_highest();
+                continue;
+            }
+            if self.spill().is_err() {
                 self.postpone_highest();
             }
         }
+    }
+
+    fn buffered_bytes(&self) -> usize {
+        self.data.len() + size_of_val(&self.index[..])
     }
 
     /// Whether a spill has failed, so that this pass leaves some ranks to the next.
@@ -107,11 +119,12 @@ impl Sorter {
         let disk = rustix::fs::fstatvfs(&*file)?;
         let usable_bytes = disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(self.space.reserved_disk_bytes);
         // After this write, at least as much must be free as the file takes.
-        if usable_bytes < self.file_bytes + 2 * bytes {
+        let new_file_bytes = self.file_bytes + bytes;
+        if usable_bytes < bytes + new_file_bytes {
             return Err(io::ErrorKind::StorageFull.into());
         }
 
-        let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
+        let mut out = BufWriter::with_capacity(IO_BUFFER_BYTES, file);
         for (rank, place) in &self.index {
             let record = &self.data[place.clone()];
             let mut header = [0; HEADER_BYTES];
@@ -125,7 +138,7 @@ impl Sorter {
         out.flush()?;
 
         self.runs.push(SpilledRun { offset: self.file_bytes, records: self.index.len() });
-        self.file_bytes += bytes;
+        self.file_bytes = new_file_bytes;
         self.index.clear();
         self.data.clear();
         Ok(())
@@ -158,7 +171,7 @@ impl Sorter {
         let mut heads = BinaryHeap::new();
         if let Some(file) = &self.file {
             for &SpilledRun { offset, records: remaining } in &self.runs {
-                let capacity = (self.space.memory_bytes / self.runs.len()).min(BUFFER_BYTES);
+                let capacity = (self.space.memory_bytes / self.runs.len()).min(IO_BUFFER_BYTES);
                 let mut run = Run { input: BufReader::with_capacity(capacity, ReadAt { file, offset }), remaining };
                 heads.extend(run.read_header()?.map(|header| Reverse((header, runs.len()))));
                 runs.push(run);
@@ -240,7 +253,9 @@ struct ReadAt<'f> {
 
 impl Read for ReadAt<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.file.read_at(buffer, self.offset).inspect(|read| self.offset += *read as u64)
+        let read = self.file.read_at(buffer, self.offset)?;
+        self.offset += read as u64;
+        Ok(read)
     }
 }
 
@@ -258,6 +273,7 @@ mod tests {
     /// Sorts 500 random records while the disk fills up after `full_after` of them. Returns the number of passes.
     fn passes(sorter: Sorter, full_after: usize) -> usize {
         let mut rng = ChaCha8Rng::seed_from_u64(full_after as u64);
+        // A few records are larger than the sorter's whole memory.
         let record = |n| (rng.random(), vec![rng.random(); if n % 97 == 0 { 3_000 } else { rng.random_range(0..40) }]);
         let mut records: Vec<(Rank, Vec<u8>)> = (0..500).map(record).collect();
         let mut next = Some(sorter);
@@ -273,7 +289,8 @@ mod tests {
                 sorted.push((rank, record.to_vec()));
                 Ok(())
             };
-            (next, passes) = (sorter.finish(collect).expect("the file is intact"), passes + 1);
+            next = sorter.finish(collect).expect("the file is intact");
+            passes += 1;
         }
         records.sort();
         assert!(sorted == records);
@@ -295,11 +312,11 @@ mod tests {
 
     #[test]
     fn a_corrupt_file_fails_the_sort() {
-        for offset in [0, 23, 25, 40] {
+        for (field, offset) in [("rank", 0), ("length", 23), ("checksum", 25), ("data", 40)] {
             let mut sorter = sorter(std::env::temp_dir());
             (0..100).for_each(|rank| sorter.add(rank, || &[7; 50]));
             sorter.file.as_ref().expect("it spilled").write_all_at(&[0xee], offset).expect("it is writable");
-            assert!(sorter.finish(|_, _| Ok(())).is_err(), "offset {offset}");
+            assert!(sorter.finish(|_, _| Ok(())).is_err(), "the first record's {field} is corrupt");
         }
     }
 }

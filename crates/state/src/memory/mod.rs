@@ -6,9 +6,11 @@
 //!
 //! # Invariants
 //!
-//! - No [`Pool`] takes more than half of the budget, so no kind of traffic can stop the others by itself.
+//! - Each kind of traffic has its own [`Pool`], limited to at most half of the budget, so that it cannot stop the
+//!   others.
 //! - The last eighth of each limit is a reserve for small charges: those of at most 1/32 of their pool's limit.
 //! - An empty pool admits one charge of any size, so a low limit cannot make a stored value unreadable.
+//! - [`Budget::force`] and [`Charge::set`] may exceed any limit, because they count memory that is already in use.
 //!
 //! This module only counts. Waiting, streaming and closing connections are in `api`.
 
@@ -28,6 +30,11 @@ pub use system::default_budget;
 
 /// Buffers up to this size are not charged, which keeps the budget's lock off the path of ordinary puts and gets.
 pub const UNCHARGED_BYTES: usize = 4 << 10;
+/// A limit divided by this is its reserve for small charges.
+const RESERVE_DIVISOR: usize = 8;
+/// A charge is small if it is at most its pool's limit divided by this.
+const SMALL_CHARGE_DIVISOR: usize = 32;
+const POOL_COUNT: usize = 3;
 
 /// The purpose of a memory charge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,13 +64,13 @@ pub struct Budget(Arc<Shared>);
 struct Shared {
     total: usize,
     /// Indexed by [`Pool`].
-    pool_limits: [usize; 3],
+    pool_limits: [usize; POOL_COUNT],
     usage: Mutex<Usage>,
 }
 
 #[derive(Debug, Default)]
 struct Usage {
-    pools: [usize; 3],
+    pools: [usize; POOL_COUNT],
     shortages: u64,
 }
 
@@ -136,11 +143,10 @@ impl Budget {
         charge
     }
 
-    /// Checks that `bytes` would fit without the reserve for small charges.
+    /// Checks that `bytes` would fit without the reserve for small charges. A failure counts as a shortage.
     #[inline]
     pub fn check(&self, pool: Pool, bytes: usize) -> Result<(), Exhausted> {
-        let may_use_reserve = false;
-        self.admit(&mut self.usage(), pool, 0, bytes, may_use_reserve)
+        self.admit(&mut self.usage(), pool, /* current */ 0, bytes, /* may_use_reserve */ false)
     }
 
     /// Checks that a charge may grow from `current` bytes, which `usage` includes, to `requested`. Counts a shortage if
@@ -203,7 +209,7 @@ impl Budget {
 }
 
 fn without_reserve(limit: usize) -> usize {
-    limit - limit / 8
+    limit - limit / RESERVE_DIVISOR
 }
 
 /// Bytes taken from the budget until this is dropped.
@@ -224,7 +230,7 @@ impl Charge {
     /// Grows to at least `bytes` if that fits.
     pub fn grow_to(&mut self, bytes: usize) -> Result<(), Exhausted> {
         if bytes > self.bytes {
-            let may_use_reserve = bytes <= self.budget.0.pool_limits[self.pool as usize] / 32;
+            let may_use_reserve = bytes <= self.budget.0.pool_limits[self.pool as usize] / SMALL_CHARGE_DIVISOR;
             let mut usage = self.budget.usage();
             self.budget.admit(&mut usage, self.pool, self.bytes, bytes, may_use_reserve)?;
             usage.pools[self.pool as usize] += bytes - self.bytes;
@@ -235,12 +241,16 @@ impl Charge {
 
     /// Sets the size even if it does not fit, for memory that exists already and cannot be refused.
     pub fn set(&mut self, bytes: usize) {
-        // Growth goes through `grow_to` first, so that a shortage is counted.
-        if bytes < self.bytes || self.grow_to(bytes).is_err() {
-            let used = &mut self.budget.usage().pools[self.pool as usize];
-            *used = *used - self.bytes + bytes;
-            self.bytes = bytes;
+        if bytes >= self.bytes {
+            // Try ordinary growth first, so that a shortage is counted if the bytes do not fit.
+            let fits = self.grow_to(bytes).is_ok();
+            if fits {
+                return;
+            }
         }
+        let used = &mut self.budget.usage().pools[self.pool as usize];
+        *used = *used - self.bytes + bytes;
+        self.bytes = bytes;
     }
 }
 

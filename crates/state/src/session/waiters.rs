@@ -41,7 +41,20 @@ pub enum WaitOutcome {
 pub struct WaiterId {
     rule: Rule,
     created: Revision,
+    /// Distinguishes waiters for the same key.
     number: u64,
+}
+
+impl WaiterId {
+    /// The lowest possible ID with this rule and create revision, as the bound of a range.
+    fn lowest(rule: Rule, created: Revision) -> Self {
+        Self { rule, created, number: 0 }
+    }
+
+    /// The highest possible ID with this rule and create revision.
+    fn highest(rule: Rule, created: Revision) -> Self {
+        Self { rule, created, number: u64::MAX }
+    }
 }
 
 struct Waiter<W> {
@@ -50,19 +63,20 @@ struct Waiter<W> {
     handle: W,
 }
 
-/// A wait queue and its waiters on one runtime.
+/// A copy of one queue, and the local waiters for its keys.
 ///
-/// A waiter gets no outcome until the queue has reached its key's create revision, so that all earlier keys are known.
+/// A waiter gets no outcome until this copy includes the revision that created the waiter's key. Before that, older
+/// keys may be missing.
 /// `W` is the caller's handle for a waiter. Methods return the handles of the waits that they end, each with its outcome.
 pub struct Waiters<W> {
     queue: WaitQueue,
-    /// The last revision seen, or `None` until the queue is read.
+    /// The revision up to which `queue` includes all changes, or `None` until the queue is read.
     seen: Option<Revision>,
     /// Keys that their holders gave up ([`Waiters::release`]), with their create revisions. The store still has them
     /// until the delete commits, so this list keeps a late put or a new read from returning them to `queue`.
     released: BTreeMap<Bytes, Revision>,
     waiting: BTreeMap<WaiterId, Waiter<W>>,
-    /// Try-locks that may still lack an outcome. Listed separately, so that finding them does not scan the queue.
+    /// Try-locks that may still lack an outcome. Listed separately, so that finding them does not scan `waiting`.
     try_locks: BTreeSet<WaiterId>,
     next_waiter: u64,
 }
@@ -92,7 +106,7 @@ impl<W> Waiters<W> {
         self.waiting.is_empty()
     }
 
-    /// Returns the number of waiters on this runtime.
+    /// Returns the number of local waiters.
     #[must_use]
     pub fn waiters(&self) -> usize {
         self.waiting.len()
@@ -124,33 +138,34 @@ impl<W> Waiters<W> {
             .map(|(waiter_id, _)| *waiter_id)
             .collect();
         let mut notifications = self.end_waits(gone, WaitOutcome::KeyDeleted);
-        self.grant_eligible(&mut notifications);
+        self.grant_and_end_try_locks(&mut notifications);
         notifications
     }
 
-    /// Records a put of a queue key.
+    /// Records a put of a queue key at revision `at`.
     pub fn put(&mut self, key: Bytes, created: Revision, at: Revision) -> Vec<(W, WaitOutcome)> {
         if self.released.get(&key) != Some(&created) {
             self.queue.enter(key, created);
         }
         self.seen = Some(at);
         let mut notifications = Vec::new();
-        self.grant_eligible(&mut notifications);
+        self.grant_and_end_try_locks(&mut notifications);
         notifications
     }
 
-    /// Releases a key whose holder has no pending writes. The next waiter need not wait for the delete to commit,
-    /// because its writes follow all of the holder's.
+    /// Removes a key from the queue before its deletion has committed, so that the next waiter gets the lock sooner.
+    /// The holder must have no pending writes. All writes of the next holder then still come after this holder's.
     pub fn release(&mut self, key: &Bytes, created: Revision) -> Vec<(W, WaitOutcome)> {
         let mut notifications = Vec::new();
         if self.queue.has(key, created) {
             self.queue.leave(key);
             self.released.insert(key.clone(), created);
-            self.grant_eligible(&mut notifications);
+            self.grant_and_end_try_locks(&mut notifications);
         }
         notifications
     }
 
+    /// Records the deletion of a queue key at revision `at`.
     pub fn delete(&mut self, key: &[u8], at: Revision) -> Vec<(W, WaitOutcome)> {
         self.seen = Some(at);
         self.released.remove(key);
@@ -158,15 +173,14 @@ impl<W> Waiters<W> {
         if let Some(created) = self.queue.leave(key) {
             // IDs sort by rule and then by revision, so the key's waiters form one range per rule.
             let gone = self.rules().into_iter().flat_map(|rule| {
-                let id_with = |number| WaiterId { rule, created, number };
                 self.waiting
-                    .range(id_with(0)..=id_with(u64::MAX))
+                    .range(WaiterId::lowest(rule, created)..=WaiterId::highest(rule, created))
                     .filter(|(waiter_id, waiter)| self.must_report_deletion(**waiter_id, waiter))
             });
             let gone = gone.map(|(waiter_id, _)| *waiter_id).collect();
             notifications = self.end_waits(gone, WaitOutcome::KeyDeleted);
         }
-        self.grant_eligible(&mut notifications);
+        self.grant_and_end_try_locks(&mut notifications);
         notifications
     }
 
@@ -181,15 +195,15 @@ impl<W> Waiters<W> {
         self.next_waiter += 1;
         let waiter_id = WaiterId { rule, created, number: self.next_waiter };
         let waiter = Waiter { key, wait_mode, handle };
-        let gone = self.must_report_deletion(waiter_id, &waiter);
+        let is_gone = self.must_report_deletion(waiter_id, &waiter);
         self.waiting.insert(waiter_id, waiter);
         if wait_mode == WaitMode::None {
             self.try_locks.insert(waiter_id);
         }
 
         let mut notifications =
-            if gone { self.end_waits(vec![waiter_id], WaitOutcome::KeyDeleted) } else { Vec::new() };
-        self.grant_eligible(&mut notifications);
+            if is_gone { self.end_waits(vec![waiter_id], WaitOutcome::KeyDeleted) } else { Vec::new() };
+        self.grant_and_end_try_locks(&mut notifications);
         (waiter_id, notifications)
     }
 
@@ -227,19 +241,20 @@ impl<W> Waiters<W> {
         let mut next = self.waiting.first_key_value();
         while let Some((WaiterId { rule, .. }, _)) = next {
             rules.push(*rule);
-            let last = WaiterId { rule: *rule, created: Revision(i64::MAX), number: u64::MAX };
+            // Skip the rule's other waiters.
+            let last = WaiterId::highest(*rule, Revision(i64::MAX));
             next = self.waiting.range((Excluded(last), Unbounded)).next();
         }
         rules
     }
 
-    /// Grants the lock to eligible waiters, and reports `Blocked` to those that will not wait.
-    fn grant_eligible(&mut self, notifications: &mut Vec<(W, WaitOutcome)>) {
+    /// Grants the lock to eligible waiters, and reports `Blocked` to the try-locks that older keys block.
+    fn grant_and_end_try_locks(&mut self, notifications: &mut Vec<(W, WaitOutcome)>) {
         let Some(seen) = self.seen else { return };
         for rule in self.rules() {
             // Visit the rule's waiters, oldest first. Stop at one that is blocked or whose key has not been seen yet,
             // because the same holds for all younger ones.
-            let mut from = WaiterId { rule, created: Revision(i64::MIN), number: 0 };
+            let mut from = WaiterId::lowest(rule, Revision(i64::MIN));
             while let Some((&waiter_id, _)) = self.waiting.range(from..).next()
                 && waiter_id.rule == rule
                 && waiter_id.created <= seen
@@ -260,7 +275,7 @@ impl<W> Waiters<W> {
 mod tests {
     use super::*;
 
-    const ONE: Rule = Rule::Holders(1);
+    const MUTEX: Rule = Rule::Holders(1);
 
     fn waiter_key(number: i64) -> (Bytes, Revision) {
         (Bytes::from(format!("a/1/{number:x}")), Revision(number))
@@ -273,7 +288,7 @@ mod tests {
 
     #[test]
     fn a_try_lock_behind_a_blocked_waiter_fails_at_once() {
-        for rule in [ONE, Rule::Holders(2), Rule::Shared] {
+        for rule in [MUTEX, Rule::Holders(2), Rule::Shared] {
             let mut waiters = Waiters::default();
             fill_queue(&mut waiters, 1..5);
             assert_eq!(waiters.wait(waiter_key(3), rule, WaitMode::WhileKeyExists, 'a').1, []);
@@ -288,8 +303,8 @@ mod tests {
     fn a_waiter_is_admitted_after_all_predecessors_leave() {
         let mut waiters = Waiters::default();
         fill_queue(&mut waiters, 1..4);
-        assert_eq!(waiters.wait(waiter_key(3), ONE, WaitMode::WhileKeyExists, 'c').1, []);
-        assert_eq!(waiters.wait(waiter_key(2), ONE, WaitMode::WhileKeyExists, 'b').1, []);
+        assert_eq!(waiters.wait(waiter_key(3), MUTEX, WaitMode::WhileKeyExists, 'c').1, []);
+        assert_eq!(waiters.wait(waiter_key(2), MUTEX, WaitMode::WhileKeyExists, 'b').1, []);
         assert_eq!(waiters.delete(&waiter_key(1).0, Revision(5)), [('b', WaitOutcome::Granted)]);
         assert_eq!(waiters.delete(&waiter_key(2).0, Revision(6)), [('c', WaitOutcome::Granted)]);
         assert!(waiters.is_idle());
@@ -300,11 +315,11 @@ mod tests {
         let mut waiters = Waiters::default();
         fill_queue(&mut waiters, 1..5);
         for (number, handle) in [(2, 'b'), (3, 'c'), (4, 'd')] {
-            assert_eq!(waiters.wait(waiter_key(number), ONE, WaitMode::WhileKeyExists, handle).1, []);
+            assert_eq!(waiters.wait(waiter_key(number), MUTEX, WaitMode::WhileKeyExists, handle).1, []);
         }
-        assert_eq!(waiters.release(&waiter_key(1).0, Revision(9)), [], "another one of that name");
+        assert_eq!(waiters.release(&waiter_key(1).0, Revision(9)), [], "the create revision differs");
         assert_eq!(waiters.release(&waiter_key(1).0, Revision(1)), [('b', WaitOutcome::Granted)]);
-        assert_eq!(waiters.release(&waiter_key(1).0, Revision(1)), [], "it was given back already");
+        assert_eq!(waiters.release(&waiter_key(1).0, Revision(1)), [], "it is already released");
         // The release survives a late put and a reread of the queue.
         assert_eq!(waiters.put(waiter_key(1).0, Revision(1), Revision(6)), []);
         assert_eq!(waiters.read((1..5).map(waiter_key), Revision(7)), []);
@@ -313,9 +328,9 @@ mod tests {
         // A recreated key joins the queue again.
         assert_eq!(waiters.put(waiter_key(1).0, Revision(9), Revision(9)), []);
         assert_eq!(
-            waiters.wait(waiter_key(1), ONE, WaitMode::None, 'a').1,
+            waiters.wait(waiter_key(1), MUTEX, WaitMode::None, 'a').1,
             [('a', WaitOutcome::KeyDeleted)],
-            "that is another place"
+            "the recreated key has another create revision"
         );
         assert_eq!(waiters.delete(&waiter_key(2).0, Revision(10)), []);
         assert_eq!(waiters.delete(&waiter_key(3).0, Revision(11)), [('d', WaitOutcome::Granted)]);
@@ -324,7 +339,11 @@ mod tests {
     #[test]
     fn admission_waits_until_the_queue_reaches_the_waiters_revision() {
         let mut waiters = Waiters::default();
-        assert_eq!(waiters.wait(waiter_key(9), ONE, WaitMode::WhileKeyExists, 'a').1, [], "the line was not read yet");
+        assert_eq!(
+            waiters.wait(waiter_key(9), MUTEX, WaitMode::WhileKeyExists, 'a').1,
+            [],
+            "the queue was not read yet"
+        );
         assert_eq!(waiters.read([], Revision(5)), [], "there may be others in front of it that were not seen");
         assert_eq!(waiters.put(waiter_key(8).0, Revision(8), Revision(8)), []);
         assert_eq!(waiters.put(waiter_key(9).0, Revision(9), Revision(9)), []);
@@ -335,18 +354,21 @@ mod tests {
     fn a_deleted_key_ends_its_wait_according_to_the_mode() {
         let mut waiters = Waiters::default();
         fill_queue(&mut waiters, 1..6);
-        waiters.wait(waiter_key(2), ONE, WaitMode::WhileKeyExists, 'b');
-        waiters.wait(waiter_key(3), ONE, WaitMode::Endless, 'c');
+        waiters.wait(waiter_key(2), MUTEX, WaitMode::WhileKeyExists, 'b');
+        waiters.wait(waiter_key(3), MUTEX, WaitMode::Endless, 'c');
         assert_eq!(
             waiters.delete(&waiter_key(3).0, Revision(6)),
             [],
             "etcd's clients learn it when it would be their turn"
         );
         assert_eq!(waiters.delete(&waiter_key(2).0, Revision(7)), [('b', WaitOutcome::KeyDeleted)]);
-        assert_eq!(waiters.wait(waiter_key(2), ONE, WaitMode::WhileKeyExists, 'b').1, [('b', WaitOutcome::KeyDeleted)]);
+        assert_eq!(
+            waiters.wait(waiter_key(2), MUTEX, WaitMode::WhileKeyExists, 'b').1,
+            [('b', WaitOutcome::KeyDeleted)]
+        );
         assert_eq!(waiters.delete(&waiter_key(1).0, Revision(8)), [('c', WaitOutcome::Granted)]);
         // Rereading the queue detects missed deletes.
-        waiters.wait(waiter_key(5), ONE, WaitMode::WhileKeyExists, 'd');
+        waiters.wait(waiter_key(5), MUTEX, WaitMode::WhileKeyExists, 'd');
         waiters.wait(waiter_key(5), Rule::Shared, WaitMode::WhileKeyExists, 'e');
         assert_eq!(waiters.read([], Revision(20)), [('d', WaitOutcome::KeyDeleted), ('e', WaitOutcome::KeyDeleted)]);
     }
@@ -355,8 +377,8 @@ mod tests {
     fn a_non_blocking_acquire_returns_immediately() {
         let mut waiters = Waiters::default();
         fill_queue(&mut waiters, 1..4);
-        assert_eq!(waiters.wait(waiter_key(2), ONE, WaitMode::None, 'b').1, [('b', WaitOutcome::Blocked)]);
-        assert_eq!(waiters.wait(waiter_key(1), ONE, WaitMode::None, 'a').1, [('a', WaitOutcome::Granted)]);
+        assert_eq!(waiters.wait(waiter_key(2), MUTEX, WaitMode::None, 'b').1, [('b', WaitOutcome::Blocked)]);
+        assert_eq!(waiters.wait(waiter_key(1), MUTEX, WaitMode::None, 'a').1, [('a', WaitOutcome::Granted)]);
         let (waiter_id, _) = waiters.wait(waiter_key(3), Rule::Holders(2), WaitMode::WhileKeyExists, 'c');
         waiters.cancel(waiter_id);
         assert_eq!(waiters.delete(&waiter_key(1).0, Revision(9)), [], "it gave up");

@@ -1,7 +1,8 @@
 //! Snapshot files, with the padding and trailing digest that etcd's tools expect.
 //!
 //! ```text
-//! snapshot, zeros, 8 magic, u64 length of the snapshot, SHA-256 of all preceding bytes
+//! file    = snapshot | padding of zeros | trailer
+//! trailer = magic (8 bytes) | length of the snapshot (u64, little endian) | SHA-256 of all preceding bytes
 //! ```
 //!
 //! The data before the digest is a multiple of 512 bytes, so the file size alone shows whether the digest is present.
@@ -26,7 +27,8 @@ const MAX_PADDED_TRAILER_BYTES: usize = ALIGNMENT as usize - 1 + SAVED_TAIL_BYTE
 /// Computes a file's trailer from the streamed snapshot.
 pub struct TrailerBuilder {
     digest: Context,
-    bytes: u64,
+    /// The number of bytes so far.
+    length: u64,
 }
 
 impl Default for TrailerBuilder {
@@ -38,23 +40,23 @@ impl Default for TrailerBuilder {
 impl TrailerBuilder {
     #[must_use]
     pub fn new() -> Self {
-        Self { digest: Context::new(&SHA256), bytes: 0 }
+        Self { digest: Context::new(&SHA256), length: 0 }
     }
 
     /// Adds the next bytes of the snapshot.
     pub fn pass(&mut self, snapshot: &[u8]) {
         self.digest.update(snapshot);
-        self.bytes += snapshot.len() as u64;
+        self.length += snapshot.len() as u64;
     }
 
     /// Returns the padding and trailer.
     #[must_use]
     pub fn end(mut self) -> Vec<u8> {
-        let unpadded = self.bytes + MAGIC_AND_LENGTH_BYTES as u64;
+        let unpadded = self.length + MAGIC_AND_LENGTH_BYTES as u64;
         let zeros = unpadded.next_multiple_of(ALIGNMENT) - unpadded;
         let mut end = vec![0; usize::try_from(zeros).expect("less than the alignment")];
         end.extend_from_slice(MAGIC);
-        end.extend_from_slice(&self.bytes.to_le_bytes());
+        end.extend_from_slice(&self.length.to_le_bytes());
         self.digest.update(&end);
         end.extend_from_slice(self.digest.finish().as_ref());
         end
@@ -63,6 +65,7 @@ impl TrailerBuilder {
 
 /// Validates every byte of a snapshot file. Its records are valid only once [`SavedValidator::finish`] succeeds.
 pub struct SavedValidator {
+    /// Validates and decodes the snapshot itself.
     checker: Checker,
     digest: Context,
     /// Bytes of the snapshot that have not arrived yet.
@@ -105,27 +108,21 @@ impl SavedValidator {
         self.snapshot_remaining
     }
 
+    /// Takes the file's next bytes, and calls `on_block` with the records of each block that has been checked.
+    ///
     /// # Errors
     /// Fails permanently if the data is invalid.
-    pub fn push(&mut self, mut bytes: &[u8], on_block: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
-        // Split the input into snapshot and padding. What remains in `bytes` belongs to the trailer.
-        let mut take = |remaining: &mut u64| {
-            let count = usize::try_from(*remaining).unwrap_or(usize::MAX).min(bytes.len());
-            *remaining -= count as u64;
-            let (taken, rest) = bytes.split_at(count);
-            bytes = rest;
-            taken
-        };
-        let snapshot = take(&mut self.snapshot_remaining);
-        let padding = take(&mut self.padding_remaining);
+    pub fn push(&mut self, bytes: &[u8], on_block: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
+        let (snapshot, rest) = take_section(bytes, &mut self.snapshot_remaining);
+        let (padding, trailer) = take_section(rest, &mut self.padding_remaining);
 
         self.checker.push(snapshot, on_block)?;
         self.digest.update(snapshot);
         self.digest.update(padding);
-        if padding.iter().any(|byte| *byte != 0) || self.trailer.len() + bytes.len() > SAVED_TAIL_BYTES {
+        if padding.iter().any(|byte| *byte != 0) || self.trailer.len() + trailer.len() > SAVED_TAIL_BYTES {
             return Err(InvalidSnapshot::End);
         }
-        self.trailer.extend_from_slice(bytes);
+        self.trailer.extend_from_slice(trailer);
         Ok(())
     }
 
@@ -147,12 +144,21 @@ impl SavedValidator {
     }
 }
 
+/// Splits `bytes` at the end of a section that still lacks `remaining` bytes, and deducts the first part from that
+/// count.
+fn take_section<'a>(bytes: &'a [u8], remaining: &mut u64) -> (&'a [u8], &'a [u8]) {
+    let count = usize::try_from(*remaining).unwrap_or(usize::MAX).min(bytes.len());
+    *remaining -= count as u64;
+    bytes.split_at(count)
+}
+
 /// Validates a streamed snapshot file of unknown length. Only the trailer gives the snapshot's length, so bytes that
 /// may be padding or trailer are held back.
 pub struct StreamValidator {
     saved: SavedValidator,
     held_back: Vec<u8>,
-    bytes: u64,
+    /// The number of bytes so far.
+    length: u64,
 }
 
 impl Default for StreamValidator {
@@ -172,13 +178,15 @@ impl StreamValidator {
             padding_remaining: 0,
             trailer: Vec::new(),
         };
-        Self { saved, held_back: Vec::new(), bytes: 0 }
+        Self { saved, held_back: Vec::new(), length: 0 }
     }
 
+    /// Takes the file's next bytes, and calls `on_block` with the records of each block that has been checked.
+    ///
     /// # Errors
     /// Fails permanently if the data is invalid.
     pub fn push(&mut self, bytes: &[u8], on_block: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
-        self.bytes += bytes.len() as u64;
+        self.length += bytes.len() as u64;
         self.held_back.extend_from_slice(bytes);
         let ready = self.held_back.len().saturating_sub(MAX_PADDED_TRAILER_BYTES);
         self.saved.push(&self.held_back[..ready], on_block)?;
@@ -192,14 +200,14 @@ impl StreamValidator {
     /// Fails if the stream was incomplete or corrupt.
     pub fn finish(mut self, on_block: &mut dyn FnMut(Records)) -> Result<SnapshotMeta, InvalidSnapshot> {
         let trailer = self.held_back.last_chunk().ok_or(InvalidSnapshot::Short)?;
-        let whole_file = SavedValidator::new(self.bytes, trailer).map_err(|reason| match reason {
-            // The header was valid, so the file is truncated.
+        let whole_file = SavedValidator::new(self.length, trailer).map_err(|reason| match reason {
+            // The trailer's magic is missing although the snapshot's header was valid, so the file is truncated.
             InvalidSnapshot::NotASnapshot if self.saved.checker.meta().is_some() => InvalidSnapshot::Short,
             reason => reason,
         })?;
 
         // The lengths are known now, so the held-back bytes can be validated too.
-        let validated_bytes = self.bytes - self.held_back.len() as u64;
+        let validated_bytes = self.length - self.held_back.len() as u64;
         self.saved.snapshot_remaining =
             whole_file.snapshot_remaining.checked_sub(validated_bytes).ok_or(InvalidSnapshot::End)?;
         self.saved.padding_remaining = whole_file.padding_remaining;

@@ -140,7 +140,7 @@ impl Family {
 pub enum Key<'a> {
     /// Current version of a user key (the encoded key is the user key).
     Cur(&'a [u8]),
-    /// One change.
+    /// One change. `sub` is its zero-based index within the revision.
     Log {
         revision: Revision,
         sub: Sub,
@@ -315,7 +315,9 @@ impl<'a> Key<'a> {
             Self::Role(name) => Cow::Owned([&[ROLE][..], name].concat()),
             Self::Member(id) => Cow::Owned(id.0.to_be_bytes().to_vec()),
             Self::Meta(key) => Cow::Borrowed(key.name()),
-            Self::Alarm { kind, member } => Cow::Owned([ALARM, &sortable(*kind), &member.0.to_be_bytes()].concat()),
+            Self::Alarm { kind, member } => {
+                Cow::Owned([ALARM, &alarm_kind_bytes(*kind), &member.0.to_be_bytes()].concat())
+            }
             Self::MemberVersion(member) => Cow::Owned([MEMBER_VERSION, &member.0.to_be_bytes()].concat()),
             Self::Quota(prefix) => Cow::Owned([QUOTA, prefix].concat()),
             Self::Val(value) => Cow::Owned(value.encode()),
@@ -415,8 +417,8 @@ fn decode_member_version(bytes: &[u8]) -> Option<Key<'_>> {
     Some(Key::MemberVersion(MemberId(u64::from_be_bytes(member.try_into().ok()?))))
 }
 
-/// Big endian with the sign bit flipped.
-fn sortable(kind: i32) -> [u8; 4] {
+/// Big endian with the sign bit flipped, so that the bytes sort like the signed number.
+fn alarm_kind_bytes(kind: i32) -> [u8; 4] {
     (kind.cast_unsigned() ^ (1 << 31)).to_be_bytes()
 }
 

@@ -1,11 +1,11 @@
-//! `consul import`: copies keys, nodes and services from a running Consul.
+//! `consul import`: copies keys, nodes and services from a running Consul (the *source*) to Conclave (the *cluster*).
 //!
 //! *Invariants*
 //!
 //! - The source is only read.
 //! - Each key and each instance is written in one request, and only if it differs. The import keeps no state, so it can
 //!   be interrupted and repeated.
-//! - A key that is locked in the cluster, and an instance whose checks run there, are never changed.
+//! - A key that is locked in the cluster, and an instance whose health checks the cluster runs, are never changed.
 
 mod catalog;
 mod keys;
@@ -29,14 +29,39 @@ use crate::{
 /// Listing a large Consul takes longer than the default of `--command-timeout`.
 const MIN_SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The lists that are not copied: a route, its entries' kind, the field that names one, and the reason.
-const NOT_COPIED: [(&str, &str, &str, &str); 5] = [
-    ("acl/tokens", "token", "AccessorID", "a token is imported separately, for a user"),
-    ("acl/policies", "policy", "Name", "its rules are imported with each token"),
-    ("acl/roles", "role", "Name", "its rules are imported with each token"),
-    ("query", "prepared query", "Name", "not supported"),
-    ("connect/intentions", "intention for", "DestinationName", NO_MESH),
+/// A list in the source that is not copied. The report names each of its entries.
+struct SkippedList<'a> {
+    path: &'a str,
+    /// What the report calls an entry.
+    kind: &'static str,
+    /// The JSON field that names an entry. If it is empty in an entry, `ID` is used.
+    name_field: &'a str,
+    reason: &'a str,
+}
+
+const NOT_COPIED: [SkippedList<'static>; 5] = [
+    SkippedList {
+        path: "acl/tokens",
+        kind: "token",
+        name_field: "AccessorID",
+        reason: "a token is imported separately, for a user",
+    },
+    SkippedList {
+        path: "acl/policies",
+        kind: "policy",
+        name_field: "Name",
+        reason: "its rules are imported with each token",
+    },
+    SkippedList {
+        path: "acl/roles",
+        kind: "role",
+        name_field: "Name",
+        reason: "its rules are imported with each token",
+    },
+    SkippedList { path: "query", kind: "prepared query", name_field: "Name", reason: "not supported" },
+    SkippedList { path: "connect/intentions", kind: "intention for", name_field: "DestinationName", reason: NO_MESH },
 ];
+/// The kinds of Consul's configuration entries that the report lists as not copied.
 const CONFIG_KINDS: [&str; 5] =
     ["proxy-defaults", "service-defaults", "service-resolver", "service-router", "service-splitter"];
 const NO_MESH: &str = "there is no service mesh";
@@ -45,7 +70,8 @@ struct Import<'a> {
     args: &'a ConsulImport,
     source: Api,
     cluster: Api,
-    /// False once the token has turned out to be limited. A missing entry may then only be hidden.
+    /// False once the source's ACL token has turned out to be limited. An entry that the source does not list may then
+    /// still exist there.
     sees_whole_source: Cell<bool>,
     report: RefCell<Report>,
 }
@@ -85,11 +111,12 @@ impl Import<'_> {
         self.copy_keys().await?;
         if self.args.key_prefix.is_none() {
             self.copy_catalog().await?;
-            for (path, kind, field, reason) in NOT_COPIED {
-                self.leave_out_list(path, kind, field, reason).await?;
+            for list in NOT_COPIED {
+                self.leave_out_list(list).await?;
             }
             for kind in CONFIG_KINDS {
-                self.leave_out_list(&format!("config/{kind}"), kind, "Name", NO_MESH).await?;
+                let path = format!("config/{kind}");
+                self.leave_out_list(SkippedList { path: &path, kind, name_field: "Name", reason: NO_MESH }).await?;
             }
         }
         Ok(())
@@ -108,7 +135,8 @@ impl Import<'_> {
         Ok(())
     }
 
-    async fn leave_out_list(&self, path: &str, kind: &'static str, field: &str, reason: &str) -> Result<(), ApiError> {
+    async fn leave_out_list(&self, list: SkippedList<'_>) -> Result<(), ApiError> {
+        let SkippedList { path, kind, name_field, reason } = list;
         let entries: Vec<Value> = match self.source.get(path).await {
             // The feature is turned off, or this version lacks it.
             Err(ApiError::Refused { status: 400 | 401 | 404 | 501, .. }) => Vec::new(),
@@ -119,13 +147,14 @@ impl Import<'_> {
             entries => entries?,
         };
         for entry in &entries {
-            let name = Some(text(entry, field)).filter(|name| !name.is_empty());
+            let name = Some(text(entry, name_field)).filter(|name| !name.is_empty());
             self.leave_out(kind, name.unwrap_or(text(entry, "ID")), reason);
         }
         Ok(())
     }
 
-    /// Handles any reply so far that omitted entries. Call it between listing the source and pruning.
+    /// Checks whether ACLs have hidden entries from any of the source's replies so far. Call it between listing the
+    /// source and pruning.
     fn check_visibility(&self) -> Result<(), Failure> {
         if self.source.has_hidden_results() { self.report_hidden_entries() } else { Ok(()) }
     }
@@ -195,6 +224,6 @@ enum Change {
     Copy,
     Replace,
     Delete,
-    /// Deletes the earlier copy of an instance that is gone, or whose machine has failed.
+    /// Deletes the earlier copy of an instance that is gone, or whose machine has failed, even without `--prune`.
     Withdraw,
 }
