@@ -117,7 +117,7 @@ async fn status_explains_errors_of_an_unhealthy_cluster() -> Result<()> {
     for (command, error) in [
         ("put a b --command-timeout=20s", "code = DeadlineExceeded"),
         ("get a --command-timeout=1s", "did not respond in time"),
-        ("watch a", "etcdserver: no leader"),
+        ("lease keep-alive --once 1 --command-timeout=20s", "etcdserver: no leader"),
     ] {
         explain(command, error, "1 of 3 voters respond").await?;
     }
