@@ -201,7 +201,8 @@ async fn coredns_traefik_and_prometheus_follow_health() -> Result<()> {
     let Ports { http, dns } = scenario.ports;
     let url = format!("http://{}/sd/prometheus?service=web&passing", scenario.client_port());
     let consul_job = json!({
-        "consul_sd_configs": [{ "server": http, "refresh_interval": "1s" }],
+        // Without `services`, the job would also find the voters, which form the service `consul`.
+        "consul_sd_configs": [{ "server": http, "services": ["web"], "refresh_interval": "1s" }],
         "relabel_configs": [{ "source_labels": ["__meta_consul_health"], "regex": "passing", "action": "keep" }],
     });
     let clients = [
