@@ -10,7 +10,7 @@ use crate::print::escaped;
 pub(crate) mod code {
     pub(crate) const ERROR: i32 = 1;
     pub(crate) const BAD_CONNECTION: i32 = 2;
-    /// Standard input is invalid.
+    /// Input from standard input, a prompt or a file is invalid or unreadable, or the prefix for `check` has keys.
     pub(crate) const INVALID_INPUT: i32 = 3;
     /// A flag has an unsupported value.
     pub(crate) const BAD_FEATURE: i32 = 4;

@@ -14,9 +14,9 @@ use crate::{Catalog, Health, Instance, InstanceKey, model::is_default};
 /// The target of an alias check.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Alias {
-    /// Empty for an instance that was registered without a node.
+    /// The target's node. Empty means an instance that was registered without a node, not any node.
     pub node: Box<str>,
-    /// Empty if the check follows the node itself.
+    /// The target instance's ID. Empty if the target is the node itself.
     pub instance_id: Box<str>,
     /// If set, only an instance of this service can be the target. Another service may later register the same
     /// instance ID, and the alias would reveal its health to an author who may not read that service.
@@ -25,11 +25,12 @@ pub struct Alias {
 }
 
 impl Alias {
-    /// The instances with the target's ID, or everything on the target node.
+    /// The instances on `node` with the target's ID, or everything on that node if `instance_id` is empty.
     #[must_use]
     pub fn find(&self, catalog: &Catalog) -> Vec<Arc<Instance>> {
-        // The first lookup finds only managed instances that were registered with exactly this node name. The second
-        // also finds plain records, and instances whose node is named after their host.
+        // The first lookup finds managed instances by the exact node name that they were registered with, even an empty
+        // one. The fallback lists the whole node, ignoring case. Only it finds the record of the node, plain records,
+        // and instances by a node name that comes from their host.
         let mut found = catalog.find_instances(&self.node, &self.instance_id);
         if found.is_empty() {
             found = catalog.on_node(&self.node);
@@ -45,6 +46,7 @@ impl Alias {
     /// The status is the worst among the checks of the target instance and of its node. If the target is a node, only
     /// the node's own checks count. Maintenance counts as critical.
     pub(crate) fn evaluate(&self, catalog: &Catalog, owner: &InstanceKey, own_id: &str) -> (Health, &'static str) {
+        // `Health` is ordered from best to worst, so `max` picks the worst status.
         let status_of = |target: &Instance| {
             // A check that counted itself could never recover.
             let others = target.checks.iter().filter(|check| *check.id != *own_id || target.key() != *owner);

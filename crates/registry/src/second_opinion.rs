@@ -66,6 +66,7 @@ pub(crate) enum Priority {
 
 /// Carries questions to other members.
 pub trait PeerClient: Send + Sync {
+    /// Asks `member` for its own result of the check in `question`.
     fn ask(&self, cluster: ClusterId, member: Member, question: Question) -> Pin<Box<dyn Future<Output = Opinion>>>;
 }
 

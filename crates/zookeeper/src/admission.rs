@@ -11,6 +11,7 @@ pub trait Admission: Send + Sync {
     /// Charges a request to the rate of `user`, if there is one. Returns `None` if the request has to wait.
     fn admit(&self, user: Option<&str>) -> Option<Permit>;
 
+    /// Reports a request and its outcome to the server.
     fn record(&self, record: &Record<'_, '_>);
 }
 

@@ -12,7 +12,7 @@
 //! # Invariants
 //!
 //! - A request is recorded once, however it ends. The calls that a front end makes for it are part of it.
-//! - A sign of life is never limited by a rate.
+//! - No rate limit applies to a *sign of life*: a request that keeps a lease, session or health check alive.
 //! - Invalid credentials are rejected. They never fall back to the anonymous user.
 //! - A [`Gate`] checks credentials against this member's state, so lookups continue without a leader.
 

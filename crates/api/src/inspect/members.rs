@@ -24,6 +24,7 @@ pub type Probed = Result<Option<MemberSample>, ProbeError>;
 
 /// Reads the status of a member, which may be the local one. The server implements it, because it owns the sockets.
 pub trait MemberProbe: Send + Sync {
+    /// Reads the current status of `member`. `handle` belongs to the local member.
     fn sample<'a>(&'a self, handle: &'a Handle, member: &'a Member) -> Pin<Box<dyn Future<Output = Probed> + 'a>>;
 
     /// Asks another member for the clients of lock keys. Returns none if it does not respond.

@@ -19,10 +19,11 @@ use conclave_state::{
 use conclave_wire::{authpb::permission::Type, conclave::raft::v1::Caller};
 
 const PREFIX: &[u8] = b"*/";
-/// No service's prefix sorts before this key, which starts an escaped letter.
+/// No service's prefix sorts before this key. `service_prefix` percent-encodes non-ASCII letters (`é` becomes
+/// `%C3%A9`), and `%` sorts before ASCII letters and digits.
 const FIRST_SERVICE: &[u8] = b"%";
 
-/// What a user may read, or change, apart from single services.
+/// A user's wide grants for either reading or writing. Permissions on individual services are in [`PermittedRanges`].
 #[derive(Clone, Copy, Default)]
 pub(crate) struct WideGrants {
     all_services: bool,
@@ -77,6 +78,8 @@ pub(super) fn authorize(view: &ReadView, caller: Option<&Caller>, request: &Requ
     if !is_undecided {
         return by_keys;
     }
+    // An anonymous call gets here only with authentication disabled, and is allowed. Otherwise it got `UserEmpty`
+    // above.
     let Some(caller) = caller else { return by_keys };
 
     let account = auth::account(&view.view, &caller.user);

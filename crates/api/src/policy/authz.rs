@@ -1,8 +1,8 @@
 //! Authenticates and authorizes API calls, using `state::authorize`.
 //!
-//! [`requirement`] gives each method's requirement in an exhaustive match. If that depends on the request, the handler checks
-//! it after decoding. Reads use [`Api::permit_read`], which returns a view only to an authorized caller. Other calls use
-//! [`Api::permit`], whose result is proposed with the command.
+//! [`requirement`] gives each method's requirement in an exhaustive match. If that depends on the request, the handler
+//! checks it after decoding. Reads use [`Api::permit_read`], which returns a view only to an authorized caller. Other
+//! calls use [`Api::permit`], whose result is proposed with the command.
 //!
 //! A permission or token may just have been granted through another member, so denials are confirmed against a
 //! linearizable view. A read permitted by a stale view reads that same view, and writes are authorized again in apply.

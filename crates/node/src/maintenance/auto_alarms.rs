@@ -3,8 +3,8 @@
 //! An alarm stops writes on all members, so it must not outlast its cause. The Raft stage calls `update_alarms`
 //! periodically, and on the leader that does two things:
 //!
-//! - It raises [`Alarm::DISKS_FULL`], a NOSPACE alarm, while the voters with free disk space are no quorum, and clears
-//!   the alarm once they are.
+//! - It raises [`Alarm::DISKS_FULL`], a NOSPACE alarm, when too few voters have free disk space to form a quorum. It
+//!   clears the alarm once enough of them have space again.
 //! - It clears an alarm that names a removed member or a member without a vote, because the voters do not depend on
 //!   those.
 

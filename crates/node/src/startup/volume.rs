@@ -40,6 +40,7 @@ pub trait Volume: Sized {
     fn identity(&self) -> &Identity;
     /// Records durably that the log and the store exist.
     fn mark_initialised(&mut self) -> Result<(), DataDirError>;
+    /// Read and write access to the files in one area of the directory.
     fn files(&self, area: Area, config: &NodeConfig) -> Self::Io;
     /// Access for callers that must not modify anything.
     fn files_read_only(&self, area: Area) -> Self::Io;
@@ -55,6 +56,7 @@ pub trait Volume: Sized {
     /// Replaces the store with an empty one and keeps its files. Returns their location, or `None` without any change
     /// if an earlier store is still quarantined.
     fn quarantine_store(&self) -> Result<Option<PathBuf>, DataDirError>;
+    /// Deletes the files that `quarantine_store` kept.
     fn remove_quarantined_store(&self) -> Result<(), DataDirError>;
 }
 

@@ -41,7 +41,7 @@ pub struct EtcdPaths {
 /// How far the conversion of a directory has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// The directory never held etcd's data.
+    /// The directory holds neither etcd's data nor a converted member. It may hold a member that began as Conclave.
     Unrelated,
     /// Only etcd's data is usable.
     Unconverted,
@@ -49,7 +49,7 @@ pub enum Phase {
     Joining,
     /// The member can run Raft.
     Converted,
-    /// etcd has changed its files since Conclave's were created.
+    /// etcd has changed its files since Conclave's were created, or no conversion record links the two.
     Forked,
     /// The deletion of Conclave's files was interrupted.
     Undoing,
@@ -175,6 +175,8 @@ impl EtcdPaths {
     /// If etcd's database or the record of its conversion cannot be read.
     pub fn phase(&self) -> Result<Phase, ConversionError> {
         let dir = &self.data_dir;
+        // The record answers three questions below: was an undo interrupted, was this member converted, and has etcd's
+        // database changed since? Only the last fails on an unreadable record, so there is no `?` here.
         let recorded = Conversion::read(dir);
         if matches!(recorded, Ok(Some(Conversion { undoing: true, .. }))) {
             return Ok(Phase::Undoing);
@@ -184,7 +186,7 @@ impl EtcdPaths {
         // it deletes the database first.
         let lacks_database = || matches!(self.database().try_exists(), Ok(false));
         if !etcd::has_data(dir) || (has_member(dir) && lacks_database()) {
-            // Without etcd's data, even a damaged record is no reason to fail.
+            // Only the record's existence matters here, so a damaged one counts too.
             let was_converted = has_member(dir) && !matches!(recorded, Ok(None));
             return Ok(if was_converted { Phase::Converted } else { Phase::Unrelated });
         }
@@ -196,7 +198,8 @@ impl EtcdPaths {
         if !has_member(dir) || RestoreDir::may_begin(dir).is_ok() {
             return Ok(Phase::Unconverted);
         }
-        // The fingerprint of etcd's database changes with each of etcd's commits.
+        // The fingerprint of etcd's database changes with each of etcd's commits. Without a record, nothing shows that
+        // Conclave's data came from this database, so the two count as separate histories.
         if recorded?.is_none_or(|recorded| recorded.fingerprint != current.fingerprint) {
             return Ok(Phase::Forked);
         }

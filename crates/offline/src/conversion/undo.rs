@@ -64,7 +64,8 @@ impl EtcdPaths {
 
         // Only a member that has run Raft and appended an entry can hold writes that etcd lacks.
         let discarded = if matches!(phase, Phase::Converted | Phase::Forked) && self.has_appended()? {
-            // Conclave's copy is deleted only if etcd's is intact.
+            // Conclave's copy is deleted only if etcd's is intact, which `open` checks. The closure ignores its
+            // progress reports.
             let etcd = EtcdDir::open(self, &mut |_, _| {})?;
             self.count_writes(etcd.database_revision()).unwrap_or(Discarded::Unknown)
         } else {
@@ -98,6 +99,8 @@ impl EtcdPaths {
         // member is recognized by an origin that names its own cluster. The other members' logs start at 0.
         let identity = member.identity();
         let origin = identity.origin.as_ref();
+        // A forced recovery also starts a new log, but after writes that etcd may lack. Its origin is excluded, so that
+        // such a log does not pass for untouched.
         let converted =
             origin.filter(|origin| origin.cluster == identity.cluster && origin.how != OriginKind::Recovered);
         let created_at = converted.map_or(0, |origin| origin.index.0);
@@ -111,7 +114,10 @@ impl EtcdPaths {
     fn count_writes(&self, etcd_revision: i64) -> Option<Discarded> {
         let member = StoppedMember::open(&self.data_dir).ok()?;
         let (last_index, _) = member.log().ok()?.last;
+        // An empty path selects RocksDB's default place for its diagnostic log.
         let info_log_dir = Path::new("");
+        // The store's last applied index and its revision. `None` if no entry is applied, or one is only partly
+        // applied.
         let point = member.state(info_log_dir).ok()?.point()?;
 
         // The revision of the conversion comes from the first of these that exists:
@@ -119,6 +125,9 @@ impl EtcdPaths {
         // 2. The member's origin, if it was the one elected to convert its data.
         // 3. etcd's database in this directory.
         let source = Conversion::read(&self.data_dir).ok()?.and_then(|conversion| conversion.source);
+        // Unlike `has_appended`, this only affects the reported count, and does not exclude `Recovered`. Such an origin
+        // names the old cluster, so it matches only if the recovery kept the cluster ID. Case 2 then counts from the
+        // recovery.
         let origin = member.identity().origin.as_ref().filter(|origin| origin.cluster == member.identity().cluster);
         let converted_index = source.as_ref().map_or(0, |source| source.index);
         let after = match (source, origin) {

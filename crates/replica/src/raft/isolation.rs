@@ -39,16 +39,17 @@ pub(crate) struct Isolation {
     /// When this member last led, heard from a leader or took part in an election. The time since is a *silence*.
     contact_ms: Option<u64>,
     last_step_ms: u64,
-    /// Proposals that have been delayed since before this time must fail.
+    /// The cut-off for *proposals*: those delayed since before this time must fail. It moves when a suspension or
+    /// silence ends. Calls without a proposal have a stricter one, [`Self::calls_overtaken_before_ms`].
     overtaken_before_ms: u64,
     /// When this member last learned from a successor that it no longer leads, or 0 if it never has.
     deposed_ms: u64,
-    /// This member leads, or has led and has not heard from a successor yet.
+    /// True from when this member leads until it hears from a successor. False for a member that never led.
     has_no_successor_yet: bool,
     last_leader: Option<MemberId>,
     /// `last_leader` has refused a connection since its last message.
     leader_has_exited: bool,
-    /// Until this time, messages may come from the backlog of a stalled connection.
+    /// Until this time, a message may be an old one that a stalled connection held up.
     late_messages_until_ms: u64,
     /// The last term whose start this member witnessed. That term's leader committed nothing before this member could
     /// reach that leader.
@@ -112,7 +113,8 @@ impl Isolation {
                 self.contact_ms = Some(now_ms);
                 // Resubmitting lost proposals needs more evidence than a vote request, which could have been held up
                 // by a stall too short to be reported. A refused connection shows that the old leader exited while
-                // its host was reachable, so it was not a partition that silenced it.
+                // its host was reachable. So its exit explains the silence, not a partition that could hide a new
+                // leader's writes, and this request is taken to belong to the election that is now replacing it.
                 if self.leader_has_exited {
                     self.witnessed_term = message.term;
                 }
@@ -133,7 +135,7 @@ impl Isolation {
         }
     }
 
-    /// Records that a stalled connection has begun to deliver its backlog, which takes a few round trips.
+    /// Records that a stalled connection has begun to deliver its delayed messages, which takes a few round trips.
     pub(crate) fn connection_resumed(&mut self, now_ms: u64) {
         self.late_messages_until_ms = now_ms + self.tolerance_ms;
     }
@@ -153,7 +155,8 @@ impl Isolation {
         delayed_since_ms < self.overtaken_before_ms && !mutants::is(Mutant::EndedCallIsProposed)
     }
 
-    /// Calls that began before the returned time must not propose anything.
+    /// The cut-off for *calls*: those that began before it must not propose anything. It is `overtaken_before_ms`, or
+    /// later if this member is still out of contact or has been deposed since.
     pub(crate) fn calls_overtaken_before_ms(&self, now_ms: u64) -> u64 {
         // A leader always counts as in contact, even in a partition. So assume that a deposed leader was cut off until
         // it heard from its successor. `may_be_overtaken` can ignore `deposed_ms`, because a leader appends proposals

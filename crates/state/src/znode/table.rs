@@ -42,6 +42,7 @@ pub(super) const STEP_RECORDS: usize = 256;
 
 /// Writes a change that may not fit in one batch.
 pub(crate) trait ChunkedWriter {
+    /// The batch that takes the next writes.
     fn batch(&mut self) -> &mut Batch;
     /// Writes the batch if it is full. After a crash, the change runs again from its start, on a store that already
     /// holds the batches written so far.

@@ -1,7 +1,7 @@
 //! The interface between [`Engine`] and an implementation: RocksDB in `conclave-disk`, or memory.
 //!
-//! Keys are already encoded here. A method without a comment has the contract of the [`Engine`] or
-//! [`Cursor`](super::Cursor) method of the same name.
+//! Keys are already encoded here. Where [`Engine`] or [`Cursor`](super::Cursor) has a method of the same name, that
+//! method states the full contract.
 
 use std::{
     path::Path,
@@ -30,27 +30,42 @@ pub trait Opener: Sync {
 
 /// An open store.
 pub trait Backend: Send + Sync {
+    /// The store as it is now.
     fn view(&self) -> Arc<dyn RawView>;
+    /// Writes the batch atomically. It is not durable until a flush.
     fn write(&self, batch: Batch);
+    /// Starts building new contents for the whole store.
     fn replacement(self: Arc<Self>) -> Box<dyn RawReplacement>;
+    /// Blocks until all writes are durable.
     fn flush(&self);
+    /// The value that a `meta` key would have after a crash now.
     fn persisted(&self, key: MetaKey) -> Option<Bytes>;
+    /// Drops history that only reads below `floor` need. Some of it stays on disk until it is compacted.
     fn drop_history(&self, floor: Revision);
+    /// The ranges to compact after `drop_history(floor)`. Empty if that would free too little.
     fn stale(&self, floor: Revision) -> Vec<CompactionRange>;
+    /// Flushes, then splits the whole store into ranges for `compact`.
     fn compaction_ranges(&self) -> Vec<CompactionRange>;
-    /// A backend that cannot estimate its garbage returns all ranges.
+    /// The ranges that are worth compacting. `threshold` takes the bytes that would be rewritten, and returns the bytes
+    /// that their garbage must exceed. A backend that cannot estimate its garbage returns all ranges.
     fn ranges_with_garbage(&self, _threshold: &dyn Fn(u64) -> u64) -> Vec<CompactionRange> {
         self.compaction_ranges()
     }
+    /// Rewrites a range without its garbage: overwritten, deleted and dropped entries.
     fn compact(&self, range: &CompactionRange);
+    /// Prepares a pass that verifies the checksums of all files. `None` for the in-memory backend.
     fn scrub(&self) -> Option<Box<dyn Scrub>>;
+    /// Counts the table files that the manifest omits. Fails if a listed one is missing or has the wrong size.
     fn unlisted_tables(&self) -> Result<usize, OpenError>;
+    /// Estimates the size with each version of a key counted once, as etcd stores it.
     fn logical_bytes(&self) -> u64;
+    /// The bytes that the store occupies, and an estimate of how many are live data.
     fn size(&self) -> Size;
 }
 
 /// The store after one batch.
 pub trait RawView: Send + Sync {
+    /// The value of `key`, if it exists.
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes>;
 
     /// Looks up several keys at once.
@@ -58,7 +73,8 @@ pub trait RawView: Send + Sync {
         keys.map(|key| self.get(family, key)).collect()
     }
 
-    /// Entries with `from <= key < to`. If `gave_up` is given, the scan may set it and end at a long run of tombstones.
+    /// Reads one range: the entries with `from <= key < to`. If `gave_up` is given, the scan may set it and end at a
+    /// long run of tombstones.
     fn scan<'a>(
         &'a self,
         family: Family,
@@ -67,7 +83,7 @@ pub trait RawView: Send + Sync {
         gave_up: Option<&'a AtomicBool>,
     ) -> BoxedCursor<'a>;
 
-    /// A scan to the end of the family, for data that is read only once.
+    /// A `scan` to the family's end, for data that is read only once. RocksDB reads ahead and does not fill its cache.
     fn sweep(&self, family: Family, from: &[u8]) -> BoxedCursor<'_> {
         self.scan(family, from, None, None)
     }
@@ -75,7 +91,7 @@ pub trait RawView: Send + Sync {
     /// A running total of the tombstones that cursors have stepped over. Only its growth during one call is meaningful.
     fn tombstones_skipped(&self) -> u64;
 
-    /// An unbounded cursor that has no position until its first seek.
+    /// A cursor for repeated seeks. Unlike `scan` and `sweep`, it has no bounds, and no position until its first seek.
     fn walk(&self, family: Family) -> BoxedCursor<'_>;
 
     /// The last entry with `key < bound` if `open` is true, and otherwise with `key <= bound`.
@@ -86,9 +102,13 @@ pub type BoxedCursor<'a> = Box<dyn RawCursor + 'a>;
 
 /// A position in one family of a view.
 pub trait RawCursor: Send + Sync {
+    /// Whether the cursor is at an entry, as `key`, `value` and `next` require.
     fn valid(&self) -> bool;
+    /// The current entry's encoded key.
     fn key(&self) -> &[u8];
+    /// The current entry's value.
     fn value(&self) -> &[u8];
+    /// Moves to the next entry, or past the end.
     fn next(&mut self);
     /// Moves forward or backward to the first entry at or above `key`.
     fn seek(&mut self, key: &[u8]);
@@ -96,10 +116,11 @@ pub trait RawCursor: Send + Sync {
 
 /// New contents for the store that created this value.
 pub trait RawReplacement: Send + Sync {
+    /// Adds an entry. Keys must ascend within a family, and families must follow the order of [`Family::ALL`].
     fn add(&mut self, family: Family, key: &[u8], value: Bytes);
-    /// See [`super::Replacement::seal`].
+    /// Waits until all entries are written. No more may be added.
     fn seal(&mut self) {}
-    /// See [`super::Replacement::is_out_of_space`].
+    /// Whether the entries were discarded because the disk is full. Final only after `seal`.
     fn is_out_of_space(&self) -> bool {
         false
     }
@@ -117,6 +138,7 @@ pub trait Scrub: Send {
     /// Returns a new pass over the same store.
     fn restarted(&self) -> Box<dyn Scrub>;
 
+    /// Whether the pass has reached its end.
     fn is_done(&self) -> bool;
 
     /// Continues the pass. `pause` is called frequently with the bytes just read, and returns whether to continue.

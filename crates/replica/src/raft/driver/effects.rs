@@ -100,7 +100,7 @@ pub struct Effects {
     /// The staged snapshot, to install before applying `committed`.
     pub install: Option<SnapshotMeta>,
     pub committed: Vec<LogEntry>,
-    /// Followers that need a snapshot opened. Repeated until one is.
+    /// Followers that need a snapshot. Raft repeats each request until a snapshot has been opened for that follower.
     pub wants_snapshot: Vec<MemberId>,
     /// Recovering members that need a snapshot, with its minimum index. Repeated while they need it.
     pub recoveries: Vec<RecoveryTarget>,
