@@ -114,7 +114,8 @@ impl Cluster {
                 let instance = ServiceInstance {
                     service: SERVICE.into(),
                     id: record.name.clone(),
-                    host: "127.0.0.1".into(),
+                    // The endpoint record holds only the address, and the log checker needs every value to be unique.
+                    host: record.name.clone(),
                     port: 80,
                     ..Default::default()
                 };
