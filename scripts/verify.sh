@@ -104,7 +104,7 @@ prove_kubernetes() {
 prove_apiserver() {
   cargo build --quiet --locked --bin conclave
   CONCLAVE_BIN=${CARGO_TARGET_DIR:-$PWD/target}/debug/conclave \
-    cargo run --quiet --locked --bin apiserver -- --kubernetes 1.37 --objects 1000 --workers 10
+    cargo run --quiet --locked --bin bench -- apiserver --kubernetes 1.37 --objects 1000 --workers 10
 }
 
 # What people install: packages and image, in a machine of their own.
