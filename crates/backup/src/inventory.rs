@@ -211,10 +211,9 @@ impl Inventory {
         let (latest, others) = self.histories.split_last()?;
         let started = latest.started();
         let ended_before = |other: &History| {
-            // Times have whole seconds, and a second bootstrap of a cluster repeats its indexes. So if two histories of
-            // one cluster started in the same second, it is unknown which came first.
-            let is_unordered = other.started() == started && other.newest().cluster == latest.newest().cluster;
-            !is_unordered && other.bases.iter().all(|base| base.end().time.timestamp() <= started)
+            // Times have whole seconds, and indexes of different histories cannot be compared. So if two histories
+            // started in the same second, it is unknown which came first.
+            other.started() < started && other.bases.iter().all(|base| base.end().time.timestamp() <= started)
         };
         others.iter().all(ended_before).then_some(latest)
     }

@@ -113,12 +113,18 @@ fn a_new_bootstrap_displaces_nothing() {
 
 #[test]
 fn a_bootstrap_within_a_second_of_the_last_backup_displaces_nothing() {
-    for first_backup_s in [0, 1] {
-        let mut location = Location::default();
-        location.backup("a", 10, None).created = at(first_backup_s);
-        location.backup("a", 20, None).created = at(1);
-        location.backup("b", 1, None).created = at(1);
-        assert_eq!(location.prune(1, Scope::Current), [10, 20, 1]);
+    // A restored or recovered cluster has another ID than a new bootstrap with the original flags.
+    for new_cluster in [sample().1.cluster, "other".to_owned()] {
+        for first_backup_s in [0, 1] {
+            let mut location = Location::default();
+            location.backup("a", 10, None).created = at(first_backup_s);
+            location.backup("a", 20, None).created = at(1);
+            let bootstrap = location.backup("b", 1, None);
+            bootstrap.created = at(1);
+            bootstrap.cluster.clone_from(&new_cluster);
+
+            assert_eq!(location.prune(1, Scope::Current), [10, 20, 1], "{new_cluster}, from second {first_backup_s}");
+        }
     }
 }
 
