@@ -21,8 +21,8 @@ if [ ! -d "$copy" ]; then
 fi
 # An override by path leaves the lock file as it is.
 built_with="paths = ['$copy']"
-cargo run --quiet --locked --config "$built_with" --features conclave-tests/mutants --bin mutants -- \
-  --built-with "$built_with" --from "${SEED:-$(date +%s)}" --seeds "${SEEDS:-800}"
+cargo build --quiet --locked --config "$built_with" --profile simulator -p conclave-sim-tools --features mutants
+"${CARGO_TARGET_DIR:-target}/simulator/mutants" --built-with "$built_with" --from "${SEED:-$(date +%s)}" --seeds "${SEEDS:-800}"
 
 # The general scenarios must also find the defects that show only where features meet.
 cargo build --quiet --locked --workspace --config "$built_with" --features conclave-tests/mutants \

@@ -12,4 +12,4 @@ if [ $# = 0 ]; then
     set -- "$@" --from "$(date +%s)000" --seeds "${SEEDS:-100}" --minutes "${MINUTES:-0}"
   fi
 fi
-cargo run --quiet --locked --bin sim -- "$@"
+cargo run --quiet --locked --profile simulator -p conclave-sim-tools --bin sim -- "$@"

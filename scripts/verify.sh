@@ -57,7 +57,7 @@ prove_schedules() {
 
 # Seeds that nobody has seen yet; one that fails is printed with the call that runs it again.
 prove_simulator() {
-  cargo run --quiet --locked --bin sim -- --from "${CONCLAVE_SEED}000" --seconds 300 --minutes "${CONCLAVE_SIM_MINUTES:-10}"
+  scripts/sim.sh --from "${CONCLAVE_SEED}000" --seconds 300 --minutes "${CONCLAVE_SIM_MINUTES:-10}"
 }
 
 # Real members under faults of processes, networks, disks and clocks, three minutes of them.

@@ -15,7 +15,10 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use conclave_sim::World;
 use conclave_storage::mutants::{CHOICE, Finder, Mutant};
-use conclave_tests::process;
+
+/// The same allocator as the server.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Parser)]
 struct Options {
@@ -108,7 +111,7 @@ fn find_failure(options: &Options, mutant: Option<&str>) -> Result<(u64, Option<
 
 /// Runs a test and returns its failure message, if any.
 fn fails(options: &Options, test: &str, mutant: Option<&str>) -> Result<Option<String>> {
-    let output = as_mutant(process::cargo(), mutant)
+    let output = as_mutant(Command::new("cargo"), mutant)
         // The operator has no mutants. With fewer packages cargo would choose other features, and build all crates again.
         .args(["test", "--quiet", "--locked", "--workspace", "--exclude", "conclave-operator", "--lib"])
         .args(["--bin", "conclavectl"])

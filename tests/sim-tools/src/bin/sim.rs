@@ -16,7 +16,7 @@ use std::{
 use anyhow::Result;
 use clap::Parser;
 use conclave_sim::{BACKGROUND, Case, Counts};
-use conclave_tests::bench::cpu;
+use rustix::time::{ClockId, clock_gettime};
 
 /// The same allocator as the server.
 #[global_allocator]
@@ -115,7 +115,8 @@ fn main() -> Result<ExitCode> {
     if options.seed.is_none() {
         print!("{}", counts.report());
     }
-    let (simulated, used) = (counts.virtual_ms as f64 / 1e3, cpu::seconds_of(std::process::id())?);
+    let simulated = counts.virtual_ms as f64 / 1e3;
+    let used = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime))?.as_secs_f64();
     println!(
         "simulated {} seeds from {first} on, {:.2} hours, in {:.0?} with {used:.0} s of a processor: {:.0} × real time a core",
         counts.runs,
