@@ -112,9 +112,31 @@ impl Lock {
         self.client.raw(path, &request, header.as_slice()).await.next::<()>().await.is_some()
     }
 
-    /// Delivers a request together with its cancellation.
+    /// Delivers a request together with its cancellation, so that it is normally not even proposed.
     fn cancelled_attempt(&self, session: i64) {
         assert_eq!(self.clone().attempt(session).now_or_never(), None);
+    }
+
+    /// Repeats a holder's request, and cancels it between its write and its reply.
+    async fn cancel_after_write(&self, session: i64) {
+        for _ in 0..100 {
+            let before = self.revision();
+            let mut call = Box::pin(self.clone().attempt(session));
+            assert_eq!((&mut call).now_or_never(), None);
+
+            // The attempt shares this thread, so it cannot reply to a write that commits during the sleep.
+            until("the attempt writes its key", || {
+                std::thread::sleep(Duration::from_millis(2));
+                self.revision() > before
+            })
+            .await;
+            let has_replied = self.running() == 0;
+            drop(call);
+            if !has_replied {
+                return;
+            }
+        }
+        panic!("{}: every attempt replied before it was cancelled", self.name);
     }
 
     /// Starts an attempt and waits until it has written its key.
@@ -232,6 +254,11 @@ fn a_late_cancelled_attempt_keeps_the_holders_key() {
             let token = lock.token(1).unwrap();
             lock.cancelled_attempt(1);
             until("the attempt ends", || lock.running() == 0).await;
+            // etcd's services write nothing for a holder that asks the same member again.
+            if !matches!(lock.recipe, Recipe::EtcdLock | Recipe::Campaign) {
+                lock.cancel_after_write(1).await;
+                until("the attempt ends", || lock.running() == 0).await;
+            }
             assert!(lock.release(1, token).await, "{}: the holder lost its key", lock.name);
             lock.cancelled_attempt(1);
             until("the attempt ends", || lock.running() == 0).await;
@@ -266,7 +293,7 @@ fn a_waiter_survives_the_cleanup_of_a_late_attempt() {
         for lock in SERVER_CLEANS_UP.map(|recipe| Lock::new(&client, recipe, 0)) {
             lock.fill().await;
             let waiter = lock.enqueue(4).await;
-            lock.cancelled_attempt(4);
+            lock.enqueue(4).await.abort();
             until("the late attempt ends", || lock.running() == 1).await;
             assert!(lock.release(1, 0).await);
             assert!(waiter.await.unwrap() && lock.token(4).is_some(), "{}", lock.name);
