@@ -178,17 +178,20 @@ impl World {
         self.check_templates()
     }
 
-    /// Checks that a bad template reaches at most one Pod, and an unapproved one none. That needs the status to hold
+    /// Checks that a bad template reaches at most one member, and an unapproved one none. That needs the status to hold
     /// the first template, which always works.
     fn check_templates(&self) -> Result<(), String> {
         if self.status.working.is_none_or(|working| working.template != 1) {
             return Ok(());
         }
         let mut bad_pods = 0;
-        for pod in self.pods.values() {
+        for (serial, pod) in &self.pods {
+            // A late call can recreate the Pod of a removed member, because Kubernetes has no precondition for a
+            // creation. That costs the cluster no member, and `check_converged` requires the Pod to be deleted.
+            let is_removed = self.raft.as_ref().is_some_and(|raft| raft.find(*serial).is_none());
             match pod.template {
                 UNAPPROVED => return Err("an unapproved template reached a Pod".to_owned()),
-                NO_SUCH_IMAGE | NEVER_READY => bad_pods += 1,
+                NO_SUCH_IMAGE | NEVER_READY if !is_removed => bad_pods += 1,
                 _ => {}
             }
         }
