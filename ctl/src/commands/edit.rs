@@ -40,7 +40,7 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
     let request = pb::RangeRequest { key: key.clone(), ..Default::default() };
     let old = rpc!(session.client(), Repeat::Yes, KvClient.range, request)?.kvs.into_iter().next();
     let value = old.as_ref().map(|kv| kv.value.clone()).unwrap_or_default();
-    let form = if session.printer.hex { Form::Hex } else { Form::Text { has_newline: value.ends_with(b"\n") } };
+    let form = if session.printer.hex { Form::Hex } else { Form::Text { last_byte: value.last().copied() } };
     let name = display(&key, false);
     let text = form.encode(&value).ok_or_else(|| {
         Failure::new(code::ERROR, format!("the value of {name} is not text")).hint("--hex edits it in hexadecimal.")
@@ -112,8 +112,8 @@ async fn put(
 enum Form {
     /// Editors add a final newline, which most values lack.
     Text {
-        /// Whether the original value ends with a newline. If not, the file's final newline is not stored.
-        has_newline: bool,
+        /// The end of the original value. Unless it is a newline, the file's final newline is not stored.
+        last_byte: Option<u8>,
     },
     Hex,
 }
@@ -122,9 +122,9 @@ impl Form {
     /// Returns `None` if the value cannot be represented in this form.
     fn encode(self, value: &[u8]) -> Option<Vec<u8>> {
         match self {
-            Self::Text { has_newline } => {
+            Self::Text { last_byte } => {
                 let text = std::str::from_utf8(value).ok().filter(|text| !text.contains('\0'))?;
-                let end = if has_newline || value.is_empty() { "" } else { "\n" };
+                let end = if matches!(last_byte, None | Some(b'\n')) { "" } else { "\n" };
                 Some(format!("{text}{end}").into_bytes())
             }
             Self::Hex => {
@@ -136,10 +136,11 @@ impl Form {
 
     fn decode(self, mut written: Vec<u8>) -> Result<Bytes, String> {
         match self {
-            Self::Text { has_newline } => {
-                if !has_newline && written.ends_with(b"\n") {
+            Self::Text { last_byte } => {
+                if last_byte != Some(b'\n') && written.ends_with(b"\n") {
                     written.pop();
-                    written.pop_if(|last| *last == b'\r');
+                    // An editor may write CRLF, but a CR that the value already had is data.
+                    written.pop_if(|last| *last == b'\r' && last_byte != Some(b'\r'));
                 }
                 Ok(written.into())
             }
@@ -195,12 +196,13 @@ mod tests {
 
     #[test]
     fn text_keeps_its_trailing_newline_state() {
-        for (value, in_file) in [("a", "a\n"), ("a\n", "a\n"), ("", ""), ("a\nb", "a\nb\n")] {
-            let form = Form::Text { has_newline: value.ends_with('\n') };
+        for (value, in_file) in [("a", "a\n"), ("a\n", "a\n"), ("", ""), ("a\nb", "a\nb\n"), ("a\r", "a\r\n")] {
+            let form = Form::Text { last_byte: value.bytes().next_back() };
             assert_eq!(form.encode(value.as_bytes()).unwrap(), in_file.as_bytes());
             assert_eq!(form.decode(in_file.as_bytes().to_vec()).unwrap(), value.as_bytes());
         }
-        let form = Form::Text { has_newline: false };
+        let form = Form::Text { last_byte: Some(b'a') };
+        assert_eq!(form.decode(b"new\r\n".to_vec()).unwrap(), &b"new"[..]);
         assert_eq!(form.decode(b"new\n".to_vec()).unwrap(), &b"new"[..]);
         assert!(form.encode(b"\xff").is_none() && form.encode(b"a\0").is_none());
     }
