@@ -263,7 +263,8 @@ fn is_subset(endpoints: &[String], known: &[String]) -> bool {
     endpoints.iter().all(|text| Endpoint::parse(text.trim()).is_ok_and(is_known))
 }
 
-/// etcdctl has no contexts, so its variables were not meant for a context's endpoints.
+/// Clears the credentials from `ETCDCTL_` variables: etcdctl has no contexts, so they were not meant for a context's
+/// endpoints. Their flags also leave `sources`, so `File::fill` sees them as unset and supplies the context's values.
 fn drop_etcdctl_credentials(globals: &mut Globals, context: &str) {
     let Globals { user, password, auth_jwt_token, cert, key, sources, .. } = globals;
     for (flag, value) in

@@ -149,6 +149,8 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
             self.receive_window.free(padded_length);
             return if id <= self.highest_reset { Ok(()) } else { self.reject(id, Code::StreamClosed) };
         };
+        // `receive` adds even a frame that it refuses to `unreleased_bytes`. So unlike the exit above, this one must
+        // not free the frame's bytes itself: `reject` closes the stream, which frees them.
         if let Err(code) = stream.recv.receive(data, padded_length, ends) {
             return self.reject(id, code);
         }
@@ -225,6 +227,8 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
         self.highest_reset = self.highest_reset.max(id);
     }
 
+    /// Removes a stream without sending a frame. Its unreleased bytes return to the connection's receive window, which
+    /// would otherwise shrink for good.
     fn close(&mut self, id: u32) -> Option<Stream<R>> {
         let stream = self.streams.remove(id)?;
         self.receive_window.free(stream.recv.unreleased_bytes);

@@ -139,7 +139,9 @@ struct ConnectionDriver<S, F, R: ResponseFuture> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: ResponseFuture> ConnectionDriver<S, F, R> {
-    /// Runs one turn.
+    /// Runs one turn. Streams cannot wake this task during the turn. Only the `Pending` exit enables that again, with
+    /// `wake_when_ready`, which also wakes the task if a stream became ready meanwhile. After `Yield`, `serve` starts
+    /// the next turn by itself.
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<Result<TurnEnd>> {
         self.receiver.connection.streams.suspend_wake_ups();
         // tokio allows a task a budget of operations per poll, after which the socket returns `Pending`. Write before

@@ -98,7 +98,8 @@ enum Reached {
 struct HistoryReader {
     client: Client,
     key: Bytes,
-    /// The number of entries that `--limit` still allows.
+    /// `--limit` minus the entries that phase 1 has printed. Phase 2 only reads it, so `run` can tell from it whether
+    /// phase 1 found the key.
     remaining: usize,
 }
 

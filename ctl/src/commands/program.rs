@@ -165,6 +165,7 @@ async fn run(
         }
     };
 
+    // The watchdog killed the tree because its deadline was not postponed in time, as when this process is paused.
     if tree.has_timed_out() {
         return Err(unprotected(argv, "killed"));
     }

@@ -17,7 +17,8 @@ const KEY_PREFIX: &str = "/consul/kv/";
 const ALL_SERVICES: &str = "*";
 const ALL_NODES: &str = "_nodes";
 
-/// The access that one rule gives, from its `policy` field. Among rules for the same name, the later variant wins.
+/// The access that one rule gives, from its `policy` field. The variants are ordered by precedence, not by how much
+/// they allow: among rules for the same name, `Deny` wins over `Write`, and `Write` over `Read`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Policy {
     Read,

@@ -30,7 +30,8 @@ const LONG_AGO_S: u64 = 0;
 /// The decision for one backup.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Next {
-    /// Must be written before the action is taken.
+    /// Must be written before the action is taken. Until then, only the Pod holds the attempt's number and result, and
+    /// `DeletePod` would lose them.
     pub status: BackupStatus,
     pub action: BackupAction,
 }
@@ -143,7 +144,7 @@ fn without_pod(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, old: 
     if old.phase.is_finished() {
         return Next { status: old, action: BackupAction::Idle };
     }
-    // The Pod was deleted during pruning, after the backup was stored.
+    // `with_manifest` sets `name` once the backup is stored. So the Pod was deleted during pruning.
     if old.name.is_some() {
         return succeeded(old, None);
     }

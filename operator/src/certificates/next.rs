@@ -108,7 +108,8 @@ impl Inputs<'_> {
         self.stored_cas.sign(Subject::members(self.hosts.clone()), same_issuer_as, self.now_s)
     }
 
-    /// Reissues the members' certificate if it expires soon or has the wrong host names.
+    /// Reissues the members' certificate if it expires soon or has the wrong host names. It keeps its issuer, because
+    /// only `rotate` checks that every member trusts the desired CA.
     fn renew(&self, members: &TlsIdentity) -> Result<Option<Next>, Unusable> {
         let is_current = !members.info.needs_renewal(self.now_s) && members.has_hosts(&self.hosts);
         // If the CA key is gone, the rotation to a new CA reissues the certificate anyway.
@@ -165,8 +166,9 @@ impl Inputs<'_> {
         }
 
         let Some(responses) = loaded else { return Ok(Next::QueryMembers) };
-        // A member that presents an older certificate maps to `None`, like one that did not respond. The rotation
-        // waits for both.
+        // A member that presents the certificate in the Secret has that certificate's issuer, `provided.signed_by`. One
+        // that presents an older certificate maps to `None`, like one that did not respond. The rotation waits for any
+        // member that maps to `None`.
         let loaded_set = |response: &Loaded| {
             let presents_current = response.presented == members.info.fingerprint;
             presents_current

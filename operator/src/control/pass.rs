@@ -78,7 +78,7 @@ impl Operator {
         }
 
         let plan = plan(&observation.observed);
-        // The teardown is complete, so remove the finalizer.
+        // For a deleted cluster, `Settled` means that the teardown is complete, so remove the finalizer.
         if deleted && plan == Plan::Settled {
             match self.set_finalizer(cluster, /* should_be_present */ false).await {
                 Ok(()) => return Ok(None),

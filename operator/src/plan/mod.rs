@@ -1,10 +1,17 @@
 //! The planner: maps an observation of a cluster to one next step and its reason.
 //!
-//! [`plan`] is pure and deterministic, and its only clock is `now_s`. Rules are independent functions, tried in order
-//! until one applies. The cluster is observed again after each step, so no rule relies on an earlier one.
+//! [`plan`] is pure and deterministic, and its only clock is `now_s`. `observed` defines its input, and `step` its
+//! output. For an existing cluster, `running` tries a list of rules in priority order until one applies. The cluster is
+//! observed again after each step, so no rule assumes that an earlier step succeeded.
 //!
 //! A *serial* is the operator's sequence number for a member, and the *seed* is a cluster's first member. A *revision*
 //! identifies the settings of a Pod, and the *working revision* is the last one on which all voters were ready.
+//!
+//! A disk is *labelled* with the member and cluster IDs once its member has run on it. Later Pods on that disk only
+//! resume that member, and reject an empty disk.
+//!
+//! An *operation* (`Operation`) is the planner's own record, in the cluster's status, that it is adding, removing or
+//! restarting one member. A user's `ConclaveOperation` resource is a different thing, here called a *request*.
 //!
 //! # Example
 //!
@@ -49,9 +56,11 @@
 //! 2. Members are added one at a time (`scaling`): recorded, added as a learner, given a disk and Pod, labelled and
 //!    promoted (`operation`).
 //! 3. Missing Pods are recreated (`maintenance`), members with lost disks are replaced (`repair`), and outdated Pods are
-//!    replaced, followers first (`restart`), with the revision that `trial` chooses.
+//!    replaced, followers first (`restart`), with the revision that `trial` chooses. `rollout` does the rest of an
+//!    update: it replaces broken Pods, resizes Pods in place, and records the new working revision.
 //! 4. A lost quorum is recovered only when a user names the survivor (`recovery`).
-//! 5. One-off operations run alongside, one at a time (`requests`).
+//! 5. Users request compactions, leadership transfers, restarts and replacements (`requests`). The last two are carried
+//!    out as operations, so they wait for the current operation to end.
 //! 6. The cluster hibernates or is deleted (`shutdown`). Disks are deleted only on request.
 //! 7. A new resource that finds the disks of one earlier cluster resumes that cluster (`adoption`).
 //!

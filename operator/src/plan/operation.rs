@@ -91,7 +91,8 @@ fn add(context: &Context<'_>, serial: Serial, replaces: Option<MemberId>, since_
     let would_lose_serving_pod =
         old.is_some_and(|old| context.is_serving(old)) && context.pod_of(member).is_some_and(|pod| pod.failing);
     let has_caught_up = member.ready;
-    // The label records which member has run on the disk, so that no other member will use it.
+    // `maintenance::label_disks` labels the disk once the member has run on it. From then on, new Pods resume instead
+    // of joining, and reject an empty disk. That must hold before the member votes, as a wiped disk has lost its votes.
     let is_disk_labelled = disk.member == Some(id);
     if has_caught_up && context.is_steadily_running(member) && is_disk_labelled && !would_lose_serving_pod {
         return match replaces.filter(|old| context.member_list.members.contains_key(old)) {
@@ -150,7 +151,8 @@ fn restart(context: &Context<'_>, serial: Serial, recorded: Stamp, overdue: bool
         let force = context.observed.delete_pod(serial, format!("the node of {serial} is gone"));
         return force.unwrap_or_else(|| wait_or_time_out(format!("the old Pod of {serial} to terminate")));
     }
-    // A stamp is a UID and a resource version. The UID matches here, so the same Pod was updated.
+    // A stamp is a UID and a resource version. The UID matches here, so the same Pod was updated. A late deletion names
+    // the recorded version and would now fail, so the operation can end without `Quiet`.
     if old.stamp != recorded {
         return context
             .end_operation(format!("the Pod of {serial} changed after its restart was planned; planning again"));

@@ -215,7 +215,8 @@ fn is_active(check: &Value) -> bool {
 struct Entry {
     definition: Definition,
     check_ids: Vec<String>,
-    /// The checks that run in this process, each with the signal that makes its task run it at once.
+    /// The checks that run in this process, each with the signal that makes its task run it at once. Between runs, the
+    /// task holds only a weak reference to its check, so dropping the entry ends the task.
     local_checks: Vec<(Rc<LocalCheck>, Rc<Notify>)>,
     /// The result of `listing` right after the last registration, or `None` if there was none or it was not listed.
     registered: Option<Value>,

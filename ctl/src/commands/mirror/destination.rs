@@ -124,7 +124,7 @@ impl Destination {
         self.client.delete(&Keys::one(key)).await.map(drop)
     }
 
-    /// True for `mirror`, and false for `make-mirror`.
+    /// True for `mirror`, from `claim` until `release`. Always false for `make-mirror`.
     pub(super) fn has_checkpoint(&self) -> bool {
         self.checkpoint.is_some()
     }
@@ -230,7 +230,8 @@ impl Destination {
         match stored.and_then(|kv| serde_json::from_slice::<Checkpoint>(&kv.value).ok()) {
             Some(stored) if stored.run == next.run => {
                 *checkpoint = stored;
-                // This error makes `commit` send the operations again, against the stored checkpoint.
+                // The attempt that succeeded may belong to an earlier `commit` that gave up, and so have had other
+                // operations. This error therefore makes `commit` send these again, against the stored checkpoint.
                 Err(Error::Unknown("an earlier attempt succeeded after all".to_owned()))
             }
             _ => Err(Error::Conflict),

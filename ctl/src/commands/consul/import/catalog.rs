@@ -125,6 +125,8 @@ impl Import<'_> {
     async fn copy_node(&self, name: &str) -> Result<(), Failure> {
         let (in_source, in_cluster) =
             tokio::try_join!(Node::read(&self.source, name), Node::read(&self.cluster, name))?;
+        // If ACLs have hidden entries of the source, they must not be taken for deleted ones. This then fails, or
+        // clears `sees_whole_source`, which `copy_instance` reads.
         self.check_visibility()?;
         Ok(NodeCopy { import: self, name, in_source, in_cluster }.run().await?)
     }
@@ -183,6 +185,8 @@ impl NodeCopy<'_> {
             change => change,
         };
 
+        // `apply_if_allowed` records a refusal of this entry and returns `Ok`, so the write notes its own result. If
+        // the change is skipped, `write` is never polled and the flag stays true.
         let mut is_accepted = true;
         let write = async {
             let registered = self.register(NODE_ITSELF, json!({})).await;
