@@ -174,6 +174,9 @@ impl Member {
     }
 
     /// Revokes the held shards that were lost or planned for another worker, and adds the newly owned ones.
+    ///
+    /// Call this only if `prepare_ownership_write` found nothing to write for `view`. Each shard that this worker owns
+    /// but does not hold yet is then planned for it and has an unspent token, so neither is checked again here.
     fn update_held(&mut self, view: &View) -> Moves {
         let mut moves = Moves::default();
         for (number, held) in &mut self.held {

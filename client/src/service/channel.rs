@@ -376,6 +376,9 @@ impl Shared {
     }
 
     /// Returns the reply to the caller, and records its outcome as soon as its status is known.
+    ///
+    /// The balancer counts the call as in flight until `pick` is dropped. If the status is still to come, `pick` moves
+    /// into the response body, so that a streamed response keeps counting.
     fn finish(
         self: Arc<Self>,
         pick: Pick,

@@ -163,6 +163,11 @@ impl KeepAliveTask {
         self.open_as(link, StreamKind::Emulated).await
     }
 
+    /// Opens one kind of stream, replays the session's lock requests on it, and applies its first response, which gives
+    /// a new session its ID. Returns `None` if the session has ended.
+    ///
+    /// The replay directs all later lock requests to the new stream. So even if this fails, no further response of the
+    /// previous stream may be applied.
     async fn open_as(&mut self, link: &Link, kind: StreamKind) -> Result<Option<Stream>, Status> {
         let is_emulated = matches!(kind, StreamKind::Emulated);
         let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);

@@ -158,6 +158,9 @@ impl Inventory {
 
 /// Whether `earlier` may hold more data than `later`.
 ///
+/// Equal revisions count as more, because separate histories can reach one revision with different keys. The exception
+/// is `Revision::FIRST`, at which no key has been written.
+///
 /// Revisions count only writes to keys, so znodes and users are *unversioned*. Two unrelated znode trees cannot be
 /// compared, so any znodes in `earlier` count as more. Its users count as more only if `later` has none.
 fn may_hold_more(earlier: &History, later: &History) -> bool {

@@ -117,6 +117,9 @@ impl Writer<'_> {
     }
 
     /// Tries all steps without writing, and then writes them one by one. Skips an instance that has since been removed.
+    ///
+    /// This is not atomic. A trial does not see the effects of earlier steps, and if a write fails despite its trial,
+    /// the writes before it remain.
     async fn apply_all(&self, steps: Vec<Step>) -> Result<(), Error> {
         let access = &self.consul.access;
         let ignore_not_found = |result: Result<(), Status>| {

@@ -67,6 +67,8 @@ pub(super) struct Acquisition {
     waiter_permit: Option<OwnedSemaphorePermit>,
     /// The key's entry in the list that shows administrators which client holds or awaits each lock.
     listing: Option<Listing>,
+    /// The lock was granted, by `grant` or on an earlier stream, so `wait_and_hold` skips the wait. This stays set
+    /// after the release, for `drop` to record the hold time.
     is_held: bool,
     /// The wait or the hold has reached its final state, and was not just cut off by the end of the stream.
     has_ended: bool,
@@ -86,8 +88,9 @@ impl Acquisition {
             // The number is the place, which `start` chooses.
             kind: AcquireKind::NumberedLock { number: 0, rule, wait_mode },
             releases: Vec::new(),
-            // With this set, the lock can be granted before the previous holder's key is deleted. etcd's clients expect
-            // the holder's key to be the oldest, so a key in their format must wait for that deletion.
+            // This promises that an abandoned key is deleted without the wait queue's clean-up, here by a release or
+            // the sweep. In return, the queue may grant the lock before the previous holder's key is deleted. etcd's
+            // clients expect the holder's key to be the oldest, so a key in their format must wait for that deletion.
             client_cleans_up: !request.etcd_key,
         };
         Self {
@@ -105,6 +108,9 @@ impl Acquisition {
     }
 
     /// Runs a new acquisition. `last_release` is the number of the stream's last release before it.
+    ///
+    /// An error skips the clean-up of `keys_in_use` and the place, because both end with the stream. The stored key
+    /// remains, so that the client can resume with it on its next stream.
     pub(super) async fn start(mut self, permit: OwnedSemaphorePermit, last_release: u64) -> Result<LockEvent, Error> {
         let context = Rc::clone(&self.context);
         self.waiter_permit = Some(permit);
@@ -142,6 +148,7 @@ impl Acquisition {
         let event = match entered {
             Ok(Entered { waiter, queue_was_empty, .. }) => {
                 if queue_was_empty {
+                    // This sets `is_held`, so `wait_and_hold` goes straight to the hold.
                     self.grant(&waiter, waiter.revision);
                 } else if wait_mode != WaitMode::None {
                     self.report_state(&waiter, waiter.revision);
@@ -157,6 +164,8 @@ impl Acquisition {
             // A delayed write could still create the key, so its place is not used again.
             context.sweep_needed.notify_one();
         } else if event.state() != State::Lost {
+            // A key's name is reused only once no earlier request can refer to it. That is unknown for a lost key:
+            // something else deleted it, and a repeat of that deletion could hit a new key of the same name.
             context.free_place(place);
         }
         Ok(event)
@@ -181,6 +190,8 @@ impl Acquisition {
     }
 
     /// Continues from the last event that an earlier stream delivered.
+    ///
+    /// Unlike `start`, this frees no place: the key's place belongs to the stream that chose it.
     pub(super) async fn resume(mut self, waiter: WaiterKey, last: LockEvent) -> Result<LockEvent, Error> {
         self.is_held = last.state() == State::Held;
         // Keep the original start time, unless it is unset or not in the past by this member's clock.
@@ -235,6 +246,8 @@ impl Acquisition {
     async fn wait(&mut self, waiter: &WaiterKey) -> Result<Option<State>, Error> {
         let api = Rc::clone(&self.context.api);
         let options = &self.options;
+        // The mode of `AcquireKind::EtcdLock` is `Endless`, which reports a deleted key only when its turn would have
+        // come, as etcd's Lock service does. A stream uses only etcd's key format, and reports the loss at once.
         let wait_mode = if self.has_etcd_key { WaitMode::WhileKeyExists } else { options.kind.wait_mode() };
         let outcome = tokio::select! {
             biased;
@@ -307,6 +320,7 @@ impl Acquisition {
         Ok(if existed { State::Released } else { State::Lost })
     }
 
+    /// Records the wait time, marks the lock as held, restarts the clock for the hold, and tells the client.
     fn grant(&mut self, waiter: &WaiterKey, revision: Revision) {
         self.context.api.calls.lock_waits.observe(self.elapsed());
         self.waiter_permit = None;
@@ -356,6 +370,8 @@ impl Drop for Acquisition {
     }
 }
 
+/// `answered` is the name that `ReleaseRequest` has for `writes_completed`. The token limits the deletion to this key,
+/// so a delayed release spares a later key that reuses the place.
 fn release_request(waiter: &WaiterKey, writes_completed: bool) -> ReleaseRequest {
     ReleaseRequest { key: waiter.key.clone(), token: waiter.revision.0, answered: writes_completed }
 }

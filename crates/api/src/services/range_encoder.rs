@@ -228,6 +228,7 @@ impl RangeReply {
 
     fn freeze(mut self) -> Encoded {
         if let Some(charge) = &mut self.charge {
+            // The read is over, so release the part of the charge that covered the sort.
             charge.set(self.full_capacity + self.buffer.capacity());
         }
         let chunks = match self.first {

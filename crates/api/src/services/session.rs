@@ -91,6 +91,8 @@ pub(crate) struct HeldSession {
     started: Instant,
     /// Until when the leader keeps the session, and when to renew it, in milliseconds since `started`.
     hold: Hold,
+    /// The renewal in progress. `renew_if_due` only creates it, and it advances only while `run` is polled. It is kept
+    /// here so that cancelling `run`, as each incoming message does, does not cancel the renewal.
     renewal: Option<Renewal>,
     revocation_checks: Interval,
     /// The lease has appeared in the local store. Only then does its absence mean that it has ended, because a member

@@ -54,6 +54,8 @@ pub(super) struct Plan {
 /// How much of a key's stored state the outcome depends on. Each includes the ones before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Dependence {
+    /// The batch compares none of the key's rows, so other writers cannot starve a plain put or delete. `stored` may
+    /// then be out of date when the batch commits. `KeyState::add_writes` explains why that is safe.
     Nothing,
     /// Its existence and its session.
     Holder,
@@ -69,9 +71,11 @@ struct KeyState {
     /// The entry after the operations so far.
     current: Option<Entry>,
     dependence: Dependence,
-    /// The batch must put or delete this key individually.
+    /// The batch must put or delete this key individually, according to `current`. A recursive deletion does not set
+    /// this, because its range already covers the key.
     is_written: bool,
-    /// An operation deleted the key, even if a later one has set it again.
+    /// An operation deleted the key, alone or with a tree, even if a later one has set it again. The batch has only the
+    /// final put for such a key, so this tells `add_writes` that any earlier lock must still be removed.
     was_deleted: bool,
 }
 
@@ -82,8 +86,10 @@ struct Planner<'a> {
     meter: &'a mut ReadMeter,
     wants_results: bool,
     key_states: BTreeMap<&'a str, KeyState>,
+    /// The prefixes of the recursive deletions so far. Later operations treat the stored keys under them as absent.
     deleted_trees: Vec<&'a str>,
-    /// One of `deleted_trees` has stored keys, so there is something to write.
+    /// One of `deleted_trees` has stored keys, and `delete_tree` has added their deletion to `batch`. So `finish` must
+    /// return the batch even if no key has `is_written` set.
     deletes_stored_tree: bool,
     /// The bytes counted towards [`MAX_HELD_ROW_BYTES`] so far.
     held_row_bytes: usize,
@@ -245,6 +251,10 @@ impl<'a> Planner<'a> {
     }
 
     /// Adds a key to the results, without its value.
+    ///
+    /// `Dependence::Holder` suffices after a write, whose result takes only the create index and the session from the
+    /// stored key. The other fields are those that the batch writes. A check or a skipped write reports more of the
+    /// stored key, but has already raised the dependence to `Everything`.
     fn add_result(&mut self, key: &'a str) {
         if self.wants_results {
             let entry = self.key_state(key, Dependence::Holder).current.clone();
@@ -270,6 +280,10 @@ impl<'a> Planner<'a> {
     }
 
     /// As in Consul, a plain write keeps the session and resets the lock index.
+    ///
+    /// Copying the session needs no compare. The copy only makes `add_writes` see an unchanged holder and leave the
+    /// lock's rows alone, so whichever session holds the key at the commit keeps it. If the copy is also used to skip
+    /// the write or to fill a result, `write` or `add_result` raises the dependence.
     fn set(&mut self, operation: &'a Operation) {
         let state = self.key_state(&operation.key, Dependence::Nothing);
         let session = state.current.as_ref().and_then(|entry| entry.session.clone());
@@ -325,6 +339,8 @@ impl<'a> Planner<'a> {
                 value: value.clone(),
                 meta,
                 session,
+                // Even if this transaction has deleted the key, the batch only overwrites the stored row, which keeps
+                // its create revision. The result must report the index that later reads will see.
                 create_index: state.stored.as_ref().map_or(COMMIT_INDEX, |stored| stored.create_index),
                 modify_index: COMMIT_INDEX,
             });
@@ -332,6 +348,7 @@ impl<'a> Planner<'a> {
         self.add_result(key);
     }
 
+    /// Deleting an existing key needs no compare: the batch removes its value and its lock, whatever they are by then.
     fn delete(&mut self, key: &'a str) {
         let state = self.key_state(key, Dependence::Nothing);
         let existed = state.current.take().is_some();
@@ -430,6 +447,12 @@ impl KeyState {
         }
     }
 
+    /// Adds the writes that turn the stored key into `current`.
+    ///
+    /// With `Dependence::Nothing`, another session may have locked the key since the view, so `former_holder` may be
+    /// wrong. Only plain puts and deletions have that dependence. A put alone touches no row of the lock. A deletion
+    /// removes the row in `Holders` whichever session it names, and misses only the new holder's row in `Held`. That
+    /// leftover is harmless: a session that ends checks who holds each key before releasing it (`session::ending`).
     fn add_writes(self, key: &[u8], batch: &mut Batch) {
         // A lock is stored twice: by key in `Table::Holders`, and by session in `Table::Held`.
         // Remove the old lock and add the new one. In a batch, a later write of a row replaces an earlier one.
