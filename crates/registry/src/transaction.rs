@@ -83,7 +83,8 @@ impl<'a> Transaction<'a> {
         self.commit().await
     }
 
-    /// Takes an instance out of service with deletes alone, which need no space.
+    /// Takes an instance out of service with deletes alone, which need no space. The registration is not changed, but
+    /// is still compared, so that the deletes fail if another write has changed it since the view.
     pub(crate) async fn delete_endpoint_and_heartbeats(
         mut self,
         current: Option<&Instance>,
@@ -94,7 +95,8 @@ impl<'a> Transaction<'a> {
         self.commit().await
     }
 
-    /// Reads a key and requires that it is unchanged at commit.
+    /// Reads a key and requires that it is unchanged at commit. An absent key compares as mod revision 0, so it must
+    /// still be absent.
     fn read_and_guard(&mut self, key: &Bytes) -> Option<KeyValue> {
         let stored = mvcc::get(&self.view.view, key);
         let revision = stored.as_ref().map_or(0, |kv| kv.mod_revision);
@@ -201,7 +203,8 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
-    /// Grants a lease with the `wanted` ID, or else with a random one.
+    /// Grants a lease with the `wanted` ID, or else with a random one. Adds it to `granted`, so that it is revoked if
+    /// the transaction is known to have failed.
     async fn grant(&mut self, wanted: Option<LeaseId>, ttl_ms: i64) -> Result<LeaseId, Error> {
         // ID 1 would be paired with 0, which means no lease.
         let id = wanted.unwrap_or_else(|| LeaseId(rand::random_range(2..=i64::MAX)));
@@ -232,7 +235,8 @@ impl<'a> Transaction<'a> {
         let outcome = match self.propose(txn).await {
             Ok(result) if matches!(&result.reply, Reply::Txn(response) if response.succeeded) => Ok(result.revision),
             Ok(_) => Err(RegistryError::Conflict),
-            // The transaction may still commit, and then needs its leases.
+            // The outcome is unknown, so revoke nothing. The keys need the `granted` leases if the transaction still
+            // commits, and the `freed` ones if it does not. The unused leases expire by themselves.
             Err(error) if error.code() == Error::Timeout.code() => return Err(error.into()),
             Err(error) => Err(error.into()),
         };

@@ -78,7 +78,9 @@ impl Registry {
             let view = handle.linearizable().await?;
             authorize(&view)?;
             match self.attempt(handle, &view, write, started).await {
-                // A key, the authentication settings or a lease changed after `view`, so try again.
+                // Something changed after `view`, so try again: a compared key (`Conflict`), a permission
+                // (`AuthOldRevision`), or a lease that has ended (`LeaseNotFound`). `UserEmpty` means that
+                // authentication was enabled after `system_caller` had returned no user.
                 Err(
                     RegistryError::Conflict
                     | RegistryError::Store(Error::AuthOldRevision | Error::UserEmpty | Error::LeaseNotFound),
@@ -138,6 +140,7 @@ impl Registry {
         let is_essential = next.is_some_and(|next| self.is_essential(change, current, next));
         let new_transaction = || Transaction::new(handle, view, key, self.options.max_leases, is_essential, started);
         let outcome = new_transaction().store(change, current, next).await;
+        // Removing an instance only deletes keys, so it needs neither the fallback nor the allowance below.
         let Some(next) = next else { return outcome };
 
         // Below feature level 4, no put is exempt from quotas, so a full store cannot record a failed check. The

@@ -50,8 +50,11 @@ impl Targets {
 /// The rules for the destination of a probe.
 pub struct Guard<'a> {
     pub(super) options: &'a Options,
-    /// Whether loopback and link-local addresses need an entry of their own.
+    /// Whether loopback and link-local addresses need an entry of their own, and unspecified and multicast addresses
+    /// are refused.
     strict: bool,
+    /// The members' hosts and ports. They are not paired: every one of these ports is forbidden on every one of these
+    /// hosts, and on loopback. Both lists are empty unless `strict` is set.
     cluster_hosts: Vec<Host>,
     cluster_ports: Vec<u16>,
 }
@@ -122,7 +125,8 @@ impl<'a> Guard<'a> {
             return Ok(());
         }
 
-        // `check` knows only the members that advertise an IP address.
+        // `check` knows only the members that advertise an IP address, so resolve the names of the others. A name that
+        // fails to resolve forbids nothing.
         for host in &self.cluster_hosts {
             if let Host::Name(name) = host
                 && let Ok(mut found) = lookup_host((&**name, address.port())).await

@@ -143,6 +143,9 @@ impl<F> Index<F> {
     }
 
     /// Indexes a durable record, replacing any existing entries from its first index on.
+    ///
+    /// An error can leave the replaced entries already removed. No caller goes on after one: start-up reports the log
+    /// as corrupt, and the writer panics.
     pub(super) fn append(&mut self, record: &LocatedRecord) -> Result<(), OutOfOrder> {
         if record.first > self.last.next() {
             return Err(OutOfOrder);

@@ -50,13 +50,15 @@ pub(super) struct ValidatedLog<I: LogIo> {
     pub(super) index: Index<I::File>,
     pub(super) active: Header,
     pub(super) tail: ActiveTail,
-    /// The highest commit index in any record, the watermark or the HardState file.
+    /// The highest commit index in any record, the watermark or the HardState file. It can exceed the last index: each
+    /// record carries the commit index of its whole batch, and a crash may have kept only the first records.
     pub(super) commit: LogIndex,
     /// Files that no segment of the log uses.
     pub(super) free: Vec<Arc<SegmentFile<I::File>>>,
     /// Greater than the number in every segment file's name.
     pub(super) next_file_number: u64,
-    /// Greater than every generation seen, including those of free files.
+    /// Greater than every generation seen, including those of free files. A free file keeps its old contents when it is
+    /// reused, and the new generation is what marks those as leftovers.
     pub(super) next_generation: u64,
     /// The entries that an administrator has marked to be read as empty (`skip`).
     pub(super) skipped: Vec<(LogIndex, Term)>,

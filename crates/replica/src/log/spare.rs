@@ -69,7 +69,10 @@ impl<I: LogIo> Spares<I> {
         self.size
     }
 
-    /// Sizes the next segment for an active one of `active_size` bytes.
+    /// Sizes the next segment for an active one of `active_size` bytes. Until the first call, files get `max_size`.
+    ///
+    /// The writer calls this at open, before it recycles any file, and after taking each file. While segments grow,
+    /// `recycle` keeps at most the one file that is taken next, so raising `size` leaves no short file in `ready`.
     pub(super) fn size_next_after(&mut self, active_size: u64) {
         self.size = (2 * active_size).max(FIRST_SEGMENT_BYTES).min(self.max_size);
         self.fill_rate = if self.size > active_size { 2 } else { 1 };

@@ -250,8 +250,10 @@ impl<I: LogIo> LogStore<I> {
             }
 
             store.assert_appendable(&batch.entries);
-            // The new commit index goes into the entries' own records. `store.commit`, which the watermark and the
-            // HardState file use, advances only after those records are synced.
+            // The new commit index goes into the entries' own records. That is safe even if a crash keeps only the
+            // first record, because that record already replaces the whole conflicting tail. The watermark and the
+            // HardState file could survive without any of the records, so `store.commit`, which they use, advances only
+            // after the records are synced.
             let commit = batch.hard_state.map_or(store.commit, |state| state.commit.max(store.commit));
             if !batch.entries.is_empty() {
                 store.assert_term_is_saved(&batch.entries);
@@ -485,7 +487,8 @@ impl<I: LogIo> LogStore<I> {
     /// Writes and syncs a batch, along with the watermark for the previous one.
     ///
     /// A newly started page is padded with zeros. A partial write to an uncached page would make the kernel read it
-    /// first while clients wait, and recycled files are often uncached.
+    /// first while clients wait, and recycled files are often uncached. The padding fits, because a segment's size is a
+    /// whole number of pages. `end` advances only past the records, so the next batch overwrites the padding.
     fn write_and_sync(&mut self, records: &mut Vec<u8>, chain: u32) -> Result<(), LogFailed> {
         if self.needs_watermark() {
             self.write_watermark_unsynced()?;
@@ -568,6 +571,8 @@ impl<I: LogIo> LogStore<I> {
         }
     }
 
+    /// Writes and syncs the head of a new segment, and sizes the next spare. The segment joins the log only when the
+    /// caller saves its generation in the HardState file. After a crash before that, it counts as a free file.
     fn create_segment(&mut self, header: Header) -> Result<ActiveSegment<I>, LogFailed> {
         let file = self.spares.take_sized(header.size)?;
         let write = self.io.write_at(&file.file, 0, &header.encode_head());

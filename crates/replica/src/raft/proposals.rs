@@ -40,6 +40,8 @@ const BACKOFF_MS: u64 = 100;
 #[derive(Debug)]
 struct Parked {
     proposal: Proposal,
+    /// When it was last parked, for the request timeout. Parking it again restarts this time, but not the proposal's
+    /// own `delayed_since_ms`, which decides whether it may have been overtaken.
     since_ms: u64,
 }
 
@@ -273,6 +275,9 @@ impl Proposals {
 
     /// Handles local proposals that were rejected or never sent. Parks each outstanding one for a retry, or fails it if
     /// the leader was overloaded (`reject`). Ignores duplicates.
+    ///
+    /// `term` is this member's current term, and `message.term` the one in which the proposals were sent. A backoff
+    /// starts only if they are equal, because a later leader has not refused anything yet.
     pub(crate) fn handle_returned(&mut self, now_ms: u64, message: Message, term: Term, rejected: &mut Rejected) {
         let Some(Forward { boot, number }) = message.forward() else { return };
         if boot != self.boot_count || number > self.last_number {

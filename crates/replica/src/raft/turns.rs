@@ -11,6 +11,8 @@
 //! - Any other waits for a *turn*, and then occupies part of the window. When it ends, its apply time is *charged* to
 //!   the client's account.
 //!
+//! An *ordered* write takes neither of the first two paths while its client has waiting writes. It queues behind them.
+//!
 //! The Raft stage passes new proposals to [`Turns::hold_expensive`], proposes those that [`Turns::release`] returns, and
 //! reports each write's end to [`Turns::finish`].
 //!
@@ -114,6 +116,7 @@ pub struct Turns {
     order: BTreeSet<Place>,
     running: BTreeMap<RequestToken, Running>,
     scans: BTreeMap<u64, ScanTimes>,
+    /// The sum of `reserved_us` over `running`. Every turn reserves some time, so 0 means that no turn is running.
     window_used_us: u64,
     round_trip_us: u64,
     /// The virtual time of fair queueing: each finished turn advances it by its cost divided by the number of clients.
@@ -293,6 +296,9 @@ impl Turns {
     }
 
     /// Changes a client's account, and keeps `order` and `waiting` consistent with it.
+    ///
+    /// Creates the account if needed, and removes it, with its charge, once it has no waiting or running write. A
+    /// running write thus always has an account, so `finish` can divide by the number of accounts.
     fn update(&mut self, client: u64, change: impl FnOnce(&mut Account)) {
         let account = self.accounts.entry(client).or_default();
         if account.waiting.is_empty() {

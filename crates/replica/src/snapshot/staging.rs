@@ -282,7 +282,9 @@ impl<I: LogIo> Staging<I> {
     /// Starts the session that supersedes all earlier ones. `response` tells the leader how many chunks are here.
     fn start_session(&mut self, response: &ToSender) -> Session {
         self.latest_session += 1;
-        // A new transfer starts a store, and a resumed one continues the earlier one.
+        // A new transfer starts a store, and a resumed one continues the earlier one. That store holds exactly the
+        // blocks received so far, because `chunk` accepts only the latest session, and feeds its store and the file
+        // together. The earlier store is taken in every case, so that its space is freed if it is not continued.
         let earlier = self.latest_store.upgrade().and_then(|store| lock(&store).take());
         let store = Arc::new(Mutex::new(match response {
             ToSender::Have(0) => Some(NextState::new(&self.engine)),
@@ -465,7 +467,8 @@ impl<I: LogIo> Staging<I> {
         Ok(())
     }
 
-    /// Deletes the slot's snapshot, and returns the rejection for the leader.
+    /// Deletes the slot's snapshot, and returns the rejection for the leader. The snapshot is never a claimed one:
+    /// `chunk` works only on a partial snapshot, and `begin` rejects every offer while one is claimed.
     fn abort(&mut self, reason: &dyn std::fmt::Display, rejection: Rejection) -> Result<ToSender, StagingFailed> {
         tracing::warn!(target: "conclave", %reason, "aborted receiving a snapshot");
         let name = self.file_name();

@@ -191,6 +191,8 @@ impl Recovering {
                 let leader = message.from;
                 let term = message.term;
                 let index = message.index;
+                // Every response is compared by term first, so a later leader can lower the target's index. That is
+                // safe, because the safety argument holds for each accepted response by itself.
                 let is_newer = self.target.is_none_or(|target| (target.term, target.index) < (term, index));
                 // A leader of an earlier term does not know of later acknowledgements (see the safety argument).
                 if recover.state == RecoverState::Target && term >= self.surviving.hard_state.term && is_newer {

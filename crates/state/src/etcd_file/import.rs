@@ -348,6 +348,9 @@ impl<R: Read + Seek> EtcdFile<R> {
     }
 
     /// Decodes and visits the records to import, checks that the history has no gaps, and returns the final revision.
+    ///
+    /// `load` relies on the order of `Table::ALL`. Leases precede keys, because a key is attached only to a lease that
+    /// is already stored. Keys precede prefix quotas, because a quota counts the keys that are already stored.
     fn visit_items(
         &mut self,
         progress: &mut dyn FnMut(u64),

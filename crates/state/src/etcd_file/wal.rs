@@ -145,7 +145,9 @@ impl Wal {
         self.hard_state.commit.max(self.applied)
     }
 
-    /// The entries that the database lacks. Those left over from before a leader's snapshot do not count.
+    /// The entries that the database lacks. Those left over from before a leader's snapshot do not count. For example,
+    /// the WAL has entries up to 12 of term 1, and then a snapshot at index 10 of term 2. The snapshot replaced that
+    /// log, so the end is 10, and entries 11 and 12 are omitted.
     pub(super) fn tail(&self) -> impl Iterator<Item = &Entry> {
         let (_, end_index) = self.end();
         self.entries.iter().filter(move |entry| entry.index > self.applied && entry.index <= end_index)
@@ -226,6 +228,8 @@ impl Wal {
         if self.metadata.member == 0 {
             return Err(InvalidFile::Damaged("the WAL has no member ID".to_owned()));
         }
+        // `append` keeps the indexes strictly ascending, so the right number of entries proves that there is no gap.
+        // `committed` is at least `applied`, so the first test also keeps the subtraction from overflowing.
         let is_complete = end >= self.committed() && self.tail().count() as u64 == end - applied;
         if !is_complete {
             return Err(InvalidFile::Damaged(format!(

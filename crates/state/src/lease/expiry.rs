@@ -64,7 +64,8 @@ struct Deadlines {
     retries: BTreeSet<(u64, LeaseId)>,
     /// When each of `leases` next needs a checkpoint, unless it has been renewed.
     checkpoint_times: BTreeSet<(u64, LeaseId)>,
-    /// Leases whose holder is waiting for the checkpoint to be cleared through the log.
+    /// Renewed leases for which a clear is yet to be proposed. `take_checkpoints` removes a lease from here and marks
+    /// it as `Clearing`. Its holder waits on until that clear is applied.
     clears: BTreeSet<LeaseId>,
     /// The last [`TtlCheckpoint::number`] that was assigned.
     last_number: u64,
@@ -79,7 +80,8 @@ struct Lease {
     /// When to propose the expiry: at the deadline, or later for a retry.
     /// The lease's key in `first_attempts` or `retries`.
     propose_at: u64,
-    /// When to check whether the lease needs a checkpoint. The lease's key in `checkpoint_times`.
+    /// When to check whether the lease needs a checkpoint. The lease's key in `checkpoint_times`. A renewal does not
+    /// move this time: the check finds the newer `last_activity_ms`, and reschedules itself.
     checkpoint_at: u64,
     /// Time of the last renewal or checkpoint.
     last_activity_ms: u64,
@@ -463,6 +465,8 @@ impl Deadlines {
         }
 
         let number = self.next_number();
+        // The checkpoint counts as `Present` before it is even proposed. It may commit at any time from now on, so a
+        // renewal must already wait for a clear.
         let checkpoint_at = now_ms.saturating_add(interval_ms);
         self.set(id, Lease { checkpoint_at, last_activity_ms: now_ms, checkpoint: CheckpointState::Present, ..lease });
         Some(TtlCheckpoint { id, granted: lease.granted, remaining_ms: Some(signed(remaining)), number })

@@ -238,6 +238,8 @@ impl<'b> Changes<'b> {
         (to_delete, None)
     }
 
+    /// Deletes a key whose record in `cur` is `encoded`, and returns that version. Unlike `put`, this leaves `count` to
+    /// the caller, which updates it once for the whole chunk.
     fn delete_one(&mut self, key: Bytes, encoded: &Bytes) -> KeyValue {
         let before = Stored::decode(encoded);
         let sub = self.append_to_log(Record { key: &key, new: None, before: Some(before) });

@@ -63,6 +63,7 @@ pub enum Backfill {
     NotNeeded,
     /// The pass is running, and continues at this key.
     From(Vec<u8>),
+    /// No second pass is needed, because `update` writes the head of every key that changes behind the first.
     Done,
 }
 
@@ -109,7 +110,8 @@ pub(super) struct CurrentKeys<'r> {
     /// The end of the last bucket whose heads were loaded, complete or not. It is the empty key before the first load,
     /// and `None` at the end of the key space.
     bucket_end: Option<Vec<u8>>,
-    /// Bytes of values that were stepped over since the last key without a head.
+    /// Bytes of records in the current run of keys that should have a head. It restarts at any other key, and at each
+    /// attempt to switch. It stays 0 within a bucket that was already tried.
     skipped_bytes: usize,
     /// The range ended while heads were read, so `records` may still point at a key that was already returned.
     is_finished: bool,
@@ -211,6 +213,9 @@ impl<'r> CurrentKeys<'r> {
 
     /// Loads the heads from `from` to the end of its bucket or of the range. Returns false, and keeps none, if a
     /// key of the bucket lacks a head or there are none to load. The whole bucket is scanned, to count its heads.
+    ///
+    /// Sets `bucket_end` even if the heads are incomplete, which keeps `switch_if_cheaper` from trying the bucket
+    /// again.
     fn load_bucket(&mut self, view: &View, from: &[u8]) -> bool {
         let Some(BucketBounds { start, end, keys: key_count }) = count::bucket_of(view, from) else { return false };
 

@@ -39,7 +39,8 @@ pub(super) struct MissingHistory;
 /// Interval, in versions of a key, between entries in `idx`.
 const STRIDE: i64 = 8;
 
-/// Returns whether the change is listed in `idx`. Read results would not differ if members disagreed on this.
+/// Returns whether the change is listed in `idx`. Reads need every deletion to be listed. The listed puts only shorten
+/// the chain, so results would not differ if members chose different ones.
 pub(super) fn is_indexed(change: &Record<'_>) -> bool {
     change.new.as_ref().is_none_or(|new| new.version % STRIDE == 0)
 }

@@ -76,9 +76,11 @@ pub struct RangeRead {
     rest: KeyRange,
     /// In a descending read with a limit, the keys below `rest`, which are walked only if `rest` has too few.
     earlier: Option<KeyRange>,
-    /// Keys that were walked, within the revision bounds or not.
+    /// Keys that were walked, within the revision bounds or not. The key at which the limit stops a walk is excluded:
+    /// it stays in `rest`, so adding the count of `rest` counts each key once.
     walked: u64,
-    /// Keys within the revision bounds, including any that exceed the limit.
+    /// Keys seen so far that are within the revision bounds. It may exceed the limit, which sets `more` in the summary.
+    /// An unsorted walk stops at the first such key, so this is not the total for the range.
     matched: usize,
     /// For a page of a paginated list, the query's range narrowed to start at the first key found.
     ///

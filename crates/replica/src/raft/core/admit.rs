@@ -4,6 +4,8 @@
 //! stolen, and no message may stop this member. Every assertion in raft-rs or the log that a message could trigger
 //! therefore has a check here (`tests::invalid_messages`).
 //!
+//! One case is repaired instead of rejected: `Core::step` clears a heartbeat's commit index if it is beyond the log.
+//!
 //! This is no defence against Byzantine members: Raft trusts plausible claims about a peer's log.
 
 use conclave_storage::types::{LogIndex, MAX_ENTRY_BYTES, MemberId, Term};

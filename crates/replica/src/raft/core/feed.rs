@@ -83,7 +83,8 @@ impl Fetch {
 pub(super) struct Feed {
     /// Maximum entries per batch.
     batch_entries: u64,
-    /// First indexes of the batches being read.
+    /// First indexes of the batches being read, so that none is read twice at once. Only `fetched` removes an index,
+    /// even after a change of leader, so the caller must answer every `Fetch`.
     reading: BTreeSet<u64>,
     /// For each follower, the first index of the last batch sent.
     last_sent: BTreeMap<u64, u64>,
@@ -201,7 +202,8 @@ impl<Io: LogIo> Core<Io> {
         stalled.into_iter().for_each(|id| self.unreachable(MemberId(id)));
     }
 
-    /// Sends a fetched batch to the followers waiting for it.
+    /// Sends a fetched batch to a follower that waits for it. The storage hands out each batch once. If several
+    /// followers wait at the same index, the first that Raft sends to takes the batch, and the others request it again.
     pub(crate) fn fetched(&mut self, fetch: Fetch, entries: Vec<LogEntry>) {
         self.feed.reading.remove(&fetch.from.0);
         let raft = &mut self.raw.raft;

@@ -123,15 +123,18 @@ pub(crate) struct Core<Io: LogIo> {
     rng: ChaCha8Rng,
     /// The term and role for which the election timeout was last drawn from `rng`.
     timeout_drawn_for: (u64, StateRole),
-    /// The leader is known to be gone, and this member has not campaigned since.
+    /// Set by `forget_leader`. If this member then becomes a candidate, `reseed_election_timeout` shortens the timeout
+    /// of that one election. Any change of term or role clears it, except becoming a pre-candidate.
     campaign_early: bool,
     /// Tracks the lagging followers whose entries are read from disk outside the Raft thread.
     feed: Feed,
     /// Members that last reported that they are installing a snapshot.
     installing: BTreeSet<MemberId>,
-    /// Index of the last committed entry that [`Core::take_output`] returned.
+    /// Index of the last committed entry or snapshot that [`Core::take_output`] returned. It starts at the applied
+    /// index.
     emitted: u64,
-    /// Index of the last committed configuration change that [`Core::take_output`] returned.
+    /// Index of the last committed configuration change that [`Core::take_output`] returned. This member does not
+    /// campaign until that is applied, because it would count votes by an outdated configuration.
     last_conf_change: u64,
     /// This member's state differs from the majority's, so it must not become leader.
     pub(crate) fenced: bool,
@@ -352,7 +355,8 @@ impl<Io: LogIo> Core<Io> {
     /// Handles a peer that lacks entry `missing` and suggests resuming after `hint`.
     ///
     /// If the peer had acknowledged that entry, Raft would ignore the report as stale and wait forever, so its progress
-    /// is reset. A report that really is stale costs one round trip, since a low `matched` is always safe.
+    /// is reset. A report that really is stale costs one round trip. Lowering `matched` is always safe: it can delay a
+    /// commit, but Raft never lowers the commit index.
     fn entry_is_missing(&mut self, member: MemberId, missing: LogIndex, hint: LogIndex) {
         let raft = &mut self.raw.raft;
         if raft.state != StateRole::Leader || member.0 == raft.id {

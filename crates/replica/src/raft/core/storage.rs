@@ -46,7 +46,7 @@ pub(super) struct Storage<Io: LogIo> {
     snapshot_requests: RefCell<BTreeSet<u64>>,
     /// Start indexes of on-disk entries that Raft wants to send, at most one per follower.
     entry_requests: RefCell<BTreeSet<u64>>,
-    /// Batches read for those requests, by first index.
+    /// Batches read for those requests, by first index. Raft's read removes the batch that it returns.
     fetched: RefCell<BTreeMap<u64, Vec<eraftpb::Entry>>>,
 }
 
@@ -125,6 +125,8 @@ impl<Io: LogIo> Storage<Io> {
     pub(super) fn append(&mut self, entries: Vec<eraftpb::Entry>) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         assert!(first <= self.last() + 1, "raft left a gap before entry {first}");
+        // After a restart, uncommitted entries are only on disk, so a new leader can replace entries below
+        // `recent_first`. Lowering it hides the replaced entries, which stay on disk until the log thread catches up.
         if first <= self.recent_first {
             self.recent.clear();
             self.recent_bytes = 0;
