@@ -14,8 +14,9 @@
 //! # Invariants
 //!
 //! - The exit code is 0 only after a requested stop, 1 if the member cannot start, 2 (with usage) for an invalid
-//!   command line, 78 if the member must not run with its data, and 79 if it was removed. Codes other than 0 and 2 come
-//!   with a JSON line on standard error and in the termination log ([`conclave_storage::failure`]).
+//!   command line, 78 if the member must not run with its data, and 79 if it was removed. Once logging has started, a
+//!   failure comes with a JSON line on standard error and in the termination log ([`conclave_storage::failure`]).
+//!   Earlier errors, such as an invalid configuration, are printed as plain text.
 //! - Each connection stays on one thread ([`worker`]). Clients get at most `--max-connections`, and never the
 //!   descriptors reserved for peers, the store and the log ([`descriptors`]).
 //! - No other module handles client sockets.

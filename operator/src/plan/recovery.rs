@@ -137,6 +137,8 @@ fn stop_others(observed: &Observed, survivor: Serial) -> Option<Plan> {
 }
 
 /// Retains the other members' disks, then records the new cluster.
+///
+/// A member list here cannot be the old cluster's, because `should_cancel` has ruled that out in the same pass.
 fn finish(observed: &Observed, recovery: Recovery) -> Plan {
     let survivor = recovery.survivor;
     let wait = || Plan::wait(format!("{survivor} to lead the new cluster"));

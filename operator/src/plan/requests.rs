@@ -82,6 +82,8 @@ fn check_request(observed: &Observed, member_list: &MemberList, request: &Reques
             (_, member) if member.is_reachable() => Ok(()),
             _ => rejected(format!("{serial} is unreachable, so it cannot lead")),
         },
+        // The set holds the selected Pods that predate the request, so it shrinks as they are replaced. Before the
+        // start, an empty set means that no Pod matched. Afterwards it means that all were replaced (`is_done`).
         Request::Restart(serials) if serials.is_empty() => rejected("there is no such Pod".to_owned()),
         Request::Restart(serials) => {
             serials.iter().try_for_each(|serial| check_restart(observed, member_list, *serial))

@@ -139,8 +139,11 @@ impl Context<'_> {
         self.observed.pods.get(&member.serial?)
     }
 
-    /// Returns whether the Pod is outdated in a way that resizing cannot correct. A Pod has no `resources_hash` if its
-    /// CPU and memory cannot be changed in place.
+    /// Returns whether the Pod is outdated in a way that resizing cannot correct.
+    ///
+    /// A bootstrap Pod always is: it gets no client traffic, and would create another cluster on an empty disk. A Pod
+    /// has no `resources_hash` if its CPU and memory cannot be changed in place. The *auth guard* keeps clients out
+    /// until authentication is on.
     pub(super) fn needs_new_pod(&self, pod: &Pod) -> bool {
         pod.mode == Mode::Bootstrap
             || pod.template != self.observed.desired.template

@@ -108,7 +108,9 @@ impl Observed {
             return Some(self.status.clone());
         }
 
-        // The other members on trial must have passed. They stay moved, along with this one.
+        // The other members on trial must have passed. They stay moved, along with this one. The set is built afresh,
+        // so a member that was moved but still runs its old Pod drops out of it. Otherwise an eviction could give that
+        // member the untested revision at the same time as this one.
         let is_replica = self.disks.get(&serial)?.read_replica;
         let mut members = BTreeSet::from([serial]);
         for (other, disk) in &self.disks {

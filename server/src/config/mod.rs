@@ -7,8 +7,9 @@
 //!
 //! - Every flag of etcd 3.4 to 3.7 parses (`tests::every_etcd_flag_is_defined`, [`legacy`]). A flag without effect causes a
 //!   warning if it differs from its default.
-//! - Setting both a flag and its variable is an error (`tests::a_flag_conflicts_with_its_variable`). A file is the whole configuration, and other
-//!   settings are named in a warning (`tests::a_realistic_config_file_is_loaded`).
+//! - Setting both a flag and its variable is an error (`tests::a_flag_conflicts_with_its_variable`).
+//! - A file is the whole configuration. Flags and variables are then ignored, and named in warnings
+//!   (`tests::a_realistic_config_file_is_loaded`).
 //! - Every flag appears in the help and completions, because all derive from one table ([`flags`]).
 //!
 //! This module does not act on the values or load certificate files (see `tls`).

@@ -26,6 +26,8 @@ const SIGNED_COUNTS: &[&str] = &["backend-batch-limit", "compaction-batch-limit"
 #[derive(Debug, Default)]
 pub(super) struct ProvidedValues {
     values: BTreeMap<&'static str, String>,
+    /// The flags whose environment variables are a conflict. `values` cannot tell, because it also holds what variables
+    /// and the flags of older etcd releases have set.
     on_command_line: BTreeSet<&'static str>,
     pub(super) deferred_logs: Vec<DeferredLog>,
     /// The requested help topic: empty, `all` or a search word.

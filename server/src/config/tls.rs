@@ -119,6 +119,9 @@ fn flags(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<TlsConf
 }
 
 /// Reads the rules for which clients are served while authentication is still off.
+///
+/// `--client-cert-optional` lets a client omit its certificate so that it can log in with a password. No password is
+/// checked while authentication is off, so `needs_certificate` refuses such a client until then.
 fn pre_auth(values: &Values<'_>, client: &TlsFlags) -> Result<PreAuth, String> {
     let users = list(values, "pre-auth-users");
     if !users.is_empty() && !client.client_cert_auth {

@@ -34,6 +34,8 @@ pub(super) struct Requests<B> {
     ended: bool,
     /// Received bytes that are not yet consumed.
     buffer: BytesMut,
+    /// Holds an offset into `buffer`. It resets itself when it finds the end of a value, so that value must be removed
+    /// from `buffer` before the next scan.
     scan: Scan,
     charge: RequestCharge,
     memory: Budget,

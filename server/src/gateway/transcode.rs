@@ -31,7 +31,8 @@ pub(super) struct Transcoder {
 /// A large message whose JSON object is still open.
 struct Object {
     message_type: MessageDescriptor,
-    /// The encoded bytes of the fields that have not begun.
+    /// The encoded bytes of the fields that have not begun. A large field is subtracted whole when it is opened, so
+    /// this can be 0 while that field is still being converted. `step` reads it only after the field has ended.
     remaining: usize,
     last: Option<WrittenField>,
 }

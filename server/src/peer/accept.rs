@@ -165,6 +165,9 @@ impl Inbound {
     }
 
     /// Forwards incoming messages until the connection ends.
+    ///
+    /// Two times are tracked. Any byte advances `last_received`, so that a large frame on a slow network does not cause
+    /// the idle timeout. Only a complete frame advances `last_frame`, which detects a stall.
     async fn receive(&mut self, context: &PeerContext, from: Admitted, purpose: Purpose) -> Result<(), WireError> {
         if purpose == Purpose::Snapshot {
             return snapshot::receive(context, from, &mut self.reader, &mut self.write).await;

@@ -224,7 +224,8 @@ struct SentPing {
     at: Instant,
 }
 
-/// A guard that closes an open lane on drop.
+/// A guard that closes an open lane on drop, which discards its queued messages and reports the loss to Raft. The lane
+/// must close even if the dialing future is dropped, because opening a lane that is still open panics.
 struct OpenLane<'a> {
     context: &'a PeerContext,
     peer: Admitted,
@@ -378,6 +379,8 @@ async fn read_pongs(
             frame = reader.frame() => match frame? {
                 frame::Kind::Pong(pong) => {
                     let SentPing { number, at } = last_ping.get();
+                    // Only the latest ping's time is known. Older pongs, and those with number 0 that the peer sends
+                    // for any data, show only that the connection is alive.
                     if pong.number == number {
                         open.outbox.traffic.round_trip(at.elapsed());
                     }

@@ -230,6 +230,8 @@ impl Proxy {
         let revision = revision_of(&reply);
         seen.observe(revision);
         let reply = self.strip_namespace(RANGE, reply)?;
+        // A write through this proxy may have completed during the read. `put` compares the revisions, and does not
+        // store a response that the write has made outdated.
         self.cache.put(cache_key, range, reply.clone(), revision);
         Ok(reply)
     }

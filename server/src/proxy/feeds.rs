@@ -84,6 +84,7 @@ pub(super) struct Watcher {
     pub(super) next_revision: Cell<i64>,
     /// The `created` response was sent.
     pub(super) created: Cell<bool>,
+    /// `cancel_watcher` has run, so the watcher no longer counts in `watcher_count` or in a feed's `active_count`.
     pub(super) closed: Cell<bool>,
     /// Points to no feed while the watcher is paused because its client reads too slowly.
     pub(super) feed: RefCell<Weak<Feed>>,
@@ -96,7 +97,8 @@ pub(super) struct Feed {
     next_revision: Cell<i64>,
     /// The revision that the member last reported.
     member_revision: Cell<i64>,
-    /// The feed has caught up with the member.
+    /// The feed has caught up with the member. Each reconnection decides this anew. It matters only for merging and for
+    /// becoming the main feed, so a main feed keeps that role while it catches up again.
     synced: Cell<bool>,
     /// A canceled watcher stays listed until `record_departure` prunes the list, so filter by `delivers_to`.
     watchers: RefCell<Vec<Rc<Watcher>>>,
@@ -258,6 +260,8 @@ impl Feeds {
             let started = Instant::now();
             // Boxed to keep tasks small while they wait for a permit.
             match Box::pin(self.watch_upstream(&feed, &first.caller, &mut permit)).await {
+                // There is no entry in `main` to remove: a merged feed never had one, and `record_departure` has
+                // removed that of a feed whose last watcher was paused.
                 Ended::Unused => return,
                 // The member may still count watchers that the proxy has just canceled.
                 Ended::Canceled(response) if response.cancel_reason == Error::RequestTooManyRequests.text() => {
@@ -271,6 +275,7 @@ impl Feeds {
                     self.cancel_watcher(&first);
                 }
                 Ended::Broken(Some(status)) if feed.options.require_leader && status == Error::NoLeader.into() => {
+                    // Each failed stream cancels its own watchers when its `WatchBody` is dropped.
                     let watchers = feed.watchers.take();
                     watchers.iter().for_each(|watcher| watcher.stream.fail(&status));
                     break;
@@ -307,6 +312,7 @@ impl Feeds {
             watcher.stream.remove_watcher(watcher.id);
             self.cancel_watcher(&watcher);
         }
+        // The remaining watchers need nothing before `compacted`, so the feed can resume there without losing events.
         feed.next_revision.set(feed.next_revision.get().max(compacted));
     }
 
@@ -424,7 +430,8 @@ impl Feeds {
             };
             let is_queued = watcher.stream.push(watcher.id, body);
             if !is_queued {
-                // The watcher resumes here with its own feed once its client has drained the outbox.
+                // The watcher resumes with its own feed once its client has drained the outbox. This feed advances only
+                // after the loop, so the saved position still includes the events that were just refused.
                 watcher.next_revision.set(next.max(feed.next_revision.get()));
                 *watcher.feed.borrow_mut() = Weak::new();
                 watcher.stream.pause(Rc::clone(&watcher));

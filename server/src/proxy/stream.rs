@@ -54,8 +54,11 @@ pub(super) struct Stream {
     paused: RefCell<Vec<Rc<Watcher>>>,
     /// Counts the pauses of all this stream's watchers, so that `send_progress` notices a pause during its wait.
     pauses: Cell<u64>,
-    /// Responses waiting for outbox space. Bounded by the requests read before it filled.
+    /// Responses that must not be dropped, waiting for outbox space. `push` refuses events meanwhile, so none can
+    /// overtake its watcher's `created` response. The queue is bounded because no request is read while the outbox is
+    /// held.
     pending: RefCell<VecDeque<Frame>>,
+    /// The error that `fail` was given. `WatchBody` sends it once it has emptied the closed outbox.
     failed: RefCell<Option<Status>>,
     /// A progress request is in flight.
     awaits_progress: Cell<bool>,

@@ -141,7 +141,10 @@ impl Upstream {
         Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
     }
 
-    /// Returns the endpoint's connection, opening it if necessary. Callers that waited for a failed attempt fail too.
+    /// Returns the endpoint's connection, opening it if necessary.
+    ///
+    /// Callers that waited for a failed attempt fail too, instead of each waiting for a timeout in turn. This relies on
+    /// `send` recording the failure before it next yields: all callers share a thread, so none gets the lock earlier.
     async fn connection_to(&self, endpoint: usize) -> Result<Connection, String> {
         let requested_at = Instant::now();
         let mut existing = self.connections[endpoint].lock().await;

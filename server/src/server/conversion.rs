@@ -141,6 +141,7 @@ async fn take_over(config: &mut Config, paths: EtcdPaths, ports: Ports<'_>) -> R
         let outcome = Election { etcd: &etcd, conversion, dialer: &tls.dialer, announce }.run().await?;
         create_member(config, etcd, outcome, ports.probes).await
     };
+    // The ballot stays available while the files are created, so other members still see the winner as it converts.
     announcement::serve(listeners, announced, elect_and_create).await
 }
 
@@ -254,6 +255,8 @@ pub(super) async fn record_commit(handle: &Handle, data_dir: PathBuf) {
     let Ok(Some(mut conversion)) = Conversion::read(&data_dir) else { return };
     let Some(source) = conversion.source.as_mut().filter(|source| !source.committed) else { return };
     let mut last_log = Instant::now();
+    // The converted state itself has `source.index`, so reaching that index shows only that this member has the data. A
+    // later entry is applied only after a majority has committed it.
     while handle.status().applied.0 <= source.index {
         tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
         if last_log.elapsed() >= UNCOMMITTED_LOG_INTERVAL {

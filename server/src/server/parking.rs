@@ -60,6 +60,8 @@ fn keeps_connection_open(request: &Request<hyper::body::Incoming>) -> bool {
 struct Query(Rc<RefCell<Option<PendingResponse>>>);
 
 impl Query {
+    /// Returns whether a response has yet to be taken. That is so while the handler waits, and again after `unpark` has
+    /// put the finished response back for hyper.
     fn is_pending(&self) -> bool {
         self.0.borrow().is_some()
     }

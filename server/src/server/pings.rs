@@ -169,6 +169,8 @@ struct HeaderDeadline {
     in_headers: bool,
     /// A CONTINUATION frame must follow.
     needs_continuation: bool,
+    /// Starts when a read first has to wait inside incomplete headers. CONTINUATION frames do not restart it, so a
+    /// client cannot gain time by sending a header block in small parts.
     until: Option<Pin<Box<Sleep>>>,
 }
 
@@ -258,6 +260,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Monitored<S> {
                 // The writer finishes its frame and then calls this again.
                 return Poll::Pending;
             }
+            // These bytes bypass `outgoing`, which therefore stays at a frame boundary. After a partial write,
+            // `poll_write` thus continues the GOAWAY instead of letting other output into the middle of it.
             let written = ready!(Pin::new(&mut self.stream).poll_write(cx, unsent))?;
             unsent.drain(..written);
             if unsent.is_empty() {

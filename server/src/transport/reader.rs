@@ -36,6 +36,8 @@ pub(super) struct Reader {
     shape: Shape,
     /// The unread part of the last DATA frame.
     chunk: Bytes,
+    /// The current message's prefix as the client sent it. It outlasts the state `Prefix`, because `finish_message`
+    /// needs the compression flag, which is cleared in tonic's copy.
     prefix: [u8; PREFIX_BYTES],
     state: State,
     /// Messages are charged to this `Api`'s budget and counted in this connection's backlog. `None` disables both.
@@ -210,6 +212,7 @@ impl Reader {
     pub(super) fn finish_message(&mut self, payload: Bytes) -> Result<Bytes, Status> {
         let [compression_flag, ..] = self.prefix;
         let message = self.decompress(compression_flag, payload)?;
+        // Only the announced length is charged so far, and decompression may have made the message larger.
         self.grow_charge(message.len())?;
         self.state = match self.shape {
             Shape::BidiStream => State::Prefix { received: 0 },

@@ -11,6 +11,9 @@
 //! election get stuck in a split vote: if B and C each have a minority, the one with the older log can still vote for
 //! the other, and its supporters follow.
 //!
+//! A vote goes only to a member of higher rank (`Ballot::rank`). The chains therefore have no cycles, and the winner's
+//! log is at least as up to date as that of each supporter.
+//!
 //! Before it votes, a member *blocks* etcd: it writes a file that keeps etcd from starting in the directory. Its etcd
 //! log thus cannot grow beyond the winner's afterwards. No member votes before a majority has started as Conclave, so
 //! an administrator who gives up earlier can simply start etcd again.
@@ -160,6 +163,7 @@ impl Election<'_> {
 
             let waiting = round.ballots.iter().map(|ballot| MemberId(ballot.member)).chain([id]).collect();
             own.sees_majority = is_majority(&waiting, &membership.voter_sets);
+            // Store the vote before announcing it. Otherwise this member could be counted, crash, and vote for another.
             if let Some(member) = own.choose_vote(&round.ballots) {
                 self.vote(member)?;
                 own.vote = Some(member);

@@ -53,6 +53,7 @@ pub(super) async fn run<S: AsyncRead + AsyncWrite + Unpin>(
         waiting_for_client: backlog.add(0),
     };
     // Wait for a stall or a shutdown in a separate task. In this task, both futures would be polled for every request.
+    // Dropping the `JoinSet` aborts that task when the connection ends.
     let mut interruption = JoinSet::new();
     interruption.spawn_local(async move {
         tokio::select! {
