@@ -165,6 +165,10 @@ impl Subscriptions {
         Some(chunks)
     }
 
+    /// Returns the endpoints that differ from those that the client has, and records them as sent.
+    ///
+    /// A service's index is recorded even if its resource is the same, or `changed` would keep completing at once. A
+    /// service that does not fit this response keeps its old record, so the next call finds it again.
     fn take_changed_endpoints(&mut self, catalog: &Catalog, may_read: &dyn Fn(&str) -> bool) -> Option<Vec<Bytes>> {
         let mut changed = Vec::new();
         let mut bytes = 0;

@@ -68,7 +68,9 @@ pub const MAX_CONF_STATE_BYTES: usize = 64 << 10;
 const FOOTER_CODE: u32 = u32::MAX;
 const DIGEST_BYTES: usize = 20;
 
-/// Returns the number of families that the footer of this version counts.
+/// Returns the number of families that the footer of this version counts. The *optional* families (`val`, `superseded`
+/// and `zk`) need feature level 3. They come last in `Family::ALL`, so an older footer holds a prefix of the counts,
+/// and `read_block` leaves the rest at zero.
 pub(super) fn counted_families(version: u32) -> usize {
     Family::ALL.iter().filter(|family| version > COMPATIBLE_VERSION || !family.is_optional()).count()
 }

@@ -145,7 +145,8 @@ impl SnapshotWriter {
         if Family::ALL.into_iter().any(is_used) { format::VERSION } else { format::COMPATIBLE_VERSION }
     }
 
-    /// Restores the last checkpoint at or before the offset `to`. The one at offset 0 always qualifies.
+    /// Restores the last checkpoint at or before the offset `to`. The one at offset 0 always qualifies. Later
+    /// checkpoints are kept, because the same records are cut into the same blocks again.
     fn rewind(&mut self, to: u64) {
         let position = self.checkpoints.partition_point(|checkpoint| checkpoint.offset <= to);
         let checkpoint = &self.checkpoints[position - 1];

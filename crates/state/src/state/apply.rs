@@ -302,6 +302,9 @@ impl State {
     }
 
     /// Authorizes, deduplicates and applies an entry's command, and stores the result in `applied`.
+    ///
+    /// This consumes `self.resume_point`. A resumed entry is not mistaken for a retry of itself, because its
+    /// idempotency key is stored only with its last part.
     fn run_command(
         &mut self,
         writer: &mut Writer,
@@ -341,7 +344,8 @@ impl State {
             None => None,
         };
 
-        // Alarm rejections are not recorded in the idempotency window, so a retry can succeed.
+        // Alarm rejections are not recorded in the idempotency window, so a retry can succeed. A resumed entry passed
+        // this check before the crash, and no other entry has run since that could have raised an alarm.
         if let Err(error) = properties::check_alarms(self.alarms, kind) {
             assert!(resume_point.is_none(), "a partly written entry was admitted");
             applied.reply = Err(error);

@@ -99,7 +99,8 @@ struct Authorizer<'a, R> {
     read: &'a R,
     caller: &'a Caller,
     account: &'a Account,
-    /// Leases that an earlier put of this request was checked for.
+    /// Leases that an earlier put of this request was checked for. A lease is added before its check, which is safe
+    /// because a failed check rejects the whole request.
     checked_leases: RefCell<BTreeSet<i64>>,
 }
 
@@ -209,6 +210,7 @@ impl<R: Read> Authorizer<'_, R> {
         Ok(())
     }
 
+    /// Requires access to every key of the lease. Any user passes for a lease that has no keys or does not exist.
     fn check_lease(&self, id: LeaseId, access: Access) -> Decision {
         if self.require_root().is_ok() || self.may_access_lease_keys(id, access)? {
             Ok(())

@@ -335,6 +335,9 @@ fn lease_expire(work: &mut Work<'_>, r: &entry::LeaseExpire, terms: EntryTerms) 
 }
 
 /// Deletes the leases' keys in lease and key order, then the leases. `ids` must be sorted.
+///
+/// The keys may take several batches, but the leases are all removed in the last one. An entry that is resumed after a
+/// crash therefore finds the same leases, with only the keys that are still to be deleted.
 fn end_leases(work: &mut Work<'_>, ids: &[LeaseId]) {
     let mut rest = ids;
     let mut from = Vec::new();

@@ -291,6 +291,7 @@ impl<'w> Work<'w> {
         let events = changes.take();
         self.record_changes(next_sub, events);
 
+        // A later delete of this entry must not skip the new key.
         self.emptied.remove(key);
         let old_bytes = before.as_ref().map(kv_bytes);
         let new_bytes = Some(key.len() + value.len());
@@ -310,6 +311,9 @@ impl<'w> Work<'w> {
     }
 
     /// Executes a delete operation, and records its count in the outcome.
+    ///
+    /// An interrupted delete starts again at the beginning of its range. The keys that it deleted before the crash are
+    /// gone, so none is counted twice, and the resume point needs no key.
     pub(super) fn delete(&mut self, range: &KeyRange, prev_kv: bool) -> DeleteResult {
         let this_delete = self.next_delete;
         self.next_delete += 1;

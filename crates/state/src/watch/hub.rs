@@ -144,6 +144,7 @@ pub struct Hub {
     pub(super) matched_groups: Vec<GroupId>,
     /// Scratch buffer for one step's arrivals.
     arrivals: Vec<Arrival>,
+    /// Watchers in any state. One that a compaction has ended counts until it is canceled or its stream closes.
     watcher_count: usize,
     /// Unlike `lagging_by_revision`, this includes the watchers of held streams.
     lagging_count: usize,
@@ -331,7 +332,8 @@ impl Hub {
         }
     }
 
-    /// Marks a watcher as lagging from `next`. It must not be in any other list.
+    /// Marks a watcher as lagging from `next`. The caller must first remove it from its group's synced watchers,
+    /// `future` or `lagging_by_revision`. It may still be in its stream's `lagging` set, and is then not counted again.
     pub(super) fn mark_lagging(&mut self, id: StreamId, group: GroupId, next: Revision, member: GroupMember) {
         debug_assert!(next <= self.revision, "a watcher that starts at a future revision does not lag");
         let GroupMember { watch_id, had_events } = member;
@@ -461,7 +463,8 @@ impl Hub {
         }
     }
 
-    /// Resumes a drained stream: first its buffered responses, then its lagging watchers.
+    /// Resumes a drained stream: first its buffered responses, then its lagging watchers. If the responses fill the
+    /// outbox again, the stream stays held, and its task's next `Input::Drained` continues with the rest.
     fn resume(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.outbox.release();

@@ -1,9 +1,9 @@
 //! An interval tree that finds the ranges containing a key. It is a treap ordered by range, in which each node tracks
 //! its subtree's furthest end.
 //!
-//! A query takes O(log n + matches) regardless of overlap. A segment map would need O(n²) memory for nested ranges,
-//! which clients control. Priorities derive from a counter, so the same requests build the same tree. The expected
-//! depth is O(log n).
+//! A query takes O(log n), plus at most that much per match, regardless of overlap. A segment map would need O(n²)
+//! memory for nested ranges, which clients control. Priorities derive from a counter, so the same requests build the
+//! same tree. The expected depth is O(log n).
 
 use std::cmp::Ordering;
 

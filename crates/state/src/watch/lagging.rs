@@ -211,6 +211,10 @@ impl Hub {
     }
 
     /// The groups of all watchers that a batch which starts at `from` may serve, wherever it ends.
+    ///
+    /// A batch from the store is complete only for these groups, so advancing another group's watcher could lose
+    /// events. That cannot happen: `recipients_of` walks the same list from the same start with the same limit, and so
+    /// finds a prefix of these watchers.
     fn groups_lagging_from(&self, from: Revision) -> BTreeSet<GroupId> {
         self.lagging_in(from..Revision(i64::MAX)).map(|watcher| watcher.group).collect()
     }

@@ -236,6 +236,9 @@ impl Outbox {
 
     /// Appends all frames to `into`, or returns `Pending` until there are some. Also returns once when a hold ends, so
     /// that the task rechecks `is_held`.
+    ///
+    /// Every call, even one that returns `Pending`, stops charging the frames of the previous take to the memory
+    /// budget. Call it only once those have been sent.
     pub fn poll_take(&self, cx: &mut Context<'_>, into: &mut Vec<Frame>) -> Poll<DrainState> {
         let mut inner = self.lock();
         // The stream has sent the frames of its previous take.
@@ -316,8 +319,8 @@ impl Outbox {
         inner.finish_offer(served)
     }
 
-    /// Accepts frames again. The caller must offer the rejected frames first, and wake the task, which may have stopped
-    /// reading requests.
+    /// Accepts frames again. The caller must then offer the rejected frames before any others, and wake the task, which
+    /// may have stopped reading requests.
     pub fn release(&self) {
         let mut inner = self.lock();
         inner.hold = Hold::Free;

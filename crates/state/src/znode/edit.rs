@@ -165,6 +165,8 @@ impl<'b> Edit<'b> {
         for (path, slot) in slots.into_iter().rev().filter(|(_, slot)| slot.before != slot.after) {
             slot.update_totals(&mut summary, &path);
             slot.update_index(batch, &path);
+            // Copy the znode before `store` moves large data out of it. A read of this version needs that data even if
+            // a later write replaces the data record.
             let node = slot.after.clone();
             slot.store(batch, &path);
             changes.add_version(Version { zxid, path, node });
@@ -215,6 +217,8 @@ impl Slot {
     /// Writes or deletes the znode's records: its large data, its child list, and last the main record.
     fn store(mut self, batch: &mut Batch, path: &str) {
         if let Some(node) = &mut self.after {
+            // Data that this edit has set is in `inline` whatever its size, with `external_bytes` at 0. Large data that
+            // it has not changed is not in `inline`, so that record is not written again.
             if let Some(data) = node.fields.inline.take_if(|data| data.len() > MAX_INLINE_BYTES) {
                 node.fields.external_bytes = data.len() as u64;
                 table::put(batch, &table::path_key(table::DATA, path), &data);

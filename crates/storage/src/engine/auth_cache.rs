@@ -2,7 +2,8 @@
 //! permissions.
 //!
 //! Readers share the cache, but each reads its own *view*, the store as of some write batch. Batches are numbered, and
-//! `View::batches` is the last one that a view is known to include.
+//! `View::included_batches` is the last one that a view is known to include. The view may include later ones too, which
+//! at worst makes it bypass the cache needlessly.
 //!
 //! Suppose that batch 8 revokes a permission. The writer empties the cache and sets `changed_by` to 8 *before* it
 //! writes the batch. A reader whose view is still at batch 7 may then neither use the cache nor put its outdated result

@@ -37,7 +37,8 @@ pub struct Batch {
     families: [Writes; Family::STORED.len()],
     bytes: usize,
     digest: u32,
-    /// The key and record of the last cold read (`get_current`). A conditional update reads the same record twice.
+    /// The key and record of the last cold read (`get_current`). A conditional update reads the same record twice. A
+    /// write need not clear this: the base never changes, and `get` looks at the pending writes first.
     last_read: RefCell<Option<(Vec<u8>, Bytes)>>,
     cold_reads: Cell<usize>,
 }

@@ -13,6 +13,9 @@
 //!
 //! Scans use only confirmed ranges, and only in views at least as new as the confirmation. Forgetting a range is always
 //! safe.
+//!
+//! A view's batch number (`view_batches`) is only a lower bound, because `Engine::view` reads the count before it takes
+//! the snapshot. It can prove that a view includes a batch, but never that the view lacks one.
 
 use std::{
     collections::BTreeMap,
@@ -64,9 +67,11 @@ pub(super) struct Gap {
 struct Range {
     end: End,
     is_confirmed: bool,
-    /// The batch at which the range was confirmed, or else first watched. No later batch has put a key in the range.
+    /// The writer's latest batch when the range entered its current state. No later batch has put a key in the range.
+    ///
+    /// A view that includes this batch may confirm a watched range, and may skip a confirmed one.
     since: u64,
-    /// An estimate.
+    /// An estimate of the work that skipping the range saves. It only decides which ranges are forgotten.
     tombstones: u64,
 }
 
@@ -167,6 +172,8 @@ impl Ranges {
         let start = start.to_vec();
         let half = Range { tombstones: range.tombstones / 2, ..range.clone() };
         self.0.remove(&start);
+        // The threshold is halved like the count, so a range that was just worth recording survives its first put. That
+        // put is often at the range's edge, as at the tail of a queue, and leaves all tombstones on one side.
         if half.tombstones < min_tombstones / 2 || key.len() > MAX_KEY_BYTES {
             return;
         }
@@ -192,6 +199,13 @@ impl Ranges {
     }
 
     /// Watches all of a gap, and confirms the parts that were already watched at `view_batches`.
+    ///
+    /// Ranges that cross the gap's ends are split first, because the scan proves nothing about keys outside it. Each
+    /// part of the gap is then taken out of the map or created, confirmed if possible, and merged with the previous
+    /// part if both were confirmed long enough ago. Finally the parts go back into the map.
+    ///
+    /// Confirming is safe because no put can be missed: the view includes the batches up to `since`, and later batches
+    /// have removed their keys from the range. If the view includes `latest_batch`, a new part is confirmed at once.
     fn cover(&mut self, gap: &Gap, view_batches: u64, latest_batch: u64) {
         self.split_at(&gap.from);
         if let Some(end) = gap.end.key() {
@@ -224,6 +238,9 @@ impl Ranges {
     }
 
     /// Returns a watched range from `start` up to the next known range or the end of the gap.
+    ///
+    /// The scan reports only a total, and any one part may hold all the tombstones, so each new part gets the gap's
+    /// whole count. An overestimate only keeps a range for longer.
     fn new_watched(&self, start: &[u8], gap: &Gap, latest_batch: u64) -> Range {
         let following = self.0.range::<[u8], _>((Included(start), Unbounded)).next();
         let before_following = following.map_or(End::Unbounded, |(key, _)| End::Before(key.clone()));

@@ -345,6 +345,8 @@ impl MemoryState {
                     _ => rng.random(),
                 };
                 if is_dropped {
+                    // Remove all flushed versions, or an older one would show through. Later versions stand for the
+                    // memtable, which a compaction does not touch.
                     versions.retain(|(sequence, _)| *sequence > *flushed);
                     counts.dropped += 1;
                 }

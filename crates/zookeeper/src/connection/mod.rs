@@ -2,7 +2,8 @@
 //!
 //! The submodules divide the work. `handshake` opens or resumes a session. `session` then takes one request at a time
 //! from the input, and passes it to `writes` or `reads`. `liveness` decides when a reply is safe to send, and
-//! `responder` writes the output.
+//! `responder` writes the output. `buffer` and `output` hold the bytes, and `queue` the started requests. `query` and
+//! `large` build the replies to reads. `eviction` ends sessions whose clients have not authenticated.
 //!
 //! # Deferred handshakes
 //!
@@ -76,8 +77,11 @@ enum Phase {
     Established(Box<Session>),
 }
 
-/// The memory for an incomplete request that has filled the input. It is reserved whole, or many half-read requests could
-/// wait for each other.
+/// The memory for an incomplete request that has filled the input. It is reserved whole, or many half-read requests
+/// could wait for each other.
+///
+/// Freed memory does not wake `reserve`, so it is polled again at `retry_ms`. The future is kept between polls because
+/// it holds the connection's place in the queue for memory.
 enum FrameMemory {
     NotNeeded,
     Waiting { retry_ms: u64, reserve: Operation<Charge> },

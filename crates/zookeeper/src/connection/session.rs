@@ -183,6 +183,7 @@ impl Session {
         let deadlines = [
             self.liveness.deadline_ms(),
             self.writes.deadline_ms(),
+            // A large read may be waiting for memory, and freed memory does not wake it.
             self.large_read.as_ref().map(|_| self.now_ms + RETRY_MS),
             Some(self.throttled_until_ms),
             self.ping_due_ms(),
@@ -453,6 +454,7 @@ impl Session {
                 return Err(Close::EventsLost);
             }
             Queued::Read(read) => {
+                // A fresh permit keeps the read's wait in the queue from being recorded as work.
                 let permit = call.permit.map(|permit| self.worker.reissue(permit));
                 self.answer(Call { permit, ..call }, read, output)?;
             }
@@ -505,7 +507,8 @@ impl Session {
         Ok(progress)
     }
 
-    /// Answers a request that does not go through the log.
+    /// Answers a request that does not go through the log. A large read is only put in `self.large_read`, to be
+    /// answered and recorded later. That field is free, because only the oldest unanswered request gets here.
     fn answer(&mut self, call: Call, request: Request, output: &mut Output) -> Result<(), Close> {
         // Earlier events are filtered by the identities that the connection had when they happened.
         if matches!(call.opcode, Opcode::Auth | Opcode::Sasl) {

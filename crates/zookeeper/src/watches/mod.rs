@@ -69,6 +69,8 @@ struct State {
     /// The open sessions that this member has resumed since their last login here.
     resumed_unverified: BTreeSet<SessionId>,
     last_id: ClientId,
+    /// Filled by `applied` when a session is opened or resumed, so `register` only claims an existing entry. An entry
+    /// outlives its connection, and may name an ID that is no longer in `clients`. IDs are never reused.
     owners: BTreeMap<SessionId, Owner>,
     /// The traffic of the connections that have closed.
     closed_traffic: Traffic,
@@ -193,7 +195,8 @@ impl Registry {
         state.clients.values().for_each(|client| lock(&client.statistics).server = Traffic::default());
     }
 
-    /// Checks a connection's limits after it has added a watch, and charges the table to the memory budget.
+    /// Checks a connection's limits after it has added a watch, and charges the table to the memory budget. On an
+    /// error, the watch stays in the table until the connection closes and drops its `Registration`.
     ///
     /// This compares the table's size with a fixed limit, instead of asking the budget for free memory. Otherwise a
     /// brief burst of requests or replies could close a connection that sets a watch.
@@ -281,6 +284,7 @@ impl Subscriber for Registry {
                 state.fire(event, &mut notified);
             }
 
+            // `self.tree()` is still the view from before this batch, because `tree` is published only at the end.
             let tree_before_write = self.tree().advanced_to(zxid - 1, Arc::clone(&*recent));
             let watches_before = state.table.watches;
             client.push_read_point(ReadPoint::capture(tree_before_write, &mut state.table, id, watch_changes));
@@ -369,6 +373,8 @@ impl Registration {
 }
 
 impl Drop for Registration {
+    /// Releases the lock after each batch of watches. The client stays in `clients` until its last watch is gone,
+    /// because apply may fire one in between, and `State::fire` expects to find the client.
     fn drop(&mut self) {
         loop {
             let state = &mut *lock(&self.registry.state);

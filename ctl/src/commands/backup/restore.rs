@@ -150,6 +150,7 @@ fn warn_of_later_writes(revision: i64, index: u64, furthest: &Base) {
     let end = furthest.end();
     let later_entries = end.index.saturating_sub(index);
     let later_revisions = end.revision.abs_diff(revision);
+    // An entry creates at most one revision, so the surplus entries created none.
     let without_revision = later_entries.saturating_sub(later_revisions);
     if without_revision > 0 {
         warn(format_args!(

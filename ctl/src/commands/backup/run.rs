@@ -261,13 +261,15 @@ impl Runner<'_> {
     async fn take_backups(&self, mut newest: Option<Manifest>, stop: &mut Stop) -> Result<(), Failure> {
         // Start time of the last backup, successful or not.
         let mut started = newest.as_ref().map(|backup| backup.created);
-        // The chain that was being written when that backup started.
+        // The chain that was being written when that backup started. It is updated even if the backup fails, or
+        // `wait_until_due` would keep seeing a new chain and repeat the backup at once.
         let mut chain = newest.as_ref().and_then(|backup| backup.chain.clone());
         let mut has_succeeded = false;
         while self.wait_until_due(started, &chain, stop).await {
             started = Some(Utc::now());
             chain.clone_from(&self.chain.borrow());
             let was_base_lost = self.base_lost.send_replace(false);
+            // A lost backup must not be chosen for the test restore below.
             if was_base_lost {
                 newest = None;
             }
