@@ -132,7 +132,9 @@ impl<'a> Writer<'a> {
     /// In Consul, an ID is unique on its node, so registering it for another service replaces the old instance. The
     /// registry stores instances by service, and would keep both. An old instance that the caller may not write stays.
     pub(crate) async fn remove_replaced(&self, catalog: &Catalog, instance: &Instance) -> Result<(), Error> {
-        // The catalog is updated in place, so it may list the new instance by now.
+        // The catalog is updated in place, and a write waits for it to catch up. So it lists the new instance, unless
+        // that wait failed or the instance is gone again. Only instances created earlier are removed, so that two
+        // concurrent registrations of one ID cannot remove each other.
         let same_id = catalog.find_instances(&instance.node, &instance.id);
         let Some(new) = same_id.iter().find(|other| other.service == instance.service) else { return Ok(()) };
         for old in same_id.iter().filter(|other| other.create_revision < new.create_revision) {

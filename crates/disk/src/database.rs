@@ -48,10 +48,12 @@ pub(crate) struct Rocks {
     only_flushed: ReadOptions,
     /// The floor used by the compaction filters.
     floor: Arc<AtomicI64>,
-    /// The floor at the last rewrite of history.
+    /// The floor for which `stale` last returned ranges to rewrite, whether or not that rewrite has finished. It is not
+    /// stored, and starts at 0 each time the store is opened.
     rewritten_floor: AtomicI64,
     unflushed: Unflushed,
-    /// Bytes of the large values that were deleted since [`Family::Val`] was last rewritten.
+    /// Bytes of the large values that were deleted since [`Family::Val`] was last rewritten, or since the store was
+    /// opened if that is later. It only helps to decide when a rewrite is worthwhile.
     deleted_value_bytes: AtomicU64,
     /// Whether [`Family::Heads`] is in use. If not, it reads as empty and gets no stamp.
     has_heads: AtomicBool,

@@ -147,6 +147,8 @@ struct SuffixTable {
 }
 
 impl SuffixTable {
+    /// Reads the index before the services. If a registration arrives in between, the table has an old index and is
+    /// rebuilt at its next use. In the other order, a table that lacks the registration would pass as current.
     fn build(catalog: &Catalog, parent: Parent) -> Self {
         let mut table = Self { registration_index: catalog.registration_index(), ..Self::default() };
         for service in catalog.services().into_iter().chain(catalog.node_records()) {

@@ -49,7 +49,8 @@ pub enum Change {
         status: Health,
         output: Box<str>,
     },
-    /// Marks a TTL check critical if it is still overdue.
+    /// Marks a TTL check critical if it is still *overdue*: its heartbeat key has expired. That is read from the store
+    /// anew with the instance, so a heartbeat that has restored the key since the leader's decision keeps its effect.
     Expire {
         check: Box<str>,
     },
@@ -193,6 +194,9 @@ fn is_set_externally(check: &Check) -> bool {
 /// - The new check probes another target, about which the former status says nothing. This case does not apply if
 ///   `former` was set externally, as an imported check is, because such a check has no target to compare.
 /// - The new check is a TTL check that is registered as healthy. The registration then counts as a heartbeat.
+///
+/// A new target, or a new status in the last case, counts as a transition. A `Reap` that the leader decided on for
+/// `former` then no longer matches, even if the new check is critical too.
 fn with_status_of(check: &Check, former: &Check) -> Check {
     if is_set_externally(check) {
         return check.clone();

@@ -126,7 +126,8 @@ async fn load(registry: &Registry, view: &ReadView) -> Sources {
         nodes: BTreeMap::new(),
     };
 
-    // Known instances come first, so that they keep their place in a full catalog.
+    // Known instances come first, so that they keep their place in a full catalog. This pass also removes those that
+    // are gone from the store, which the scan cannot find. When the scan meets a known instance, `add` skips it.
     for service in registry.catalog.services().into_iter().chain(registry.catalog.node_records()) {
         for instances in service.instances().chunks(SCAN_CHUNK_KEYS) {
             instances.iter().for_each(|instance| batch.add(instance.key(), revision, Some(instance.as_ref())));
@@ -244,6 +245,8 @@ struct Batch<'a> {
     registry: &'a Registry,
     view: &'a ReadView,
     sources: &'a Sources,
+    /// What counts against the limits so far. `load` starts from zero, because it adds every instance again. `advance`
+    /// starts from the catalog's totals, and subtracts each known instance before adding it.
     totals: Totals,
     updates: Updates,
     /// The records of nodes by suffix, so that the instances of a node share one.

@@ -48,7 +48,8 @@ impl CertificateRules {
         })
     }
 
-    /// Checks the allowed names and revocation, and returns the chain's identity.
+    /// Checks the allowed names and revocation, and returns the chain's identity. If a revocation list is configured,
+    /// the identity keeps the list and the chain, so that a revocation after the handshake can be detected too.
     pub(super) fn check(&self, chain: &[CertificateDer<'_>]) -> Result<Caller, InvalidCertificate> {
         let first = chain.first().ok_or(InvalidCertificate::EmptyChain)?;
         let info = CertificateInfo::read(first)?;

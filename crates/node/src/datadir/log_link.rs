@@ -55,6 +55,9 @@ impl Drop for LogLock {
 
 impl LockedDir {
     /// Locks the log if it is outside this directory. Fails if another data directory owns the log.
+    ///
+    /// Does nothing if the lock is already held. A takeover relies on that: `adopt_log` locks the log whoever owns it,
+    /// so the `claim_log` that follows skips the check of the owner and records the new one.
     pub(super) fn lock_log(&mut self) -> Result<(), DataDirError> {
         let link = self.path.join(LOG);
         if self.log_lock.is_none() && link.is_symlink() && link.is_dir() {

@@ -208,7 +208,8 @@ pub struct DataDir {
 struct LockedDir {
     path: PathBuf,
     io: RealIo,
-    /// Where to create the log, if outside the directory.
+    /// The log directory that `--wal-dir` asks for. A new member creates its log there. An existing member's log may be
+    /// elsewhere (`follow_wal_dir`), so the log in use is always reached through `DATA/log`.
     log_at: Option<PathBuf>,
     /// Held if the log is outside the directory.
     log_lock: Option<log_link::LogLock>,

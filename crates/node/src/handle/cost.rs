@@ -108,7 +108,8 @@ fn connection_id() -> u64 {
 /// Walks the operations of one command. Each method returns the estimated microseconds to apply its argument.
 struct Estimator<'a> {
     published: &'a Published,
-    /// The time left for counting, or `None` once that has given up.
+    /// The time left for counting, or `None` once that has given up. From then on the methods return too little, and
+    /// `demand` ignores their sum. The remaining operations are still walked, to complete `signature`.
     counting_budget_us: Option<u64>,
     /// Hashes the ranges and what is done to them. If counting gives up, this identifies commands that cost the same.
     signature: DefaultHasher,

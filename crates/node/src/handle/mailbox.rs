@@ -129,6 +129,8 @@ impl InFlight {
     }
 
     /// Admits a proposal of any size if some capacity is free, so that large ones are not rejected forever.
+    ///
+    /// The check and the additions are not one atomic step, so each runtime may exceed the limits by one proposal.
     fn try_admit(&self, bytes: usize, urgency: Urgency) -> bool {
         let free = self.free(urgency);
         if free.writes == 0 || free.bytes == 0 {
@@ -356,7 +358,8 @@ impl WaiterTable {
         Some(RequestToken::new(entry.generation, slot, runtime))
     }
 
-    /// Only the first queued request wakes the task, which then takes all of them.
+    /// Only the first queued request wakes the task, which then takes all of them. Call this after each push. A task
+    /// that has stored no waker yet needs no wake-up, because its first poll is still to come.
     fn wake_dispatcher(&self) {
         if self.proposals.len() + self.reads.len() + self.lease_queries.len() == 1
             && let Some(dispatcher) = &self.dispatcher
@@ -412,8 +415,10 @@ impl WaiterTable {
     }
 }
 
-/// A future for a request's result. Dropping it early withdraws a proposal that no leader has yet. Its slot is then freed
-/// by the result or the deadline.
+/// A future for a request's result. Dropping it early withdraws a proposal that no leader has yet. Its slot is then
+/// freed by the result or the deadline.
+///
+/// The poll that returns the result also frees the slot, so the future must not be polled again.
 #[derive(Debug)]
 pub(crate) struct Waiting {
     mailbox: Arc<Mailbox>,

@@ -1,8 +1,8 @@
 //! [`Handle`], the only async interface to a member. The API's handlers call it to write, read and get status.
 //!
-//! A write is checked and encoded here, and then waits for its result in the *mailbox*: the table of pending requests
-//! that each tokio runtime has. A read uses the *published view*, the store as of the last applied batch. The modules
-//! `leases`, `level` and `zookeeper` add further methods.
+//! A write is checked here, encoded (`encode`) and given an estimated time to apply (`cost`). It then waits for its
+//! result in the *mailbox*: the table of pending requests that each tokio runtime has. A read uses the *published
+//! view*, the store as of the last applied batch. The modules `leases`, `level` and `zookeeper` add further methods.
 //!
 //! A proposal that exceeds the quota or the agreed feature level is rejected before it reaches the log.
 //! The *feature level* says which commands all members understand. A new cluster starts at level 1. An upgrade is
@@ -109,7 +109,8 @@ pub struct Handle {
     engine: Engine,
     log: ReadLog,
     limits: Limits,
-    /// The agreed feature level when it was last read. It is never lowered.
+    /// The agreed feature level when it was last read. The cluster's level never decreases, so an outdated value is
+    /// still a valid lower bound.
     known_level: Arc<AtomicU32>,
     /// The second in which a proposal last checked whether the upgrade is finalized.
     finalization_checked_s: Arc<AtomicU64>,

@@ -72,14 +72,15 @@ pub struct Gate<Io: LogIo> {
 #[derive(Debug)]
 struct GateState<Io: LogIo> {
     member_list: MemberList,
-    /// Addresses that members advertised. Some members are not in the table yet: a lagging member must be able to
-    /// respond to a leader that was added in the meantime.
+    /// Addresses that members advertised, or that the join response listed. Some members are not in the table yet: a
+    /// lagging member must be able to respond to a leader that was added in the meantime. This map is therefore also
+    /// the list of guests: `membership` counts its keys that the table lacks against `MAX_GUESTS`.
     advertised: BTreeMap<MemberId, Vec<String>>,
     /// The cohort and the peers' incarnations, as stored on disk.
     known: KnownPeers<Io>,
     /// The peers that accepted a hello of this process, with their incarnations.
     accepted: BTreeMap<MemberId, u64>,
-    /// The first refused handshake with a peer that has data.
+    /// The first refused handshake with a peer that has data. Unlike `unidentified`, no later handshake clears it.
     objection: Option<Objection>,
     /// Members that answered the last attempt to connect, without showing whether they have data.
     unidentified: BTreeSet<MemberId>,

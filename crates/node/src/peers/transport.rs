@@ -96,7 +96,8 @@ struct LaneQueue {
     open: bool,
     messages: VecDeque<Message>,
     bytes: usize,
-    /// Raft has been notified of a loss, and nothing has been sent since.
+    /// A loss has been passed to `report_losses`, so further ones do not notify Raft. Cleared when the lane opens, and
+    /// when its connection takes a message.
     loss_reported: bool,
 }
 
@@ -360,6 +361,8 @@ impl Transport {
         self.report_losses(outbox, lost);
     }
 
+    /// Counts the losses and tells Raft. The notice that the member is unreachable is dropped if Raft's queue is full.
+    /// Unsent proposals bypass that limit, because only their return shows the driver that they never left this member.
     fn report_losses(&self, outbox: &Outbox, lost: Losses) {
         if lost.count > 0 {
             Stats::add(&self.0.stats.messages_dropped, lost.count as u64);

@@ -24,7 +24,8 @@ const MAX_INLINE_STEPS: usize = 2;
 #[derive(Debug)]
 struct Inner<T> {
     items: Vec<T>,
-    /// The consumer is waiting and has not been woken.
+    /// The consumer is waiting and has not been woken. This is also the condition of its wait, so a thread must clear
+    /// it before notifying. A push during an inline step leaves it set, because the stepping thread will see the item.
     sleeping: bool,
     /// A producer is stepping inline. It wakes the consumer afterwards if necessary.
     stepping_inline: bool,

@@ -100,7 +100,9 @@ struct Inner {
     delivered: BTreeMap<MemberId, Delivered>,
     /// The commit index at the last call of `release_delivered`.
     previous_commit: LogIndex,
-    /// Pins of all snapshots still being read, including closed ones.
+    /// Pins of all snapshots still being read, including closed ones. A pin is owned first by `OpenSnapshot::unsent`
+    /// and then by the `Outgoing`. So closing an unsent snapshot unpins it at once, but closing one that is being sent
+    /// unpins it only when its transfer drops the `Outgoing`.
     pins: Vec<(MemberId, Weak<Pin>)>,
     /// Pins of backups. They retain no log, since no follower resumes from them.
     backups: Vec<Weak<Pin>>,
@@ -345,7 +347,8 @@ impl OpenSnapshots {
         self.lock().open.get(&outgoing.to).is_some_and(|open| open.number == outgoing.number)
     }
 
-    /// Returns `false` if the snapshot was already closed.
+    /// Returns `false` if the snapshot was already closed. After a delivery, an entry in `Inner::delivered` takes over
+    /// pinning the log. `outgoing` still holds its own pin at that moment, so the log is never unpinned in between.
     fn close(&self, outgoing: &Outgoing, delivered: bool, now_ms: u64) -> bool {
         let mut inner = self.lock();
         let is_open = inner.open.get(&outgoing.to).is_some_and(|open| open.number == outgoing.number);

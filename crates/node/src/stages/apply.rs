@@ -330,7 +330,8 @@ impl<Io: LogIo> ApplyStage<Io> {
         let term = self.shared.term();
         let mut members_changed = false;
         let is_only_entry = applied.len() == 1;
-        // The first entries of a batch may have been skipped as already applied.
+        // The first entries of a batch may have been skipped as already applied, so the results match the last weights.
+        // After a snapshot, `weights` is left over from an earlier batch, but `applied` is empty and none is used.
         let weights = &self.weights[self.weights.len() - applied.len()..];
         let total_weight = weights.iter().copied().fold(0, u32::saturating_add);
         let time_per_weight = elapsed / total_weight.max(1);

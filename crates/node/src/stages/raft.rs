@@ -123,7 +123,8 @@ pub(crate) struct Timers {
     next_sweep_ms: u64,
     next_rejected_log_ms: u64,
     heartbeat_ms: u64,
-    /// When this leader last sent heartbeats.
+    /// When this leader last sent heartbeats. Used both to report late ones and to limit a rest. It is `None` while
+    /// this member does not lead, so that the time between two leaderships does not count as a delay.
     last_heartbeat_ms: Option<u64>,
 }
 
@@ -197,8 +198,8 @@ impl<Io: LogIo> RaftStage<Io> {
         self.timers.ticks.wakes_at().saturating_duration_since(self.shared.host.now())
     }
 
-    /// Drives Raft once, and returns when to step again without events. Timer work may read the store, and so runs only
-    /// on the Raft thread itself.
+    /// Drives Raft once, and returns when to step again without events. `None` means that the next tick is soon enough.
+    /// Timer work may read the store, and so runs only on the Raft thread itself.
     fn step(&mut self, events: &mut Vec<Event>, thread: StepThread) -> Option<Instant> {
         let now_ms = self.shared.now_ms();
         let mut inputs = Vec::with_capacity(events.len() + SPARE_INPUTS);
@@ -421,7 +422,10 @@ impl<Io: LogIo> RaftStage<Io> {
         }
     }
 
-    /// Tells the handles and the apply stage who leads.
+    /// Tells the handles and the apply stage who leads, and updates `is_leading`, which `track_heartbeats` reads.
+    ///
+    /// This must precede sending the step's messages. It is where local reads are disabled, and a vote that left
+    /// earlier could elect a leader whose writes those reads would miss (see `handle`).
     fn publish_leadership(&mut self, now_ms: u64, effects: &Effects) {
         let status = effects.raft_status;
         self.shared.publish_raft_status(status, effects.local_reads_from);

@@ -65,7 +65,8 @@ pub(crate) struct Reclaim<Io: LogIo> {
     keep: KeepLog,
     /// The rate-limited rewrite of the files that still hold dropped history. It is separate from `rewrite`.
     history_rewrite: ReclaimWork,
-    /// The revision of the latest compaction that was signalled to this thread.
+    /// The revision of the latest compaction that was signalled to this thread. It may not be flushed yet, so it serves
+    /// only to notice a new compaction, and never decides which history is dropped.
     compacted: Option<Revision>,
     /// Since when a compaction, or progress of its release, has waited for a flush.
     flush_wanted_since: Option<Instant>,
@@ -81,6 +82,7 @@ pub(crate) struct Reclaim<Io: LogIo> {
 }
 
 struct ReleaseProgress {
+    /// How far the release has come, as stored. This thread only compares it, to tell progress from a stall.
     position: Bytes,
     /// When this thread first saw `position`.
     since: Instant,
@@ -119,6 +121,8 @@ struct Rewrite {
 
 #[derive(Debug)]
 struct RunningRewrite {
+    /// Compacted from the last to the first. The RocksDB backend relies on this order: it resets its count of deleted
+    /// large values at the first range of `val`, which it takes for the end of that family's rewrite.
     remaining: Vec<CompactionRange>,
     /// For a full compaction, the last request that it satisfies.
     request: Option<u64>,

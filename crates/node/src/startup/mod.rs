@@ -103,6 +103,7 @@ pub(super) struct ConsistentLog<Io: LogIo> {
     pub(super) opened_log: Recovered,
     /// The initial members to bootstrap with, or `None` if the store has been bootstrapped already.
     initial_members: Option<Vec<Member>>,
+    /// The log was created by a recovery during this start. `assemble` then tells the leader that it is intact again.
     pub(super) recovered_from_peers: bool,
 }
 

@@ -77,7 +77,7 @@ pub struct Recovery {
     members: Vec<Member>,
     /// The identity found on disk. After a crash within step 5, this is already the new identity.
     old: Identity,
-    /// [`Recovery::check_peers`] has passed.
+    /// [`Recovery::check_peers`] has passed, in this attempt or in the interrupted one that it resumes.
     peers_checked: bool,
     /// If root recovers another user's directory, dropping this gives the new files to that user. It must be the last
     /// field, so that the store is closed first.
@@ -159,7 +159,7 @@ impl Recovery {
         Ok(Self { progress, members, old, peers_checked: successor.is_some(), _owner: owner })
     }
 
-    /// Returns the member's old identity.
+    /// Returns the identity found on disk. That is the old one, unless an interrupted attempt has already replaced it.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.old
@@ -236,6 +236,8 @@ impl Recovery {
         let (last_index, _) = offline.last;
         apply_to(&mut offline, last_index)?;
         // If an interrupted attempt has converted the state, the member is already listed under its new ID.
+        // `rebootstrap` then does nothing, so the bump is not added twice. Otherwise it also flushes the store, which
+        // makes it safe to give up the old log below.
         let urls = peer_urls_of(&self.members, &[self.old.member, successor.member]);
         let params = BootstrapParams { members: vec![Member::initial(successor.member, urls)], bump: successor.bump };
         offline.state.rebootstrap(&params);

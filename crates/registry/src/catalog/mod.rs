@@ -98,7 +98,8 @@ struct Contents {
     totals: Totals,
     index: i64,
     registration_index: i64,
-    /// The index of every unknown service.
+    /// The index of every unknown service: the highest index at which a name was removed, or else the revision of the
+    /// first load. It keeps a removed name's index from decreasing, without an entry for each such name.
     removal_index: i64,
 }
 
@@ -106,7 +107,9 @@ struct Contents {
 #[derive(Default)]
 pub struct Catalog {
     contents: RwLock<Contents>,
-    /// 0 while the catalog is not loaded.
+    /// The store's revision that `contents` reflects, or 0 while the catalog is not loaded. Unlike an index, it
+    /// advances even if no instance changes. It is set after `contents`, so whoever sees a revision also sees its
+    /// changes.
     revision: watch::Sender<i64>,
     changed: Notify,
     /// Notified when a service is created or removed.

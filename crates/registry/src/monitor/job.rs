@@ -107,7 +107,9 @@ impl Job {
 
         sleep(delay).await;
         let write = Write { key: self.key.clone(), change };
-        // Once the change has taken effect, the catalog no longer yields this job.
+        // Once the change has taken effect, the catalog no longer yields this job, and the monitor aborts it. Until
+        // then the write may be repeated. `Change::apply` tests the condition of an `Expire` or `Reap` again on the
+        // stored instance, so a check that has recovered meanwhile is left alone.
         loop {
             let may_write = match self.work {
                 Work::Reap { .. } => self.is_removal_confirmed(&leader).await,

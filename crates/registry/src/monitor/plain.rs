@@ -128,6 +128,8 @@ impl PlainCheck {
         let mut last_passed = None;
         let mut last_error = None;
         let mut last_round = Instant::now();
+        // The time of the failed rounds since the last pass. A round without an outcome neither adds to it nor resets
+        // it. It is not stored, so a new leader or a changed definition starts from zero.
         let mut failing_for = Duration::ZERO;
 
         loop {
