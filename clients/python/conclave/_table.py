@@ -41,7 +41,7 @@ class Acquisition:
     owner: object
     # All acquisitions of the same Lock object and its guards.
     siblings: list["Acquisition"]
-    # The threads and tasks that failed to acquire that object while this held it.
+    # The threads and tasks that failed to acquire that object while this held it or waited for it.
     rivals: WeakSet[object] = field(default_factory=WeakSet)
     # Nonzero once the lock was granted.
     token: int = 0
@@ -111,8 +111,10 @@ class LockTable:
             if entry.token:
                 for sibling in entry.siblings:
                     self._grant(sibling)
-            elif (holder := entry.local_holder()) and entry.owner is not None:
-                holder.rivals.add(entry.owner)
+            elif entry.owner is not None:
+                # A sibling that still waits may be granted before this owner reaches its `finally: lock.release()`.
+                for sibling in entry.siblings:
+                    sibling.rivals.add(entry.owner)
 
     def attach(self, stream: Stream, start: StartSession, *, keeps_waiters: bool) -> None:
         """Resume on `stream`, and ignore all earlier streams from now on.

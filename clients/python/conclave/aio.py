@@ -1,5 +1,7 @@
 """The package's API for asyncio. Any call may be cancelled without leaving a lock, session or registration behind.
 
+Like any coroutine, a `release` that is cancelled before it starts does nothing. An `async with` block always releases.
+
 Heartbeats run in a thread, so a busy event loop costs no lock. Waiting for a lock or a change uses no thread.
 """
 

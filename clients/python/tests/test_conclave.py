@@ -149,6 +149,23 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
         self.assertRaises(RuntimeError, self.lock.release)
         self.assertTrue(guard.protected)
 
+    async def test_a_refused_task_cannot_release_the_lock_of_a_fellow_waiter(self) -> None:
+        shared = aio.Lock(self.session, "writer")
+
+        async def wait_in_own_task() -> aio.Guard:
+            return await shared.acquire()
+
+        waiter = asyncio.create_task(wait_in_own_task())
+        await asyncio.sleep(0)
+        with self.assertRaises(HeldError):
+            await shared.acquire(0)
+        self.writer.release()
+        guard = await waiter
+
+        self.assertEqual(shared.token, 0)
+        self.assertRaises(RuntimeError, shared.release)
+        await guard.put("key", "still held")
+
     async def test_a_lost_holder_keeps_its_turn_until_it_releases(self) -> None:
         lock = aio.Lock(self.session, "lock")
         await asyncio.create_task(lock.acquire())
