@@ -1,11 +1,14 @@
 //! Backups in a directory, S3, GCS or Azure: full snapshots with manifests, and chains of increments between them.
 //!
+//! A *history* is the set of backups that come from one Raft log, and a *point* is a position in that log. A cluster that
+//! is restored or bootstrapped again starts a new history.
+//!
 //! Invariants:
 //! - A backup exists once its manifest does. The manifest is written last, after the stream's checksums and any requested
 //!   verification have passed ([`BackupUpload`]). It is deleted first ([`sweep`]).
 //! - Nothing is overwritten. Names contain 64 random bits, and writes are conditional where the store supports it.
-//! - A backup displaces only backups of the same history ([`Inventory`]). Pruning never lowers the latest restorable point
-//!   of a history, and leaves damaged backups and foreign objects alone ([`plan`]).
+//! - Pruning counts the backups of each history separately ([`Inventory`]). It never lowers the latest restorable point
+//!   of a history, and leaves damaged backups and other programs' objects alone ([`plan`]).
 //! - A restore reaches the requested point exactly or fails, and reports stored data that it leaves out (`selection`).
 //! - Messages name a point by its backup and Raft index, because only writes to keys advance the revision.
 //! - Memory is bounded by three parts while uploading and two while downloading. Nothing is staged on disk.

@@ -12,7 +12,7 @@
 //!
 //! # Invariants
 //!
-//! - Every probe responds within [`READ_TIMEOUT`], whatever the member's state.
+//! - No probe waits longer than [`READ_TIMEOUT`] for the cluster. A read of the local store has no timeout.
 //! - Only GET is served; other methods are rejected with `Allow` (`tests::only_get_is_allowed`).
 //!
 //! `gateway` serves the JSON API under `/v3/`. Go's `/debug/pprof/` is partly implemented by [`profile`].

@@ -6,7 +6,7 @@
 //!
 //! The cache is emptied only when a snapshot replaces the whole store. Readers may then still hold a *view* of the old
 //! store, and must not use the cache. Write batches are numbered, and the replacement takes a number too, so a view of
-//! the old store is recognized by its lower `View::batches`.
+//! the old store is recognized by its lower `View::included_batches`.
 
 use std::sync::Mutex;
 
