@@ -124,12 +124,12 @@ impl Lock {
             let mut call = Box::pin(self.clone().attempt(session));
             assert_eq!((&mut call).now_or_never(), None);
 
-            // The attempt shares this thread, so it cannot reply to a write that commits during the sleep.
-            until("the attempt writes its key", || {
-                std::thread::sleep(Duration::from_millis(2));
+            // The attempt shares this thread, so it cannot reply to a write that commits during a burst of checks.
+            let is_written = |_| {
+                std::thread::yield_now();
                 self.revision() > before
-            })
-            .await;
+            };
+            until("the attempt writes its key", || (0..1_000).any(is_written)).await;
             let has_replied = self.running() == 0;
             drop(call);
             if !has_replied {
