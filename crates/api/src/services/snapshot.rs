@@ -4,10 +4,13 @@
 use bytes::Bytes;
 use conclave_node::maintenance::backup::BackupFormat;
 use conclave_replica::log::{EntryKind, LogEntry};
-use conclave_state::error::Code;
+use conclave_state::error::{Code, Error};
 use conclave_storage::types::LogIndex;
 use conclave_wire::{
-    conclave::admin::v1::{self as admin, served_backup::Kind},
+    conclave::{
+        admin::v1::{self as admin, served_backup::Kind},
+        raft::v1::{LeaseCheckpoint, command},
+    },
     etcdserverpb as pb,
 };
 
@@ -43,14 +46,35 @@ pub(crate) async fn stream(
     Ok(())
 }
 
+/// As `LogRequest::first`, asks for the last applied entry. An incremental backup starts from that entry.
+const LAST_APPLIED: u64 = 0;
+
 pub(crate) async fn log(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let request: admin::LogRequest = codec::decode(message)?;
+    let mut response = read_log(api, request.first).await?;
+
+    // A member's log is empty after it installs a snapshot, and stays empty while the cluster is idle. Give the backup
+    // an entry to start from. A checkpoint of no leases changes nothing, and no alarm or feature level forbids it.
+    if response.is_none() && request.first == LAST_APPLIED {
+        let no_op = command::Kind::LeaseCheckpoint(LeaseCheckpoint::default());
+        api.handle.propose(no_op, Bytes::new()).await?;
+        response = read_log(api, LAST_APPLIED).await?;
+    }
+
+    match response {
+        Some(response) => Ok(codec::encode(&response)),
+        None => Err(Status::new(Code::OutOfRange, "conclave: the log of this member does not have that entry")),
+    }
+}
+
+/// Reads applied entries from index `first`. Returns `None` if the log does not have that entry.
+async fn read_log(api: &Api, first: u64) -> Result<Option<admin::LogResponse>, Error> {
     let view = api.handle.linearizable().await?;
     let handle = api.handle.clone();
     let applied = view.applied;
-    let first = if request.first == 0 { applied } else { LogIndex(request.first) };
+    let first = if first == LAST_APPLIED { applied } else { LogIndex(first) };
     let Some(entries) = api.readers.run(move || handle.entries(first, applied)).await? else {
-        return Err(Status::new(Code::OutOfRange, "conclave: the log of this member does not have that entry"));
+        return Ok(None);
     };
 
     let mut console_progress = api.inspector.backups.begin(Kind::Log, view.position.revision);
@@ -63,7 +87,7 @@ pub(crate) async fn log(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         membership: kind != EntryKind::Normal,
         data,
     };
-    Ok(codec::encode(&admin::LogResponse {
+    Ok(Some(admin::LogResponse {
         header: Some(api.header(view.position.revision, api.handle.status().term)),
         applied_index: applied.0,
         entries: entries.into_iter().map(entry).collect(),

@@ -13,7 +13,7 @@ use conclave_tests::{
     etcdctl::{Bare, RunningCtl},
     process::{Kind, conclavectl},
 };
-use conclave_wire::etcdserverpb as pb;
+use conclave_wire::{conclave::admin::v1::LogRequest, etcdserverpb as pb};
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::{all_keys, assert_rejected, done, put, serve, typed};
@@ -295,5 +295,19 @@ async fn a_second_restore_sees_the_revision_of_the_first() -> Result<()> {
     ensure!(second.status.success() && second.stderr.contains(advice), "{second:?}");
     let third = typed(dir, &format!("{restore} --data-dir=third {advice}"))?;
     ensure!(third.status.success() && !third.stderr.contains("already reached"), "{third:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn increments_start_on_an_idle_member_that_has_installed_a_snapshot() -> Result<()> {
+    let situation = "replica,snapshot".parse().map_err(anyhow::Error::msg)?;
+    let mut cluster = Cluster::plan_for(situation)?;
+    cluster.enter(situation).await?;
+    let mut client = cluster.client(cluster.subject()).await?;
+    let before = all_keys(&client, 0).await?;
+
+    let start = client.admin.log(LogRequest { first: 0 }).await?.into_inner();
+    assert_eq!(start.entries.iter().map(|entry| entry.index).collect::<Vec<_>>(), [start.applied_index]);
+    assert_eq!(all_keys(&client, 0).await?, before);
     Ok(())
 }
