@@ -411,6 +411,7 @@ impl Feeds {
     fn deliver_events(&self, feed: &Rc<Feed>, response: &pb::WatchResponse) {
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let first_revision = response.events.first().map_or(0, revision);
+        let last_revision = response.events.last().map_or(0, revision);
         let shared_body = Bytes::from(response.encode_to_vec());
         let watchers = feed.active_watchers();
         self.shared_events.set(self.shared_events.get() + watchers.len().saturating_sub(1) as u64);
@@ -429,7 +430,9 @@ impl Feeds {
                 pb::WatchResponse { events, ..response.clone() }.encode_to_vec().into()
             };
             let is_queued = watcher.stream.push(watcher.id, body);
-            if !is_queued {
+            if is_queued {
+                watcher.stream.record_sent(last_revision);
+            } else {
                 // The watcher resumes with its own feed once its client has drained the outbox. This feed advances only
                 // after the loop, so the saved position still includes the events that were just refused.
                 watcher.next_revision.set(next.max(feed.next_revision.get()));
@@ -443,7 +446,7 @@ impl Feeds {
         if feed.active_count.get() < served_before {
             feed.watchers.borrow_mut().retain(|watcher| feed.delivers_to(watcher));
         }
-        feed.next_revision.set(response.events.last().map_or(0, revision) + 1);
+        feed.next_revision.set(last_revision + 1);
     }
 
     /// Returns the main feed, if the watchers of `feed` can move to it now.
@@ -516,8 +519,12 @@ impl Feed {
             response.watch_id = 0;
             let body = Bytes::from(response.encode_to_vec());
             for watcher in self.active_watchers().into_iter().filter(|watcher| watcher.progress_notify) {
-                // A lagging watcher needs no progress notification.
-                let _ = watcher.stream.push(watcher.id, body.clone());
+                // A watcher that joined from a feed that was ahead would resume too early from this revision.
+                let is_ahead = self.next_revision_for(&watcher) > revision + 1;
+                // If the outbox is full, the notification is dropped: a lagging watcher needs none.
+                if !is_ahead && watcher.stream.push(watcher.id, body.clone()) {
+                    watcher.stream.record_sent(revision);
+                }
             }
         }
     }

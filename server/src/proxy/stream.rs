@@ -52,8 +52,8 @@ pub(super) struct Stream {
     watchers: RefCell<BTreeMap<i64, Rc<Watcher>>>,
     /// Watchers paused until the outbox has space.
     paused: RefCell<Vec<Rc<Watcher>>>,
-    /// Counts the pauses of all this stream's watchers, so that `send_progress` notices a pause during its wait.
-    pauses: Cell<u64>,
+    /// The highest revision of an event or progress notification that any of the watchers was sent.
+    highest_revision_sent: Cell<i64>,
     /// Responses that must not be dropped, waiting for outbox space. `push` refuses events meanwhile, so none can
     /// overtake its watcher's `created` response. The queue is bounded because no request is read while the outbox is
     /// held.
@@ -70,7 +70,7 @@ impl Stream {
             outbox: Outbox::new(OUTBOX_BYTES),
             watchers: RefCell::default(),
             paused: RefCell::default(),
-            pauses: Cell::new(0),
+            highest_revision_sent: Cell::new(0),
             pending: RefCell::default(),
             failed: RefCell::default(),
             awaits_progress: Cell::new(false),
@@ -95,7 +95,10 @@ impl Stream {
 
     pub(super) fn pause(&self, watcher: Rc<Watcher>) {
         self.paused.borrow_mut().push(watcher);
-        self.pauses.set(self.pauses.get() + 1);
+    }
+
+    pub(super) fn record_sent(&self, revision: i64) {
+        self.highest_revision_sent.set(self.highest_revision_sent.get().max(revision));
     }
 
     pub(super) fn remove_watcher(&self, id: i64) {
@@ -135,22 +138,42 @@ impl Stream {
 
     /// Sends the client the revision that all its watchers have reached. As in etcd, a lagging watcher prevents the
     /// response: nothing is sent if a watcher is paused, or if there are no watchers.
-    async fn send_progress(self: Rc<Self>) {
+    async fn send_progress(self: Rc<Self>, feeds: Rc<Feeds>) {
         while !self.watchers.borrow().is_empty() && self.paused.borrow().is_empty() {
-            let pauses_before = self.pauses.get();
             let reported = timeout(PROGRESS_TIMEOUT, self.delivered_up_to()).await.ok().flatten();
-
-            // A watcher that was paused meanwhile has missed events that its former feed counts as delivered.
-            if let Some(revision) = reported
-                && self.pauses.get() == pauses_before
-            {
-                let header = Some(pb::ResponseHeader { revision, ..Default::default() });
-                self.queue_response(NO_WATCH_ID, &pb::WatchResponse { header, ..Default::default() });
+            if reported.is_some_and(|revision| self.try_queue_progress(&feeds, revision)) {
                 break;
             }
             sleep(PROGRESS_RETRY_DELAY).await;
         }
         self.awaits_progress.set(false);
+    }
+
+    /// Queues the answer to a progress request, once the feeds have `reported` a revision. Returns false if a watcher
+    /// is behind that revision, because it was created or paused while the feeds were being asked.
+    ///
+    /// A client resumes after the revision in the answer. It would miss events if that were too high, and get some
+    /// twice if it were too low. So this uses the watchers' current positions, which may be beyond `reported`.
+    fn try_queue_progress(&self, feeds: &Feeds, reported: i64) -> bool {
+        let watchers = self.watchers.borrow();
+        let lowest = watchers.values().map(|watcher| feeds.revision_reached(watcher)).min().unwrap_or(0);
+        if lowest < reported || watchers.values().any(|watcher| !watcher.created.get()) {
+            return false;
+        }
+
+        if lowest >= self.highest_revision_sent.get() {
+            self.queue_progress(NO_WATCH_ID, lowest);
+        } else {
+            // Feeds advance independently, and no single revision is right for all watchers.
+            watchers.values().for_each(|watcher| self.queue_progress(watcher.id, feeds.revision_reached(watcher)));
+        }
+        true
+    }
+
+    fn queue_progress(&self, watch_id: i64, revision: i64) {
+        let header = Some(pb::ResponseHeader { revision, ..Default::default() });
+        self.queue_response(watch_id, &pb::WatchResponse { header, ..Default::default() });
+        self.record_sent(revision);
     }
 
     /// Returns the lowest progress of the watchers' feeds, or `None` if one of them has ended or was merged. A feed is
@@ -230,7 +253,7 @@ impl WatchBody {
             // Concurrent progress requests share one response.
             Some(RequestUnion::ProgressRequest(_)) if !self.stream.awaits_progress.get() => {
                 self.stream.awaits_progress.set(true);
-                tokio::task::spawn_local(Rc::clone(&self.stream).send_progress());
+                tokio::task::spawn_local(Rc::clone(&self.stream).send_progress(Rc::clone(&self.feeds)));
             }
             Some(RequestUnion::ProgressRequest(_)) | None => {}
         }
@@ -427,6 +450,60 @@ mod tests {
         }
     }
 
+    /// Creates a watcher that the member confirms at revision 5, and returns its feed.
+    fn confirmed_watch(body: &mut WatchBody, watch_id: i64, start_revision: i64) -> Rc<Feed> {
+        body.create(pb::WatchCreateRequest { watch_id, start_revision, progress_notify: true, ..Default::default() });
+        let feed = body.stream.watchers.borrow()[&watch_id].feed.borrow().upgrade().expect("a new watcher has a feed");
+        body.feeds.deliver(&feed, pb::WatchResponse { created: true, ..response_at(5) });
+        feed
+    }
+
+    /// Empties the outbox, and returns the watch ID and revision of each progress notification.
+    fn take_progress(body: &WatchBody) -> Vec<(i64, i64)> {
+        let mut frames = Vec::new();
+        let _ = body.stream.outbox.poll_take(&mut Context::from_waker(Waker::noop()), &mut frames);
+        let progress = |frame: Frame| {
+            let response = pb::WatchResponse::decode(frame.body.clone()).expect("a valid response");
+            (response.events.is_empty() && !response.created).then_some((frame.watch_id, response.header?.revision))
+        };
+        frames.into_iter().filter_map(progress).collect()
+    }
+
+    #[test]
+    fn requested_progress_is_neither_ahead_of_a_watcher_nor_behind_its_events() {
+        let tasks = LocalSet::new();
+        let _entered = tasks.enter();
+        let feeds = feeds_without_members();
+        let mut body = open_stream(&feeds);
+
+        let busy = confirmed_watch(&mut body, 1, 0);
+        feeds.deliver(&busy, event_at(9));
+        assert!(body.stream.try_queue_progress(&feeds, 5));
+        assert_eq!(take_progress(&body), [(NO_WATCH_ID, 9)]);
+
+        let catching_up = confirmed_watch(&mut body, 2, 3);
+        assert!(!body.stream.try_queue_progress(&feeds, 9));
+
+        feeds.deliver(&catching_up, event_at(9));
+        feeds.deliver(&busy, event_at(11));
+        assert!(body.stream.try_queue_progress(&feeds, 9));
+        assert_eq!(take_progress(&body), [(1, 11), (2, 9)]);
+    }
+
+    #[test]
+    fn periodic_progress_skips_a_watcher_that_is_ahead_of_its_feed() {
+        let tasks = LocalSet::new();
+        let _entered = tasks.enter();
+        let feeds = feeds_without_members();
+        let mut body = open_stream(&feeds);
+        let feed = confirmed_watch(&mut body, 1, 0);
+        body.stream.watchers.borrow()[&1].next_revision.set(13);
+
+        feeds.deliver(&feed, response_at(11));
+        feeds.deliver(&feed, response_at(12));
+        assert_eq!(take_progress(&body), [(1, 12)]);
+    }
+
     #[test]
     fn a_shutdown_ends_streams_that_have_no_main_feed() {
         let tasks = LocalSet::new();
@@ -482,7 +559,7 @@ mod tests {
         stream.pause(watcher);
 
         stream.awaits_progress.set(true);
-        Rc::clone(&stream).send_progress().await;
+        Rc::clone(&stream).send_progress(feeds_without_members()).await;
         assert!(!stream.awaits_progress.get());
         assert!(stream.outbox.poll_take(&mut Context::from_waker(Waker::noop()), &mut Vec::new()).is_pending());
 
