@@ -198,9 +198,10 @@ async fn reject_self_loop(listener: &TcpListener, member_urls: &[(u16, Url)]) ->
         let addresses = tokio::net::lookup_host((url.host.as_str(), url.port)).await;
         let mut addresses =
             addresses.map_err(|error| format!("failed to resolve endpoint host {}: {error}", url.host))?;
-        // A wildcard listener is bound to `[::]` even if it was given as `0.0.0.0`.
+        // A wildcard listener is bound to `[::]` even if it was given as `0.0.0.0`. It also serves loopback.
         let is_own = |ip: std::net::IpAddr| {
-            ip == listen_address.ip() || (ip.is_unspecified() && listen_address.ip().is_unspecified())
+            ip == listen_address.ip()
+                || (listen_address.ip().is_unspecified() && (ip.is_unspecified() || ip.is_loopback()))
         };
         if url.port == listen_address.port() && addresses.any(|address| is_own(address.ip())) {
             return Err(format!("endpoint {url} should not resolve to the listen address ({listen_address})"));

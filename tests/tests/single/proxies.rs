@@ -195,6 +195,10 @@ fn invalid_proxy_flags_are_rejected() -> Result<()> {
             &["gateway", "start", "--listen-addr=127.0.0.1:1234", "--endpoints=127.0.0.1:1234"][..],
             "should not resolve to",
         ),
+        (
+            &["gateway", "start", "--listen-addr=0.0.0.0:1234", "--endpoints=127.0.0.1:1234"][..],
+            "should not resolve to",
+        ),
         (&["gateway", "start", "--retry-delay=soon"][..], "invalid duration"),
         (&["grpc-proxy", "start", "--resolver-prefix=x"][..], "invalid resolver-ttl 0"),
         (&["grpc-proxy", "start", "--resolver-ttl=5"][..], "invalid resolver-prefix \"\""),
