@@ -81,7 +81,10 @@ impl<Io: LogIo> Scrubber<Io> {
         self.pause(first_delay)?;
         loop {
             let started = Instant::now();
-            let damage = self.find_log_damage()?.or(self.find_store_damage()?);
+            let damage = match self.find_log_damage()? {
+                Some(damage) => Some(damage),
+                None => self.find_store_damage()?,
+            };
             match &damage {
                 None => {
                     tracing::info!(target: "conclave", took = ?started.elapsed(), "scrub found no corruption")
