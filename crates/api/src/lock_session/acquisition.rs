@@ -139,6 +139,7 @@ impl Acquisition {
         // Places are unique, so only an etcd key can be in use already.
         let is_new_key = context.keys_in_use.borrow_mut().insert(key.clone());
         if !is_new_key {
+            context.free_place(place);
             return Ok(rejection(self.id, BAD_ETCD_KEY));
         }
 
