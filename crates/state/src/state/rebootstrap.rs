@@ -89,8 +89,13 @@ impl BootstrapParams {
     /// Returns the new cluster's starting position, or `None` if the revision would be too large.
     #[must_use]
     pub fn position(&self, before: Position) -> Option<Position> {
+        self.bumped(before).filter(|position| position.revision.0 < REVISION_LIMIT)
+    }
+
+    /// Adds the bump. Returns `None` only on overflow.
+    fn bumped(&self, before: Position) -> Option<Position> {
         let bump = i64::try_from(self.bump).ok()?;
-        let revision = Revision(before.revision.0.checked_add(bump).filter(|revision| *revision < REVISION_LIMIT)?);
+        let revision = Revision(before.revision.0.checked_add(bump)?);
         let compacted = if bump == 0 { before.compacted } else { revision };
         Some(Position { revision, compacted })
     }
@@ -121,7 +126,8 @@ impl State {
 
         self.renew_leases();
         self.end_zookeeper_sessions();
-        let position = params.position(self.last_applied.position).expect("checked by the caller");
+        // A recovery checks the limit before it applies the rest of its log, so the result may be slightly above it.
+        let position = params.bumped(self.last_applied.position).expect("checked by the caller");
         let conf_state = Configuration::of_voters(&voters).encode();
         let last_applied = LastApplied { position, conf_state, ..self.last_applied.clone() };
 
