@@ -65,6 +65,21 @@ fn a_failing_update_stops_at_one_pod_and_is_reverted_without_approval() {
 }
 
 #[test]
+fn running_read_replicas_do_not_hide_a_lost_quorum() {
+    let mut observed = with(halted(5, PodState::Waiting), make_unreachable);
+    observed.desired.replicas = 3;
+    observed.desired.read_replicas = 2;
+    for serial in [1, 2] {
+        observed.disks.get_mut(&Serial(serial)).unwrap().read_replica = true;
+    }
+    for serial in [3, 4] {
+        fail(&mut observed, serial, PodState::Waiting);
+    }
+    hold(&mut observed);
+    assert_eq!(reason(&observed), Reason::QuorumLost);
+}
+
+#[test]
 fn a_sole_member_is_reverted_without_a_leader() {
     for state in [PodState::Running, PodState::Waiting, PodState::Rejected] {
         let mut observed = with(halted(1, state), make_unreachable);

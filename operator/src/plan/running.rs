@@ -102,10 +102,11 @@ fn report_no_leader(observed: &Observed, since_s: u64) -> Plan {
     }
 
     let running_pods = observed.pods.values().filter(|pod| pod.state == PodState::Running).count();
-    let voters = observed.disks.values().filter(|disk| !disk.retained && !disk.read_replica).count();
+    let is_running = |serial: &_| observed.pods.get(serial).is_some_and(|pod| pod.state == PodState::Running);
+    let running_voters = observed.voters_by_disk().filter(is_running).count();
     // If the quorum lacks only a member that fails on new Pod settings, reverting those settings restores the quorum
     // without losing data.
-    let one_more_makes_quorum = running_pods + 1 > voters / 2;
+    let one_more_makes_quorum = running_voters + 1 > observed.voters_by_disk().count() / 2;
     if one_more_makes_quorum && let Some(serial) = observed.unhealthy_updated_members().next() {
         return rollout::report_halt(serial);
     }
