@@ -159,6 +159,24 @@ fn a_repeated_import_withdraws_only_its_own_copies() -> Result<()> {
 }
 
 #[test]
+fn an_instance_is_not_imported_without_its_nodes_failing_check() -> Result<()> {
+    let source = Member::start(&[])?;
+    let member = Member::start(&[])?;
+    let failing = json!({
+        "Node": "n", "Address": "127.0.0.8", "Service": { "Service": "db", "Port": 1 },
+        "Check": { "CheckID": "disk", "Name": "disk", "Status": "critical" },
+    });
+    source.ports.put("catalog/register", &failing.to_string())?;
+    member.ports.put("catalog/register", r#"{"Node":"n","Address":"127.0.0.9"}"#)?;
+
+    for (flags, copied) in [("", 0), ("--overwrite", 1)] {
+        assert_eq!(import(source.ports, member.ports, flags)?["instances"]["copied"], copied);
+        assert_eq!(member.ports.get("health/service/db?passing")?, json!([]));
+    }
+    Ok(())
+}
+
+#[test]
 fn an_import_reaches_a_source_whose_certificate_has_another_name() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let authority = CertificateAuthority::new(dir.path(), "ca", (-1, 30))?;

@@ -98,9 +98,23 @@ impl Node {
         self.services.get(id).is_some_and(|service| service[IMPORTED] == true) && !self.runs_checks_of(id)
     }
 
+    fn has_failing_check(&self, id: &str) -> bool {
+        self.checks_of(id).any(|check| check["Status"] != "passing")
+    }
+
     fn runs_checks_of(&self, id: &str) -> bool {
         self.checks_of(id).any(is_running)
     }
+}
+
+/// What became of a node's own fields and checks.
+#[derive(PartialEq, Eq)]
+enum RecordCopy {
+    UpToDate,
+    /// The cluster has a different record, and `--overwrite` is not set.
+    Skipped,
+    /// The cluster refused the write.
+    Refused,
 }
 
 /// One node on both sides.
@@ -136,13 +150,18 @@ impl NodeCopy<'_> {
     /// Copies the node's record and then its instances. Deletes a node that only the cluster has, unless it is in use.
     async fn run(&self) -> Result<(), ApiError> {
         let Self { import, name, in_source, in_cluster } = self;
+        // Set if the node fails a check in the source, and the cluster does not learn of that.
+        let mut lacks_failing_check = false;
         if in_source.has_failed_agent {
             import.leave_out("node", name, "its agent has failed");
         } else if in_source.is_server && in_source.services.is_empty() {
             import.leave_out("node", name, "it only runs a Consul server");
         } else if !in_source.record.is_null() {
-            let is_accepted = self.copy_record().await?;
-            if !is_accepted {
+            let record = self.copy_record().await?;
+            lacks_failing_check = record == RecordCopy::Skipped
+                && in_source.has_failing_check(NODE_ITSELF)
+                && !in_cluster.has_failing_check(NODE_ITSELF);
+            if record == RecordCopy::Refused {
                 // Without the node's checks, its instances could seem healthy.
                 for id in in_source.services.keys() {
                     import.record(Item::Instance, &self.label(id), Outcome::Failed("its node was refused".to_owned()));
@@ -152,7 +171,14 @@ impl NodeCopy<'_> {
         }
 
         for id in in_source.services.keys().chain(in_cluster.services.keys()).collect::<BTreeSet<_>>() {
-            self.copy_instance(id).await?;
+            let would_seem_healthy =
+                lacks_failing_check && in_source.services.contains_key(id) && !in_source.has_failing_check(id);
+            if would_seem_healthy {
+                let reason = "its node fails a check and was not copied; --overwrite copies both";
+                import.record(Item::Instance, &self.label(id), Outcome::Failed(reason.to_owned()));
+            } else {
+                self.copy_instance(id).await?;
+            }
         }
         if in_source.record.is_null() && !self.is_in_use().await? {
             import.apply_if_allowed(Item::Node, name, Change::Delete, self.deregister("Node", name)).await?;
@@ -169,8 +195,8 @@ impl NodeCopy<'_> {
         Ok(!sessions.is_empty())
     }
 
-    /// Copies the node's own fields and checks. Returns false only if the write was sent and the cluster refused it.
-    async fn copy_record(&self) -> Result<bool, ApiError> {
+    /// Copies the node's own fields and checks.
+    async fn copy_record(&self) -> Result<RecordCopy, ApiError> {
         let Self { import, name, in_source, in_cluster } = self;
         let wanted = nonempty_fields(&in_source.record, &NODE_FIELDS);
         let present = nonempty_fields(&in_cluster.record, &NODE_FIELDS);
@@ -186,15 +212,12 @@ impl NodeCopy<'_> {
         };
 
         // `apply_if_allowed` records a refusal of this entry and returns `Ok`, so the write notes its own result. If
-        // the change is skipped, `write` is never polled and the flag stays true.
-        let mut is_accepted = true;
-        let write = async {
-            let registered = self.register(NODE_ITSELF, json!({})).await;
-            is_accepted = registered.is_ok();
-            registered
-        };
+        // the change is skipped, `write` is never polled.
+        let is_skipped = matches!(change, Change::Replace) && !import.args.overwrite;
+        let mut record = if is_skipped { RecordCopy::Skipped } else { RecordCopy::UpToDate };
+        let write = async { self.register(NODE_ITSELF, json!({})).await.inspect_err(|_| record = RecordCopy::Refused) };
         import.apply_if_allowed(Item::Node, name, change, write).await?;
-        Ok(is_accepted)
+        Ok(record)
     }
 
     /// Handles an instance that at least one side has. The first case that applies decides:
