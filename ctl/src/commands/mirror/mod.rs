@@ -155,8 +155,12 @@ async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> R
     if !overlap {
         return Ok(());
     }
-    let at_source = mirror.source.get(key).await;
-    let is_same_cluster = matches!(at_source, Ok(Some(checkpoint)) if checkpoint.value == written_value);
+    let is_same_cluster = match mirror.source.get(key).await {
+        Ok(at_source) => at_source.is_some_and(|checkpoint| checkpoint.value == written_value),
+        // The source's user may be limited to the mirrored prefix.
+        Err(Error::Refused { code: tonic::Code::PermissionDenied, .. }) => false,
+        Err(error) => return Err(failure(error)),
+    };
     if is_same_cluster {
         mirror.destination.release().await.map_err(failure)?;
         return Err(Failure::bad_args(
