@@ -30,14 +30,15 @@ use failure::{Failure, code};
 
 fn main() -> ExitCode {
     let outcome = run();
+    if let Err(failure) = &outcome {
+        failure.to_string().lines().for_each(print::notices::notice);
+    }
     print::notices::flush();
+
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprint!("{failure}");
-            // All codes are below 256.
-            std::process::exit(failure.code)
-        }
+        // All codes are below 256.
+        Err(failure) => std::process::exit(failure.code),
     }
 }
 

@@ -12,10 +12,14 @@ use std::{
         mpsc::{self, SyncSender},
     },
     thread,
+    time::Duration,
 };
 
 /// Further lines are dropped while this many wait to be written.
 const MAX_QUEUED_LINES: usize = 1_024;
+/// How long the exit waits for a blocked standard error. The command's signal handlers are still installed then, so
+/// SIGTERM would not end the wait.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Set once the writing thread runs.
 static QUEUE: OnceLock<SyncSender<Message>> = OnceLock::new();
@@ -53,12 +57,13 @@ pub(crate) fn write_in_background() -> io::Result<()> {
     Ok(())
 }
 
-/// Blocks until the queued lines are written. `main` calls this when the command has ended.
+/// Blocks until the queued lines are written, for at most [`FLUSH_TIMEOUT`]. `main` calls this before it exits.
 pub(crate) fn flush() {
     let Some(queue) = QUEUE.get() else { return };
     let (done, written) = mpsc::channel();
-    let _ = queue.send(Message::Flush(done));
-    let _ = written.recv();
+    if queue.try_send(Message::Flush(done)).is_ok() {
+        let _ = written.recv_timeout(FLUSH_TIMEOUT);
+    }
 }
 
 /// Ignores errors, because standard error may be a terminal that has closed.

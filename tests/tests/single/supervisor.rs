@@ -355,7 +355,7 @@ async fn the_watchdog_kills_the_program_of_a_paused_command() -> Result<()> {
 
 #[tokio::test]
 #[ignore = "long: the program must outlast the TTL"]
-async fn a_full_stderr_pipe_does_not_cost_the_lock() -> Result<()> {
+async fn a_full_stderr_pipe_neither_costs_the_lock_nor_blocks_the_exit() -> Result<()> {
     let (server, client, _) = start().await?;
     let dir = tempfile::tempdir()?;
     // Nothing reads the pipe, so it is full when the command warns of the background processes.
@@ -363,9 +363,13 @@ async fn a_full_stderr_pipe_does_not_cost_the_lock() -> Result<()> {
     let mut command = Command::new(conclavectl()?);
     command.args(["--endpoints", &server.url(), "lock", "l", "--ttl=5", "--", "sh", "-c", script]);
     let child = command.current_dir(&dir).stderr(Stdio::piped()).spawn()?;
-    let holder = Running { child, dir };
+    let mut holder = Running { child, dir };
     eventually("the program", async || Ok(fs::read_to_string(holder.dir.path().join("outlasted"))?)).await?;
     ensure!(client.leader("l").await?.is_some());
+
+    kill_process(Pid::from_child(&holder.child), Signal::TERM)?;
+    holder.exit_code()?;
+    ensure!(client.leader("l").await?.is_none());
     Ok(())
 }
 
