@@ -160,7 +160,8 @@ fn flag_sources(
 /// A password that is exported without a user applies to `--user`, as in etcdctl.
 fn drop_password_of_overridden_user(globals: &mut Globals, environment: &[(OsString, OsString)]) {
     let is_on_command_line = |flag: &str| globals.sources.get(flag) == Some(&FlagSource::CommandLine);
-    let is_user_overridden = is_on_command_line("user") && lookup(environment, "USER").is_some();
+    let is_user_overridden = is_on_command_line("user")
+        && lookup(environment, "USER").is_some_and(|(_, exported)| exported != globals.user.as_str());
     if is_user_overridden && !is_on_command_line("password") {
         globals.password.clear();
         globals.sources.remove("password");
@@ -330,6 +331,7 @@ mod tests {
             for (line, environment, expected) in [
                 ("get a", &both[..], ("alice", "exported")),
                 ("get a --user root:secret", &both[..], ("root:secret", "")),
+                ("get a --user alice", &both[..], ("alice", "exported")),
                 ("--user root get a", &both[..], ("root", "")),
                 ("get a --user root --password typed", &both[..], ("root", "typed")),
                 ("get a --password typed", &both[..], ("alice", "typed")),
