@@ -178,7 +178,8 @@ pub enum DataDirError {
     Occupied(PathBuf),
     #[error(
         "data directory {path}: `{missing}` is missing although this member has already run. Restore the directory, \
-         or remove this member from its cluster and add it again with an empty directory"
+         or remove this member from its cluster and add it again with an empty directory{}",
+        if *missing == LOG { ". If you have moved the log, set --wal-dir to its new directory instead" } else { "" }
     )]
     Incomplete { path: PathBuf, missing: &'static str },
 }
