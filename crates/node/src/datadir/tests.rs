@@ -60,6 +60,7 @@ fn identity_survives_reopening() {
     drop(dir);
     fs::remove_dir(path.join("log")).unwrap();
     assert!(rejection(&path).contains("`log` is missing although this member has already run"));
+    assert!(rejection(&path).contains("set --wal-dir"));
 }
 
 #[test]
