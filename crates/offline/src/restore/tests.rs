@@ -472,6 +472,23 @@ fn recovery_refuses_a_fenced_member() {
 }
 
 #[test]
+fn recovery_finishes_with_the_largest_bump_that_it_accepts() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("data");
+    stopped(&path);
+    let recover = |bump: i64| {
+        let mut recovery = Recovery::open(&path).unwrap();
+        let unreachable = |member: &Member| (member.id, conclave_node::startup::survivors::PeerState::Unreachable);
+        recovery.check_peers(&recovery.members().iter().map(unreachable).collect()).unwrap();
+        recovery.run(bump.unsigned_abs()).ok()
+    };
+
+    let limit = i64::MAX / 2;
+    let recovered = (limit - 100..limit).rev().find_map(recover).unwrap();
+    assert!(recovered.origin.began.0 >= limit, "the rest of the log takes the revision past the limit");
+}
+
+#[test]
 fn recovery_bootstraps_a_cluster_from_the_survivors_data() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("data");
