@@ -217,6 +217,11 @@ impl Feeds {
         next_revision.saturating_sub(1).clamp(0, self.cluster_revision.get())
     }
 
+    /// Whether the watcher skips revisions that the cluster has not reached. That is known only once it is created.
+    pub(super) fn starts_in_future(&self, watcher: &Watcher) -> bool {
+        watcher.created.get() && watcher.next_revision.get() > self.cluster_revision.get() + 1
+    }
+
     /// Cancels a watcher.
     pub(super) fn cancel_watcher(&self, watcher: &Watcher) {
         if !watcher.closed.get() {

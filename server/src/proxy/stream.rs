@@ -10,7 +10,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     convert::Infallible,
     pin::Pin,
-    rc::{Rc, Weak},
+    rc::Rc,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
@@ -23,6 +23,7 @@ use conclave_state::{
     watch::{DrainState, Frame, Outbox},
 };
 use conclave_wire::etcdserverpb::{self as pb, watch_request::RequestUnion};
+use futures::future::join_all;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
@@ -39,6 +40,8 @@ const OUTBOX_BYTES: usize = 1 << 20;
 const MAX_REQUEST_BYTES: usize = 2 << 20;
 /// How long to wait for a progress response before retrying with the current feeds.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// A large stream waits `PROGRESS_TIMEOUT` for each thousand watchers, up to this limit.
+const MAX_PROGRESS_TIMEOUT: Duration = Duration::from_secs(16);
 /// Asking the feeds for their progress can fail without yielding. Without this delay, the retries would block the
 /// thread.
 const PROGRESS_RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -136,17 +139,25 @@ impl Stream {
         pending.is_empty()
     }
 
-    /// Sends the client the revision that all its watchers have reached. As in etcd, a lagging watcher prevents the
-    /// response: nothing is sent if a watcher is paused, or if there are no watchers.
+    /// Sends the client the revision that all its watchers have reached.
     async fn send_progress(self: Rc<Self>, feeds: Rc<Feeds>) {
-        while !self.watchers.borrow().is_empty() && self.paused.borrow().is_empty() {
-            let reported = timeout(PROGRESS_TIMEOUT, self.delivered_up_to()).await.ok().flatten();
+        while self.can_report_progress(&feeds) {
+            let thousands_of_watchers = (self.watchers.borrow().len() / 1_000) as u32;
+            let wait = (PROGRESS_TIMEOUT * thousands_of_watchers).clamp(PROGRESS_TIMEOUT, MAX_PROGRESS_TIMEOUT);
+            let reported = timeout(wait, self.delivered_up_to()).await.ok().flatten();
             if reported.is_some_and(|revision| self.try_queue_progress(&feeds, revision)) {
                 break;
             }
             sleep(PROGRESS_RETRY_DELAY).await;
         }
         self.awaits_progress.set(false);
+    }
+
+    /// As in etcd, a progress request is not answered if there are no watchers, or if one lags or starts in the future.
+    fn can_report_progress(&self, feeds: &Feeds) -> bool {
+        let watchers = self.watchers.borrow();
+        let starts_in_future = watchers.values().any(|watcher| feeds.starts_in_future(watcher));
+        !watchers.is_empty() && self.paused.borrow().is_empty() && !starts_in_future
     }
 
     /// Queues the answer to a progress request, once the feeds have `reported` a revision. Returns false if a watcher
@@ -157,7 +168,8 @@ impl Stream {
     fn try_queue_progress(&self, feeds: &Feeds, reported: i64) -> bool {
         let watchers = self.watchers.borrow();
         let lowest = watchers.values().map(|watcher| feeds.revision_reached(watcher)).min().unwrap_or(0);
-        if lowest < reported || watchers.values().any(|watcher| !watcher.created.get()) {
+        let all_created = watchers.values().all(|watcher| watcher.created.get());
+        if lowest < reported || !all_created || !self.can_report_progress(feeds) {
             return false;
         }
 
@@ -181,19 +193,12 @@ impl Stream {
     ///
     /// Never completes if a feed is merged while it is being asked, so the caller needs a timeout.
     async fn delivered_up_to(&self) -> Option<i64> {
-        let feeds: Vec<_> = self.watchers.borrow().values().map(|watcher| watcher.feed.borrow().clone()).collect();
-        let mut asked_feeds: Vec<*const _> = Vec::new();
-        let mut min = None;
-        for feed in feeds {
-            if asked_feeds.contains(&feed.as_ptr()) {
-                continue;
-            }
-            asked_feeds.push(feed.as_ptr());
-            let feed = Weak::upgrade(&feed)?;
-            let reported = feed.delivered_up_to().await;
-            min = Some(min.map_or(reported, |min: i64| min.min(reported)));
+        let mut feeds = BTreeMap::new();
+        for watcher in self.watchers.borrow().values() {
+            let feed = watcher.feed.borrow().upgrade()?;
+            feeds.insert(Rc::as_ptr(&feed), feed);
         }
-        min
+        join_all(feeds.values().map(|feed| feed.delivered_up_to())).await.into_iter().min()
     }
 }
 
@@ -488,6 +493,9 @@ mod tests {
         feeds.deliver(&busy, event_at(11));
         assert!(body.stream.try_queue_progress(&feeds, 9));
         assert_eq!(take_progress(&body), [(1, 11), (2, 9)]);
+
+        let _in_future = confirmed_watch(&mut body, 3, 100);
+        assert!(!body.stream.try_queue_progress(&feeds, 9));
     }
 
     #[test]
