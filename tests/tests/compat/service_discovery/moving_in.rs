@@ -167,7 +167,8 @@ fn an_instance_is_not_imported_without_its_nodes_failing_check() -> Result<()> {
         "Check": { "CheckID": "disk", "Name": "disk", "Status": "critical" },
     });
     source.ports.put("catalog/register", &failing.to_string())?;
-    member.ports.put("catalog/register", r#"{"Node":"n","Address":"127.0.0.9"}"#)?;
+    let warning = json!({ "Node": "n", "Address": "127.0.0.9", "Check": { "Name": "load", "Status": "warning" } });
+    member.ports.put("catalog/register", &warning.to_string())?;
 
     for (flags, copied) in [("", 0), ("--overwrite", 1)] {
         assert_eq!(import(source.ports, member.ports, flags)?["instances"]["copied"], copied);

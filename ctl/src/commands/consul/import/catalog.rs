@@ -98,8 +98,14 @@ impl Node {
         self.services.get(id).is_some_and(|service| service[IMPORTED] == true) && !self.runs_checks_of(id)
     }
 
-    fn has_failing_check(&self, id: &str) -> bool {
-        self.checks_of(id).any(|check| check["Status"] != "passing")
+    /// Ranks the worst of [`Self::checks_of`]: 0 for passing, 1 for a warning and 2 for critical.
+    fn severity(&self, id: &str) -> u8 {
+        let rank = |check| match text(check, "Status") {
+            "passing" => 0,
+            "warning" => 1,
+            _ => 2,
+        };
+        self.checks_of(id).map(rank).max().unwrap_or(0)
     }
 
     fn runs_checks_of(&self, id: &str) -> bool {
@@ -108,10 +114,10 @@ impl Node {
 }
 
 /// What became of a node's own fields and checks.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum RecordCopy {
     UpToDate,
-    /// The cluster has a different record, and `--overwrite` is not set.
+    /// The node is left out, or the cluster has a different record and `--overwrite` is not set.
     Skipped,
     /// The cluster refused the write.
     Refused,
@@ -150,17 +156,13 @@ impl NodeCopy<'_> {
     /// Copies the node's record and then its instances. Deletes a node that only the cluster has, unless it is in use.
     async fn run(&self) -> Result<(), ApiError> {
         let Self { import, name, in_source, in_cluster } = self;
-        // Set if the node fails a check in the source, and the cluster does not learn of that.
-        let mut lacks_failing_check = false;
+        let mut record = RecordCopy::Skipped;
         if in_source.has_failed_agent {
             import.leave_out("node", name, "its agent has failed");
         } else if in_source.is_server && in_source.services.is_empty() {
             import.leave_out("node", name, "it only runs a Consul server");
         } else if !in_source.record.is_null() {
-            let record = self.copy_record().await?;
-            lacks_failing_check = record == RecordCopy::Skipped
-                && in_source.has_failing_check(NODE_ITSELF)
-                && !in_cluster.has_failing_check(NODE_ITSELF);
+            record = self.copy_record().await?;
             if record == RecordCopy::Refused {
                 // Without the node's checks, its instances could seem healthy.
                 for id in in_source.services.keys() {
@@ -171,14 +173,7 @@ impl NodeCopy<'_> {
         }
 
         for id in in_source.services.keys().chain(in_cluster.services.keys()).collect::<BTreeSet<_>>() {
-            let would_seem_healthy =
-                lacks_failing_check && in_source.services.contains_key(id) && !in_source.has_failing_check(id);
-            if would_seem_healthy {
-                let reason = "its node fails a check and was not copied; --overwrite copies both";
-                import.record(Item::Instance, &self.label(id), Outcome::Failed(reason.to_owned()));
-            } else {
-                self.copy_instance(id).await?;
-            }
+            self.copy_instance(id, record).await?;
         }
         if in_source.record.is_null() && !self.is_in_use().await? {
             import.apply_if_allowed(Item::Node, name, Change::Delete, self.deregister("Node", name)).await?;
@@ -226,8 +221,9 @@ impl NodeCopy<'_> {
     /// 2. It has registered itself in the cluster: leave it alone.
     /// 3. It has a `Kind`, so it is a proxy or gateway of the service mesh: leave it out.
     /// 4. Its agent has failed: leave it out, and withdraw an earlier copy.
-    /// 5. Otherwise create or update its copy.
-    async fn copy_instance(&self, id: &str) -> Result<(), ApiError> {
+    /// 5. Its node was skipped, and it would seem healthier without the node's checks: report a failure.
+    /// 6. Otherwise create or update its copy.
+    async fn copy_instance(&self, id: &str, node_record: RecordCopy) -> Result<(), ApiError> {
         let Self { import, in_source, in_cluster, .. } = self;
         let label = self.label(id);
         let present = in_cluster.services.get(id).map(|service| nonempty_fields(service, &SERVICE_FIELDS));
@@ -256,6 +252,10 @@ impl NodeCopy<'_> {
                     .await?;
             }
             "its agent has failed"
+        } else if node_record == RecordCopy::Skipped && self.would_hide_node_failure(id) {
+            let reason = "its node fails a check and was not copied; --overwrite copies both";
+            import.record(Item::Instance, &label, Outcome::Failed(reason.to_owned()));
+            return Ok(());
         } else {
             let mut wanted = nonempty_fields(service, &SERVICE_FIELDS);
             self.report_uncopied_definitions(id);
@@ -268,6 +268,11 @@ impl NodeCopy<'_> {
         };
         import.leave_out("instance", &label, reason);
         Ok(())
+    }
+
+    /// Whether the source's node is in a worse state than both the instance and the cluster's node.
+    fn would_hide_node_failure(&self, id: &str) -> bool {
+        self.in_source.severity(NODE_ITSELF) > self.in_source.severity(id).max(self.in_cluster.severity(NODE_ITSELF))
     }
 
     /// Chooses the change for an instance, or for `NODE_ITSELF`. `exists` says whether the cluster has the entry, and
