@@ -19,13 +19,14 @@ use super::{
     holders::Holder,
     machine::Machine,
     observation::{Observation, PastRead},
+    options::Options,
     oracle::{ORACLE, all_keys, collect, contents},
     schedule::Task,
     world::World,
 };
 
 /// Virtual time for a healed cluster to settle. Covers the client timeout (7 s), elections, and a 2 s lease restarted
-/// by a new leader, with slow disks and clocks.
+/// by a new leader, with slow disks and clocks. `catch_up_us` adds the time to send the entries that members lack.
 const SETTLE_US: u64 = 60_000_000;
 /// Deadline for leases to expire: a full 2 s TTL or the 3 s retry of a lost expiry, on the slowest clock, plus 1 s.
 const LATE_US: u64 = 3_000_000 * 5 / 4 + 1_000_000;
@@ -57,7 +58,7 @@ impl World {
             self.schedule.after(delay, Task::Client(client));
         }
         self.holders.iter_mut().for_each(Holder::require_progress);
-        let end_us = self.schedule.now_us() + SETTLE_US;
+        let end_us = self.schedule.now_us() + SETTLE_US + self.catch_up_us();
         let mut calm = None;
         while !self.is_quiet() {
             let now_us = self.schedule.now_us();
@@ -71,6 +72,26 @@ impl World {
             self.execute(task);
         }
         self.settle();
+    }
+
+    /// Returns the time that the leader needs to send all members the entries that they lack now.
+    ///
+    /// No constant covers this, because a new member may need the whole log, which grows with the length of the run.
+    /// One thread reads the batches for all followers. With four entries per batch and the slowest simulated disk, it
+    /// reads only 160 entries per second.
+    fn catch_up_us(&self) -> u64 {
+        let committed = self.checker.committed().applied().0;
+        let missing_entries = |machine: &Machine| {
+            let applied = machine.member.as_ref().map_or(0, |member| member.state().applied().0.0);
+            committed.saturating_sub(applied)
+        };
+        let entries: u64 = self.machines.iter().filter(|machine| !machine.is_out()).map(missing_entries).sum();
+        let batches = entries.div_ceil(self.feed_config().batch_entries);
+
+        // A batch takes a read and a sync, a message each way, and a Raft step on each side. Each delay is at most
+        // twice its option, and two batches are in flight.
+        let Options { sync_us, network_us, step_delay_us, .. } = self.options;
+        batches * 2 * (sync_us + network_us + step_delay_us)
     }
 
     fn is_quiet(&self) -> bool {

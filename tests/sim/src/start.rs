@@ -52,6 +52,11 @@ fn member_id(peer_urls: &[String], _token: &str) -> MemberId {
 }
 
 impl World {
+    /// With `evict_applied`, even a short absence makes a follower catch up from disk, in several batches.
+    pub(super) fn feed_config(&self) -> FeedConfig {
+        if self.options.evict_applied { FeedConfig { keep_bytes: 0, batch_entries: 4 } } else { FeedConfig::default() }
+    }
+
     /// The flags of a machine's process. They are the same at every start.
     fn config(&self, index: usize) -> NodeConfig {
         let machine = &self.machines[index];
@@ -62,7 +67,6 @@ impl World {
             .iter()
             .map(|member| InitialMember { name: format!("m{}", member.id), peer_urls: member.peer_urls.clone() });
         let joins = machine.lifecycle.is_new_member || (self.options.is_late(index) && self.seed.is_multiple_of(2));
-        let forgetful = FeedConfig { keep_bytes: 0, batch_entries: 4 };
         let is_replica = self.checker.committed().table().members.get(&machine.id).is_some_and(|own| own.read_replica);
         NodeConfig {
             mode: if joins { Mode::Join } else { Mode::New },
@@ -82,7 +86,7 @@ impl World {
                 simulator: Some(machine.probe.clone()),
                 level: machine.level,
                 member_id,
-                feed: if self.options.evict_applied { forgetful } else { FeedConfig::default() },
+                feed: self.feed_config(),
                 snapshot_chunk_bytes: self.options.chunk_bytes,
                 watch_buffer_bytes: 3_000,
             },

@@ -192,6 +192,17 @@ fn in_situations(seeds: impl IntoIterator<Item = u64>) -> Counts {
     all
 }
 
+/// These seeds add a member late, which needs thousands of entries in small batches from a slow disk.
+#[test]
+#[ignore = "long: five simulated minutes per seed"]
+fn late_members_catch_up_on_a_long_log() {
+    for seed in [1_798_626_236_064, 1_798_626_236_065] {
+        let world = World::new(seed, None, false);
+        assert!(world.options().evict_applied && !world.options().log_cuts, "seed {seed} draws other options");
+        assert!(world.run(5 * RUN_MS).0.acknowledged > 0);
+    }
+}
+
 #[test]
 fn saved_seeds_draw_no_situation() {
     assert_eq!(World::new(FIRST_SEED_WITH_SITUATION - 1, None, false).options().situation, None);
