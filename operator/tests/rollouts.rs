@@ -80,6 +80,19 @@ fn running_read_replicas_do_not_hide_a_lost_quorum() {
 }
 
 #[test]
+fn a_failing_read_replica_is_not_blamed_for_a_lost_quorum() {
+    let mut observed = with(halted(4, PodState::Waiting), make_unreachable);
+    observed.desired.replicas = 3;
+    observed.desired.read_replicas = 1;
+    observed.disks.get_mut(&Serial(4)).unwrap().read_replica = true;
+    for serial in [1, 2] {
+        fail(&mut observed, serial, PodState::Waiting);
+    }
+    hold(&mut observed);
+    assert_eq!(reason(&observed), Reason::QuorumLost);
+}
+
+#[test]
 fn a_sole_member_is_reverted_without_a_leader() {
     for state in [PodState::Running, PodState::Waiting, PodState::Rejected] {
         let mut observed = with(halted(1, state), make_unreachable);

@@ -104,10 +104,11 @@ fn report_no_leader(observed: &Observed, since_s: u64) -> Plan {
     let running_pods = observed.pods.values().filter(|pod| pod.state == PodState::Running).count();
     let is_running = |serial: &_| observed.pods.get(serial).is_some_and(|pod| pod.state == PodState::Running);
     let running_voters = observed.voters_by_disk().filter(is_running).count();
-    // If the quorum lacks only a member that fails on new Pod settings, reverting those settings restores the quorum
+    // If the quorum lacks only a voter that fails on new Pod settings, reverting those settings restores the quorum
     // without losing data.
     let one_more_makes_quorum = running_voters + 1 > observed.voters_by_disk().count() / 2;
-    if one_more_makes_quorum && let Some(serial) = observed.unhealthy_updated_members().next() {
+    let is_voter = |serial: &_| observed.voters_by_disk().any(|voter| voter == *serial);
+    if one_more_makes_quorum && let Some(serial) = observed.unhealthy_updated_members().find(is_voter) {
         return rollout::report_halt(serial);
     }
 
