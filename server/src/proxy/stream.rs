@@ -65,6 +65,8 @@ pub(super) struct Stream {
     failed: RefCell<Option<Status>>,
     /// A progress request is in flight.
     awaits_progress: Cell<bool>,
+    /// Another progress request has arrived since the feeds were last asked.
+    has_newer_progress_request: Cell<bool>,
 }
 
 impl Stream {
@@ -77,6 +79,7 @@ impl Stream {
             pending: RefCell::default(),
             failed: RefCell::default(),
             awaits_progress: Cell::new(false),
+            has_newer_progress_request: Cell::new(false),
         }
     }
 
@@ -141,11 +144,15 @@ impl Stream {
 
     /// Sends the client the revision that all its watchers have reached.
     async fn send_progress(self: Rc<Self>, feeds: Rc<Feeds>) {
-        while self.can_report_progress(&feeds) {
+        while self.can_report_progress() {
+            self.has_newer_progress_request.set(false);
             let thousands_of_watchers = (self.watchers.borrow().len() / 1_000) as u32;
             let wait = (PROGRESS_TIMEOUT * thousands_of_watchers).clamp(PROGRESS_TIMEOUT, MAX_PROGRESS_TIMEOUT);
             let reported = timeout(wait, self.delivered_up_to()).await.ok().flatten();
-            if reported.is_some_and(|revision| self.try_queue_progress(&feeds, revision)) {
+
+            let is_answered = reported.is_some_and(|revision| self.try_queue_progress(&feeds, revision));
+            let is_done = is_answered || self.has_future_watcher(&feeds);
+            if is_done && !self.has_newer_progress_request.get() {
                 break;
             }
             sleep(PROGRESS_RETRY_DELAY).await;
@@ -153,11 +160,15 @@ impl Stream {
         self.awaits_progress.set(false);
     }
 
-    /// As in etcd, a progress request is not answered if there are no watchers, or if one lags or starts in the future.
-    fn can_report_progress(&self, feeds: &Feeds) -> bool {
-        let watchers = self.watchers.borrow();
-        let starts_in_future = watchers.values().any(|watcher| feeds.starts_in_future(watcher));
-        !watchers.is_empty() && self.paused.borrow().is_empty() && !starts_in_future
+    /// As in etcd, a progress request is not answered if there are no watchers, or if one lags.
+    fn can_report_progress(&self) -> bool {
+        !self.watchers.borrow().is_empty() && self.paused.borrow().is_empty()
+    }
+
+    /// A watcher that starts in the future also prevents an answer. Ask the feeds before calling this, because on idle
+    /// ranges the proxy does not otherwise learn that the cluster has reached the start.
+    fn has_future_watcher(&self, feeds: &Feeds) -> bool {
+        self.watchers.borrow().values().any(|watcher| feeds.starts_in_future(watcher))
     }
 
     /// Queues the answer to a progress request, once the feeds have `reported` a revision. Returns false if a watcher
@@ -169,7 +180,7 @@ impl Stream {
         let watchers = self.watchers.borrow();
         let lowest = watchers.values().map(|watcher| feeds.revision_reached(watcher)).min().unwrap_or(0);
         let all_created = watchers.values().all(|watcher| watcher.created.get());
-        if lowest < reported || !all_created || !self.can_report_progress(feeds) {
+        if lowest < reported || !all_created || !self.can_report_progress() || self.has_future_watcher(feeds) {
             return false;
         }
 
@@ -255,12 +266,13 @@ impl WatchBody {
                         .queue_response(watch_id, &pb::WatchResponse { header, canceled: true, ..Default::default() });
                 }
             }
-            // Concurrent progress requests share one response.
             Some(RequestUnion::ProgressRequest(_)) if !self.stream.awaits_progress.get() => {
                 self.stream.awaits_progress.set(true);
                 tokio::task::spawn_local(Rc::clone(&self.stream).send_progress(Rc::clone(&self.feeds)));
             }
-            Some(RequestUnion::ProgressRequest(_)) | None => {}
+            // The answer in flight may be older than this request. All such requests share one more answer.
+            Some(RequestUnion::ProgressRequest(_)) => self.stream.has_newer_progress_request.set(true),
+            None => {}
         }
         Ok(())
     }
@@ -496,6 +508,23 @@ mod tests {
 
         let _in_future = confirmed_watch(&mut body, 3, 100);
         assert!(!body.stream.try_queue_progress(&feeds, 9));
+    }
+
+    #[tokio::test]
+    async fn a_progress_request_learns_whether_the_cluster_has_reached_a_future_start() {
+        let tasks = LocalSet::new();
+        let _entered = tasks.enter();
+        let feeds = feeds_without_members();
+        let mut body = open_stream(&feeds);
+        let feed = confirmed_watch(&mut body, 1, 10);
+
+        for (member_revision, expected) in [(7, vec![]), (12, vec![(NO_WATCH_ID, 12)])] {
+            let mut request = Box::pin(Rc::clone(&body.stream).send_progress(Rc::clone(&feeds)));
+            assert!(futures::FutureExt::now_or_never(&mut request).is_none(), "the feed must be asked");
+            feeds.deliver(&feed, pb::WatchResponse { watch_id: NO_WATCH_ID, ..response_at(member_revision) });
+            assert!(futures::FutureExt::now_or_never(request).is_some());
+            assert_eq!(take_progress(&body), expected);
+        }
     }
 
     #[test]
