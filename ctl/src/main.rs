@@ -30,10 +30,7 @@ use failure::{Failure, code};
 
 fn main() -> ExitCode {
     let outcome = run();
-    if let Err(failure) = &outcome {
-        failure.to_string().lines().for_each(print::notices::notice);
-    }
-    print::notices::flush();
+    print::notices::finish(outcome.as_ref().err());
 
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

@@ -8,65 +8,117 @@ use std::{
     fmt::Display,
     io::{self, Write},
     sync::{
-        OnceLock,
-        mpsc::{self, SyncSender},
+        Arc, OnceLock,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+        mpsc,
     },
     thread,
     time::Duration,
 };
 
-/// Further lines are dropped while this many wait to be written.
+/// Further notices are dropped while this many wait to be written.
 const MAX_QUEUED_LINES: usize = 1_024;
 /// How long the exit waits for a blocked standard error. The command's signal handlers are still installed then, so
 /// SIGTERM would not end the wait.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Set once the writing thread runs.
-static QUEUE: OnceLock<SyncSender<Message>> = OnceLock::new();
+static WRITER: OnceLock<BackgroundWriter> = OnceLock::new();
 
 enum Message {
     Line(String),
-    /// The thread drops this sender once it has written all earlier lines.
-    Flush(mpsc::Sender<()>),
+    /// The last text. The thread drops the sender once it has written it.
+    Last(String, mpsc::Sender<()>),
+}
+
+struct BackgroundWriter {
+    /// `queued_lines` bounds this channel, so that the last message always fits.
+    queue: mpsc::Sender<Message>,
+    queued_lines: Arc<AtomicUsize>,
+}
+
+impl BackgroundWriter {
+    fn start(write: impl Fn(&str) + Send + 'static) -> io::Result<Self> {
+        let (queue, messages) = mpsc::channel();
+        let writer = Self { queue, queued_lines: Arc::default() };
+
+        let queued_lines = Arc::clone(&writer.queued_lines);
+        thread::Builder::new().name("stderr".to_owned()).spawn(move || {
+            for message in messages {
+                match message {
+                    Message::Line(line) => {
+                        write(&line);
+                        queued_lines.fetch_sub(1, Relaxed);
+                    }
+                    Message::Last(text, _done) => write(&text),
+                }
+            }
+        })?;
+        Ok(writer)
+    }
+
+    fn queue_line(&self, line: String) {
+        if self.queued_lines.load(Relaxed) < MAX_QUEUED_LINES {
+            self.queued_lines.fetch_add(1, Relaxed);
+            let _ = self.queue.send(Message::Line(line));
+        }
+    }
+
+    fn finish(&self, last_text: String, timeout: Duration) {
+        let (done, written) = mpsc::channel();
+        let _ = self.queue.send(Message::Last(last_text, done));
+        let _ = written.recv_timeout(timeout);
+    }
 }
 
 /// Prints one line on standard error.
 pub(crate) fn notice(text: impl Display) {
     let line = format!("{text}\n");
-    match QUEUE.get() {
-        Some(queue) => {
-            let _ = queue.try_send(Message::Line(line));
-        }
+    match WRITER.get() {
+        Some(writer) => writer.queue_line(line),
         None => write(&line),
     }
 }
 
 /// Starts the writing thread. Afterwards, [`notice`] never blocks.
 pub(crate) fn write_in_background() -> io::Result<()> {
-    let (queue, messages) = mpsc::sync_channel::<Message>(MAX_QUEUED_LINES);
-    thread::Builder::new().name("stderr".to_owned()).spawn(move || {
-        for message in messages {
-            match message {
-                Message::Line(line) => write(&line),
-                Message::Flush(done) => drop(done),
-            }
-        }
-    })?;
-    // If a thread was started earlier, this drops `queue`, which ends the new thread.
-    let _ = QUEUE.set(queue);
+    // If a thread was started earlier, this drops the new writer, which ends its thread.
+    let _ = WRITER.set(BackgroundWriter::start(write)?);
     Ok(())
 }
 
-/// Blocks until the queued lines are written, for at most [`FLUSH_TIMEOUT`]. `main` calls this before it exits.
-pub(crate) fn flush() {
-    let Some(queue) = QUEUE.get() else { return };
-    let (done, written) = mpsc::channel();
-    if queue.try_send(Message::Flush(done)).is_ok() {
-        let _ = written.recv_timeout(FLUSH_TIMEOUT);
+/// Prints the command's error, if any, after the queued lines. Waits for the writing thread for at most
+/// [`FLUSH_TIMEOUT`]. `main` calls this before it exits.
+pub(crate) fn finish(error: Option<impl Display>) {
+    let error = error.map(|error| error.to_string()).unwrap_or_default();
+    let text: String = error.lines().flat_map(|line| [line, "\n"]).collect();
+    match WRITER.get() {
+        Some(writer) => writer.finish(text, FLUSH_TIMEOUT),
+        None => write(&text),
     }
 }
 
 /// Ignores errors, because standard error may be a terminal that has closed.
 fn write(line: &str) {
     let _ = io::stderr().write_all(line.as_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_queue_drops_notices_but_keeps_the_error() {
+        // Like a full pipe, this output blocks until it is read.
+        let (output, reader) = mpsc::sync_channel(0);
+        let write = move |text: &str| output.send(text.to_owned()).expect("the reader is open");
+        let writer = BackgroundWriter::start(write).expect("the thread starts");
+
+        (0..2 * MAX_QUEUED_LINES).for_each(|_| writer.queue_line("warning".to_owned()));
+        writer.finish("error".to_owned(), Duration::ZERO);
+        drop(writer);
+
+        let written: Vec<_> = reader.into_iter().collect();
+        assert_eq!(written[MAX_QUEUED_LINES - 1..], ["warning", "error"]);
+    }
 }
