@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 
 use conclave_state::mvcc;
-use conclave_storage::types::{MemberId, Revision};
+use conclave_storage::types::{LogIndex, MemberId, Revision};
 use rand::RngExt;
 
 use super::{
@@ -26,7 +26,7 @@ use super::{
 };
 
 /// Virtual time for a healed cluster to settle. Covers the client timeout (7 s), elections, and a 2 s lease restarted
-/// by a new leader, with slow disks and clocks. `catch_up_us` adds the time to send the entries that members lack.
+/// by a new leader, with slow disks and clocks. It restarts while members catch up, for at most `catch_up_us`.
 const SETTLE_US: u64 = 60_000_000;
 /// Deadline for leases to expire: a full 2 s TTL or the 3 s retry of a lost expiry, on the slowest clock, plus 1 s.
 const LATE_US: u64 = 3_000_000 * 5 / 4 + 1_000_000;
@@ -58,10 +58,23 @@ impl World {
             self.schedule.after(delay, Task::Client(client));
         }
         self.holders.iter_mut().for_each(Holder::require_progress);
-        let end_us = self.schedule.now_us() + SETTLE_US + self.catch_up_us();
+
+        let committed = self.checker.committed().applied();
+        let earliest_end_us = self.schedule.now_us() + SETTLE_US;
+        let mut end_us = earliest_end_us;
+        let mut previous_backlog = 0;
+        // The backlog can still grow, if a pending request adds a member.
+        let mut largest_backlog = 0;
         let mut calm = None;
         while !self.is_quiet() {
             let now_us = self.schedule.now_us();
+            let backlog = self.backlog(committed);
+            largest_backlog = largest_backlog.max(backlog);
+            if backlog < previous_backlog {
+                end_us = (now_us + SETTLE_US).min(earliest_end_us + self.catch_up_us(largest_backlog));
+            }
+            previous_backlog = backlog;
+
             assert!(now_us < end_us, "seed {}: R12 (liveness) is broken: {}", self.seed, self.describe_unsettled());
             calm = self
                 .agreed_leader()
@@ -74,18 +87,21 @@ impl World {
         self.settle();
     }
 
-    /// Returns the time that the leader needs to send all members the entries that they lack now.
+    /// Returns how many of the entries up to `index` are not applied yet, summed over all machines.
+    fn backlog(&self, index: LogIndex) -> u64 {
+        let missing_entries = |machine: &Machine| {
+            let applied = machine.member.as_ref().map_or(LogIndex(0), |member| member.state().applied().0);
+            index.0.saturating_sub(applied.0)
+        };
+        self.machines.iter().filter(|machine| !machine.is_out()).map(missing_entries).sum()
+    }
+
+    /// Returns the time that the leader may need to send this many entries.
     ///
     /// No constant covers this, because a new member may need the whole log, which grows with the length of the run.
     /// One thread reads the batches for all followers. With four entries per batch and the slowest simulated disk, it
     /// reads only 160 entries per second.
-    fn catch_up_us(&self) -> u64 {
-        let committed = self.checker.committed().applied().0;
-        let missing_entries = |machine: &Machine| {
-            let applied = machine.member.as_ref().map_or(0, |member| member.state().applied().0.0);
-            committed.saturating_sub(applied)
-        };
-        let entries: u64 = self.machines.iter().filter(|machine| !machine.is_out()).map(missing_entries).sum();
+    fn catch_up_us(&self, entries: u64) -> u64 {
         let batches = entries.div_ceil(self.feed_config().batch_entries);
 
         // A batch takes a read and a sync, a message each way, and a Raft step on each side. Each delay is at most
