@@ -276,10 +276,12 @@ fn leases_expire_by_the_leaders_clock() {
         while lease::get(&handle.read_view().view, LeaseId(7)).is_some() {
             check.tick().await;
         }
-        assert_eq!(handle.leases_by_time().unwrap(), [LeaseId(8)]);
+
         let revoke = |id| command::Kind::LeaseRevoke(LeaseRevoke { id });
         let again = handle.propose(revoke(7), Bytes::new()).await;
         assert_eq!(again.map(|_| ()), Err(Error::LeaseNotFound));
+        // The timers learn of an expiry after readers do, but before any later entry is answered.
+        assert_eq!(handle.leases_by_time().unwrap(), [LeaseId(8)]);
         handle.propose(revoke(8), Bytes::new()).await.unwrap();
     });
     node.stop();
