@@ -74,7 +74,7 @@ fn encode_quorum_check(api: &Api, advice: QuorumCheck) -> Bytes {
 pub(crate) async fn replace(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::ReplaceRequest = codec::decode(message)?;
     // The new voter must support the cluster's feature level.
-    super::upgrade::require_cluster_level(api, MemberId(request.new_id))?;
+    super::upgrade::require_cluster_level(api, MemberId(request.new_id)).await?;
     // The leader sets `not_ready` if the new member has not caught up.
     let command = MemberReplace { old: request.old_id, new: request.new_id, not_ready: false };
     cluster::propose_change(api, metadata, Kind::MemberReplace(command)).await?;

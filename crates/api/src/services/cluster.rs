@@ -134,7 +134,7 @@ pub(crate) async fn member_update(api: &Api, message: Bytes, metadata: Metadata)
 pub(crate) async fn member_promote(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::MemberPromoteRequest = codec::decode(message)?;
     // A voter must support the cluster's feature level.
-    super::upgrade::require_cluster_level(api, MemberId(request.id))?;
+    super::upgrade::require_cluster_level(api, MemberId(request.id)).await?;
     // The leader sets `not_ready` if the learner has not caught up.
     let command = MemberPromote { id: request.id, strict: api.limits.strict_reconfiguration, not_ready: false };
     let (term, members) = propose_change(api, metadata, Kind::MemberPromote(command)).await?;

@@ -3,6 +3,7 @@
 mod attempts;
 mod audited;
 mod mutated;
+mod promotion;
 mod protocol;
 mod services;
 mod traced;

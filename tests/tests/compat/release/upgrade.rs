@@ -240,7 +240,12 @@ async fn an_outdated_learner_stops_after_a_finalization_and_is_not_promoted() ->
     let run = |line: &str| ctl(root(), &format!("--endpoints={address} {line}"));
     eventually("finalization", async || run("upgrade finalize --voters-only")).await?;
 
-    let refusal = run(&format!("member promote {id:x}")).err().context("promoted an outdated learner")?.to_string();
+    // The learner counts as not in sync until it has published its level.
+    let promotion = eventually("the learner's level", async || match run(&format!("member promote {id:x}")) {
+        Err(error) if error.to_string().contains("in sync with leader") => Err(error),
+        decided => Ok(decided),
+    });
+    let refusal = promotion.await?.err().context("promoted an outdated learner")?.to_string();
     ensure!(refusal.contains("does not support feature level"), "{refusal}");
 
     let _writers = Writers::throttled(vec![cluster.members[0].url()], 1, "w", Duration::from_millis(100));
