@@ -35,6 +35,16 @@ impl ShutdownSignal {
         Self { draining: stopping.clone(), stopping }
     }
 
+    /// Returns the signal for a connection that opens now, which ignores a drain that is already in progress.
+    ///
+    /// Call this before serving the connection. It may start to wait only after its handshake or its first response,
+    /// and a drain that begins in between must still close it.
+    pub(super) fn for_new_connection(&self) -> Self {
+        let mut signal = self.clone();
+        signal.draining.mark_unchanged();
+        signal
+    }
+
     /// Waits in a separate task, because polling a watch channel takes a lock shared by all connections, and a
     /// connection is polled for every call.
     pub(super) async fn wait_in_task(self) {
@@ -43,11 +53,8 @@ impl ShutdownSignal {
         background.join_next().await;
     }
 
-    /// Completes when the member stops, or when a new drain begins.
-    ///
-    /// A drain that is already in progress does not count, so this waits for `draining` to change and then be true.
+    /// Completes when the member stops, or when a drain has begun since [`Self::for_new_connection`].
     pub(super) async fn begins(mut self) {
-        self.draining.mark_unchanged();
         // A dropped sender means that the member has stopped.
         tokio::select! {
             biased;
@@ -87,4 +94,30 @@ pub(super) async fn poll_until_closed<C, T, S: AsyncRead + AsyncWrite + Unpin>(
     let outcome = poll_fn(|cx| advance_and_send(connection, cx)).await;
     _ = tokio::time::timeout(CLOSE_TIMEOUT, tokio::io::copy(&mut stream.clone(), &mut tokio::io::sink())).await;
     outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use tokio::sync::watch;
+
+    use super::*;
+
+    #[test]
+    fn a_drain_closes_the_connections_that_were_open_when_it_began() {
+        let (_stop, stopping) = watch::channel(false);
+        let (drain, draining) = watch::channel(false);
+        let worker = ShutdownSignal { stopping, draining };
+
+        let before = worker.for_new_connection();
+        drain.send_replace(true);
+        let during = worker.for_new_connection();
+
+        assert!(before.begins().now_or_never().is_some());
+        assert!(during.clone().begins().now_or_never().is_none());
+        drain.send_replace(false);
+        assert!(during.clone().begins().now_or_never().is_none());
+        drain.send_replace(true);
+        assert!(during.begins().now_or_never().is_some());
+    }
 }

@@ -173,7 +173,7 @@ async fn serve_connections(
     let mut stop = shutdown.stopping.clone();
     let serve = |connections: &mut JoinSet<()>, (wire, slot): (Wire, ConnectionSlot)| {
         let service = Rc::clone(&service);
-        let shutdown = shutdown.clone();
+        let shutdown = shutdown.for_new_connection();
         let connection_count = Arc::clone(&connection_count);
         connections.spawn_local(async move {
             let _slot = slot;

@@ -69,6 +69,10 @@ async fn messages_are_limited_in_two_steps() -> Result<()> {
 async fn a_stopping_or_drained_member_sends_goaway() -> Result<()> {
     for kind in BOTH {
         let mut server = start(kind, &[])?;
+        if kind == Kind::Etcd {
+            // etcd serves clients before it handles signals. This line follows both.
+            server.wait_for_log("notifying init daemon").await?;
+        }
         let mut connection = Connection::open(server.client)?;
         connection.ping()?;
         let ended = std::thread::spawn(move || server.stop());
