@@ -7,8 +7,8 @@ A `with` block returns a guard too. Any thread or task may use a guard.
 Several threads or tasks may also use the lock object itself. For an acquisition that holds the lock, each has a role:
 
 - The *owner* asked for it, or took it over in a `with` block.
-- A *rival* tried to acquire the same object meanwhile, and failed. For a rival, the lock counts as not acquired.
-  Otherwise, its `finally: lock.release()` would release the owner's lock.
+- A *rival* is any other that has ever tried to acquire the same object. For a rival, the lock counts as not acquired.
+  Otherwise, the `finally: lock.release()` after its failed attempt would release the owner's lock.
 - Any other caller may read the token and release the lock, but only while the object has had a single owner. After
   that, the caller could be a former owner, which must not mistake its successor's acquisition for its own.
 
@@ -20,6 +20,7 @@ import math
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
+from weakref import WeakSet
 
 from . import _etcd_pb2 as etcd
 from ._client import ATTEMPT_TIMEOUT_S, as_bytes
@@ -43,6 +44,8 @@ class _Owners:
     def __init__(self) -> None:
         self.first: object = None
         self._has_others = False
+        # Every thread and task that has tried to acquire the object, with or without success.
+        self.contenders: WeakSet[object] = WeakSet()
 
     def add(self, owner: object) -> None:
         if self.first is None:
@@ -112,7 +115,7 @@ class LockBase(ABC):
     def _is_visible(self, entry: Acquisition, caller: object) -> bool:
         if entry is self._guarded or entry.owner is caller:
             return True
-        return self._owners.is_only(entry.owner) and caller not in entry.rivals
+        return self._owners.is_only(entry.owner) and caller not in self._owners.contenders
 
     def _own(self) -> Acquisition | None:
         """Return the unreleased acquisition that the caller owns or that this object guards."""
@@ -150,8 +153,15 @@ class LockBase(ABC):
             raise ValueError("the timeout must be a number of seconds")
         request = AcquireLock(name=self._client._key(self._name), value=self._value, no_wait=timeout <= 0)
         limit = self._client._timeout if request.no_wait else timeout
-        entry = Acquisition(request, self._caller(), self._siblings)
+        entry = Acquisition(request, None, self._siblings)
+        self._assign_to_caller(entry)
         return entry, limit if limit < threading.TIMEOUT_MAX else None
+
+    def _assign_to_caller(self, entry: Acquisition) -> None:
+        entry.owner = self._caller()
+        if entry.owner is not None:
+            with self._table.mutex:
+                self._owners.contenders.add(entry.owner)
 
     def _enqueue(self, entry: Acquisition) -> None:
         with self._table.mutex:

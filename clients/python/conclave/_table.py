@@ -11,7 +11,6 @@ locks are *protected*. If that time passes without a new promise, the protection
 import threading
 import time
 from dataclasses import dataclass, field
-from weakref import WeakSet
 
 import grpc
 
@@ -41,8 +40,6 @@ class Acquisition:
     owner: object
     # All acquisitions of the same Lock object and its guards.
     siblings: list["Acquisition"]
-    # The threads and tasks that failed to acquire that object while this held it or waited for it.
-    rivals: WeakSet[object] = field(default_factory=WeakSet)
     # Nonzero once the lock was granted.
     token: int = 0
     # Why the acquisition has ended: it failed, was lost or was released.
@@ -111,10 +108,6 @@ class LockTable:
             if entry.token:
                 for sibling in entry.siblings:
                     self._grant(sibling)
-            elif entry.owner is not None:
-                # A sibling that still waits may be granted before this owner reaches its `finally: lock.release()`.
-                for sibling in entry.siblings:
-                    sibling.rivals.add(entry.owner)
 
     def attach(self, stream: Stream, start: StartSession, *, keeps_waiters: bool) -> None:
         """Resume on `stream`, and ignore all earlier streams from now on.

@@ -201,7 +201,7 @@ class Lock(LockBase):
 
     async def _acquire(self, entry: Acquisition, limit: float | None) -> "Guard":
         if entry.owner is None:  # `acquire` was called outside the event loop.
-            entry.owner = self._caller()
+            self._assign_to_caller(entry)
         try:
             self._enqueue(entry)
             if not await _wait(entry.settled, limit):

@@ -166,6 +166,21 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
         self.assertRaises(RuntimeError, shared.release)
         await guard.put("key", "still held")
 
+    async def test_a_task_that_failed_earlier_cannot_release_a_later_holder(self) -> None:
+        shared = aio.Lock(self.session, "writer")
+
+        async def acquire_in_own_task() -> aio.Guard:
+            return await shared.acquire()
+
+        with self.assertRaises(HeldError):
+            await shared.acquire(0)
+        self.writer.release()
+        guard = await asyncio.create_task(acquire_in_own_task())
+
+        self.assertEqual(shared.token, 0)
+        self.assertRaises(RuntimeError, shared.release)
+        await guard.put("key", "still held")
+
     async def test_a_lost_holder_keeps_its_turn_until_it_releases(self) -> None:
         lock = aio.Lock(self.session, "lock")
         await asyncio.create_task(lock.acquire())
