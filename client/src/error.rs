@@ -88,6 +88,11 @@ impl Error {
         self.is_transient() || matches!(self, Self::SessionLost | Self::Fenced)
     }
 
+    /// Whether the NOSPACE alarm refused the request. The alarm lasts until space is freed.
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        matches!(self, Self::Refused { text, .. } if text == "etcdserver: mvcc: database space exceeded")
+    }
+
     pub(crate) fn foreign(kv: &KeyValue, reason: impl Display) -> Self {
         Self::Foreign { key: String::from_utf8_lossy(&kv.key).into_owned(), why: reason.to_string() }
     }

@@ -28,8 +28,26 @@ impl Backoff {
     }
 }
 
+/// Repeats `attempt` for as long as the NOSPACE alarm refuses it.
+async fn wait_for_space<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    let mut backoff = Backoff::default();
+    loop {
+        match attempt().await {
+            Err(error) if error.is_out_of_space() => tracing::warn!(%error, "waiting for the alarm to end"),
+            outcome => return outcome,
+        }
+        backoff.wait().await;
+    }
+}
+
 impl Client {
     /// Runs `work` with a session, and again with a new one each time it fails with an error for which [`Error::can_rejoin`] is true.
+    ///
+    /// A full store refuses new sessions, so this waits until its NOSPACE alarm ends. If the alarm fails a write of
+    /// `work`, that error is returned.
     ///
     /// ```no_run
     /// # use conclave_client::{Client, Error, queue::Queue};
@@ -56,7 +74,7 @@ impl Client {
     {
         let mut backoff = Backoff::default();
         loop {
-            let outcome = match Session::begin(self, options).await {
+            let outcome = match wait_for_space(|| Session::begin(self, options)).await {
                 Ok(session) => work(session).await,
                 Err(error) => Err(error),
             };
@@ -74,7 +92,7 @@ impl Client {
     }
 }
 
-/// A candidate that stays in an election through outages and lost sessions.
+/// A candidate that stays in an election through outages, lost sessions and a full store.
 ///
 /// ```no_run
 /// # async fn run(client: &conclave_client::Client) -> Result<(), conclave_client::Error> {
@@ -110,7 +128,8 @@ impl LeaderLatch {
     {
         let work = &work;
         let term = |session: Session| async move {
-            let leader = Arc::new(session.election(&self.name).campaign(self.value.clone()).await?);
+            let election = session.election(&self.name);
+            let leader = Arc::new(wait_for_space(|| election.campaign(self.value.clone())).await?);
             // A session is in jeopardy while it cannot confirm that it is alive. `Leader::run` would then cancel the
             // work at once, so wait until the session recovers or is lost.
             while session.state() == State::InJeopardy {

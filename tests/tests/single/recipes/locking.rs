@@ -5,6 +5,9 @@ use std::time::Duration;
 use conclave_client::{
     Delete, Discovery, Error, Field, Get, Guard, Keys, Put, Record, Registration, Session, SortTarget, queue::Queue,
 };
+use conclave_wire::etcdserverpb::{
+    AlarmRequest, AlarmType, alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
+};
 use tokio::{sync::mpsc, task::yield_now};
 
 use super::{Store, with_timeout};
@@ -81,6 +84,24 @@ pub(crate) async fn a_latch_leads_again_after_losing_its_session(store: Store) {
         store.client.revoke_lease(kv.lease).await.unwrap();
     }
     assert!(with_timeout("an election", terms.recv()).await.unwrap() > first);
+}
+
+pub(crate) async fn a_latch_campaigns_again_after_a_nospace_alarm(store: Store) {
+    let session = store.long_session().await;
+    let admin = store.client.admin();
+    let member_id = admin.status().await.unwrap().leader;
+    let raise = AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm: AlarmType::Nospace.into() };
+    MaintenanceClient::connect(store.endpoint.clone()).await.unwrap().alarm(raise).await.unwrap();
+    let refusal = session.election("e").campaign("me").await.err().unwrap();
+    assert_eq!(refusal.to_string(), "etcdserver: mvcc: database space exceeded");
+
+    let latch = store.client.leader_latch("e", "me");
+    let mut term = std::pin::pin!(latch.run(|_| async { Ok(()) }));
+    let during_alarm = tokio::time::timeout(Duration::from_millis(500), &mut term).await;
+    assert!(during_alarm.is_err(), "{during_alarm:?}");
+
+    admin.disarm(admin.alarms().await.unwrap()[0]).await.unwrap();
+    with_timeout("an election", term).await.unwrap();
 }
 
 pub(crate) async fn an_observer_sees_a_successor_that_queued_before_a_proclamation(store: Store) {

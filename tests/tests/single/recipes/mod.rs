@@ -142,6 +142,7 @@ recipes! {
     locking::a_late_acquire_neither_removes_nor_leaks_a_key,
     locking::guards_notice_a_forced_release,
     locking::a_latch_leads_again_after_losing_its_session,
+    locking::a_latch_campaigns_again_after_a_nospace_alarm,
     locking::an_observer_sees_a_successor_that_queued_before_a_proclamation,
     locking::transactions_and_leases,
     locking::nested_names_do_not_collide,
