@@ -62,6 +62,19 @@ impl Mirror {
         Ok((header, self.destination.client.range(count(&self.dest_prefix)).await?.count > 0))
     }
 
+    /// Returns a message if the source was restored or replaced since the checkpoint.
+    pub(super) async fn detect_replaced_source(&self) -> Result<Option<String>, Error> {
+        let (source, _) = self.read_both_sides().await?;
+        if let Some(text) = self.destination.detect_replaced_source(&source) {
+            return Ok(Some(text));
+        }
+
+        let Some(witness) = &self.destination.witness else { return Ok(None) };
+        let is_replaced = witness.is_refuted_by(&self.source, source.revision).await?;
+        Ok(is_replaced
+            .then(|| format!("the source no longer has the write that it had at revision {}", witness.revision)))
+    }
+
     /// Whether to repeat the step that failed with `error`. Only `make-mirror` does. For `mirror`, the error goes to
     /// the caller, which checks that the source has not been restored or replaced, and compares all keys again.
     fn retries_in_place(&self, error: &Error) -> bool {
@@ -104,6 +117,7 @@ impl Mirror {
                 source_range.revision = header.revision;
             }
 
+            self.destination.update_witness(page.kvs.iter());
             let next = next_page_start(&page);
             let lease = |id| if leases.is_some() { id } else { 0 };
             let mut wanted: Changes = page
@@ -208,6 +222,9 @@ impl Mirror {
     /// The changes of one revision stay in one transaction if they fit. `make-mirror` writes each revision separately,
     /// whereas `mirror` collects revisions until the next one no longer fits.
     async fn write_events(&mut self, events: &[Event], up_to: i64) -> Result<(), Error> {
+        let puts = events.iter().filter(|event| event.r#type() == EventType::Put);
+        self.destination.update_witness(puts.filter_map(|event| event.kv.as_ref()));
+
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let mut buffered = Changes::new();
         for same_revision in events.chunk_by(|a, b| revision(a) == revision(b)) {

@@ -10,12 +10,17 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use conclave_client::{Backoff, Client, Error, Keys};
-use conclave_wire::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RequestOp, ResponseHeader, TxnRequest,
-    compare::{CompareTarget, TargetUnion},
-    request_op::Request,
+use conclave_wire::{
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, PutRequest, RequestOp, ResponseHeader, TxnRequest,
+        compare::{CompareTarget, TargetUnion},
+        request_op::Request,
+    },
+    mvccpb::KeyValue,
 };
 use serde::{Deserialize, Serialize};
+
+use super::witness::Witness;
 
 /// Maximum bytes per transaction. Members accept at least 1.5 MiB.
 const MAX_BYTES: usize = 1 << 20;
@@ -46,6 +51,9 @@ pub(super) struct Checkpoint {
     run: u32,
     /// The number of that run's transactions. It makes each value differ from the last, even at the same revision.
     writes: u64,
+    /// Absent until a key has been copied, and in checkpoints of version 0.1.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) witness: Option<Witness>,
 }
 
 impl Checkpoint {
@@ -59,11 +67,12 @@ impl Checkpoint {
             revision: 0,
             run: rand::random(),
             writes: 0,
+            witness: None,
         }
     }
 
-    /// Returns this checkpoint at the revision of the `stored` one. Returns `None` if that is invalid, belongs to
-    /// another source or prefix, or is ahead of the source.
+    /// Returns this checkpoint with the revision and witness of the `stored` one. Returns `None` if that is invalid,
+    /// belongs to another source or prefix, or is ahead of the source.
     pub(super) fn try_resume_from(&self, stored: &[u8], source_revision: i64) -> Option<Self> {
         let stored: Self = serde_json::from_slice(stored).ok()?;
         let is_same_mirror = stored.version == self.version
@@ -73,7 +82,7 @@ impl Checkpoint {
         if !is_same_mirror || !(0..=source_revision).contains(&stored.revision) {
             return None;
         }
-        Some(Self { revision: stored.revision, ..self.clone() })
+        Some(Self { revision: stored.revision, witness: stored.witness, ..self.clone() })
     }
 
     fn encode(&self) -> Bytes {
@@ -87,6 +96,8 @@ pub(super) struct Destination {
     max_changes: usize,
     /// The checkpoint's key and last known value. `make-mirror` has none.
     checkpoint: Option<(Bytes, Checkpoint)>,
+    /// The newest put seen at the source. The next transaction stores it in the checkpoint.
+    pub(super) witness: Option<Witness>,
     /// The number of puts and deletions written so far.
     pub(super) copied: u64,
 }
@@ -105,13 +116,14 @@ fn operation((key, change): (Bytes, Option<Put>)) -> RequestOp {
 
 impl Destination {
     pub(super) fn new(client: Client, max_changes: usize) -> Self {
-        Self { client, max_changes, checkpoint: None, copied: 0 }
+        Self { client, max_changes, checkpoint: None, witness: None, copied: 0 }
     }
 
     /// Takes ownership of the checkpoint and returns its new value.
     pub(super) async fn claim(&mut self, key: Bytes, checkpoint: Checkpoint) -> Result<Bytes, Error> {
         let value = checkpoint.encode();
         self.client.put(key.clone(), value.clone()).await?;
+        self.witness = checkpoint.witness.clone();
         self.checkpoint = Some((key, checkpoint));
         // From now on, one operation of each transaction writes the checkpoint.
         self.max_changes = self.max_changes.saturating_sub(1);
@@ -148,6 +160,16 @@ impl Destination {
             return Some(format!("the source's cluster ID changed from {} to {cluster}", checkpoint.cluster));
         }
         None
+    }
+
+    /// Makes the newest of the source's `puts` the witness, unless the present one is newer.
+    pub(super) fn update_witness<'a>(&mut self, puts: impl Iterator<Item = &'a KeyValue>) {
+        let known_revision = self.witness.as_ref().map_or(0, |witness| witness.revision);
+        let candidates =
+            puts.filter(|put| put.mod_revision > known_revision && put.key.len() <= Witness::MAX_KEY_BYTES);
+        if let Some(newest) = candidates.max_by_key(|put| put.mod_revision) {
+            self.witness = Some(Witness::of(newest));
+        }
     }
 
     /// Returns whether both sets fit in one transaction.
@@ -215,7 +237,8 @@ impl Destination {
         };
 
         // The transaction is: if the checkpoint has its last known value, apply the operations and store `next`.
-        let next = Checkpoint { revision, writes: checkpoint.writes + 1, ..checkpoint.clone() };
+        let witness = self.witness.clone();
+        let next = Checkpoint { revision, writes: checkpoint.writes + 1, witness, ..checkpoint.clone() };
         operations.push(operation((key.clone(), Some(Put { value: next.encode(), lease: 0 }))));
         let target = CompareTarget::Value.into();
         let target_union = Some(TargetUnion::Value(checkpoint.encode()));

@@ -3,13 +3,15 @@
 //! `mirror` owns the keys under its prefix at the destination. It also keeps a *checkpoint* there: a key that says up
 //! to which source revision the copy is complete. During an interruption, the source may be restored or bootstrapped
 //! again, and then have other data under the same cluster ID and revision. After every interruption, the mirror
-//! therefore compares all keys at the checkpoint's revision before it applies later changes.
+//! therefore looks for the newest put that it knows (the `witness`), and stops if the source lacks it. It then compares
+//! all keys at the checkpoint's revision before it applies later changes.
 //!
 //! `make-mirror` has no checkpoint and cannot repair the destination. It exits if its watcher detects that the source
 //! was restored or replaced.
 
 mod copy;
 mod destination;
+mod witness;
 
 use std::convert::Infallible;
 
@@ -134,7 +136,13 @@ async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> R
     let stored = mirror.destination.client.get(key.clone()).await.map_err(failure)?;
     let (source, destination_has_keys) = mirror.read_both_sides().await.map_err(failure)?;
     let fresh = Checkpoint::new(source.cluster_id, &mirror.prefix, &mirror.dest_prefix);
-    let resumed = stored.as_ref().and_then(|stored| fresh.try_resume_from(&stored.value, source.revision));
+    let mut resumed = stored.as_ref().and_then(|stored| fresh.try_resume_from(&stored.value, source.revision));
+    if let Some(witness) = resumed.as_ref().and_then(|checkpoint| checkpoint.witness.as_ref())
+        && witness.is_refuted_by(&mirror.source, source.revision).await.map_err(failure)?
+    {
+        resumed = None;
+    }
+
     let has_other_data = resumed.is_none() && (destination_has_keys || stored.is_some());
     if has_other_data && !overwrite {
         let prefix = quote(&mirror.dest_prefix);
@@ -175,13 +183,9 @@ async fn mirror_until_error(mirror: &mut Mirror) -> Result<Infallible, Failure> 
     let mut backoff = Backoff::default();
     let mut is_compacted = false;
     loop {
-        let Err(error) = match mirror.read_both_sides().await {
-            Ok((source, _)) => {
-                if let Some(text) = mirror.destination.detect_replaced_source(&source) {
-                    return Err(Failure::new(code::ERROR, text).hint(REPLACED_SOURCE_HINT));
-                }
-                compare_and_follow(mirror, &mut is_compacted).await
-            }
+        let Err(error) = match mirror.detect_replaced_source().await {
+            Ok(Some(text)) => return Err(Failure::new(code::ERROR, text).hint(REPLACED_SOURCE_HINT)),
+            Ok(None) => compare_and_follow(mirror, &mut is_compacted).await,
             Err(error) => Err(error),
         };
         match error {

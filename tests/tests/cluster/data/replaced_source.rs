@@ -9,7 +9,7 @@ use conclave_tests::{
     process::{Kind, Options, Server, conclavectl, free_ports},
 };
 
-use super::{all_keys, assert_rejected, done, put};
+use super::{all_keys, assert_rejected, compact, done, put};
 
 /// One address at which prepared data directories are served in turn.
 struct Source {
@@ -74,6 +74,33 @@ async fn a_mirror_repairs_its_copy_or_stops() -> Result<()> {
     source.serve("g")?;
     ensure!(mirror.until("its end").is_err() && mirror.stop()? == Some(1));
     wait_for_keys(&copy, "efxyz").await
+}
+
+#[tokio::test]
+async fn a_mirror_stops_when_a_longer_history_has_the_same_cluster_id() -> Result<()> {
+    for kind in [Kind::Conclave, Kind::Etcd] {
+        let mut source = Source::new(kind, &["ab", "cdef", "bghi"]).await?;
+        let destination = Server::start(Kind::Conclave, &Options::default())?;
+        let copy = Client::connect(&destination.url()).await?;
+        let ctl = Bare::new(source.addresses.0).by(conclavectl()?);
+        let finish = format!("conclavectl --endpoints={} mirror {} --finish", source.url(), destination.url());
+
+        let mirror = ctl.follow(&["mirror", &destination.url()])?;
+        mirror.until("following from revision 3")?;
+        source.serve("cdef")?;
+        ensure!(mirror.until("its end").is_err() && mirror.stop()? == Some(1), "{kind:?}");
+        assert_rejected(source.dir.path(), &finish, "--overwrite")?;
+
+        // The history is gone, but the last copied key is older than it was.
+        source.serve("bghi")?;
+        compact(&Client::connect(&source.url()).await?, 5).await?;
+        assert_rejected(source.dir.path(), &finish, "--overwrite")?;
+        wait_for_keys(&copy, "ab").await?;
+
+        done(source.dir.path(), &format!("{finish} --overwrite"))?;
+        wait_for_keys(&copy, "bghi").await?;
+    }
+    Ok(())
 }
 
 #[tokio::test]
