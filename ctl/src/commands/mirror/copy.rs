@@ -64,7 +64,13 @@ impl Mirror {
 
     /// Returns a message if the source was restored or replaced since the checkpoint.
     pub(super) async fn detect_replaced_source(&self) -> Result<Option<String>, Error> {
-        let (source, _) = self.read_both_sides().await?;
+        if !self.destination.has_checkpoint() {
+            return Ok(None);
+        }
+
+        // Only the header is needed, so this counts one key instead of the whole prefix.
+        let one_key = RangeRequest { range_end: Bytes::new(), count_only: true, ..first_page(&self.prefix) };
+        let source = self.source.range(one_key).await?.header.unwrap_or_default();
         if let Some(text) = self.destination.detect_replaced_source(&source) {
             return Ok(Some(text));
         }
@@ -73,6 +79,12 @@ impl Mirror {
         let is_replaced = witness.is_refuted_by(&self.source, source.revision).await?;
         Ok(is_replaced
             .then(|| format!("the source no longer has the write that it had at revision {}", witness.revision)))
+    }
+
+    /// The client reconnects by itself, so a response may come from a replaced source. Call this before copying it.
+    async fn require_same_source(&self) -> Result<(), Error> {
+        let refusal = |text| Err(Error::Refused { code: tonic::Code::FailedPrecondition, text });
+        self.detect_replaced_source().await?.map_or(Ok(()), refusal)
     }
 
     /// Whether to repeat the step that failed with `error`. Only `make-mirror` does. For `mirror`, the error goes to
@@ -105,16 +117,12 @@ impl Mirror {
                 }
                 page => page?,
             };
-            // The client reconnects by itself, so any page may come from a replaced source.
-            let header = page.header.unwrap_or_default();
-            if let Some(text) = self.destination.detect_replaced_source(&header) {
-                return Err(Error::Refused { code: tonic::Code::FailedPrecondition, text });
-            }
+            self.require_same_source().await?;
 
             progress.report(|| format!("{} keys to go", page.count));
             // Read the later pages at the revision of the first.
             if source_range.revision == 0 {
-                source_range.revision = header.revision;
+                source_range.revision = page.header.unwrap_or_default().revision;
             }
 
             self.destination.update_witness(page.kvs.iter());
@@ -185,6 +193,7 @@ impl Mirror {
             watcher = watcher.fail_on_disconnect();
         }
         let mut backoff = Backoff::default();
+        let mut is_first_response = true;
         let mut reports = tokio::time::interval_at(tokio::time::Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
         loop {
             tokio::select! {
@@ -196,6 +205,11 @@ impl Mirror {
                         }
                         changes => changes?,
                     };
+                    // Later responses arrive on the same connection, or `mirror`'s watcher fails.
+                    if std::mem::take(&mut is_first_response) {
+                        self.require_same_source().await?;
+                    }
+
                     // Batch the events that arrived during the last write. The zero timeout avoids waiting for more.
                     while changes.events.len() < BATCH_EVENTS
                         && let Ok(more) = tokio::time::timeout(Duration::ZERO, watcher.next()).await
@@ -222,10 +236,13 @@ impl Mirror {
     /// The changes of one revision stay in one transaction if they fit. `make-mirror` writes each revision separately,
     /// whereas `mirror` collects revisions until the next one no longer fits.
     async fn write_events(&mut self, events: &[Event], up_to: i64) -> Result<(), Error> {
-        let puts = events.iter().filter(|event| event.r#type() == EventType::Put);
-        self.destination.update_witness(puts.filter_map(|event| event.kv.as_ref()));
-
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+
+        // A transaction can put a key and then delete it. A put that ends its revision is sure to be found there.
+        let last_events = events.chunk_by(|a, b| revision(a) == revision(b)).filter_map(<[Event]>::last);
+        let last_puts = last_events.filter(|event| event.r#type() == EventType::Put);
+        self.destination.update_witness(last_puts.filter_map(|event| event.kv.as_ref()));
+
         let mut buffered = Changes::new();
         for same_revision in events.chunk_by(|a, b| revision(a) == revision(b)) {
             let change = |event: &Event| {

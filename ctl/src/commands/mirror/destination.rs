@@ -186,7 +186,7 @@ impl Destination {
         }
 
         // Even without changes, it takes a transaction to move the checkpoint.
-        while !changes.is_empty() || (self.has_checkpoint() && self.revision() != revision) {
+        while !changes.is_empty() || self.is_checkpoint_outdated(revision) {
             let operations = self.take_batch(&mut changes);
             let count = operations.len() as u64;
             let checkpoint_revision = if changes.is_empty() { revision } else { self.revision() };
@@ -194,6 +194,12 @@ impl Destination {
             self.copied += count;
         }
         Ok(())
+    }
+
+    fn is_checkpoint_outdated(&self, revision: i64) -> bool {
+        self.checkpoint
+            .as_ref()
+            .is_some_and(|(_, stored)| stored.revision != revision || stored.witness != self.witness)
     }
 
     /// Removes as many changes as fit in one transaction. The first is taken even if it exceeds the limits.
