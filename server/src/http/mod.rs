@@ -105,8 +105,8 @@ enum Consistency {
 /// taken. Voters have their own lock, so that requests from learners and read replicas cannot make theirs fail.
 #[derive(Debug, Default)]
 pub struct HashLocks {
-    for_voter: tokio::sync::Mutex<()>,
-    for_non_voter: tokio::sync::Mutex<()>,
+    for_voter: Arc<tokio::sync::Mutex<()>>,
+    for_non_voter: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The counters of the registry's front ends. Each is present if its front end is enabled.
@@ -255,11 +255,16 @@ impl Http {
         }
         let locks = &self.shared.hashing;
         let lock = if has("non-voter") { &locks.for_non_voter } else { &locks.for_voter };
-        let Ok(_hashing) = lock.try_lock() else {
+        let Ok(hashing) = Arc::clone(lock).try_lock_owned() else {
             return plain(StatusCode::SERVICE_UNAVAILABLE, "another hash is in progress\n");
         };
         let published = self.handle.published().clone();
-        let hashed = tokio::task::spawn_blocking(move || mvcc::hash_published(&published, revision)).await;
+        let hashed = tokio::task::spawn_blocking(move || {
+            // The scan goes on if the peer hangs up, so it holds the lock itself.
+            let _hashing = hashing;
+            mvcc::hash_published(&published, revision)
+        })
+        .await;
         match hashed {
             Ok(Ok((hash, current))) => {
                 let status = self.handle.status();
