@@ -88,8 +88,8 @@ def as_bytes(text: str | bytes) -> bytes:
 class Client:
     """A cluster, reached through one member at a time. Threads and tasks may share it; processes may not.
 
-    `endpoints` is a list or a comma-separated string. `timeout` limits each call in seconds, including its retries.
-    `namespace` is a prefix for all keys and names.
+    `endpoints` is a list or a comma-separated string. `timeout` limits each call in seconds, including its retries,
+    but an attempt always gets 2 s. `namespace` is a prefix for all keys and names.
     """
 
     def __init__(

@@ -1,4 +1,5 @@
-//! Translates the rules of Consul's ACL policies into permissions. A rule without an equivalent is left out, not widened.
+//! Translates the rules of Consul's ACL policies into permissions. A rule without an equivalent is left out, and reported.
+//! Access widens in one case: a permission on all services also covers the nodes.
 //!
 //! A permission grants access to a range of keys, and cannot deny any. Consul's keys are stored under `KEY_PREFIX`.
 //! Access to a service is a permission on the prefix `NAME/`, where two reserved names stand for all services and all
@@ -27,6 +28,10 @@ enum Policy {
 }
 
 impl Policy {
+    fn allows_more_than(self, other: Self) -> bool {
+        matches!((self, other), (Self::Write, Self::Read | Self::Deny) | (Self::Read, Self::Deny))
+    }
+
     fn permission(self, key: Bytes, range_end: Bytes) -> Option<Permission> {
         let perm_type = match self {
             Self::Read => Type::Read,
@@ -125,15 +130,14 @@ impl Rules {
             ("node_prefix", &self.node_prefixes, on_all_nodes, "a permission covers all nodes"),
             ("node", &self.nodes, on_all_nodes, "a permission covers all nodes"),
         ] {
-            // A rule is unmet if it grants more than the access that all names get.
-            let unmet = rules.iter().filter(|(_, policy)| **policy != Policy::Deny && **policy != common);
+            let unmet = rules.iter().filter(|(_, policy)| policy.allows_more_than(common));
             self.left_out.extend(unmet.map(|(name, _)| format!("{resource} {name:?}: {reason}")));
         }
 
-        // The permission on all services also covers the nodes, so it can exceed a stricter rule for a node.
+        // The permission on all services also covers the nodes, so it can override a stricter rule for a node. That
+        // rule is then the one that is left out.
         let mut node_rules = self.nodes.values().chain(self.node_prefixes.values());
-        let is_exceeded = |policy: &Policy| *policy != Policy::Write && *policy != on_all_services;
-        if on_all_services != Policy::Deny && node_rules.any(is_exceeded) {
+        if node_rules.any(|policy| on_all_services.allows_more_than(*policy)) {
             self.left_out.insert("the limits on nodes: the permission on all services includes them".to_owned());
         }
 
@@ -159,7 +163,7 @@ impl Rules {
     }
 }
 
-/// Returns the access that the rules allow for every name.
+/// Returns the access that the rules allow for every name, or `Deny` if some name gets none.
 ///
 /// Only a rule for the empty prefix covers every name, and the strictest rule then limits it.
 fn common_policy(names: &BTreeMap<String, Policy>, prefixes: &BTreeMap<String, Policy>) -> Policy {

@@ -67,7 +67,7 @@ enum State {
     Payload {
         remaining: usize,
     },
-    /// The call's only message was read, or its reservation failed. As in grpc-go, further data is ignored.
+    /// The call's only message was read, or was refused for lack of memory. As in grpc-go, further data is ignored.
     Draining {
         message_bytes: usize,
         /// Counts the message in the backlog while the call waits for the end of the body.
@@ -109,8 +109,8 @@ impl Reader {
         if !is_one_message || length > self.max_bytes {
             return Ok(None);
         }
-        let is_charged = self.try_grow_charge(length);
-        if !is_charged {
+        let fits_budget = self.try_grow_charge(length);
+        if !fits_budget {
             return Ok(None);
         }
 
@@ -123,8 +123,8 @@ impl Reader {
         Ok(Some(message))
     }
 
-    /// Polls for the next bytes for tonic. After the last bytes of a message, the caller must call
-    /// [`Self::finish_message`].
+    /// Polls for the next bytes for tonic. Once tonic has a whole message, it decodes that before it polls again. Our
+    /// decoder (`codec`) then calls [`Self::finish_message`], which leaves the state `Payload`.
     ///
     /// A message passes through these states:
     ///
@@ -154,14 +154,16 @@ impl Reader {
                         Admission::After(reservation) => self.state = State::Waiting(reservation),
                     }
                 }
-                State::Waiting(ref mut reservation) => {
-                    let charge = ready!(reservation.as_mut().poll(cx));
-                    // Leave `Waiting` before `?` can return, because a completed future must not be polled again.
-                    // On success, `start_payload` replaces this state.
-                    self.state = State::Draining { message_bytes: 0, in_backlog: None };
-                    self.charge = Some(charge?);
-                    return Poll::Ready(Ok(Some(self.start_payload())));
-                }
+                State::Waiting(ref mut reservation) => match ready!(reservation.as_mut().poll(cx)) {
+                    Ok(charge) => {
+                        self.charge = Some(charge);
+                        return Poll::Ready(Ok(Some(self.start_payload())));
+                    }
+                    Err(refusal) => {
+                        self.state = State::Draining { message_bytes: 0, in_backlog: None };
+                        return Poll::Ready(Err(refusal));
+                    }
+                },
                 State::Payload { remaining } => {
                     let bytes = self.take(remaining);
                     self.state = State::Payload { remaining: remaining - bytes.len() };
@@ -191,8 +193,9 @@ impl Reader {
             return Ok(Admission::Now);
         }
 
-        let is_charged = self.try_grow_charge(length);
-        if !is_charged && let Some((api, connection)) = self.account.clone() {
+        // Other calls wait for room. Meanwhile their data stays unread, up to the stream's flow control window.
+        let fits_budget = self.try_grow_charge(length);
+        if !fits_budget && let Some((api, connection)) = self.account.clone() {
             return Ok(Admission::After(Box::pin(async move {
                 let mut charge = RequestCharge::new(api.memory(), connection.backlog());
                 charge.reserve_in_window(&api, length).await.map(|()| charge)

@@ -101,20 +101,28 @@ impl Backfill {
 /// current bucket, a range of at most 1,000 keys. It then goes on with heads, bucket by bucket, and returns to `cur` at
 /// the first bucket in which a key has none.
 pub(super) struct CurrentKeys<'r> {
-    /// Scans `cur`. It supplies the current entry while `heads` is empty, and otherwise stands still.
+    source: Source,
+    /// Scans `cur`. It stands still while heads are read.
     records: Cursor<'r>,
     heads: LoadedHeads,
     /// `None` if heads must not be used: the caller needs the values, or reads from a batch, as apply does.
     view: Option<&'r View>,
     to: Option<&'r [u8]>,
-    /// The end of the last bucket whose heads were loaded, complete or not. It is the empty key before the first load,
-    /// and `None` at the end of the key space.
-    bucket_end: Option<Vec<u8>>,
+    /// The start of the first bucket whose heads this cursor has not tried to load. `None` if no bucket is left.
+    untried_from: Option<Vec<u8>>,
     /// Bytes of records in the current run of keys that should have a head. It restarts at any other key, and at each
     /// attempt to switch. It stays 0 within a bucket that was already tried.
     skipped_bytes: usize,
-    /// The range ended while heads were read, so `records` may still point at a key that was already returned.
-    is_finished: bool,
+}
+
+/// Where the cursor's current entry is.
+#[derive(Clone, Copy)]
+enum Source {
+    Records,
+    /// At the front of the loaded heads, which are not empty.
+    Heads,
+    /// The range ended while heads were read.
+    Finished,
 }
 
 /// The unread heads of one bucket.
@@ -126,6 +134,12 @@ struct LoadedHeads {
 }
 
 impl LoadedHeads {
+    #[inline]
+    fn front(&self) -> Option<(&[u8], &[u8])> {
+        let (key, head) = self.entries.front()?;
+        Some((&self.bytes[key.clone()], &self.bytes[head.clone()]))
+    }
+
     fn push(&mut self, key: &[u8], head: &[u8]) {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(key);
@@ -138,34 +152,41 @@ impl LoadedHeads {
 impl<'r> CurrentKeys<'r> {
     pub(super) fn new(read: &'r impl Read, from: &[u8], to: Option<&'r [u8]>, needs_values: bool) -> Self {
         Self {
+            source: Source::Records,
             records: read.scan(Family::Cur, from, to),
             heads: LoadedHeads::default(),
             view: if needs_values { None } else { read.as_view() },
             to,
-            bucket_end: Some(Vec::new()),
+            untried_from: Some(Vec::new()),
             skipped_bytes: 0,
-            is_finished: false,
         }
     }
 
     /// Returns the key and its encoded version, whose value may be left empty. `None` after the last key.
     #[inline]
     pub(super) fn entry(&self) -> Option<(&[u8], &[u8])> {
-        match self.heads.entries.front() {
-            Some((key, head)) => Some((&self.heads.bytes[key.clone()], &self.heads.bytes[head.clone()])),
-            None => (!self.is_finished && self.records.valid()).then(|| (self.records.key(), self.records.value())),
+        match self.source {
+            Source::Records => self.records.valid().then(|| (self.records.key(), self.records.value())),
+            Source::Heads => self.heads.front(),
+            Source::Finished => None,
         }
     }
 
     #[inline]
     pub(super) fn advance(&mut self) {
         let Some(view) = self.view else { return self.records.next() };
-        let was_on_head = self.heads.entries.pop_front().is_some();
-        if !was_on_head {
-            self.records.next();
-            self.switch_if_cheaper(view);
-        } else if self.heads.entries.is_empty() {
-            self.enter_next_bucket(view);
+        match self.source {
+            Source::Records => {
+                self.records.next();
+                self.switch_if_cheaper(view);
+            }
+            Source::Heads => {
+                self.heads.entries.pop_front();
+                if self.heads.entries.is_empty() {
+                    self.source = self.enter_next_bucket(view);
+                }
+            }
+            Source::Finished => {}
         }
     }
 
@@ -181,7 +202,7 @@ impl<'r> CurrentKeys<'r> {
         }
 
         let key = self.records.key();
-        let is_in_untried_bucket = self.bucket_end.as_deref().is_some_and(|end| end <= key);
+        let is_in_untried_bucket = self.untried_from.as_deref().is_some_and(|start| start <= key);
         let may_have_head = is_in_untried_bucket && needs_head(key, &Stored::decode(record));
         self.skipped_bytes = if may_have_head { self.skipped_bytes + record.len() } else { 0 };
         if self.skipped_bytes < SWITCH_BYTES {
@@ -190,32 +211,34 @@ impl<'r> CurrentKeys<'r> {
 
         self.skipped_bytes = 0;
         let key = key.to_vec();
-        let has_switched = self.load_bucket(view, &key);
+        if self.load_bucket(view, &key) {
+            self.source = Source::Heads;
+            return;
+        }
+
         // A failed switch does not prove that a head is missing, because the bucket may have short values, which get
         // none. This key should have one, so its absence is what starts the backfill.
-        if !has_switched && !has_head(view, &key) {
+        if !has_head(view, &key) {
             view.report_missing_head();
         }
     }
 
     /// Continues after the last loaded head: with the next bucket's heads if they are complete, or else in `cur`.
-    fn enter_next_bucket(&mut self, view: &View) {
-        let to = self.to;
-        let Some(from) = self.bucket_end.take().filter(|end| to.is_none_or(|to| end.as_slice() < to)) else {
-            self.is_finished = true;
-            return;
-        };
-        let has_loaded = self.load_bucket(view, &from);
-        if !has_loaded {
-            self.records.seek(&from);
+    fn enter_next_bucket(&mut self, view: &View) -> Source {
+        // The bucket that was just read is the last one tried, so the next key is at `untried_from` or later.
+        let is_in_range = |start: &Vec<u8>| self.to.is_none_or(|to| start.as_slice() < to);
+        let Some(start) = self.untried_from.clone().filter(is_in_range) else { return Source::Finished };
+
+        if self.load_bucket(view, &start) {
+            return Source::Heads;
         }
+        self.records.seek(&start);
+        Source::Records
     }
 
-    /// Loads the heads from `from` to the end of its bucket or of the range. Returns false, and keeps none, if a
-    /// key of the bucket lacks a head or there are none to load. The whole bucket is scanned, to count its heads.
-    ///
-    /// Sets `bucket_end` even if the heads are incomplete, which keeps `switch_if_cheaper` from trying the bucket
-    /// again.
+    /// Loads the heads from `from` to the end of its bucket or of the range, and marks the bucket as tried. Returns
+    /// whether there are heads to read. If any key of the bucket lacks one, none is kept, because that key would be
+    /// skipped. The whole bucket is scanned, to count its heads.
     fn load_bucket(&mut self, view: &View, from: &[u8]) -> bool {
         let Some(BucketBounds { start, end, keys: key_count }) = count::bucket_of(view, from) else { return false };
 
@@ -234,7 +257,7 @@ impl<'r> CurrentKeys<'r> {
         if head_count != key_count {
             self.heads.entries.clear();
         }
-        self.bucket_end = end;
+        self.untried_from = end;
         !self.heads.entries.is_empty()
     }
 }

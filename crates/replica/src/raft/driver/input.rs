@@ -1,7 +1,12 @@
 //! The events that the Raft driver receives, and their handling in the first phase of a step.
 //!
-//! A snapshot is *staged* once its complete file is on this member's disk. If Raft accepts it, the log *restarts*: it
-//! begins anew after the snapshot's index. The snapshot is *pending* until that restart is synced.
+//! A snapshot from the leader goes through these phases:
+//!
+//! 1. It is *staged* once its complete file is on this member's disk.
+//! 2. Raft *accepts* it, and holds it until the end of this step. The log then *restarts*: it begins anew after the
+//!    snapshot's index.
+//! 3. It is *pending* until that restart is synced.
+//! 4. Apply installs it. From the restart until that is done, the install is *in progress*.
 
 use bytes::Bytes;
 use conclave_state::{snapshot::SnapshotMeta, state::Reconfigured};
@@ -60,7 +65,7 @@ pub enum Input {
     ConnectionResumed,
     /// These proposals were not sent, because there is no connection or its queue is full.
     Unsent(Message),
-    /// A peer reported its last log index in the handshake.
+    /// A peer reported its last log index in the handshake. If a leader expected more, it sends the rest again.
     PeerOffers {
         member: MemberId,
         last: LogIndex,
@@ -85,22 +90,22 @@ pub enum Input {
 }
 
 impl<Io: LogIo> Driver<Io> {
-    /// Handles one input. Client proposals are only collected in `proposals`.
+    /// Handles one input. Client proposals are only collected in `collected`, to be proposed together later in the step.
     pub(super) fn handle_input(
         &mut self,
         now_ms: u64,
         input: Input,
-        proposals: &mut StepProposals,
+        collected: &mut StepProposals,
         effects: &mut Effects,
     ) {
         match input {
             Input::Tick => self.tick(now_ms),
-            Input::Message(message) => self.handle_message(now_ms, message, proposals, effects),
-            Input::Propose(batch) if proposals.local.is_empty() => proposals.local = batch,
-            Input::Propose(batch) => proposals.local.extend(batch),
+            Input::Message(message) => self.handle_message(now_ms, message, collected, effects),
+            Input::Propose(batch) if collected.local.is_empty() => collected.local = batch,
+            Input::Propose(batch) => collected.local.extend(batch),
             // Planted defect for tests: treat them like a client's proposals, which can reach a later leader.
             Input::ProposeAsLeader(commands) if mutants::is(Mutant::StaleExpiry) => {
-                proposals.local.extend(commands.into_iter().map(|data| Proposal::new(RequestToken::NONE, data)));
+                collected.local.extend(commands.into_iter().map(|data| Proposal::new(RequestToken::NONE, data)));
             }
             Input::ProposeAsLeader(commands) => {
                 if self.core.raft_status().leading && !commands.is_empty() {
@@ -129,6 +134,7 @@ impl<Io: LogIo> Driver<Io> {
                 self.links.disconnected(member);
                 self.core.unreachable(member);
             }
+            // `isolation` decides from these two whether a partition may have outdated the waiting proposals.
             Input::ConnectionRefused(member) => {
                 self.links.connection_refused(member, now_ms);
                 self.proposals.isolation.connection_refused(member);
@@ -177,8 +183,10 @@ impl<Io: LogIo> Driver<Io> {
     }
 
     fn handle_persisted(&mut self, persisted: &Persisted) {
+        // raft-rs calls a step's output a `Ready`, and numbers them.
         let durable_step = persisted.ready();
         self.steps.record_durable(durable_step);
+        // Later steps that wrote nothing get no report from the log, so they count as persisted with this one.
         self.core.persisted(self.steps.last_needing_no_sync());
 
         if let Some(index) = self.snapshot_install.persisted(durable_step) {
