@@ -301,7 +301,7 @@ pub(crate) struct Recover {
     pub(crate) yes_the_others_are_gone: bool,
 }
 
-/// `debug …`: a stopped member's data directory, read only.
+/// `debug …`: a stopped member's data directory. Only `skip-entry` changes it.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Debug {
     /// Show the identity of the member
@@ -329,7 +329,7 @@ pub(crate) enum Debug {
     Store {
         /// The member's data directory
         data_dir: PathBuf,
-        /// Only this family (cur, log, idx, gone, count, leases, lease_keys, requests, auth, members, meta)
+        /// Only this family (cur, log, idx, gone, count, leases, lease_keys, requests, auth, members, meta, val, superseded, zk)
         #[arg(long, default_value = "")]
         family: String,
         /// Maximum number of records per family; 0 for no limit
