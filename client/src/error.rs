@@ -98,10 +98,11 @@ impl Error {
     }
 
     pub(crate) fn rejected(status: &Status) -> Self {
-        match (status.code(), status.message()) {
-            (Code::NotFound, "etcdserver: requested lease not found") => Self::SessionLost,
-            (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted") => Self::Compacted,
-            (code, text) => Self::Refused { code, text: text.to_owned() },
+        // etcd's gRPC proxy replaces the code of these errors with `Unknown`, so only the text identifies them.
+        match status.message() {
+            "etcdserver: requested lease not found" => Self::SessionLost,
+            "etcdserver: mvcc: required revision has been compacted" => Self::Compacted,
+            text => Self::Refused { code: status.code(), text: text.to_owned() },
         }
     }
 }
