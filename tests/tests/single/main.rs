@@ -14,6 +14,7 @@ mod footprint;
 mod grpc;
 mod lock_sessions;
 mod memory;
+mod mirror;
 mod pauses;
 mod pre_auth;
 mod proxies;

@@ -55,11 +55,15 @@ fn next_page_start(page: &RangeResponse) -> Option<Bytes> {
 }
 
 impl Mirror {
-    /// Returns the source's header, and whether the destination has keys.
-    pub(super) async fn read_both_sides(&self) -> Result<(pb::ResponseHeader, bool), Error> {
-        let count = |prefix| RangeRequest { count_only: true, ..first_page(prefix) };
-        let header = self.source.range(count(&self.prefix)).await?.header.unwrap_or_default();
-        Ok((header, self.destination.client.range(count(&self.dest_prefix)).await?.count > 0))
+    pub(super) async fn source_header(&self) -> Result<pb::ResponseHeader, Error> {
+        // The source's user may be limited to the prefix. Counting one key of it is the cheapest permitted request.
+        let one_key = RangeRequest { range_end: Bytes::new(), count_only: true, ..first_page(&self.prefix) };
+        Ok(self.source.range(one_key).await?.header.unwrap_or_default())
+    }
+
+    pub(super) async fn destination_has_keys(&self) -> Result<bool, Error> {
+        let count = RangeRequest { count_only: true, ..first_page(&self.dest_prefix) };
+        Ok(self.destination.client.range(count).await?.count > 0)
     }
 
     /// Returns a message if the source was restored or replaced since the checkpoint.
@@ -68,9 +72,7 @@ impl Mirror {
             return Ok(None);
         }
 
-        // Only the header is needed, so this counts one key instead of the whole prefix.
-        let one_key = RangeRequest { range_end: Bytes::new(), count_only: true, ..first_page(&self.prefix) };
-        let source = self.source.range(one_key).await?.header.unwrap_or_default();
+        let source = self.source_header().await?;
         if let Some(text) = self.destination.detect_replaced_source(&source) {
             return Ok(Some(text));
         }
@@ -81,7 +83,8 @@ impl Mirror {
             .then(|| format!("the source no longer has the write that it had at revision {}", witness.revision)))
     }
 
-    /// The client reconnects by itself, so a response may come from a replaced source. Call this before copying it.
+    /// The client and any proxy reconnect unnoticed, so a response may come from a replaced source. Call this before
+    /// copying it.
     async fn require_same_source(&self) -> Result<(), Error> {
         let refusal = |text| Err(Error::Refused { code: tonic::Code::FailedPrecondition, text });
         self.detect_replaced_source().await?.map_or(Ok(()), refusal)
@@ -193,7 +196,6 @@ impl Mirror {
             watcher = watcher.fail_on_disconnect();
         }
         let mut backoff = Backoff::default();
-        let mut is_first_response = true;
         let mut reports = tokio::time::interval_at(tokio::time::Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
         loop {
             tokio::select! {
@@ -205,11 +207,6 @@ impl Mirror {
                         }
                         changes => changes?,
                     };
-                    // Later responses arrive on the same connection, or `mirror`'s watcher fails.
-                    if std::mem::take(&mut is_first_response) {
-                        self.require_same_source().await?;
-                    }
-
                     // Batch the events that arrived during the last write. The zero timeout avoids waiting for more.
                     while changes.events.len() < BATCH_EVENTS
                         && let Ok(more) = tokio::time::timeout(Duration::ZERO, watcher.next()).await
@@ -221,6 +218,7 @@ impl Mirror {
                         changes.events.extend(more.events);
                         changes.revision = more.revision;
                     }
+                    self.require_same_source().await?;
                     self.write_events(&changes.events, changes.revision).await?;
                 }
                 _ = reports.tick() => {

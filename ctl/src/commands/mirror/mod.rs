@@ -18,7 +18,10 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use conclave_client::{Backoff, Error};
 use conclave_state::znode::BUILT_IN;
-use conclave_wire::conclave::admin::v1::{ZnodesRequest, admin_client::AdminClient};
+use conclave_wire::{
+    conclave::admin::v1::{ZnodesRequest, admin_client::AdminClient},
+    etcdserverpb::{RangeRequest, ResponseHeader},
+};
 
 use super::{Session, bytes, rpc, session::Stop};
 use crate::{
@@ -134,7 +137,8 @@ async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> R
     // Read the checkpoint first. Otherwise a running mirror could advance it past the source revision read here, and
     // the source would seem to have gone back to an earlier state.
     let stored = mirror.destination.client.get(key.clone()).await.map_err(failure)?;
-    let (source, destination_has_keys) = mirror.read_both_sides().await.map_err(failure)?;
+    let source = mirror.source_header().await.map_err(failure)?;
+    let destination_has_keys = mirror.destination_has_keys().await.map_err(failure)?;
     let fresh = Checkpoint::new(source.cluster_id, &mirror.prefix, &mirror.dest_prefix);
     let mut resumed = stored.as_ref().and_then(|stored| fresh.try_resume_from(&stored.value, source.revision));
     if let Some(witness) = resumed.as_ref().and_then(|checkpoint| checkpoint.witness.as_ref())
@@ -163,10 +167,12 @@ async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> R
     if !overlap {
         return Ok(());
     }
-    let is_same_cluster = match mirror.source.get(key).await {
+    let is_same_cluster = match mirror.source.get(key.clone()).await {
         Ok(at_source) => at_source.is_some_and(|checkpoint| checkpoint.value == written_value),
         // The source's user may be limited to the mirrored prefix.
-        Err(Error::Refused { code: tonic::Code::PermissionDenied, .. }) => false,
+        Err(Error::Refused { code: tonic::Code::PermissionDenied, .. }) => {
+            has_source_advanced_with_checkpoint(mirror, key, &source).await.map_err(failure)?
+        }
         Err(error) => return Err(failure(error)),
     };
     if is_same_cluster {
@@ -176,6 +182,20 @@ async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> R
         ));
     }
     Ok(())
+}
+
+/// Whether the checkpoint was written under the source's cluster ID, at a revision that the source has passed since the
+/// header `before`. Separate clusters would have to reach the same revision at the same moment.
+async fn has_source_advanced_with_checkpoint(
+    mirror: &Mirror,
+    key: Bytes,
+    before: &ResponseHeader,
+) -> Result<bool, Error> {
+    let stored = mirror.destination.client.range(RangeRequest { key, ..Default::default() }).await?;
+    let has_same_id = stored.header.is_some_and(|destination| destination.cluster_id == before.cluster_id);
+    let after = mirror.source_header().await?;
+    let passed_revisions = before.revision + 1..=after.revision;
+    Ok(has_same_id && stored.kvs.iter().any(|checkpoint| passed_revisions.contains(&checkpoint.mod_revision)))
 }
 
 /// Mirrors through interruptions, until an error needs the user.

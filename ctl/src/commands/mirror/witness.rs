@@ -10,6 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::CURRENT_REVISION;
 
+/// etcd's manual has a restore raise the revision by a billion, and compact all history. A source that is this far past
+/// a witness that it cannot show is taken for restored. At 1,000 writes per second, it would need over a day to get there.
+const RESTORE_LEAP: i64 = 100_000_000;
+
 /// A put in the source's history.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Witness {
@@ -28,7 +32,7 @@ impl Witness {
         Self { key: BASE64.encode(&put.key), revision: put.mod_revision, checksum: adler2::adler32_slice(&put.value) }
     }
 
-    /// Whether `source`, which has reached `source_revision`, is proven not to have this put in its history.
+    /// Whether `source`, which has reached `source_revision`, shows that this put is not in its history.
     pub(super) async fn is_refuted_by(&self, source: &Client, source_revision: i64) -> Result<bool, Error> {
         let Ok(key) = BASE64.decode(&self.key) else { return Ok(true) };
         if source_revision < self.revision {
@@ -38,11 +42,11 @@ impl Witness {
         let read_at = |revision| source.range(RangeRequest { key: key.clone().into(), revision, ..Default::default() });
         match read_at(self.revision).await {
             Ok(then) => Ok(then.kvs.first().is_none_or(|found| Self::of(found) != *self)),
-            // Only a key that has not changed since then can still tell. One that is newer or gone proves nothing.
-            Err(Error::Compacted) => {
-                let now = read_at(CURRENT_REVISION).await?;
-                Ok(now.kvs.first().is_some_and(|found| found.mod_revision <= self.revision && Self::of(found) != *self))
-            }
+            Err(Error::Compacted) => match read_at(CURRENT_REVISION).await?.kvs.first() {
+                Some(found) if found.mod_revision <= self.revision => Ok(Self::of(found) != *self),
+                // The key is newer or gone, which later writes of the same history can explain.
+                _ => Ok(source_revision - self.revision >= RESTORE_LEAP),
+            },
             Err(error) => Err(error),
         }
     }

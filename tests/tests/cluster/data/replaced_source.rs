@@ -157,6 +157,24 @@ async fn a_mirror_stops_when_its_source_is_restored() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_mirror_stops_when_etcdutl_restores_its_source_with_a_raised_revision() -> Result<()> {
+    let mut source = Source::new(Kind::Etcd, &["a"]).await?;
+    done(source.dir.path(), &format!("etcdctl --endpoints={} snapshot save file", source.url()))?;
+    let peer = format!("http://{}", source.addresses.1);
+    let member = format!("--initial-cluster=default={peer} --initial-advertise-peer-urls={peer}");
+    let raise = "--bump-revision=1000000000 --mark-compacted";
+    done(source.dir.path(), &format!("etcdutl snapshot restore file --data-dir=restored {member} {raise}"))?;
+    put(&Client::connect(&source.url()).await?, "k/b", "", 0).await?;
+
+    let destination = Server::start(Kind::Conclave, &Options::default())?;
+    let mirror = Bare::new(source.addresses.0).by(conclavectl()?).follow(&["mirror", &destination.url()])?;
+    mirror.until("following from revision 3")?;
+    source.serve("restored")?;
+    ensure!(mirror.until("its end").is_err() && mirror.stop()? == Some(1));
+    wait_for_keys(&Client::connect(&destination.url()).await?, "ab").await
+}
+
+#[tokio::test]
 async fn a_failed_copy_keeps_the_checkpoint() -> Result<()> {
     let mut source = Source::new(Kind::Conclave, &["ab"]).await?;
     let flags = vec!["--max-request-bytes=20000".to_owned()];

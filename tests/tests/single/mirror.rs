@@ -1,0 +1,93 @@
+//! `conclavectl mirror` with a source that it sees only in part: through a gRPC proxy, or as a user with few rights.
+
+use anyhow::{Result, ensure};
+use conclave_tests::{
+    cluster::eventually,
+    etcdctl::Bare,
+    process::{Kind, Options, Server, conclavectl, free_ports},
+};
+
+use crate::proxies;
+
+/// Runs etcdctl commands that must succeed, and returns the output of the last.
+fn etcdctl(server: &Server, lines: &[&str]) -> Result<String> {
+    let mut output = String::new();
+    for line in lines {
+        let printed = Bare::new(server.client).run(&line.split(' ').collect::<Vec<_>>(), "")?;
+        ensure!(printed.success, "{line}: {printed:?}");
+        output = printed.out;
+    }
+    Ok(output)
+}
+
+fn keys(server: &Server) -> Result<String> {
+    Ok(etcdctl(server, &["get k/ --prefix --keys-only"])?.split_whitespace().collect::<Vec<_>>().join(" "))
+}
+
+#[test]
+fn a_mirror_resumes_after_a_compaction_behind_either_proxy() -> Result<()> {
+    for kind in [Kind::Etcd, Kind::Conclave] {
+        let source = Server::start(Kind::Conclave, &Options::default())?;
+        let destination = Server::start(Kind::Conclave, &Options::default())?;
+        let proxy = proxies::start(kind, "grpc-proxy", &source.client.to_string(), &[])?;
+        let ctl = Bare::new(proxy.address).by(conclavectl()?);
+        etcdctl(&source, &["put k/a 1"])?;
+        ctl.follow(&["mirror", &destination.url()])?.until("following from revision 2")?;
+
+        etcdctl(&source, &["del k/a", "put k/b 1", "compact 4"])?;
+        ctl.follow(&["mirror", &destination.url()])?.until("following from revision 4")?;
+        assert_eq!(keys(&destination)?, "k/b", "{kind:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_mirror_stops_when_the_source_behind_a_proxy_is_replaced() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let addresses = Some(free_ports()?);
+    let serve = |name| {
+        Server::start(
+            Kind::Conclave,
+            &Options { data_dir: Some(dir.path().join(name)), addresses, ..Options::default() },
+        )
+    };
+    etcdctl(&serve("new")?, &["put k/w 1", "put k/x 1", "put k/y 1", "put k/z 1"])?;
+    let source = serve("old")?;
+    etcdctl(&source, &["put k/a 1"])?;
+
+    let destination = Server::start(Kind::Conclave, &Options::default())?;
+    let proxy = proxies::start(Kind::Conclave, "grpc-proxy", &source.client.to_string(), &[])?;
+    let mirror = Bare::new(proxy.address).by(conclavectl()?).follow(&["mirror", &destination.url()])?;
+    mirror.until("following from revision 2")?;
+    etcdctl(&source, &["put k/b 1"])?;
+    eventually("the copy of a watched put", async || {
+        ensure!(keys(&destination)? == "k/a k/b");
+        Ok(())
+    })
+    .await?;
+
+    drop(source);
+    let _replacement = serve("new")?;
+    ensure!(mirror.until("its end").is_err() && mirror.stop()? == Some(1));
+    assert_eq!(keys(&destination)?, "k/a k/b");
+    Ok(())
+}
+
+#[test]
+fn a_user_that_cannot_read_the_checkpoint_does_not_mirror_a_cluster_onto_itself() -> Result<()> {
+    let flags = vec!["--bcrypt-cost=4".to_owned()];
+    let server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    etcdctl(&server, &["user add root:pw", "user grant-role root root", "user add reader:pw", "role add reader"])?;
+    etcdctl(
+        &server,
+        &["role grant-permission reader read k/ --prefix", "user grant-role reader reader", "auth enable"],
+    )?;
+
+    let line = format!(
+        "--user=reader:pw mirror {} --dest-user=root:pw --prefix=k/ --dest-prefix=k/copy/ --finish",
+        server.url()
+    );
+    let printed = Bare::new(server.client).by(conclavectl()?).run(&line.split(' ').collect::<Vec<_>>(), "")?;
+    ensure!(!printed.success && format!("{printed:?}").contains("its own copies"), "{printed:?}");
+    Ok(())
+}
