@@ -39,7 +39,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::{Client, error::Error, options::Credentials};
+use crate::{Client, error::Error, options::Credentials, status::server_code};
 
 /// Initial retry delay. Doubles up to `MAX_PAUSE`.
 pub(crate) const FIRST_PAUSE: Duration = Duration::from_millis(10);
@@ -400,15 +400,14 @@ pub(crate) enum AttemptOutcome {
 /// Decides what a failure means for the request. The order of the arms matters: several failures that are known to have
 /// had no effect also have the code `Unavailable`, which otherwise leaves the outcome open.
 pub(crate) fn classify(status: &Status) -> AttemptOutcome {
-    match (status.code(), status.message()) {
+    match (server_code(status), status.message()) {
         (Code::Unauthenticated, _) | (_, "etcdserver: revision of auth store is old") => {
             AttemptOutcome::Unauthenticated
         }
-        (_, "etcdserver: too many requests" | "etcdserver: server stopped" | "etcdserver: no leader") => {
-            AttemptOutcome::NotDone
-        }
+        (_, "etcdserver: too many requests" | "etcdserver: no leader") => AttemptOutcome::NotDone,
         (_, "etcdserver: rpc not supported for learner") => AttemptOutcome::NotDone,
         _ if has_no_connection(status) => AttemptOutcome::NotDone,
+        // This includes "server stopped": the other members can still commit what a stopping one has proposed.
         (Code::Unavailable, _) => AttemptOutcome::Lost,
         _ if is_broken(status) => AttemptOutcome::Lost,
         _ => AttemptOutcome::Rejected,
@@ -458,6 +457,20 @@ mod tests {
             let client = Client::new(options().trace(move || trace.map(str::to_owned)), endpoints());
             assert!(client.request(()).metadata().get("traceparent").is_none(), "{trace:?}");
         }
+    }
+
+    /// The caller would otherwise take a write for refused that may still be applied.
+    #[test]
+    fn an_open_outcome_stays_open_behind_etcds_proxy() {
+        for text in ["leader changed", "request timed out", "request timed out, possibly due to connection lost"] {
+            assert_eq!(classify(&Status::unknown(format!("etcdserver: {text}"))), AttemptOutcome::Lost, "{text}");
+        }
+        assert_eq!(classify(&Status::unknown("etcdserver: key is not provided")), AttemptOutcome::Rejected);
+    }
+
+    #[test]
+    fn a_stopping_member_leaves_the_outcome_open() {
+        assert_eq!(classify(&Status::unavailable("etcdserver: server stopped")), AttemptOutcome::Lost);
     }
 
     /// Otherwise, writes to etcd would return [`Error::Unknown`] after each server restart.

@@ -5,6 +5,8 @@ use std::{fmt::Display, time::Duration};
 use conclave_proto::mvccpb::KeyValue;
 use tonic::{Code, Status};
 
+use crate::status::server_code;
+
 /// An error from a request or recipe. Its message suggests a remedy where possible.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -88,21 +90,15 @@ impl Error {
         self.is_transient() || matches!(self, Self::SessionLost | Self::Fenced)
     }
 
-    /// Whether the NOSPACE alarm refused the request. The alarm lasts until space is freed.
-    pub(crate) fn is_out_of_space(&self) -> bool {
-        matches!(self, Self::Refused { text, .. } if text == "etcdserver: mvcc: database space exceeded")
-    }
-
     pub(crate) fn foreign(kv: &KeyValue, reason: impl Display) -> Self {
         Self::Foreign { key: String::from_utf8_lossy(&kv.key).into_owned(), why: reason.to_string() }
     }
 
     pub(crate) fn rejected(status: &Status) -> Self {
-        // etcd's gRPC proxy replaces the code of these errors with `Unknown`, so only the text identifies them.
         match status.message() {
             "etcdserver: requested lease not found" => Self::SessionLost,
             "etcdserver: mvcc: required revision has been compacted" => Self::Compacted,
-            text => Self::Refused { code: status.code(), text: text.to_owned() },
+            text => Self::Refused { code: server_code(status), text: text.to_owned() },
         }
     }
 }

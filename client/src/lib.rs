@@ -73,6 +73,8 @@ mod scheduler;
 mod sequence;
 mod service;
 mod session;
+#[doc(hidden)]
+pub mod status;
 mod stm;
 pub mod store;
 pub mod topic;

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use crate::{Client, Error, Leader, Session, SessionOptions, State};
+use crate::{Client, Error, Leader, Session, SessionOptions, State, status::is_quota_error};
 
 /// Pauses between attempts to reconnect: 100 ms at first, doubled up to 5 s, with jitter.
 #[derive(Debug, Default)]
@@ -28,15 +28,17 @@ impl Backoff {
     }
 }
 
-/// Repeats `attempt` for as long as the NOSPACE alarm refuses it.
-async fn wait_for_space<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, Error>
+/// Repeats `attempt` for as long as a quota refuses it.
+async fn wait_for_quota<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {
     let mut backoff = Backoff::default();
     loop {
         match attempt().await {
-            Err(error) if error.is_out_of_space() => tracing::warn!(%error, "waiting for the alarm to end"),
+            Err(Error::Refused { text, .. }) if is_quota_error(&text) => {
+                tracing::warn!(error = text, "waiting for room in the quota")
+            }
             outcome => return outcome,
         }
         backoff.wait().await;
@@ -46,8 +48,8 @@ where
 impl Client {
     /// Runs `work` with a session, and again with a new one each time it fails with an error for which [`Error::can_rejoin`] is true.
     ///
-    /// A full store refuses new sessions, so this waits until its NOSPACE alarm ends. If the alarm fails a write of
-    /// `work`, that error is returned.
+    /// While the NOSPACE alarm or `--max-leases` refuses a new session, this waits. If a quota fails a write of `work`,
+    /// that error is returned.
     ///
     /// ```no_run
     /// # use conclave_client::{Client, Error, queue::Queue};
@@ -74,7 +76,7 @@ impl Client {
     {
         let mut backoff = Backoff::default();
         loop {
-            let outcome = match wait_for_space(|| Session::begin(self, options)).await {
+            let outcome = match wait_for_quota(|| Session::begin(self, options)).await {
                 Ok(session) => work(session).await,
                 Err(error) => Err(error),
             };
@@ -92,7 +94,7 @@ impl Client {
     }
 }
 
-/// A candidate that stays in an election through outages, lost sessions and a full store.
+/// A candidate that stays in an election through outages, lost sessions and full quotas.
 ///
 /// ```no_run
 /// # async fn run(client: &conclave_client::Client) -> Result<(), conclave_client::Error> {
@@ -121,7 +123,8 @@ impl LeaderLatch {
     /// When leadership may have been lost, `work` is dropped at its next await and the candidate campaigns again.
     ///
     /// # Errors
-    /// The first permanent error, as in [`Client::with_session`].
+    /// The first permanent error, as in [`Client::with_session`]. While a quota refuses the candidacy, this logs
+    /// warnings and waits.
     pub async fn run<T, F>(&self, work: impl Fn(Arc<Leader>) -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
@@ -129,7 +132,7 @@ impl LeaderLatch {
         let work = &work;
         let term = |session: Session| async move {
             let election = session.election(&self.name);
-            let leader = Arc::new(wait_for_space(|| election.campaign(self.value.clone())).await?);
+            let leader = Arc::new(wait_for_quota(|| election.campaign(self.value.clone())).await?);
             // A session is in jeopardy while it cannot confirm that it is alive. `Leader::run` would then cancel the
             // work at once, so wait until the session recovers or is lost.
             while session.state() == State::InJeopardy {

@@ -96,19 +96,6 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Whether an error's text reports a quota that time or an operator can clear. The gRPC code cannot tell, because an
-/// oversized request has the same code and fails every time.
-pub(crate) fn is_quota_error(text: &str) -> bool {
-    const QUOTA_ERRORS: [&str; 5] = [
-        "mvcc: database space exceeded",
-        "conclave: a quota is used up",
-        "conclave: write rate quota exceeded",
-        "conclave: too many leases",
-        "conclave: the user exceeds --max-requests-per-user",
-    ];
-    QUOTA_ERRORS.iter().any(|part| text.contains(part))
-}
-
 const TIMEOUT_HINT: &str = "No majority agreed in time; the change may or may not have happened. `conclavectl status` \
                             shows which members respond.";
 

@@ -4,6 +4,16 @@ import logging
 
 import grpc
 
+_ETCD_CODES = {
+    "invalid auth token": grpc.StatusCode.UNAUTHENTICATED,
+    "permission denied": grpc.StatusCode.PERMISSION_DENIED,
+    "requested lease not found": grpc.StatusCode.NOT_FOUND,
+    "leader changed": grpc.StatusCode.UNAVAILABLE,
+    "no leader": grpc.StatusCode.UNAVAILABLE,
+    "request timed out": grpc.StatusCode.UNAVAILABLE,
+    "server stopped": grpc.StatusCode.UNAVAILABLE,
+}
+
 log = logging.getLogger("conclave")
 
 
@@ -47,21 +57,31 @@ def reason_of(error: grpc.RpcError) -> str:
     return error.details() or error.code().name
 
 
+def _server_code(error: grpc.RpcError) -> grpc.StatusCode:
+    """Return the code that the server sent. etcd's gRPC proxy replaces it with UNKNOWN, but keeps the text."""
+    if error.code() == grpc.StatusCode.UNKNOWN:
+        for text, code in _ETCD_CODES.items():
+            if reason_of(error).startswith(f"etcdserver: {text}"):
+                return code
+    return error.code()
+
+
 def is_stale_token(error: grpc.RpcError) -> bool:
     reasons = ("revision of auth store is old", "user name is empty")
-    return error.code() == grpc.StatusCode.UNAUTHENTICATED or reason_of(error).endswith(reasons)
+    return _server_code(error) == grpc.StatusCode.UNAUTHENTICATED or reason_of(error).endswith(reasons)
 
 
 def is_transient(error: grpc.RpcError) -> bool:
     codes = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
-    return error.code() in codes or reason_of(error).endswith(("too many requests", "not supported for learner"))
+    return _server_code(error) in codes or reason_of(error).endswith(("too many requests", "not supported for learner"))
 
 
 def rejection(error: grpc.RpcError) -> ConclaveError:
     """Return the exception for a call that must not be retried."""
     reason = reason_of(error)
-    if error.code() == grpc.StatusCode.PERMISSION_DENIED or is_stale_token(error) or "authentication failed" in reason:
+    code = _server_code(error)
+    if code == grpc.StatusCode.PERMISSION_DENIED or is_stale_token(error) or "authentication failed" in reason:
         return DeniedError(reason)
     if reason.endswith("has been compacted"):
         return CompactedError(reason)
-    return LostError(reason) if error.code() == grpc.StatusCode.NOT_FOUND else ConclaveError(reason)
+    return LostError(reason) if code == grpc.StatusCode.NOT_FOUND else ConclaveError(reason)

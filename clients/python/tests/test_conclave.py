@@ -367,7 +367,24 @@ class DeadlineError(grpc.RpcError):
         return "too slow"
 
 
+class EtcdProxyError(grpc.RpcError):
+    def code(self) -> grpc.StatusCode:
+        return grpc.StatusCode.UNKNOWN
+
+    def details(self) -> str:
+        return f"etcdserver: {self.args[0]}"
+
+
 class RetryTest(unittest.TestCase):
+    def test_errors_keep_their_meaning_behind_etcds_proxy(self) -> None:
+        login = b""
+        expired, election, denial = map(EtcdProxyError, ["invalid auth token", "leader changed", "permission denied"])
+        call = Mock(side_effect=[login, expired, login, election, denial])
+        with Client(ENDPOINTS, user="root", timeout=TIMEOUT_S) as client:
+            client._connections = client._connections[:1]
+            with patch.object(client._connections[0], "unary", return_value=call):
+                self.assertRaisesRegex(DeniedError, "permission denied", get, client, "key")
+
     def test_a_slow_login_and_a_slow_read_get_more_time(self) -> None:
         call = Mock(side_effect=[DeadlineError(), b"", DeadlineError(), b""])
         with Client(ENDPOINTS, user="root", timeout=TIMEOUT_S) as client:

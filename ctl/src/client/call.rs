@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use conclave_client::status::server_code;
 use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient};
 use prost::Message;
 use tonic::{Code, Request, Response, Status, metadata::AsciiMetadataValue, transport::Channel};
@@ -144,10 +145,7 @@ impl Fault {
     /// Whether a long-running command can continue with a new session.
     fn is_retryable(&self) -> bool {
         // etcd's lock services report every error with the code `Unknown`, so only the text identifies these.
-        const TRANSIENT_ERRORS: [&str; 8] = [
-            "etcdserver: request timed out",
-            "etcdserver: no leader",
-            "etcdserver: leader changed",
+        const TRANSIENT_ERRORS: [&str; 5] = [
             "etcdserver: too many requests",
             "etcdserver: requested lease not found",
             "mutex: session is expired",
@@ -166,7 +164,7 @@ impl Fault {
     /// Whether the member or the connection failed, so that another member may succeed.
     pub(crate) fn is_unavailable(&self) -> bool {
         let Self::Status(status) = self else { return false };
-        matches!(status.code(), Code::Unavailable | Code::Internal) || is_transport_failure(status)
+        matches!(server_code(status), Code::Unavailable | Code::Internal) || is_transport_failure(status)
     }
 }
 
@@ -198,7 +196,7 @@ fn is_transport_failure(status: &Status) -> bool {
 
 /// Whether to leave this endpoint. Unlike [`Fault::is_unavailable`], this excludes a server's `Internal` errors.
 fn is_member_down(status: &Status) -> bool {
-    is_transport_failure(status) || status.code() == Code::Unavailable
+    is_transport_failure(status) || server_code(status) == Code::Unavailable
 }
 
 /// Describes the failure by its innermost cause.

@@ -9,14 +9,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_client::{Backoff, Error, Guard, KeyValue, SessionOptions, State, placement::Shard, queue::Claim};
+use conclave_client::{
+    Backoff, Error, Guard, KeyValue, SessionOptions, State, placement::Shard, queue::Claim, status::is_quota_error,
+};
 use conclave_wire::etcdserverpb as pb;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Session, locks, program::SIGTERM_TTL_DIVISOR};
 pub(super) use crate::supervisor::Stop;
 use crate::{
-    failure::{Failure, code, is_quota_error},
+    failure::{Failure, code},
     print::{display, notice, notices, warn},
 };
 

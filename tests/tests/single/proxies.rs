@@ -60,6 +60,23 @@ async fn the_metrics_listener_does_not_serve_grpc() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test]
+async fn the_client_logs_in_again_behind_either_proxy() -> Result<()> {
+    for kind in [Kind::Etcd, Kind::Conclave] {
+        let server = Server::start(kind, &Options { flags: vec!["--bcrypt-cost=4".to_owned()], ..Options::default() })?;
+        let ctl = Bare::new(server.client);
+        ensure!(ctl.run(&["user", "add", "root:pw"], "")?.success && ctl.run(&["auth", "enable"], "")?.success);
+        let proxy = start(kind, "grpc-proxy", &server.client.to_string(), &[])?;
+        let client = conclave_client::Options::new([proxy.address.to_string()]).user("root", "pw").connect().await?;
+        client.put("key", "before").await?;
+
+        // Setting a password ends the user's tokens, even if it is the same.
+        ensure!(ctl.run(&["--user=root:pw", "user", "passwd", "root", "--interactive=false"], "pw\n")?.success);
+        client.put("key", "after").await.with_context(|| format!("{kind:?}"))?;
+    }
+    Ok(())
+}
+
 #[test]
 fn proxies_are_transparent_to_etcdctl() -> Result<()> {
     for kind in [Kind::Etcd, Kind::Conclave] {

@@ -10,6 +10,7 @@ use std::{convert::Infallible, fs::File, os::unix::fs::FileExt, process::Command
 use conclave_client::{
     Backoff, Error, Schedule, Scheduler,
     queue::{Claim, Queue},
+    status::is_quota_error,
 };
 use rustix::fs::{MemfdFlags, memfd_create};
 
@@ -20,7 +21,7 @@ use crate::{
         program::{check_executable, check_status, supervise},
         session::{Holder, Holding, Stop},
     },
-    failure::{Failure, is_quota_error},
+    failure::Failure,
     print::warn,
 };
 

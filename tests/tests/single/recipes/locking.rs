@@ -104,6 +104,23 @@ pub(crate) async fn a_latch_campaigns_again_after_a_nospace_alarm(store: Store) 
     with_timeout("an election", term).await.unwrap();
 }
 
+#[tokio::test]
+async fn a_latch_campaigns_again_once_its_prefix_has_room() {
+    let store = Store::begin(super::Kind::Conclave).await;
+    store.ctl("quota set team/ --keys=1").await.unwrap();
+    store.put_directly("team/other", "").await;
+    let refusal = store.long_session().await.election("team/e").campaign("me").await.err().unwrap();
+    assert!(refusal.to_string().contains("quota"), "{refusal}");
+
+    let latch = store.client.leader_latch("team/e", "me");
+    let mut term = std::pin::pin!(latch.run(|_| async { Ok(()) }));
+    let while_full = tokio::time::timeout(Duration::from_millis(500), &mut term).await;
+    assert!(while_full.is_err(), "{while_full:?}");
+
+    store.client.delete(&Keys::one("team/other")).await.unwrap();
+    with_timeout("an election", term).await.unwrap();
+}
+
 pub(crate) async fn an_observer_sees_a_successor_that_queued_before_a_proclamation(store: Store) {
     let election = store.long_session().await.election("e");
     let (first, mut observer) = (election.campaign("one").await.unwrap(), election.observe());

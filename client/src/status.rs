@@ -1,0 +1,35 @@
+//! Recognizes the server errors that only their text identifies. `conclavectl` shares these.
+
+use tonic::{Code, Status};
+
+/// Returns the code that the server gave `status`. etcd's gRPC proxy replaces the code of etcd's errors with `Unknown`,
+/// so this recovers those that the client acts on from their text.
+#[must_use]
+pub fn server_code(status: &Status) -> Code {
+    if status.code() != Code::Unknown {
+        return status.code();
+    }
+
+    match status.message().strip_prefix("etcdserver: ") {
+        Some("invalid auth token") => Code::Unauthenticated,
+        Some("permission denied") => Code::PermissionDenied,
+        Some("leader changed" | "no leader" | "server stopped" | "unhealthy cluster") => Code::Unavailable,
+        // A timeout can name its likely cause.
+        Some(text) if text.starts_with("request timed out") => Code::Unavailable,
+        _ => Code::Unknown,
+    }
+}
+
+/// Whether an error's text reports a quota that time or an operator can clear. The gRPC code cannot tell, because an
+/// oversized request has the same code and fails every time.
+#[must_use]
+pub fn is_quota_error(text: &str) -> bool {
+    const QUOTA_ERRORS: [&str; 5] = [
+        "mvcc: database space exceeded",
+        "conclave: a quota is used up",
+        "conclave: write rate quota exceeded",
+        "conclave: too many leases",
+        "conclave: the user exceeds --max-requests-per-user",
+    ];
+    QUOTA_ERRORS.iter().any(|part| text.contains(part))
+}
