@@ -87,7 +87,33 @@ fn a_user_that_cannot_read_the_checkpoint_does_not_mirror_a_cluster_onto_itself(
         "--user=reader:pw mirror {} --dest-user=root:pw --prefix=k/ --dest-prefix=k/copy/ --finish",
         server.url()
     );
-    let printed = Bare::new(server.client).by(conclavectl()?).run(&line.split(' ').collect::<Vec<_>>(), "")?;
-    ensure!(!printed.success && format!("{printed:?}").contains("its own copies"), "{printed:?}");
+    let proxy = proxies::start(Kind::Etcd, "grpc-proxy", &server.client.to_string(), &[])?;
+    for source in [server.client, proxy.address] {
+        let printed = Bare::new(source).by(conclavectl()?).run(&line.split(' ').collect::<Vec<_>>(), "")?;
+        ensure!(!printed.success && format!("{printed:?}").contains("its own copies"), "{printed:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_checkpoint_of_a_quiet_prefix_keeps_up_with_the_source() -> Result<()> {
+    for kind in [Kind::Etcd, Kind::Conclave] {
+        let flags = vec!["--watch-progress-notify-interval=200ms".to_owned()];
+        let source = Server::start(kind, &Options { flags, ..Options::default() })?;
+        let destination = Server::start(Kind::Conclave, &Options::default())?;
+        etcdctl(&source, &["put k/a 1"])?;
+        let mirror =
+            Bare::new(source.client).by(conclavectl()?).follow(&["mirror", &destination.url(), "--prefix=k/"])?;
+        mirror.until("following from revision 2")?;
+
+        etcdctl(&source, &["put elsewhere 1"])?;
+        eventually("a newer checkpoint", async || {
+            let stored = etcdctl(&destination, &["get __conclave/mirror/k/ --print-value-only"])?;
+            let checkpoint: serde_json::Value = serde_json::from_str(&stored)?;
+            ensure!(checkpoint["revision"] == 3 && checkpoint["witness"]["confirmed_at"] == 3, "{kind:?}: {stored}");
+            Ok(())
+        })
+        .await?;
+    }
     Ok(())
 }

@@ -8,16 +8,17 @@
 use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
 use bytes::Bytes;
-use conclave_client::{Backoff, Client, Error, Keys};
+use conclave_client::{Backoff, Client, Error, Keys, status::is_quota_error};
 use conclave_state::state;
 use conclave_wire::{
     etcdserverpb::{self as pb, RangeRequest, RangeResponse, lease_client::LeaseClient},
-    mvccpb::{Event, event::EventType},
+    mvccpb::{Event, KeyValue, event::EventType},
 };
 
 use super::{
     back_off,
     destination::{Changes, Destination, Put},
+    error::MirrorError,
 };
 use crate::{
     client::{self, Fault, Repeat},
@@ -54,6 +55,19 @@ fn next_page_start(page: &RangeResponse) -> Option<Bytes> {
     page.kvs.last().map(|last| [&last.key[..], &[0]].concat().into())
 }
 
+/// Returns the puts that a read at their revision finds. That excludes a put whose transaction then deleted the key.
+fn readable_puts(events: &[Event]) -> impl Iterator<Item = &KeyValue> {
+    let mut deleted = BTreeSet::new();
+    events.iter().rev().filter_map(move |event| {
+        let kv = event.kv.as_ref()?;
+        let version = (kv.mod_revision, &kv.key);
+        if event.r#type() == EventType::Delete {
+            deleted.insert(version);
+        }
+        (!deleted.contains(&version)).then_some(kv)
+    })
+}
+
 impl Mirror {
     pub(super) async fn source_header(&self) -> Result<pb::ResponseHeader, Error> {
         // The source's user may be limited to the prefix. Counting one key of it is the cheapest permitted request.
@@ -66,28 +80,27 @@ impl Mirror {
         Ok(self.destination.client.range(count).await?.count > 0)
     }
 
-    /// Returns a message if the source was restored or replaced since the checkpoint.
-    pub(super) async fn detect_replaced_source(&self) -> Result<Option<String>, Error> {
+    /// Fails if the source was restored or replaced since the checkpoint.
+    ///
+    /// The client and any proxy reconnect unnoticed, so any response may come from a replaced source. Call this before
+    /// copying it.
+    pub(super) async fn require_same_source(&self) -> Result<(), MirrorError> {
         if !self.destination.has_checkpoint() {
-            return Ok(None);
+            return Ok(());
         }
 
         let source = self.source_header().await?;
-        if let Some(text) = self.destination.detect_replaced_source(&source) {
-            return Ok(Some(text));
+        if let Some(evidence) = self.destination.detect_replaced_source(&source) {
+            return Err(MirrorError::ReplacedSource(evidence));
         }
 
-        let Some(witness) = &self.destination.witness else { return Ok(None) };
-        let is_replaced = witness.is_refuted_by(&self.source, source.revision).await?;
-        Ok(is_replaced
-            .then(|| format!("the source no longer has the write that it had at revision {}", witness.revision)))
-    }
-
-    /// The client and any proxy reconnect unnoticed, so a response may come from a replaced source. Call this before
-    /// copying it.
-    async fn require_same_source(&self) -> Result<(), Error> {
-        let refusal = |text| Err(Error::Refused { code: tonic::Code::FailedPrecondition, text });
-        self.detect_replaced_source().await?.map_or(Ok(()), refusal)
+        if let Some(witness) = &self.destination.witness
+            && witness.is_refuted_by(&self.source, source.revision).await?
+        {
+            let evidence = format!("the source no longer has the write that it had at revision {}", witness.revision);
+            return Err(MirrorError::ReplacedSource(evidence));
+        }
+        Ok(())
     }
 
     /// Whether to repeat the step that failed with `error`. Only `make-mirror` does. For `mirror`, the error goes to
@@ -107,7 +120,7 @@ impl Mirror {
     ///
     /// The checkpoint keeps its revision until the last page. If the copy is interrupted, the next run needs that
     /// revision to notice a source that has lost data in the meantime.
-    pub(super) async fn copy(&mut self, revision: i64, mut leases: Option<&mut Leases>) -> Result<i64, Error> {
+    pub(super) async fn copy(&mut self, revision: i64, mut leases: Option<&mut Leases>) -> Result<i64, MirrorError> {
         let mut source_range = RangeRequest { revision, ..first_page(&self.prefix) };
         let mut destination_range = first_page(&self.dest_prefix);
         let mut progress = Progress::new();
@@ -128,7 +141,7 @@ impl Mirror {
                 source_range.revision = page.header.unwrap_or_default().revision;
             }
 
-            self.destination.update_witness(page.kvs.iter());
+            self.destination.update_witness(page.kvs.iter(), source_range.revision);
             let next = next_page_start(&page);
             let lease = |id| if leases.is_some() { id } else { 0 };
             let mut wanted: Changes = page
@@ -137,8 +150,7 @@ impl Mirror {
                 .map(|kv| (self.destination_key(&kv.key), Some(Put { value: kv.value, lease: lease(kv.lease) })))
                 .collect();
             if let Some(leases) = &mut leases {
-                let rejected = |fault: Fault| Error::Refused { code: tonic::Code::Unknown, text: fault.text() };
-                leases.grant(&mut wanted).await.map_err(rejected)?;
+                leases.grant(&mut wanted).await.map_err(MirrorError::Lease)?;
             }
 
             // This page covers the destination's keys up to where the next page starts, or to the end of the prefix.
@@ -189,11 +201,17 @@ impl Mirror {
     }
 
     /// Copies changes from revision `from`. `report` formats the count and revision for progress lines.
-    pub(super) async fn follow(&mut self, from: i64, report: fn(u64, i64) -> String) -> Result<Infallible, Error> {
+    pub(super) async fn follow(
+        &mut self,
+        from: i64,
+        report: fn(u64, i64) -> String,
+    ) -> Result<Infallible, MirrorError> {
         let mut watcher = self.source.watch(Keys::prefix(self.prefix.clone()), from);
         if self.destination.has_checkpoint() {
             // The source may come back with another history, so `mirror` compares all keys before it continues.
             watcher = watcher.fail_on_disconnect();
+            // Otherwise the checkpoint of a quiet prefix would fall so far behind that the source would look restored.
+            watcher = watcher.with_progress();
         }
         let mut backoff = Backoff::default();
         let mut reports = tokio::time::interval_at(tokio::time::Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
@@ -216,10 +234,17 @@ impl Mirror {
                             more => more?,
                         };
                         changes.events.extend(more.events);
-                        changes.revision = more.revision;
+                        changes.revision = changes.revision.max(more.revision);
                     }
+
                     self.require_same_source().await?;
-                    self.write_events(&changes.events, changes.revision).await?;
+                    // A lagging member can report progress below the checkpoint.
+                    let up_to = changes.revision.max(self.destination.revision());
+                    match self.write_events(&changes.events, up_to).await {
+                        // With nothing to copy, the checkpoint can wait until the destination has room.
+                        Err(Error::Refused { text, .. }) if changes.events.is_empty() && is_quota_error(&text) => {}
+                        written => written?,
+                    }
                 }
                 _ = reports.tick() => {
                     // Keep mirroring even if the output is closed.
@@ -236,10 +261,7 @@ impl Mirror {
     async fn write_events(&mut self, events: &[Event], up_to: i64) -> Result<(), Error> {
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
 
-        // A transaction can put a key and then delete it. A put that ends its revision is sure to be found there.
-        let last_events = events.chunk_by(|a, b| revision(a) == revision(b)).filter_map(<[Event]>::last);
-        let last_puts = last_events.filter(|event| event.r#type() == EventType::Put);
-        self.destination.update_witness(last_puts.filter_map(|event| event.kv.as_ref()));
+        self.destination.update_witness(readable_puts(events), up_to);
 
         let mut buffered = Changes::new();
         for same_revision in events.chunk_by(|a, b| revision(a) == revision(b)) {
@@ -289,5 +311,28 @@ impl Leases {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_its_own_transaction_can_make_a_put_unreadable() {
+        let events = [
+            (EventType::Put, "moved", 5),
+            (EventType::Put, "temporary", 5),
+            (EventType::Delete, "temporary", 5),
+            (EventType::Delete, "moved", 6),
+        ]
+        .map(|(kind, key, mod_revision)| Event {
+            r#type: kind.into(),
+            kv: Some(KeyValue { key: key.into(), mod_revision, ..Default::default() }),
+            prev_kv: None,
+        });
+
+        let readable: Vec<_> = readable_puts(&events).map(|put| (&put.key[..], put.mod_revision)).collect();
+        assert_eq!(readable, [(&b"moved"[..], 5)]);
     }
 }

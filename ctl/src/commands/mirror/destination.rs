@@ -162,13 +162,18 @@ impl Destination {
         None
     }
 
-    /// Makes the newest of the source's `puts` the witness, unless the present one is newer.
-    pub(super) fn update_witness<'a>(&mut self, puts: impl Iterator<Item = &'a KeyValue>) {
+    /// Makes the newest of the source's `puts` the witness, unless the present one is newer. They were read from
+    /// the source's history up to `source_revision`.
+    pub(super) fn update_witness<'a>(&mut self, puts: impl Iterator<Item = &'a KeyValue>, source_revision: i64) {
         let known_revision = self.witness.as_ref().map_or(0, |witness| witness.revision);
         let candidates =
             puts.filter(|put| put.mod_revision > known_revision && put.key.len() <= Witness::MAX_KEY_BYTES);
         if let Some(newest) = candidates.max_by_key(|put| put.mod_revision) {
             self.witness = Some(Witness::of(newest));
+        }
+
+        if let Some(witness) = &mut self.witness {
+            witness.confirmed_at = witness.confirmed_at.max(source_revision);
         }
     }
 
@@ -271,6 +276,17 @@ impl Destination {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_resumed_checkpoint_keeps_its_witness() {
+        let golden = concat!(
+            r#"{"version":1,"cluster":"c1","prefix":"","dest_prefix":"","revision":7,"run":5,"writes":0,"#,
+            r#""witness":{"key":"aw==","revision":3,"checksum":1,"confirmed_at":7}}"#
+        );
+        let fresh = Checkpoint { run: 5, ..Checkpoint::new(0xc1, b"", b"") };
+        assert_eq!(fresh.try_resume_from(golden.as_bytes(), 7).map(|found| found.encode()), Some(golden.into()));
+        assert!(fresh.try_resume_from(golden.replace(r#","confirmed_at":7"#, "").as_bytes(), 7).is_some());
+    }
 
     #[test]
     fn a_checkpoint_counts_only_for_its_source() {

@@ -11,6 +11,7 @@
 
 mod copy;
 mod destination;
+mod error;
 mod witness;
 
 use std::convert::Infallible;
@@ -32,11 +33,10 @@ use crate::{
 };
 use copy::{Leases, Mirror};
 use destination::{Checkpoint, Destination};
+use error::{MirrorError, failure};
 
 /// As in etcd's API, revision 0 stands for the current one.
 const CURRENT_REVISION: i64 = 0;
-const REPLACED_SOURCE_HINT: &str =
-    "It was restored or replaced. Restart with --overwrite to make the destination equal to it again.";
 
 /// Reports a transient error and waits before the next attempt.
 async fn back_off(backoff: &mut Backoff, error: &Error) {
@@ -203,18 +203,14 @@ async fn mirror_until_error(mirror: &mut Mirror) -> Result<Infallible, Failure> 
     let mut backoff = Backoff::default();
     let mut is_compacted = false;
     loop {
-        let Err(error) = match mirror.detect_replaced_source().await {
-            Ok(Some(text)) => return Err(Failure::new(code::ERROR, text).hint(REPLACED_SOURCE_HINT)),
-            Ok(None) => compare_and_follow(mirror, &mut is_compacted).await,
-            Err(error) => Err(error),
-        };
+        let Err(error) = compare_and_follow(mirror, &mut is_compacted).await;
         match error {
-            Error::Compacted => {
+            MirrorError::Request(Error::Compacted) => {
                 eprintln!("Warning: the source has compacted the checkpoint's revision; comparing all keys");
                 is_compacted = true;
                 backoff.wait().await;
             }
-            _ if error.is_transient() => back_off(&mut backoff, &error).await,
+            MirrorError::Request(error) if error.is_transient() => back_off(&mut backoff, &error).await,
             _ => return Err(failure(error)),
         }
     }
@@ -225,7 +221,9 @@ async fn mirror_until_error(mirror: &mut Mirror) -> Result<Infallible, Failure> 
 /// `Mirror::copy` compares all keys and repairs those that differ. It normally runs at the checkpoint's revision. If
 /// no copy has finished yet (revision 0), or the source has compacted that revision (`is_compacted`), it runs at the
 /// current revision instead. That gives the checkpoint a new revision, so `is_compacted` is cleared.
-async fn compare_and_follow(mirror: &mut Mirror, is_compacted: &mut bool) -> Result<Infallible, Error> {
+async fn compare_and_follow(mirror: &mut Mirror, is_compacted: &mut bool) -> Result<Infallible, MirrorError> {
+    mirror.require_same_source().await?;
+
     let can_resume = !*is_compacted && mirror.destination.revision() > 0;
     if !can_resume {
         mirror.copy(CURRENT_REVISION, /* leases */ None).await?;
@@ -243,15 +241,4 @@ async fn compare_and_follow(mirror: &mut Mirror, is_compacted: &mut bool) -> Res
         }
     }
     mirror.follow(revision + 1, |copied, revision| format!("at revision {revision}, {copied} changes copied")).await
-}
-
-fn failure(error: Error) -> Failure {
-    match error {
-        Error::Conflict => Failure::new(code::ERROR, "another mirror has taken over, or the checkpoint was removed"),
-        Error::Compacted => Failure::new(code::ERROR, error.to_string()).hint(
-            "The source was compacted or restored. Start again without --rev to copy all keys, or use \
-             `conclavectl mirror --overwrite DESTINATION`, which also deletes obsolete keys.",
-        ),
-        other => Fault::from(other).into(),
-    }
 }

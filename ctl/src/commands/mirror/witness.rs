@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::CURRENT_REVISION;
 
-/// etcd's manual has a restore raise the revision by a billion, and compact all history. A source that is this far past
-/// a witness that it cannot show is taken for restored. At 1,000 writes per second, it would need over a day to get there.
+/// etcd's manual has a restore raise the revision by a billion, and compact all history. A source that cannot show the
+/// witness is taken for restored if it has advanced this far since the mirror last saw it. At 1,000 writes per second,
+/// that would take over a day.
 const RESTORE_LEAP: i64 = 100_000_000;
 
 /// A put in the source's history.
@@ -22,6 +23,9 @@ pub(super) struct Witness {
     pub(super) revision: i64,
     /// The Adler-32 checksum of the value.
     checksum: u32,
+    /// The newest revision at which the source was known to have this history. The put itself may be far older.
+    #[serde(default)]
+    pub(super) confirmed_at: i64,
 }
 
 impl Witness {
@@ -29,7 +33,17 @@ impl Witness {
     pub(super) const MAX_KEY_BYTES: usize = 1024;
 
     pub(super) fn of(put: &KeyValue) -> Self {
-        Self { key: BASE64.encode(&put.key), revision: put.mod_revision, checksum: adler2::adler32_slice(&put.value) }
+        Self {
+            key: BASE64.encode(&put.key),
+            revision: put.mod_revision,
+            checksum: adler2::adler32_slice(&put.value),
+            confirmed_at: put.mod_revision,
+        }
+    }
+
+    /// Whether `found`, a version of the witness's key, was written by this put.
+    fn matches(&self, found: &KeyValue) -> bool {
+        found.mod_revision == self.revision && adler2::adler32_slice(&found.value) == self.checksum
     }
 
     /// Whether `source`, which has reached `source_revision`, shows that this put is not in its history.
@@ -41,11 +55,11 @@ impl Witness {
 
         let read_at = |revision| source.range(RangeRequest { key: key.clone().into(), revision, ..Default::default() });
         match read_at(self.revision).await {
-            Ok(then) => Ok(then.kvs.first().is_none_or(|found| Self::of(found) != *self)),
+            Ok(then) => Ok(then.kvs.first().is_none_or(|found| !self.matches(found))),
             Err(Error::Compacted) => match read_at(CURRENT_REVISION).await?.kvs.first() {
-                Some(found) if found.mod_revision <= self.revision => Ok(Self::of(found) != *self),
+                Some(found) if found.mod_revision <= self.revision => Ok(!self.matches(found)),
                 // The key is newer or gone, which later writes of the same history can explain.
-                _ => Ok(source_revision - self.revision >= RESTORE_LEAP),
+                _ => Ok(source_revision.saturating_sub(self.confirmed_at.max(self.revision)) >= RESTORE_LEAP),
             },
             Err(error) => Err(error),
         }

@@ -40,6 +40,16 @@ impl Source {
         Ok(())
     }
 
+    /// Prepares the history `restored` from the present one, with the flags that etcd recommends.
+    fn restore_with_etcdutl(&self) -> Result<()> {
+        done(self.dir.path(), &format!("etcdctl --endpoints={} snapshot save file", self.url()))?;
+        let peer = format!("http://{}", self.addresses.1);
+        let member = format!("--initial-cluster=default={peer} --initial-advertise-peer-urls={peer}");
+        let raise = "--bump-revision=1000000000 --mark-compacted";
+        done(self.dir.path(), &format!("etcdutl snapshot restore file --data-dir=restored {member} {raise}"))?;
+        Ok(())
+    }
+
     fn url(&self) -> String {
         format!("http://{}", self.addresses.0)
     }
@@ -159,11 +169,7 @@ async fn a_mirror_stops_when_its_source_is_restored() -> Result<()> {
 #[tokio::test]
 async fn a_mirror_stops_when_etcdutl_restores_its_source_with_a_raised_revision() -> Result<()> {
     let mut source = Source::new(Kind::Etcd, &["a"]).await?;
-    done(source.dir.path(), &format!("etcdctl --endpoints={} snapshot save file", source.url()))?;
-    let peer = format!("http://{}", source.addresses.1);
-    let member = format!("--initial-cluster=default={peer} --initial-advertise-peer-urls={peer}");
-    let raise = "--bump-revision=1000000000 --mark-compacted";
-    done(source.dir.path(), &format!("etcdutl snapshot restore file --data-dir=restored {member} {raise}"))?;
+    source.restore_with_etcdutl()?;
     put(&Client::connect(&source.url()).await?, "k/b", "", 0).await?;
 
     let destination = Server::start(Kind::Conclave, &Options::default())?;
@@ -172,6 +178,28 @@ async fn a_mirror_stops_when_etcdutl_restores_its_source_with_a_raised_revision(
     source.serve("restored")?;
     ensure!(mirror.until("its end").is_err() && mirror.stop()? == Some(1));
     wait_for_keys(&Client::connect(&destination.url()).await?, "ab").await
+}
+
+#[tokio::test]
+async fn a_mirror_follows_a_source_whose_keys_are_far_older_than_its_revision() -> Result<()> {
+    for is_interrupted in [false, true] {
+        let mut source = Source::new(Kind::Etcd, &["a"]).await?;
+        source.restore_with_etcdutl()?;
+        source.serve("restored")?;
+        let destination = Server::start(Kind::Conclave, &Options::default())?;
+        let ctl = Bare::new(source.addresses.0).by(conclavectl()?);
+        let mirror = ctl.follow(&["mirror", &destination.url()])?;
+        mirror.until("following from revision 1000000002")?;
+
+        let running = (!is_interrupted).then_some(mirror);
+        let writer = Client::connect(&source.url()).await?;
+        put(&writer, "k/a", "changed", 0).await?;
+        put(&writer, "k/b", "", 0).await?;
+
+        let _mirror = running.map_or_else(|| ctl.follow(&["mirror", &destination.url()]), Ok)?;
+        wait_for_keys(&Client::connect(&destination.url()).await?, "ab").await?;
+    }
+    Ok(())
 }
 
 #[tokio::test]
