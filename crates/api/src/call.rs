@@ -480,7 +480,8 @@ async fn stopped_or_leaderless(signals: crate::Signals, require_leader: bool) ->
         biased;
         // A dropped sender means that the member has stopped.
         _ = stopping.wait_for(|stopping| *stopping) => Error::Stopped.into(),
-        _ = leader_lost.wait_for(|lost| *lost), if require_leader => Error::NoLeader.into(),
+        // This sender is dropped earlier, while the member still serves. etcd's client would give up on `NoLeader`.
+        Ok(_) = leader_lost.wait_for(|lost| *lost), if require_leader => Error::NoLeader.into(),
     }
 }
 

@@ -273,6 +273,11 @@ impl Feeds {
                     backoff = next_backoff(backoff, started.elapsed());
                     sleep(backoff).await;
                 }
+                // A cancellation is final for the client, but it logs in again when it reopens a broken stream.
+                Ended::Canceled(response) if first.created.get() && is_stale_token(&response.cancel_reason) => {
+                    first.stream.fail(&STALE_TOKEN);
+                    self.cancel_watcher(&first);
+                }
                 Ended::Canceled(response) => self.handle_cancellation(&feed, &first, &response),
                 // Only the watcher whose credentials were used fails. The next round uses another one's.
                 Ended::Broken(Some(status)) if is_caller_error(&status) => {
@@ -482,6 +487,14 @@ impl Feeds {
 fn next_backoff(previous: Duration, attempt_lasted: Duration) -> Duration {
     let (shortest, longest) = BACKOFF.into_inner();
     if attempt_lasted > longest { shortest } else { (previous * 2).clamp(shortest, longest) }
+}
+
+const STALE_TOKEN: Status =
+    Status::new(Code::Unavailable, "conclave: the proxy cannot resume a watch with its old token; open it again");
+
+/// Returns whether a member refused a watch for a reason that a new login removes.
+fn is_stale_token(cancel_reason: &str) -> bool {
+    [Error::InvalidAuthToken, Error::AuthOldRevision].iter().any(|error| cancel_reason.ends_with(error.text()))
 }
 
 /// Returns whether the error concerns the caller, so that any member would return it.

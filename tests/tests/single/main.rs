@@ -21,6 +21,7 @@ mod proxies;
 mod proxy_namespace;
 mod recipes;
 mod reference;
+mod restarts;
 mod resumption;
 mod retries;
 mod secrets;

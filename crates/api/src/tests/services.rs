@@ -75,7 +75,7 @@ impl Replies {
 pub(super) struct Client {
     pub(super) api: Rc<Api>,
     calls: Arc<Calls>,
-    _stopping: watch::Sender<bool>,
+    stopping: watch::Sender<bool>,
     leader_lost: watch::Sender<bool>,
 }
 
@@ -207,7 +207,7 @@ pub(super) fn on_a_watched_member<F: Future>(
             certificates: Arc::default(),
         };
         let api = Rc::new(Api::new(node.handle(), common, Arc::clone(&calls)));
-        test(Client { api, calls, _stopping: stopping, leader_lost }).await
+        test(Client { api, calls, stopping, leader_lost }).await
     });
     drop(runtime);
     node.stop();
@@ -603,6 +603,21 @@ fn status_and_member_list_describe_the_member() {
         let hash: pb::HashKvResponse =
             client.unary("/etcdserverpb.Maintenance/HashKV", &pb::HashKvRequest { revision: 0 }).await.unwrap();
         assert_eq!((hash.compact_revision, hash.hash_revision, hash.header.unwrap().revision), (-1, 2, 2));
+    });
+}
+
+#[test]
+fn the_start_of_a_shutdown_is_not_a_lost_leader() {
+    on_a_member(|client| async move {
+        let (requests, mut replies) = client.open("/etcdserverpb.Watch/Watch", &[("hasleader", "true")]).await;
+        drop(client.leader_lost);
+        for key in ["a", "b"] {
+            requests.send(&create(key, "", 0));
+            assert!(replies.next::<pb::WatchResponse>().await.unwrap().created);
+        }
+
+        client.stopping.send_replace(true);
+        assert_eq!(replies.status().await, ("14".to_owned(), "etcdserver: server stopped".to_owned()));
     });
 }
 
