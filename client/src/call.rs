@@ -46,6 +46,7 @@ pub(crate) const FIRST_PAUSE: Duration = Duration::from_millis(10);
 pub(crate) const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+const SERVER_STOPPED: &str = "etcdserver: server stopped";
 
 /// How many retries of [`Client::deduplicates`] wait only [`FIRST_PAUSE`]. Later ones wait [`MAX_PAUSE`].
 const QUICK_INFO_RETRIES: usize = 8;
@@ -154,6 +155,10 @@ impl Client {
                     self.forget_token();
                     has_renewed_token = true;
                     continue;
+                }
+                // A drained or stopping Conclave member gives this answer before it starts on a request.
+                AttemptOutcome::Lost if status.message() == SERVER_STOPPED && self.deduplicates(until).await => {
+                    self.switch_member(&link, &status);
                 }
                 AttemptOutcome::Lost if !self.may_repeat(repeat, until).await => {
                     self.switch_member(&link, &status);
@@ -407,7 +412,7 @@ pub(crate) fn classify(status: &Status) -> AttemptOutcome {
         (_, "etcdserver: too many requests" | "etcdserver: no leader") => AttemptOutcome::NotDone,
         (_, "etcdserver: rpc not supported for learner") => AttemptOutcome::NotDone,
         _ if has_no_connection(status) => AttemptOutcome::NotDone,
-        // This includes "server stopped": the other members can still commit what a stopping one has proposed.
+        // This includes `SERVER_STOPPED`, which etcd also returns for a write that it has already proposed.
         (Code::Unavailable, _) => AttemptOutcome::Lost,
         _ if is_broken(status) => AttemptOutcome::Lost,
         _ => AttemptOutcome::Rejected,
@@ -470,7 +475,7 @@ mod tests {
 
     #[test]
     fn a_stopping_member_leaves_the_outcome_open() {
-        assert_eq!(classify(&Status::unavailable("etcdserver: server stopped")), AttemptOutcome::Lost);
+        assert_eq!(classify(&Status::unavailable(SERVER_STOPPED)), AttemptOutcome::Lost);
     }
 
     /// Otherwise, writes to etcd would return [`Error::Unknown`] after each server restart.

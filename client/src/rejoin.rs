@@ -37,7 +37,7 @@ where
     loop {
         match attempt().await {
             Err(Error::Refused { text, .. }) if is_quota_error(&text) => {
-                tracing::warn!(error = text, "waiting for room in the quota")
+                tracing::warn!(error = text, "waiting until the quota allows the request")
             }
             outcome => return outcome,
         }

@@ -105,7 +105,7 @@ pub(crate) async fn a_latch_campaigns_again_after_a_nospace_alarm(store: Store) 
 }
 
 #[tokio::test]
-async fn a_latch_campaigns_again_once_its_prefix_has_room() {
+async fn a_latch_campaigns_again_after_a_full_prefix_quota() {
     let store = Store::begin(super::Kind::Conclave).await;
     store.ctl("quota set team/ --keys=1").await.unwrap();
     store.put_directly("team/other", "").await;
