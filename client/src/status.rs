@@ -24,12 +24,15 @@ pub fn server_code(status: &Status) -> Code {
 /// oversized request has the same code and fails every time.
 #[must_use]
 pub fn is_quota_error(text: &str) -> bool {
-    const QUOTA_ERRORS: [&str; 5] = [
-        "mvcc: database space exceeded",
-        "conclave: a quota is used up",
-        "conclave: write rate quota exceeded",
-        "conclave: too many leases",
-        "conclave: the user exceeds --max-requests-per-user",
-    ];
-    QUOTA_ERRORS.iter().any(|part| text.contains(part))
+    const CAPACITY_ERRORS: [&str; 3] =
+        ["mvcc: database space exceeded", "conclave: a quota is used up", "conclave: too many leases"];
+    is_rate_error(text) || CAPACITY_ERRORS.iter().any(|part| text.contains(part))
+}
+
+/// Whether an error's text reports a quota that time alone clears.
+#[must_use]
+pub fn is_rate_error(text: &str) -> bool {
+    const RATE_ERRORS: [&str; 2] =
+        ["conclave: write rate quota exceeded", "conclave: the user exceeds --max-requests-per-user"];
+    RATE_ERRORS.iter().any(|part| text.contains(part))
 }

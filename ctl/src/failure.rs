@@ -58,6 +58,10 @@ impl Failure {
         self
     }
 
+    pub(crate) fn replace_hints(self, hint: String) -> Self {
+        Self { hints: vec![hint], ..self }
+    }
+
     /// Wraps the message in context and replaces the exit code.
     pub(crate) fn within(self, code: i32, wrap: impl FnOnce(String) -> String) -> Self {
         Self { code, text: self.text.map(wrap), ..self }

@@ -1,10 +1,12 @@
-//! `conclavectl mirror` with a source that it sees only in part: through a gRPC proxy, or as a user with few rights.
+//! `conclavectl mirror` with limited access: through a gRPC proxy, for one prefix, with few rights, or under a quota.
+
+use std::process::Command;
 
 use anyhow::{Result, ensure};
 use conclave_tests::{
     cluster::eventually,
     etcdctl::Bare,
-    process::{Kind, Options, Server, conclavectl, free_ports},
+    process::{Kind, Options, Server, conclavectl, free_ports, run_to_end},
 };
 
 use crate::proxies;
@@ -106,14 +108,59 @@ async fn the_checkpoint_of_a_quiet_prefix_keeps_up_with_the_source() -> Result<(
             Bare::new(source.client).by(conclavectl()?).follow(&["mirror", &destination.url(), "--prefix=k/"])?;
         mirror.until("following from revision 2")?;
 
-        etcdctl(&source, &["put elsewhere 1"])?;
+        let writer = conclave_client::Options::new([source.url()]).connect().await?;
+        for _ in 0..100 {
+            writer.put("elsewhere", "").await?;
+        }
         eventually("a newer checkpoint", async || {
             let stored = etcdctl(&destination, &["get __conclave/mirror/k/ --print-value-only"])?;
             let checkpoint: serde_json::Value = serde_json::from_str(&stored)?;
-            ensure!(checkpoint["revision"] == 3 && checkpoint["witness"]["confirmed_at"] == 3, "{kind:?}: {stored}");
+            ensure!(
+                checkpoint["revision"] == 102 && checkpoint["witness"]["confirmed_at"] == 102,
+                "{kind:?}: {stored}"
+            );
             Ok(())
         })
         .await?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_mirror_slows_down_for_a_write_quota() -> Result<()> {
+    let source = Server::start(Kind::Conclave, &Options::default())?;
+    let destination = Server::start(Kind::Conclave, &Options::default())?;
+    etcdctl(&source, &["put k/a 1", "put k/b 1", "put k/c 1", "put k/d 1"])?;
+    ensure!(Bare::new(destination.client).by(conclavectl()?).run(&["quota", "set", "k/", "--writes=1"], "")?.success);
+
+    // Each transaction has the checkpoint and two keys, which is more than the quota of one second.
+    let ctl = Bare::new(source.client).by(conclavectl()?);
+    let printed = ctl.run(&["mirror", &destination.url(), "--max-txn-ops=3", "--finish"], "")?;
+    ensure!(printed.success, "{printed:?}");
+    assert_eq!(keys(&destination)?, "k/a k/b k/c k/d");
+    Ok(())
+}
+
+#[test]
+fn errors_of_the_destination_name_its_flags() -> Result<()> {
+    let source = Server::start(Kind::Conclave, &Options::default())?;
+    let flags = vec!["--bcrypt-cost=4".to_owned()];
+    let destination = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    etcdctl(&destination, &["user add root:pw", "user add app:pw", "role add app", "user grant-role app app"])?;
+    etcdctl(&destination, &["role grant-permission app readwrite k/ --prefix", "auth enable"])?;
+
+    for (flags, expected) in [
+        ("", "--dest-user"),
+        ("--dest-user=app:wrong", "--dest-user"),
+        ("--dest-user=app:pw", "--checkpoint-key"),
+        ("--dest-user=app:pw --checkpoint-key=k/checkpoint", "the destination has the keys"),
+    ] {
+        let line = format!("mirror {} --prefix=k/ --finish {flags}", destination.url());
+        let mut command = Command::new(conclavectl()?);
+        command.arg(format!("--endpoints={}", source.url())).args(line.split_whitespace());
+        let ended = run_to_end(command)?;
+        let printed = ended.stdout + &ended.stderr;
+        ensure!(printed.contains(expected), "{flags}: {printed}");
     }
     Ok(())
 }

@@ -32,6 +32,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 const PAGE_KEYS: i64 = 1_000;
 /// `follow` stops adding watch responses to a batch once it has this many events.
 const BATCH_EVENTS: usize = 1_000;
+/// Without events, the checkpoint moves only by at least this many revisions. Within one cluster, each write of the
+/// checkpoint would otherwise cause the next.
+const MIN_PROGRESS: i64 = 100;
 
 pub(super) struct Mirror {
     pub(super) source: Client,
@@ -237,11 +240,13 @@ impl Mirror {
                         changes.revision = changes.revision.max(more.revision);
                     }
 
+                    if changes.events.is_empty() && changes.revision - self.destination.revision() < MIN_PROGRESS {
+                        continue;
+                    }
+
                     self.require_same_source().await?;
-                    // A lagging member can report progress below the checkpoint.
-                    let up_to = changes.revision.max(self.destination.revision());
-                    match self.write_events(&changes.events, up_to).await {
-                        // With nothing to copy, the checkpoint can wait until the destination has room.
+                    match self.write_events(&changes.events, changes.revision).await {
+                        // With nothing to copy, the checkpoint can wait until the destination has space.
                         Err(Error::Refused { text, .. }) if changes.events.is_empty() && is_quota_error(&text) => {}
                         written => written?,
                     }

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use conclave_client::{Backoff, Client, Error, Keys};
+use conclave_client::{Backoff, Client, Error, Keys, status::is_rate_error};
 use conclave_wire::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, PutRequest, RequestOp, ResponseHeader, TxnRequest,
@@ -21,6 +21,7 @@ use conclave_wire::{
 use serde::{Deserialize, Serialize};
 
 use super::witness::Witness;
+use crate::print::warn;
 
 /// Maximum bytes per transaction. Members accept at least 1.5 MiB.
 const MAX_BYTES: usize = 1 << 20;
@@ -231,6 +232,10 @@ impl Destination {
                 // `make-mirror` has no checkpoint to resume from, so it must not lose this write.
                 Err(error) if error.is_transient() && !self.has_checkpoint() => {
                     super::back_off(&mut backoff, &error).await
+                }
+                Err(Error::Refused { text, .. }) if is_rate_error(&text) => {
+                    warn(format_args!("{text}; waiting"));
+                    backoff.wait().await;
                 }
                 Err(Error::Unknown(reason)) if attempts < MAX_ATTEMPTS => {
                     attempts += 1;

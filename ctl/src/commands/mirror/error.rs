@@ -1,6 +1,7 @@
-//! Why a mirror stops, and what the user can do about it.
+//! Why a mirror stops, with advice for the user.
 
 use conclave_client::Error;
+use tonic::Code;
 
 use crate::{
     client::Fault,
@@ -31,9 +32,30 @@ pub(super) fn failure(error: impl Into<MirrorError>) -> Failure {
         }
         MirrorError::Request(error @ Error::Compacted) => Failure::new(code::ERROR, error.to_string()).hint(
             "The source was compacted or restored. Start again without --rev to copy all keys, or use \
-             `conclavectl mirror --overwrite DESTINATION`, which also deletes obsolete keys.",
+             `conclavectl mirror --overwrite FLAGS DESTINATION`, where FLAGS are this command's flags except --rev. \
+             That also deletes every key under the destination prefix that the source lacks.",
         ),
         MirrorError::Request(error) => Fault::from(error).into(),
         MirrorError::Lease(fault) => fault.into(),
     }
+}
+
+/// Describes an error of the first requests to the destination. The usual hints would name the source's flags.
+pub(super) fn destination_failure(error: Error) -> Failure {
+    const LOGIN_HINT: &str = "The destination needs a valid --dest-user NAME:PASSWORD.";
+
+    let hint = match &error {
+        Error::Unreachable { endpoint, why } => {
+            format!("No response from the destination {endpoint}: {why}. Check its address and the --dest flags.")
+        }
+        Error::Login(_) => LOGIN_HINT.to_owned(),
+        Error::Refused { text, .. } if text.ends_with("user name is empty") => LOGIN_HINT.to_owned(),
+        Error::Refused { code: Code::PermissionDenied, .. } => {
+            "The destination's user must read and write the destination prefix and the checkpoint, which is under \
+             __conclave/mirror/ unless you set --checkpoint-key."
+                .to_owned()
+        }
+        _ => return failure(error),
+    };
+    failure(error).replace_hints(hint)
 }

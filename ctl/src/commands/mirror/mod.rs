@@ -33,7 +33,7 @@ use crate::{
 };
 use copy::{Leases, Mirror};
 use destination::{Checkpoint, Destination};
-use error::{MirrorError, failure};
+use error::{MirrorError, destination_failure, failure};
 
 /// As in etcd's API, revision 0 stands for the current one.
 const CURRENT_REVISION: i64 = 0;
@@ -64,7 +64,8 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(M
         ..globals.clone()
     })?;
     let max_txn_ops = usize::try_from(ends.max_txn_ops).unwrap_or(usize::MAX);
-    let destination = Destination::new(destination_config.options().connect().await.map_err(Fault::from)?, max_txn_ops);
+    let destination =
+        Destination::new(destination_config.options().connect().await.map_err(destination_failure)?, max_txn_ops);
 
     let prefix = bytes(ends.prefix);
     let dest_prefix = match (ends.no_dest_prefix, bytes(ends.dest_prefix)) {
@@ -136,9 +137,9 @@ pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Fail
 async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(), Failure> {
     // Read the checkpoint first. Otherwise a running mirror could advance it past the source revision read here, and
     // the source would seem to have gone back to an earlier state.
-    let stored = mirror.destination.client.get(key.clone()).await.map_err(failure)?;
+    let stored = mirror.destination.client.get(key.clone()).await.map_err(destination_failure)?;
     let source = mirror.source_header().await.map_err(failure)?;
-    let destination_has_keys = mirror.destination_has_keys().await.map_err(failure)?;
+    let destination_has_keys = mirror.destination_has_keys().await.map_err(destination_failure)?;
     let fresh = Checkpoint::new(source.cluster_id, &mirror.prefix, &mirror.dest_prefix);
     let mut resumed = stored.as_ref().and_then(|stored| fresh.try_resume_from(&stored.value, source.revision));
     if let Some(witness) = resumed.as_ref().and_then(|checkpoint| checkpoint.witness.as_ref())
@@ -155,11 +156,13 @@ async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> R
             format!("the destination's keys under {prefix} are not a mirror of this source"),
         )
         .hint(
-            "Choose another --dest-prefix, or pass --overwrite to replace them and delete keys that the source lacks.",
+            "Choose another --dest-prefix, or pass --overwrite to replace them and delete keys that the source lacks. \
+             After a successful --finish, do neither: the copy is complete.",
         ));
     }
 
-    let written_value = mirror.destination.claim(key.clone(), resumed.unwrap_or(fresh)).await.map_err(failure)?;
+    let written_value =
+        mirror.destination.claim(key.clone(), resumed.unwrap_or(fresh)).await.map_err(destination_failure)?;
     // If both sides are the same cluster and the prefixes overlap, the mirror would copy its own writes endlessly.
     // Cluster IDs cannot identify a cluster here, because separate clusters that start with the same flags have the
     // same ID. Instead, check whether the checkpoint that was just written to the destination appears at the source.

@@ -71,9 +71,12 @@ async fn advice_for_a_busy_key_works() -> Result<()> {
 
     let destination = Cluster::unproxied(Kind::Conclave, 1, Vec::new())?;
     shell.set("DESTINATION", &destination.urls()[0]);
-    let compacted = shell.fails("conclavectl make-mirror --rev=2 $DESTINATION", "compacted")?;
+    shell.set("FLAGS", "--prefix=it");
+    shell.run("conclavectl --endpoints=$DESTINATION put unrelated kept")?;
+    let compacted = shell.fails("conclavectl make-mirror --rev=2 $FLAGS $DESTINATION", "compacted")?;
     shell.start(&shell.advice(&compacted, "mirror")?)?.prints("following").await?;
     shell.prints("conclavectl --endpoints=$DESTINATION get it --prefix", "busy")?;
+    shell.prints("conclavectl --endpoints=$DESTINATION get unrelated", "kept")?;
 
     let bench = shell.start("conclavectl bench put --clients=1 --seconds=600 --rate=20")?;
     let test_keys = "conclavectl get '' --prefix --keys-only | grep bench";
