@@ -126,16 +126,24 @@ async fn the_checkpoint_of_a_quiet_prefix_keeps_up_with_the_source() -> Result<(
     Ok(())
 }
 
-#[test]
-fn a_mirror_slows_down_for_a_write_quota() -> Result<()> {
+#[tokio::test]
+async fn a_mirror_slows_down_for_a_write_quota() -> Result<()> {
     let source = Server::start(Kind::Conclave, &Options::default())?;
     let destination = Server::start(Kind::Conclave, &Options::default())?;
     etcdctl(&source, &["put k/a 1", "put k/b 1", "put k/c 1", "put k/d 1"])?;
     ensure!(Bare::new(destination.client).by(conclavectl()?).run(&["quota", "set", "k/", "--writes=1"], "")?.success);
+    let writer = conclave_client::Options::new([destination.url()]).connect().await?;
+    eventually("the member to load the quota", async || {
+        writer.put("k/a", "").await?;
+        let refusal = writer.put("k/a", "").await.err();
+        ensure!(refusal.is_some_and(|error| error.to_string().contains("write rate quota")));
+        Ok(())
+    })
+    .await?;
 
     // Each transaction has the checkpoint and two keys, which is more than the quota of one second.
     let ctl = Bare::new(source.client).by(conclavectl()?);
-    let printed = ctl.run(&["mirror", &destination.url(), "--max-txn-ops=3", "--finish"], "")?;
+    let printed = ctl.run(&["mirror", &destination.url(), "--max-txn-ops=3", "--overwrite", "--finish"], "")?;
     ensure!(printed.success, "{printed:?}");
     assert_eq!(keys(&destination)?, "k/a k/b k/c k/d");
     Ok(())
