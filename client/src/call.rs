@@ -156,11 +156,7 @@ impl Client {
                     has_renewed_token = true;
                     continue;
                 }
-                // A drained or stopping Conclave member gives this answer before it starts on a request.
-                AttemptOutcome::Lost if status.message() == SERVER_STOPPED && self.deduplicates(until).await => {
-                    self.switch_member(&link, &status);
-                }
-                AttemptOutcome::Lost if !self.may_repeat(repeat, until).await => {
+                AttemptOutcome::Lost if !self.may_repeat_after(&status, repeat, until).await => {
                     self.switch_member(&link, &status);
                     return Err(Error::Unknown(status.message().to_owned()));
                 }
@@ -182,6 +178,15 @@ impl Client {
         if self.shared.endpoints.len() > 1 {
             self.disconnect(link);
         }
+    }
+
+    async fn may_repeat_after(&self, status: &Status, repeat: Repeat, until: Instant) -> bool {
+        if self.may_repeat(repeat, until).await {
+            return true;
+        }
+
+        // Unlike etcd, a drained or stopping Conclave member gives this answer before it starts on a request.
+        status.message() == SERVER_STOPPED && self.deduplicates(until).await
     }
 
     async fn may_repeat(&self, repeat: Repeat, until: Instant) -> bool {
