@@ -307,6 +307,7 @@ impl Api {
         let metadata = Metadata {
             is_sign_of_life: method == Method::RegistrySetCheck,
             is_for_services: method.is_registry(),
+            is_etcd_api: method.is_etcd_api(),
             // A unary call counts once towards its user's rate limit, however often it is authorized.
             charges_rate_once: method.shape() == Shape::Unary,
             certificate_user,
@@ -341,8 +342,7 @@ impl Api {
         if !status.serves_clients() && !is_served_by_learner {
             return Err(Error::NotSupportedForLearner.into());
         }
-        // Clients treat this error as a member shutting down, and try another.
-        if self.handle.is_draining() && !is_about_this_member && method != Method::Status {
+        if self.handle.is_draining() && !is_about_this_member && metadata.moves_on_drain() {
             return Err(Error::Stopped.into());
         }
         if metadata.require_leader && status.leader.is_none() {

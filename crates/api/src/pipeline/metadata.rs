@@ -35,6 +35,8 @@ pub(crate) struct Metadata {
     pub(crate) client_cleans_up: bool,
     /// The idempotency key, under which a retry finds the first outcome. Empty if there is none.
     pub(crate) idempotency: Bytes,
+    /// Whether the method is one of etcd's.
+    pub(crate) is_etcd_api: bool,
     /// The auth token. Never logged or stored.
     pub(crate) token: Option<HeaderValue>,
     /// The caller, if already authenticated (`policy::authz`).
@@ -69,6 +71,14 @@ pub(crate) struct Metadata {
 }
 
 impl Metadata {
+    /// Whether a drained member refuses the call, so that its client tries another member.
+    ///
+    /// etcd's clients would not: they keep using every member that accepts connections, and never repeat a write. A
+    /// client that sends an idempotency key does repeat it.
+    pub(crate) fn moves_on_drain(&self) -> bool {
+        !self.is_etcd_api || !self.idempotency.is_empty()
+    }
+
     pub(crate) fn read(headers: &HeaderMap) -> Result<Self, Status> {
         // One pass over a call's few headers is cheaper than parsing and hashing each name to look it up.
         let [mut version, mut leader, mut cleanup, mut key_bin, mut key, mut token, mut authorization] =

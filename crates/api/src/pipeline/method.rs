@@ -201,6 +201,10 @@ impl Method {
     pub(crate) fn is_registry(self) -> bool {
         self.service() == Self::RegistryRegister.service()
     }
+
+    pub(crate) fn is_etcd_api(self) -> bool {
+        ["etcdserverpb.", "v3lockpb.", "v3electionpb."].iter().any(|package| self.service().starts_with(package))
+    }
 }
 
 /// Returns the method at `path`, or grpc-go's error for an unknown path.

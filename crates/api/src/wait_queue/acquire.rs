@@ -123,7 +123,7 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
                 biased;
                 outcome = wait_for_grant(api, metadata, &options, &entered) => outcome,
                 () = response.closed() => Err(Error::Canceled.into()),
-                () = stopping_or_draining(api) => Err(Error::Stopped.into()),
+                () = stopping_or_draining(api, metadata) => Err(Error::Stopped.into()),
             },
             // The key changed before this attempt could claim it.
             Ok(false) => Ok(None),
@@ -179,13 +179,13 @@ async fn claim(api: &Api, metadata: &Metadata, options: &AcquireOptions, entered
 }
 
 /// Completes when this member stops or drains, so that waiters can move to another member.
-async fn stopping_or_draining(api: &Api) {
+async fn stopping_or_draining(api: &Api, metadata: &Metadata) {
     let mut stopping = api.signals.stopping.clone();
     let mut draining = api.handle.draining();
     // A dropped sender means that the member has stopped.
     tokio::select! {
         _ = stopping.wait_for(|stopping| *stopping) => {}
-        _ = draining.wait_for(|draining| *draining) => {}
+        _ = draining.wait_for(|draining| *draining), if metadata.moves_on_drain() => {}
     }
 }
 
