@@ -1,6 +1,6 @@
 //! `conclavectl mirror` with limited access: through a gRPC proxy, for one prefix, with few rights, or under a quota.
 
-use std::process::Command;
+use std::{process::Command, time::Duration};
 
 use anyhow::{Result, ensure};
 use conclave_tests::{
@@ -126,13 +126,11 @@ async fn the_checkpoint_of_a_quiet_prefix_keeps_up_with_the_source() -> Result<(
     Ok(())
 }
 
-#[tokio::test]
-async fn a_mirror_slows_down_for_a_write_quota() -> Result<()> {
-    let source = Server::start(Kind::Conclave, &Options::default())?;
-    let destination = Server::start(Kind::Conclave, &Options::default())?;
-    etcdctl(&source, &["put k/a 1", "put k/b 1", "put k/c 1", "put k/d 1"])?;
-    ensure!(Bare::new(destination.client).by(conclavectl()?).run(&["quota", "set", "k/", "--writes=1"], "")?.success);
-    let writer = conclave_client::Options::new([destination.url()]).connect().await?;
+/// Starts a member that admits one write per second under `k/`.
+async fn start_with_write_quota() -> Result<Server> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    ensure!(Bare::new(server.client).by(conclavectl()?).run(&["quota", "set", "k/", "--writes=1"], "")?.success);
+    let writer = conclave_client::Options::new([server.url()]).connect().await?;
     eventually("the member to load the quota", async || {
         writer.put("k/a", "").await?;
         let refusal = writer.put("k/a", "").await.err();
@@ -140,12 +138,41 @@ async fn a_mirror_slows_down_for_a_write_quota() -> Result<()> {
         Ok(())
     })
     .await?;
+    Ok(server)
+}
+
+#[tokio::test]
+async fn a_mirror_slows_down_for_a_write_quota_that_covers_its_checkpoint() -> Result<()> {
+    let source = Server::start(Kind::Conclave, &Options::default())?;
+    etcdctl(&source, &["put k/a 1", "put k/b 1", "put k/c 1", "put k/d 1"])?;
+    let destination = start_with_write_quota().await?;
 
     // Each transaction has the checkpoint and two keys, which is more than the quota of one second.
-    let ctl = Bare::new(source.client).by(conclavectl()?);
-    let printed = ctl.run(&["mirror", &destination.url(), "--max-txn-ops=3", "--overwrite", "--finish"], "")?;
+    let line =
+        format!("mirror {} --max-txn-ops=3 --checkpoint-key=k/checkpoint --overwrite --finish", destination.url());
+    let printed = Bare::new(source.client).by(conclavectl()?).run(&line.split(' ').collect::<Vec<_>>(), "")?;
     ensure!(printed.success, "{printed:?}");
     assert_eq!(keys(&destination)?, "k/a k/b k/c k/d");
+    Ok(())
+}
+
+#[tokio::test]
+async fn leased_keys_outlive_a_last_copy_that_takes_longer_than_their_ttl() -> Result<()> {
+    let source = Server::start(Kind::Conclave, &Options::default())?;
+    let destination = start_with_write_quota().await?;
+    let writer = conclave_client::Options::new([source.url()]).connect().await?;
+    for number in 0..9 {
+        writer.put(format!("k/b{number}"), "").await?;
+    }
+    let lease = writer.grant_lease(Duration::from_secs(6)).await?;
+    etcdctl(&source, &[&format!("put k/a 1 --lease={lease:x}")])?;
+
+    // The leased key is copied first, and each of the others takes a second.
+    let ctl = Bare::new(source.client).by(conclavectl()?);
+    let printed = ctl.run(&["mirror", &destination.url(), "--max-txn-ops=2", "--overwrite", "--finish"], "")?;
+    ensure!(printed.success, "{printed:?}");
+    let reader = conclave_client::Options::new([destination.url()]).connect().await?;
+    assert_eq!(reader.lease_keys(lease).await?, ["k/a"]);
     Ok(())
 }
 
@@ -157,18 +184,21 @@ fn errors_of_the_destination_name_its_flags() -> Result<()> {
     etcdctl(&destination, &["user add root:pw", "user add app:pw", "role add app", "user grant-role app app"])?;
     etcdctl(&destination, &["role grant-permission app readwrite k/ --prefix", "auth enable"])?;
 
-    for (flags, expected) in [
-        ("", "--dest-user"),
-        ("--dest-user=app:wrong", "--dest-user"),
-        ("--dest-user=app:pw", "--checkpoint-key"),
-        ("--dest-user=app:pw --checkpoint-key=k/checkpoint", "the destination has the keys"),
+    etcdctl(&source, &["put k/a 1"])?;
+
+    for (words, expected) in [
+        ("make-mirror", "--dest-user"),
+        ("mirror", "--dest-user"),
+        ("mirror --dest-user=app:wrong", "--dest-user"),
+        ("mirror --dest-user=app:pw", "--checkpoint-key"),
+        ("mirror --finish --dest-user=app:pw --checkpoint-key=k/checkpoint", "the destination has the keys"),
     ] {
-        let line = format!("mirror {} --prefix=k/ --finish {flags}", destination.url());
+        let line = format!("{words} {} --prefix=k/", destination.url());
         let mut command = Command::new(conclavectl()?);
         command.arg(format!("--endpoints={}", source.url())).args(line.split_whitespace());
         let ended = run_to_end(command)?;
         let printed = ended.stdout + &ended.stderr;
-        ensure!(printed.contains(expected), "{flags}: {printed}");
+        ensure!(printed.contains(expected), "{words}: {printed}");
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use conclave_client::{Backoff, Client, Error, Keys, status::is_quota_error};
 use conclave_state::state;
 use conclave_wire::{
-    etcdserverpb::{self as pb, RangeRequest, RangeResponse, lease_client::LeaseClient},
+    etcdserverpb::{self as pb, RangeRequest, RangeResponse},
     mvccpb::{Event, KeyValue, event::EventType},
 };
 
@@ -19,12 +19,9 @@ use super::{
     back_off,
     destination::{Changes, Destination, Put},
     error::MirrorError,
+    leases::Leases,
 };
-use crate::{
-    client::{self, Fault, Repeat},
-    commands::rpc,
-    print::{Progress, emit},
-};
+use crate::print::{Progress, emit};
 
 /// Progress report interval, as in etcdctl.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
@@ -92,13 +89,13 @@ impl Mirror {
             return Ok(());
         }
 
-        let source = self.source_header().await?;
+        let source = self.source_header().await.map_err(MirrorError::Source)?;
         if let Some(evidence) = self.destination.detect_replaced_source(&source) {
             return Err(MirrorError::ReplacedSource(evidence));
         }
 
         if let Some(witness) = &self.destination.witness
-            && witness.is_refuted_by(&self.source, source.revision).await?
+            && witness.is_refuted_by(&self.source, source.revision).await.map_err(MirrorError::Source)?
         {
             let evidence = format!("the source no longer has the write that it had at revision {}", witness.revision);
             return Err(MirrorError::ReplacedSource(evidence));
@@ -134,7 +131,7 @@ impl Mirror {
                     back_off(&mut backoff, &error).await;
                     continue;
                 }
-                page => page?,
+                page => page.map_err(MirrorError::Source)?,
             };
             self.require_same_source().await?;
 
@@ -153,7 +150,7 @@ impl Mirror {
                 .map(|kv| (self.destination_key(&kv.key), Some(Put { value: kv.value, lease: lease(kv.lease) })))
                 .collect();
             if let Some(leases) = &mut leases {
-                leases.grant(&mut wanted).await.map_err(MirrorError::Lease)?;
+                leases.grant(&mut wanted).await?;
             }
 
             // This page covers the destination's keys up to where the next page starts, or to the end of the prefix.
@@ -162,10 +159,10 @@ impl Mirror {
                 next.as_ref().map_or_else(|| destination_range.range_end.clone(), |next| self.destination_key(next));
             if self.destination.has_checkpoint() {
                 let covered = RangeRequest { range_end: range_end.clone(), ..destination_range.clone() };
-                self.delete_strays_and_skip_unchanged(covered, &mut wanted).await?;
+                self.delete_strays_and_skip_unchanged(covered, &mut wanted).await.map_err(MirrorError::Destination)?;
             }
             let checkpoint_revision = if next.is_some() { self.destination.revision() } else { source_range.revision };
-            self.destination.write(wanted, checkpoint_revision).await?;
+            self.destination.write(wanted, checkpoint_revision).await.map_err(MirrorError::Destination)?;
 
             let Some(next) = next else { break };
             source_range.key = next;
@@ -226,7 +223,7 @@ impl Mirror {
                             back_off(&mut backoff, &error).await;
                             continue;
                         }
-                        changes => changes?,
+                        changes => changes.map_err(MirrorError::Source)?,
                     };
                     // Batch the events that arrived during the last write. The zero timeout avoids waiting for more.
                     while changes.events.len() < BATCH_EVENTS
@@ -234,7 +231,7 @@ impl Mirror {
                     {
                         let more = match more {
                             Err(error) if self.retries_in_place(&error) => break,
-                            more => more?,
+                            more => more.map_err(MirrorError::Source)?,
                         };
                         changes.events.extend(more.events);
                         changes.revision = changes.revision.max(more.revision);
@@ -248,7 +245,7 @@ impl Mirror {
                     match self.write_events(&changes.events, changes.revision).await {
                         // With nothing to copy, the checkpoint can wait until the destination has space.
                         Err(Error::Refused { text, .. }) if changes.events.is_empty() && is_quota_error(&text) => {}
-                        written => written?,
+                        written => written.map_err(MirrorError::Destination)?,
                     }
                 }
                 _ = reports.tick() => {
@@ -284,38 +281,6 @@ impl Mirror {
             buffered.append(&mut changes);
         }
         self.destination.write(buffered, up_to).await
-    }
-}
-
-/// Both clusters, for calls about leases.
-pub(super) struct Leases {
-    pub(super) source: client::Client,
-    pub(super) destination: client::Client,
-}
-
-impl Leases {
-    /// Grants the keys' leases at the destination with the same IDs, and drops keys whose lease has expired.
-    async fn grant(&mut self, wanted: &mut Changes) -> Result<(), Fault> {
-        let ids: BTreeSet<_> = wanted.values().flatten().map(|put| put.lease).filter(|id| *id != 0).collect();
-        for id in ids {
-            let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-            let ttl = rpc!(self.source, Repeat::Yes, LeaseClient.lease_time_to_live, request)?.granted_ttl;
-            let has_expired = ttl <= 0;
-            if has_expired {
-                wanted.retain(|_, change| change.as_ref().is_none_or(|put| put.lease != id));
-                continue;
-            }
-
-            // The lease may already have been granted for a key on an earlier page.
-            let granted =
-                rpc!(self.destination, Repeat::Yes, LeaseClient.lease_grant, pb::LeaseGrantRequest { ttl, id });
-            if let Err(fault) = granted
-                && fault.text() != "etcdserver: lease already exists"
-            {
-                return Err(fault);
-            }
-        }
-        Ok(())
     }
 }
 

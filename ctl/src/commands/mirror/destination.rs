@@ -115,6 +115,18 @@ fn operation((key, change): (Bytes, Option<Put>)) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
+/// Repeats `write` until the destination's rate quota admits it.
+async fn within_rate_quota<T>(mut write: impl AsyncFnMut() -> Result<T, Error>) -> Result<T, Error> {
+    let mut backoff = Backoff::default();
+    loop {
+        match write().await {
+            Err(Error::Refused { text, .. }) if is_rate_error(&text) => warn(format_args!("{text}; waiting")),
+            done => return done,
+        }
+        backoff.wait().await;
+    }
+}
+
 impl Destination {
     pub(super) fn new(client: Client, max_changes: usize) -> Self {
         Self { client, max_changes, checkpoint: None, witness: None, copied: 0 }
@@ -123,7 +135,7 @@ impl Destination {
     /// Takes ownership of the checkpoint and returns its new value.
     pub(super) async fn claim(&mut self, key: Bytes, checkpoint: Checkpoint) -> Result<Bytes, Error> {
         let value = checkpoint.encode();
-        self.client.put(key.clone(), value.clone()).await?;
+        within_rate_quota(async || self.client.put(key.clone(), value.clone()).await).await?;
         self.witness = checkpoint.witness.clone();
         self.checkpoint = Some((key, checkpoint));
         // From now on, one operation of each transaction writes the checkpoint.
@@ -134,7 +146,8 @@ impl Destination {
     /// Deletes the checkpoint.
     pub(super) async fn release(&mut self) -> Result<(), Error> {
         let Some((key, _)) = self.checkpoint.take() else { return Ok(()) };
-        self.client.delete(&Keys::one(key)).await.map(drop)
+        let key = Keys::one(key);
+        within_rate_quota(async || self.client.delete(&key).await).await.map(drop)
     }
 
     /// True for `mirror`, from `claim` until `release`. Always false for `make-mirror`.
@@ -228,14 +241,10 @@ impl Destination {
         let mut attempts = 1;
         let mut backoff = Backoff::default();
         loop {
-            match self.try_commit(operations.clone(), revision).await {
+            match within_rate_quota(async || self.try_commit(operations.clone(), revision).await).await {
                 // `make-mirror` has no checkpoint to resume from, so it must not lose this write.
                 Err(error) if error.is_transient() && !self.has_checkpoint() => {
                     super::back_off(&mut backoff, &error).await
-                }
-                Err(Error::Refused { text, .. }) if is_rate_error(&text) => {
-                    warn(format_args!("{text}; waiting"));
-                    backoff.wait().await;
                 }
                 Err(Error::Unknown(reason)) if attempts < MAX_ATTEMPTS => {
                     attempts += 1;

@@ -1,6 +1,6 @@
 //! Why a mirror stops, with advice for the user.
 
-use conclave_client::Error;
+use conclave_client::{Error, status::is_quota_error};
 use tonic::Code;
 
 use crate::{
@@ -9,42 +9,51 @@ use crate::{
 };
 
 pub(super) enum MirrorError {
-    /// A request for keys failed at either cluster.
-    Request(Error),
-    /// A request for a lease failed at either cluster.
-    Lease(Fault),
+    Source(Error),
+    Destination(Error),
     /// The source was restored or replaced since the checkpoint. The text gives the evidence.
     ReplacedSource(String),
 }
 
-impl From<Error> for MirrorError {
-    fn from(error: Error) -> Self {
-        Self::Request(error)
+impl From<MirrorError> for Failure {
+    fn from(error: MirrorError) -> Self {
+        match error {
+            MirrorError::Source(error) => source_failure(error),
+            MirrorError::Destination(error) => destination_failure(error),
+            MirrorError::ReplacedSource(evidence) => Self::new(code::ERROR, evidence).hint(
+                "It was restored or replaced. Restart with --overwrite to make the destination equal to it again.",
+            ),
+        }
     }
 }
 
-pub(super) fn failure(error: impl Into<MirrorError>) -> Failure {
-    match error.into() {
-        MirrorError::ReplacedSource(evidence) => Failure::new(code::ERROR, evidence)
-            .hint("It was restored or replaced. Restart with --overwrite to make the destination equal to it again."),
-        MirrorError::Request(Error::Conflict) => {
-            Failure::new(code::ERROR, "another mirror has taken over, or the checkpoint was removed")
-        }
-        MirrorError::Request(error @ Error::Compacted) => Failure::new(code::ERROR, error.to_string()).hint(
+fn source_failure(error: Error) -> Failure {
+    match error {
+        Error::Compacted => Failure::new(code::ERROR, error.to_string()).hint(
             "The source was compacted or restored. Start again without --rev to copy all keys, or use \
              `conclavectl mirror --overwrite FLAGS DESTINATION`, where FLAGS are this command's flags except --rev. \
              That also deletes every key under the destination prefix that the source lacks.",
         ),
-        MirrorError::Request(error) => Fault::from(error).into(),
-        MirrorError::Lease(fault) => fault.into(),
+        _ => Fault::from(error).into(),
     }
 }
 
-/// Describes an error of the first requests to the destination. The usual hints would name the source's flags.
-pub(super) fn destination_failure(error: Error) -> Failure {
+/// Replaces the usual hints, which would name the source's flags.
+fn destination_failure(error: Error) -> Failure {
     const LOGIN_HINT: &str = "The destination needs a valid --dest-user NAME:PASSWORD.";
 
     let hint = match &error {
+        Error::Conflict => {
+            return Failure::new(code::ERROR, "another mirror has taken over, or the checkpoint was removed");
+        }
+        Error::SessionLost => {
+            return Failure::new(code::ERROR, "a lease ended at the destination before the copy was complete")
+                .hint("Run this command again to restore the lease and its keys.");
+        }
+        Error::Refused { text, .. } if is_quota_error(text) => {
+            "The destination is full. Raise its limit, disarm any NOSPACE alarm there, and run this command again."
+                .to_owned()
+        }
         Error::Unreachable { endpoint, why } => {
             format!("No response from the destination {endpoint}: {why}. Check its address and the --dest flags.")
         }
@@ -55,7 +64,7 @@ pub(super) fn destination_failure(error: Error) -> Failure {
              __conclave/mirror/ unless you set --checkpoint-key."
                 .to_owned()
         }
-        _ => return failure(error),
+        _ => return Fault::from(error).into(),
     };
-    failure(error).replace_hints(hint)
+    Failure::from(Fault::from(error)).replace_hints(hint)
 }

@@ -12,6 +12,7 @@
 mod copy;
 mod destination;
 mod error;
+mod leases;
 mod witness;
 
 use std::convert::Infallible;
@@ -31,9 +32,10 @@ use crate::{
     failure::{Failure, code},
     print::{emit, quote, warn},
 };
-use copy::{Leases, Mirror};
+use copy::Mirror;
 use destination::{Checkpoint, Destination};
-use error::{MirrorError, destination_failure, failure};
+use error::MirrorError;
+use leases::Leases;
 
 /// As in etcd's API, revision 0 stands for the current one.
 const CURRENT_REVISION: i64 = 0;
@@ -44,8 +46,8 @@ async fn back_off(backoff: &mut Backoff, error: &Error) {
     backoff.wait().await;
 }
 
-/// Connects to both clusters. The [`Leases`] are a second pair of clients, with which `--finish` copies leases.
-async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(Mirror, Leases), Failure> {
+/// Connects to both clusters.
+async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<Mirror, Failure> {
     let [destination] = &ends.args[..] else {
         return Err(Failure::bad_args(format!("{command} takes one destination argument")));
     };
@@ -65,7 +67,7 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(M
     })?;
     let max_txn_ops = usize::try_from(ends.max_txn_ops).unwrap_or(usize::MAX);
     let destination =
-        Destination::new(destination_config.options().connect().await.map_err(destination_failure)?, max_txn_ops);
+        Destination::new(destination_config.options().connect().await.map_err(MirrorError::Destination)?, max_txn_ops);
 
     let prefix = bytes(ends.prefix);
     let dest_prefix = match (ends.no_dest_prefix, bytes(ends.dest_prefix)) {
@@ -74,9 +76,8 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(M
         (false, given) => given,
     };
 
-    let mut leases = Leases { source: Client::new(source_config), destination: Client::new(destination_config) };
-    warn_of_znodes(&mut leases.source).await;
-    Ok((Mirror { source, destination, prefix, dest_prefix }, leases))
+    warn_of_znodes(&mut Client::new(source_config)).await;
+    Ok(Mirror { source, destination, prefix, dest_prefix })
 }
 
 /// Warns if the source holds ZooKeeper data, which is not mirrored. Errors are ignored: the request fails if the source
@@ -91,7 +92,7 @@ async fn warn_of_znodes(source: &mut Client) {
 }
 
 pub(super) async fn run_make_mirror(globals: &Globals, args: cli::MakeMirror) -> Result<(), Failure> {
-    let (mut mirror, _) = connect(globals, "make-mirror", args.ends).await?;
+    let mut mirror = connect(globals, "make-mirror", args.ends).await?;
     let mut stop = Stop::new()?;
     let work = async {
         let from = if args.rev > 0 {
@@ -104,13 +105,13 @@ pub(super) async fn run_make_mirror(globals: &Globals, args: cli::MakeMirror) ->
         mirror.follow(from, |copied, _| copied.to_string()).await
     };
     tokio::select! {
-        Err(error) = work => Err(failure(error)),
+        Err(error) = work => Err(Failure::from(error)),
         () = stop.requested() => Ok(()),
     }
 }
 
 pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Failure> {
-    let (mut mirror, mut leases) = connect(globals, "mirror", args.ends).await?;
+    let mut mirror = connect(globals, "mirror", args.ends).await?;
     let key = match args.checkpoint_key {
         Some(key) => bytes(key),
         None => [b"__conclave/mirror/", &mirror.dest_prefix[..]].concat().into(),
@@ -118,8 +119,10 @@ pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Fail
     claim_checkpoint(&mut mirror, key, args.overwrite).await?;
     // `--finish` makes one last copy, this time with the leases, and removes the checkpoint.
     if args.finish {
-        let revision = mirror.copy(CURRENT_REVISION, Some(&mut leases)).await.map_err(failure)?;
-        mirror.destination.release().await.map_err(failure)?;
+        let mut leases = Leases::new(mirror.source.clone(), mirror.destination.client.clone());
+        let revision = mirror.copy(CURRENT_REVISION, Some(&mut leases)).await?;
+        leases.require_alive().await.map_err(MirrorError::Destination)?;
+        mirror.destination.release().await.map_err(MirrorError::Destination)?;
         return emit(format!("the destination has the keys and leases of revision {revision}\n").as_bytes());
     }
     let mut stop = Stop::new()?;
@@ -137,13 +140,13 @@ pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Fail
 async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(), Failure> {
     // Read the checkpoint first. Otherwise a running mirror could advance it past the source revision read here, and
     // the source would seem to have gone back to an earlier state.
-    let stored = mirror.destination.client.get(key.clone()).await.map_err(destination_failure)?;
-    let source = mirror.source_header().await.map_err(failure)?;
-    let destination_has_keys = mirror.destination_has_keys().await.map_err(destination_failure)?;
+    let stored = mirror.destination.client.get(key.clone()).await.map_err(MirrorError::Destination)?;
+    let source = mirror.source_header().await.map_err(MirrorError::Source)?;
+    let destination_has_keys = mirror.destination_has_keys().await.map_err(MirrorError::Destination)?;
     let fresh = Checkpoint::new(source.cluster_id, &mirror.prefix, &mirror.dest_prefix);
     let mut resumed = stored.as_ref().and_then(|stored| fresh.try_resume_from(&stored.value, source.revision));
     if let Some(witness) = resumed.as_ref().and_then(|checkpoint| checkpoint.witness.as_ref())
-        && witness.is_refuted_by(&mirror.source, source.revision).await.map_err(failure)?
+        && witness.is_refuted_by(&mirror.source, source.revision).await.map_err(MirrorError::Source)?
     {
         resumed = None;
     }
@@ -162,7 +165,7 @@ async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> R
     }
 
     let written_value =
-        mirror.destination.claim(key.clone(), resumed.unwrap_or(fresh)).await.map_err(destination_failure)?;
+        mirror.destination.claim(key.clone(), resumed.unwrap_or(fresh)).await.map_err(MirrorError::Destination)?;
     // If both sides are the same cluster and the prefixes overlap, the mirror would copy its own writes endlessly.
     // Cluster IDs cannot identify a cluster here, because separate clusters that start with the same flags have the
     // same ID. Instead, check whether the checkpoint that was just written to the destination appears at the source.
@@ -174,12 +177,12 @@ async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> R
         Ok(at_source) => at_source.is_some_and(|checkpoint| checkpoint.value == written_value),
         // The source's user may be limited to the mirrored prefix.
         Err(Error::Refused { code: tonic::Code::PermissionDenied, .. }) => {
-            has_source_advanced_with_checkpoint(mirror, key, &source).await.map_err(failure)?
+            has_source_advanced_with_checkpoint(mirror, key, &source).await?
         }
-        Err(error) => return Err(failure(error)),
+        Err(error) => return Err(MirrorError::Source(error).into()),
     };
     if is_same_cluster {
-        mirror.destination.release().await.map_err(failure)?;
+        mirror.destination.release().await.map_err(MirrorError::Destination)?;
         return Err(Failure::bad_args(
             "source and destination are one cluster, and the mirror would copy its own copies",
         ));
@@ -193,10 +196,11 @@ async fn has_source_advanced_with_checkpoint(
     mirror: &Mirror,
     key: Bytes,
     before: &ResponseHeader,
-) -> Result<bool, Error> {
-    let stored = mirror.destination.client.range(RangeRequest { key, ..Default::default() }).await?;
+) -> Result<bool, MirrorError> {
+    let request = RangeRequest { key, ..Default::default() };
+    let stored = mirror.destination.client.range(request).await.map_err(MirrorError::Destination)?;
     let has_same_id = stored.header.is_some_and(|destination| destination.cluster_id == before.cluster_id);
-    let after = mirror.source_header().await?;
+    let after = mirror.source_header().await.map_err(MirrorError::Source)?;
     let passed_revisions = before.revision + 1..=after.revision;
     Ok(has_same_id && stored.kvs.iter().any(|checkpoint| passed_revisions.contains(&checkpoint.mod_revision)))
 }
@@ -208,13 +212,15 @@ async fn mirror_until_error(mirror: &mut Mirror) -> Result<Infallible, Failure> 
     loop {
         let Err(error) = compare_and_follow(mirror, &mut is_compacted).await;
         match error {
-            MirrorError::Request(Error::Compacted) => {
+            MirrorError::Source(Error::Compacted) => {
                 eprintln!("Warning: the source has compacted the checkpoint's revision; comparing all keys");
                 is_compacted = true;
                 backoff.wait().await;
             }
-            MirrorError::Request(error) if error.is_transient() => back_off(&mut backoff, &error).await,
-            _ => return Err(failure(error)),
+            MirrorError::Source(error) | MirrorError::Destination(error) if error.is_transient() => {
+                back_off(&mut backoff, &error).await;
+            }
+            _ => return Err(error.into()),
         }
     }
 }
