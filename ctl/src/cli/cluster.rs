@@ -116,10 +116,10 @@ Example, to confirm that a new certificate is in use:
   openssl x509 -in server.pem -noout -fingerprint -sha256
   conclavectl --endpoints=m1:2379,m2:2379,m3:2379 cluster certificates")]
     Certificates,
-    /// Move clients and leadership away from the member at --endpoints before stopping it
+    /// Prepare the member at --endpoints to stop: transfer leadership and ask clients to move
     #[command(after_help = "Example:\n  conclavectl --endpoints=http://10.0.0.2:2379 cluster drain")]
     Drain {
-        /// Serve clients again
+        /// End the drain
         #[arg(long)]
         undo: bool,
     },
