@@ -161,18 +161,26 @@ async fn leased_keys_outlive_a_last_copy_that_takes_longer_than_their_ttl() -> R
     let source = Server::start(Kind::Conclave, &Options::default())?;
     let destination = start_with_write_quota().await?;
     let writer = conclave_client::Options::new([source.url()]).connect().await?;
+    let reader = conclave_client::Options::new([destination.url()]).connect().await?;
+    // Each key under `k/` takes a second to copy. The keys under `m/` need no copy, and only fill the first page.
     for number in 0..9 {
         writer.put(format!("k/b{number}"), "").await?;
     }
-    let lease = writer.grant_lease(Duration::from_secs(6)).await?;
-    etcdctl(&source, &[&format!("put k/a 1 --lease={lease:x}")])?;
+    for number in 0..1_000 {
+        tokio::try_join!(writer.put(format!("m/{number}"), ""), reader.put(format!("m/{number}"), ""))?;
+    }
+    let leased_keys = [(1, "k/a"), (2, "z")];
+    for (lease, key) in leased_keys {
+        writer.grant_lease_with_id(lease, Duration::from_secs(6)).await?;
+        etcdctl(&source, &[&format!("put {key} 1 --lease={lease}")])?;
+    }
 
-    // The leased key is copied first, and each of the others takes a second.
     let ctl = Bare::new(source.client).by(conclavectl()?);
     let printed = ctl.run(&["mirror", &destination.url(), "--max-txn-ops=2", "--overwrite", "--finish"], "")?;
     ensure!(printed.success, "{printed:?}");
-    let reader = conclave_client::Options::new([destination.url()]).connect().await?;
-    assert_eq!(reader.lease_keys(lease).await?, ["k/a"]);
+    for (lease, key) in leased_keys {
+        assert_eq!(reader.lease_keys(lease).await?, [key]);
+    }
     Ok(())
 }
 

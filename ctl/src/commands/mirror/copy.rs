@@ -5,7 +5,11 @@
 //! destination that says up to which source revision the copy is complete. `Destination::write(changes, revision)`
 //! applies the changes, in which `None` deletes a key, and sets the checkpoint to `revision`.
 
-use std::{collections::BTreeSet, convert::Infallible, time::Duration};
+use std::{
+    collections::{BTreeSet, btree_map::Entry},
+    convert::Infallible,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use conclave_client::{Backoff, Client, Error, Keys, status::is_quota_error};
@@ -19,7 +23,7 @@ use super::{
     back_off,
     destination::{Changes, Destination, Put},
     error::MirrorError,
-    leases::Leases,
+    leases::{LeaseTtls, Leases},
 };
 use crate::print::{Progress, emit};
 
@@ -78,6 +82,23 @@ impl Mirror {
     pub(super) async fn destination_has_keys(&self) -> Result<bool, Error> {
         let count = RangeRequest { count_only: true, ..first_page(&self.dest_prefix) };
         Ok(self.destination.client.range(count).await?.count > 0)
+    }
+
+    /// Reads the TTLs of the leases that the source's keys had at `revision`.
+    pub(super) async fn lease_ttls(&self, revision: i64) -> Result<LeaseTtls, Error> {
+        let mut range = RangeRequest { revision, ..first_page(&self.prefix) };
+        let mut ttls = LeaseTtls::new();
+        loop {
+            let page = self.source.range(range.clone()).await?;
+            for id in page.kvs.iter().map(|kv| kv.lease).filter(|id| *id != 0) {
+                if let Entry::Vacant(entry) = ttls.entry(id) {
+                    entry.insert(self.source.lease_times(id).await?.map(|(_, granted)| granted));
+                }
+            }
+
+            let Some(next) = next_page_start(&page) else { return Ok(ttls) };
+            range.key = next;
+        }
     }
 
     /// Fails if the source was restored or replaced since the checkpoint.
@@ -150,7 +171,7 @@ impl Mirror {
                 .map(|kv| (self.destination_key(&kv.key), Some(Put { value: kv.value, lease: lease(kv.lease) })))
                 .collect();
             if let Some(leases) = &mut leases {
-                leases.grant(&mut wanted).await?;
+                leases.grant(&mut wanted).await.map_err(MirrorError::Destination)?;
             }
 
             // This page covers the destination's keys up to where the next page starts, or to the end of the prefix.

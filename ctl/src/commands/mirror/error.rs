@@ -48,7 +48,7 @@ fn destination_failure(error: Error) -> Failure {
         }
         Error::SessionLost => {
             return Failure::new(code::ERROR, "a lease ended at the destination before the copy was complete")
-                .hint("Run this command again to restore the lease and its keys.");
+                .hint("Run this command again. It restores the lease and its keys if the source still has them.");
         }
         Error::Refused { text, .. } if is_quota_error(text) => {
             "The destination is full. Raise its limit, disarm any NOSPACE alarm there, and run this command again."

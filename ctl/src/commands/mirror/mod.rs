@@ -117,12 +117,8 @@ pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Fail
         None => [b"__conclave/mirror/", &mirror.dest_prefix[..]].concat().into(),
     };
     claim_checkpoint(&mut mirror, key, args.overwrite).await?;
-    // `--finish` makes one last copy, this time with the leases, and removes the checkpoint.
     if args.finish {
-        let mut leases = Leases::new(mirror.source.clone(), mirror.destination.client.clone());
-        let revision = mirror.copy(CURRENT_REVISION, Some(&mut leases)).await?;
-        leases.require_alive().await.map_err(MirrorError::Destination)?;
-        mirror.destination.release().await.map_err(MirrorError::Destination)?;
+        let revision = finish(&mut mirror).await?;
         return emit(format!("the destination has the keys and leases of revision {revision}\n").as_bytes());
     }
     let mut stop = Stop::new()?;
@@ -130,6 +126,19 @@ pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Fail
         Err(failure) = mirror_until_error(&mut mirror) => Err(failure),
         () = stop.requested() => Ok(()),
     }
+}
+
+/// Makes one last copy, this time with the leases, and removes the checkpoint. Returns the copied revision.
+async fn finish(mirror: &mut Mirror) -> Result<i64, MirrorError> {
+    let revision = mirror.source_header().await.map_err(MirrorError::Source)?.revision;
+    let ttls = mirror.lease_ttls(revision).await.map_err(MirrorError::Source)?;
+
+    let mut leases = Leases::new(ttls, mirror.destination.client.clone());
+    mirror.copy(revision, Some(&mut leases)).await?;
+    leases.require_alive().await.map_err(MirrorError::Destination)?;
+
+    mirror.destination.release().await.map_err(MirrorError::Destination)?;
+    Ok(revision)
 }
 
 /// Writes this run's checkpoint to `key`, which makes any other mirror that uses the key stop at its next write.
