@@ -12,7 +12,7 @@ use conclave_tests::{
 };
 use conclave_wire::etcdserverpb as pb;
 
-use super::{all_keys, assert_rejected, compact, done, fill, put, serve};
+use super::{all_keys, assert_rejected, compact, done, fill, put, serve, serve_with};
 
 /// Outside the range of lease IDs that the script uses.
 const LEASE: i64 = 1_000;
@@ -74,7 +74,7 @@ async fn read_state(dir: &Path, (server, client): &(Server, Client)) -> Result<i
 }
 
 /// Saves a snapshot with etcdctl, restores it into the other kind of server, and compares the two.
-async fn cross(dir: &Path, from: &(Server, Client), name: &str) -> Result<(Server, Client)> {
+async fn cross(dir: &Path, from: &(Server, Client), name: &str, flags: &[&str]) -> Result<(Server, Client)> {
     root(dir, &from.0, "auth enable")?;
     root(dir, &from.0, &format!("snapshot save {name}.db"))?;
     for format in ["simple", "json", "fields"] {
@@ -86,24 +86,24 @@ async fn cross(dir: &Path, from: &(Server, Client), name: &str) -> Result<(Serve
         Kind::Conclave => (Kind::Etcd, "etcdutl snapshot restore"),
     };
     done(dir, &format!("{tool} {name}.db --data-dir={name}"))?;
-    let to = serve(kind, &dir.join(name)).await?;
+    let to = serve_with(kind, &dir.join(name), flags).await?;
     ensure!(read_state(dir, from).await? == read_state(dir, &to).await?, "{name}: the servers hold different data");
     Ok(to)
 }
 
-async fn round_trip(keys: usize, ops: u64) -> Result<()> {
+async fn round_trip(keys: usize, ops: u64, flags: &[&str]) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path();
-    let etcd = serve(Kind::Etcd, &dir.join("first")).await?;
+    let etcd = serve_with(Kind::Etcd, &dir.join("first"), flags).await?;
     live(dir, &etcd, keys).await?;
-    let ours = cross(dir, &etcd, "in").await?;
+    let ours = cross(dir, &etcd, "in", flags).await?;
     // Migrate before the script runs, because it soon deletes all keys.
-    let back = cross(dir, &ours, "out").await?;
-    let again = cross(dir, &back, "in-again").await?;
+    let back = cross(dir, &ours, "out", flags).await?;
+    let again = cross(dir, &back, "in-again", flags).await?;
     for (seed, (first, second)) in (1..).zip([(&etcd, &ours), (&back, &again)]) {
         run(&Config { urls: [first.0.url(), second.0.url()], seed, ops, mutation: None, complete: false }).await?;
     }
-    cross(dir, &ours, "out-after-the-script").await?;
+    cross(dir, &ours, "out-after-the-script", flags).await?;
     // The exported B+trees must still be valid after etcd has written to them.
     root(dir, &back.0, "snapshot save used.db")?;
     done(dir, "etcdutl snapshot status used.db").map(drop)
@@ -111,13 +111,14 @@ async fn round_trip(keys: usize, ops: u64) -> Result<()> {
 
 #[tokio::test]
 async fn data_survives_import_and_export() -> Result<()> {
-    round_trip(3_000, 1_000).await
+    round_trip(3_000, 1_000, &[]).await
 }
 
 #[tokio::test]
 #[ignore = "long: 100,000 keys, five times"]
 async fn a_hundred_thousand_keys_survive_import_and_export() -> Result<()> {
-    round_trip(100_000, 5_000).await
+    // etcd fails a write after 5 s plus two election timeouts. On a busy machine, deleting all keys takes over 7 s.
+    round_trip(100_000, 5_000, &["--election-timeout=12000"]).await
 }
 
 /// Follows `docs/migration.md`: stop all members, import one member's database on each, and restart with the same

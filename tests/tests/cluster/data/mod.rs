@@ -44,7 +44,11 @@ fn assert_rejected(dir: &Path, line: &str, reason: &str) -> Result<()> {
 }
 
 async fn serve(kind: Kind, data: &Path) -> Result<(Server, Client)> {
-    let flags = conclave_tests::differential::FLAGS.map(String::from).into();
+    serve_with(kind, data, &[]).await
+}
+
+async fn serve_with(kind: Kind, data: &Path, extra_flags: &[&str]) -> Result<(Server, Client)> {
+    let flags = conclave_tests::differential::FLAGS.iter().chain(extra_flags).copied().map(String::from).collect();
     let server = Server::start(kind, &Options { data_dir: Some(data.to_owned()), flags, ..Options::default() })?;
     let client = Client::connect(&server.url()).await?;
     Ok((server, client))
