@@ -152,6 +152,17 @@ fn all() -> pb::RangeRequest {
     pb::RangeRequest { key: Bytes::from_static(&[0]), range_end: Bytes::from_static(&[0]), ..Default::default() }
 }
 
+/// A member starts before it has elected itself, and refuses calls with `hasleader` until then.
+async fn wait_for_leader(api: &Api) {
+    let elected = async {
+        let mut poll = tokio::time::interval(Duration::from_millis(5));
+        while api.handle.status().leader.is_none() {
+            poll.tick().await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), elected).await.expect("a leader in time");
+}
+
 pub(super) fn on_a_member<F: Future>(test: impl FnOnce(Client) -> F) -> F::Output {
     on_a_watched_member(None, None, test)
 }
@@ -207,6 +218,7 @@ pub(super) fn on_a_watched_member<F: Future>(
             certificates: Arc::default(),
         };
         let api = Rc::new(Api::new(node.handle(), common, Arc::clone(&calls)));
+        wait_for_leader(&api).await;
         test(Client { api, calls, stopping, leader_lost }).await
     });
     drop(runtime);
