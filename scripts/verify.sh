@@ -47,7 +47,10 @@ prove_semver() {
 
 # Tests marked `#[ignore = "long: …"]`.
 prove_long_tests() {
-  scripts/test.sh --lib --bins --test '*' -- --ignored
+  scripts/test.sh --lib --bins --test '*' -- --ignored --skip model_checker::
+  # The operator's model checker visits millions of states, which takes hours without optimization.
+  cargo test --locked --workspace --config profile.dev.package.conclave-operator.opt-level=2 --test operator \
+    -- --ignored model_checker::
 }
 
 # What threads hand over to each other, in thousands of orders in which they may run.
