@@ -8,12 +8,17 @@ commit=${1:?name a released commit: d9c8979 or 191e86dd}
 cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
 out=$cache/released-$commit
 programs=(conclave conclavectl conclave-operator)
+
+# Tests that run in parallel ask for the same release. One builds it, and the others wait.
+mkdir -p "$cache"
+exec 9>"$out.lock"
+flock 9
+
 if [ ! -x "$out/conclave-operator" ]; then
   if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
     echo "released: commit $commit is not in this clone; run 'git fetch --unshallow'" >&2
     exit 1
   fi
-  mkdir -p "$cache"
   work=$(mktemp -d "$cache/released-build.XXXXXX")
   trap 'rm -rf "$work"' EXIT
   mkdir "$work/source" "$work/bin"
@@ -27,7 +32,7 @@ if [ ! -x "$out/conclave-operator" ]; then
       cargo build --quiet --locked -p conclave-server -p conclavectl -p conclave-operator "${programs[@]/#/--bin=}" >&2
   )
   cp "${programs[@]/#/$work/target/debug/}" "$work/bin"
-  # Each rename is atomic, so a concurrent build does no harm. The last program marks the directory as complete.
+  # The last program marks the directory as complete.
   mkdir -p "$out"
   mv "${programs[@]/#/$work/bin/}" "$out"
 fi
