@@ -73,7 +73,7 @@ get_etcdctl-3.4() {
   dpkg-deb -x "$work"/etcd-client_*.deb "$work/package"
   mv "$work/package/usr/bin/etcdctl" "$work/run"
   rm -rf "$work/package" "$work"/*.deb
-  "$work/run" version | grep -q '^etcdctl version: 3\.4\.' || without "etcdctl 3.4 (this distribution has another one)"
+  [[ $("$work/run" version) == "etcdctl version: 3.4."* ]] || without "etcdctl 3.4 (this distribution has another one)"
 }
 
 get_etcdctl-3.5() {
