@@ -43,10 +43,11 @@ fn order_txn(request: &pb::TxnRequest, done: &mut pb::TxnResponse) {
 
 fn order(request: &pb::RangeRequest, found: &mut pb::RangeResponse) {
     let target = request.sort_target();
-    // The count ignores filters, so it is an upper bound on the sorted length. Keys never tie.
-    if target == SortTarget::Key || found.count <= STABLE {
+    // Keys never tie.
+    if target == SortTarget::Key || max_sorted_keys(request, found.count) <= STABLE {
         return;
     }
+
     let equal = |a: &KeyValue, b: &KeyValue| match target {
         SortTarget::Key => false,
         SortTarget::Version => a.version == b.version,
@@ -55,18 +56,24 @@ fn order(request: &pb::RangeRequest, found: &mut pb::RangeResponse) {
         // Without values, ties cannot be identified.
         SortTarget::Value => request.keys_only || a.value == b.value,
     };
-    // Without an order and without a bound on revisions, the limit is applied to keys in their own order, before they are
-    // sorted.
-    let bounds =
-        [request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision];
-    let cut = found.more && (request.sort_order() != SortOrder::None || bounds != [0; 4]);
     let mut runs = found.kvs.chunk_by_mut(equal).peekable();
     while let Some(run) = runs.next() {
         run.sort_by(|a, b| a.key.cmp(&b.key));
-        if cut && runs.peek().is_none() {
+        if found.more && runs.peek().is_none() {
             run.iter_mut().for_each(|kv| forget(kv, target));
         }
     }
+}
+
+/// Returns an upper bound on the keys that etcd sorts, of the `count` in the range.
+///
+/// Without an order or a revision filter, etcd reads one key more than the limit, sorts those and drops the last. So
+/// the limit can cut through a tie even then.
+fn max_sorted_keys(request: &pb::RangeRequest, count: i64) -> i64 {
+    let filters =
+        [request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision];
+    let stops_at_limit = request.limit > 0 && request.sort_order() == SortOrder::None && filters == [0; 4];
+    if stops_at_limit { count.min(request.limit.saturating_add(1)) } else { count }
 }
 
 /// Clears all fields except the sort target.
@@ -78,5 +85,35 @@ fn forget(kv: &mut KeyValue, target: SortTarget) {
         SortTarget::Create => kv.create_revision = create_revision,
         SortTarget::Mod => kv.mod_revision = mod_revision,
         SortTarget::Value => kv.value = value,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Normalizes a reply to a sort by value without an order. Of the `limit + 1` tied keys, it lacks `dropped_key`.
+    fn normalized(limit: u8, dropped_key: u8, value: &'static str) -> pb::RangeResponse {
+        let request =
+            pb::RangeRequest { limit: limit.into(), sort_target: SortTarget::Value.into(), ..Default::default() };
+        let kvs = (0..=limit)
+            .filter(|key| *key != dropped_key)
+            .map(|key| KeyValue { key: vec![key].into(), value: value.into(), ..Default::default() })
+            .collect();
+        let mut response = pb::RangeResponse { kvs, more: true, count: 100, header: None };
+
+        order(&request, &mut response);
+        response
+    }
+
+    #[test]
+    fn an_unstable_sort_may_drop_any_key_of_the_last_tie() {
+        assert_eq!(normalized(12, 1, "a"), normalized(12, 12, "a"));
+        assert_ne!(normalized(12, 1, "a"), normalized(12, 12, "b"));
+    }
+
+    #[test]
+    fn a_stable_sort_must_drop_the_same_key() {
+        assert_ne!(normalized(11, 1, "a"), normalized(11, 11, "a"));
     }
 }
