@@ -4,10 +4,12 @@ use std::{process::Command, time::Duration};
 
 use anyhow::{Result, ensure};
 use conclave_tests::{
+    client::{Client, in_time},
     cluster::eventually,
     etcdctl::Bare,
     process::{Kind, Options, Server, conclavectl, free_ports, run_to_end},
 };
+use conclave_wire::v3lockpb::LockRequest;
 
 use crate::proxies;
 
@@ -180,6 +182,77 @@ async fn leased_keys_outlive_a_last_copy_that_takes_longer_than_their_ttl() -> R
     ensure!(printed.success, "{printed:?}");
     for (lease, key) in leased_keys {
         assert_eq!(reader.lease_keys(lease).await?, [key]);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_lock_keeps_its_holder_and_the_order_of_its_waiters() -> Result<()> {
+    for (source_kind, destination_kind) in [(Kind::Etcd, Kind::Conclave), (Kind::Conclave, Kind::Etcd)] {
+        let source = Server::start(source_kind, &Options::default())?;
+        let destination = Server::start(destination_kind, &Options::default())?;
+        let writer = conclave_client::Options::new([source.url()]).connect().await?;
+        let queue = [2, 3, 1];
+        for lease in queue {
+            writer.grant_lease_with_id(lease, Duration::from_secs(600)).await?;
+            etcdctl(&source, &[&format!("put k/{lease} queued --lease={lease}")])?;
+        }
+        etcdctl(&source, &["put k/2 changed --lease=2"])?;
+
+        let ctl = Bare::new(source.client).by(conclavectl()?);
+        ctl.follow(&["mirror", &destination.url()])?.until("following from revision 5")?;
+        let printed = ctl.run(&["mirror", &destination.url(), "--finish"], "")?;
+        ensure!(printed.success, "{printed:?}");
+
+        let reader = conclave_client::Options::new([destination.url()]).connect().await?;
+        let mut previous_revision = 0;
+        for lease in queue {
+            let copy = reader.get(format!("k/{lease}")).await?.unwrap_or_default();
+            ensure!(copy.lease == lease && copy.create_revision > previous_revision, "{copy:?}");
+            previous_revision = copy.create_revision;
+        }
+        let mut holder = Client::connect(&destination.url()).await?;
+        in_time("the holder's lock", holder.lock.lock(LockRequest { name: "k".into(), lease: 2 })).await??;
+    }
+    Ok(())
+}
+
+/// Runs `mirror --finish`, and returns whether it succeeded and its standard error.
+fn finish(source: &Server, destination: &Server) -> Result<(bool, String)> {
+    let mut command = Command::new(conclavectl()?);
+    command.args(["--endpoints", &source.url(), "mirror", &destination.url(), "--overwrite", "--finish"]);
+    let ended = run_to_end(command)?;
+    Ok((ended.status.success(), ended.stderr))
+}
+
+#[test]
+fn the_last_copy_warns_only_if_fencing_tokens_go_back() -> Result<()> {
+    let ahead = Server::start(Kind::Conclave, &Options::default())?;
+    let behind = Server::start(Kind::Conclave, &Options::default())?;
+    etcdctl(&ahead, &["put k/a 1"; 8])?;
+
+    for (source, destination, warns) in [(&ahead, &behind, true), (&behind, &ahead, false)] {
+        let (succeeded, stderr) = finish(source, destination)?;
+        ensure!(succeeded && stderr.contains("fencing tokens go back") == warns, "{stderr}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_last_copy_reuses_a_lease_only_if_it_lasts_long_enough() -> Result<()> {
+    let source = Server::start(Kind::Conclave, &Options::default())?;
+    let writer = conclave_client::Options::new([source.url()]).connect().await?;
+    writer.grant_lease_with_id(7, Duration::from_secs(600)).await?;
+    etcdctl(&source, &["put k/a 1 --lease=7"])?;
+
+    for (existing_ttl, is_reused) in [(300, false), (600, true)] {
+        let destination = Server::start(Kind::Conclave, &Options::default())?;
+        let owner = conclave_client::Options::new([destination.url()]).connect().await?;
+        owner.grant_lease_with_id(7, Duration::from_secs(existing_ttl)).await?;
+
+        let (succeeded, stderr) = finish(&source, &destination)?;
+        ensure!(succeeded == is_reused && stderr.contains("another lease") != is_reused, "{stderr}");
+        assert_eq!(owner.lease_keys(7).await?.len(), usize::from(is_reused));
     }
     Ok(())
 }

@@ -72,11 +72,19 @@ fn readable_puts(events: &[Event]) -> impl Iterator<Item = &KeyValue> {
     })
 }
 
+async fn current_header(cluster: &Client, prefix: &Bytes) -> Result<pb::ResponseHeader, Error> {
+    // The user may be limited to the prefix. Counting one key of it is the cheapest permitted request.
+    let one_key = RangeRequest { range_end: Bytes::new(), count_only: true, ..first_page(prefix) };
+    Ok(cluster.range(one_key).await?.header.unwrap_or_default())
+}
+
 impl Mirror {
     pub(super) async fn source_header(&self) -> Result<pb::ResponseHeader, Error> {
-        // The source's user may be limited to the prefix. Counting one key of it is the cheapest permitted request.
-        let one_key = RangeRequest { range_end: Bytes::new(), count_only: true, ..first_page(&self.prefix) };
-        Ok(self.source.range(one_key).await?.header.unwrap_or_default())
+        current_header(&self.source, &self.prefix).await
+    }
+
+    pub(super) async fn destination_header(&self) -> Result<pb::ResponseHeader, Error> {
+        current_header(&self.destination.client, &self.dest_prefix).await
     }
 
     pub(super) async fn destination_has_keys(&self) -> Result<bool, Error> {
@@ -136,8 +144,8 @@ impl Mirror {
 
     /// Makes the destination equal to the source at `revision` (0 for the current one), and returns the revision used.
     ///
-    /// Keys keep their leases only if `leases` is given. `make-mirror` only writes, and does not delete the keys that
-    /// the source lacks.
+    /// If `leases` is given, it receives the leased keys, and the destination is left without them. Otherwise they are
+    /// copied without their leases. `make-mirror` only writes, and does not delete the keys that the source lacks.
     ///
     /// The checkpoint keeps its revision until the last page. If the copy is interrupted, the next run needs that
     /// revision to notice a source that has lost data in the meantime.
@@ -164,14 +172,16 @@ impl Mirror {
 
             self.destination.update_witness(page.kvs.iter(), source_range.revision);
             let next = next_page_start(&page);
-            let lease = |id| if leases.is_some() { id } else { 0 };
-            let mut wanted: Changes = page
-                .kvs
-                .into_iter()
-                .map(|kv| (self.destination_key(&kv.key), Some(Put { value: kv.value, lease: lease(kv.lease) })))
-                .collect();
-            if let Some(leases) = &mut leases {
-                leases.grant(&mut wanted).await.map_err(MirrorError::Destination)?;
+            let mut wanted = Changes::new();
+            for kv in page.kvs {
+                let key = self.destination_key(&kv.key);
+                if let Some(leases) = &mut leases
+                    && kv.lease != 0
+                {
+                    leases.defer_key(key, &kv).await?;
+                } else {
+                    wanted.insert(key, Some(Put { value: kv.value, lease: 0 }));
+                }
             }
 
             // This page covers the destination's keys up to where the next page starts, or to the end of the prefix.

@@ -13,6 +13,8 @@ pub(super) enum MirrorError {
     Destination(Error),
     /// The source was restored or replaced since the checkpoint. The text gives the evidence.
     ReplacedSource(String),
+    /// The destination has an unrelated lease with this ID, whose expiry would delete copied keys.
+    LeaseIdTaken(i64),
 }
 
 impl From<MirrorError> for Failure {
@@ -23,6 +25,10 @@ impl From<MirrorError> for Failure {
             MirrorError::ReplacedSource(evidence) => Self::new(code::ERROR, evidence).hint(
                 "It was restored or replaced. Restart with --overwrite to make the destination equal to it again.",
             ),
+            MirrorError::LeaseIdTaken(id) => {
+                Self::new(code::ERROR, format!("the destination has another lease {id:016x}, with a shorter TTL"))
+                    .hint("Stop the client that renews it, wait until it expires, and run this command again.")
+            }
         }
     }
 }

@@ -135,10 +135,24 @@ async fn finish(mirror: &mut Mirror) -> Result<i64, MirrorError> {
 
     let mut leases = Leases::new(ttls, mirror.destination.client.clone());
     mirror.copy(revision, Some(&mut leases)).await?;
+    warn_of_lower_tokens(mirror, revision).await.map_err(MirrorError::Destination)?;
+    leases.create_keys(&mut mirror.destination).await.map_err(MirrorError::Destination)?;
     leases.require_alive().await.map_err(MirrorError::Destination)?;
 
     mirror.destination.release().await.map_err(MirrorError::Destination)?;
     Ok(revision)
+}
+
+/// Fencing tokens are revisions, so a resource that has seen the source's would reject the destination's lock holders.
+async fn warn_of_lower_tokens(mirror: &Mirror, source_revision: i64) -> Result<(), Error> {
+    let revision = mirror.destination_header().await?.revision;
+    if revision < source_revision {
+        warn(format_args!(
+            "fencing tokens go back: the destination is at revision {revision}, and the source at {source_revision}. \
+             If your resources check tokens, reset them or raise the revision, as docs/migration.md describes"
+        ));
+    }
+    Ok(())
 }
 
 /// Writes this run's checkpoint to `key`, which makes any other mirror that uses the key stop at its next write.
