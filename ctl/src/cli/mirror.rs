@@ -42,6 +42,18 @@ pub(crate) struct Mirror {
     /// Destination key that records progress [default: __conclave/mirror/ followed by the destination prefix]
     #[arg(long, value_name = "KEY")]
     pub(crate) checkpoint_key: Option<OsString>,
+    #[command(flatten)]
+    pub(crate) finish_options: FinishOptions,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct FinishOptions {
+    /// Maximum number of writes that --finish makes to keep fencing tokens, sequences and job IDs rising
+    #[arg(long, value_name = "COUNT", default_value = "100000")]
+    pub(crate) max_extra_writes: u32,
+    /// Let --finish continue although a queue, numbered keys, a saga or a two-phase commit would break
+    #[arg(long)]
+    pub(crate) allow_broken_recipes: bool,
 }
 
 #[derive(Clone, Debug, Args)]

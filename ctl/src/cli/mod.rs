@@ -58,7 +58,7 @@ pub(crate) use globals::{DEFAULT_ENDPOINT, FlagSource, GLOBAL, Globals};
 pub(crate) use import_export::{Export, Import};
 pub(crate) use kv::{Compaction, Del, Get, Lease, Put, Txn, TxnLine, TxnRequest, Watch, WatchLine};
 pub(crate) use measure::{Bench, Check, CheckRun, Doctor, Top};
-pub(crate) use mirror::{Ends, MakeMirror, Mirror};
+pub(crate) use mirror::{Ends, FinishOptions, MakeMirror, Mirror};
 pub(crate) use parse::{Read, read, read_line, tree};
 pub(crate) use quota::{Quota, QuotaLimits};
 pub(crate) use service::{CheckStatus, InstanceName, Service, ServiceInstance};

@@ -16,6 +16,7 @@ mod grpc;
 mod lock_sessions;
 mod memory;
 mod mirror;
+mod mirror_recipes;
 mod pauses;
 mod pre_auth;
 mod proxies;

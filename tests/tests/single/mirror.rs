@@ -4,8 +4,9 @@ use std::{process::Command, time::Duration};
 
 use anyhow::{Result, ensure};
 use conclave_tests::{
-    client::{Client, in_time},
+    client::{Client, TIMEOUT, in_time},
     cluster::eventually,
+    consul_keys::KeyClient,
     etcdctl::Bare,
     process::{Kind, Options, Server, conclavectl, free_ports, run_to_end},
 };
@@ -217,10 +218,39 @@ async fn a_lock_keeps_its_holder_and_the_order_of_its_waiters() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test]
+async fn the_destination_does_not_end_consul_sessions_during_a_slow_last_copy() -> Result<()> {
+    let (address, _) = free_ports()?;
+    let flags = vec![format!("--listen-consul-urls=http://{address}")];
+    let source = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    let destination = start_with_write_quota().await?;
+    let writer = conclave_client::Options::new([source.url()]).connect().await?;
+    // Each of these takes a second to copy, and they precede the leased keys of the session and its check.
+    writer.grant_lease_with_id(1, Duration::from_secs(600)).await?;
+    etcdctl(&source, &["put k/a 1 --lease=1", "put k/b 1 --lease=1", "put k/c 1 --lease=1"])?;
+
+    let consul = KeyClient { address, token: String::new(), timeout: TIMEOUT };
+    let service = r#"{"Name":"web","Port":80,"Address":"127.0.0.1","Check":{"TTL":"600s","Status":"passing"}}"#;
+    consul.call("PUT", "agent/service/register", service)?.ok()?;
+    let session = consul.create_session(r#"{"TTL":"600s","Behavior":"delete","Checks":["service:web"]}"#)?;
+    ensure!(consul.acquire("leader", &session)?);
+
+    // The first run finds no session at the destination, and the second finds one.
+    for _ in 0..2 {
+        let (succeeded, stderr) = finish(&source, &destination, &[])?;
+        ensure!(succeeded, "{stderr}");
+        let read_all = ["get / --from-key"];
+        assert_eq!(etcdctl(&destination, &read_all)?, etcdctl(&source, &read_all)?);
+    }
+    Ok(())
+}
+
 /// Runs `mirror --finish`, and returns whether it succeeded and its standard error.
-fn finish(source: &Server, destination: &Server) -> Result<(bool, String)> {
+pub(crate) fn finish(source: &Server, destination: &Server, flags: &[&str]) -> Result<(bool, String)> {
     let mut command = Command::new(conclavectl()?);
-    command.args(["--endpoints", &source.url(), "mirror", &destination.url(), "--overwrite", "--finish"]);
+    command.args(["--endpoints", &source.url(), "mirror", &destination.url(), "--overwrite", "--finish"]).args(flags);
+    // The program would warn that it does not know this variable of the tests.
+    command.env_remove("CONCLAVECTL_BIN");
     let ended = run_to_end(command)?;
     Ok((ended.status.success(), ended.stderr))
 }
@@ -229,10 +259,11 @@ fn finish(source: &Server, destination: &Server) -> Result<(bool, String)> {
 fn the_last_copy_warns_only_if_fencing_tokens_go_back() -> Result<()> {
     let ahead = Server::start(Kind::Conclave, &Options::default())?;
     let behind = Server::start(Kind::Conclave, &Options::default())?;
-    etcdctl(&ahead, &["put k/a 1"; 8])?;
+    etcdctl(&ahead, &["put k/a 1"; 12])?;
 
-    for (source, destination, warns) in [(&ahead, &behind, true), (&behind, &ahead, false)] {
-        let (succeeded, stderr) = finish(source, destination)?;
+    let cases = [(&ahead, &behind, 1, true), (&behind, &ahead, 0, false), (&ahead, &behind, 100, false)];
+    for (source, destination, max_writes, warns) in cases {
+        let (succeeded, stderr) = finish(source, destination, &[&format!("--max-extra-writes={max_writes}")])?;
         ensure!(succeeded && stderr.contains("fencing tokens go back") == warns, "{stderr}");
     }
     Ok(())
@@ -250,7 +281,7 @@ async fn the_last_copy_reuses_a_lease_only_if_it_lasts_long_enough() -> Result<(
         let owner = conclave_client::Options::new([destination.url()]).connect().await?;
         owner.grant_lease_with_id(7, Duration::from_secs(existing_ttl)).await?;
 
-        let (succeeded, stderr) = finish(&source, &destination)?;
+        let (succeeded, stderr) = finish(&source, &destination, &[])?;
         ensure!(succeeded == is_reused && stderr.contains("another lease") != is_reused, "{stderr}");
         assert_eq!(owner.lease_keys(7).await?.len(), usize::from(is_reused));
     }

@@ -5,11 +5,7 @@
 //! destination that says up to which source revision the copy is complete. `Destination::write(changes, revision)`
 //! applies the changes, in which `None` deletes a key, and sets the checkpoint to `revision`.
 
-use std::{
-    collections::{BTreeSet, btree_map::Entry},
-    convert::Infallible,
-    time::Duration,
-};
+use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
 use bytes::Bytes;
 use conclave_client::{Backoff, Client, Error, Keys, status::is_quota_error};
@@ -21,9 +17,9 @@ use conclave_wire::{
 
 use super::{
     back_off,
+    deferred::Deferred,
     destination::{Changes, Destination, Put},
     error::MirrorError,
-    leases::{LeaseTtls, Leases},
 };
 use crate::print::{Progress, emit};
 
@@ -45,14 +41,22 @@ pub(super) struct Mirror {
     pub(super) dest_prefix: Bytes,
 }
 
-fn first_page(prefix: &Bytes) -> RangeRequest {
+/// The keys that a copy leaves at the destination.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Selection {
+    All,
+    /// Without those that [`Deferred::holds_back`].
+    WithoutHeldBack,
+}
+
+pub(super) fn first_page(prefix: &Bytes) -> RangeRequest {
     // A key cannot be empty, so `\0` is the lowest one.
     let key = if prefix.is_empty() { Bytes::from_static(&[0]) } else { prefix.clone() };
     RangeRequest { key, range_end: state::prefix_end(prefix), limit: PAGE_KEYS, ..Default::default() }
 }
 
 /// Where the next page begins, if there is one: at the last key with a zero byte appended.
-fn next_page_start(page: &RangeResponse) -> Option<Bytes> {
+pub(super) fn next_page_start(page: &RangeResponse) -> Option<Bytes> {
     if !page.more {
         return None;
     }
@@ -92,21 +96,16 @@ impl Mirror {
         Ok(self.destination.client.range(count).await?.count > 0)
     }
 
-    /// Reads the TTLs of the leases that the source's keys had at `revision`.
-    pub(super) async fn lease_ttls(&self, revision: i64) -> Result<LeaseTtls, Error> {
-        let mut range = RangeRequest { revision, ..first_page(&self.prefix) };
-        let mut ttls = LeaseTtls::new();
-        loop {
-            let page = self.source.range(range.clone()).await?;
-            for id in page.kvs.iter().map(|kv| kv.lease).filter(|id| *id != 0) {
-                if let Entry::Vacant(entry) = ttls.entry(id) {
-                    entry.insert(self.source.lease_times(id).await?.map(|(_, granted)| granted));
-                }
-            }
-
-            let Some(next) = next_page_start(&page) else { return Ok(ttls) };
-            range.key = next;
-        }
+    /// Deletes the destination's keys that start with `prefix`, as far as they belong to the mirror.
+    pub(super) async fn clear_destination(&mut self, prefix: &'static [u8]) -> Result<(), Error> {
+        let narrower_prefix = if prefix.starts_with(&self.dest_prefix) {
+            Bytes::from_static(prefix)
+        } else if self.dest_prefix.starts_with(prefix) {
+            self.dest_prefix.clone()
+        } else {
+            return Ok(());
+        };
+        self.delete_strays_and_skip_unchanged(first_page(&narrower_prefix), &mut Changes::new()).await
     }
 
     /// Fails if the source was restored or replaced since the checkpoint.
@@ -142,14 +141,18 @@ impl Mirror {
         [&self.dest_prefix[..], &key[self.prefix.len()..]].concat().into()
     }
 
+    /// Gives a key of the source the name that it has at the destination.
+    pub(super) fn renamed(&self, kv: KeyValue) -> KeyValue {
+        KeyValue { key: self.destination_key(&kv.key), ..kv }
+    }
+
     /// Makes the destination equal to the source at `revision` (0 for the current one), and returns the revision used.
     ///
-    /// If `leases` is given, it receives the leased keys, and the destination is left without them. Otherwise they are
-    /// copied without their leases. `make-mirror` only writes, and does not delete the keys that the source lacks.
+    /// Keys are copied without their leases. `make-mirror` only writes, and keeps the keys that the source lacks.
     ///
     /// The checkpoint keeps its revision until the last page. If the copy is interrupted, the next run needs that
     /// revision to notice a source that has lost data in the meantime.
-    pub(super) async fn copy(&mut self, revision: i64, mut leases: Option<&mut Leases>) -> Result<i64, MirrorError> {
+    pub(super) async fn copy(&mut self, revision: i64, selection: Selection) -> Result<i64, MirrorError> {
         let mut source_range = RangeRequest { revision, ..first_page(&self.prefix) };
         let mut destination_range = first_page(&self.dest_prefix);
         let mut progress = Progress::new();
@@ -173,14 +176,9 @@ impl Mirror {
             self.destination.update_witness(page.kvs.iter(), source_range.revision);
             let next = next_page_start(&page);
             let mut wanted = Changes::new();
-            for kv in page.kvs {
-                let key = self.destination_key(&kv.key);
-                if let Some(leases) = &mut leases
-                    && kv.lease != 0
-                {
-                    leases.defer_key(key, &kv).await?;
-                } else {
-                    wanted.insert(key, Some(Put { value: kv.value, lease: 0 }));
+            for kv in page.kvs.into_iter().map(|kv| self.renamed(kv)) {
+                if selection == Selection::All || !Deferred::holds_back(&kv) {
+                    wanted.insert(kv.key, Some(Put { value: kv.value, lease: 0 }));
                 }
             }
 

@@ -18,15 +18,18 @@ use conclave_wire::{
     },
     mvccpb::KeyValue,
 };
+use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
 use super::witness::Witness;
-use crate::print::warn;
+use crate::print::{Progress, warn};
 
 /// Maximum bytes per transaction. Members accept at least 1.5 MiB.
 const MAX_BYTES: usize = 1 << 20;
 /// Maximum attempts of a transaction with an unknown outcome. `make-mirror` retries transient errors without limit.
 const MAX_ATTEMPTS: usize = 10;
+/// Repeated puts are sent concurrently, so that they share the destination's disk syncs.
+const MAX_CONCURRENT_PUTS: usize = 64;
 
 /// The new state of a key.
 pub(super) struct Put {
@@ -89,6 +92,12 @@ impl Checkpoint {
     fn encode(&self) -> Bytes {
         serde_json::to_vec(self).expect("strings and numbers serialize to JSON").into()
     }
+
+    /// The condition that `key` holds this checkpoint.
+    fn is_stored_at(&self, key: &Bytes) -> Compare {
+        let target_union = Some(TargetUnion::Value(self.encode()));
+        Compare { key: key.clone(), target: CompareTarget::Value.into(), target_union, ..Default::default() }
+    }
 }
 
 pub(super) struct Destination {
@@ -116,7 +125,7 @@ fn operation((key, change): (Bytes, Option<Put>)) -> RequestOp {
 }
 
 /// Repeats `write` until the destination's rate quota admits it.
-async fn within_rate_quota<T>(mut write: impl AsyncFnMut() -> Result<T, Error>) -> Result<T, Error> {
+pub(super) async fn within_rate_quota<T>(mut write: impl AsyncFnMut() -> Result<T, Error>) -> Result<T, Error> {
     let mut backoff = Backoff::default();
     loop {
         match write().await {
@@ -215,6 +224,53 @@ impl Destination {
         Ok(())
     }
 
+    /// Writes sets of distinct keys. Neighbouring sets share a transaction if they fit.
+    pub(super) async fn write_in_order(&mut self, sets: impl Iterator<Item = Changes>) -> Result<(), Error> {
+        let mut buffered = Changes::new();
+        for mut changes in sets {
+            if !self.fits(&buffered, &changes) {
+                self.write(std::mem::take(&mut buffered), self.revision()).await?;
+            }
+            buffered.append(&mut changes);
+        }
+        self.write(buffered, self.revision()).await
+    }
+
+    /// Raises the cluster's revision by at least `times`, without changing any value.
+    pub(super) async fn repeat_checkpoint(&self, times: i64) -> Result<(), Error> {
+        let (key, checkpoint) = self.checkpoint.as_ref().ok_or(Error::Conflict)?;
+        self.repeat_put(key, checkpoint.encode(), times).await
+    }
+
+    /// Puts a key at least `times` times. These transactions require the checkpoint's value, but do not change it.
+    pub(super) async fn repeat_put(&self, key: &Bytes, value: Bytes, times: i64) -> Result<(), Error> {
+        let (checkpoint_key, checkpoint) = self.checkpoint.as_ref().ok_or(Error::Conflict)?;
+        let request = TxnRequest {
+            compare: vec![checkpoint.is_stored_at(checkpoint_key)],
+            success: vec![operation((key.clone(), Some(Put { value, lease: 0 })))],
+            failure: Vec::new(),
+        };
+        let put_at_least_once = async |_| {
+            let mut attempts = 1;
+            loop {
+                match self.client.txn(request.clone()).await {
+                    Err(Error::Unknown(_)) if attempts < MAX_ATTEMPTS => attempts += 1,
+                    response => return response?.succeeded.then_some(()).ok_or(Error::Conflict),
+                }
+            }
+        };
+
+        let mut puts = stream::iter(0..times).map(put_at_least_once).buffer_unordered(MAX_CONCURRENT_PUTS);
+        let mut progress = Progress::new();
+        let mut remaining = times;
+        while puts.try_next().await?.is_some() {
+            remaining -= 1;
+            progress.report(|| format!("{remaining} extra writes to go"));
+        }
+        progress.end();
+        Ok(())
+    }
+
     fn is_checkpoint_outdated(&self, revision: i64) -> bool {
         self.checkpoint
             .as_ref()
@@ -265,9 +321,7 @@ impl Destination {
         let witness = self.witness.clone();
         let next = Checkpoint { revision, writes: checkpoint.writes + 1, witness, ..checkpoint.clone() };
         operations.push(operation((key.clone(), Some(Put { value: next.encode(), lease: 0 }))));
-        let target = CompareTarget::Value.into();
-        let target_union = Some(TargetUnion::Value(checkpoint.encode()));
-        let compare = vec![Compare { key: key.clone(), target, target_union, ..Default::default() }];
+        let compare = vec![checkpoint.is_stored_at(key)];
         if self.client.txn(TxnRequest { compare, success: operations, failure: Vec::new() }).await?.succeeded {
             *checkpoint = next;
             return Ok(());

@@ -1,11 +1,13 @@
 //! Why a mirror stops, with advice for the user.
 
+use bytes::Bytes;
 use conclave_client::{Error, status::is_quota_error};
 use tonic::Code;
 
 use crate::{
     client::Fault,
     failure::{Failure, code},
+    print::quote,
 };
 
 pub(super) enum MirrorError {
@@ -15,6 +17,15 @@ pub(super) enum MirrorError {
     ReplacedSource(String),
     /// The destination has an unrelated lease with this ID, whose expiry would delete copied keys.
     LeaseIdTaken(i64),
+    /// `--finish` cannot carry some recipes over. Each text gives a consequence and its remedy.
+    BrokenRecipes(Vec<String>),
+    /// The counter under this prefix still has a wrong total after all corrections.
+    WrongTotal(Bytes),
+    /// `--finish` would have to hold too much data in memory.
+    TooLarge {
+        max_bytes: usize,
+    },
+    CompactedDuringFinish,
 }
 
 impl From<MirrorError> for Failure {
@@ -28,6 +39,22 @@ impl From<MirrorError> for Failure {
             MirrorError::LeaseIdTaken(id) => {
                 Self::new(code::ERROR, format!("the destination has another lease {id:016x}, with a shorter TTL"))
                     .hint("Stop the client that renews it, wait until it expires, and run this command again.")
+            }
+            MirrorError::BrokenRecipes(problems) => Self::new(code::ERROR, problems.join(". Also, ")).hint(
+                "No mirrored key was changed. See docs/migration.md, or pass --allow-broken-recipes to finish anyway.",
+            ),
+            MirrorError::WrongTotal(prefix) => {
+                Self::new(code::ERROR, format!("cannot correct the total of the counter under {}", quote(&prefix)))
+                    .hint("Stop the clients that add to it at the destination, and run this command again.")
+            }
+            MirrorError::TooLarge { max_bytes } => {
+                let limit = format!("{} GiB", max_bytes >> 30);
+                Self::new(code::ERROR, format!("leased keys, registrations and recipes exceed {limit} together"))
+                    .hint("Move one --prefix at a time, or move the data with a snapshot.")
+            }
+            MirrorError::CompactedDuringFinish => {
+                Self::new(code::ERROR, "the source was compacted during the last copy")
+                    .hint("Check that its clients have stopped writing, and run this command again.")
             }
         }
     }

@@ -9,10 +9,15 @@
 //! `make-mirror` has no checkpoint and cannot repair the destination. It exits if its watcher detects that the source
 //! was restored or replaced.
 
+mod catch_up;
 mod copy;
+mod counters;
+mod deferred;
 mod destination;
 mod error;
+mod finish;
 mod leases;
+mod survey;
 mod witness;
 
 use std::convert::Infallible;
@@ -32,10 +37,9 @@ use crate::{
     failure::{Failure, code},
     print::{emit, quote, warn},
 };
-use copy::Mirror;
+use copy::{Mirror, Selection};
 use destination::{Checkpoint, Destination};
 use error::MirrorError;
-use leases::Leases;
 
 /// As in etcd's API, revision 0 stands for the current one.
 const CURRENT_REVISION: i64 = 0;
@@ -98,7 +102,7 @@ pub(super) async fn run_make_mirror(globals: &Globals, args: cli::MakeMirror) ->
         let from = if args.rev > 0 {
             args.rev
         } else {
-            let copied_revision = mirror.copy(CURRENT_REVISION, /* leases */ None).await?;
+            let copied_revision = mirror.copy(CURRENT_REVISION, Selection::All).await?;
             copied_revision + 1
         };
         // The closure formats a progress line, which here is only the number of changes copied.
@@ -118,41 +122,20 @@ pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Fail
     };
     claim_checkpoint(&mut mirror, key, args.overwrite).await?;
     if args.finish {
-        let revision = finish(&mut mirror).await?;
+        let revision = match finish::run(&mut mirror, &args.finish_options).await {
+            Err(MirrorError::Source(Error::Compacted)) => Err(MirrorError::CompactedDuringFinish),
+            outcome => outcome,
+        }?;
         return emit(format!("the destination has the keys and leases of revision {revision}\n").as_bytes());
     }
+
+    // If a cluster is unreachable, the loop below reports it and waits.
+    let _ = finish::warn_if_far_behind(&mirror, &args.finish_options).await;
     let mut stop = Stop::new()?;
     tokio::select! {
         Err(failure) = mirror_until_error(&mut mirror) => Err(failure),
         () = stop.requested() => Ok(()),
     }
-}
-
-/// Makes one last copy, this time with the leases, and removes the checkpoint. Returns the copied revision.
-async fn finish(mirror: &mut Mirror) -> Result<i64, MirrorError> {
-    let revision = mirror.source_header().await.map_err(MirrorError::Source)?.revision;
-    let ttls = mirror.lease_ttls(revision).await.map_err(MirrorError::Source)?;
-
-    let mut leases = Leases::new(ttls, mirror.destination.client.clone());
-    mirror.copy(revision, Some(&mut leases)).await?;
-    warn_of_lower_tokens(mirror, revision).await.map_err(MirrorError::Destination)?;
-    leases.create_keys(&mut mirror.destination).await.map_err(MirrorError::Destination)?;
-    leases.require_alive().await.map_err(MirrorError::Destination)?;
-
-    mirror.destination.release().await.map_err(MirrorError::Destination)?;
-    Ok(revision)
-}
-
-/// Fencing tokens are revisions, so a resource that has seen the source's would reject the destination's lock holders.
-async fn warn_of_lower_tokens(mirror: &Mirror, source_revision: i64) -> Result<(), Error> {
-    let revision = mirror.destination_header().await?.revision;
-    if revision < source_revision {
-        warn(format_args!(
-            "fencing tokens go back: the destination is at revision {revision}, and the source at {source_revision}. \
-             If your resources check tokens, reset them or raise the revision, as docs/migration.md describes"
-        ));
-    }
-    Ok(())
 }
 
 /// Writes this run's checkpoint to `key`, which makes any other mirror that uses the key stop at its next write.
@@ -258,7 +241,7 @@ async fn compare_and_follow(mirror: &mut Mirror, is_compacted: &mut bool) -> Res
 
     let can_resume = !*is_compacted && mirror.destination.revision() > 0;
     if !can_resume {
-        mirror.copy(CURRENT_REVISION, /* leases */ None).await?;
+        mirror.copy(CURRENT_REVISION, Selection::All).await?;
         *is_compacted = false;
     }
 
@@ -266,7 +249,7 @@ async fn compare_and_follow(mirror: &mut Mirror, is_compacted: &mut bool) -> Res
     let copied_before = mirror.destination.copied;
     let _ = emit(format!("following from revision {revision}\n").as_bytes());
     if can_resume {
-        mirror.copy(revision, /* leases */ None).await?;
+        mirror.copy(revision, Selection::All).await?;
         let repaired = mirror.destination.copied - copied_before;
         if repaired > 0 {
             eprintln!("Warning: repaired {repaired} keys that differed from the source at revision {revision}");

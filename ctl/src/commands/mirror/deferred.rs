@@ -1,0 +1,93 @@
+//! The keys that `--finish` writes after its copy, because key order would be wrong for them.
+//!
+//! - A lock or election belongs to its key with the lowest create revision. Copying in key order would pass it to a
+//!   waiter, and keys that share a transaction would all hold it. Leased keys are therefore created in the source's
+//!   order.
+//! - The destination's leader acts on [`SUPERVISED`] keys while the copy is incomplete. It would fail a check whose
+//!   heartbeat key is missing, and end a Consul session whose lease or check is missing, which can delete its keys.
+//!
+//! Both kinds are *held back*: they are absent from the destination during the copy.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use conclave_client::Error;
+use conclave_wire::mvccpb::KeyValue;
+
+use super::{
+    destination::{Changes, Destination, Put},
+    leases::Leases,
+};
+use crate::print::Progress;
+
+/// The prefixes of service registrations and of Consul's sessions, which depend on those (`docs/disk-format.md`).
+pub(super) const SUPERVISED: [&[u8]; 2] = [b"conclave/registry/", b"/consul/~state/sessions/"];
+
+/// Keys by the source revision that orders them.
+type ByRevision = BTreeMap<i64, Vec<(Bytes, Put)>>;
+
+#[derive(Default)]
+pub(super) struct Deferred {
+    /// Keys whose revisions clients compare.
+    ordered: ByRevision,
+    /// The keys under each prefix of [`SUPERVISED`].
+    supervised: [ByRevision; SUPERVISED.len()],
+    bytes: usize,
+}
+
+fn supervised_index(key: &[u8]) -> Option<usize> {
+    SUPERVISED.iter().position(|prefix| key.starts_with(prefix))
+}
+
+/// Omits the keys whose lease has ended at the source.
+fn live_changes(keys: Vec<(Bytes, Put)>, leases: &Leases) -> Changes {
+    let live = keys.into_iter().filter(|(_, put)| put.lease == 0 || leases.contains(put.lease));
+    live.map(|(key, put)| (key, Some(put))).collect()
+}
+
+impl Deferred {
+    /// Whether the last copy omits this key, which is named as at the destination.
+    pub(super) fn holds_back(kv: &KeyValue) -> bool {
+        kv.lease != 0 || supervised_index(&kv.key).is_some()
+    }
+
+    pub(super) fn add_if_held_back(&mut self, kv: &KeyValue) {
+        if Self::holds_back(kv) {
+            self.add(kv, kv.create_revision);
+        }
+    }
+
+    /// Adds a key that is copied like any other, but then needs a new revision.
+    pub(super) fn rewrite(&mut self, kv: &KeyValue) {
+        self.add(kv, kv.mod_revision);
+    }
+
+    fn add(&mut self, kv: &KeyValue, revision: i64) {
+        let keys = match supervised_index(&kv.key) {
+            Some(index) => &mut self.supervised[index],
+            None => &mut self.ordered,
+        };
+        // A clone would keep the whole page in memory.
+        let put = Put { value: Bytes::copy_from_slice(&kv.value), lease: kv.lease };
+        keys.entry(revision).or_default().push((kv.key.clone(), put));
+        self.bytes += kv.key.len() + kv.value.len();
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Writes the keys, oldest first within each kind.
+    pub(super) async fn write(mut self, destination: &mut Destination, leases: &Leases) -> Result<(), Error> {
+        // These keys share a transaction only if they did at the source.
+        let mut progress = Progress::new();
+        while let Some((_, keys)) = self.ordered.pop_first() {
+            destination.write(live_changes(keys, leases), destination.revision()).await?;
+            progress.report(|| format!("{} ordered writes to go", self.ordered.len()));
+        }
+        progress.end();
+
+        let supervised = self.supervised.into_iter().flat_map(ByRevision::into_values);
+        destination.write_in_order(supervised.map(|keys| live_changes(keys, leases))).await
+    }
+}
