@@ -49,7 +49,7 @@ pub(crate) struct Mirror {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct FinishOptions {
     /// Maximum number of writes that --finish makes to keep fencing tokens, sequences and job IDs rising
-    #[arg(long, value_name = "COUNT", default_value = "100000")]
+    #[arg(long, value_name = "COUNT", default_value = "10000")]
     pub(crate) max_extra_writes: u32,
     /// Let --finish continue although a queue, numbered keys, a saga or a two-phase commit would break
     #[arg(long)]

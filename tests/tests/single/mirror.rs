@@ -218,22 +218,91 @@ async fn a_lock_keeps_its_holder_and_the_order_of_its_waiters() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn the_destination_does_not_end_consul_sessions_during_a_slow_last_copy() -> Result<()> {
+fn start_with_consul() -> Result<(Server, KeyClient)> {
     let (address, _) = free_ports()?;
     let flags = vec![format!("--listen-consul-urls=http://{address}")];
-    let source = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    let server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    Ok((server, KeyClient { address, token: String::new(), timeout: TIMEOUT }))
+}
+
+#[tokio::test]
+async fn consul_keys_that_an_etcd_client_changed_keep_their_holders_and_flags() -> Result<()> {
+    let (source, old) = start_with_consul()?;
+    let (destination, new) = start_with_consul()?;
+    let session = old.create_session("{}")?;
+    for key in ["leased", "recreated"] {
+        ensure!(old.put(&format!("{key}?acquire={session}&flags=5"), "")?);
+    }
+    let writer = conclave_client::Options::new([source.url()]).connect().await?;
+    writer.grant_lease_with_id(1, Duration::from_secs(600)).await?;
+    etcdctl(&source, &["put /consul/kv/leased 1 --lease=1", "del /consul/kv/recreated", "put /consul/kv/recreated 1"])?;
+
+    let (succeeded, stderr) = finish(&source, &destination, &[])?;
+    ensure!(succeeded && stderr.is_empty(), "{stderr}");
+    for (key, holder, flags) in [("leased", Some(&*session), 5), ("recreated", None, 0)] {
+        let entry = new.entry(key)?;
+        ensure!(entry["Session"].as_str() == holder && entry["Flags"] == flags, "{entry}");
+    }
+    Ok(())
+}
+
+/// Locks the key `leader` with a session that has a TTL and a health check, and that deletes the key when it ends.
+fn lock_with_checked_session(consul: &KeyClient) -> Result<()> {
+    let service = r#"{"Name":"web","Port":80,"Address":"127.0.0.1","Check":{"TTL":"600s","Status":"passing"}}"#;
+    consul.call("PUT", "agent/service/register", service)?.ok()?;
+    let session = consul.create_session(r#"{"TTL":"600s","Behavior":"delete","Checks":["service:web"]}"#)?;
+    ensure!(consul.acquire("leader", &session)?);
+    Ok(())
+}
+
+#[test]
+fn a_prefix_that_splits_consuls_data_gets_a_warning() -> Result<()> {
+    let (source, consul) = start_with_consul()?;
+    let destination = Server::start(Kind::Etcd, &Options::default())?;
+    lock_with_checked_session(&consul)?;
+
+    for (prefix, warning) in [
+        ("/consul/kv/lead", "lose their flags and locks"),
+        ("/consul/", "need health checks"),
+        ("conclave/", "lose their health"),
+        ("/consul/kv/unused/", ""),
+    ] {
+        let (succeeded, stderr) = finish(&source, &destination, &[&format!("--prefix={prefix}")])?;
+        ensure!(succeeded && stderr.contains(warning), "{prefix}: {stderr}");
+        assert_eq!(stderr.lines().count(), warning.lines().count(), "{prefix}: {stderr}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn extra_writes_do_not_fill_the_destination() -> Result<()> {
+    let source = Server::start(Kind::Conclave, &Options::default())?;
+    let flags = vec!["--quota-backend-bytes=131072".to_owned()];
+    let destination = Server::start(Kind::Etcd, &Options { flags, ..Options::default() })?;
+    let writer = conclave_client::Options::new([source.url()]).connect().await?;
+    for _ in 0..600 {
+        writer.put("k/a", "").await?;
+    }
+
+    let (succeeded, stderr) = finish(&source, &destination, &[])?;
+    ensure!(succeeded && stderr.contains("fencing tokens go back"), "{stderr}");
+    assert_eq!(keys(&destination)?, "k/a");
+
+    writer.put_numbered("k/", "", None).await?;
+    let (succeeded, stderr) = finish(&source, &destination, &[])?;
+    ensure!(!succeeded && stderr.contains("lacks space") && !stderr.contains("--max-extra-writes"), "{stderr}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_destination_does_not_end_consul_sessions_during_a_slow_last_copy() -> Result<()> {
+    let (source, consul) = start_with_consul()?;
     let destination = start_with_write_quota().await?;
     let writer = conclave_client::Options::new([source.url()]).connect().await?;
     // Each of these takes a second to copy, and they precede the leased keys of the session and its check.
     writer.grant_lease_with_id(1, Duration::from_secs(600)).await?;
     etcdctl(&source, &["put k/a 1 --lease=1", "put k/b 1 --lease=1", "put k/c 1 --lease=1"])?;
-
-    let consul = KeyClient { address, token: String::new(), timeout: TIMEOUT };
-    let service = r#"{"Name":"web","Port":80,"Address":"127.0.0.1","Check":{"TTL":"600s","Status":"passing"}}"#;
-    consul.call("PUT", "agent/service/register", service)?.ok()?;
-    let session = consul.create_session(r#"{"TTL":"600s","Behavior":"delete","Checks":["service:web"]}"#)?;
-    ensure!(consul.acquire("leader", &session)?);
+    lock_with_checked_session(&consul)?;
 
     // The first run finds no session at the destination, and the second finds one.
     for _ in 0..2 {

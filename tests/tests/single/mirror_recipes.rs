@@ -113,10 +113,10 @@ async fn numbers_from_revisions_keep_rising() -> Result<()> {
         let old_number = old.sequence("sequence").next().await?;
 
         let error = migration.refusal(&["--max-extra-writes=5"]).await?;
-        ensure!(error.contains("new numbered keys would sort before \"log/0"), "{error}");
+        ensure!(error.contains("new keys would sort before \"log/0"), "{error}");
         // This leaves copies with low revisions, as a following mirror does.
         let warnings = migration.finish(&["--max-extra-writes=5", "--allow-broken-recipes"])?;
-        ensure!(warnings.contains("new numbered keys would sort before"), "{warnings}");
+        ensure!(warnings.contains("new keys would sort before"), "{warnings}");
         assert_eq!(migration.finish(&[])?, "");
 
         assert!(new.sequence("sequence").next().await? > old_number);

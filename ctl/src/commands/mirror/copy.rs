@@ -82,6 +82,17 @@ async fn current_header(cluster: &Client, prefix: &Bytes) -> Result<pb::Response
     Ok(cluster.range(one_key).await?.header.unwrap_or_default())
 }
 
+pub(super) async fn has_keys(cluster: &Client, prefix: &Bytes) -> Result<bool, Error> {
+    let count = RangeRequest { count_only: true, ..first_page(prefix) };
+    Ok(cluster.range(count).await?.count > 0)
+}
+
+/// Returns the prefix of the keys that have both prefixes, if there can be any.
+pub(super) fn common_keys(one: &[u8], other: &[u8]) -> Option<Bytes> {
+    let (shorter, longer) = if one.len() < other.len() { (one, other) } else { (other, one) };
+    longer.starts_with(shorter).then(|| Bytes::copy_from_slice(longer))
+}
+
 impl Mirror {
     pub(super) async fn source_header(&self) -> Result<pb::ResponseHeader, Error> {
         current_header(&self.source, &self.prefix).await
@@ -91,21 +102,11 @@ impl Mirror {
         current_header(&self.destination.client, &self.dest_prefix).await
     }
 
-    pub(super) async fn destination_has_keys(&self) -> Result<bool, Error> {
-        let count = RangeRequest { count_only: true, ..first_page(&self.dest_prefix) };
-        Ok(self.destination.client.range(count).await?.count > 0)
-    }
-
     /// Deletes the destination's keys that start with `prefix`, as far as they belong to the mirror.
-    pub(super) async fn clear_destination(&mut self, prefix: &'static [u8]) -> Result<(), Error> {
-        let narrower_prefix = if prefix.starts_with(&self.dest_prefix) {
-            Bytes::from_static(prefix)
-        } else if self.dest_prefix.starts_with(prefix) {
-            self.dest_prefix.clone()
-        } else {
-            return Ok(());
-        };
-        self.delete_strays_and_skip_unchanged(first_page(&narrower_prefix), &mut Changes::new()).await
+    pub(super) async fn clear_destination(&mut self, prefix: &[u8]) -> Result<(), Error> {
+        let Some(owned) = common_keys(prefix, &self.dest_prefix) else { return Ok(()) };
+        let mut nothing_wanted = Changes::new();
+        self.delete_strays_and_skip_unchanged(first_page(&owned), &mut nothing_wanted).await
     }
 
     /// Fails if the source was restored or replaced since the checkpoint.

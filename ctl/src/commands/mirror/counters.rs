@@ -17,7 +17,8 @@ use super::{
     error::MirrorError,
 };
 
-/// A counter's keys hold a random *marker* of this length in hexadecimal, which tells them from an application's keys.
+/// The value of the mirror's additions. A client writes as many random hexadecimal digits, and that form tells a
+/// counter's keys from an application's.
 const MARKER: &[u8] = b"0000000000000000";
 /// One correction is enough, unless a write was repeated or the difference exceeds 64 bits.
 const MAX_CORRECTIONS: usize = 32;

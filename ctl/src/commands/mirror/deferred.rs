@@ -3,10 +3,12 @@
 //! - A lock or election belongs to its key with the lowest create revision. Copying in key order would pass it to a
 //!   waiter, and keys that share a transaction would all hold it. Leased keys are therefore created in the source's
 //!   order.
-//! - The destination's leader acts on [`SUPERVISED`] keys while the copy is incomplete. It would fail a check whose
-//!   heartbeat key is missing, and end a Consul session whose lease or check is missing, which can delete its keys.
+//! - [`DEPENDENT`] keys are valid only if other keys exist first. The destination would ignore the flags and holder of a
+//!   newer Consul key, and fail a check whose heartbeat key is missing. It would also end a Consul session whose lease
+//!   or check is missing, which can delete the session's keys.
 //!
-//! Both kinds are *held back*: they are absent from the destination during the copy.
+//! Both kinds are *held back*: they are absent from the destination during the copy. A third kind is copied as usual,
+//! and only written again ([`Deferred::rewrite`]).
 
 use std::collections::BTreeMap;
 
@@ -20,8 +22,12 @@ use super::{
 };
 use crate::print::Progress;
 
-/// The prefixes of service registrations and of Consul's sessions, which depend on those (`docs/disk-format.md`).
-pub(super) const SUPERVISED: [&[u8]; 2] = [b"conclave/registry/", b"/consul/~state/sessions/"];
+/// The flags and the holder of the Consul key `/consul/kv/NAME` are at these prefixes, followed by `NAME`.
+pub(super) const CONSUL_META: &[u8] = b"/consul/~state/meta/";
+pub(super) const CONSUL_HOLDERS: &[u8] = b"/consul/~state/holders/";
+/// Prefixes in the order in which their keys are written (`docs/disk-format.md`).
+pub(super) const DEPENDENT: [&[u8]; 4] =
+    [CONSUL_META, CONSUL_HOLDERS, b"conclave/registry/", b"/consul/~state/sessions/"];
 
 /// Keys by the source revision that orders them.
 type ByRevision = BTreeMap<i64, Vec<(Bytes, Put)>>;
@@ -30,13 +36,13 @@ type ByRevision = BTreeMap<i64, Vec<(Bytes, Put)>>;
 pub(super) struct Deferred {
     /// Keys whose revisions clients compare.
     ordered: ByRevision,
-    /// The keys under each prefix of [`SUPERVISED`].
-    supervised: [ByRevision; SUPERVISED.len()],
+    /// The keys under each prefix of [`DEPENDENT`].
+    dependent: [ByRevision; DEPENDENT.len()],
     bytes: usize,
 }
 
-fn supervised_index(key: &[u8]) -> Option<usize> {
-    SUPERVISED.iter().position(|prefix| key.starts_with(prefix))
+fn dependent_index(key: &[u8]) -> Option<usize> {
+    DEPENDENT.iter().position(|prefix| key.starts_with(prefix))
 }
 
 /// Omits the keys whose lease has ended at the source.
@@ -48,13 +54,12 @@ fn live_changes(keys: Vec<(Bytes, Put)>, leases: &Leases) -> Changes {
 impl Deferred {
     /// Whether the last copy omits this key, which is named as at the destination.
     pub(super) fn holds_back(kv: &KeyValue) -> bool {
-        kv.lease != 0 || supervised_index(&kv.key).is_some()
+        kv.lease != 0 || dependent_index(&kv.key).is_some()
     }
 
-    pub(super) fn add_if_held_back(&mut self, kv: &KeyValue) {
-        if Self::holds_back(kv) {
-            self.add(kv, kv.create_revision);
-        }
+    /// Adds a key for which [`Self::holds_back`] is true.
+    pub(super) fn create(&mut self, kv: &KeyValue) {
+        self.add(kv, kv.create_revision);
     }
 
     /// Adds a key that is copied like any other, but then needs a new revision.
@@ -63,8 +68,8 @@ impl Deferred {
     }
 
     fn add(&mut self, kv: &KeyValue, revision: i64) {
-        let keys = match supervised_index(&kv.key) {
-            Some(index) => &mut self.supervised[index],
+        let keys = match dependent_index(&kv.key) {
+            Some(index) => &mut self.dependent[index],
             None => &mut self.ordered,
         };
         // A clone would keep the whole page in memory.
@@ -87,7 +92,7 @@ impl Deferred {
         }
         progress.end();
 
-        let supervised = self.supervised.into_iter().flat_map(ByRevision::into_values);
-        destination.write_in_order(supervised.map(|keys| live_changes(keys, leases))).await
+        let dependent = self.dependent.into_iter().flat_map(ByRevision::into_values);
+        destination.write_in_order(dependent.map(|keys| live_changes(keys, leases))).await
     }
 }

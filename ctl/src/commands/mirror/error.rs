@@ -50,7 +50,7 @@ impl From<MirrorError> for Failure {
             MirrorError::TooLarge { max_bytes } => {
                 let limit = format!("{} GiB", max_bytes >> 30);
                 Self::new(code::ERROR, format!("leased keys, registrations and recipes exceed {limit} together"))
-                    .hint("Move one --prefix at a time, or move the data with a snapshot.")
+                    .hint("Move the data with a snapshot instead.")
             }
             MirrorError::CompactedDuringFinish => {
                 Self::new(code::ERROR, "the source was compacted during the last copy")
@@ -94,7 +94,8 @@ fn destination_failure(error: Error) -> Failure {
         Error::Refused { text, .. } if text.ends_with("user name is empty") => LOGIN_HINT.to_owned(),
         Error::Refused { code: Code::PermissionDenied, .. } => {
             "The destination's user must read and write the destination prefix and the checkpoint, which is under \
-             __conclave/mirror/ unless you set --checkpoint-key."
+             __conclave/mirror/ unless you set --checkpoint-key. Service registrations and Consul's sessions need the \
+             root role, and a lease needs write access to all of its keys."
                 .to_owned()
         }
         _ => return Fault::from(error).into(),

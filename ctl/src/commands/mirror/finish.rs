@@ -8,11 +8,12 @@ use conclave_client::Error;
 use conclave_wire::etcdserverpb::RangeRequest;
 
 use super::{
-    catch_up::CatchUp,
     copy::{Mirror, Selection, first_page, next_page_start},
-    deferred::SUPERVISED,
+    deferred::DEPENDENT,
     error::MirrorError,
+    extra_writes::ExtraWrites,
     leases::{LeaseTtls, Leases},
+    partial,
     survey::Survey,
 };
 use crate::{
@@ -29,16 +30,21 @@ pub(super) async fn run(mirror: &mut Mirror, options: &cli::FinishOptions) -> Re
     let revision = mirror.source_header().await.map_err(MirrorError::Source)?.revision;
     let (survey, ttls) = survey_source(mirror, revision).await?;
     let max_writes = options.max_extra_writes.into();
-    let catch_up = CatchUp::plan(mirror, &survey, revision, max_writes).await.map_err(MirrorError::Destination)?;
-    let problems = list_problems(&survey, &catch_up);
+    let extra_writes =
+        ExtraWrites::plan(mirror, &survey, revision, max_writes).await.map_err(MirrorError::Destination)?;
+    let problems = list_problems(&survey, &extra_writes);
     if !problems.is_empty() && !options.allow_broken_recipes {
         return Err(MirrorError::BrokenRecipes(problems));
     }
+    let partial_data = partial::warnings(mirror).await.map_err(MirrorError::Source)?;
     let leases = Leases::grant(ttls, mirror.destination.client.clone()).await?;
 
-    catch_up.run(mirror).await.map_err(MirrorError::Destination)?;
+    // Raise the revision first, so that the keys written below get high revisions too.
+    extra_writes.run(mirror).await.map_err(MirrorError::Destination)?;
+
+    // Remove each kind of key before those on which it depends. The copy then removes the leased keys.
     mirror.require_same_source().await?;
-    for prefix in SUPERVISED.iter().rev() {
+    for prefix in DEPENDENT.iter().rev() {
         mirror.clear_destination(prefix).await.map_err(MirrorError::Destination)?;
     }
     mirror.copy(revision, Selection::WithoutHeldBack).await?;
@@ -51,21 +57,25 @@ pub(super) async fn run(mirror: &mut Mirror, options: &cli::FinishOptions) -> Re
     mirror.destination.release().await.map_err(MirrorError::Destination)?;
 
     // These come last, where other warnings cannot bury them.
-    for problem in problems {
+    for problem in problems.iter().chain(&partial_data) {
         warn(format_args!("{problem}"));
     }
     if reached_revision < revision {
         warn(format_args!(
             "fencing tokens go back, and so do sequence numbers and numbered keys: the destination reached revision \
-             {reached_revision}, and the source {revision}. If you use them, raise the revision before you start the \
-             clients, as docs/migration.md describes"
+             {reached_revision}, and the source {revision}. If you use them, raise the revision as docs/migration.md \
+             describes, and repeat this command with --overwrite before any client starts"
         ));
     }
     Ok(revision)
 }
 
-/// Gives notice of a revision that `--finish` will not reach, while there is time to raise it without a pause.
-pub(super) async fn warn_if_far_behind(mirror: &Mirror, options: &cli::FinishOptions) -> Result<(), Error> {
+/// Gives those warnings of `--finish` that need no survey, while there is time to act on them without a pause.
+pub(super) async fn warn_in_advance(mirror: &Mirror, options: &cli::FinishOptions) -> Result<(), Error> {
+    for warning in partial::warnings(mirror).await? {
+        warn(format_args!("{warning}"));
+    }
+
     let gap = mirror.source_header().await?.revision - mirror.destination_header().await?.revision;
     if gap > options.max_extra_writes.into() {
         warn(format_args!(
@@ -102,9 +112,9 @@ async fn survey_source(mirror: &Mirror, revision: i64) -> Result<(Survey, LeaseT
     }
 }
 
-fn list_problems(survey: &Survey, catch_up: &CatchUp) -> Vec<String> {
+fn list_problems(survey: &Survey, extra_writes: &ExtraWrites) -> Vec<String> {
     let unfinished = survey.unfinished.iter().map(|key| {
         format!("the saga or two-phase commit {} would get another ID; let it finish at the source", quote(key))
     });
-    unfinished.chain(catch_up.problems.iter().cloned()).collect()
+    unfinished.chain(extra_writes.problems.iter().cloned()).collect()
 }

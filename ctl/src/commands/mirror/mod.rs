@@ -4,19 +4,21 @@
 //! to which source revision the copy is complete. During an interruption, the source may be restored or bootstrapped
 //! again, and then have other data under the same cluster ID and revision. After every interruption, the mirror
 //! therefore looks for the newest put that it knows (the `witness`), and stops if the source lacks it. It then compares
-//! all keys at the checkpoint's revision before it applies later changes.
+//! all keys at the checkpoint's revision before it applies later changes. With `--finish`, it makes one last copy
+//! instead, which also carries leases and recipes over (`finish`).
 //!
 //! `make-mirror` has no checkpoint and cannot repair the destination. It exits if its watcher detects that the source
 //! was restored or replaced.
 
-mod catch_up;
 mod copy;
 mod counters;
 mod deferred;
 mod destination;
 mod error;
+mod extra_writes;
 mod finish;
 mod leases;
+mod partial;
 mod survey;
 mod witness;
 
@@ -37,7 +39,7 @@ use crate::{
     failure::{Failure, code},
     print::{emit, quote, warn},
 };
-use copy::{Mirror, Selection};
+use copy::{Mirror, Selection, common_keys, has_keys};
 use destination::{Checkpoint, Destination};
 use error::MirrorError;
 
@@ -130,7 +132,7 @@ pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Fail
     }
 
     // If a cluster is unreachable, the loop below reports it and waits.
-    let _ = finish::warn_if_far_behind(&mirror, &args.finish_options).await;
+    let _ = finish::warn_in_advance(&mirror, &args.finish_options).await;
     let mut stop = Stop::new()?;
     tokio::select! {
         Err(failure) = mirror_until_error(&mut mirror) => Err(failure),
@@ -148,7 +150,8 @@ async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> R
     // the source would seem to have gone back to an earlier state.
     let stored = mirror.destination.client.get(key.clone()).await.map_err(MirrorError::Destination)?;
     let source = mirror.source_header().await.map_err(MirrorError::Source)?;
-    let destination_has_keys = mirror.destination_has_keys().await.map_err(MirrorError::Destination)?;
+    let destination_has_keys =
+        has_keys(&mirror.destination.client, &mirror.dest_prefix).await.map_err(MirrorError::Destination)?;
     let fresh = Checkpoint::new(source.cluster_id, &mirror.prefix, &mirror.dest_prefix);
     let mut resumed = stored.as_ref().and_then(|stored| fresh.try_resume_from(&stored.value, source.revision));
     if let Some(witness) = resumed.as_ref().and_then(|checkpoint| checkpoint.witness.as_ref())
@@ -166,7 +169,7 @@ async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> R
         )
         .hint(
             "Choose another --dest-prefix, or pass --overwrite to replace them and delete keys that the source lacks. \
-             After a successful --finish, do neither: the copy is complete.",
+             After a successful --finish, do neither, unless it warned and no client has started yet.",
         ));
     }
 
@@ -175,8 +178,7 @@ async fn claim_checkpoint(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> R
     // If both sides are the same cluster and the prefixes overlap, the mirror would copy its own writes endlessly.
     // Cluster IDs cannot identify a cluster here, because separate clusters that start with the same flags have the
     // same ID. Instead, check whether the checkpoint that was just written to the destination appears at the source.
-    let overlap = mirror.prefix.starts_with(&mirror.dest_prefix) || mirror.dest_prefix.starts_with(&mirror.prefix);
-    if !overlap {
+    if common_keys(&mirror.prefix, &mirror.dest_prefix).is_none() {
         return Ok(());
     }
     let is_same_cluster = match mirror.source.get(key.clone()).await {

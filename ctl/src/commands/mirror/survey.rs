@@ -16,7 +16,10 @@ use bytes::Bytes;
 use conclave_wire::mvccpb::KeyValue;
 use serde::Deserialize;
 
-use super::{counters::Counters, deferred::Deferred};
+use super::{
+    counters::Counters,
+    deferred::{CONSUL_HOLDERS, CONSUL_META, Deferred},
+};
 
 const REVISION_DIGITS: usize = 20;
 const BATCH_DIGITS: usize = 12;
@@ -30,11 +33,16 @@ enum Recipe {
     Ring,
     TwoPhase,
     Saga,
-    /// A configuration has no such key. This stands for any name with a key `last`.
-    #[serde(skip)]
-    Config {
-        last: KeyValue,
-    },
+}
+
+/// An earlier key under `NAME/` that gives the later ones a meaning.
+enum Clue {
+    /// `NAME/about`.
+    Declared(Recipe),
+    /// The highest `NAME/history/REVISION`. With a key `last`, it belongs to a configuration.
+    History { revision: i64, key: Bytes },
+    /// `NAME/last`. With a key `value`, it belongs to a configuration.
+    Last(KeyValue),
 }
 
 /// All keys in it are named as at the destination.
@@ -48,9 +56,12 @@ pub(super) struct Survey {
     pub(super) highest_numbered: Option<(i64, Bytes)>,
     /// The key of an unfinished two-phase commit or saga.
     pub(super) unfinished: Option<Bytes>,
-    /// The recipes under which the last key lies, each with its `NAME/`.
-    enclosing: Vec<(Vec<u8>, Recipe)>,
-    queue_key_bytes: usize,
+    /// Each clue with its `NAME/`. A clue is dropped when the scan leaves that prefix.
+    clues: Vec<(Vec<u8>, Clue)>,
+    /// The create revision of each Consul key, by its name in Consul.
+    consul_keys: BTreeMap<Vec<u8>, i64>,
+    /// The size of the names in `consul_keys` and `queue_versions`.
+    name_bytes: usize,
 }
 
 /// Returns `NAME/` if `key` is `NAME/segment`.
@@ -62,57 +73,83 @@ fn parse_number(digits: &[u8], radix: u32) -> Option<i64> {
     i64::from_str_radix(str::from_utf8(digits).ok()?, radix).ok()
 }
 
-/// Returns the revision at the end of a key's name. Applications number their keys too, so it must match the key's own.
-fn revision_in_name(kv: &KeyValue) -> Option<i64> {
-    let (stem, digits) = kv.key.split_last_chunk::<REVISION_DIGITS>()?;
-    let number = parse_number(digits, 10)?;
-    let is_saved_config = stem.ends_with(b"/history/") && number < kv.mod_revision;
-    (number == kv.create_revision || is_saved_config).then_some(number)
+/// Splits a key into its stem and a final number that is formatted like a revision.
+fn split_number(key: &[u8]) -> Option<(&[u8], i64)> {
+    let (stem, digits) = key.split_last_chunk::<REVISION_DIGITS>()?;
+    Some((stem, parse_number(digits, 10)?))
 }
 
 impl Survey {
     /// Takes the source's next key, in key order. `dest_prefix` is the prefix that the mirror may write.
     pub(super) fn add(&mut self, kv: &KeyValue, dest_prefix: &[u8]) {
-        self.enclosing.retain(|(prefix, _)| kv.key.starts_with(prefix));
-        self.deferred.add_if_held_back(kv);
-
-        // A topic's offsets look like revisions, and can equal them by chance.
-        let is_in_topic = self.enclosing.iter().any(|(_, recipe)| matches!(recipe, Recipe::Topic));
-        if !is_in_topic && let Some(revision) = revision_in_name(kv) {
-            self.highest_numbered = self.highest_numbered.take().max(Some((revision, kv.key.clone())));
+        self.clues.retain(|(prefix, _)| kv.key.starts_with(prefix));
+        if self.is_numbered(kv) {
+            self.highest_numbered = self.highest_numbered.take().max(Some((kv.create_revision, kv.key.clone())));
+        }
+        if let Some(name) = kv.key.strip_prefix(b"/consul/kv/") {
+            self.consul_keys.insert(name.to_vec(), kv.create_revision);
+            self.name_bytes += name.len();
         }
 
-        // None of the remaining keys of interest has a lease.
-        if Deferred::holds_back(kv) {
-            return;
-        }
-        self.counters.add(kv, dest_prefix);
-        self.add_to_enclosing_recipes(kv);
-
-        // Both keys sort before the others that matter in their recipe.
-        if let Some(prefix) = parent_of(&kv.key, b"about") {
-            self.enclosing.extend(serde_json::from_slice(&kv.value).ok().map(|recipe| (prefix, recipe)));
-        } else if let Some(prefix) = parent_of(&kv.key, b"last") {
-            self.enclosing.push((prefix, Recipe::Config { last: kv.clone() }));
+        if !Deferred::holds_back(kv) {
+            self.counters.add(kv, dest_prefix);
+            self.follow_clues(kv);
+            self.keep_clue(kv);
+        } else if !self.is_outdated_consul_record(kv) {
+            self.deferred.create(kv);
         }
     }
 
-    fn add_to_enclosing_recipes(&mut self, kv: &KeyValue) {
-        for (prefix, recipe) in &self.enclosing {
+    /// Applications number their keys too, so the number must be the key's own revision.
+    fn is_numbered(&self, kv: &KeyValue) -> bool {
+        // A topic's offsets can equal their revisions by chance.
+        let is_in_topic = self.clues.iter().any(|(_, clue)| matches!(clue, Clue::Declared(Recipe::Topic)));
+        !is_in_topic && split_number(&kv.key).is_some_and(|(_, number)| number == kv.create_revision)
+    }
+
+    /// The server ignores flags and holders that are older than their key. A copy would make them valid again.
+    fn is_outdated_consul_record(&self, kv: &KeyValue) -> bool {
+        let name = kv.key.strip_prefix(CONSUL_META).or(kv.key.strip_prefix(CONSUL_HOLDERS));
+        name.and_then(|name| self.consul_keys.get(name)).is_some_and(|created| kv.mod_revision < *created)
+    }
+
+    fn keep_clue(&mut self, kv: &KeyValue) {
+        if let Some(prefix) = parent_of(&kv.key, b"about")
+            && let Ok(recipe) = serde_json::from_slice(&kv.value)
+        {
+            self.clues.push((prefix, Clue::Declared(recipe)));
+        } else if let Some(prefix) = parent_of(&kv.key, b"last") {
+            self.clues.push((prefix, Clue::Last(kv.clone())));
+        } else if let Some((stem, revision)) = split_number(&kv.key)
+            && revision < kv.mod_revision
+            && let Some(prefix) = parent_of(stem, b"history/")
+        {
+            self.clues.pop_if(|(earlier, clue)| *earlier == prefix && matches!(clue, Clue::History { .. }));
+            self.clues.push((prefix, Clue::History { revision, key: kv.key.clone() }));
+        }
+    }
+
+    fn follow_clues(&mut self, kv: &KeyValue) {
+        for (prefix, clue) in &self.clues {
             let path = &kv.key[prefix.len()..];
-            match recipe {
-                Recipe::Queue => {
+            match clue {
+                Clue::Declared(Recipe::Queue) => {
                     let batch = path.strip_prefix(b"job/").and_then(|id| parse_number(id.get(..BATCH_DIGITS)?, 16));
                     let Some(batch) = batch else { continue };
                     // Jobs sort by batch, so the last one decides.
                     let batches_key = [prefix, &b"batches"[..]].concat().into();
                     if self.queue_versions.insert(batches_key, batch + 1).is_none() {
-                        self.queue_key_bytes += kv.key.len();
+                        self.name_bytes += prefix.len();
                     }
                 }
-                Recipe::TwoPhase | Recipe::Saga if path.starts_with(b"open/") => self.unfinished = Some(kv.key.clone()),
-                Recipe::Ring if path == b"placement" => self.deferred.rewrite(kv),
-                Recipe::Config { last } if path == b"value" => {
+                Clue::Declared(Recipe::TwoPhase | Recipe::Saga) if path.starts_with(b"open/") => {
+                    self.unfinished = Some(kv.key.clone())
+                }
+                Clue::Declared(Recipe::Ring) if path == b"placement" => self.deferred.rewrite(kv),
+                Clue::History { revision, key } if path == b"last" => {
+                    self.highest_numbered = self.highest_numbered.take().max(Some((*revision, key.clone())));
+                }
+                Clue::Last(last) if path == b"value" => {
                     self.deferred.rewrite(last);
                     self.deferred.rewrite(kv);
                 }
@@ -123,7 +160,7 @@ impl Survey {
 
     /// The size of the keys and values that the survey holds.
     pub(super) fn bytes(&self) -> usize {
-        self.deferred.bytes() + self.counters.bytes() + self.queue_key_bytes
+        self.deferred.bytes() + self.counters.bytes() + self.name_bytes
     }
 }
 
@@ -144,6 +181,7 @@ mod tests {
     fn keys_that_only_resemble_a_recipe_are_ordinary() {
         let survey = survey_at_revision_7(&[
             ("a/about", "us"),
+            ("a/history/00000000000000000003", ""),
             ("a/job/000000000005", ""),
             ("a/open/1", ""),
             ("a/plus/01", "not a marker"),
