@@ -255,6 +255,32 @@ fn lock_with_checked_session(consul: &KeyClient) -> Result<()> {
     Ok(())
 }
 
+#[tokio::test]
+async fn an_alias_check_stays_healthy_until_its_target_is_copied() -> Result<()> {
+    let (source, consul) = start_with_consul()?;
+    let destination = start_with_write_quota().await?;
+    for service in [r#""Name":"alias","Check":{"AliasService":"target"}"#, r#""Name":"target""#] {
+        consul.call("PUT", "agent/service/register", &format!(r#"{{{service},"Address":"127.0.0.1"}}"#))?.ok()?;
+    }
+    eventually("the alias to pass", async || {
+        ensure!(consul.json("GET", "health/checks/alias", "")?[0]["Status"] == "passing");
+        Ok(())
+    })
+    .await?;
+    let session = consul.create_session(r#"{"Checks":["service:alias"]}"#)?;
+
+    // Each key has its own transaction, which waits for the quota.
+    let (succeeded, stderr) = finish(&source, &destination, &["--max-txn-ops=2", "--checkpoint-key=k/checkpoint"])?;
+    ensure!(succeeded, "{stderr}");
+
+    // A registration counts its changes of status, so even a brief failure would show.
+    let read_all = ["get / --from-key"];
+    let copied = etcdctl(&destination, &read_all)?;
+    assert!(copied.contains(&format!("sessions/{session}")));
+    assert_eq!(copied, etcdctl(&source, &read_all)?);
+    Ok(())
+}
+
 #[test]
 fn a_prefix_that_splits_consuls_data_gets_a_warning() -> Result<()> {
     let (source, consul) = start_with_consul()?;

@@ -30,7 +30,7 @@ pub(super) struct Counters {
     name_bytes: usize,
 }
 
-/// If `kv` belongs to a counter, returns its `NAME/` and what the key adds to the total.
+/// If `kv` belongs to a counter, returns its `NAME/` and the key's share of the total.
 fn contribution(kv: &KeyValue) -> Option<(&[u8], i128)> {
     let (stem, digits) = kv.key.split_last_chunk::<2>()?;
     let power = str::from_utf8(digits).ok()?.parse::<u32>().ok().filter(|power| *power < u64::BITS)?;
@@ -86,7 +86,7 @@ impl Counters {
         }
     }
 
-    /// Returns what must be added to each counter that has a wrong total at the destination.
+    /// Returns the missing amount of each counter that has a wrong total at the destination.
     async fn differences(&self, destination: &Destination) -> Result<BTreeMap<Bytes, i128>, Error> {
         let mut differences = self.totals.clone();
         let Some(first) = self.totals.keys().next() else { return Ok(differences) };

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use conclave_client::Error;
 use conclave_wire::mvccpb::KeyValue;
+use serde_json::{Value, json};
 
 use super::{
     destination::{Changes, Destination, Put},
@@ -25,9 +26,11 @@ use crate::print::Progress;
 /// The flags and the holder of the Consul key `/consul/kv/NAME` are at these prefixes, followed by `NAME`.
 pub(super) const CONSUL_META: &[u8] = b"/consul/~state/meta/";
 pub(super) const CONSUL_HOLDERS: &[u8] = b"/consul/~state/holders/";
-/// Prefixes in the order in which their keys are written (`docs/disk-format.md`).
-pub(super) const DEPENDENT: [&[u8]; 4] =
-    [CONSUL_META, CONSUL_HOLDERS, b"conclave/registry/", b"/consul/~state/sessions/"];
+const REGISTRATIONS: &[u8] = b"conclave/registry/";
+const NODES: &[u8] = b"conclave/registry/_nodes/";
+const CONSUL_SESSIONS: &[u8] = b"/consul/~state/sessions/";
+/// Prefixes in the order in which their keys are written (`docs/disk-format.md`). A key belongs to the first match.
+pub(super) const DEPENDENT: [&[u8]; 5] = [CONSUL_META, CONSUL_HOLDERS, NODES, REGISTRATIONS, CONSUL_SESSIONS];
 
 /// Keys by the source revision that orders them.
 type ByRevision = BTreeMap<i64, Vec<(Bytes, Put)>>;
@@ -38,11 +41,30 @@ pub(super) struct Deferred {
     ordered: ByRevision,
     /// The keys under each prefix of [`DEPENDENT`].
     dependent: [ByRevision; DEPENDENT.len()],
+    /// The registrations that have alias checks. `dependent` holds their stand-ins ([`with_frozen_aliases`]).
+    with_aliases: Vec<(Bytes, Put)>,
     bytes: usize,
 }
 
 fn dependent_index(key: &[u8]) -> Option<usize> {
     DEPENDENT.iter().position(|prefix| key.starts_with(prefix))
+}
+
+/// Returns a stand-in for a registration, whose alias checks keep their status. Returns `None` if it has none.
+///
+/// An alias check fails while its target is missing. Aliases can form cycles, so no order of writes avoids that. The
+/// stand-in has `reported` checks instead, which the server does not run, until all registrations exist.
+fn with_frozen_aliases(registration: &[u8]) -> Option<Bytes> {
+    let mut registration: Value = serde_json::from_slice(registration).ok()?;
+    let checks = registration.pointer_mut("/v1/checks")?.as_array_mut()?;
+    let mut has_alias = false;
+    for kind in checks.iter_mut().filter_map(|check| check.get_mut("kind")) {
+        if kind.get("alias").is_some() {
+            *kind = json!({ "reported": { "definition": "" } });
+            has_alias = true;
+        }
+    }
+    has_alias.then(|| registration.to_string().into())
 }
 
 /// Omits the keys whose lease has ended at the source.
@@ -68,14 +90,22 @@ impl Deferred {
     }
 
     fn add(&mut self, kv: &KeyValue, revision: i64) {
+        // A clone would keep the whole page in memory.
+        let mut value = Bytes::copy_from_slice(&kv.value);
+        self.bytes += kv.key.len() + value.len();
+        if kv.key.starts_with(REGISTRATIONS)
+            && let Some(stand_in) = with_frozen_aliases(&value)
+        {
+            self.with_aliases.push((kv.key.clone(), Put { value, lease: kv.lease }));
+            self.bytes += stand_in.len();
+            value = stand_in;
+        }
+
         let keys = match dependent_index(&kv.key) {
             Some(index) => &mut self.dependent[index],
             None => &mut self.ordered,
         };
-        // A clone would keep the whole page in memory.
-        let put = Put { value: Bytes::copy_from_slice(&kv.value), lease: kv.lease };
-        keys.entry(revision).or_default().push((kv.key.clone(), put));
-        self.bytes += kv.key.len() + kv.value.len();
+        keys.entry(revision).or_default().push((kv.key.clone(), Put { value, lease: kv.lease }));
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -92,7 +122,7 @@ impl Deferred {
         }
         progress.end();
 
-        let dependent = self.dependent.into_iter().flat_map(ByRevision::into_values);
+        let dependent = self.dependent.into_iter().flat_map(ByRevision::into_values).chain([self.with_aliases]);
         destination.write_in_order(dependent.map(|keys| live_changes(keys, leases))).await
     }
 }

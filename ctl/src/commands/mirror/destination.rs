@@ -224,7 +224,7 @@ impl Destination {
         Ok(())
     }
 
-    /// Writes sets of distinct keys. Neighbouring sets share a transaction if they fit.
+    /// Writes sets of changes. Neighbouring sets share a transaction if they fit, and a key's last change wins.
     pub(super) async fn write_in_order(&mut self, sets: impl Iterator<Item = Changes>) -> Result<(), Error> {
         let mut buffered = Changes::new();
         for mut changes in sets {

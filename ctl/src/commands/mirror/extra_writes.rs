@@ -23,7 +23,7 @@ pub(super) struct ExtraWrites {
     required_revision: i64,
     /// The source's revision, or 0 if it is too far ahead. The keys do not show whether anything depends on it.
     optional_revision: i64,
-    /// What breaks because its writes do not fit: one sentence for each kind of recipe.
+    /// One message for each kind of recipe whose writes do not fit.
     pub(super) problems: Vec<String>,
 }
 
@@ -58,10 +58,10 @@ impl ExtraWrites {
         source_revision: i64,
         max_writes: i64,
     ) -> Result<Self, Error> {
-        let room = writes_that_fit(mirror).await?;
-        let limit = max_writes.min(room);
+        let writes_with_space = writes_that_fit(mirror).await?;
+        let limit = max_writes.min(writes_with_space);
         let advice = |writes: i64| {
-            if writes <= room {
+            if writes <= writes_with_space {
                 format!("or pass --max-extra-writes={writes}")
             } else {
                 format!("because the destination lacks space for {writes} extra writes")

@@ -2,7 +2,7 @@
 //!
 //! A copied key has a new version and new revisions. These recipes depend on them (`docs/clients/recipe-keys.md`):
 //!
-//! | Recipe | Depends on | What `--finish` does |
+//! | Recipe | Depends on | Action of `--finish` |
 //! |---|---|---|
 //! | Counter | Its total is in key versions | Adds the difference |
 //! | Queue | Job IDs start with the version of `batches` | Raises that version above the stored jobs' |
