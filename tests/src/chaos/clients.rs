@@ -32,7 +32,6 @@ use crate::{
 
 /// Longer than an election takes, so that some requests outlive a change of leaders and others do not.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
-const CONNECT: Duration = Duration::from_millis(500);
 /// Interval between a client's requests, which leaves CPU for the members.
 const PAUSE: Duration = Duration::from_millis(10);
 /// Few enough to cause contention.
@@ -132,7 +131,7 @@ impl ChaosClient {
         while !stop.load(SeqCst) {
             pause.tick().await;
             let Some(connected) = &mut client else {
-                let connecting = tokio::time::timeout(CONNECT, Client::connect(&self.urls[self.at])).await;
+                let connecting = tokio::time::timeout(TIMEOUT, Client::connect(&self.urls[self.at])).await;
                 client = connecting.ok().and_then(Result::ok);
                 if client.is_none() {
                     self.move_on();
