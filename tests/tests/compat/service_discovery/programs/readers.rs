@@ -87,9 +87,18 @@ async fn haproxy_uses_all_of_sixty_backends() -> Result<()> {
 #[test]
 #[ignore = "long: downloads the Java client"]
 fn the_java_client_uses_services_keys_and_locks() -> Result<()> {
+    // Compile first, so that the compiler does not use up the time that the calls have.
+    let launcher = install("consul-java")?;
+    let classes = tempfile::tempdir()?;
+    let jars = launcher.with_file_name("../target/dependency/*");
+    let class_path = std::env::join_paths([classes.path(), &jars])?;
+    let mut javac = Command::new("javac");
+    javac.arg("-cp").arg(&class_path).arg("-d").arg(classes.path());
+    ensure!(javac.arg(root().join("tests/foreign/consul-java/src/Visit.java")).status()?.success(), "javac failed");
+
     let member = Member::start(&[])?;
-    let mut java = Command::new(install("consul-java")?);
-    java.arg(root().join("tests/foreign/consul-java/src/Visit.java")).arg(format!("http://{}", member.ports.http));
+    let mut java = Command::new(launcher);
+    java.arg("-cp").arg(class_path).arg("Visit").arg(format!("http://{}", member.ports.http));
     Started::new(java)?.until("all calls succeeded").map(drop)
 }
 
