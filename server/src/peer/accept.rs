@@ -31,11 +31,8 @@ use super::{
     snapshot,
     start::{HELLO_OR_JOIN_TIMEOUT, POLL_INTERVAL, PeerContext, poll_ticker},
     stream::{self, ReadEnd, WriteEnd},
-    wire::{self, MAGIC, Reader, WireError},
+    wire::{self, MAGIC, NO_PING, Reader, WireError},
 };
-
-/// The number in a pong that answers no particular ping. Pings are numbered from 1.
-const NO_PING: u64 = 0;
 
 /// A *control* connection carries heartbeats and votes. It has stalled if it delivers no frame for this long. The peer
 /// wakes once per [`POLL_INTERVAL`], and pings if a whole interval has passed since its last ping. A working connection

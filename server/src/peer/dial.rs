@@ -37,7 +37,7 @@ use super::{
     BATCH_BYTES,
     start::{HELLO_TIMEOUT, POLL_INTERVAL, PeerContext, poll_ticker},
     stream::{self, ReadEnd, WriteEnd},
-    wire::{self, MAGIC, Reader, WireError},
+    wire::{self, MAGIC, NO_PING, Reader, WireError},
 };
 
 /// Minimum and maximum reconnect backoff. A member that returns is dialed within one election timeout (a second).
@@ -195,7 +195,7 @@ async fn connect_and_send(
 
     outbox.open(lane);
     let open = OpenLane { context, peer, outbox, lane };
-    let last_ping = Cell::new(SentPing { number: 0, at: Instant::now() });
+    let last_ping = Cell::new(SentPing { number: NO_PING, at: Instant::now() });
     tokio::select! {
         outcome = write_messages(&open, &mut write, &last_ping) => outcome?,
         outcome = read_pongs(&open, &mut reader, &last_ping) => outcome?,
@@ -379,9 +379,9 @@ async fn read_pongs(
             frame = reader.frame() => match frame? {
                 frame::Kind::Pong(pong) => {
                     let SentPing { number, at } = last_ping.get();
-                    // Only the latest ping's time is known. Older pongs, and those with number 0 that the peer sends
+                    // Only the latest ping's time is known. Older pongs, and those with `NO_PING` that the peer sends
                     // for any data, show only that the connection is alive.
-                    if pong.number == number {
+                    if pong.number != NO_PING && pong.number == number {
                         open.outbox.traffic.round_trip(at.elapsed());
                     }
                 }

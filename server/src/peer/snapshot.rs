@@ -26,11 +26,8 @@ use super::{
     dial::{self, Target},
     start::{PeerContext, poll_ticker},
     stream::{ReadEnd, WriteEnd},
-    wire::{self, Reader, WireError},
+    wire::{self, NO_PING, Reader, WireError},
 };
-
-/// The number of a pong that answers no ping. Pings are numbered from 1.
-const NO_PING: u64 = 0;
 
 /// Connects the snapshot pipes that `node` opens, each in a task of its own.
 pub(super) async fn connect_all(context: Rc<PeerContext>, mut opened: mpsc::Receiver<ReceiverEnd>) {

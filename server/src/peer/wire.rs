@@ -22,6 +22,8 @@ use super::{convert, count};
 
 /// The first bytes of a peer connection. No HTTP request starts with the same byte.
 pub(super) const MAGIC: [u8; 8] = *b"\xc5CNCLVP\n";
+/// The number in a pong that answers no particular ping. Pings are numbered from 1.
+pub(super) const NO_PING: u64 = 0;
 /// A frame's length and CRC.
 const HEADER_BYTES: usize = 8;
 /// The position of the CRC in that header.

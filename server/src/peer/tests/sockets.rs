@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     io::{Read, Write},
-    net::{SocketAddr, TcpListener, TcpStream},
+    net::{Shutdown, SocketAddr, TcpListener, TcpStream},
     path::Path,
     time::{Duration, Instant},
 };
@@ -327,6 +327,23 @@ fn an_unresponsive_connection_is_closed() {
     let (_, hello) = accept_scripted(&scripted);
     assert_eq!((hello.member, hello.to, hello.last_index), (1, 2, 101));
     drop(open);
+    peer.peers.stop();
+}
+
+#[test]
+fn a_pong_before_the_first_ping_is_not_a_round_trip() {
+    let (scripted, address) = listener();
+    let peer = TestPeer::start(1, listener(), &[(2, address)]);
+    let (mut connection, _) = accept_scripted(&scripted);
+    connection.begin(&reply(&identity(2), LogIndex(0), Ok(()), None));
+
+    connection.send(&pb::Frame { kind: Some(frame::Kind::Pong(pb::Pong { number: 0 })) });
+    // The member closes its end once it has read everything.
+    connection.stream.shutdown(Shutdown::Write).unwrap();
+    while connection.receive::<pb::Frame>().is_some() {}
+
+    let (counts, _) = peer.transport.outbox(MemberId(2)).traffic.round_trips();
+    assert_eq!(counts.iter().sum::<u64>(), 0);
     peer.peers.stop();
 }
 
