@@ -106,7 +106,8 @@ async fn light_requests_wait_for_one_write_of_a_burst() -> Result<()> {
 
 #[tokio::test]
 async fn a_zookeeper_session_keeps_its_order_while_others_pass_it() -> Result<()> {
-    const MULTIS: i32 = 4;
+    const MIN_WAITING: f64 = 5.0;
+    const MAX_MULTIS: i32 = 40;
     const OPERATIONS: i32 = 2_000;
     let (cluster, addresses) = zookeeper::start_cluster(2, &[]).await?;
     let mut light = Session::open(addresses[1]).await?;
@@ -115,37 +116,51 @@ async fn a_zookeeper_session_keeps_its_order_while_others_pass_it() -> Result<()
 
     let stall = stall_apply(&cluster)?;
     let multi = request::multi(Opcode::Multi, &vec![request::set_data("/busy", b"", -1); OPERATIONS as usize]);
-    busy.send(&vec![multi; MULTIS as usize]).await?;
-    busy.send(&[request::set_data("/busy", b"", MULTIS * OPERATIONS)]).await?;
-    eventually("all writes", async || {
-        ensure!(metric(cluster.members[0].client, "etcd_server_proposals_pending")? > f64::from(MULTIS));
-        Ok(())
-    })
-    .await?;
+    let waiting = || metric(cluster.members[0].client, "conclave_writes_waiting");
+    let mut send_after = async |earlier_writes: i32, write| {
+        busy.send(&[write]).await?;
+        eventually("proposal", async || {
+            ensure!(metric(cluster.members[0].client, "etcd_server_proposals_pending")? > f64::from(earlier_writes));
+            Ok(())
+        })
+        .await
+    };
+
+    // How many writes get a turn at once depends on the measured round trip between the members.
+    let mut multis = 0;
+    while waiting()? < MIN_WAITING {
+        ensure!(multis < MAX_MULTIS, "expensive writes do not wait");
+        send_after(multis, multi.clone()).await?;
+        multis += 1;
+    }
+    send_after(multis, request::set_data("/busy", b"", multis * OPERATIONS)).await?;
     let passed = light.call(&request::create("/light", b"", request::PERSISTENT)).await?;
+    let still_waiting = waiting()?;
     drop(stall);
 
-    let mut earlier = 0;
-    for _ in 0..=MULTIS {
+    let mut later = 0;
+    for _ in 0..=multis {
         let reply = busy.receive().await?.context("the connection closed")?;
         assert_eq!(reply.code, 0);
-        earlier += i32::from(reply.zxid < passed.zxid);
+        later += i32::from(reply.zxid > passed.zxid);
     }
-    ensure!(passed.code == 0 && earlier <= 2, "{earlier} writes came first");
+    assert_eq!(passed.code, 0);
+    ensure!(later >= 3 && f64::from(later) >= still_waiting, "it passed {later} of {still_waiting} waiting writes");
     Ok(())
 }
 
 #[tokio::test]
 async fn a_zookeeper_write_that_gets_no_turn_keeps_its_connection_and_order() -> Result<()> {
     const OPERATIONS: i32 = 2_000;
-    let (cluster, addresses) = zookeeper::start_cluster(2, &[]).await?;
-    let mut busy = Session::open(addresses[0]).await?;
-    let mut patient = Session::open(addresses[0]).await?;
+    // With peers, a slow round trip could give all these writes their turn at once.
+    let (server, address) = zookeeper::start_member(&[]).await?;
+    let mut busy = Session::open(address).await?;
+    let mut patient = Session::open(address).await?;
     patient.succeed(&request::create("/patient", b"", request::PERSISTENT)).await?;
     let multi = |path| request::multi(Opcode::Multi, &vec![request::set_data(path, b"", -1); OPERATIONS as usize]);
     let at_least = async |name: &str, least: f64| {
         eventually(name, async || {
-            let value = metric(cluster.members[0].client, name)?;
+            let value = metric(server.client, name)?;
             ensure!(value >= least, "{value}");
             Ok(value)
         })
@@ -153,7 +168,7 @@ async fn a_zookeeper_write_that_gets_no_turn_keeps_its_connection_and_order() ->
     };
     let failed = at_least("etcd_server_proposals_failed_total", 0.0).await?;
 
-    let stall = stall_apply(&cluster)?;
+    let stall = Tracer::attach(&server, "log", "fdatasync,fsync", "delay_exit=600s")?;
     busy.send(&vec![multi("/busy"); 3]).await?;
     at_least("conclave_writes_waiting", 1.0).await?;
     patient.send(&[multi("/patient"), request::set_data("/patient", b"", OPERATIONS)]).await?;
