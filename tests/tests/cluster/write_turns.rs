@@ -109,6 +109,7 @@ async fn a_zookeeper_session_keeps_its_order_while_others_pass_it() -> Result<()
     const MIN_WAITING: f64 = 5.0;
     const MAX_MULTIS: i32 = 40;
     const OPERATIONS: i32 = 2_000;
+    const ESTIMATED_SECONDS_PER_MULTI: f64 = 0.02;
     let (cluster, addresses) = zookeeper::start_cluster(2, &[]).await?;
     let mut light = Session::open(addresses[1]).await?;
     let mut busy = Session::open(addresses[0]).await?;
@@ -146,6 +147,13 @@ async fn a_zookeeper_session_keeps_its_order_while_others_pass_it() -> Result<()
     }
     assert_eq!(passed.code, 0);
     ensure!(later >= 3 && f64::from(later) >= still_waiting, "it passed {later} of {still_waiting} waiting writes");
+
+    // The mean round trip changes, but was never above the sum.
+    let peer = cluster.status(1).await?.header.context("no header")?.member_id;
+    let sum = format!("etcd_network_peer_round_trip_time_seconds_sum{{To=\"{peer:x}\"}}");
+    let extra_turns = metric(cluster.members[0].client, &sum)? / ESTIMATED_SECONDS_PER_MULTI;
+    let earlier = multis + 1 - later;
+    ensure!(f64::from(earlier) <= 2.0 + extra_turns, "{earlier} writes came first");
     Ok(())
 }
 
@@ -170,9 +178,9 @@ async fn a_zookeeper_write_that_gets_no_turn_keeps_its_connection_and_order() ->
 
     let stall = Tracer::attach(&server, "log", "fdatasync,fsync", "delay_exit=600s")?;
     busy.send(&vec![multi("/busy"); 3]).await?;
-    at_least("conclave_writes_waiting", 1.0).await?;
+    at_least("conclave_writes_waiting", 2.0).await?;
     patient.send(&[multi("/patient"), request::set_data("/patient", b"", OPERATIONS)]).await?;
-    let waiting = at_least("conclave_writes_waiting", 3.0).await?;
+    let waiting = at_least("conclave_writes_waiting", 4.0).await?;
     at_least("etcd_server_proposals_failed_total", failed + waiting).await?;
     drop(stall);
 

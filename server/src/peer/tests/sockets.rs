@@ -333,7 +333,7 @@ fn an_unresponsive_connection_is_closed() {
 #[test]
 fn a_pong_before_the_first_ping_is_not_a_round_trip() {
     let (scripted, address) = listener();
-    let peer = TestPeer::start(1, listener(), &[(2, address)]);
+    let mut peer = TestPeer::start(1, listener(), &[(2, address)]);
     let (mut connection, _) = accept_scripted(&scripted);
     connection.begin(&reply(&identity(2), LogIndex(0), Ok(()), None));
 
@@ -342,6 +342,8 @@ fn a_pong_before_the_first_ping_is_not_a_round_trip() {
     connection.stream.shutdown(Shutdown::Write).unwrap();
     while connection.receive::<pb::Frame>().is_some() {}
 
+    // Only an accepted handshake reports the log index.
+    peer.until("2 offers 0");
     let (counts, _) = peer.transport.outbox(MemberId(2)).traffic.round_trips();
     assert_eq!(counts.iter().sum::<u64>(), 0);
     peer.peers.stop();
