@@ -78,6 +78,7 @@ impl World {
             assert!(now_us < end_us, "seed {}: R12 (liveness) is broken: {}", self.seed, self.describe_unsettled());
             calm = self
                 .agreed_leader()
+                .filter(|_| self.quorum_has_committed_log())
                 .map(|leader| calm.filter(|(before, _)| *before == leader).unwrap_or((leader, now_us)));
             let late = calm.is_some_and(|(_, since_us)| now_us > since_us + LATE_US) && self.leases() > 0;
             assert!(!late, "seed {}: L3 (never late) is broken: {} leases should have ended", self.seed, self.leases());
@@ -149,6 +150,19 @@ impl World {
         let first = leaders.next()??;
         let tells_time = self.machines[Self::index_of(first)].clock_runs(self.schedule.now_us());
         (tells_time && leaders.all(|leader| leader == Some(first))).then_some(first)
+    }
+
+    /// Returns whether a majority of the voters has every committed entry. If that majority needs a new voter, nothing
+    /// can commit until it has caught up, not even a lease's expiry.
+    fn quorum_has_committed_log(&self) -> bool {
+        let committed = self.checker.committed();
+        let voters = &committed.table().config.voters;
+        let caught_up = self
+            .members()
+            .filter(|machine| voters.contains(&machine.id))
+            .filter_map(|machine| machine.member.as_ref())
+            .filter(|member| member.node.log().last_index() >= committed.applied());
+        caught_up.count() > voters.len() / 2
     }
 
     /// Returns the lowest lease count among the members.

@@ -203,6 +203,15 @@ fn late_members_catch_up_on_a_long_log() {
     }
 }
 
+/// In this seed, a second voter joins after the faults end, and needs longer for the log than a lease lasts.
+#[test]
+#[ignore = "long: two simulated minutes"]
+fn leases_expire_once_a_new_voter_has_caught_up() {
+    let world = World::new(1_798_743_124, None, false);
+    assert!(world.options().evict_applied && !world.options().log_cuts, "the seed draws other options");
+    assert!(world.run(2 * RUN_MS).0.acknowledged > 0);
+}
+
 #[test]
 fn saved_seeds_draw_no_situation() {
     assert_eq!(World::new(FIRST_SEED_WITH_SITUATION - 1, None, false).options().situation, None);
