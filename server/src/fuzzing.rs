@@ -1,5 +1,5 @@
-//! Fuzz targets for all code that parses untrusted bytes. The `fuzz/` package runs them under libFuzzer (`make fuzz`),
-//! and the test below replays `fuzz/corpus`.
+//! Fuzz targets for all code that parses untrusted bytes. The `tests/fuzz` package runs them under libFuzzer (`make fuzz`),
+//! and the test below replays `tests/fuzz/corpus`.
 //!
 //! Each target is in its module's `fuzzing.rs`, where it can use private items. It panics if a property fails, and
 //! first fixes any checksum that would hide later code paths. Targets are built only for tests and with the `fuzzing`
@@ -51,7 +51,7 @@ mod tests {
     /// Replays the corpus as a regression test.
     #[test]
     fn the_fuzz_corpus_does_not_panic() {
-        let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
+        let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus");
         let mut failed = Vec::new();
         for (name, target) in TARGETS {
             let inputs = fs::read_to_string(corpus.join(name)).unwrap();

@@ -6,7 +6,7 @@ use super::*;
 
 #[test]
 fn all_of_h2spec_passes() {
-    let installer = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/peers.sh");
+    let installer = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/peers.sh");
     let peers = Command::new(installer).env("CONCLAVE_FIND_ONLY", "1").output().unwrap();
     assert!(peers.status.success(), "{}", String::from_utf8_lossy(&peers.stderr));
     let mut h2spec = Command::new(Path::new(String::from_utf8(peers.stdout).unwrap().trim()).join("h2spec"));
