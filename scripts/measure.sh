@@ -24,4 +24,4 @@ idle=()
 for package in conclave-{server,operator,api,node,offline,sim} k8s-openapi kube-{core,client,runtime} prost-reflect; do
   idle+=(--config "profile.release.package.$package.opt-level=0")
 done
-cargo run --release --locked "${idle[@]}" -p conclave-tests --bin bench -- "$program" "$@"
+cargo run --release --locked "${idle[@]}" -p conclave-test-tools --bin bench -- "$program" "$@"

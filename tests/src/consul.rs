@@ -131,7 +131,7 @@ impl Connection {
         Self::with_timeout(address, READ_TIMEOUT)
     }
 
-    pub(crate) fn with_timeout(address: SocketAddr, timeout: Duration) -> Result<Self> {
+    pub fn with_timeout(address: SocketAddr, timeout: Duration) -> Result<Self> {
         let stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(timeout))?;
         Ok(Self(BufReader::new(stream)))

@@ -20,7 +20,7 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// Starts a holder and waits until it has the lock. `program` is the `bench` binary, which calls [`hold`].
+    /// Starts a holder and waits until it has the lock. `program` must call [`hold`].
     ///
     /// # Errors
     /// Fails if the lock is not acquired.
@@ -29,7 +29,7 @@ impl Holder {
     }
 
     /// Starts any program whose first line of output ends with its fencing token.
-    pub(crate) fn spawn(command: &mut Command) -> Result<Self> {
+    pub fn spawn(command: &mut Command) -> Result<Self> {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let stdin = child.stdin.take().expect("piped");
         let stdout = BufReader::new(child.stdout.take().expect("piped"));

@@ -7,20 +7,19 @@
 //!
 //! - [`process`] starts one server, and [`cluster`] several. [`proxy`] injects
 //!   network faults, [`client`] sends requests, and [`differential`] compares the two servers.
-//! - [`chaos`] crashes real processes and checks the [`history`]. [`power`] cuts disk power,
-//!   and [`corruption`] corrupts files.
+//! - [`chaos`] crashes real processes and checks the [`history`]. [`corruption`] corrupts files.
 //! - [`contenders`] compete for a lock, through the services and etcd's client library. A [`holder`] holds one and can
 //!   be killed.
 //! - [`http2`] sends raw frames, and [`json`] calls the gateway.
 //! - [`drop_in`] starts servers with third-party command lines ([`command_lines`]), and [`names`] provides DNS. [`pki`]
 //!   issues certificates for [`secured`] servers.
-//! - [`lab`] runs the operator on Kubernetes. [`control_plane`] runs Kubernetes without nodes on any store. [`stores`]
-//!   are object stores for backups.
+//! - [`stores`] are object stores for backups.
+//!
+//! The benchmarks, the Kubernetes lab and the power cuts are programs in `tests/tools`.
 //!
 //! *Rules.* Tests wait for conditions and never sleep. The OS chooses ports. A test that cannot run prints `skipped: no
 //! X` through [`process::skip`], and `.ci/run` fails on skips not listed in `tests/allowed-skips`.
 
-pub mod bench;
 pub mod chaos;
 pub mod client;
 pub mod cluster;
@@ -29,21 +28,20 @@ pub mod conclavectl;
 pub mod consul;
 pub mod consul_keys;
 pub mod contenders;
-pub mod control_plane;
 pub mod corruption;
 pub mod delay;
 pub mod differential;
 pub mod drop_in;
 pub mod etcdctl;
+pub mod generated;
 pub mod history;
 pub mod holder;
 pub mod http2;
 pub mod json;
-pub mod lab;
+pub mod lock_costs;
 pub mod names;
 pub mod pki;
 mod ports;
-pub mod power;
 pub mod process;
 pub mod proxy;
 pub mod raw_codec;

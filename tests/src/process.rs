@@ -45,7 +45,7 @@ pub fn peak_memory_mb(pid: u32) -> Result<u64> {
 }
 
 /// A build of Conclave that runs wherever etcd would, so that a benchmark compares two builds.
-pub(crate) static ETCD_STAND_IN: OnceLock<PathBuf> = OnceLock::new();
+pub static ETCD_STAND_IN: OnceLock<PathBuf> = OnceLock::new();
 
 /// The server implementation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -21,8 +21,6 @@ mod locks;
 mod lost_leader;
 mod membership;
 mod non_voters;
-mod operator;
-mod operator_passwords;
 mod packages;
 mod read_replicas;
 mod recovering;

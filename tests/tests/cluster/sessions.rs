@@ -13,7 +13,7 @@ use conclave_tests::{
 };
 
 /// Runs a [`Holder`].
-const PROGRAM: &str = env!("CARGO_BIN_EXE_bench");
+const PROGRAM: &str = env!("CARGO_BIN_EXE_holder");
 /// The TTL exceeds every test timeout, so an earlier end proves that the failure was detected.
 const LONG: SessionOptions =
     SessionOptions { ttl: Duration::from_secs(600), grace: Duration::from_millis(600), delay: Duration::ZERO };

@@ -1,4 +1,4 @@
-//! Tests full and failing disks on real file systems, for one member and for all.
+//! Tests members on small in-memory file systems. `tests/tools` fills and breaks real ones.
 
 use std::process::Command;
 
@@ -14,37 +14,6 @@ use conclave_wire::{conclave::admin::v1::LogRequest, etcdserverpb as pb};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tonic::Code;
-
-fn play(scenario: &str) -> Result<()> {
-    let status = Command::new(env!("CARGO_BIN_EXE_power")).arg(format!("--scenario={scenario}")).status()?;
-    ensure!(status.success(), "power --scenario={scenario} failed ({status})");
-    Ok(())
-}
-
-#[test]
-fn a_cluster_survives_one_full_disk() -> Result<()> {
-    play("full-one")
-}
-
-#[test]
-fn a_cluster_survives_all_disks_filling() -> Result<()> {
-    play("full-all")
-}
-
-#[test]
-fn a_cluster_survives_a_disk_filled_beyond_the_ballast() -> Result<()> {
-    play("hard")
-}
-
-#[test]
-fn a_cluster_survives_one_failing_disk() -> Result<()> {
-    play("failing-one")
-}
-
-#[test]
-fn a_cluster_survives_all_disks_failing() -> Result<()> {
-    play("failing-all")
-}
 
 /// Covers the data directory `$0` with a copy on a file system of 48 MiB, and runs the remaining arguments.
 const ON_SMALL_DISK: &str = r#"set -e

@@ -6,6 +6,5 @@ mod crash_points_cluster;
 mod disk_full;
 mod growth;
 mod log_torture;
-mod power_loss;
 mod restore;
 mod snapshot_torture;

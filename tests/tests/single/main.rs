@@ -22,7 +22,6 @@ mod pre_auth;
 mod proxies;
 mod proxy_namespace;
 mod recipes;
-mod reference;
 mod restarts;
 mod resumption;
 mod retries;

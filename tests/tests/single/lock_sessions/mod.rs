@@ -10,8 +10,8 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use conclave_client::{Client, Error, Options, Session, SessionOptions};
 use conclave_tests::{
-    bench::lock_costs,
     cluster::eventually,
+    lock_costs,
     process::{self, Kind, Server, metric},
 };
 

@@ -107,14 +107,6 @@ async fn drive<T>(others: &mut [LocalBoxFuture<'_, ()>], wanted: impl Future<Out
     }
 }
 
-/// `make queues` runs a million jobs.
-#[test]
-fn killed_workers_lose_no_job() {
-    let mut program = Command::new(env!("CARGO_BIN_EXE_bench"));
-    program.args(["queues", "--jobs=5000", "--batch=16"]).env("CONCLAVE_BIN", Kind::Conclave.program().unwrap());
-    assert!(program.status().unwrap().success());
-}
-
 /// Runs every recipe with Conclave's extensions and with the plain etcd API.
 macro_rules! recipes {
     ($($module:ident::$name:ident,)*) => {

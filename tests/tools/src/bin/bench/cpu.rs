@@ -1,0 +1,99 @@
+//! Reads CPU time from `/proc`.
+
+use std::{
+    fs,
+    path::Path,
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+
+/// Returns this thread's CPU time in microseconds.
+///
+/// # Errors
+/// Fails if `/proc` cannot be read.
+pub(crate) fn thread_us() -> Result<f64> {
+    read(Path::new("/proc/thread-self/schedstat"))
+}
+
+/// Returns the CPU time of all live threads in microseconds.
+///
+/// # Errors
+/// Fails if `/proc` cannot be read.
+pub(crate) fn process_us() -> Result<f64> {
+    let tasks = fs::read_dir("/proc/self/task")?;
+    tasks.map(|task| read(&task?.path().join("schedstat"))).sum()
+}
+
+/// CPU time of another process with all threads that it ever had, in seconds.
+///
+/// # Errors
+/// If there is no such process.
+pub(crate) fn seconds_of(pid: u32) -> Result<f64> {
+    /// Ticks per second in Linux's user-space interface.
+    const USER_HZ: f64 = 100.0;
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    // The name may contain any character. Eleven fields follow it, then user and system time.
+    let (_, fields) = stat.rsplit_once(')').context("a name in brackets")?;
+    let ticks = fields.split_whitespace().skip(11).take(2).map(str::parse::<f64>).sum::<Result<f64, _>>()?;
+    Ok(ticks / USER_HZ)
+}
+
+/// Returns the CPU time of the threads whose names start with `prefix`. It is more precise than [`seconds_of`].
+pub(super) fn threads_us(pid: u32, prefix: &str) -> Result<f64> {
+    let mut total = 0.0;
+    for task in fs::read_dir(format!("/proc/{pid}/task"))? {
+        let task = task?.path();
+        // A thread may have ended since it was listed.
+        if fs::read_to_string(task.join("comm")).is_ok_and(|name| name.starts_with(prefix)) {
+            total += read(&task.join("schedstat")).or_else(|error| if task.exists() { Err(error) } else { Ok(0.0) })?;
+        }
+    }
+    Ok(total)
+}
+
+/// Blocks until a process has used at most a tenth of a core for one `period`.
+pub(super) fn wait_until_idle(pid: u32, period: Duration) -> Result<()> {
+    const TIMEOUT: Duration = Duration::from_secs(600);
+    let started = Instant::now();
+    let (mut since, mut before) = (started, seconds_of(pid)?);
+    while since.elapsed() < period {
+        ensure!(started.elapsed() < TIMEOUT, "the server does not become idle");
+        thread::park_timeout(Duration::from_millis(10));
+        let used = seconds_of(pid)?;
+        if used - before > period.as_secs_f64() / 10.0 {
+            (since, before) = (Instant::now(), used);
+        }
+    }
+    Ok(())
+}
+
+/// Time of all cores so far, in ticks.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Ticks {
+    /// Time stolen by the hypervisor.
+    stolen: f64,
+    all: f64,
+}
+
+impl Ticks {
+    pub(super) fn now() -> Result<Self> {
+        let stat = fs::read_to_string("/proc/stat")?;
+        let ticks = stat.split_whitespace().skip(1).take(8).map(str::parse).collect::<Result<Vec<f64>, _>>()?;
+        Ok(Self { stolen: *ticks.get(7).context("no stolen time")?, all: ticks.iter().sum() })
+    }
+
+    /// Returns the fraction of CPU time stolen since this sample.
+    pub(super) fn stolen_since(self) -> Result<f64> {
+        let now = Self::now()?;
+        Ok((now.stolen - self.stolen) / (now.all - self.all))
+    }
+}
+
+/// Returns the microseconds in a `schedstat` file.
+fn read(path: &Path) -> Result<f64> {
+    let text = fs::read_to_string(path).context("read the scheduler's count")?;
+    let ns: u64 = text.split_whitespace().next().context("an empty count")?.parse()?;
+    Ok(ns as f64 / 1e3)
+}

@@ -1,0 +1,225 @@
+//! Compares service discovery with Consul: CPU time per query, memory, and the delay from a change to its watchers.
+
+use std::{
+    fs,
+    net::{Ipv4Addr, UdpSocket},
+    process::Command,
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use conclave_tests::{
+    client::TIMEOUT,
+    consul::{Connection, Ports, address_query},
+    process::{Kind, Options, Server, script},
+};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_json::json;
+
+use super::{
+    cpu,
+    page::{Page, first_line, interleaved},
+};
+
+const WRITERS: u32 = 64;
+const READERS: u32 = 16;
+const INSTANCES_PER_NODE: u32 = 10;
+const DNS_ANSWERS: u32 = 8;
+
+const IDLE_PERIOD: Duration = Duration::from_millis(500);
+
+// clap would use a doc comment as the program's description.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct Size {
+    /// Number of services.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    services: u32,
+    /// Instances of each service.
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    instances: u32,
+    /// Blocking queries on the service that changes.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
+    watchers: u32,
+    /// Seconds of each query measurement.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..))]
+    seconds: u64,
+    /// Number of A B B A rounds.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
+}
+
+impl Size {
+    /// A fifth of the default, which Consul takes minutes to register.
+    pub(super) fn published(shrink: u32) -> Self {
+        Self { services: 200 / shrink, instances: 100, watchers: 1000 / shrink, seconds: 1, rounds: 1 }
+    }
+}
+
+struct System {
+    is_consul: bool,
+    ports: Ports,
+    pid: u32,
+    size: Size,
+}
+
+/// Runs the comparison.
+///
+/// # Errors
+/// Fails if a server does not start, or if any response is an error or incomplete.
+pub(super) fn run(size: Size) -> Result<Page> {
+    raise_file_limit()?;
+    let program = script("scripts/applications.sh", &["consul"])?;
+    let mut page = Page { versions: vec![first_line(Command::new(&program).arg("version"))?], ..Page::default() };
+    let (ours, theirs, dir) = (Ports::free()?, Ports::free()?, tempfile::tempdir()?);
+    let conclave = Server::start(
+        Kind::Conclave,
+        &Options { flags: [ours.flags(), vec!["--dns-max-answers=8".to_owned()]].concat(), ..Options::default() },
+    )?;
+    let consul = theirs.start_consul(&program, dir.path())?;
+    ours.wait_until_writable()?;
+    let systems = [
+        System { is_consul: false, ports: ours, pid: conclave.pid(), size },
+        System { is_consul: true, ports: theirs, pid: consul.pid(), size },
+    ];
+    let once =
+        |measure: fn(&System) -> Result<f64>| anyhow::Ok([vec![measure(&systems[0])?], vec![measure(&systems[1])?]]);
+    let repeated = |measure: fn(&System) -> Result<f64>| interleaved(size.rounds, |side| measure(&systems[side]));
+    page.measurement("CPU µs per registration", once(System::fill)?);
+    page.measurement("Resident MB after registration", once(|system| resident_mb(system.pid))?);
+    page.measurement("CPU µs per DNS query", repeated(System::dns_cpu_us)?);
+    page.measurement("CPU µs per health query", repeated(System::health_cpu_us)?);
+    page.measurement("KB per health reply", once(System::health_reply_kb)?);
+    page.measurement("Resident MB after the queries", once(|system| resident_mb(system.pid))?);
+    let delays = interleaved(size.rounds, |side| systems[side].watcher_delays_ms())?;
+    for percent in [50, 99] {
+        let values = delays.each_ref().map(|runs| runs.iter().map(|run| run[run.len() * percent / 100]).collect());
+        page.measurement(&format!("ms from a change to {} watchers, p{percent}", size.watchers), values);
+    }
+    Ok(page)
+}
+
+/// Runs `work` on one thread per item while `meanwhile` runs on this one.
+fn in_parallel<I: Send, T: Send, M>(
+    items: impl IntoIterator<Item = I>,
+    work: impl Fn(I) -> Result<T> + Sync,
+    meanwhile: impl FnOnce() -> M,
+) -> Result<(Vec<T>, M)> {
+    thread::scope(|scope| {
+        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
+        let own = meanwhile();
+        let results = threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a client panicked"))?);
+        Ok((results.collect::<Result<_>>()?, own))
+    })
+}
+
+impl System {
+    /// Registers an instance with one passing check. Consul gets the catalog entry that an agent would send it.
+    fn register(&self, connection: &mut Connection, number: u32, version: u64) -> Result<()> {
+        let (name, id) = (format!("s{}", number % self.size.services), format!("i{number}"));
+        // Consul's own node is 127.0.0.1, and its agent removes other entries from that node.
+        let address = |number: u32| Ipv4Addr::from_bits(0x7f00_0002 + number).to_string();
+        let mut service = json!({ "ID": id, "Address": address(number), "Port": 8080, "Tags": ["http"], "Meta": { "version": format!("v{version}") } });
+        let mut check =
+            json!({ "CheckID": format!("service:{id}"), "Name": "alive", "ServiceID": id, "Status": "passing" });
+        let (path, body) = if self.is_consul {
+            let node = address(number / INSTANCES_PER_NODE);
+            service["Service"] = name.into();
+            ("catalog/register", json!({ "Node": node, "Address": node, "Service": service, "Check": check }))
+        } else {
+            check["TTL"] = "1h".into();
+            (service["Name"], service["Check"]) = (name.into(), check);
+            ("agent/service/register", service)
+        };
+        connection.send("PUT", path, &body.to_string())?.receive()?.ok().map(drop)
+    }
+
+    fn fill(&self) -> Result<f64> {
+        cpu_us(self.pid, WRITERS, |writer| {
+            let mut connection = Connection::open(self.ports.http)?;
+            let mut numbers = (writer..self.size.services * self.size.instances).step_by(WRITERS as usize);
+            numbers.try_fold(0, |count, number| self.register(&mut connection, number, 0).map(|()| count + 1))
+        })
+    }
+
+    /// Queries random services for the length of a measurement, and returns the number of queries.
+    fn repeat(&self, mut query: impl FnMut(&str) -> Result<()>) -> Result<u32> {
+        let (started, mut count) = (Instant::now(), 0);
+        while started.elapsed().as_secs() < self.size.seconds {
+            query(&format!("s{}", rand::random_range(0..self.size.services)))?;
+            count += 1;
+        }
+        Ok(count)
+    }
+
+    fn dns_cpu_us(&self) -> Result<f64> {
+        cpu_us(self.pid, READERS, |_| {
+            let (socket, mut response) = (UdpSocket::bind("127.0.0.1:0")?, [0; 512]);
+            socket.connect(self.ports.dns)?;
+            socket.set_read_timeout(Some(TIMEOUT))?;
+            self.repeat(|service| {
+                socket.send(&address_query(service))?;
+                socket.recv(&mut response)?;
+                let answers = u32::from(u16::from_be_bytes([response[6], response[7]]));
+                ensure!(answers == DNS_ANSWERS.min(self.size.instances), "{service} has {answers} answers");
+                Ok(())
+            })
+        })
+    }
+
+    fn health_cpu_us(&self) -> Result<f64> {
+        cpu_us(self.pid, READERS, |_| {
+            let mut connection = Connection::open(self.ports.http)?;
+            self.repeat(|service| {
+                connection.send("GET", &format!("health/service/{service}?passing"), "")?.receive()?.ok().map(drop)
+            })
+        })
+    }
+
+    fn health_reply_kb(&self) -> Result<f64> {
+        let reply = self.ports.call("GET", "health/service/s0?passing", "")?.ok()?;
+        ensure!(reply.json()?.as_array().map(Vec::len) == Some(self.size.instances as usize), "instances are missing");
+        Ok(reply.body.len() as f64 / 1e3)
+    }
+
+    /// Returns the sorted times from sending one change until each watcher has read its whole reply.
+    fn watcher_delays_ms(&self) -> Result<Vec<f64>> {
+        let mut writer = Connection::open(self.ports.http)?;
+        let index = writer.send("GET", "health/service/s0?passing", "")?.receive()?.ok()?.index;
+        let watch = |_| {
+            let mut connection = Connection::open(self.ports.http)?;
+            let reply = connection.send("GET", &format!("health/service/s0?passing&index={index}"), "")?.receive()?;
+            Ok((Instant::now(), reply.ok()?, connection))
+        };
+        let (woken, changed) = in_parallel(0..self.size.watchers, watch, || {
+            cpu::wait_until_idle(self.pid, IDLE_PERIOD)?;
+            let changed = Instant::now();
+            self.register(&mut writer, 0, index).map(|()| changed)
+        })?;
+        let (changed, version) = (changed?, format!("\"v{index}\""));
+        ensure!(woken.iter().all(|(_, reply, _)| reply.body.contains(&version)), "a watcher missed the change");
+        let mut delays: Vec<_> = woken.iter().map(|(at, ..)| (*at - changed).as_secs_f64() * 1e3).collect();
+        delays.sort_by(f64::total_cmp);
+        Ok(delays)
+    }
+}
+
+/// Runs clients that each return their number of requests, and returns the server's CPU time per request.
+pub(super) fn cpu_us(pid: u32, clients: u32, client: impl Fn(u32) -> Result<u32> + Sync) -> Result<f64> {
+    cpu::wait_until_idle(pid, IDLE_PERIOD)?;
+    let before = cpu::seconds_of(pid)?;
+    let requests: u32 = in_parallel(0..clients, client, || ())?.0.iter().sum();
+    Ok((cpu::seconds_of(pid)? - before) * 1e6 / f64::from(requests))
+}
+
+pub(super) fn resident_mb(pid: u32) -> Result<f64> {
+    cpu::wait_until_idle(pid, IDLE_PERIOD)?;
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB")).context("no VmRSS")?;
+    Ok(kib.trim().parse::<f64>()? * 1024.0 / 1e6)
+}
+
+pub(super) fn raise_file_limit() -> Result<()> {
+    let files = getrlimit(Resource::Nofile).maximum;
+    Ok(setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files })?)
+}

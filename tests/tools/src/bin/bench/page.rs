@@ -1,0 +1,96 @@
+//! Raw samples of a comparison, stored as JSON and rendered by [`report`](super::report). Goals are not stored.
+
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use conclave_tests::process::Kind;
+use serde::{Deserialize, Serialize};
+
+use super::{report, sample::Sample};
+
+/// The samples of one comparison. In each pair, Conclave's are first.
+#[derive(Debug, Default, Deserialize, Serialize)]
+pub(super) struct Page {
+    /// Versions of the compared systems.
+    pub(super) versions: Vec<String>,
+    pub(super) rows: Vec<Row>,
+    pub(super) figures: Vec<Measurement>,
+}
+
+/// One load. Samples with the same index were taken consecutively.
+#[derive(Debug, Deserialize, Serialize)]
+pub(super) struct Row {
+    pub name: String,
+    #[serde(skip)]
+    pub goals: Vec<Goal>,
+    pub samples: [Vec<Sample>; 2],
+}
+
+/// A standalone measurement; lower is better.
+#[derive(Debug, Deserialize, Serialize)]
+pub(super) struct Measurement {
+    pub name: String,
+    /// The highest ratio that meets the target.
+    #[serde(skip)]
+    pub goal: Option<f64>,
+    pub values: [Vec<f64>; 2],
+}
+
+/// A target for the ratio of the two sides.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Goal {
+    CpuAtMost(f64),
+    RateAtLeast(f64),
+    P99AtMost(f64),
+    WrittenAtMost(f64),
+}
+
+impl Page {
+    pub(super) fn against_etcd() -> Result<Self> {
+        let versions = vec![first_line(Command::new(Kind::Etcd.program()?).arg("--version"))?];
+        Ok(Self { versions, ..Self::default() })
+    }
+
+    /// # Errors
+    /// Fails if any request failed, because fast rejections would distort the results.
+    pub(super) fn row(&mut self, name: &str, goals: &[Goal], samples: [Vec<Sample>; 2]) -> Result<()> {
+        let failed = samples.each_ref().map(|side| side.iter().map(|sample| sample.errors).sum::<f64>());
+        ensure!(failed == [0.0; 2], "{name}: {failed:?} requests failed");
+        let row = Row { name: name.to_owned(), goals: goals.to_vec(), samples };
+        eprintln!("{}", report::progress(&row));
+        self.rows.push(row);
+        Ok(())
+    }
+
+    /// Replaces the goals, which are relative to etcd, with those for a comparison of two builds.
+    pub(super) fn expect_no_regression(&mut self) {
+        const TOLERATED: f64 = 1.1;
+        for row in &mut self.rows {
+            row.goals = vec![Goal::CpuAtMost(TOLERATED), Goal::RateAtLeast(0.9)];
+        }
+        self.figures.iter_mut().for_each(|figure| figure.goal = Some(TOLERATED));
+    }
+
+    pub(super) fn measurement(&mut self, name: &str, values: [Vec<f64>; 2]) {
+        self.measurement_with_goal(name, None, values);
+    }
+
+    pub(super) fn measurement_with_goal(&mut self, name: &str, goal: Option<f64>, values: [Vec<f64>; 2]) {
+        eprintln!("{name:<64} {values:.2?}");
+        self.figures.push(Measurement { name: name.to_owned(), goal, values });
+    }
+}
+
+/// Measures in A B B A order, so that machine noise affects both sides equally.
+pub(super) fn interleaved<T>(rounds: u32, mut measure: impl FnMut(usize) -> Result<T>) -> Result<[Vec<T>; 2]> {
+    let mut sides = [Vec::new(), Vec::new()];
+    for side in (0..rounds).flat_map(|_| [0, 1, 1, 0]) {
+        sides[side].push(measure(side)?);
+    }
+    Ok(sides)
+}
+
+pub(super) fn first_line(command: &mut Command) -> Result<String> {
+    let output = command.output().with_context(|| format!("{command:?}"))?;
+    Ok(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or_default().to_owned())
+}

@@ -1,0 +1,145 @@
+//! The command line of the benchmark program.
+
+use std::path::PathBuf;
+
+use anyhow::{Result, ensure};
+use clap::{Parser, builder::PossibleValuesParser};
+use conclave_tests::{holder, process::ETCD_STAND_IN};
+
+use super::{
+    PAGES, Plan, apiserver, availability, catch_up, changes, discovery, fan_out, leases, locks, profile, queues,
+    report, results, scale, size, stacks,
+};
+
+/// The pages in which there is no etcd for another build to stand in for.
+const WITHOUT_ETCD: [&str; 4] = ["threads", "others", "zookeeper", "consul"];
+
+#[derive(Debug, Parser)]
+#[command(about = "Benchmarks Conclave. CONCLAVE_BIN names the server", args_conflicts_with_subcommands = true)]
+struct Args {
+    #[command(subcommand)]
+    command: Option<Command>,
+    #[command(flatten)]
+    comparison: Comparison,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// The same loads on Conclave and on etcd, ZooKeeper, Consul or another build (the default)
+    #[command(alias = "bench")]
+    Compare(Comparison),
+    /// Measure all figures of docs/benchmarks.md, and update it
+    Publish(results::Selection),
+    /// Conclave and etcd as the store of a real Kubernetes
+    Apiserver(apiserver::Plan),
+    /// Latency while members are killed, partitioned, slow or overloaded
+    Availability(availability::Plan),
+    /// Latency while a lagging follower catches up
+    #[command(alias = "catch_up")]
+    CatchUp(catch_up::Plan),
+    /// Latency during leadership transfer, member addition, backup and compaction
+    Changes(changes::Plan),
+    /// DNS queries, health queries, memory and the delay to watchers, beside Consul
+    Discovery(discovery::Size),
+    /// The time for an event to reach many watchers behind the gRPC proxy
+    FanOut(fan_out::Plan),
+    /// The duration of a mass lease expiry, and latency during it
+    Leases(leases::Plan),
+    /// Lock handoffs, long wait queues and killed holders
+    Locks(locks::Plan),
+    /// CPU time by component, with flame graphs
+    Profile(profile::Plan),
+    /// The client library's queue, topic and assigner
+    Queues(queues::Plan),
+    /// Memory, restart and compaction with a million keys
+    Scale(scale::Plan),
+    /// Memory, restart, reads, backup and member addition at each store size
+    Size(size::Plan),
+    /// A lock holder, which a benchmark or test kills
+    #[command(hide = true)]
+    Hold { url: String, lock: String },
+    /// A queue worker, which a benchmark kills
+    #[command(hide = true)]
+    Work { url: String, batch: usize },
+}
+
+#[derive(Debug, clap::Args)]
+struct Comparison {
+    /// Comparisons to run; all by default.
+    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(PAGES.iter().map(|(name, _)| *name)))]
+    page: Vec<String>,
+    #[command(flatten)]
+    plan: Plan,
+    /// Run this build of Conclave in etcd's place.
+    #[arg(long, value_name = "PROGRAM")]
+    against: Option<PathBuf>,
+    /// Instead, print the CPU time per put and per get on both HTTP/2 stacks.
+    #[arg(long, conflicts_with_all = ["page", "against"])]
+    stacks: bool,
+}
+
+/// Runs the benchmark that the process's arguments name.
+///
+/// # Errors
+/// Fails if the benchmark does, or misses one of its limits.
+pub(crate) fn run() -> Result<()> {
+    let Args { command, comparison } = Args::parse();
+    let command = command.unwrap_or(Command::Compare(comparison));
+
+    // Servers are built with this program's profile, unless one is named.
+    let is_measurable = !cfg!(debug_assertions) || std::env::var_os("CONCLAVE_BIN").is_some();
+    let is_child = matches!(command, Command::Hold { .. } | Command::Work { .. });
+    ensure!(is_measurable || is_child, "build with --release: a debug build measures nothing");
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    match command {
+        Command::Compare(comparison) => compare(comparison),
+        Command::Publish(selection) => results::publish(&selection),
+        Command::Apiserver(plan) => runtime.block_on(apiserver::report(&plan)),
+        Command::Availability(plan) => availability::report(&plan),
+        Command::CatchUp(plan) => catch_up::report(&plan),
+        Command::Changes(plan) => changes::report(&plan),
+        Command::Discovery(size) => discovery::run(size).map(|page| report::print("discovery", &page)),
+        Command::FanOut(plan) => runtime.block_on(fan_out::report(plan)),
+        Command::Leases(plan) => runtime.block_on(leases::report(&plan)),
+        Command::Locks(plan) => locks::report(&plan),
+        Command::Profile(plan) => profile::report(&plan),
+        Command::Queues(plan) => runtime.block_on(queues::report(&plan)),
+        Command::Scale(plan) => runtime.block_on(scale::report(plan)),
+        Command::Size(plan) => runtime.block_on(size::report(&plan)),
+        Command::Hold { url, lock } => holder::hold(&url, &lock),
+        Command::Work { url, batch } => runtime.block_on(queues::work(&url, batch)),
+    }
+}
+
+fn compare(Comparison { page: chosen, plan, against, stacks }: Comparison) -> Result<()> {
+    if stacks {
+        return stacks::run(&plan).map(|table| print!("{table}"));
+    }
+
+    let other_build = against.map(|program| ETCD_STAND_IN.get_or_init(|| program));
+    let can_run = |name: &str| other_build.is_none() || !WITHOUT_ETCD.iter().any(|system| name.starts_with(system));
+    ensure!(chosen.iter().all(|name| can_run(name)), "--against needs pages that compare with etcd");
+    // `one-member` includes the rows of `small-calls`.
+    let is_default = |name: &str| chosen.is_empty() && can_run(name) && name != "small-calls";
+
+    for (name, run) in PAGES.iter().filter(|(name, _)| is_default(name) || chosen.iter().any(|one| one == name)) {
+        let mut page = run(&plan)?;
+        if let Some(program) = other_build {
+            page.versions = vec![program.display().to_string()];
+            page.expect_no_regression();
+        }
+        report::print(name, &page);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    #[test]
+    fn the_options_of_all_commands_are_consistent() {
+        super::Args::command().debug_assert();
+    }
+}

@@ -1,0 +1,177 @@
+//! Measures the figures in the docs, stores their samples in `docs/benchmarks/SECTION.json`, and renders them.
+//!
+//! Only the text between `<!-- results: NAME -->` and `<!-- end -->` is generated. All figures are from one commit.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    time::Instant,
+};
+
+use anyhow::{Context, Result, ensure};
+use clap::builder::PossibleValuesParser;
+use conclave_tests::process::root;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Measure, Page, Plan, consul_keys, discovery, flood, history, machine, many, middle, one, report, summary::Summary,
+    tables::table, threads, three, zookeeper,
+};
+
+const START: &str = "<!-- results: ";
+const END: &str = "<!-- end -->";
+
+/// Each section's name, its comparison, and its loads if it does not show them all.
+const SECTIONS: [(&str, Measure, &[&str]); 9] = [
+    ("history", history::run, &[]),
+    ("threads", threads::run, &[]),
+    ("one-member", one::run, ONE_MEMBER),
+    ("three-members", three::run, THREE_MEMBERS),
+    ("flood", |plan| flood::run(&Plan { seconds: 1, ..plan.clone() }), &[]),
+    ("zookeeper", zookeeper::run, ZOOKEEPER),
+    ("consul-keys", consul_keys::run, &[]),
+    ("discovery", |plan| discovery::run(discovery::Size::published(plan.shrink)), &[]),
+    ("many-keys", many::run, &["1 M", "3 M"]),
+];
+const ONE_MEMBER: &[&str] = &[
+    "put 256 B, 1 client",
+    "put 256 B, 64 clients",
+    "put 100 KiB, 64 clients",
+    "get, 64 clients",
+    "list of 500 × 1 KiB, 16 clients",
+    "events, 1,000 watchers of one prefix",
+    "Lock service, 16 clients on one lock",
+    "noise: put 256 B, 64 clients, Conclave on both sides",
+];
+const THREE_MEMBERS: &[&str] = &[
+    "put 256 B, 1 client, to the leader",
+    "put 256 B, 1,000 clients, to all members",
+    "get, 64 clients, to all members",
+    three::IDLE,
+    three::GAP,
+];
+const ZOOKEEPER: &[&str] = &[
+    "1 member: mixed: setData and getData in turn, 1 session",
+    "3 members: setData, 64 clients",
+    "3 members: getData, 64 clients",
+    "3 members: multi of 10, 64 clients",
+    "3 members: mixed: setData and getData in turn, 1 session",
+];
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Selection {
+    /// Measure only these sections, to complete an interrupted run at the same commit.
+    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(SECTIONS.map(|(name, ..)| name)))]
+    section: Vec<String>,
+    /// The commit that the server was built from, if it is not the current one.
+    #[arg(long)]
+    commit: Option<String>,
+    /// Only try the benchmarks, with little data, and write the results to this directory.
+    #[arg(long, value_name = "DIRECTORY")]
+    trial: Option<PathBuf>,
+}
+
+#[derive(Deserialize, Serialize)]
+struct Run {
+    commit: String,
+    machine: String,
+    page: Page,
+}
+
+pub(super) fn publish(Selection { section: chosen, commit, trial }: &Selection) -> Result<()> {
+    let commit = commit.clone().unwrap_or_else(super::commit);
+    let output_dir = trial.as_deref().unwrap_or(root());
+    let (seconds, shrink) = if trial.is_some() { (1, 50) } else { (2, 1) };
+
+    let is_chosen = |name: &str| chosen.is_empty() || chosen.iter().any(|one| one == name);
+    for (name, measure, names) in SECTIONS.into_iter().filter(|(name, ..)| is_chosen(name)) {
+        let started = Instant::now();
+        // Otherwise the previous section's files would count as bytes written by this one.
+        rustix::fs::sync();
+        let page = measure(&Plan { seconds, rounds: 1, only: None, shrink, names }).context(name)?;
+        report::print(&format!("{name}, in {} s", started.elapsed().as_secs()), &page);
+
+        let json = serde_json::to_string(&Run { commit: commit.clone(), machine: machine(), page })?;
+        let one_sample_per_line = json.replace("},{\"", "},\n{\"");
+        write(&path_of(output_dir, name), &(one_sample_per_line + "\n"))?;
+    }
+
+    let files = generate_from(output_dir).context("the samples are stored, but the pages are not updated")?;
+    files.iter().try_for_each(|(path, text)| write(&output_dir.join(path), text))
+}
+
+fn write(path: &Path, text: &str) -> Result<()> {
+    fs::create_dir_all(path.parent().context("a file has a directory")?)?;
+    fs::write(path, text).with_context(|| path.display().to_string())
+}
+
+fn path_of(dir: &Path, section: &str) -> PathBuf {
+    dir.join(format!("docs/benchmarks/{section}.json"))
+}
+
+fn load(dir: &Path, section: &str) -> Result<Run> {
+    let path = path_of(dir, section);
+    let read = || -> Result<Run> { Ok(serde_json::from_slice(&fs::read(&path)?)?) };
+    read().with_context(|| path.display().to_string())
+}
+
+/// Renders the pages and the chart from the stored samples. Returns each file's path in the repository and its content.
+///
+/// # Errors
+/// Fails if a page's markers are invalid, or a section is missing or from another commit or machine.
+fn generate() -> Result<[(&'static str, String); 3]> {
+    generate_from(root())
+}
+
+fn generate_from(dir: &Path) -> Result<[(&'static str, String); 3]> {
+    let Run { commit, machine, .. } = load(dir, SECTIONS[0].0)?;
+    let mut pages = BTreeMap::new();
+    for (name, ..) in SECTIONS {
+        let run = load(dir, name)?;
+        ensure!(run.commit == commit && run.machine == machine, "{name} was not measured at {commit} on {machine}");
+        pages.insert(name, run.page);
+    }
+
+    let summary = Summary::of(&pages)?;
+    let mut texts: BTreeMap<_, _> = pages.iter().map(|(name, page)| (*name, report::markdown(page))).collect();
+    texts.insert("summary", summary.table());
+    texts.insert("threads", thread_costs(&pages["threads"]));
+    texts.insert("source", format!("\nMeasured with `make bench` at commit {commit} on {machine}.\n"));
+    Ok([
+        fill_in("docs/benchmarks.md", &texts)?,
+        fill_in("docs/operations/sizing.md", &texts)?,
+        ("docs/benchmarks/summary.svg", summary.chart()),
+    ])
+}
+
+fn thread_costs(page: &Page) -> String {
+    let rows = page.figures.iter().map(|figure| {
+        let [update, put] = figure.values.clone().map(|mut side| format!("{:.1}", middle(&mut side)));
+        vec![figure.name.clone(), put, update]
+    });
+    table(&["Threads", "Put of 256 B over 1,000 keys", "Conditional update of 500 B over 200,000 keys"], rows)
+}
+
+fn fill_in(path: &'static str, texts: &BTreeMap<&str, String>) -> Result<(&'static str, String)> {
+    let old = fs::read_to_string(root().join(path)).context(path)?;
+    let mut parts = old.split(START);
+    let mut page = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let name = part.split(' ').next().unwrap_or_default();
+        let text = texts.get(name).with_context(|| format!("{path}: there are no results named {name}"))?;
+        let (_, prose) = part.split_once(END).with_context(|| format!("{path}: section {name} has no {END}"))?;
+        page += &format!("{START}{name} -->\n{text}\n{END}{prose}");
+    }
+    Ok((path, page))
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_tests::generated::check_file;
+
+    #[test]
+    fn the_benchmark_reference_is_current() -> anyhow::Result<()> {
+        super::generate()?.iter().try_for_each(|(path, text)| check_file(path, text))
+    }
+}

@@ -1,0 +1,116 @@
+//! One load on one target, measured once.
+
+use std::{
+    fs,
+    os::unix::fs::MetadataExt,
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use anyhow::{Context, Result, ensure};
+use conclave_tests::process::{Server, peak_memory_mb, peers};
+use serde::{Deserialize, Serialize};
+
+use super::{background::wait_one_period, cpu};
+
+/// A workload of `tests/peers/loadgen`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Load {
+    /// The generator's name for the workload.
+    pub load: &'static str,
+    pub clients: u32,
+    pub keys: u32,
+    /// Value size in bytes.
+    pub value: u32,
+}
+
+pub(super) const fn load(load: &'static str, clients: u32, keys: u32, value: u32) -> Load {
+    Load { load, clients, keys, value }
+}
+
+/// The endpoints under load, and the processes whose CPU is measured.
+#[derive(Debug)]
+pub(super) struct Target<'a> {
+    pub servers: Vec<&'a Server>,
+    pub endpoints: Vec<String>,
+}
+
+impl<'a> Target<'a> {
+    pub(super) fn of(server: &'a Server) -> Self {
+        Self { servers: vec![server], endpoints: vec![server.url()] }
+    }
+
+    /// Returns the generator flags for this target.
+    pub(super) fn flags(&self) -> Result<Vec<String>> {
+        let pids: Vec<_> = self.servers.iter().map(|server| server.pid()).collect();
+        target_flags(&self.endpoints, &pids, &self.servers[0].data_dir)
+    }
+
+    /// Peak memory of all servers, in megabytes.
+    pub(super) fn memory(&self) -> Result<u64> {
+        self.servers.iter().map(|server| peak_memory_mb(server.pid())).sum()
+    }
+}
+
+/// Takes three samples of the CPU time of both targets without load, in milliseconds per second.
+pub(super) async fn idle_cpu(targets: &[Target<'_>; 2], seconds: u32) -> Result<[Vec<f64>; 2]> {
+    let used_us = |side: usize| -> Result<f64> {
+        targets[side].servers.iter().map(|server| cpu::threads_us(server.pid(), "")).sum()
+    };
+    let mut costs = [Vec::new(), Vec::new()];
+    for _ in 0..3 {
+        let before = [used_us(0)?, used_us(1)?];
+        wait_one_period(seconds).await;
+        for (side, samples) in costs.iter_mut().enumerate() {
+            samples.push((used_us(side)? - before[side]) / 1e3 / f64::from(seconds));
+        }
+    }
+    Ok(costs)
+}
+
+/// Returns generator flags that load these endpoints and measure these processes and this directory's disk.
+///
+/// Uses the device's write counter, because `/proc/PID/io` charges a full large page (up to 1 MB) for a small change.
+/// Other processes share the disk, so the result is an upper bound.
+pub(super) fn target_flags(endpoints: &[String], pids: &[u32], dir: &Path) -> Result<Vec<String>> {
+    let device = fs::metadata(dir)?.dev();
+    let stats: Vec<_> = pids.iter().map(|pid| format!("/proc/{pid}/stat")).collect();
+    Ok(vec![
+        format!("-endpoint={}", endpoints.join(",")),
+        format!("-stat={}", stats.join(",")),
+        format!("-disk=/sys/dev/block/{}:{}/stat", rustix::fs::major(device), rustix::fs::minor(device)),
+    ])
+}
+
+/// One measurement reported by the generator.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(super) struct Sample {
+    pub ops_per_s: f64,
+    /// CPU time for each operation, of the servers and of the generator.
+    pub server_cpu_us: f64,
+    pub client_cpu_us: f64,
+    pub p50_ms: f64,
+    pub p99_ms: f64,
+    pub max_ms: f64,
+    /// Bytes; 0 if the data is not on a block device.
+    #[serde(default)]
+    pub written_per_op: f64,
+    pub errors: f64,
+}
+
+/// Takes one sample across all servers of the target. With `rate`, the load is open-loop.
+pub(super) fn measure(target: &Target<'_>, load: Load, rate: Option<f64>, seconds: u32) -> Result<Sample> {
+    generate(&target.flags()?, load, rate, seconds)
+}
+
+/// Takes one sample, with flags from [`target_flags`].
+pub(super) fn generate(flags: &[String], load: Load, rate: Option<f64>, seconds: u32) -> Result<Sample> {
+    let mut command = Command::new(peers()?.join("loadgen"));
+    command.args(flags).args(["-load", load.load, "-warmup", "500ms"]);
+    command.args(["-clients", &load.clients.to_string(), "-keys", &load.keys.to_string()]);
+    command.args(["-value", &load.value.to_string(), "-duration", &format!("{seconds}s")]);
+    command.args(rate.map(|rate| format!("-rate={rate:.0}")));
+    let output = command.stderr(Stdio::inherit()).output().context("the load generator")?;
+    ensure!(output.status.success(), "{command:?} failed ({})", output.status);
+    Ok(serde_json::from_slice(&output.stdout)?)
+}

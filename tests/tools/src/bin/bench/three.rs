@@ -1,0 +1,56 @@
+//! Compares three-member clusters of Conclave and etcd.
+
+use anyhow::Result;
+use conclave_tests::{cluster::Cluster, process::Kind};
+
+use super::{
+    Plan, failover,
+    one::{GET, PUT},
+    page::{Goal, Page, interleaved},
+    sample::{Load, Target, idle_cpu, measure},
+};
+
+const QUARTER: &[Goal] = &[Goal::CpuAtMost(0.25)];
+
+/// Every row, in the order of the table, and whether it goes to all members or to the leader only.
+const ROWS: [(&str, Load, bool, &[Goal]); 6] = [
+    ("put 256 B, 1 client, to the leader", Load { clients: 1, ..PUT }, false, &[]),
+    ("put 256 B, 64 clients, to the leader", PUT, false, QUARTER),
+    ("put 256 B, 64 clients, to all members", PUT, true, QUARTER),
+    ("put 256 B, 1,000 clients, to the leader", Load { clients: 1_000, ..PUT }, false, QUARTER),
+    ("put 256 B, 1,000 clients, to all members", Load { clients: 1_000, ..PUT }, true, QUARTER),
+    ("get, 64 clients, to all members", GET, true, &[]),
+];
+pub(super) const IDLE: &str = "CPU of all members while idle, ms/s";
+pub(super) const GAP: &str = "write gap after the leader is killed, ms";
+
+pub(super) async fn target(cluster: &Cluster, all: bool) -> Result<Target<'_>> {
+    let servers = cluster.members.iter().filter_map(|member| member.server.as_ref()).collect();
+    let endpoints = if all { cluster.urls() } else { vec![cluster.members[cluster.leader().await?].url()] };
+    Ok(Target { servers, endpoints })
+}
+
+pub(super) fn run(plan: &Plan) -> Result<Page> {
+    let mut page = Page::against_etcd()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let start = |kind| Cluster::unproxied(kind, 3, Vec::new());
+    let mut clusters = [start(Kind::Conclave)?, start(Kind::Etcd)?];
+    if plan.has(IDLE) {
+        let [ours, theirs] = clusters.each_ref().map(|cluster| runtime.block_on(target(cluster, false)));
+        page.measurement_with_goal(IDLE, Some(0.7), runtime.block_on(idle_cpu(&[ours?, theirs?], plan.seconds))?);
+    }
+    for (name, load, all, goals) in ROWS.into_iter().filter(|(name, ..)| plan.has(name)) {
+        let sample = |side: usize| measure(&runtime.block_on(target(&clusters[side], all))?, load, None, plan.seconds);
+        page.row(name, goals, interleaved(plan.rounds, sample)?)?;
+    }
+    let memory = |side: usize| anyhow::Ok(vec![runtime.block_on(target(&clusters[side], true))?.memory()? as f64]);
+    page.measurement("peak memory of all members, MB", [memory(0)?, memory(1)?]);
+    if plan.has(GAP) {
+        let kill = |side: usize| runtime.block_on(failover::measure_one(&mut clusters[side], plan.seconds));
+        let [(gaps, rejoins), (their_gaps, their_rejoins)] =
+            interleaved(2 * plan.rounds, kill)?.map(|side| side.into_iter().unzip());
+        page.measurement(GAP, [gaps, their_gaps]);
+        page.measurement("restart and catch-up of the killed member, ms", [rejoins, their_rejoins]);
+    }
+    Ok(page)
+}

@@ -1,0 +1,108 @@
+//! Installation on different platforms, and the upgrade from the released version.
+
+use std::{fs, os::unix::fs::MetadataExt, path::Path};
+
+use anyhow::{Result, ensure};
+use conclave_tests::process::root;
+use serde_json::json;
+
+use super::{Release, install_operator, run, writer::Writer};
+use crate::{backups, process, test_cluster::BOUND};
+
+const FIRST_RELEASE: &str = "d9c8979";
+
+/// `scripts/lab.sh` loads this image, with the tag 0.1.0.
+pub(super) fn released_image(commit: &str) -> String {
+    format!("localhost/released-{commit}")
+}
+
+/// Installs the operator and CRDs of a released commit, and returns the path of its cluster chart.
+pub(super) fn install_released_operator(commit: &str, state: &Path) -> Result<String> {
+    let state = state.display();
+    run(&format!("git archive --output={state}/charts.tar --prefix={commit}/ {commit} charts"))?;
+    run(&format!("tar --extract --file={state}/charts.tar --directory={state}"))?;
+    let image = format!("--set=image.repository={}", released_image(commit));
+    install_operator(&format!("{state}/{commit}/charts/conclave-operator"), &[&image])?;
+    Ok(format!("{state}/{commit}/charts/conclave-cluster"))
+}
+
+pub(super) async fn upgrade(release: &Release, state: &Path) -> Result<()> {
+    let old_chart = install_released_operator(FIRST_RELEASE, state)?;
+    backups::disk(&release.cluster, "backups").await?;
+    let mut values = json!({
+        "version": "0.1.0", "image": { "repository": released_image(FIRST_RELEASE) },
+        "auth": "Enabled", "server": { "logLevel": "warn" },
+        "users": { "billing": [{ "access": "ReadWrite", "prefix": "/billing/" }] },
+        "backup": { "schedule": "0 0 1 1 *", "place": { "claim": "backups" } }, "networkPolicy": { "enabled": true },
+    });
+    release.install_chart(&old_chart, &values, &[])?;
+    release.cluster.settled(2 * BOUND).await?;
+    let (mut writer, pods) = (Writer::start(release.target()).await?, release.pod_uids().await?);
+
+    install_operator("conclave-operator", &[])?;
+    release.reports("Serving").await?;
+    release.install(&values).await?;
+    ensure!(release.pod_uids().await? == pods, "the new operator or chart restarted a member");
+    // The new operator's Pods must work with the old image.
+    run(&format!("kubectl-conclave restart orders orders-1 --namespace={}", release.namespace))?;
+    run(&format!("kubectl-conclave backup orders --namespace={}", release.namespace))?;
+    writer.progress().await?;
+
+    let (pods, disks) = (release.pod_uids().await?, release.disks()?);
+    values["image"] = json!({});
+    values["version"] = "".into();
+    release.install(&values).await?;
+    ensure!(release.pod_uids().await?.is_disjoint(&pods), "a member still runs the old image");
+    ensure!(release.disks()? == disks, "a member was replaced");
+    release.helm("test")?;
+    writer.finish().await
+}
+
+/// `tests/lab/bin/kind` loads the image into the nodes.
+pub(super) fn deploy(release: &Release, state: &Path) -> Result<()> {
+    let config = state.join("kind.conf");
+    fs::copy(state.join("admin.conf"), &config)?;
+    let as_user = |line: &str| run(&format!("env KUBECONFIG={} {line}", config.display()));
+    as_user("kubectl config rename-context lab kind-lab")?;
+    as_user(&format!("kubectl config set-context --current --namespace={}", release.namespace))?;
+    as_user("scripts/deploy.sh")?;
+    let guide = fs::read_to_string(root().join("docs/kubernetes/quickstart.md"))?;
+    let commands = guide.lines().filter(|line| line.starts_with("    kubectl") && line.contains("greeting"));
+    let outputs = commands.map(as_user).collect::<Result<Vec<_>>>()?;
+    ensure!(outputs == ["OK", "greeting\nhello", "greeting\nhello"], "{outputs:?}");
+    Ok(())
+}
+
+/// Uses IDs as OpenShift assigns them: an unknown user in the root group.
+pub(super) async fn random_uid(release: &Release, seed: u64) -> Result<()> {
+    let uid = 1_000_000_000 + seed % 1_000_000;
+    let context = json!({ "runAsUser": uid, "runAsGroup": 0, "fsGroup": uid });
+    install_operator("conclave-operator", &[&format!("--set-json=podSecurityContext={context}")])?;
+    release.install(&json!({ "pod": { "securityContext": context } })).await?;
+    let url = format!("--advertise-client-urls=https://orders-0.orders-peers.{}.svc:2379", release.namespace);
+    let server = process(|arguments| arguments.contains(&url.as_bytes()))?;
+    ensure!(u64::from(fs::metadata(format!("/proc/{server}"))?.uid()) == uid, "the server runs as another user");
+    exercise(release).await
+}
+
+pub(super) async fn ipv6(release: &Release) -> Result<()> {
+    release.install(&json!({})).await?;
+    let addresses = release.kubectl("get pods --output=jsonpath={.items[*].status.podIPs[*].ip}")?;
+    ensure!(addresses.contains(':') && !addresses.contains('.'), "set LAB_FAMILY=ipv6; the Pods have {addresses}");
+    exercise(release).await
+}
+
+/// Runs every kind of Pod under writes: restarted members, a backup, a restore and `helm test`.
+async fn exercise(release: &Release) -> Result<()> {
+    let writer = Writer::start(release.target()).await?;
+    let plugin = |arguments: &str| run(&format!("kubectl-conclave {arguments} --namespace={}", release.namespace));
+    plugin("restart orders")?;
+    release.reports("Serving").await?;
+    release.helm("test")?;
+    backups::disk(&release.cluster, "backups").await?;
+    let backed_up = writer.acknowledged();
+    plugin("backup orders --claim=backups")?;
+    plugin("restore orders copy --claim=backups")?;
+    Release::new(&release.client, &release.namespace, "copy").target().verify(&backed_up).await?;
+    writer.finish().await
+}

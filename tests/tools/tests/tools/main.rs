@@ -1,0 +1,8 @@
+//! Tests that need the operator's library, or a program of this package.
+
+mod disk_full;
+mod operator;
+mod operator_passwords;
+mod power_loss;
+mod queues;
+mod reference;
