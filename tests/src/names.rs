@@ -1,4 +1,4 @@
-//! A test DNS server for one host, `m0.c.test`, and its SRV records.
+//! A test DNS server for addresses and SRV records.
 
 use std::{
     collections::HashMap,
@@ -6,7 +6,6 @@ use std::{
     net::{Ipv4Addr, SocketAddr, UdpSocket},
     path::Path,
     process::Command,
-    sync::Arc,
     thread,
 };
 
@@ -22,7 +21,7 @@ const HOST: &str = "m0.c.test";
 const ADDRESS: u8 = 1;
 const SERVICE: u8 = 33;
 
-/// A DNS server that runs until the test process exits.
+/// A DNS server for the host `m0.c.test`, which runs until the test process exits.
 pub struct Names {
     address: SocketAddr,
 }
@@ -44,13 +43,8 @@ impl Names {
         let socket = socket.context("no free address for a name server")?;
         let address = socket.local_addr()?;
         let services = services.iter().map(|(name, port)| (format!("{name}._tcp.c.test"), *port));
-        let services = Arc::new(services.collect::<HashMap<_, _>>());
-        thread::spawn(move || {
-            let mut query = [0; 512];
-            while let Ok((length, from)) = socket.recv_from(&mut query) {
-                let _ = socket.send_to(&respond(&query[..length], &services), from);
-            }
-        });
+        let hosts = HashMap::from([(HOST.to_owned(), vec![Ipv4Addr::LOCALHOST])]);
+        Zone { hosts, services: services.collect() }.serve(socket);
         Ok(Some(Self { address }))
     }
 
@@ -75,31 +69,64 @@ impl Names {
     }
 }
 
-fn respond(query: &[u8], services: &HashMap<String, u16>) -> Vec<u8> {
-    let (mut name, mut at) = (Vec::new(), 12);
-    while query[at] != 0 {
-        let end = at + 1 + usize::from(query[at]);
-        name.push(String::from_utf8_lossy(&query[at + 1..end]).to_lowercase());
-        at = end;
+/// The records of a DNS server.
+#[derive(Clone, Debug, Default)]
+pub struct Zone {
+    /// The addresses of each host. Every response starts with the next one.
+    pub hosts: HashMap<String, Vec<Ipv4Addr>>,
+    /// The port of each SRV name, on `m0.c.test`.
+    pub services: HashMap<String, u16>,
+}
+
+impl Zone {
+    /// Answers the queries on `socket` until the process exits.
+    pub fn serve(mut self, socket: UdpSocket) {
+        thread::spawn(move || {
+            let mut query = [0; 512];
+            while let Ok((length, from)) = socket.recv_from(&mut query) {
+                let _ = socket.send_to(&self.respond(&query[..length]), from);
+            }
+        });
     }
-    let (name, kind, nonce) = (name.join("."), query[at + 2], &query[12..at + 5]);
-    let data: Option<Vec<u8>> = match kind {
-        // Priority, weight, port, host.
-        SERVICE => {
-            services.get(&name).map(|port| [&[0, 0, 0, 0][..], &port.to_be_bytes(), b"\x02m0\x01c\x04test\0"].concat())
+
+    fn respond(&mut self, query: &[u8]) -> Vec<u8> {
+        let mut labels = Vec::new();
+        let mut at = 12;
+        while query[at] != 0 {
+            let end = at + 1 + usize::from(query[at]);
+            labels.push(String::from_utf8_lossy(&query[at + 1..end]).to_lowercase());
+            at = end;
         }
-        ADDRESS if name == HOST => Some(vec![127, 0, 0, 1]),
-        // The name exists but has no IPv6 address.
-        _ if name == HOST => Some(Vec::new()),
-        _ => None,
-    };
-    let records = u8::from(data.as_ref().is_some_and(|data| !data.is_empty()));
-    let code = if data.is_some() { 0x80 } else { 0x83 };
-    let mut response = [&query[..2], &[0x81, code, 0, 1, 0, records, 0, 0, 0, 0], nonce].concat();
-    if let Some(data) = data.filter(|data| !data.is_empty()) {
-        let length = u8::try_from(data.len()).expect("short");
-        response.extend_from_slice(&[0xc0, 12, 0, kind, 0, 1, 0, 0, 0, 9, 0, length]);
-        response.extend_from_slice(&data);
+        let kind = query[at + 2];
+        let question = &query[12..at + 5];
+
+        let records = self.records(&labels.join("."), kind);
+        let code = if records.is_some() { 0x80 } else { 0x83 };
+        let records = records.unwrap_or_default();
+        let count = u8::try_from(records.len()).expect("few records");
+
+        let mut response = [&query[..2], &[0x81, code, 0, 1, 0, count, 0, 0, 0, 0], question].concat();
+        for data in records {
+            let length = u8::try_from(data.len()).expect("a short record");
+            response.extend_from_slice(&[0xc0, 12, 0, kind, 0, 1, 0, 0, 0, 9, 0, length]);
+            response.extend_from_slice(&data);
+        }
+        response
     }
-    response
+
+    /// Returns the data of each record, or `None` if the name does not exist.
+    fn records(&mut self, name: &str, kind: u8) -> Option<Vec<Vec<u8>>> {
+        if kind == SERVICE {
+            let port = self.services.get(name)?;
+            // Priority, weight, port, host.
+            return Some(vec![[&[0, 0, 0, 0][..], &port.to_be_bytes(), b"\x02m0\x01c\x04test\0"].concat()]);
+        }
+
+        let addresses = self.hosts.get_mut(name)?;
+        if kind != ADDRESS {
+            return Some(Vec::new());
+        }
+        addresses.rotate_left(1);
+        Some(addresses.iter().map(|address| address.octets().to_vec()).collect())
+    }
 }

@@ -26,7 +26,7 @@ use crate::cluster::{Cluster, MemberAddresses};
 /// Namespaces that are made: enough for the largest cluster.
 pub const MAX_MEMBERS: usize = 5;
 /// These addresses are private to the namespaces, so runs cannot conflict.
-pub(super) const ADDRESSES: [&str; MAX_MEMBERS] = ["10.97.1.2", "10.97.2.2", "10.97.3.2", "10.97.4.2", "10.97.5.2"];
+pub const ADDRESSES: [&str; MAX_MEMBERS] = ["10.97.1.2", "10.97.2.2", "10.97.3.2", "10.97.4.2", "10.97.5.2"];
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 /// Set to the namespace name prefix when the program runs in the hub.
@@ -59,7 +59,11 @@ fn command(line: &str) -> Command {
     command
 }
 
-fn run(line: &str) -> Result<String> {
+/// Runs a command line whose arguments contain no spaces, and returns its output.
+///
+/// # Errors
+/// Fails if the command does.
+pub fn run(line: &str) -> Result<String> {
     let output = command(line).output().with_context(|| line.to_owned())?;
     ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())

@@ -28,7 +28,7 @@ pub const PASSWORD: &str = "correct-horse-battery";
 /// The first key that the application may not use.
 pub const FORBIDDEN_KEY: &str = "~";
 /// The certificate that names no user.
-const NAMELESS: &str = "nameless";
+pub const NAMELESS: &str = "nameless";
 
 impl Cluster {
     /// Enables TLS with a new CA. Its certificates are valid under every clock offset.
@@ -38,7 +38,8 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) fn require_certificates(&mut self) -> Result<()> {
+    /// Makes members require client certificates, and issues those of `root`, [`APP`] and [`NAMELESS`].
+    pub fn require_certificates(&mut self) -> Result<()> {
         if self.members[0].scheme != "https" {
             self.secure_with_new_authority(vec!["127.0.0.1"])?;
         }
@@ -73,7 +74,8 @@ impl Cluster {
         flags
     }
 
-    pub(super) async fn enable_authentication(&self) -> Result<()> {
+    /// Creates the users `root` and [`APP`], and enables authentication.
+    pub async fn enable_authentication(&self) -> Result<()> {
         for user in ["root", APP] {
             self.administer(async |admin| admin.add_user(user, Some(PASSWORD)).await).await?;
             self.administer(async |admin| admin.add_role(user).await).await?;

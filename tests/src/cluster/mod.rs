@@ -30,7 +30,7 @@ use crate::{
     process::{Kind, Options, Role, Server, Tracer, free_ports, metric},
     proxy::Proxy,
 };
-pub use access::{APP, FORBIDDEN_KEY, PASSWORD};
+pub use access::{APP, FORBIDDEN_KEY, NAMELESS, PASSWORD};
 pub use records::Record;
 pub use situation::ELECTION_TIMEOUT;
 use situation::Setting;
