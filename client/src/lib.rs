@@ -124,7 +124,7 @@ pub use mutexes::{Guards, Mutexes};
 pub use options::Options;
 pub use rejoin::{Backoff, LeaderLatch};
 pub use renamed::*;
-pub use scheduler::{Run, Schedule, Scheduler};
+pub use scheduler::{LastRun, Run, Schedule, Scheduler};
 pub use sequence::Sequence;
 pub use service::{
     BadRecord, Channel, ChannelOptions, Check, DiscoveredInstance, Discovery, Record, Registration, RejectedRecord,

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::{
     Error,
     placement::{Assigner, Member, Shard},
-    store::{KeyPrefix, Lease, Store, encode},
+    store::{KeyPrefix, Lease, Store, decode, encode},
     txn,
 };
 
@@ -57,9 +57,39 @@ impl Schedule {
 }
 
 #[derive(Serialize, Deserialize)]
-struct LastRun {
+struct RunRecord {
     time_s: i64,
     is_done: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    result: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    host: Option<String>,
+}
+
+impl RunRecord {
+    fn started(time_s: i64) -> Self {
+        Self { time_s, is_done: false, result: None, host: None }
+    }
+
+    fn done(time_s: i64) -> Self {
+        Self { is_done: true, ..Self::started(time_s) }
+    }
+}
+
+/// The latest run of a schedule. A run that is neither done nor running was interrupted.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct LastRun {
+    /// When it was due, in seconds since 1970.
+    pub time_s: i64,
+    /// Whether it was marked as done.
+    pub is_done: bool,
+    /// Whether it is not done, and the process that started it still leads.
+    pub is_running: bool,
+    /// The result that was given to [`Run::done_with`].
+    pub result: Option<String>,
+    /// The host that was given to [`Run::done_with`].
+    pub host: Option<String>,
 }
 
 /// A candidate to run a scheduled job. One candidate leads until it exits.
@@ -106,6 +136,24 @@ impl Scheduler {
         Ok(Self { prefix, schedule, member })
     }
 
+    /// Returns the latest run of the scheduler `name`, or `None` before its first run.
+    ///
+    /// # Errors
+    /// [`Error::NoSuch`], [`Error::Foreign`], or any request error.
+    pub async fn last_run(store: &(impl Store + Clone), name: &str) -> Result<Option<LastRun>, Error> {
+        let prefix = KeyPrefix::new(store, name);
+        prefix.settings::<serde_json::Value>("scheduler").await?;
+        let reads = [txn::read(prefix.one(LAST_RUN_KEY)), txn::read(prefix.all("office/owner/"))];
+        let ([last, leaders], _) = prefix.read(reads).await?;
+        let Some(last) = last.kvs.first() else { return Ok(None) };
+
+        let RunRecord { time_s, is_done, result, host } = decode(last)?;
+        // The first record only says when the schedule began.
+        let is_first_record = last.version == 1 && is_done && result.is_none();
+        let is_running = !is_done && leaders.kvs.iter().any(|leader| leader.create_revision < last.mod_revision);
+        Ok((!is_first_record).then_some(LastRun { time_s, is_done, is_running, result, host }))
+    }
+
     /// Waits until this process leads and a run is due. A cancelled or failed call may consume that run.
     ///
     /// # Errors
@@ -119,11 +167,11 @@ impl Scheduler {
                 continue;
             };
 
-            let (last, mod_revision) = prefix.get::<LastRun>(LAST_RUN_KEY).await?;
+            let (last, mod_revision) = prefix.get::<RunRecord>(LAST_RUN_KEY).await?;
             let now_s = (prefix.store.wall_ms() / 1_000) as i64;
             let Some(last) = last else {
                 // A new scheduler does not catch up on earlier times.
-                prefix.swap(LAST_RUN_KEY, mod_revision, encode(&LastRun { time_s: now_s, is_done: true })).await?;
+                prefix.swap(LAST_RUN_KEY, mod_revision, encode(&RunRecord::done(now_s))).await?;
                 continue;
             };
 
@@ -137,7 +185,7 @@ impl Scheduler {
                     prefix.wait(&*self.member.lease, prefix.all("office/"), revision, Some(JEOPARDY_RETRY_MS)).await?;
                     continue;
                 }
-                let started = vec![txn::put(prefix.key(LAST_RUN_KEY), encode(&LastRun { time_s, is_done: false }))];
+                let started = vec![txn::put(prefix.key(LAST_RUN_KEY), encode(&RunRecord::started(time_s)))];
                 let conditions = vec![office.fence(), txn::written_at(prefix.key(LAST_RUN_KEY), mod_revision)];
                 if let Some(start_revision) = prefix.write(conditions, started).await? {
                     let interrupted = (!last.is_done).then_some(last.time_s);
@@ -166,10 +214,20 @@ impl Run {
     /// # Errors
     /// [`Error::Fenced`] if a later run has started.
     pub async fn done(self) -> Result<(), Error> {
-        let is_recorded = self
-            .prefix
-            .swap(LAST_RUN_KEY, self.start_revision, encode(&LastRun { time_s: self.time_s, is_done: true }))
-            .await?;
+        self.record(&RunRecord::done(self.time_s)).await
+    }
+
+    /// Marks the run as done, and records its result and the host that ran it for [`Scheduler::last_run`].
+    ///
+    /// # Errors
+    /// Same as [`Run::done`].
+    pub async fn done_with(self, result: &str, host: &str) -> Result<(), Error> {
+        let record = RunRecord { result: Some(result.into()), host: Some(host.into()), ..RunRecord::done(self.time_s) };
+        self.record(&record).await
+    }
+
+    async fn record(&self, record: &RunRecord) -> Result<(), Error> {
+        let is_recorded = self.prefix.swap(LAST_RUN_KEY, self.start_revision, encode(record)).await?;
         is_recorded.then_some(()).ok_or(Error::Fenced)
     }
 }
