@@ -20,7 +20,7 @@ prepare_browser() {
   export CONCLAVE_BIN
 }
 
-scripts/setup.sh node
+PATH=$(scripts/setup.sh node):$PATH
 installed=console/node_modules/.installed-lock
 # The linter and the tests can start at the same time.
 exec 9<console/package.json

@@ -6,7 +6,7 @@
 #   scripts/foreign.sh node          `etcd3` from npm, the same
 #   scripts/foreign.sh rust          `etcd-client` from crates.io, the same
 #   scripts/foreign.sh xds           `grpcio` from PyPI, as an xDS client
-#   scripts/foreign.sh etcdctl-3.4   Debian's etcd-client
+#   scripts/foreign.sh etcdctl-3.4   Debian 12's etcd-client
 #   scripts/foreign.sh etcdctl-3.5   from the Go module proxy
 #   scripts/foreign.sh guide-go      what docs/clients/go shows, one of whose files is to be named to the program; so with
 #                                    guide-python, guide-java and guide-node
@@ -67,13 +67,8 @@ get_rust() {
 
 get_etcdctl-3.4() {
   has apt-get && has dpkg-deb || without "apt-get (etcdctl 3.4 is Debian's)"
-  # Without lists, or with old ones, there is nothing to download.
-  (cd "$work" && { apt-get -qq download etcd-client || { apt-get -qq update && apt-get -qq download etcd-client; }; }) >&2 ||
-    without "package etcd-client"
-  dpkg-deb -x "$work"/etcd-client_*.deb "$work/package"
-  mv "$work/package/usr/bin/etcdctl" "$work/run"
-  rm -rf "$work/package" "$work"/*.deb
-  [[ $("$work/run" version) == "etcdctl version: 3.4."* ]] || without "etcdctl 3.4 (this distribution has another one)"
+  scripts/setup.sh keyring
+  cp "$(scripts/applications.sh etcdctl-3.4)" "$work/run"
 }
 
 get_etcdctl-3.5() {

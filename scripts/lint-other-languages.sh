@@ -12,6 +12,6 @@ files() {
 
 files '*.sh' | xargs -r "$linters/shellcheck" --external-sources
 files '*.py' | xargs -r "$linters/ruff" check --quiet --no-cache --force-exclude
-files '*.py' ':!*tests/*' ':!*_pb2.py' | xargs -r "$linters/mypy" --config-file=clients/python/pyproject.toml --cache-dir=/dev/null
+files '*.py' ':!*tests/*' ':!*_pb2.py' | xargs -r "$linters/mypy" --config-file=clients/python/pyproject.toml --cache-dir="$linters/../mypy-cache"
 files '*.go' | xargs -r dirname | sort -u | CGO_ENABLED=0 xargs -r -I{} "$go" -C {} vet -trimpath .
 files '*.js' '*.mjs' ':!console/*' | xargs scripts/console.sh lint

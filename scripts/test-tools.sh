@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# Installs what the tests of `make test` run. They only look these programs up, and fail if one is missing.
+# Installs what the server tests of `make verify` run. They only look these programs up, and fail if one is missing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 scripts/setup.sh chaos
+scripts/setup.sh disks
+scripts/setup.sh programs
 scripts/setup.sh dig >/dev/null
 scripts/peers.sh >/dev/null
 scripts/foreign.sh xds >/dev/null
