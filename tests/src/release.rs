@@ -9,21 +9,23 @@ use anyhow::{Result, ensure};
 
 use crate::process::root;
 
-/// A released commit. Both report version 0.1.0.
+/// A released commit. The first two report version 0.1.0, and the third 0.2.0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Release {
     First,
     Second,
+    Third,
 }
 
 impl Release {
-    pub const ALL: [Self; 2] = [Self::First, Self::Second];
+    pub const ALL: [Self; 3] = [Self::First, Self::Second, Self::Third];
 
     #[must_use]
     pub fn commit(self) -> &'static str {
         match self {
             Self::First => "d9c8979",
             Self::Second => "191e86dd",
+            Self::Third => "a9a5c95f",
         }
     }
 
@@ -33,6 +35,7 @@ impl Release {
         match self {
             Self::First => 1,
             Self::Second => 3,
+            Self::Third => 4,
         }
     }
 
