@@ -4,6 +4,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 linters=$(scripts/setup.sh linters)
+actionlint=$(scripts/setup.sh actionlint)
 go=$(scripts/setup.sh oracle)
 
 files() {
@@ -11,6 +12,7 @@ files() {
 }
 
 files '*.sh' | xargs -r "$linters/shellcheck" --external-sources
+files '.github/workflows/*' | xargs -r "$actionlint" -shellcheck="$linters/shellcheck"
 files '*.py' | xargs -r "$linters/ruff" check --quiet --no-cache --force-exclude
 files '*.py' ':!*tests/*' ':!*_pb2.py' | xargs -r "$linters/mypy" --config-file=clients/python/pyproject.toml --cache-dir="$linters/../mypy-cache"
 files '*.go' | xargs -r dirname | sort -u | CGO_ENABLED=0 xargs -r -I{} "$go" -C {} vet -trimpath .

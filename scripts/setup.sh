@@ -8,6 +8,7 @@
 #   scripts/setup.sh semver   cargo-semver-checks
 #   scripts/setup.sh mdbook   mdBook, for the manual
 #   scripts/setup.sh linters  ruff, mypy and shellcheck
+#   scripts/setup.sh actionlint  the linter for GitHub workflows
 #   scripts/setup.sh node     Node.js 20 or newer with npm, to check the web console
 #   scripts/setup.sh browser  Chromium and nginx, for the tests of the web console
 #   scripts/setup.sh fuzz     cargo-fuzz, and the nightly compiler that it needs
@@ -42,6 +43,7 @@ cargo_semver_checks=0.51.0
 cargo_fuzz=0.13.2
 # Go from 1.21 on fetches the toolchain that a go.mod asks for by itself.
 go_version=1.26.3
+actionlint_version=1.7.12
 helm_version=4.2.0
 node_version=22.22.3
 shellcheck_version=0.11.0
@@ -117,7 +119,7 @@ python_to_fetch() {
   python3 -c 'import ensurepip' 2>/dev/null || apt_install "python3-venv (to fetch $1)" python3-venv
 }
 
-# Usage: prebuilt PROGRAM PACKAGE VERSION URL
+# Usage: prebuilt PROGRAM PACKAGE VERSION URL [DIRECTORY_LEVELS_TO_STRIP]
 # Prints the program's path in the cache. It comes from conda-forge, or without micromamba from its makers' archive.
 prebuilt() (
   prefix=$cache/tools/$1-$3
@@ -134,7 +136,7 @@ prebuilt() (
       has curl && has xz || apt_install "curl or xz" curl ca-certificates xz-utils
       mkdir -p "$prefix/bin"
       curl --fail --silent --show-error --location --output "$prefix/archive" "$4"
-      tar -C "$prefix" --strip-components=1 --no-same-owner -xf "$prefix/archive"
+      tar -C "$prefix" --strip-components="${5:-1}" --no-same-owner -xf "$prefix/archive"
       rm "$prefix/archive"
       [ -x "$prefix/bin/$1" ] || mv "$prefix/$1" "$prefix/bin"
     fi >&2
@@ -258,10 +260,16 @@ setup_lab() {
 }
 
 setup_programs() {
+  python_to_fetch "the Python clients"
   has nginx || has /usr/sbin/nginx || apt_install nginx nginx-light
   has tini || apt_install tini tini
   has gunicorn || apt_install gunicorn gunicorn
   has gpg && has gpg-agent || apt_install GnuPG gpg gpg-agent
+}
+
+setup_actionlint() {
+  prebuilt actionlint actionlint "$actionlint_version" \
+    "https://github.com/rhysd/actionlint/releases/download/v$actionlint_version/actionlint_${actionlint_version}_linux_$arch.tar.gz" 0
 }
 
 setup_keyring() {
@@ -349,9 +357,9 @@ setup_pictures() {
 }
 
 case ${1:-} in
-  build | lint | oracle | deny | semver | mdbook | linters | node | browser | fuzz | sanitize | chaos | disks | keyring | programs | power | lab | helm | prometheus | dig | haproxy | pictures | java | others | qemu | perf | release) "setup_$1" ;;
+  build | lint | oracle | deny | semver | mdbook | linters | actionlint | node | browser | fuzz | sanitize | chaos | disks | keyring | programs | power | lab | helm | prometheus | dig | haproxy | pictures | java | others | qemu | perf | release) "setup_$1" ;;
   *)
-    sed -n '2,33s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,34s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac
