@@ -6,7 +6,7 @@
 # every member.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-conclave=${CONCLAVE_BIN:-$(PROFILE=quick scripts/build.sh conclave)}
+conclave=${CONCLAVE_BIN:-$(PROFILE=quick scripts/build.sh)}
 data=${CONCLAVE_DATA:-$PWD/data}
 port=${CONCLAVE_PORT:-2379}
 
@@ -14,9 +14,6 @@ client() { echo "http://127.0.0.1:$((port + 10 * ($1 - 1)))"; }
 peer() { echo "http://127.0.0.1:$((port + 10 * ($1 - 1) + 1))"; }
 members=m1=$(peer 1),m2=$(peer 2),m3=$(peer 3)
 endpoints=$(client 1),$(client 2),$(client 3)
-
-etcdctl=etcdctl
-command -v etcdctl >/dev/null || etcdctl='$(scripts/peers.sh)/etcdctl'
 
 pids=()
 stop() {
@@ -39,9 +36,10 @@ cat >&2 <<TEXT
 
 Three members serve clients on $endpoints, data in $data-1 to $data-3; Ctrl-C stops them.
 In another terminal:
+    export PATH=$(printf %q "$(realpath "$(dirname "$conclave")")"):\$PATH
     export ETCDCTL_ENDPOINTS=$endpoints
-    $etcdctl put greeting hello
-    $etcdctl endpoint status --write-out=table
+    conclavectl put greeting hello
+    conclavectl status
     kill -9 ${pids[0]}    # the first member; the others go on. Bring it back with:
     $conclave --name=m1 --data-dir=$data-1 --listen-client-urls=$(client 1) --advertise-client-urls=$(client 1) --listen-peer-urls=$(peer 1)
 

@@ -4,17 +4,22 @@
 # More flags go to conclave: `scripts/run.sh --log-level=debug`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-conclave=$(PROFILE=quick scripts/build.sh conclave)
+conclave=${CONCLAVE_BIN:-$(PROFILE=quick scripts/build.sh)}
 data=${CONCLAVE_DATA:-$PWD/data}
 
-etcdctl=etcdctl
-command -v etcdctl >/dev/null || etcdctl='$(scripts/peers.sh)/etcdctl'
+# Consul uses the same port, 2198 in hexadecimal. The member must still start beside it.
+if grep -qsE '^ *[0-9]+: [0-9A-F]+:2198 ' /proc/net/udp /proc/net/udp6; then
+  echo "Port 8600 is in use. For DNS on another port, run: scripts/run.sh --listen-dns=127.0.0.1:PORT" >&2
+elif [ -z "${CONCLAVE_LISTEN_DNS+set}" ]; then
+  set -- --listen-dns=127.0.0.1:8600 "$@"
+fi
+
 cat >&2 <<TEXT
 
 One member serves clients on http://127.0.0.1:2379, data in $data; Ctrl-C stops it. In another terminal:
-    curl http://127.0.0.1:2379/health
-    $etcdctl put greeting hello
-    $etcdctl get --prefix greet
+    export PATH=$(printf %q "$(realpath "$(dirname "$conclave")")"):\$PATH
+    conclavectl put greeting hello
+    conclavectl get --prefix greet
 
 Web console: http://127.0.0.1:2379/ui/
 
