@@ -14,10 +14,9 @@
 #   scripts/setup.sh fuzz     cargo-fuzz, and the nightly compiler that it needs
 #   scripts/setup.sh sanitize the source of Rust's standard library, which is built again with the sanitizers
 #   scripts/setup.sh chaos    ip, iptables, strace and libfaketime, for bad networks, disks and clocks (only root can use them)
-#   scripts/setup.sh disks    strace, and for root also mkfs.ext4 and xfsprogs, for slow and failing disks
+#   scripts/setup.sh power    strace, and for root also mkfs.ext4 and xfsprogs, for slow and failing disks
 #   scripts/setup.sh programs nginx, tini, gunicorn and GnuPG, which tests run under a lock
 #   scripts/setup.sh keyring  the keys that sign Debian's packages of older etcd versions
-#   scripts/setup.sh power    mkfs.ext4, mkfs.xfs and user-mode Linux, for disks and kernels that lose power (only root can use them)
 #   scripts/setup.sh lab      containerd and what a node of Kubernetes needs besides (only root can use them)
 #   scripts/setup.sh helm     helm, for the charts
 #   scripts/setup.sh prometheus  Prometheus, for alerts and dashboards
@@ -233,19 +232,12 @@ setup_chaos() {
   compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || apt_install libfaketime libfaketime
 }
 
-setup_disks() {
+setup_power() {
   has strace || apt_install strace strace
   # Without them, or without root and loop devices, the runs say that they were skipped.
   [ "$(id -u)" = 0 ] && has apt-get || return 0
   has mkfs.ext4 || apt_install "mkfs.ext4" e2fsprogs
   has mkfs.xfs || apt_install "mkfs.xfs" xfsprogs
-}
-
-setup_power() {
-  [ "$(id -u)" = 0 ] && has apt-get || return 0
-  setup_disks
-  # Not every distribution and processor has it.
-  has linux.uml || apt_install "user-mode Linux" user-mode-linux iproute2 || true
 }
 
 setup_lab() {
@@ -357,9 +349,9 @@ setup_pictures() {
 }
 
 case ${1:-} in
-  build | lint | oracle | deny | semver | mdbook | linters | actionlint | node | browser | fuzz | sanitize | chaos | disks | keyring | programs | power | lab | helm | prometheus | dig | haproxy | pictures | java | others | qemu | perf | release) "setup_$1" ;;
+  build | lint | oracle | deny | semver | mdbook | linters | actionlint | node | browser | fuzz | sanitize | chaos | keyring | programs | power | lab | helm | prometheus | dig | haproxy | pictures | java | others | qemu | perf | release) "setup_$1" ;;
   *)
-    sed -n '2,34s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,33s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

@@ -4,7 +4,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 scripts/setup.sh chaos
-scripts/setup.sh disks
+scripts/setup.sh power
 scripts/setup.sh programs
 scripts/setup.sh dig >/dev/null
 scripts/peers.sh >/dev/null

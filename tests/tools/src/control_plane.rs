@@ -2,7 +2,6 @@
 
 use std::{
     fs::{self, File},
-    net::SocketAddr,
     path::Path,
     process::{Child, Command, Stdio},
 };
@@ -20,7 +19,6 @@ const TOKEN: &str = "of-a-test";
 /// Control plane processes, killed on drop.
 #[derive(Debug)]
 pub(crate) struct ControlPlane {
-    pub address: SocketAddr,
     version: Kubernetes,
     dir: tempfile::TempDir,
     programs: Vec<(&'static str, Child)>,
@@ -48,7 +46,7 @@ impl ControlPlane {
         });
         fs::write(at("config"), config.to_string())?;
         let config = at("config").display().to_string();
-        let mut plane = Self { address, version, dir, programs: Vec::new() };
+        let mut plane = Self { version, dir, programs: Vec::new() };
         let dir = plane.dir.path().to_owned();
         plane.begin(
             &dir,

@@ -60,7 +60,7 @@ impl FileSystem {
     }
 }
 
-pub(super) fn run(line: &str) -> Result<()> {
+fn run(line: &str) -> Result<()> {
     let mut words = line.split_whitespace();
     let mut command = Command::new(words.next().expect("a program"));
     let output = command.args(words).stdin(Stdio::null()).output().with_context(|| line.to_owned())?;
@@ -116,7 +116,7 @@ pub(crate) fn run_inside() -> Result<ExitStatus> {
     Ok(status)
 }
 
-pub(super) fn make_image(path: &Path, bytes: u64) -> Result<()> {
+fn make_image(path: &Path, bytes: u64) -> Result<()> {
     Ok(File::create_new(path)?.set_len(bytes)?)
 }
 

@@ -5,7 +5,6 @@
 mod disk;
 mod flood;
 mod full;
-mod guest;
 mod round;
 
 use std::{path::Path, time::Duration};
@@ -43,9 +42,6 @@ struct Args {
     /// Run a disk scenario instead of power cuts: `full-one`, `full-all`, `hard`, `failing-one` or `failing-all`.
     #[arg(long)]
     scenario: Option<String>,
-    /// Instead of rounds: one member in user-mode Linux, whose kernel is killed `--cuts` times.
-    #[arg(long)]
-    guest: bool,
     /// Skip the coverage check, for short runs.
     #[arg(long)]
     short: bool,
@@ -53,15 +49,9 @@ struct Args {
 
 fn main() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    if let Some(dir) = guest::inside() {
-        return runtime.block_on(guest::live(&dir));
-    }
     let args = Args::parse();
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs();
     let first = args.seed.unwrap_or(now);
-    if args.guest {
-        return kill_guests(&args, first);
-    }
     let Some(dir) = inside() else {
         if let Err(reason) = possible() {
             eprintln!("{reason:#}");
@@ -104,20 +94,6 @@ fn main() -> Result<()> {
     if !args.short && !missing.is_empty() {
         bail!("never happened: {}", missing.join(", "));
     }
-    Ok(())
-}
-
-fn kill_guests(args: &Args, seed: u64) -> Result<()> {
-    if let Err(reason) = guest::possible() {
-        eprintln!("{reason:#}");
-        skip("no user-mode Linux: kernel crashes are not tested");
-        return Ok(());
-    }
-    let Report { all, flooded, lost, .. } = guest::campaign(args.cuts, seed)?;
-    println!(
-        "{all} kernels killed, {} lost an unsynced file; all {flooded} acknowledged writes are there",
-        lost.markers
-    );
     Ok(())
 }
 

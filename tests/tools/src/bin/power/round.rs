@@ -18,8 +18,6 @@
 //! *Invariants.* Cuts must lose data. Before each cut, one marker file is synced and must survive. Another is not
 //! synced and must be lost at least once per round. A campaign also fails unless both log and engine files lost data.
 //!
-//! [`super::guest`] kills the kernel itself.
-//!
 //! The kernel decides which unsynced sectors survive here; the simulator and `log_torture` try all subsets. Devices
 //! that falsely report a flush are out of scope.
 
