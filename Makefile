@@ -9,7 +9,7 @@ help:
 setup: ## Install the build and test tools, and prepare RocksDB for plain Cargo and editors
 	@bash -ec '. scripts/env.sh; scripts/test-tools.sh'
 
-run: ## Build and start one member on 127.0.0.1:2379, with data in ./data
+run: ## Build conclave and conclavectl, and start one member on 127.0.0.1:2379, with data in ./data
 	@scripts/run.sh
 
 cluster: ## Build and start three members on ports 2379, 2389 and 2399
@@ -18,10 +18,10 @@ cluster: ## Build and start three members on ports 2379, 2389 and 2399
 build: ## Build all programs into target/release
 	@scripts/build.sh conclave conclavectl conclave-operator kubectl-conclave
 
-test: ## Run the unit and integration tests
+test: ## Run the unit tests and the quick cluster tests; needs only the compilers
 	@scripts/test.sh
 
-verify: ## Run the linters, and the compatibility and fault tests (ONLY="compat faults")
+verify: ## Run all other tests and the linters; installs their tools (ONLY="compat faults")
 	@scripts/verify.sh $(ONLY)
 
 soak: ## Run the long suites with fresh seeds; takes hours (ONLY="chaos power")

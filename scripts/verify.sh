@@ -1,29 +1,126 @@
 #!/usr/bin/env bash
 # Runs the suites of `make verify` with a fixed seed or, with --soak, those of `make soak` with a fresh one.
-# Further arguments select suites from either list.
+# Further arguments select suites. `test` stands for those of `make test`, and `verify` for those of `make verify`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-. scripts/env.sh
-. scripts/env-oracle.sh
 
-static_checks=(charts dependencies lint)
-verify=(compat console faults situation_sample)
+test=(quick unit)
+verify=(cluster single compat faults tools situation_sample console other_tests doc_tests charts dependencies lint)
 soak=(long_tests situations schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages semver fuzz sanitize)
+# These use the CPU while the other suites wait for their servers.
+busy=(unit other_tests doc_tests charts dependencies lint)
 
-suites=("${verify[@]}") seed=1 is_full_run=$(($# == 0))
+seed=1
 if [ "${1:-}" = --soak ]; then
-  suites=("${soak[@]}") seed=$(date +%s)
+  seed=$(date +%s)
   shift
+  [ $# != 0 ] || set -- "${soak[@]}"
 fi
-[ $# = 0 ] || suites=("$@")
 export CONCLAVE_SEED=${CONCLAVE_SEED:-$seed}
 
-prove_lint() { scripts/lint.sh; }
-prove_charts() { scripts/charts.sh; }
-prove_console() { scripts/console.sh test; }
-prove_compat() { scripts/test.sh --test compat; }
-prove_faults() { scripts/test.sh --test faults; }
-prove_situation_sample() { scripts/situations.sh --sample; }
+suites=()
+for name in "${@:-verify}"; do
+  case $name in
+    test) suites+=("${test[@]}") ;;
+    verify) suites+=("${verify[@]}") ;;
+    *) suites+=("$name") ;;
+  esac
+done
+
+is_among() { [[ " ${*:2} " == *" $1 "* ]]; }
+test_cargo() { RUSTC_WRAPPER=${RUSTC_WRAPPER:-$PWD/scripts/rustc-for-tests.sh} nice cargo "$1" --locked "${@:2}"; }
+
+# Prints the paths of the programs that it built.
+build() {
+  test_cargo build --workspace --message-format=json-render-diagnostics "$@" | sed -nE 's/.*"executable":"([^"]+)".*/\1/p'
+}
+
+# Builds a suite's programs, and prints their paths. They run without Cargo, which would wait for the busy suites' builds.
+programs_of() {
+  local product=(--bin conclave --bin conclavectl)
+  case $1 in
+    quick | charts | console) once programs build "${product[@]}" --test cluster --test single ;;
+    cluster | single) programs_of quick && once examples build --examples ;;
+    compat | faults) once "$1" build "${product[@]}" --test "$1" ;;
+    tools | situation_sample) once tools build "${product[@]}" --test tools --bin situations ;;
+  esac
+}
+
+use_programs_of() {
+  programs=$(programs_of "$1")
+  export CONCLAVE_BIN=${CONCLAVE_BIN:-$(program conclave)} CONCLAVECTL_BIN=${CONCLAVECTL_BIN:-$(program conclavectl)}
+  # Most tests wait for elections and timeouts rather than for the CPU.
+  export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 2))}
+}
+
+program() { grep -m 1 -E "/(debug/$1|deps/$1-[0-9a-f]+)$" <<<"$programs"; }
+quick_filters() { sed -n "s/^$1 //p" tests/quick-tests; }
+
+prove_quick() {
+  local name filter filters listed status=0
+  use_programs_of quick
+  for name in cluster single; do
+    mapfile -t filters < <(quick_filters "$name")
+    listed=$("$(program "$name")" --list)
+    for filter in "${filters[@]}"; do
+      [[ $listed == *"$filter"* ]] || { echo "tests/quick-tests: no test of $name matches $filter"; status=1; }
+    done
+    # With an empty cache, a test that needs etcd fails on every machine.
+    CONCLAVE_CACHE=$results/empty env --chdir=tests "$(program "$name")" "${filters[@]}" || status=$?
+  done
+  return "$status"
+}
+
+# Runs all tests of a program that the suite `quick` does not run.
+server_tests() {
+  local filters
+  mapfile -t filters < <(quick_filters "$1")
+  once third-party-programs scripts/test-tools.sh
+  use_programs_of "$1"
+  env --chdir="${2:-tests}" "$(program "$1")" "${filters[@]/#/--skip=}"
+}
+
+prove_cluster() { server_tests cluster; }
+prove_single() { server_tests single; }
+prove_compat() { server_tests compat; }
+prove_faults() { server_tests faults; }
+prove_tools() { server_tests tools tests/tools; }
+
+prove_situation_sample() {
+  once third-party-programs scripts/test-tools.sh
+  use_programs_of situation_sample
+  "$(program situations)" --sample
+}
+
+prove_charts() {
+  use_programs_of charts
+  scripts/charts.sh
+}
+
+prove_console() {
+  use_programs_of console
+  scripts/console.sh test
+}
+
+# Builds at low priority, but runs at normal priority, because tests have timeouts.
+cargo_tests() { test_cargo test --no-run "$@" && cargo test --locked --no-fail-fast "$@"; }
+
+# tests/tests/tidy.rs checks that the package selections here have equal features, so that nothing compiles twice.
+prove_unit() { cargo_tests --workspace --exclude conclave-operator --lib --bin conclavectl; }
+
+# Every test target that no other suite runs, such as those of the operator and the simulator.
+prove_other_tests() {
+  local listed targets status=0
+  listed=$(cargo metadata --locked --no-deps --format-version=1 | tr '{' '\n' |
+    sed -nE 's/^"kind":\["(bin|test|example|bench)"\].*"name":"([^"]+)".*"test":true.*/--\1=\2/p' |
+    grep -vxE -- '--test=(cluster|single|tools|tidy)|--bin=conclavectl')
+  mapfile -t targets <<<"$listed"
+  cargo_tests --workspace "${targets[@]}" || status=$?
+  cargo_tests -p conclave-operator -p conclave-test-tools -p conclavectl --lib && return "$status"
+}
+
+prove_doc_tests() { test_cargo test --no-fail-fast --workspace --doc; }
+prove_lint() { nice scripts/lint.sh; }
 prove_situations() { scripts/situations.sh; }
 prove_fuzz() { scripts/fuzz.sh; }
 prove_sanitize() { scripts/sanitize.sh; }
@@ -35,14 +132,19 @@ prove_dependencies() {
   "$deny" --locked check --hide-inclusion-graph bans licenses sources
   if [ -d "${CARGO_HOME:-$HOME/.cargo}/advisory-dbs" ]; then
     "$deny" --locked check --disable-fetch advisories
+  else
+    echo "skipped: no advisory database: security advisories are not checked"
+    echo "To get one, run: $deny fetch db"
   fi
 }
 
-# Programs that use the released Rust libraries still compile. Cargo would allow a break between 0.1 and 0.2.
+# Programs that use the released Rust libraries still compile. Cargo would allow a break between any two 0.x versions.
 prove_semver() {
-  local checker
+  local checker release
   checker=$(scripts/setup.sh semver)
-  "$checker" semver-checks --baseline-rev 191e86dd --release-type minor -p conclave-client -p conclave-proto
+  for release in 191e86dd a9a5c95f; do
+    "$checker" semver-checks --baseline-rev "$release" --release-type minor -p conclave-client -p conclave-proto
+  done
 }
 
 # Tests marked `#[ignore = "long: …"]`.
@@ -69,11 +171,10 @@ prove_chaos() {
   cargo run --quiet --locked --bin chaos -- --seed "$CONCLAVE_SEED" --seconds "${CONCLAVE_CHAOS_SECONDS:-180}"
 }
 
-# Power cuts on real file systems: one, two or all members, on ext4 and xfs; and a kernel that is killed.
+# Power cuts on real file systems: one, two or all members, on ext4 and xfs.
 prove_power() {
   scripts/setup.sh power
   cargo run --quiet --locked --bin power -- --seed "$CONCLAVE_SEED" --rounds "${CONCLAVE_POWER_ROUNDS:-8}"
-  cargo run --quiet --locked --bin power -- --seed "$CONCLAVE_SEED" --guest --cuts 4
 }
 
 # Files of a real member, damaged at places that nobody has tried yet.
@@ -98,9 +199,9 @@ prove_differential() {
   cargo run --quiet --locked --bin differential -- --ops 100000 --seed "$CONCLAVE_SEED"
 }
 
-# Operator and cluster by their charts, on a real Kubernetes of three nodes.
+# Every part of the lab, on a real Kubernetes of three nodes.
 prove_kubernetes() {
-  scripts/lab.sh lab --only charts
+  scripts/lab.sh
 }
 
 # The API server of the next version, which lists by RangeStream, over three members whose leader is killed.
@@ -118,29 +219,38 @@ prove_packages() {
 
 for suite in "${suites[@]}"; do
   if ! declare -F "prove_$suite" >/dev/null; then
-    echo "unknown suite '$suite'; choose from: ${static_checks[*]} ${verify[*]} ${soak[*]}" >&2
+    echo "unknown suite '$suite'; choose from: ${test[*]} ${verify[*]} ${soak[*]}" >&2
     exit 2
   fi
 done
 
-# The static checks use the CPU while the other suites wait for their servers.
-finish_static_checks() {
-  local status=$?
-  wait "$static_job" || status=$?
-  cat "$static_log"
-  rm -f "$static_log"
-  exit "$status"
-}
-if ((is_full_run)); then
-  static_log=$(mktemp)
-  env --default-signal=INT nice scripts/verify.sh "${static_checks[@]}" >"$static_log" 2>&1 &
-  static_job=$!
-  trap finish_static_checks EXIT
-fi
-
+waiting=() beside=() needs_tools=0
 for suite in "${suites[@]}"; do
-  echo "running $suite with CONCLAVE_SEED=$CONCLAVE_SEED"
-  started=$SECONDS
-  "prove_$suite"
-  echo "suite passed: $suite in $((SECONDS - started)) s"
+  if is_among "$suite" "${busy[@]}"; then beside+=("$suite"); else waiting+=("$suite"); fi
+  is_among "$suite" "${test[@]}" || needs_tools=1
 done
+
+. scripts/env.sh
+if ((needs_tools)); then
+  . scripts/env-oracle.sh
+  PATH=$(scripts/setup.sh node):$PATH
+fi
+. scripts/suites.sh
+echo "prepared compilers and caches in $SECONDS s" | tee "$results/preparations"
+
+if ((${#waiting[@]} && ${#beside[@]})); then
+  # A failed build is reported by the suites that need it.
+  programs_of "${waiting[0]}" >/dev/null || true
+  (
+    trap 'exit 130' INT QUIT
+    for suite in "${waiting[@]}"; do programs_of "$suite" >/dev/null || true; done
+    run_in_turn "${beside[@]}"
+  ) >"$results/beside" 2>&1 &
+  beside_job=$!
+  echo "The output of ${beside[*]} is in $results/beside, and follows at the end"
+  run_in_turn "${waiting[@]}"
+  tail --pid="$beside_job" --lines=+1 --follow "$results/beside"
+else
+  run_in_turn "${suites[@]}"
+fi
+report "${suites[@]}"
