@@ -34,6 +34,22 @@ pub enum TrustPolicy {
     Any,
 }
 
+impl TrustPolicy {
+    /// Loads the trusted CAs.
+    ///
+    /// # Errors
+    /// Fails if a file is unusable, naming the flag, the file and the cause.
+    pub fn verifier(&self, flags: &TlsFlags) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
+        let provider = suites::provider(flags)?;
+        let servers = match self {
+            Self::File(file) => Servers::Trusted(Trust::load(Some(file), provider)?),
+            Self::System => Servers::Trusted(Trust::load(None, provider)?),
+            Self::Any => Servers::Any(provider),
+        };
+        Ok(Arc::new(servers))
+    }
+}
+
 /// Builds a client configuration that presents the certificate `presented`, if any.
 ///
 /// # Errors
@@ -44,12 +60,7 @@ pub fn client_config(
     presented: Option<&Pair>,
 ) -> Result<ClientConfig, TlsError> {
     let provider = suites::provider(flags)?;
-    let trust = |file| Trust::load(file, Arc::clone(&provider)).map(Servers::Trusted);
-    let servers: Arc<dyn ServerCertVerifier> = Arc::new(match trust_policy {
-        TrustPolicy::File(file) => trust(Some(file))?,
-        TrustPolicy::System => trust(None)?,
-        TrustPolicy::Any => Servers::Any(Arc::clone(&provider)),
-    });
+    let servers = trust_policy.verifier(flags)?;
 
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&suites::versions(flags))
