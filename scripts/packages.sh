@@ -84,6 +84,7 @@ unshare --net --mount --pid --fork --kill-child tests/packages/image.sh "$work/i
   fail "the image: $(cat "$work/log")"
 
 if command -v micromamba >/dev/null; then
+  scripts/portable.sh run tests/packages/portable.sh || fail "the toolchain of portable releases"
   kubeadm=$cache-kubeadm/bin/kubeadm
   [ -x "$kubeadm" ] || micromamba create --quiet --yes --prefix "$cache-kubeadm" --channel conda-forge kubernetes-server=1.34
   mkdir "$work/node"

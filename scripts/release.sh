@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Packs what is published:
 #
-#   scripts/release.sh                     builds, and packs into `dist` beside the build (CARGO_TARGET_DIR)
+#   scripts/release.sh                     builds for glibc 2.28, and packs into `dist` beside the build (CARGO_TARGET_DIR)
 #   scripts/release.sh PROGRAMS FOLDER     packs the programs in one folder into another
 #
 #   conclave-VERSION-linux-MACHINE.tar.gz  conclave and conclavectl with completions, to be unpacked in /usr/local
@@ -23,8 +23,13 @@ export SOURCE_DATE_EPOCH
 if [ $# = 0 ]; then
   CONCLAVE_GIT_SHA=$(git describe --always --dirty --exclude='*')
   export CONCLAVE_GIT_SHA
-  programs=$(dirname "$(scripts/build.sh conclave conclavectl conclave-operator)")
-  set -- "$programs" "$(dirname "$programs")/dist"
+  target=${CARGO_TARGET_DIR:-$PWD/target}
+  rocksdb=$(scripts/portable.sh run scripts/rocksdb.sh)
+  server=$(CARGO_TARGET_DIR=$target/portable ROCKSDB_LIB_DIR=$rocksdb \
+    scripts/portable.sh run scripts/build.sh conclave conclavectl conclave-operator)
+  programs=$(dirname "$server")
+  scripts/portable.sh check "$programs"/{conclave,conclavectl,conclave-operator}
+  set -- "$programs" "$target/dist"
 fi
 programs=$(realpath "$1") out=$(realpath -m "$2")
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
@@ -71,7 +76,11 @@ echo /etc/default/conclave >"$package/DEBIAN/conffiles"
 # Which libraries, and which versions of them, the programs were linked with.
 mkdir "$work/debian"
 touch "$work/debian/control"
-libraries=$(cd "$work" && dpkg-shlibdeps -O package/usr/bin/*)
+if scripts/portable.sh check "$package"/usr/bin/*; then
+  libraries='shlibs:Depends=libc6 (>= 2.28)'
+else
+  libraries=$(cd "$work" && dpkg-shlibdeps -O package/usr/bin/*)
+fi
 cat >"$package/DEBIAN/control" <<C
 Package: conclave
 Version: $version
@@ -88,8 +97,9 @@ Description: coordination service that speaks the etcd v3 API
 C
 dpkg-deb --root-owner-group --build "$package" "$out/conclave_${version}_$machine.deb" >&2
 
-scripts/image.sh "$out/conclave-$version-image-$machine.tar" "ghcr.io/conclave-dev/conclave:$version" "$programs"
-scripts/image.sh "$out/conclave-$version-kubeadm-$machine.tar" "ghcr.io/conclave-dev/etcd:$version" "$programs" 0:0
+owner=${GITHUB_REPOSITORY_OWNER:-conclave-dev}
+scripts/image.sh "$out/conclave-$version-image-$machine.tar" "ghcr.io/${owner,,}/conclave:$version" "$programs"
+scripts/image.sh "$out/conclave-$version-kubeadm-$machine.tar" "ghcr.io/${owner,,}/etcd:$version" "$programs" 0:0
 scripts/sbom.py >"$out/conclave-$version.cdx.json"
 (cd "$out" && sha256sum -- * >"$work/sums" && mv "$work/sums" SHA256SUMS)
 du -h "$out"/* >&2
