@@ -1,0 +1,40 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container:
+      image: rust:1.95-bookworm
+      # The fault tests create network namespaces and loop devices. An init process reaps the programs that they orphan.
+      options: --privileged --init
+    env:
+      CONCLAVE_CACHE: /var/cache/conclave
+      # The checkout belongs to the runner's user.
+      GIT_CONFIG_COUNT: 1
+      GIT_CONFIG_KEY_0: safe.directory
+      GIT_CONFIG_VALUE_0: "*"
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # Compatibility tests read earlier releases from the history.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/cache@v4
+        with:
+          path: /var/cache/conclave/rocksdb-*
+          key: rocksdb-${{ hashFiles('Cargo.lock', 'scripts/rocksdb.sh') }}
+          restore-keys: rocksdb-
+      - run: .ci/run
