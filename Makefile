@@ -19,7 +19,7 @@ build: ## Build all programs into target/release
 	@scripts/build.sh conclave conclavectl conclave-operator kubectl-conclave
 
 test: ## Run the unit tests and the quick cluster tests; needs only the compilers
-	@scripts/test.sh
+	@scripts/verify.sh test $(ALSO)
 
 verify: ## Run all other tests and the linters; installs their tools (ONLY="compat faults")
 	@scripts/verify.sh $(ONLY)

@@ -92,14 +92,15 @@ prove_situation_sample() {
   "$(program situations)" --sample
 }
 
+# These two find conclavectl beside the server. It would warn about the variable.
 prove_charts() {
   use_programs_of charts
-  scripts/charts.sh
+  env -u CONCLAVECTL_BIN scripts/charts.sh
 }
 
 prove_console() {
   use_programs_of console
-  scripts/console.sh test
+  env -u CONCLAVECTL_BIN scripts/console.sh test
 }
 
 # Builds at low priority, but runs at normal priority, because tests have timeouts.
