@@ -19,8 +19,8 @@ _SORT_BY_CREATION = 2
 class Lock(LockBase):
     """A fair mutex, or with a `value` a candidacy in an election. Threads that share it take turns.
 
-    A `with` block raises LostError at its end if the lock is no longer protected. It returns a `Guard`, which other
-    threads need in order to work under the lock.
+    A `with` block raises LostError at its end if the lock is no longer protected, unless it only polls `protected` and
+    has seen the loss that way. It returns a `Guard`, which other threads need in order to write under the lock.
     """
 
     def __init__(self, session: Session, name: str, *, value: bytes = b"") -> None:
@@ -57,6 +57,7 @@ class Lock(LockBase):
         """
         self._client._check_process()
         with self._table.mutex:
+            self._owners.is_contested = True
             for entry in self._acquisitions:
                 if not entry.token or (entry is self._acquisitions[-1] and not entry.is_in_block):
                     self._table.release(entry)
@@ -73,15 +74,17 @@ class Lock(LockBase):
         # A block takes over what its own thread has acquired, as in `lock.acquire(5)` followed by `with lock:`.
         entry = self._own() or self._acquire(None)
         self._enter_block(entry)
+        self._session._polled.is_lost = False
         return Guard(self, entry)
 
     def __exit__(self, error_type: object = None, *_: object) -> None:
         if self._client._is_inherited:
             return
         entry, loss = self._leave_block()
+        has_seen_loss = entry.is_loss_polled or getattr(self._session._polled, "is_lost", False)
         if loss is None:
             entry.gone.wait(self._client._timeout)
-        elif error_type is None:
+        elif error_type is None and not (entry.only_polls and has_seen_loss):
             raise loss
 
     def _acquire(self, timeout: float | None) -> Acquisition:

@@ -4,7 +4,9 @@
 grant, and calls `_give_up` after a timeout. It returns a *guard*: a second lock object for just that acquisition.
 A `with` block returns a guard too. Any thread or task may use a guard.
 
-Several threads or tasks may also use the lock object itself. For an acquisition that holds the lock, each has a role:
+Threads may also pass the lock object itself around, as `asyncio.to_thread` does: any of them may read or release its
+one acquisition. That changes once the object is *contested*: two acquisitions have overlapped, one was cancelled, or
+it serves asyncio tasks. For an acquisition that holds the lock, each thread or task then has a role:
 
 - The *owner* asked for it, or took it over in a `with` block.
 - A *rival* is any other that has ever tried to acquire the same object. For a rival, the lock counts as not acquired.
@@ -44,6 +46,7 @@ class _Owners:
     def __init__(self) -> None:
         self.first: object = None
         self._has_others = False
+        self.is_contested = False
         # Every thread and task that has tried to acquire the object, with or without success.
         self.contenders: WeakSet[object] = WeakSet()
 
@@ -91,7 +94,11 @@ class LockBase(ABC):
     def protected(self) -> bool:
         """Whether the lock is held and cannot have expired. It can become true again after a short outage."""
         entry = self._current()
-        return entry is not None and entry.error is None and self._session.protected
+        if entry is None:
+            return False
+        is_protected = entry.error is None and self._session._is_protected
+        entry.is_loss_polled = not is_protected
+        return is_protected
 
     @abstractmethod
     def _caller(self) -> object:
@@ -113,7 +120,7 @@ class LockBase(ABC):
         return min(granted, key=lambda entry: (entry.is_released, entry.owner is not caller), default=None)
 
     def _is_visible(self, entry: Acquisition, caller: object) -> bool:
-        if entry is self._guarded or entry.owner is caller:
+        if entry is self._guarded or entry.owner is caller or not self._owners.is_contested:
             return True
         return self._owners.is_only(entry.owner) and caller not in self._owners.contenders
 
@@ -137,6 +144,7 @@ class LockBase(ABC):
     def _lost_signal(self) -> Signal:
         self._client._check_process()
         if entry := self._current():
+            entry.only_polls = False
             return entry.lost
         if self._owners.first is None:
             raise RuntimeError(f"lock {self._name!r} is not acquired")
@@ -168,6 +176,7 @@ class LockBase(ABC):
             if any(other.owner is entry.owner for other in _unreleased(self._siblings)):
                 raise RuntimeError(f"lock {self._name!r} is already acquired, and is not reentrant")
             self._siblings[:] = [*_unreleased(self._siblings), entry]
+            self._owners.is_contested |= len(self._siblings) > 1
             if self._guarded:
                 self._acquisitions[:] = [*_unreleased(self._acquisitions), entry]
             if entry.request.no_wait and entry.local_holder():
@@ -186,7 +195,7 @@ class LockBase(ABC):
 
     def _timeout_error(self, entry: Acquisition) -> ConclaveError:
         has_responded = entry.gone.is_set() or entry.request.last.state in (LockEvent.WAITING, LockEvent.HELD)
-        if has_responded and self._session._is_connected and self._session.protected and not entry.request.no_wait:
+        if has_responded and self._session._is_connected and self._session._is_protected and not entry.request.no_wait:
             return HeldError(f"timed out waiting for lock {self._name!r}")
         return UnavailableError(f"no member responded in time to the request for lock {self._name!r}")
 
@@ -227,7 +236,7 @@ class LockBase(ABC):
 
             loss = None
             is_deliberate = entry.is_released or self._session._is_closed
-            if not is_deliberate and (entry.error or not self._session.protected):
+            if not is_deliberate and (entry.error or not self._session._is_protected):
                 loss = LostError(str(entry.error or f"lock {self._name!r} may have expired before its block ended"))
             self._table.release(entry)
             return entry, loss
@@ -237,6 +246,7 @@ class LockBase(ABC):
         if not changes:
             raise ValueError("a fenced write needs at least one change")
 
+        entry.only_polls = False
         fence = etcd.Compare(target=_COMPARE_CREATE_REVISION, key=entry.request.last.key, create_revision=entry.token)
         request = etcd.TxnRequest(compare=[fence])
         for key, value in changes.items():

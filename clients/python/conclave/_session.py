@@ -11,6 +11,7 @@ import itertools
 import os
 import socket
 import sys
+import threading
 import time
 from contextlib import suppress
 from typing import Self
@@ -62,6 +63,8 @@ class Session:
         self._is_closed = False
         # Set if the session ended because a member refused the client's credentials or permissions.
         self._denial: DeniedError | None = None
+        # `is_lost` is whether `ended` or `protected` has shown the thread a loss.
+        self._polled = threading.local()
 
         self._stream = client._retry(self._open)
         spawn("session", self._keep)
@@ -70,12 +73,16 @@ class Session:
     @property
     def ended(self) -> bool:
         """Whether the session is closed or lost for good."""
-        return self._table.ended.is_set() or self._client._is_inherited
+        has_ended = self._table.ended.is_set() or self._client._is_inherited
+        if has_ended:
+            self._polled.is_lost = True
+        return has_ended
 
     @property
     def protected(self) -> bool:
         """Whether the session cannot have expired. It can become true again after a short outage."""
-        return self._table.protected and not self._client._is_inherited
+        self._polled.is_lost = not self._is_protected
+        return not self._polled.is_lost
 
     def close(self) -> None:
         """End the session and release its locks. If no member responds, it expires instead."""
@@ -91,6 +98,10 @@ class Session:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    @property
+    def _is_protected(self) -> bool:
+        return self._table.protected and not self._client._is_inherited
 
     def _open(self, connection: Connection, login_timeout: float) -> Stream:
         if self.ended:

@@ -47,6 +47,10 @@ class Acquisition:
     is_sent: bool = False
     is_released: bool = False
     is_in_block: bool = False
+    # The program's latest look at `protected` showed the loss.
+    is_loss_polled: bool = False
+    # The program has used neither `lost` nor a fenced write, whose users expect LostError at the end of a block.
+    only_polls: bool = True
     # Set when the lock is granted or the acquisition ends.
     settled: Signal = field(default_factory=Signal)
     # Set when the protection lapses or the acquisition ends.

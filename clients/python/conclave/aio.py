@@ -150,7 +150,7 @@ class Registration(_Opened[_service.Registration]):
 
 
 class Lock(LockBase):
-    """See `conclave.Lock`. Tasks that share it take turns.
+    """See `conclave.Lock`. Tasks that share it take turns. A block that loses its lock always raises LostError.
 
     The methods identify their task when they are called, and then return a coroutine. An `async def` would do so only
     when it first runs, which under `asyncio.gather` or `asyncio.wait_for` can be in another task.
@@ -158,6 +158,7 @@ class Lock(LockBase):
 
     def __init__(self, session: Session | _session.Session, name: str, *, value: bytes = b"") -> None:
         super().__init__(session._inner if isinstance(session, Session) else session, name, value)
+        self._owners.is_contested = True
         self._lost: WeakKeyDictionary[Signal, asyncio.Event] = WeakKeyDictionary()
 
     @property

@@ -7,6 +7,7 @@ import asyncio
 import json
 import os
 import threading
+import time
 import unittest
 import uuid
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -75,6 +76,29 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
             self.writer.write({self.lock.key: None})
             self.lock.lost.wait(TIMEOUT_S)
             raise KeyError
+
+    def test_a_block_that_has_polled_its_loss_ends_quietly(self) -> None:
+        with self.lock as guard:
+            self.writer.write({guard.key: None})
+            while guard.protected:
+                time.sleep(0.01)
+        with self.assertRaises(LostError), self.lock as guard:
+            self.assertTrue(guard.protected)
+            self.writer.write({guard.key: None})
+            guard._guarded.lost.wait(TIMEOUT_S)
+        with self.lock:
+            self.session._table.end("it expired")
+            self.assertFalse(self.session.protected)
+
+    def test_any_thread_may_use_a_lock_whose_acquisitions_never_overlap(self) -> None:
+        threads = [self.enterContext(ThreadPoolExecutor(1)) for _ in range(2)]
+        for acquirer, releaser in product(threads, repeat=2):
+            with Lock(self.session, "lock"):
+                self.assertIsInstance(releaser.submit(self.lock.acquire, 0).exception(), HeldError)
+            guard = acquirer.submit(self.lock.acquire).result()
+            self.assertEqual((self.lock.token, self.lock.protected), (guard.token, True))
+            releaser.submit(self.lock.release).result()
+            self.assertIsNone(leader(self.client, "lock"))
 
     def test_the_cluster_fences_a_holder_that_was_not_told(self) -> None:
         guard = self.lock.acquire()
