@@ -52,7 +52,7 @@ func newAdapter(on *stream, conn grpc.ClientConnInterface, hasLocked bool) *adap
 }
 
 // adapt serves a stream's requests until it fails.
-func adapt(on *stream, conn *grpc.ClientConn, hasLocked bool) error {
+func adapt(on *stream, conn grpc.ClientConnInterface, hasLocked bool) error {
 	a := newAdapter(on, conn, hasLocked)
 	hold, err := pb.NewSessionClient(conn).Hold(a.ctx)
 	if err != nil {

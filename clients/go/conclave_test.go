@@ -117,13 +117,13 @@ func (w futureWatcher) Watch(ctx context.Context, key string, options ...clientv
 	return w.Watcher.Watch(ctx, key, append(options, clientv3.WithRev(1<<40))...)
 }
 
-func TestWatchListsAgainAfterLosingAllMembers(t *testing.T) {
+func TestAWrappedWatchListsAgainAfterLosingAllMembers(t *testing.T) {
 	client, session := connect(t)
 	lost := eventually(t, func(context.Context) (*clientv3.Client, error) {
 		return clientv3.New(clientv3.Config{Endpoints: client.Endpoints(), Username: "root", Password: "secret"})
 	})
+	client.Watcher = futureWatcher{client.Watcher}
 	keys := children(client, t.Name())
-	keys.watcher = futureWatcher{keys.watcher}
 	keys.conn = lost.ActiveConnection()
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)

@@ -30,16 +30,27 @@ type keyspace struct {
 }
 
 func newKeyspace(client *clientv3.Client, prefix string) *keyspace {
-	k := &keyspace{client: client, prefix: prefix, kv: client.KV}
-	plain := clientv3.NewKV(client)
+	k := &keyspace{client: client, prefix: prefix, kv: kvOf(client)}
 	if prefix != "" {
-		k.kv = namespace.NewKV(plain, prefix)
+		k.kv = namespace.NewKV(routerOf(client).kv(), prefix)
 	}
-	if reflect.TypeOf(client.KV) == reflect.TypeOf(plain) {
-		// The KV is not wrapped.
+	if hasPlainKV(client) {
 		k.hidden.Store(new(string))
 	}
 	return k
+}
+
+// hasPlainKV is false if the application has wrapped the client's KV, or has supplied one without a connection.
+func hasPlainKV(client *clientv3.Client) bool {
+	return client.ActiveConnection() != nil && reflect.TypeOf(client.KV) == reflect.TypeOf(clientv3.NewKV(client))
+}
+
+// kvOf returns a KV with the keys that the client sees. A wrapper is tied to the client's own connection.
+func kvOf(client *clientv3.Client) clientv3.KV {
+	if hasPlainKV(client) {
+		return routerOf(client).kv()
+	}
+	return client.KV
 }
 
 // clientKey returns the key of a held lock as the client sees it. A wrapper cannot be asked for its prefix, so the
@@ -61,7 +72,7 @@ func (k *keyspace) clientKey(ctx context.Context, stored string) (string, error)
 	}
 
 	// Neither form was found. Either the key is gone, or the wrapper adds a different prefix.
-	found, err := get(ctx, clientv3.NewKV(k.client), stored)
+	found, err := get(ctx, routerOf(k.client).kv(), stored)
 	if err != nil {
 		return "", err
 	}

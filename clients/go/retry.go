@@ -19,13 +19,13 @@ const (
 	retryPause        = 100 * time.Millisecond
 )
 
-// retry repeats an idempotent call. etcd's client sends each attempt to the next member.
+// retry repeats an idempotent call. After a failure, the next attempt goes to another member.
 // An attempt's time limit is short at first, to leave a silent member quickly.
 // It doubles whenever an attempt exceeds it, because the call may only be slow.
 func retry[T any](ctx context.Context, call func(context.Context) (T, error)) (T, error) {
 	limit := attemptTimeout
 	for wait := retryPause; ; wait = min(2*wait, time.Second) {
-		attempt, cancel := context.WithTimeout(ctx, limit)
+		attempt, cancel := context.WithTimeoutCause(ctx, limit, errSilent)
 		result, err := call(attempt)
 		timedOut := attempt.Err() != nil || code(err) == codes.DeadlineExceeded
 		cancel()

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.etcd.io/etcd/client/v3/namespace"
 	"google.golang.org/grpc/codes"
 )
 
@@ -170,16 +169,7 @@ func (r *Registration) keep() {
 
 // watchKey notices a deleted key. One that another registration has overwritten is left alone until that one removes it.
 func (r *Registration) watchKey() {
-	key := keyRange{
-		kv:      newKeyspace(r.client, r.options.Namespace).kv,
-		watcher: r.client.Watcher,
-		conn:    r.client.ActiveConnection(),
-		first:   r.key,
-	}
-	if r.options.Namespace != "" {
-		key.watcher = namespace.NewWatcher(clientv3.NewWatcher(r.client), r.options.Namespace)
-		defer key.watcher.Close()
-	}
+	key := newKeyRange(r.client, r.options.Namespace, r.key, "")
 	for {
 		err := key.follow(r.ctx, func(found snapshot) bool {
 			if len(found) == 0 {

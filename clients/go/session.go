@@ -7,17 +7,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"strings"
 	"time"
 
 	pb "github.com/conclave-dev/conclave/clients/go/conclavev1"
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/status"
 )
 
@@ -48,7 +47,7 @@ type Options struct {
 
 // Session is a lease that is kept alive in the background. It is safe for concurrent use.
 type Session struct {
-	client  *clientv3.Client
+	router  *router
 	options Options
 	keys    *keyspace
 	table   *lockTable
@@ -60,10 +59,8 @@ type Session struct {
 	end     func(cause error)
 
 	// Used by NewSession, and afterwards only by the goroutine that runs keep.
-	streams       uint64    // the number of the latest stream
-	lastHeard     time.Time // when the last request that got a status was sent
-	nextEndpoint  int
-	hasMetSilence bool // a stream has timed out at least once
+	streams   uint64    // the number of the latest stream
+	lastHeard time.Time // when the last request that got a status was sent
 }
 
 // NewSession opens a session. ctx limits only the opening; call Close to end the session.
@@ -74,17 +71,19 @@ func NewSession(ctx context.Context, client *clientv3.Client, options Options) (
 		return nil, status.Error(codes.InvalidArgument, "conclave: TTL must be 1 s to 24 h, and Grace 100 ms to TTL")
 	}
 
+	// Applications read the state of the client's connection, which would otherwise stay idle beside a live session.
+	client.ActiveConnection().Connect()
+
 	alive, cancel := context.WithCancelCause(client.Ctx())
 	failure, fail := context.WithCancelCause(client.Ctx())
 	s := &Session{
-		client:       client,
-		options:      options,
-		keys:         newKeyspace(client, options.Namespace),
-		table:        newLockTable(alive),
-		ctx:          alive,
-		failure:      failure,
-		end:          func(cause error) { fail(cause); cancel(ErrLost) },
-		nextEndpoint: rand.IntN(1 << 16),
+		router:  routerOf(client),
+		options: options,
+		keys:    newKeyspace(client, options.Namespace),
+		table:   newLockTable(alive),
+		ctx:     alive,
+		failure: failure,
+		end:     func(cause error) { fail(cause); cancel(ErrLost) },
 	}
 	first, err := retry(ctx, s.open)
 	if err != nil {
@@ -113,15 +112,15 @@ func (s *Session) Err() error {
 // Close ends the session and releases its locks. If it fails, the session expires instead.
 func (s *Session) Close() error {
 	s.end(ErrLost)
-	ctx, cancel := context.WithTimeout(s.client.Ctx(), 2*attemptTimeout)
+	ctx, cancel := context.WithTimeout(s.router.client.Ctx(), 2*attemptTimeout)
 	defer cancel()
-	_, err := retry(ctx, func(ctx context.Context) (*clientv3.LeaseRevokeResponse, error) {
-		return s.client.Revoke(ctx, s.Lease())
+	_, err := retry(ctx, func(ctx context.Context) (*etcdserverpb.LeaseRevokeResponse, error) {
+		return etcdserverpb.NewLeaseClient(s.router).LeaseRevoke(ctx, &etcdserverpb.LeaseRevokeRequest{ID: s.id})
 	})
 	if code(err) == codes.NotFound {
 		return nil
 	}
-	return err
+	return rpctypes.Error(err)
 }
 
 func thisProcess() *pb.ClientProcess {
@@ -134,29 +133,28 @@ func thisProcess() *pb.ClientProcess {
 
 // open starts a LockSession/Run stream. If the member lacks that call, an adapter emulates it with older calls.
 func (s *Session) open(attempt context.Context) (*stream, error) {
-	opened, err := s.start(attempt, false)
-	if code(err) == codes.Unimplemented {
-		return s.start(attempt, true)
-	}
-	return opened, err
-}
-
-func (s *Session) start(attempt context.Context, useAdapter bool) (*stream, error) {
-	opened := newStream(s.ctx, s.table)
-
-	// The connection of etcd's client spreads calls over all members. Three cases need a connection to a single member:
-	//  - The adapter's calls must go to the member that gets the heartbeats, because only heartbeats detect a hang.
-	//  - After a timeout, etcd's client would keep using the silent member. But before the session exists, the client's
-	//    connection may only be slow to open, so attempts then alternate between the two kinds.
-	//  - After losing all members, the client's connection waits for seconds before it dials again. The session's locks
-	//    could lose their protection meanwhile.
-	avoidsSilentMember := s.hasMetSilence && (s.id != 0 || s.streams%2 == 1)
-	avoidsBackoff := s.id != 0 && s.client.ActiveConnection().GetState() == connectivity.TransientFailure
-	conn, err := s.connect(opened.ctx, useAdapter || avoidsSilentMember || avoidsBackoff)
+	conn, err := s.router.connect(attempt)
 	if err != nil {
-		opened.close(err)
 		return nil, err
 	}
+	defer conn.release()
+
+	useAdapter := false
+	for tries := 1; ; tries++ {
+		opened, err := s.start(attempt, conn, useAdapter)
+		if code(err) == codes.Unimplemented && !useAdapter {
+			useAdapter = true
+		} else if !s.router.login.canClear(err) || tries >= maxLogins {
+			conn.observe(attempt, "", err)
+			return opened, err
+		}
+	}
+}
+
+func (s *Session) start(attempt context.Context, conn *connection, useAdapter bool) (*stream, error) {
+	opened := newStream(s.ctx, s.table)
+	conn.retain()
+	context.AfterFunc(opened.ctx, conn.release)
 
 	s.streams++
 	sent := time.Now()
@@ -171,24 +169,10 @@ func (s *Session) start(attempt context.Context, useAdapter bool) (*stream, erro
 	}()
 
 	if err := s.awaitStatus(attempt, opened, sent); err != nil {
-		opened.close(err)
+		opened.close(nil)
 		return nil, err
 	}
 	return opened, nil
-}
-
-// connect returns the client's connection, or a new one to a single endpoint that lasts as long as ctx.
-func (s *Session) connect(ctx context.Context, dedicated bool) (*grpc.ClientConn, error) {
-	endpoints := s.client.Endpoints()
-	if !dedicated || len(endpoints) == 0 {
-		return s.client.ActiveConnection(), nil
-	}
-	s.nextEndpoint++
-	conn, err := s.client.Dial(endpoints[s.nextEndpoint%len(endpoints)])
-	if err == nil {
-		context.AfterFunc(ctx, func() { _ = conn.Close() })
-	}
-	return conn, err
 }
 
 // awaitStatus waits for the response to a heartbeat or to the start of a stream. That status promises that the
@@ -196,7 +180,6 @@ func (s *Session) connect(ctx context.Context, dedicated bool) (*grpc.ClientConn
 func (s *Session) awaitStatus(attempt context.Context, on *stream, sent time.Time) error {
 	select {
 	case <-attempt.Done():
-		s.hasMetSilence = true
 		return errSilent
 	case <-on.ctx.Done():
 		return context.Cause(on.ctx)
@@ -230,6 +213,7 @@ func (s *Session) keep(current *stream) error {
 func (s *Session) sendHeartbeats(on *stream) error {
 	interval := min(s.options.Grace/4, time.Second)
 	for number := uint64(1); pause(on.ctx, interval-time.Since(s.lastHeard)); number++ {
+		s.router.login.renewIfDue(s.router)
 		sent := time.Now()
 		on.requests.push(&pb.LockSessionRequest{Request: &pb.LockSessionRequest_Beat{Beat: &pb.Beat{Number: number}}})
 		attempt, cancel := context.WithTimeout(s.ctx, s.responseTimeout())
@@ -244,19 +228,41 @@ func (s *Session) sendHeartbeats(on *stream) error {
 
 // resume replaces a stream that failed with err.
 func (s *Session) resume(err error) (*stream, error) {
+	if err == ErrLost || s.ctx.Err() != nil {
+		return nil, err
+	}
+	s.router.leaveIfChosenBefore(s.lastHeard)
+
 	timeout := s.responseTimeout()
 	for err != ErrLost && pause(s.ctx, min(retryPause, s.options.Grace/32)) {
-		attempt, cancel := context.WithTimeout(s.ctx, timeout)
 		var next *stream
-		next, err = s.open(attempt)
-		cancel()
+		next, err = s.reopen(timeout)
 		if err == nil || denied(err) || time.Since(s.lastHeard) > s.options.TTL {
 			return next, err
 		}
 		if err == errSilent {
-			// Connecting and logging in may take longer than a heartbeat.
+			// Logging in may take longer than a heartbeat.
 			timeout = min(timeout*3/2, 2*attemptTimeout)
 		}
 	}
 	return nil, err
+}
+
+// reopen waits for a member for as long as the session may last, and then gives that member timeout to respond.
+func (s *Session) reopen(timeout time.Duration) (*stream, error) {
+	searching, stop := context.WithTimeout(s.ctx, max(timeout, s.options.TTL-time.Since(s.lastHeard)))
+	defer stop()
+	conn, err := s.router.connect(searching)
+	if err != nil {
+		return nil, err
+	}
+	defer conn.release()
+
+	attempt, cancel := context.WithTimeoutCause(s.ctx, timeout, errSilent)
+	defer cancel()
+	opened, err := s.open(attempt)
+	if err != nil && err != ErrLost {
+		conn.leave()
+	}
+	return opened, err
 }

@@ -6,7 +6,6 @@ import (
 	"sync"
 
 	pb "github.com/conclave-dev/conclave/clients/go/conclavev1"
-	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -24,12 +23,12 @@ type stream struct {
 }
 
 func newStream(session context.Context, table *lockTable) *stream {
-	ctx, cancel := context.WithCancelCause(clientv3.WithRequireLeader(session))
+	ctx, cancel := context.WithCancelCause(session)
 	return &stream{ctx, cancel, table, newQueue[*pb.LockSessionRequest](), make(chan *pb.HoldResponse)}
 }
 
 // run calls LockSession/Run until it fails.
-func (s *stream) run(conn *grpc.ClientConn) error {
+func (s *stream) run(conn grpc.ClientConnInterface) error {
 	call, err := pb.NewLockSessionClient(conn).Run(s.ctx, grpc.MaxCallRecvMsgSize(maxResponseBytes))
 	if err != nil {
 		return err

@@ -12,9 +12,11 @@ import (
 	"strings"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/namespace"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 )
@@ -33,7 +35,7 @@ type Leadership struct {
 
 // Leader returns the value of an election's leader, and whether there is a leader.
 func Leader(ctx context.Context, client *clientv3.Client, name string) (string, bool, error) {
-	found, err := get(ctx, client, name+"/", clientv3.WithFirstCreate()...)
+	found, err := get(ctx, kvOf(client), name+"/", clientv3.WithFirstCreate()...)
 	if err != nil || len(found.Kvs) == 0 {
 		return "", false, err
 	}
@@ -100,13 +102,28 @@ func (s snapshot) instances(service string) []Instance {
 // keyRange is one key if end is empty.
 type keyRange struct {
 	kv         clientv3.KV
-	watcher    clientv3.Watcher
-	conn       *grpc.ClientConn // nil for a client from NewCtxClient
 	first, end string
+	// Watches go through the router, in the namespace prefix.
+	router *router
+	prefix string
+	// If the application has wrapped its client, router is nil, and watches use the client's own connection.
+	watcher clientv3.Watcher
+	conn    *grpc.ClientConn // nil for a client from NewCtxClient
+}
+
+func newKeyRange(client *clientv3.Client, prefix, first, end string) keyRange {
+	r := keyRange{kv: newKeyspace(client, prefix).kv, first: first, end: end, prefix: prefix}
+	if prefix != "" || hasPlainKV(client) && reflect.TypeOf(client.Watcher) == reflect.TypeOf(clientv3.NewWatcher(client)) {
+		r.router = routerOf(client)
+	} else {
+		r.watcher = client.Watcher
+		r.conn = client.ActiveConnection()
+	}
+	return r
 }
 
 func children(client *clientv3.Client, name string) keyRange {
-	return keyRange{client.KV, client.Watcher, client.ActiveConnection(), name + "/", name + "0"}
+	return newKeyRange(client, "", name+"/", name+"0")
 }
 
 // list reads the range in pages, and starts again if their revision is compacted meanwhile.
@@ -157,19 +174,15 @@ func (r keyRange) follow(ctx context.Context, visit func(snapshot) bool) error {
 func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int64, visit func(snapshot) bool) bool {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	// While no member is connected, the cluster may be restored to a lower revision.
-	// etcd's client would resume the watch at the old one, and miss all changes below it.
-	if r.conn != nil {
-		go func() {
-			r.conn.WaitForStateChange(ctx, connectivity.Ready)
-			cancel()
-		}()
+	watcher, err := r.openWatcher(ctx, cancel)
+	if err != nil {
+		return true
 	}
 
 	if !visit(keys) {
 		return false
 	}
-	for response := range r.watcher.Watch(ctx, r.first, clientv3.WithRange(r.end), clientv3.WithRev(revision+1)) {
+	for response := range watcher.Watch(ctx, r.first, clientv3.WithRange(r.end), clientv3.WithRev(revision+1)) {
 		for _, event := range response.Events {
 			if event.Type == clientv3.EventTypeDelete {
 				delete(keys, string(event.Kv.Key))
@@ -182,6 +195,36 @@ func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int
 		}
 	}
 	return true
+}
+
+// openWatcher returns a watcher that lasts as long as ctx, and calls cancel if its connection fails.
+// During an outage, the cluster may be restored to a lower revision. etcd's client would resume the watch at the old
+// one, and miss all changes below it.
+func (r keyRange) openWatcher(ctx context.Context, cancel func()) (clientv3.Watcher, error) {
+	if r.router == nil {
+		if r.conn != nil {
+			go func() {
+				r.conn.WaitForStateChange(ctx, connectivity.Ready)
+				cancel()
+			}()
+		}
+		return r.watcher, nil
+	}
+
+	conn, err := r.router.connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	watcher := clientv3.NewWatchFromWatchClient(etcdserverpb.NewWatchClient(conn), r.router.client)
+	conn.watches.Add(1)
+	stop := context.AfterFunc(conn.inUse, cancel)
+	context.AfterFunc(ctx, func() {
+		stop()
+		_ = watcher.Close()
+		conn.watches.Add(-1)
+		conn.release()
+	})
+	return namespace.NewWatcher(watcher, r.prefix), nil
 }
 
 // watch yields each new result of view. The reader gets a clone, so that its edits cannot hide the next change.

@@ -19,7 +19,7 @@ from queue import Empty, SimpleQueue
 import grpc
 
 from . import _etcd_pb2 as etcd
-from ._client import Connection, Metadata
+from ._connection import Connection, Metadata
 from ._errors import is_stale_token, is_transient, reason_of
 from ._stream import Handler, Stream
 from ._threads import spawn

@@ -1,76 +1,46 @@
-"""Connections, login and retries."""
+"""The client: its login, retries and reads."""
 
 import importlib
+import math
 import os
+import random
 import sys
 import threading
 import time
 import uuid
-import weakref
 from collections.abc import Callable, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Self, TypeVar
 
 import grpc
 from google.protobuf.message import Message
 
 from . import _etcd_pb2 as etcd
+from ._connection import ATTEMPT_TIMEOUT_S, REQUIRE_LEADER, Connection, Endpoint, Metadata
+from ._credentials import File, absolute, read_password, read_tls
 from ._errors import (
     ClosedError,
     CompactedError,
+    ConclaveError,
     ForkedError,
     UnavailableError,
     is_stale_token,
     is_transient,
+    log,
     reason_of,
     rejection,
 )
+from ._router import Router
+from ._threads import spawn
 from .v1.watch_pb2 import KeyValue
 
 T = TypeVar("T")
-Metadata = tuple[tuple[str, str], ...]
-ATTEMPT_TIMEOUT_S = 2.0
 RETRY_PAUSE_S = 0.1
 _MAX_ATTEMPT_TIMEOUT_S = 32.0
+# By default, a token expires 300 s after its last use.
+_TOKEN_RENEWAL_RANGE_S = (180, 240)
 _PAGE_KEYS = 250
 _MAX_LISTINGS = 5
-_CHANNEL_OPTIONS = [
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.max_reconnect_backoff_ms", 1000),
-    ("grpc.enable_http_proxy", 0),
-    ("grpc.max_receive_message_length", 512 << 20),
-    # Otherwise a new channel shares the silent connection that it replaces.
-    ("grpc.use_local_subchannel_pool", 1),
-    # Watches have no heartbeats. By default, members accept a ping every 5 s.
-    ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.keepalive_timeout_ms", 5_000),
-    ("grpc.http2.ping_timeout_ms", 5_000),
-    ("grpc.http2.max_pings_without_data", 0),
-]
-
-
-class Connection:
-    """A channel to one endpoint."""
-
-    def __init__(self, endpoint: str, tls: grpc.ChannelCredentials | None) -> None:
-        scheme, _, address = endpoint.strip().rstrip("/").rpartition("://")
-        if scheme not in ("", "http", "https") or not address.rpartition(":")[2].isdigit():
-            raise ValueError(f"endpoint {endpoint!r} must be HOST:PORT, http://HOST:PORT or https://HOST:PORT")
-        if scheme == "http" and tls is not None:
-            raise ValueError(f"endpoint {endpoint!r} is not encrypted, but TLS credentials were given")
-
-        self.endpoint = endpoint
-        self.has_responded = False
-        if scheme == "https" or tls is not None:
-            self.channel = grpc.secure_channel(address, tls or grpc.ssl_channel_credentials(), _CHANNEL_OPTIONS)
-        else:
-            self.channel = grpc.insecure_channel(address, _CHANNEL_OPTIONS)
-
-    def unary(self, path: str) -> "grpc.UnaryUnaryMultiCallable[bytes, bytes]":
-        return self.channel.unary_unary(path)
-
-    def call(self, path: str, request: Message, metadata: Metadata = (), timeout: float = ATTEMPT_TIMEOUT_S) -> bytes:
-        return self.unary(path)(request.SerializeToString(), timeout=timeout, metadata=metadata)
 
 
 @cache
@@ -90,6 +60,8 @@ class Client:
 
     `endpoints` is a list or a comma-separated string. `timeout` limits each call in seconds, including its retries,
     but an attempt always gets 2 s. `namespace` is a prefix for all keys and names.
+
+    The PEM files replace `tls`, and `password_file` replaces `password`. Each connection and login reads them again.
     """
 
     def __init__(
@@ -101,35 +73,45 @@ class Client:
         password: str = "",
         timeout: float = 10.0,
         namespace: str = "",
+        ca_file: File | None = None,
+        cert_file: File | None = None,
+        key_file: File | None = None,
+        password_file: File | None = None,
     ) -> None:
         if not endpoints:
             raise ValueError("no endpoint was given")
+        has_tls_files = ca_file is not None or cert_file is not None
+        if (cert_file is None) != (key_file is None):
+            raise ValueError("cert_file and key_file must be given together")
+        if has_tls_files and tls is not None:
+            raise ValueError("give either tls or the PEM files")
+        if password_file is not None and (password or not user):
+            raise ValueError("password_file needs a user, and replaces password")
         if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
             _cooperate_with_gevent()
 
+        read_files = partial(read_tls, absolute(ca_file), absolute(cert_file), absolute(key_file))
+        password_path = absolute(password_file)
+        self._user = user
+        self._password: Callable[[], str] = lambda: read_password(password_path) if password_path else password
+        # Report a wrong path now. Later, a file may be missing only because it is being renewed.
+        read_files()
+        self._password()
+
         listed = endpoints.split(",") if isinstance(endpoints, str) else endpoints
-        self._tls = tls
-        self._login = etcd.AuthenticateRequest(name=user, password=password)
+        parsed = [Endpoint(endpoint, has_tls=has_tls_files or tls is not None) for endpoint in listed]
+        self._router = Router(parsed, lambda: tls or read_files())
         # None until the client has logged in, and empty if authentication is disabled.
         self._token: str | None = None
+        self._renew_token_at = math.inf
         self._timeout = min(timeout, threading.TIMEOUT_MAX)
         self._namespace = as_bytes(namespace)
         self._pid = os.getpid()
-        self._mutex = threading.RLock()
-        self._is_closed = False
-        # The first is in use.
-        self._connections = [Connection(endpoint, tls) for endpoint in listed]
-        # gRPC closes each of these when its last call has ended.
-        self._replaced: weakref.WeakSet[Connection] = weakref.WeakSet()
 
     def close(self) -> None:
         """Close the connections. Close sessions and registrations first."""
-        if self._is_inherited:
-            return
-        with self._mutex:
-            self._is_closed = True
-        for connection in *self._connections, *self._replaced:
-            connection.channel.close()
+        if not self._is_inherited:
+            self._router.close()
 
     def __enter__(self) -> Self:
         return self
@@ -157,32 +139,46 @@ class Client:
 
     def _metadata(self, connection: Connection, login_timeout: float = ATTEMPT_TIMEOUT_S) -> Metadata:
         token = self._token
-        if self._login.name and token is None:
+        if self._user and token is None:
+            if not connection.logging_in.acquire(timeout=login_timeout):
+                raise TimeoutError("the login did not finish")
             try:
-                response = connection.call("/etcdserverpb.Auth/Authenticate", self._login, timeout=login_timeout)
-                token = etcd.AuthenticateResponse.FromString(response).token
-            except grpc.RpcError as error:
-                if error.details() != "etcdserver: authentication is not enabled":
-                    raise
-                token = ""
-            self._token = token
-        return (("hasleader", "true"), ("token", token)) if token else (("hasleader", "true"),)
+                token = self._token
+                if token is None:
+                    token = self._token = self._log_in(connection, login_timeout)
+            finally:
+                connection.logging_in.release()
+        return (*REQUIRE_LEADER, ("token", token)) if token else REQUIRE_LEADER
 
-    def _leave(self, connection: Connection, *, is_silent: bool) -> None:
-        """Move a failed connection to the end of the list, so that the next attempt uses another endpoint.
+    def _log_in(self, connection: Connection, timeout: float) -> str:
+        request = etcd.AuthenticateRequest(name=self._user, password=self._password())
+        try:
+            response = connection.call("/etcdserverpb.Auth/Authenticate", request, REQUIRE_LEADER, timeout)
+        except grpc.RpcError as error:
+            if error.details() != "etcdserver: authentication is not enabled":
+                raise
+            return ""
+        self._schedule_token_renewal()
+        return etcd.AuthenticateResponse.FromString(response).token
 
-        A connection that timed out (`is_silent`) is also replaced. Its endpoint may be a load balancer, through which
-        only a new connection can reach another member.
+    def _schedule_token_renewal(self) -> None:
+        self._renew_token_at = time.monotonic() + random.uniform(*_TOKEN_RENEWAL_RANGE_S)
+
+    def _renew_token_if_due(self) -> None:
+        """Replace an ageing token in the background.
+
+        Otherwise all sessions of a failed member would need a password check at once, which takes longer than their
+        locks are protected.
         """
-        with self._mutex:
-            if self._is_closed or connection not in self._connections:
-                return
-            others = [other for other in self._connections if other is not connection]
-            # Keep a connection that has never responded, because it may only be slow to open.
-            if is_silent and connection.has_responded:
-                self._replaced.add(connection)
-                connection = Connection(connection.endpoint, self._tls)
-            self._connections = [*others, connection]
+        if time.monotonic() >= self._renew_token_at:
+            self._schedule_token_renewal()
+            spawn("login", self._renew_token)
+
+    def _renew_token(self) -> None:
+        try:
+            self._token = self._retry(self._log_in)
+        except ConclaveError as error:
+            log.warning("cannot renew the login: %s", error)
 
     def _retry(self, attempt: Callable[[Connection, float], T], timeout: float | None = None) -> T:
         """Repeat an idempotent attempt at one member after another.
@@ -194,29 +190,29 @@ class Client:
         deadline = time.monotonic() + (self._timeout if timeout is None else timeout)
         pause = RETRY_PAUSE_S / 4
         limit = ATTEMPT_TIMEOUT_S
-        while not self._is_closed:
-            connection = self._connections[0]
+        while True:
+            connection = self._router.connect(max(deadline - time.monotonic(), ATTEMPT_TIMEOUT_S))
             time_left = max(deadline - time.monotonic(), ATTEMPT_TIMEOUT_S)
+            token = self._token
             try:
-                result = attempt(connection, min(limit, time_left))
-                connection.has_responded = True
-                return result
-            except (TimeoutError, ConnectionError) as error:
+                return attempt(connection, min(limit, time_left))
+            except OSError as error:
                 reason = str(error)
-                self._leave(connection, is_silent=isinstance(error, TimeoutError))
+                self._router.leave(connection)
             except grpc.RpcError as error:
                 reason = reason_of(error)
-                if self._login.name and is_stale_token(error):
-                    self._token = None
-                elif error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
-                    self._leave(connection, is_silent=True)
-                    limit = min(2 * limit, _MAX_ATTEMPT_TIMEOUT_S)
+                if self._user and is_stale_token(error):
+                    # Another thread may have logged in meanwhile.
+                    if token in (None, self._token):
+                        self._token = None
                 elif is_transient(error):
-                    self._leave(connection, is_silent=False)
+                    self._router.leave(connection)
+                    if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
+                        limit = min(2 * limit, _MAX_ATTEMPT_TIMEOUT_S)
                 else:
                     raise rejection(error) from error
             except ValueError:  # gRPC's error for a closed channel.
-                if not self._is_closed:
+                if not self._router.is_closed:
                     raise
                 break
 

@@ -25,7 +25,8 @@ from collections.abc import Mapping
 from weakref import WeakSet
 
 from . import _etcd_pb2 as etcd
-from ._client import ATTEMPT_TIMEOUT_S, as_bytes
+from ._client import as_bytes
+from ._connection import ATTEMPT_TIMEOUT_S
 from ._errors import ConclaveError, HeldError, LostError, UnavailableError
 from ._session import Session
 from ._table import Acquisition

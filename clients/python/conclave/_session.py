@@ -20,7 +20,8 @@ import grpc
 
 from . import _etcd_pb2 as etcd
 from ._adapter import Adapter
-from ._client import ATTEMPT_TIMEOUT_S, RETRY_PAUSE_S, Client, Connection
+from ._client import RETRY_PAUSE_S, Client
+from ._connection import ATTEMPT_TIMEOUT_S, Connection
 from ._errors import ClosedError, ConclaveError, DeniedError, LostError, log
 from ._stream import RunStream, Stream
 from ._table import LockTable
@@ -148,9 +149,10 @@ class Session:
                 stream = self._stream
                 try:
                     self._send_heartbeats(stream)
-                except (TimeoutError, ConnectionError, grpc.RpcError) as error:
+                except (TimeoutError, ConnectionError, grpc.RpcError):
                     self._is_connected = False
-                    self._client._leave(stream.connection, is_silent=isinstance(error, TimeoutError))
+                    self._client._router.leave(stream.connection)
+                    self._client._router.leave_if_chosen_before(self._last_heard)
                     # Closing the old stream first would start the grace period.
                     self._stream = self._resume()
                     stream.close()
@@ -170,6 +172,7 @@ class Session:
                 stream.next_status(max(0, self._last_heard + min(self._grace / 4, 1.0) - time.monotonic()))
             if self.ended:
                 return
+            self._client._renew_token_if_due()
             sent = time.monotonic()
             stream.send(LockSessionRequest(beat=Beat(number=number)))
             self._await_status(stream, sent)
@@ -183,4 +186,4 @@ class Session:
             except ConclaveError as error:
                 if isinstance(error, LostError | DeniedError | ClosedError) or time.monotonic() >= deadline:
                     raise
-                self._client._leave(self._client._connections[0], is_silent=False)
+                self._client._router.leave_if_chosen_before(time.monotonic())

@@ -6,7 +6,7 @@ from queue import Empty, SimpleQueue
 
 import grpc
 
-from ._client import Connection, Metadata
+from ._connection import Connection, Metadata
 from ._errors import LostError
 from ._threads import spawn
 from .v1.lock_session_pb2 import LockSessionRequest, LockSessionResponse

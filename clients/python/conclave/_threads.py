@@ -4,8 +4,10 @@ import threading
 from collections.abc import Callable
 
 
-def spawn(name: str, task: Callable[[], object]) -> None:
-    threading.Thread(target=task, name=f"conclave-{name}", daemon=True).start()
+def spawn(name: str, task: Callable[[], object]) -> threading.Thread:
+    thread = threading.Thread(target=task, name=f"conclave-{name}", daemon=True)
+    thread.start()
+    return thread
 
 
 class Signal(threading.Event):

@@ -14,7 +14,8 @@ from typing import Generic, Self, TypeVar
 
 import grpc
 
-from ._client import Client, Connection
+from ._client import Client
+from ._connection import Connection
 from ._errors import ConclaveError, UnavailableError, log
 from ._threads import Signal, spawn
 from .v1.watch_pb2 import Event, KeyValue, WatchCreate, WatchCreateRequest, WatchRequest, WatchResponse
@@ -73,16 +74,17 @@ class Mirror:
         call = watch(iter([WatchRequest(create=WatchCreate(watch=create))]), metadata=self.client._metadata(connection))
         self._cancel = call.cancel
         try:
-            for response in call:
-                if response.canceled or self.closed.is_set():
-                    return
-                for event in response.events:
-                    if event.type == Event.DELETE:
-                        by_key.pop(event.kv.key, None)
-                    else:
-                        by_key[event.kv.key] = event.kv
-                if response.events:
-                    self._publish(by_key.values())
+            with self.client._router.watching(connection, call.cancel):
+                for response in call:
+                    if response.canceled or self.closed.is_set():
+                        return
+                    for event in response.events:
+                        if event.type == Event.DELETE:
+                            by_key.pop(event.kv.key, None)
+                        else:
+                            by_key[event.kv.key] = event.kv
+                    if response.events:
+                        self._publish(by_key.values())
         except grpc.RpcError:
             if not self.closed.is_set():
                 raise

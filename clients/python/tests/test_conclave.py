@@ -6,14 +6,17 @@ Runs against the cluster in CONCLAVE_ENDPOINTS, whose root password is "secret" 
 import asyncio
 import json
 import os
+import socket
 import threading
 import time
 import unittest
 import uuid
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from unittest.mock import Mock, patch
 
 import grpc
@@ -38,7 +41,7 @@ from conclave import (
     watch_leader,
 )
 from conclave._adapter import Adapter
-from conclave._client import Connection
+from conclave._connection import Connection, Endpoint
 from conclave._errors import DeniedError
 from conclave._etcd_pb2 import LeaseTimeToLiveResponse
 from conclave._record import encode
@@ -286,7 +289,7 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
             self.assertEqual(watch.next(TIMEOUT_S), [])
 
     def test_an_outage_is_not_reported_as_a_held_lock(self) -> None:
-        self.client._connections = [Connection(ENDPOINTS.split(",")[0], None)]  # The dead member.
+        self.client._router._endpoints = [Endpoint(ENDPOINTS.split(",")[0], has_tls=False)]  # The dead member.
         self.client._timeout = 0.1
         self.session._stream.close()
         for timeout in 0, 0.1:
@@ -383,6 +386,95 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
         await asyncio.to_thread(self.wait_for_keys, "web", 0)
 
 
+class Balancer(ExitStack):
+    """One address in front of a live member."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._listener = self.enter_context(socket.create_server(("127.0.0.1", 0)))
+        self.callback(self._listener.shutdown, socket.SHUT_RDWR)
+        self.port = self._listener.getsockname()[1]
+        self._accepted = 0
+        self._silent_through = 0
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def silence(self, future_connections: int) -> None:
+        """Drop all data of the open connections, and of the next ones."""
+        self._silent_through = self._accepted + future_connections
+
+    def _accept(self) -> None:
+        host, port = ENDPOINTS.rpartition("//")[2].split(":")
+        with suppress(OSError):
+            while True:
+                near = self.enter_context(self._listener.accept()[0])
+                far = self.enter_context(socket.create_connection((host, int(port))))
+                self._accepted += 1
+                for ends in (near, far), (far, near):
+                    threading.Thread(target=self._relay, args=(*ends, self._accepted), daemon=True).start()
+
+    def _relay(self, source: socket.socket, target: socket.socket, number: int) -> None:
+        with suppress(OSError):
+            while data := source.recv(65536):
+                if number > self._silent_through:
+                    target.sendall(data)
+
+
+class FailoverTest(unittest.TestCase):
+    def connect(self, endpoints: str) -> Client:
+        return self.enterContext(Client(endpoints, user="root", password="secret", timeout=TIMEOUT_S))
+
+    def test_a_lock_and_a_watch_pass_many_silent_connections_to_one_address(self) -> None:
+        balancer = self.enterContext(Balancer())
+        holder, observer = (self.connect(f"127.0.0.1:{balancer.port}") for _ in range(2))
+        name = uuid.uuid4().hex
+        with Session(holder, ttl=60) as session, watch_leader(observer, name) as leaders:
+            guard = Lock(session, f"{name}-held").acquire()
+            self.assertIsNone(leaders.next(TIMEOUT_S))
+
+            balancer.silence(20)
+            with Lock(session, name, value=b"new"):
+                self.assertEqual(leaders.next(TIMEOUT_S), b"new")
+            self.assertFalse(guard.lost.is_set())
+
+    def test_each_address_of_a_name_is_tried_while_the_name_server_is_silent(self) -> None:
+        balancer = self.enterContext(Balancer())
+        self.enterContext(socket.create_server(("127.0.0.2", balancer.port)))  # Never responds.
+        answers = threading.Semaphore(1)
+        self.addCleanup(answers.release)
+        real = socket.getaddrinfo
+
+        def look_up(host: str, *arguments: object, **options: object) -> list[object]:
+            if host != "members.test":
+                return real(host, *arguments, **options)
+            answers.acquire()
+            return real("127.0.0.2", *arguments, **options) + real("127.0.0.1", *arguments, **options)
+
+        client = self.connect(f"members.test:{balancer.port}")
+        with patch("socket.getaddrinfo", look_up):
+            self.assertIsNone(get(client, "absent"))
+            balancer.silence(0)
+            self.assertIsNone(get(client, "absent"))
+
+    def test_a_session_renews_an_ageing_token(self) -> None:
+        client = self.connect(ENDPOINTS)
+        with Session(client, ttl=60):
+            token = client._token
+            client._renew_token_at = 0
+            deadline = time.monotonic() + TIMEOUT_S
+            while client._token == token:
+                self.assertLess(time.monotonic(), deadline)
+                time.sleep(0.05)
+
+    def test_each_login_reads_the_password_file(self) -> None:
+        file = Path(self.enterContext(TemporaryDirectory())) / "password"
+        self.assertRaises(FileNotFoundError, Client, ENDPOINTS, user="root", password_file=file)
+        file.write_text("outdated")
+        with Client(ENDPOINTS, user="root", password_file=file, timeout=TIMEOUT_S) as client:
+            self.assertRaisesRegex(ConclaveError, "authentication failed", get, client, "absent")
+            file.write_bytes("\ufeffsecret\r\n".encode())
+            self.assertIsNone(get(client, "absent"))
+
+
 class DeadlineError(grpc.RpcError):
     def code(self) -> grpc.StatusCode:
         return grpc.StatusCode.DEADLINE_EXCEEDED
@@ -400,21 +492,23 @@ class EtcdProxyError(grpc.RpcError):
 
 
 class RetryTest(unittest.TestCase):
+    def client_of(self, call: Mock) -> Client:
+        client = self.enterContext(Client(ENDPOINTS, user="root", timeout=TIMEOUT_S))
+        with patch("grpc.insecure_channel", return_value=Mock(unary_unary=lambda _: call)):
+            client._router.connect = Mock(return_value=Connection("member:1", "member:1", None))
+        return client
+
     def test_errors_keep_their_meaning_behind_etcds_proxy(self) -> None:
         login = b""
         expired, election, denial = map(EtcdProxyError, ["invalid auth token", "leader changed", "permission denied"])
         call = Mock(side_effect=[login, expired, login, election, denial])
-        with Client(ENDPOINTS, user="root", timeout=TIMEOUT_S) as client:
-            client._connections = client._connections[:1]
-            with patch.object(client._connections[0], "unary", return_value=call):
-                self.assertRaisesRegex(DeniedError, "permission denied", get, client, "key")
+        client = self.client_of(call)
+        self.assertRaisesRegex(DeniedError, "permission denied", get, client, "key")
 
     def test_a_slow_login_and_a_slow_read_get_more_time(self) -> None:
         call = Mock(side_effect=[DeadlineError(), b"", DeadlineError(), b""])
-        with Client(ENDPOINTS, user="root", timeout=TIMEOUT_S) as client:
-            client._connections = client._connections[:1]
-            with patch.object(client._connections[0], "unary", return_value=call):
-                self.assertIsNone(get(client, "key"))
+        client = self.client_of(call)
+        self.assertIsNone(get(client, "key"))
         self.assertEqual([each.kwargs["timeout"] for each in call.call_args_list], [2, 4, 4, 8])
 
 

@@ -1,0 +1,154 @@
+package conclave
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"net/url"
+	"reflect"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+	"google.golang.org/grpc"
+)
+
+const (
+	lookupWait    = 100 * time.Millisecond
+	lookupTimeout = time.Minute
+	// Pings end a slow call whose member has fallen silent. gRPC allows no shorter interval.
+	pingInterval = 10 * time.Second
+	pingTimeout  = 5 * time.Second
+)
+
+// dial returns a client for one endpoint, with the transport settings of parent, but without its login and retries.
+// lap selects one of the endpoint's addresses. It does not wait for the network.
+func dial(parent *clientv3.Client, names *nameCache, endpoint string, lap int) (*clientv3.Client, error) {
+	settings, err := configOf(parent)
+	if err != nil {
+		return nil, err
+	}
+	if settings.DialKeepAliveTime == 0 {
+		settings.DialKeepAliveTime = pingInterval
+		settings.DialKeepAliveTimeout = pingTimeout
+	}
+
+	var options []grpc.DialOption
+	if isDirectTCP(endpoint) {
+		options = append(options, grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+			return names.dial(ctx, address, lap)
+		}))
+	}
+	return clientv3.New(clientv3.Config{
+		Context:              parent.Ctx(),
+		Endpoints:            []string{endpoint},
+		TLS:                  settings.TLS,
+		DialKeepAliveTime:    settings.DialKeepAliveTime,
+		DialKeepAliveTimeout: settings.DialKeepAliveTimeout,
+		// The application's options come last, so that its own dialer wins.
+		DialOptions:     append(options, settings.DialOptions...),
+		MaxUnaryRetries: 1,
+		Logger:          zap.NewNop(),
+	})
+}
+
+// configOf returns the Config that a client was created with, which etcd keeps in a private field and never changes.
+// The public Client.Dial is no substitute: its streams log in through the client's own connection, and it cannot
+// choose among the addresses of a name.
+func configOf(client *clientv3.Client) (clientv3.Config, error) {
+	for _, field := range reflect.ValueOf(client).Elem().Fields() {
+		if field.Type() == reflect.TypeFor[clientv3.Config]() {
+			return *(*clientv3.Config)(field.Addr().UnsafePointer()), nil
+		}
+	}
+	return clientv3.Config{}, errors.New("conclave: cannot read the settings of this version of etcd's client; use v3.7")
+}
+
+// isDirectTCP is false for a Unix socket, and for an endpoint that gRPC reaches through HTTPS_PROXY.
+func isDirectTCP(endpoint string) bool {
+	if socketPattern.MatchString(endpoint) {
+		return false
+	}
+	if _, rest, isURL := strings.Cut(endpoint, "://"); isURL {
+		endpoint, _, _ = strings.Cut(rest, "/")
+	}
+	proxy, err := http.ProxyFromEnvironment(&http.Request{URL: &url.URL{Scheme: "https", Host: endpoint}})
+	return proxy == nil && err == nil
+}
+
+// nameCache keeps a slow name server from delaying a dial. The lookup continues, and the dial uses the last result.
+type nameCache struct {
+	lookUpHost func(context.Context, string) ([]string, error)
+
+	mu    sync.Mutex
+	hosts map[string]*knownHost
+}
+
+type knownHost struct {
+	addresses   []string
+	failure     error
+	isLookingUp bool
+}
+
+func (n *nameCache) dial(ctx context.Context, address string, lap int) (net.Conn, error) {
+	host, port, err := net.SplitHostPort(address)
+	if err != nil {
+		return nil, err
+	}
+	if host != "" && net.ParseIP(host) == nil {
+		addresses, err := n.addresses(host)
+		if err != nil {
+			return nil, err
+		}
+		address = net.JoinHostPort(addresses[lap%len(addresses)], port)
+	}
+	return new(net.Dialer).DialContext(ctx, "tcp", address)
+}
+
+func (n *nameCache) addresses(host string) ([]string, error) {
+	known, lookup := n.refresh(host)
+	if lookup != nil {
+		pause(lookup, lookupWait)
+	}
+
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if len(known.addresses) == 0 {
+		return nil, fmt.Errorf("cannot look up %s: %w", host, known.failure)
+	}
+	return known.addresses, nil
+}
+
+// refresh starts a lookup, and returns a context that ends with it. The context is nil if one is already running.
+func (n *nameCache) refresh(host string) (*knownHost, context.Context) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.hosts[host] == nil {
+		n.hosts[host] = &knownHost{failure: errors.New("no name server has responded")}
+	}
+	known := n.hosts[host]
+	if known.isLookingUp {
+		return known, nil
+	}
+
+	known.isLookingUp = true
+	ctx, cancel := context.WithTimeout(context.Background(), lookupTimeout)
+	go func() {
+		defer cancel()
+		addresses, err := n.lookUpHost(ctx, host)
+		n.mu.Lock()
+		defer n.mu.Unlock()
+		known.isLookingUp = false
+		known.failure = err
+		if err == nil {
+			// Name servers rotate their answers. A fixed order gives each address its turn.
+			known.addresses = slices.Sorted(slices.Values(addresses))
+		}
+	}()
+	return known, ctx
+}

@@ -1,0 +1,198 @@
+package conclave
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+const (
+	dialInterval     = 150 * time.Millisecond
+	fastSearch       = 3 * time.Second
+	slowDialInterval = 500 * time.Millisecond
+	dialTimeout      = 10 * time.Second
+)
+
+// routers maps each open *clientv3.Client to its *router.
+var routers sync.Map
+
+// router chooses the member that this package talks to on behalf of one etcd client. That client's own connection
+// cannot keep a lock: it goes on sending calls to a silent member, including the login that precedes every stream.
+//
+// All new calls use the current connection. When it fails, the router leaves it, and the next caller starts a search:
+// one dial after another, without waiting for the earlier ones, until a member passes a probe. Dials take turns among
+// the endpoints and their addresses. They also repeat an address, because it may be a load balancer.
+//
+// A default session has 2.75 s left when it notices a silent member. That is enough for 16 dials, so a balancer that
+// sends a third of them to the silent member defeats one search in 40 million.
+type router struct {
+	client *clientv3.Client
+	names  nameCache
+	login  login
+
+	mu      sync.Mutex
+	current *connection
+	search  *search
+	// turn selects the next dial's endpoint and address.
+	turn int
+}
+
+// search is guarded by the router's mutex.
+type search struct {
+	// ctx ends when a dial has won.
+	ctx      context.Context
+	end      context.CancelFunc
+	began    time.Time
+	dials    int
+	nextDial *time.Timer
+	failure  error
+}
+
+func routerOf(client *clientv3.Client) *router {
+	found, existed := routers.LoadOrStore(client, &router{
+		client: client,
+		names:  nameCache{lookUpHost: net.DefaultResolver.LookupHost, hosts: map[string]*knownHost{}},
+		login:  login{client: client},
+		turn:   rand.IntN(1 << 16),
+	})
+	if !existed {
+		context.AfterFunc(client.Ctx(), func() { routers.Delete(client) })
+	}
+	return found.(*router)
+}
+
+// kv returns a KV without the wrappers of the client's.
+func (r *router) kv() clientv3.KV {
+	return clientv3.NewKVFromKVClient(etcdserverpb.NewKVClient(r), r.client)
+}
+
+// Invoke makes one attempt at a call.
+func (r *router) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
+	conn, err := r.connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.release()
+	return conn.Invoke(ctx, method, request, response, options...)
+}
+
+// NewStream opens a stream, whose connection stays open until ctx ends.
+func (r *router) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {
+	conn, err := r.connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	context.AfterFunc(ctx, conn.release)
+	return conn.NewStream(ctx, desc, method, options...)
+}
+
+// connect returns the current connection, after a search if there is none. The caller must release it.
+func (r *router) connect(ctx context.Context) (*connection, error) {
+	for r.client.Ctx().Err() == nil {
+		conn, running := r.currentOrSearch()
+		if conn != nil {
+			return conn, nil
+		}
+		select {
+		case <-running.ctx.Done():
+		case <-running.nextDial.C:
+			if err := r.startDial(running); err != nil {
+				return nil, err
+			}
+		case <-ctx.Done():
+			r.mu.Lock()
+			defer r.mu.Unlock()
+			return nil, status.Errorf(codes.Unavailable, "conclave: no member responded in time: %v", running.failure)
+		}
+	}
+	return nil, status.Error(codes.Canceled, "conclave: the client is closed")
+}
+
+func (r *router) currentOrSearch() (*connection, *search) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.current != nil && !slices.Contains(r.client.Endpoints(), r.current.endpoint()) {
+		// SetEndpoints has removed it.
+		r.current.leave()
+	}
+	if r.current != nil && r.current.inUse.Err() == nil && r.current.retain() {
+		return r.current, nil
+	}
+	if r.search == nil {
+		r.search = &search{began: time.Now(), nextDial: time.NewTimer(0), failure: errors.New("no connection was answered")}
+		r.search.ctx, r.search.end = context.WithCancel(r.client.Ctx())
+	}
+	return nil, r.search
+}
+
+// leaveIfChosenBefore leaves the current connection if it may lead to a member that failed after moment.
+func (r *router) leaveIfChosenBefore(moment time.Time) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.current != nil && r.current.chosen.Before(moment) {
+		r.current.leave()
+	}
+}
+
+// startDial fails only if the client's settings are unusable.
+func (r *router) startDial(running *search) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if time.Since(running.began) < fastSearch {
+		running.nextDial.Reset(dialInterval)
+	} else {
+		running.nextDial.Reset(slowDialInterval)
+	}
+
+	endpoints := r.client.Endpoints()
+	if len(endpoints) == 0 {
+		return clientv3.ErrNoAvailableEndpoints
+	}
+	dialed, err := dial(r.client, &r.names, endpoints[r.turn%len(endpoints)], r.turn/len(endpoints))
+	if err != nil {
+		return err
+	}
+	go r.compete(running, newConnection(dialed, &r.login), r.turn)
+	r.turn++
+	running.dials++
+	return nil
+}
+
+// compete makes the candidate current if it is the first to pass its probe.
+func (r *router) compete(running *search, candidate *connection, turn int) {
+	ctx, cancel := context.WithTimeout(running.ctx, dialTimeout)
+	defer cancel()
+	err := candidate.awaitLeader(ctx)
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch {
+	case r.search != running:
+		candidate.leave()
+	case err != nil:
+		candidate.leave()
+		running.failure = fmt.Errorf("%s: %w", candidate.endpoint(), err)
+		// Try each endpoint twice without a pause, since a name often has an IPv6 and an IPv4 address.
+		if running.dials < 2*len(r.client.Endpoints()) {
+			running.nextDial.Reset(0)
+		}
+	default:
+		candidate.chosen = time.Now()
+		r.current = candidate
+		r.turn = turn + 1
+		r.search = nil
+		running.end()
+		go candidate.monitor()
+	}
+}

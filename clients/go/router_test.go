@@ -1,0 +1,128 @@
+package conclave
+
+import (
+	"context"
+	"iter"
+	"net"
+	"os"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// balancer is one address in front of a live member.
+type balancer struct {
+	net.Listener
+	accepted      atomic.Int64
+	silentThrough atomic.Int64
+}
+
+func listen(address string) net.Listener { return must(net.Listen("tcp", address)) }
+
+func startBalancer(t *testing.T, listener net.Listener) *balancer {
+	b := &balancer{Listener: listener}
+	t.Cleanup(func() { _ = b.Close() })
+	urls := os.Getenv("CONCLAVE_ENDPOINTS")
+	member := urls[strings.LastIndex(urls, "/")+1:]
+	go func() {
+		for near, err := b.Accept(); err == nil; near, err = b.Accept() {
+			far := must(net.Dial("tcp", member))
+			number := b.accepted.Add(1)
+			go b.relay(near, far, number)
+			go b.relay(far, near, number)
+		}
+	}()
+	return b
+}
+
+func (b *balancer) relay(source, target net.Conn, number int64) {
+	defer target.Close()
+	data := make([]byte, 64<<10)
+	for size, err := source.Read(data); err == nil; size, err = source.Read(data) {
+		if number > b.silentThrough.Load() {
+			_, _ = target.Write(data[:size])
+		}
+	}
+}
+
+// silence drops all data of the open connections, and of the next ones.
+func (b *balancer) silence(futureConnections int64) {
+	b.silentThrough.Store(b.accepted.Load() + futureConnections)
+}
+
+func connectTo(t *testing.T, endpoint string) *clientv3.Client {
+	client := eventually(t, func(context.Context) (*clientv3.Client, error) {
+		return clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, Username: "root", Password: "secret"})
+	})
+	t.Cleanup(func() { _ = client.Close() })
+	return client
+}
+
+func withinAMinute(t *testing.T) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+func TestALockAndAWatchPassManySilentConnectionsToOneAddress(t *testing.T) {
+	t.Parallel()
+	ctx := withinAMinute(t)
+	front := startBalancer(t, listen("127.0.0.1:0"))
+	session := must(NewSession(ctx, connectTo(t, front.Addr().String()), Options{TTL: time.Minute}))
+	defer session.Close()
+	held := must(session.Lock(ctx, t.Name()+"-held"))
+	next, stop := iter.Pull2(WatchLeader(ctx, connectTo(t, front.Addr().String()), t.Name()))
+	defer stop()
+	expectNext(t, next, Leadership{})
+
+	front.silence(20)
+	elected := make(chan *Lock, 1)
+	go func() { elected <- must(session.Campaign(ctx, t.Name(), "new")) }()
+	if leader, err, _ := next(); leader.Token != (<-elected).Token {
+		t.Fatal(leader, err)
+	}
+	must(0, context.Cause(held.Context()))
+}
+
+func TestEachAddressOfANameIsTriedWhileTheNameServerIsSilent(t *testing.T) {
+	t.Parallel()
+	ctx := withinAMinute(t)
+	front := startBalancer(t, listen("127.0.0.1:0"))
+	_, port, _ := net.SplitHostPort(front.Addr().String())
+	silent := listen("127.0.0.2:" + port)
+	defer silent.Close()
+
+	client := connectTo(t, "localhost:"+port)
+	var hasAnswered atomic.Bool
+	routerOf(client).names.lookUpHost = func(context.Context, string) ([]string, error) {
+		if hasAnswered.Swap(true) {
+			<-ctx.Done()
+		}
+		return []string{"127.0.0.2", "127.0.0.1"}, nil
+	}
+	must(Instances(ctx, client, t.Name()))
+	front.silence(0)
+	must(Instances(ctx, client, t.Name()))
+}
+
+func TestStaleAndAgeingTokensAreReplaced(t *testing.T) {
+	t.Parallel()
+	ctx := withinAMinute(t)
+	client, _ := connect(t)
+	shared := &routerOf(client).login
+	shared.latest.Store(new("stale.1"))
+	must(Instances(ctx, client, t.Name()))
+	shared.latest.Store(new("stale.1"))
+	defer must(NewSession(ctx, client, Options{TTL: time.Minute})).Close()
+
+	ageing := shared.latest.Load()
+	shared.renewAt.Store(new(time.Now()))
+	for shared.latest.Load() == ageing {
+		if !pause(ctx, retryPause) {
+			t.Fatal("the token was not renewed")
+		}
+	}
+}
