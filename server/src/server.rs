@@ -52,12 +52,14 @@ mod pings;
 mod prefixed;
 mod proxied;
 mod recovering;
+mod root_user;
 mod routing;
 mod services;
 mod shutdown;
 mod socket;
 mod staleness;
 mod start_log;
+mod start_mode;
 mod starting;
 mod tls_setup;
 mod worker;
@@ -300,6 +302,7 @@ impl Opened {
         let Some(mut config) = main_runtime.block_on(initial_members::discover(config, stop_signals))? else {
             return Ok(None);
         };
+        config.mode = main_runtime.block_on(start_mode::choose(&config, tls_setup.as_ref()))?;
 
         let memory = memory_budget(&config);
         let opening = Node::open(node_config(&config, &memory), &RocksDb)?;
@@ -425,9 +428,13 @@ impl Server {
         let mut stop_signals = self.stop_signals;
         let removed = self.main_runtime.block_on(LocalSet::new().run_until(async {
             let handle = self.node.handle();
-            tokio::select! {
+            let prepare = async {
                 // If the initial corruption check is on, compare this member's data with the voters' first.
-                compared = corruption::before_serving(&handle, &self.dialer, &self.config) => compared?,
+                corruption::before_serving(&handle, &self.dialer, &self.config).await?;
+                root_user::enable_auth(&handle, services.passwords(), &self.config.initial_root_password).await
+            };
+            tokio::select! {
+                prepared = prepare => prepared?,
                 signal = stop_signals.next() => {
                     tracing::info!(signal, "stopping");
                     return Ok(None);

@@ -350,6 +350,8 @@ flags! {
             "Events buffered for one watch stream. Beyond this, its watchers catch up from the store.";
         "bootstrap" Bool, "false", Works,
             "Create the cluster in --initial-cluster once all its members run. Reject another member's data directory.";
+        "bootstrap-or-join" Bool, "false", Works,
+            "Like --bootstrap, but an empty member joins the cluster if that already runs. For flags that never change.";
         "bootstrap-delay" Duration, "1.5s", Works,
             "How long a new cluster of one listens for members that it had before losing its data. 0 is safe if it never grows.";
         "read-replica-max-staleness" Duration, "0s", Works,
@@ -361,6 +363,8 @@ flags! {
         "client-cert-allowed-cn" Text, "", Works, "Accept only client certificates with one of these common names.";
         "client-cert-optional" Bool, "false", Works,
             "Also accept TLS clients without a certificate, so that they can log in with a password. They are not served while authentication is off.";
+        "initial-root-password" Text, "", Works,
+            "If authentication is off at the start, give root this password and enable it before serving clients. Prefer the variable.";
         "pre-auth-users" Text, "", Works,
             "While authentication is off, serve only gRPC clients whose certificate names one of these users, so that they can enable it. Empty serves all clients.";
         "secure-by-default" Bool, "false", Works,

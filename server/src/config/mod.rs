@@ -175,6 +175,8 @@ pub struct Config {
     /// How long a simple token stays valid after its last use.
     pub token_ttl: Duration,
     pub bcrypt_cost: u32,
+    /// If not empty, the member enables authentication before it serves clients.
+    pub initial_root_password: String,
     /// Messages to log once logging is initialized.
     pub deferred_logs: Vec<DeferredLog>,
 }
@@ -217,6 +219,8 @@ pub enum Mode {
     Existing,
     /// Like `New`, but a stored member must be the one that the initial cluster names.
     Bootstrap,
+    /// Resumes a stored member, or else joins the initial cluster if it runs, or else is like `Bootstrap`.
+    BootstrapOrJoin,
     /// Resumes a stored member, or else joins the cluster at these peer URLs.
     Join(Vec<Endpoint>),
     /// Requires a stored member, with these IDs if they are given.
@@ -323,8 +327,7 @@ pub fn read(
 }
 
 fn check(mut provided: ProvidedValues) -> Result<Config, String> {
-    let mut deferred_logs = std::mem::take(&mut provided.deferred_logs);
-    warn_about_unsupported(&provided, &mut deferred_logs)?;
+    let mut deferred_logs = take_logs(&mut provided)?;
     let values = Values { provided: &provided };
     let name = values.text("name");
     let (heartbeat, election_timeout) = timing(&values)?;
@@ -388,9 +391,17 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
         max_learners: learners(&values)?,
         jwt: tokens::parse(&values.text("auth-token"), &mut deferred_logs)?,
         token_ttl: token_ttl(&values),
+        initial_root_password: values.text("initial-root-password"),
         bcrypt_cost: bcrypt_cost(&values, &mut deferred_logs),
         deferred_logs,
     })
+}
+
+/// Returns the messages from parsing, and warnings about flags that have no effect.
+fn take_logs(provided: &mut ProvidedValues) -> Result<Vec<DeferredLog>, String> {
+    let mut logs = std::mem::take(&mut provided.deferred_logs);
+    warn_about_unsupported(provided, &mut logs)?;
+    Ok(logs)
 }
 
 fn data_dir(values: &Values<'_>, name: &str) -> PathBuf {
@@ -484,22 +495,29 @@ fn is_default(flag: &Flag, provided: &str) -> bool {
     }
 }
 
-/// Reads the start mode. Conclave's `--bootstrap`, `--join` and `--resume` are mutually exclusive. Without any of them,
-/// etcd's `--initial-cluster-state` decides.
+/// Reads the start mode. Conclave's own flags for it are mutually exclusive. Without any of them, etcd's
+/// `--initial-cluster-state` decides.
 fn mode(values: &Values<'_>) -> Result<Mode, String> {
     let join = values.endpoints("join")?;
     let bootstrap = values.boolean("bootstrap");
+    let bootstrap_or_join = values.boolean("bootstrap-or-join");
     let resume = values.boolean("resume");
     let existing = values.text("initial-cluster-state") == "existing";
-    let modes = [("--bootstrap", bootstrap), ("--join", !join.is_empty()), ("--resume", resume)];
+    let modes = [
+        ("--bootstrap", bootstrap),
+        ("--bootstrap-or-join", bootstrap_or_join),
+        ("--join", !join.is_empty()),
+        ("--resume", resume),
+    ];
     let requested: Vec<_> = modes.into_iter().filter(|(_, requested)| *requested).map(|(name, _)| name).collect();
     if requested.len() > 1 {
         return Err(format!("{} are mutually exclusive", requested.join(" and ")));
     }
-    if existing && bootstrap {
-        return Err(
-            "--bootstrap creates a new cluster and cannot be combined with --initial-cluster-state=existing".to_owned()
-        );
+    if existing && (bootstrap || bootstrap_or_join) {
+        let flag = requested[0];
+        return Err(format!(
+            "{flag} creates a new cluster and cannot be combined with --initial-cluster-state=existing"
+        ));
     }
 
     let cluster = values.id("expect-cluster-id")?;
@@ -511,6 +529,8 @@ fn mode(values: &Values<'_>) -> Result<Mode, String> {
     join.iter().try_for_each(Endpoint::check_reachable)?;
     Ok(if bootstrap {
         Mode::Bootstrap
+    } else if bootstrap_or_join {
+        Mode::BootstrapOrJoin
     } else if resume {
         Mode::Resume { cluster, member }
     } else if !join.is_empty() {

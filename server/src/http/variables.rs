@@ -9,7 +9,8 @@ use serde_json::{Map, json};
 use super::{Http, reply};
 
 /// Flags whose values are redacted. `--discovery-user` may have the form `user:password`.
-const SECRET_FLAGS: [&str; 3] = ["discovery-password", "discovery-user", "zookeeper-super-digest"];
+const SECRET_FLAGS: [&str; 4] =
+    ["discovery-password", "discovery-user", "initial-root-password", "zookeeper-super-digest"];
 
 impl Http {
     pub(super) fn variables(&self) -> Response<Bytes> {

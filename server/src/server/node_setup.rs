@@ -102,7 +102,7 @@ pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
 fn mode(mode: &config::Mode) -> Mode {
     match mode {
         config::Mode::New => Mode::New,
-        config::Mode::Bootstrap => Mode::Bootstrap,
+        config::Mode::Bootstrap | config::Mode::BootstrapOrJoin => Mode::Bootstrap,
         config::Mode::Existing | config::Mode::Join(_) => Mode::Join,
         config::Mode::Resume { cluster, member } => Mode::Resume {
             cluster: cluster.map(ClusterId),

@@ -168,6 +168,10 @@ impl Services {
         self.http.check_counters.clone()
     }
 
+    pub(super) fn passwords(&self) -> &Passwords {
+        &self.common.passwords
+    }
+
     pub(super) fn http(&self) -> &Shared {
         &self.http
     }

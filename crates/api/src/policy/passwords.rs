@@ -43,7 +43,10 @@ impl Passwords {
     }
 
     /// The hash of a new password.
-    pub(crate) async fn hash(&self, password: String) -> Result<Bytes, Status> {
+    ///
+    /// # Errors
+    /// Fails if the password is too long, or too many callers are waiting.
+    pub async fn hash(&self, password: String) -> Result<Bytes, Status> {
         if password.len() > MAX_BYTES {
             return Err(Status::new(Code::Unknown, "bcrypt: password length exceeds 72 bytes"));
         }

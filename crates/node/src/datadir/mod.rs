@@ -42,6 +42,7 @@
 
 mod addresses;
 mod conversion;
+mod discard;
 pub mod etcd;
 mod identity;
 mod known;
@@ -71,6 +72,7 @@ use unfinished::Unfinished;
 pub use addresses::{save_members, saved_members};
 pub use building::RestoreDir;
 pub use conversion::{Conversion, ConversionSource};
+pub use discard::discard_unstarted_member;
 pub(crate) use identity::DirectoryFormat;
 pub use identity::{FORMAT, Identity, IdentityError, read_identity, write_identity};
 pub use known::{CONVERSION_ATTEMPT, Cohort, KnownPeers};
