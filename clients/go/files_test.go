@@ -1,0 +1,64 @@
+package conclave
+
+import (
+	"context"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"net"
+	"os"
+	"path/filepath"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// issue writes a new self-signed certificate and its key, and returns a server's settings that use and trust only that.
+func issue(path string) *tls.Config {
+	public, private, _ := ed25519.GenerateKey(nil)
+	template := &x509.Certificate{NotAfter: time.Now().Add(time.Hour), IPAddresses: []net.IP{{127, 0, 0, 1}}}
+	both := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: must(x509.CreateCertificate(rand.Reader, template, template, public, private))})
+	both = append(both, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: must(x509.MarshalPKCS8PrivateKey(private))})...)
+	must(0, os.WriteFile(path, both, 0o600))
+
+	trusted := x509.NewCertPool()
+	trusted.AppendCertsFromPEM(both)
+	return &tls.Config{
+		Certificates: []tls.Certificate{must(tls.X509KeyPair(both, both))},
+		ClientCAs:    trusted,
+		ClientAuth:   tls.RequireAndVerifyClientCert,
+		NextProtos:   []string{"h2"},
+	}
+}
+
+func TestRenewedFilesAreReadAgain(t *testing.T) {
+	t.Parallel()
+	ctx := withinAMinute(t)
+	both := filepath.Join(t.TempDir(), "tls.pem")
+	files := CredentialFiles{CA: both, Certificate: both, Key: both, Password: filepath.Join(t.TempDir(), "password")}
+	var server atomic.Pointer[tls.Config]
+	server.Store(issue(both))
+	current := func(*tls.ClientHelloInfo) (*tls.Config, error) { return server.Load(), nil }
+	front := startBalancer(t, tls.NewListener(listen("127.0.0.1:0"), &tls.Config{GetConfigForClient: current}))
+
+	config := clientv3.Config{Endpoints: []string{"https://" + front.Addr().String()}, Username: "root"}
+	if err := files.Apply(&config); !errors.Is(err, os.ErrNotExist) {
+		t.Fatal(err)
+	}
+	must(0, os.WriteFile(files.Password, []byte("\ufeffsecret\r\n"), 0o600))
+	must(0, files.Apply(&config))
+	client := eventually(t, func(context.Context) (*clientv3.Client, error) { return clientv3.New(config) })
+	defer client.Close()
+
+	server.Store(issue(both))
+	must(0, os.WriteFile(files.Password, []byte("changed"), 0o600))
+	if _, err := Instances(ctx, client, t.Name()); !errors.Is(err, rpctypes.ErrAuthFailed) {
+		t.Fatal(err)
+	}
+}
