@@ -9,6 +9,7 @@ import (
 	"net"
 	"os"
 	"reflect"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -298,6 +299,59 @@ func TestRegistrationIsRestored(t *testing.T) {
 	})
 }
 
+func TestWorkersShareAnAddressAndAreNoLeader(t *testing.T) {
+	client, _ := connect(t)
+	ctx := withinAMinute(t)
+	instance := Instance{Address: "http://a:1/x", Weight: 1, Labels: map[string]string{}}
+	var workers []*Registration
+	for range 3 {
+		workers = append(workers, must(NewRegistration(ctx, client, t.Name(), instance, Options{TTL: time.Minute})))
+	}
+	must(0, workers[2].Update(ctx, Instance{Address: instance.Address, Unhealthy: true}))
+	if value, hasLeader, err := Leader(ctx, client, t.Name()); hasLeader || err != nil {
+		t.Error(value, err)
+	}
+	next, stop := iter.Pull2(WatchInstances(ctx, client, t.Name()))
+	defer stop()
+	expectNext(t, next, []Instance{instance})
+
+	must(0, workers[2].Close())
+	must(0, workers[0].Close())
+	instance.Weight = 2
+	must(0, workers[1].Update(ctx, instance))
+	expectNext(t, next, []Instance{instance})
+	must(0, workers[1].Close())
+	expectNext(t, next, nil)
+}
+
+func TestLeadRejoinsAfterALossAndReturnsTheResult(t *testing.T) {
+	client, _ := connect(t)
+	ctx := withinAMinute(t)
+	finished := errors.New("finished")
+	terms := 0
+	work := func(leading context.Context, lock *Lock) error {
+		switch terms++; terms {
+		case 1:
+			deleteKey(t, client, lock.Key, lock.Token)
+		case 2:
+			lock.session.end(errSilent)
+		default:
+			return finished
+		}
+		<-leading.Done()
+		return nil
+	}
+	if err := Lead(ctx, client, t.Name(), "one", Options{TTL: time.Minute}, work); err != finished {
+		t.Fatal(terms, err)
+	}
+	if value, hasLeader, err := Leader(ctx, client, t.Name()); hasLeader || err != nil {
+		t.Error(value, err)
+	}
+	if err := Lead(ctx, client, "", "one", Options{}, work); code(err) != codes.InvalidArgument {
+		t.Error(err)
+	}
+}
+
 func TestAnUpdateOutlastsAnAlarm(t *testing.T) {
 	client, _ := connect(t)
 	ctx := t.Context()
@@ -346,19 +400,23 @@ func TestInstancesAreReadInPages(t *testing.T) {
 
 func TestRecordsAreValidatedAndReadFieldByField(t *testing.T) {
 	var cases struct {
-		Valid    []string `json:"valid_addresses"`
-		Invalid  []string `json:"invalid_addresses"`
-		Metadata []struct {
+		Valid       []string `json:"valid_addresses"`
+		Invalid     []string `json:"invalid_addresses"`
+		Unspecified []string `json:"unspecified_addresses"`
+		Metadata    []struct {
 			Instance
 			Stored  json.RawMessage
 			Healthy bool
 		}
 	}
 	must(0, json.Unmarshal(must(os.ReadFile("../records.json")), &cases))
-	for n, address := range append(cases.Valid, cases.Invalid...) {
+	for n, address := range slices.Concat(cases.Valid, cases.Invalid, cases.Unspecified) {
 		if _, err := (Instance{Address: address}).encode(); (err == nil) != (n < len(cases.Valid)) {
 			t.Errorf("%q: %v", address, err)
 		}
+	}
+	if record := must(Instance{Address: "a:1"}.encode()); !strings.Contains(record, `"Metadata":null`) {
+		t.Error(record)
 	}
 	for _, c := range cases.Metadata {
 		expected := Instance{"a:1", c.Weight, c.Zone, c.Labels, !c.Healthy, c.Weight == 0}

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"net"
 	"net/netip"
 	"regexp"
 	"strconv"
@@ -30,16 +31,22 @@ type Instance struct {
 	Weight uint32            `json:"weight,omitempty"`
 	Zone   string            `json:"zone,omitempty"`
 	Labels map[string]string `json:"labels,omitempty"`
-	// Unhealthy makes callers skip it.
+	// Unhealthy makes callers skip it, except those that use etcd's gRPC resolver.
 	Unhealthy bool `json:"unhealthy,omitempty"`
 	// Draining publishes a weight of 0, so that it gets no new calls.
 	Draining bool `json:"draining,omitempty"`
 }
 
+func (i Instance) takesCalls() bool { return !i.Unhealthy && !i.Draining }
+
 // encode returns the record, or an error if a reader would take it for something else.
 func (i Instance) encode() (string, error) {
-	if !isAddress(i.Address) {
+	host, isValid := hostOf(i.Address)
+	if !isValid {
 		return "", fmt.Errorf("conclave: the address %q must be HOST:PORT, with an IPv6 address in brackets, or a URL", i.Address)
+	}
+	if ip := net.ParseIP(strings.Trim(host, "[]")); ip.IsUnspecified() {
+		return "", fmt.Errorf("conclave: clients cannot connect to %s; give the instance's own address", host)
 	}
 	isText := utf8.ValidString(i.Address) && utf8.ValidString(i.Zone)
 	for name, value := range i.Labels {
@@ -49,7 +56,7 @@ func (i Instance) encode() (string, error) {
 		return "", errors.New("conclave: an instance's address, zone and labels must be UTF-8")
 	}
 
-	metadata := struct {
+	metadata := &struct {
 		Weight  uint32            `json:"weight"`
 		Zone    string            `json:"zone,omitempty"`
 		Healthy bool              `json:"healthy"`
@@ -57,6 +64,10 @@ func (i Instance) encode() (string, error) {
 	}{cmp.Or(i.Weight, 1), i.Zone, !i.Unhealthy, i.Labels}
 	if i.Draining {
 		metadata.Weight = 0
+	}
+	if metadata.Weight == 1 && metadata.Healthy && i.Zone == "" && len(i.Labels) == 0 {
+		// Some versions of etcd's gRPC resolver panic on any object here.
+		metadata = nil
 	}
 	record, err := json.Marshal(map[string]any{"Op": 0, "Addr": i.Address, "Metadata": metadata})
 	if len(record) > maxRecordBytes {
@@ -104,9 +115,10 @@ func scalarText(value any) (string, bool) {
 	return "", false
 }
 
-func isAddress(address string) bool {
+// hostOf returns an address's host, which a Unix socket lacks, and whether the address is valid.
+func hostOf(address string) (string, bool) {
 	if socketPattern.MatchString(address) {
-		return true
+		return "", true
 	}
 	authority := address
 	scheme, rest, isURL := strings.Cut(address, "://")
@@ -115,9 +127,9 @@ func isAddress(address string) bool {
 	}
 	if parts := hostPortPattern.FindStringSubmatch(authority); parts != nil {
 		port, err := strconv.ParseUint(parts[2], 10, 16)
-		return err == nil && port != 0 && isHost(parts[1])
+		return parts[1], err == nil && port != 0 && isHost(parts[1])
 	}
-	return isURL && (scheme == "http" || scheme == "https") && isHost(authority)
+	return authority, isURL && (scheme == "http" || scheme == "https") && isHost(authority)
 }
 
 func isHost(host string) bool {

@@ -53,6 +53,11 @@ func transient(err error) bool {
 		rpctypes.ErrorDesc(err) == rpctypes.ErrTooManyRequests.Error()
 }
 
+// canPass reports a lost session or lease, a full quota, or an alarm.
+func canPass(err error) bool {
+	return err == ErrLost || code(err) == codes.NotFound || code(err) == codes.ResourceExhausted || code(err) == codes.DataLoss
+}
+
 // pause returns false if ctx ends first.
 func pause(ctx context.Context, duration time.Duration) bool {
 	select {

@@ -3,6 +3,7 @@ package conclave
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"regexp"
 	"sync"
@@ -38,6 +39,8 @@ type Registration struct {
 	// It is a channel so that a caller can stop waiting: a send locks it, and a receive unlocks it.
 	writing chan struct{}
 	session *Session
+	// hasUsedSpare is also guarded by writing. Until then, the user needs no permission for the spare key.
+	hasUsedSpare bool
 }
 
 // Register keeps an instance registered until ctx ends, and then returns nil.
@@ -80,9 +83,7 @@ func NewRegistration(ctx context.Context, client *clientv3.Client, service strin
 	r.record.Store(&record)
 	r.ctx, r.stop = context.WithCancel(client.Ctx())
 	for err := r.publish(ctx); err != nil; err = r.publish(ctx) {
-		// These errors can pass: a lost session or lease, a full quota, and an alarm.
-		canClear := err == ErrLost || code(err) == codes.NotFound || code(err) == codes.ResourceExhausted || code(err) == codes.DataLoss
-		if !canClear || !r.backOff(ctx, err) {
+		if !canPass(err) || !r.backOff(ctx, err) {
 			// If this fails, the session expires.
 			_ = r.Close()
 			return nil, err
@@ -146,10 +147,33 @@ func (r *Registration) publish(ctx context.Context) error {
 		r.session = session
 		context.AfterFunc(session.ctx, func() { notify(r.stale) })
 	}
-	_, err := commit(ctx, r.session.keys.kv, nil, clientv3.OpPut(r.key, *r.record.Load(), clientv3.WithLease(r.session.Lease())))
+	err := r.write(ctx)
 	if code(err) == codes.NotFound {
 		r.session.end(ErrLost)
 	}
+	return err
+}
+
+// write stores the record in the address's main key. While another registration owns that key, it uses a spare one,
+// so that workers which share an address never remove each other.
+func (r *Registration) write(ctx context.Context) error {
+	kv := r.session.keys.kv
+	lease := r.session.Lease()
+	spare := fmt.Sprintf("%s#%016x", r.key, uint64(lease))
+	record := *r.record.Load()
+	claim := []clientv3.Op{clientv3.OpPut(r.key, record, clientv3.WithLease(lease))}
+	if r.hasUsedSpare {
+		claim = append(claim, clientv3.OpDelete(spare))
+	}
+
+	for _, owner := range []clientv3.LeaseID{clientv3.NoLease, lease} {
+		isWritten, err := commit(ctx, kv, []clientv3.Cmp{clientv3.Compare(clientv3.LeaseValue(r.key), "=", owner)}, claim...)
+		if isWritten || err != nil {
+			return err
+		}
+	}
+	_, err := commit(ctx, kv, nil, clientv3.OpPut(spare, record, clientv3.WithLease(lease)))
+	r.hasUsedSpare = r.hasUsedSpare || !denied(err)
 	return err
 }
 
@@ -167,7 +191,7 @@ func (r *Registration) keep() {
 	}
 }
 
-// watchKey notices a deleted key. One that another registration has overwritten is left alone until that one removes it.
+// watchKey notices when the main key is deleted, whichever registration owned it.
 func (r *Registration) watchKey() {
 	key := newKeyRange(r.client, r.options.Namespace, r.key, "")
 	for {

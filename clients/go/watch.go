@@ -8,7 +8,9 @@ import (
 	"log/slog"
 	"maps"
 	"reflect"
+	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -27,6 +29,8 @@ const (
 	restartPause = 500 * time.Millisecond
 )
 
+var spareSuffix = regexp.MustCompile(`#[0-9a-f]{16}$`)
+
 // Leadership describes an election's leader. It is the zero value while there is none.
 type Leadership struct {
 	Value string
@@ -36,7 +40,7 @@ type Leadership struct {
 // Leader returns the value of an election's leader, and whether there is a leader.
 func Leader(ctx context.Context, client *clientv3.Client, name string) (string, bool, error) {
 	found, err := get(ctx, kvOf(client), name+"/", clientv3.WithFirstCreate()...)
-	if err != nil || len(found.Kvs) == 0 {
+	if err != nil || len(found.Kvs) == 0 || !isCandidate(name, found.Kvs[0]) {
 		return "", false, err
 	}
 	return string(found.Kvs[0].Value), true, nil
@@ -50,8 +54,19 @@ func WatchLeader(ctx context.Context, client *clientv3.Client, name string) iter
 			return Leadership{}
 		}
 		oldest := keys.oldestFirst()[0]
+		if !isCandidate(name, oldest) {
+			return Leadership{}
+		}
 		return Leadership{string(oldest.Value), oldest.CreateRevision}
 	}, identity)
+}
+
+// isCandidate tells a lock key, which is named after its lease, from other keys such as service records.
+func isCandidate(election string, kv *mvccpb.KeyValue) bool {
+	segment, _, _ := strings.Cut(strings.TrimPrefix(string(kv.Key), election+"/"), "/")
+	// Node's etcd3 writes the lease in decimal.
+	spellings := []string{strconv.FormatInt(kv.Lease, 16), strconv.FormatUint(uint64(kv.Lease), 16), strconv.FormatInt(kv.Lease, 10)}
+	return kv.Lease != 0 && slices.Contains(spellings, strings.TrimLeft(segment, "0"))
 }
 
 // Instances returns the instances of a service, including unhealthy ones. Invalid records are logged and skipped.
@@ -84,16 +99,38 @@ func (s snapshot) oldestFirst() []*mvccpb.KeyValue {
 	})
 }
 
+// instances merges the registrations that share an address. The latest record that takes calls stands for them.
 func (s snapshot) instances(service string) []Instance {
 	var found []Instance
+	positions := map[string]int{}
+	revisions := map[string]int64{}
 	for _, kv := range s.oldestFirst() {
-		name := strings.TrimPrefix(string(kv.Key), service+"/")
 		instance, ok := decodeInstance(kv.Value)
-		isNested := strings.Contains(name, "/") && name != instance.Address
 		if !ok {
 			slog.Warn("conclave: ignoring a key that is not a service record", "key", string(kv.Key))
-		} else if !isNested {
+			continue
+		}
+		id := strings.TrimPrefix(string(kv.Key), service+"/")
+		if id == instance.Address || spareSuffix.ReplaceAllString(id, "") == instance.Address {
+			id = instance.Address
+		} else if strings.Contains(id, "/") {
+			// It belongs to a nested service.
+			continue
+		}
+
+		position, isShared := positions[id]
+		if !isShared {
+			position = len(found)
+			positions[id] = position
 			found = append(found, instance)
+		}
+		isBetter := instance.takesCalls()
+		if isBetter == found[position].takesCalls() {
+			isBetter = kv.ModRevision > revisions[id]
+		}
+		if isBetter {
+			found[position] = instance
+			revisions[id] = kv.ModRevision
 		}
 	}
 	return found

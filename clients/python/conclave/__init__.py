@@ -2,6 +2,7 @@
 
 from ._client import Client, get
 from ._errors import CancelledError, ConclaveError, HeldError, LostError, UnavailableError
+from ._lead import lead
 from ._lock import Guard, Lock, leader, watch_leader
 from ._record import Instance
 from ._service import Registration, instances, watch_instances
@@ -23,6 +24,7 @@ __all__ = [
     "Watch",
     "get",
     "instances",
+    "lead",
     "leader",
     "watch_instances",
     "watch_leader",

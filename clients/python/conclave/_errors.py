@@ -13,6 +13,7 @@ _ETCD_CODES = {
     "request timed out": grpc.StatusCode.UNAVAILABLE,
     "server stopped": grpc.StatusCode.UNAVAILABLE,
 }
+ALARM_CODES = (grpc.StatusCode.RESOURCE_EXHAUSTED.value[0], grpc.StatusCode.DATA_LOSS.value[0])
 
 log = logging.getLogger("conclave")
 
@@ -39,6 +40,10 @@ class CancelledError(ConclaveError):
 
 class DeniedError(ConclaveError):
     """A member refused the client's credentials, or the user lacks a permission."""
+
+
+class AlarmError(ConclaveError):
+    """A quota is full or an alarm is active, until an operator clears it."""
 
 
 class CompactedError(ConclaveError):
@@ -82,6 +87,8 @@ def rejection(error: grpc.RpcError) -> ConclaveError:
     code = _server_code(error)
     if code == grpc.StatusCode.PERMISSION_DENIED or is_stale_token(error) or "authentication failed" in reason:
         return DeniedError(reason)
+    if code.value[0] in ALARM_CODES and "larger than max" not in reason:
+        return AlarmError(reason)
     if reason.endswith("has been compacted"):
         return CompactedError(reason)
     return LostError(reason) if code == grpc.StatusCode.NOT_FOUND else ConclaveError(reason)

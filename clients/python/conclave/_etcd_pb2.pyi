@@ -50,14 +50,16 @@ class DeleteRangeRequest(_message.Message):
     def __init__(self, key: _Optional[bytes] = ...) -> None: ...
 
 class Compare(_message.Message):
-    __slots__ = ("target", "key", "create_revision")
+    __slots__ = ("target", "key", "create_revision", "lease")
     TARGET_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     CREATE_REVISION_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
     target: int
     key: bytes
     create_revision: int
-    def __init__(self, target: _Optional[int] = ..., key: _Optional[bytes] = ..., create_revision: _Optional[int] = ...) -> None: ...
+    lease: int
+    def __init__(self, target: _Optional[int] = ..., key: _Optional[bytes] = ..., create_revision: _Optional[int] = ..., lease: _Optional[int] = ...) -> None: ...
 
 class RequestOp(_message.Message):
     __slots__ = ("put", "delete")

@@ -3,6 +3,7 @@
 import math
 import threading
 from collections.abc import Iterable
+from functools import partial
 
 from . import _etcd_pb2 as etcd
 from ._client import Client, as_bytes
@@ -119,14 +120,20 @@ def leader(client: Client, election: str) -> bytes | None:
     request = etcd.RangeRequest(
         key=first, range_end=end, limit=1, sort_order=_SORT_ASCENDING, sort_target=_SORT_BY_CREATION
     )
-    return _oldest_value(client._range(request).kvs)
+    return _leader_value(first, client._range(request).kvs)
 
 
 def watch_leader(client: Client, election: str) -> Watch[bytes | None]:
     """Follow the result of `leader`."""
-    return Watch(client, client._children(election), _oldest_value)
+    prefix, end = client._children(election)
+    return Watch(client, (prefix, end), partial(_leader_value, prefix))
 
 
-def _oldest_value(queue: Iterable[KeyValue]) -> bytes | None:
+def _leader_value(prefix: bytes, queue: Iterable[KeyValue]) -> bytes | None:
     oldest = min(queue, key=lambda kv: kv.create_revision, default=None)
-    return None if oldest is None else oldest.value
+    if oldest is None:
+        return None
+    # Unlike a service record, a candidate's key is named after its lease. Node's etcd3 writes that in decimal.
+    segment = oldest.key.removeprefix(prefix).partition(b"/")[0].lstrip(b"0")
+    spellings = (b"%x" % oldest.lease, b"%x" % (oldest.lease % 2**64), b"%d" % oldest.lease)
+    return oldest.value if segment in spellings else None

@@ -154,6 +154,13 @@ class LockBase(ABC):
         ended.set()
         return ended
 
+    def _check_never_lost(self) -> None:
+        """Raise LostError if this guard's protection has lapsed, even if it has returned since."""
+        entry = self._guarded
+        assert entry is not None
+        if entry.lost.is_set() or not self._session._is_protected:
+            raise LostError(str(entry.error or f"lock {self._name!r} may have expired"))
+
     def _prepare(self, timeout: float | None) -> tuple[Acquisition, float | None]:
         """Return a new acquisition, and the time to wait for it."""
         self._client._check_process()

@@ -24,9 +24,9 @@ def encode(instance: Instance) -> bytes:
     """Return the record, or raise ValueError if a reader would take it for something else."""
     labels = instance.labels
     has_text_labels = isinstance(labels, dict) and all(isinstance(text, str) for text in (*labels, *labels.values()))
-    has_address = isinstance(instance.address, str) and _is_address(instance.address)
+    host = _host_of(instance.address) if isinstance(instance.address, str) else None
     for name, is_valid, rule in (
-        ("address", has_address, "HOST:PORT, with an IPv6 address in brackets, or a URL"),
+        ("address", host is not None, "HOST:PORT, with an IPv6 address in brackets, or a URL"),
         ("weight", _weight(instance.weight) is not None, f"a whole number from 0 to {_MAX_WEIGHT}"),
         ("zone", isinstance(instance.zone, str), "a string"),
         ("healthy", isinstance(instance.healthy, bool), "True or False"),
@@ -34,9 +34,14 @@ def encode(instance: Instance) -> bytes:
     ):
         if not is_valid:
             raise ValueError(f"the instance's {name} must be {rule}, not {getattr(instance, name)!r}")
+    if host and _is_unspecified(host):
+        raise ValueError(f"clients cannot connect to {host}; give the instance's own address")
 
     metadata = asdict(instance) | {"weight": int(instance.weight)}
-    record = json.dumps({"Op": 0, "Addr": metadata.pop("address"), "Metadata": metadata}, ensure_ascii=False).encode()
+    # Some versions of etcd's gRPC resolver panic on any object in `Metadata`.
+    is_default = instance == Instance(instance.address)
+    fields = {"Op": 0, "Addr": metadata.pop("address"), "Metadata": None if is_default else metadata}
+    record = json.dumps(fields, ensure_ascii=False).encode()
     if len(record) > _MAX_BYTES:
         raise ValueError(f"the instance's record has {len(record)} bytes; the limit is {_MAX_BYTES}")
     return record
@@ -81,14 +86,22 @@ def _weight(value: object) -> int | None:
     return int(value) if 0 <= value <= _MAX_WEIGHT and value == int(value) else None
 
 
-def _is_address(address: str) -> bool:
+def _host_of(address: str) -> str | None:
+    """Return the host, which is empty for a Unix socket, or None if the address is invalid."""
     if re.match(r"unixs?:.", address):
-        return True
+        return ""
     scheme, is_url, rest = address.partition("://")
     authority = rest.partition("/")[0] if is_url else address
     if parts := re.fullmatch(r"(.*):([0-9]{1,5})", authority):
-        return _is_host(parts[1]) and 0 < int(parts[2]) < 65536
-    return bool(is_url) and scheme in ("http", "https") and _is_host(authority)
+        return parts[1] if _is_host(parts[1]) and 0 < int(parts[2]) < 65536 else None
+    return authority if is_url and scheme in ("http", "https") and _is_host(authority) else None
+
+
+def _is_unspecified(host: str) -> bool:
+    if host.startswith("["):
+        address = ipaddress.IPv6Address(host[1:-1])
+        return (address.ipv4_mapped or address).is_unspecified
+    return host == "0.0.0.0"
 
 
 def _is_host(host: str) -> bool:

@@ -8,7 +8,7 @@ from typing import Self, TypedDict, Unpack
 
 from . import _etcd_pb2 as etcd
 from ._client import Client
-from ._errors import ClosedError, ConclaveError, LostError, log
+from ._errors import ClosedError, ConclaveError, DeniedError, LostError, log
 from ._record import Instance, decode, encode
 from ._session import Session
 from ._threads import Signal, spawn
@@ -16,6 +16,7 @@ from ._watch import Mirror, Watch
 from .v1.watch_pb2 import KeyValue
 
 _RETRY_PAUSE_S = 1.0
+_COMPARE_LEASE = 4
 
 
 class InstanceChanges(TypedDict, total=False):
@@ -44,6 +45,8 @@ class Registration:
         self._client = client
         self._ttl = ttl
         self._is_published = False
+        # Until then, the user needs no permission for the spare key.
+        self._has_used_spare = False
         # Held during each write, so that an older record cannot overtake a newer one.
         self._mutex = threading.RLock()
         self._closed = threading.Event()
@@ -98,13 +101,34 @@ class Registration:
         self._is_published = False
         if self._session.ended:
             self._session = self._open_session()
-        put = etcd.PutRequest(key=self._key, value=self._record, lease=self._session.id)
         try:
-            self._client._transact(etcd.TxnRequest(success=[etcd.RequestOp(put=put)]))
+            self._write()
+        except DeniedError:
+            self._has_used_spare = False
+            raise
         except LostError:
             self._session.close()
             raise
         self._is_published = True
+
+    def _write(self) -> None:
+        """Store the record in the address's main key, or in a spare one while another registration owns that.
+
+        Workers that share an address therefore never remove each other.
+        """
+        lease = self._session.id
+        spare = b"%s#%016x" % (self._key, lease)
+        claim = [etcd.RequestOp(put=etcd.PutRequest(key=self._key, value=self._record, lease=lease))]
+        if self._has_used_spare:
+            claim.append(etcd.RequestOp(delete=etcd.DeleteRangeRequest(key=spare)))
+
+        for owner in 0, lease:
+            is_owner = etcd.Compare(target=_COMPARE_LEASE, key=self._key, lease=owner)
+            if self._client._transact(etcd.TxnRequest(compare=[is_owner], success=claim)):
+                return
+        self._has_used_spare = True
+        put = etcd.PutRequest(key=spare, value=self._record, lease=lease)
+        self._client._transact(etcd.TxnRequest(success=[etcd.RequestOp(put=put)]))
 
     def _keep(self) -> None:
         while self._wake.wait():
@@ -122,7 +146,6 @@ class Registration:
                 self._wake.set()
 
     def _restore(self) -> None:
-        # A key that another registration has overwritten is left alone until that one removes it.
         if not self._is_published or self._session.ended or self._mirror.kvs == []:
             self._publish()
         if error := self._mirror.error:
@@ -144,12 +167,22 @@ def watch_instances(client: Client, service: str) -> Watch[list[Instance]]:
 
 
 def _decode_all(prefix: bytes, kvs: list[KeyValue]) -> list[Instance]:
-    found = []
+    """Merge the registrations that share an address. The latest record that takes calls stands for them."""
+    found: dict[str, Instance] = {}
+    ranks: dict[str, tuple[bool, int]] = {}
     for kv in sorted(kvs, key=lambda kv: kv.create_revision):
         instance = decode(kv.value)
-        name = kv.key.removeprefix(prefix).decode(errors="replace")
         if instance is None:
             log.warning("ignoring %r, which is not a service record", kv.key)
-        elif "/" not in name or name == instance.address:  # Otherwise it belongs to a nested service.
-            found.append(instance)
-    return found
+            continue
+        name = kv.key.removeprefix(prefix).decode(errors="surrogateescape")
+        if instance.address in (name, re.sub(r"#[0-9a-f]{16}\Z", "", name)):
+            name = instance.address
+        elif "/" in name:  # It belongs to a nested service.
+            continue
+
+        rank = (instance.healthy and instance.weight > 0, kv.mod_revision)
+        if name not in found or rank > ranks[name]:
+            found[name] = instance
+            ranks[name] = rank
+    return list(found.values())

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 import grpc
 
-from ._errors import CancelledError, ConclaveError, DeniedError, HeldError, LostError
+from ._errors import ALARM_CODES, AlarmError, CancelledError, ConclaveError, DeniedError, HeldError, LostError
 from ._stream import Stream
 from ._threads import Signal
 from .v1.lock_session_pb2 import (
@@ -206,6 +206,8 @@ class LockTable:
 
         if event.state == LockEvent.BUSY:
             entry.stop(HeldError, "is held by another client")
+        elif event.state == LockEvent.REJECTED and event.code in ALARM_CODES:
+            entry.stop(AlarmError, f"was refused: {event.message}")
         elif event.state == LockEvent.REJECTED:
             entry.stop(DeniedError if event.code in _DENIED_CODES else ConclaveError, f"was refused: {event.message}")
         else:

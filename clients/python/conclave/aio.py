@@ -7,13 +7,14 @@ Heartbeats run in a thread, so a busy event loop costs no lock. Waiting for a lo
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, Generic, Self, TypeVar, Unpack
 from weakref import WeakKeyDictionary
 
 from . import _client, _lock, _service, _session, _watch
+from ._lead import PASSING_ERRORS, Backoff
 from ._lock_base import Changes, LockBase
 from ._record import Instance
 from ._table import Acquisition
@@ -28,6 +29,7 @@ __all__ = [
     "Watch",
     "get",
     "instances",
+    "lead",
     "leader",
     "watch_instances",
     "watch_leader",
@@ -265,6 +267,46 @@ class Watch(Generic[T]):
 async def get(client: _client.Client, key: str | bytes) -> bytes | None:
     """See `conclave.get`."""
     return await asyncio.to_thread(_client.get, client, key)
+
+
+async def lead(
+    client: _client.Client,
+    election: str,
+    work: Callable[[Guard], Awaitable[T]],
+    *,
+    value: bytes = b"",
+    ttl: float = 10.0,
+    grace: float | None = None,
+) -> T:
+    """See `conclave.lead`. A loss cancels `work`. So does cancelling this call, which resigns once `work` has ended."""
+    backoff = Backoff(election)
+    while True:
+        try:
+            async with Session(client, ttl=ttl, grace=grace) as session:
+                return await _run_until_lost(work, await Lock(session, election, value=value).acquire())
+        except PASSING_ERRORS as error:
+            await asyncio.sleep(backoff.after(error))
+
+
+async def _run_until_lost(work: Callable[[Guard], Awaitable[T]], guard: Guard) -> T:
+    # A timeout cancels the work in the caller's own task, and tells that from a cancellation of the caller.
+    term = asyncio.timeout(None)
+
+    async def end_term() -> None:
+        await guard.lost.wait()
+        term.reschedule(0)
+
+    watcher = asyncio.create_task(end_term())
+    try:
+        async with term:
+            result = await work(guard)
+    except TimeoutError:
+        guard._check_never_lost()
+        raise
+    finally:
+        watcher.cancel()
+    guard._check_never_lost()
+    return result
 
 
 async def leader(client: _client.Client, election: str) -> bytes | None:

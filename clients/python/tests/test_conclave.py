@@ -25,6 +25,7 @@ from conclave import (
     CancelledError,
     Client,
     ConclaveError,
+    Guard,
     HeldError,
     Instance,
     Lock,
@@ -36,6 +37,7 @@ from conclave import (
     aio,
     get,
     instances,
+    lead,
     leader,
     watch_instances,
     watch_leader,
@@ -327,9 +329,64 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(instances(self.client, "py/web"), [])
         self.assertRaises(RuntimeError, registration.update, healthy=True)
 
+    def test_workers_share_an_address_and_are_no_leader(self) -> None:
+        instance = Instance("http://a:1/x")
+        oldest, middle, newest = (Registration(self.client, "web", instance, ttl=60) for _ in range(3))
+        newest.update(healthy=False)
+        self.assertIsNone(leader(self.client, "web"))
+        for worker in newest, oldest:
+            self.assertEqual(instances(self.client, "web"), [instance])
+            worker.close()
+        self.assertEqual(instances(self.client, "web"), [instance])
+
+        with Watch(self.client, self.client._children("web"), lambda kvs: [kv.key for kv in kvs]) as keys:
+            while keys.next(TIMEOUT_S) != [middle._key]:
+                pass
+        middle.close()
+        self.assertEqual(instances(self.client, "web"), [])
+
+    def test_lead_rejoins_after_a_loss_and_returns_the_result(self) -> None:
+        losses = [lambda guard: guard.write({guard.key: None}), lambda guard: guard._table.end("it expired")]
+
+        def work(guard: Guard) -> bytes | None:
+            if not losses:
+                return leader(self.client, "lock")
+            losses.pop()(guard)
+            self.assertTrue(guard.lost.wait(TIMEOUT_S))
+            return b"lost"
+
+        with self.assertLogs("conclave"):
+            self.assertEqual(lead(self.client, "lock", work, value=b"one", ttl=60), b"one")
+        self.assertRaises(KeyError, lead, self.client, "lock", Mock(side_effect=KeyError), ttl=60)
+        self.assertIsNone(leader(self.client, "lock"))
+
+    async def test_async_lead_cancels_its_work_and_resigns_after_the_clean_up(self) -> None:
+        terms: asyncio.Queue[aio.Guard] = asyncio.Queue()
+        leaders_at_clean_up = []
+
+        async def work(guard: aio.Guard) -> None:
+            terms.put_nowait(guard)
+            try:
+                await asyncio.Event().wait()
+            finally:
+                leaders_at_clean_up.append(await aio.leader(self.client, "lock"))
+
+        task = asyncio.create_task(aio.lead(self.client, "lock", work, value=b"one", ttl=60))
+        async with asyncio.timeout(TIMEOUT_S):
+            self.writer.write({(await terms.get()).key: None})
+            await terms.get()
+            task.cancel()
+            await asyncio.wait([task])
+        self.assertTrue(task.cancelled())
+        self.assertEqual(leaders_at_clean_up, [None, b"one"])
+        self.assertIsNone(leader(self.client, "lock"))
+
     def test_records_are_validated_and_read_field_by_field(self) -> None:
         for address in RECORDS["valid_addresses"]:
             self.assertEqual(json.loads(encode(Instance(address)))["Addr"], address)
+        self.assertIsNone(json.loads(encode(Instance("a:1")))["Metadata"])
+        for address in RECORDS["unspecified_addresses"]:
+            self.assertRaisesRegex(ValueError, "own address", encode, Instance(address))
         odd = [{"labels": {"v": 2}}, {"zone": None}, {"weight": 0.5}, {"healthy": "no"}, {"zone": "z" * 65536}]
         for fields in odd + [{"address": address} for address in RECORDS["invalid_addresses"]]:
             with self.subTest(fields):

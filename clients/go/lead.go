@@ -1,0 +1,63 @@
+package conclave
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"math/rand/v2"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+const maxRejoinPause = 5 * time.Second
+
+// Lead runs work whenever this process leads the election name. Observers read value.
+//
+// The context of work is cancelled when ctx ends or the leadership is lost. After a loss, Lead waits for work to return,
+// and stands by again, through outages of any length. If work returns while it leads, Lead resigns and returns its
+// result. Otherwise Lead returns the cause of ctx, or an error that a retry cannot clear, such as a wrong password.
+func Lead(ctx context.Context, client *clientv3.Client, name, value string, options Options, work func(context.Context, *Lock) error) error {
+	for wait := retryPause; ; wait = min(2*wait, maxRejoinPause) {
+		began := time.Now()
+		rejoins, err := leadOnce(ctx, client, name, value, options, work)
+		if !rejoins {
+			return err
+		}
+		if ctx.Err() == nil {
+			slog.Warn("conclave: not leading; joining the election again", "election", name, "error", err)
+		}
+
+		if time.Since(began) > maxRejoinPause {
+			wait = retryPause
+		}
+		if !pause(ctx, wait/2+rand.N(wait/2)) {
+			return context.Cause(ctx)
+		}
+	}
+}
+
+func leadOnce(ctx context.Context, client *clientv3.Client, name, value string, options Options, work func(context.Context, *Lock) error) (rejoins bool, err error) {
+	// The limit gets the cause of a long outage into the log.
+	opening, stop := context.WithTimeout(ctx, maxAttemptTimeout)
+	defer stop()
+	session, err := NewSession(opening, client, options)
+	if err != nil {
+		return opening.Err() != nil || canPass(err), err
+	}
+	// If this fails, the session expires.
+	defer session.Close()
+	lock, err := session.Campaign(ctx, name, value)
+	if err != nil {
+		return canPass(err), err
+	}
+
+	leading, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	defer context.AfterFunc(lock.Context(), func() { cancel(ErrLost) })()
+	err = work(leading, lock)
+	if lock.Context().Err() != nil || errors.Is(err, ErrLost) {
+		return true, errors.Join(ErrLost, err)
+	}
+	return false, err
+}
