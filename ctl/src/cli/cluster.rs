@@ -100,14 +100,17 @@ pub(crate) enum Cluster {
         #[arg(value_name = "MEMBER_ID")]
         args: Vec<String>,
     },
-    /// Replace a voter with a learner in one step
+    /// Replace a voter with a learner in one step, or in place after it has lost its data
     #[command(after_help = "\
 Example, for a failed or a running member (the number of voters never changes):
   conclavectl member add m4 --peer-urls=http://10.0.0.4:2380 --learner    and start it
   conclavectl cluster progress                                            until it is ready
-  conclavectl cluster replace 8e9e05c52164694d 2f8a1c9e4b7d6a53           the old id, then the new one")]
+  conclavectl cluster replace 8e9e05c52164694d 2f8a1c9e4b7d6a53           the old id, then the new one
+
+Example, for a stopped member that will join again from the same address with an empty directory:
+  conclavectl cluster replace m2")]
     Replace {
-        #[arg(value_name = "OLD_ID NEW_ID")]
+        #[arg(value_name = "OLD_ID NEW_ID | NAME")]
         args: Vec<String>,
     },
     /// Show the certificates that each endpoint presents and trusts, and their expiry

@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use conclave_wire::{
     conclave::admin::v1::{self as admin, admin_client::AdminClient},
-    etcdserverpb as pb,
+    etcdserverpb::{self as pb, cluster_client::ClusterClient},
 };
 
 use super::{Session, endpoint, member, rpc};
 use crate::{
     cli::{Cluster, Globals},
-    client::{Client, Repeat},
+    client::{Client, Fault, Repeat},
     failure::{Failure, code},
     print::{Format, draw, emit, escaped},
 };
@@ -34,7 +34,10 @@ pub(super) async fn run(globals: &Globals, command: Cluster) -> Result<(), Failu
             let mut leader = connect_to_leader(&session).await?;
             require_safe(rpc!(leader, Repeat::Yes, AdminClient.can_stop, admin::CanStopRequest { id })?, id, "stopped")
         }
-        Cluster::Replace { args } => replace(globals, &args).await,
+        Cluster::Replace { args } => match args.as_slice() {
+            [name] => replace_in_place(&session(globals)?, name).await,
+            _ => replace(globals, &args).await,
+        },
         Cluster::Certificates => certificates(&session(globals)?).await,
         Cluster::Drain { undo } => drain(&session(globals)?, undo).await,
     }
@@ -109,7 +112,8 @@ async fn replace(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     let [old, new] = args else {
         return Err(Failure::bad_args(
             "cluster replace needs 2 arguments: the id of the old member and of the new one",
-        ));
+        )
+        .hint("For a member that has lost its data, give only its name."));
     };
     let old_id = member::parse_id(std::slice::from_ref(old))?;
     let new_id = member::parse_id(std::slice::from_ref(new))?;
@@ -120,6 +124,43 @@ async fn replace(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     let name = |member: &pb::Member| format!("{:x} {}\n", member.id, escaped(&member.name));
     let members: String = response.members.iter().map(name).collect();
     emit(format!("Member {new_id:16x} has replaced {old_id:16x}. The members are\n{members}").as_bytes())
+}
+
+/// Gives a voter that has lost its data a new ID at the same peer URLs. The new member votes only once it has joined.
+async fn replace_in_place(session: &Session, name: &str) -> Result<(), Failure> {
+    /// A member adds a voter only after its connections have been stable for five seconds.
+    const ADD_TIMEOUT: Duration = Duration::from_secs(30);
+
+    let mut leader = connect_to_leader(session).await?;
+    let deadline = leader.deadline();
+    let members = member::list(&mut leader, deadline, /* linearizable */ true).await?.members;
+    let named: Vec<_> = members.iter().filter(|member| member.name == name && !member.is_learner).collect();
+    let [lost] = named.as_slice() else {
+        return Err(Failure::bad_args(format!("{} voters are named {name:?}", named.len()))
+            .hint("Give the name of one voter, or 2 arguments: the old ID and that of a learner."));
+    };
+    let progress = rpc!(leader, Repeat::Yes, AdminClient.progress, admin::ProgressRequest {})?;
+    if progress.members.iter().any(|member| member.id == lost.id && member.alive) {
+        return Err(Failure::new(code::ERROR, format!("member {name:?} is running, so it was not replaced")));
+    }
+
+    rpc!(leader, Repeat::No, ClusterClient.member_remove, pb::MemberRemoveRequest { id: lost.id })?;
+    let until = Instant::now() + ADD_TIMEOUT;
+    loop {
+        let request = pb::MemberAddRequest { peer_ur_ls: lost.peer_ur_ls.clone(), is_learner: false };
+        match rpc!(leader, Repeat::No, ClusterClient.member_add, request) {
+            Ok(_) => break,
+            Err(Fault::Status(status)) if status.message().ends_with("unhealthy cluster") && Instant::now() < until => {
+                tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            }
+            Err(fault) => {
+                let urls = lost.peer_ur_ls.join(",");
+                let hint = format!("The old member was removed. Add a member with the peer URLs {}.", escaped(&urls));
+                return Err(Failure::from(fault).hint(hint));
+            }
+        }
+    }
+    emit(format!("Member {name} was replaced, and can now join with an empty data directory\n").as_bytes())
 }
 
 async fn drain(session: &Session, undo: bool) -> Result<(), Failure> {
