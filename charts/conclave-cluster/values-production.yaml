@@ -1,0 +1,32 @@
+# A starting point for production. docs/kubernetes/examples.md lists what you must add.
+replicas: 3
+
+storage:
+  # Room for the quota, a second copy of the data while a snapshot is installed, and the Raft log.
+  size: 20Gi
+
+server:
+  quotaBytes: 4294967296
+  # Without compaction, history grows until the quota rejects writes.
+  autoCompaction: 1h
+
+auth: Enabled
+
+pod:
+  # There is no CPU limit, because throttling delays heartbeats and lease renewals.
+  resources:
+    requests: {cpu: "1", memory: 2Gi}
+    limits: {memory: 2Gi}
+
+# The chart refuses to render until you set backup.place.
+backup:
+  continuous: {fullEverySeconds: 21600, incrementEverySeconds: 10}
+  keep: {last: 8, days: 14}
+
+# These are left out if the Prometheus operator is not installed.
+metrics:
+  podMonitor: {enabled: true}
+  prometheusRule: {enabled: true}
+
+networkPolicy:
+  enabled: true

@@ -1,0 +1,12 @@
+apiVersion: v2
+name: conclave
+description: A Conclave cluster of fixed size, without an operator or custom resources
+type: application
+version: 0.3.0
+appVersion: 0.3.0
+kubeVersion: ">=1.30.0-0"
+home: https://github.com/conclave-dev/conclave
+keywords: [conclave, etcd, coordination]
+annotations:
+  artifacthub.io/license: Apache-2.0
+  artifacthub.io/prerelease: "true"

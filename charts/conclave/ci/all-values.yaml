@@ -1,0 +1,22 @@
+replicas: 5
+image: {tag: 0.3.0-1, pullSecrets: [{name: own}]}
+global: {imageRegistry: registry.example.com, imagePullSecrets: [shared], storageClass: fast}
+server: {autoCompaction: 1000000, quotaBytes: 4294967296, extraArgs: [--max-txn-ops=256]}
+discovery: {dns: true}
+auth: {rootPassword: secret}
+tls: {issuerRef: {name: authority}, extraDnsNames: [conclave.example.com], requireClientCertificates: true}
+commonLabels: {team: shop}
+pod:
+  antiAffinity: hard
+  nodeSelector: {disk: ssd}
+  tolerations: [{key: storage, operator: Exists}]
+  securityContext: {runAsUser: 1000680000}
+  labels: {tier: storage}
+  annotations: {owner: shop}
+  env: [{name: ETCD_LOG_LEVEL, value: warn}]
+service: {type: LoadBalancer, annotations: {owner: shop}}
+metrics: {serviceMonitor: {enabled: true, labels: {release: prometheus}}}
+backup:
+  schedule: 0 * * * *
+  place: {url: "s3://bucket/shop", endpoint: "https://store.example.com", credentials: bucket, encryptionKeySecret: {name: backup, key: key}}
+restore: {snapshot: snapshot.db, place: {claim: old}}

@@ -1,0 +1,86 @@
+{{- /* The parts that members and backup Pods share. */}}
+
+{{- define "conclave.podSettings" -}}
+{{- $context := dict "runAsNonRoot" true "seccompProfile" (dict "type" "RuntimeDefault") "fsGroupChangePolicy" "OnRootMismatch" }}
+{{- /* OpenShift assigns the IDs itself. */}}
+{{- if not (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}
+{{- $context = merge $context (dict "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532) }}
+{{- end -}}
+automountServiceAccountToken: false
+{{- /* A Service named etcd or conclave would set variables that the server reads as flags. */}}
+enableServiceLinks: false
+securityContext: {{ mergeOverwrite $context .Values.pod.securityContext | toJson }}
+{{- range $key, $value := pick .Values.pod "nodeSelector" "tolerations" "priorityClassName" "serviceAccountName" }}
+{{- if $value }}
+{{ $key }}: {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{- $secrets := list }}
+{{- range concat (default list .Values.global.imagePullSecrets) (default list .Values.image.pullSecrets) }}
+{{- $secrets = append $secrets (ternary (dict "name" .) . (kindIs "string" .)) }}
+{{- end }}
+{{- with $secrets }}
+imagePullSecrets: {{ uniq . | toJson }}
+{{- end }}
+{{- end }}
+
+{{- define "conclave.containerSettings" -}}
+image: {{ include "conclave.image" . | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+{{- end }}
+
+{{- /* Lets conclavectl reach the cluster as root. */}}
+{{- define "conclave.clientEnv" -}}
+- {name: CONCLAVECTL_ENDPOINTS, value: {{ include "conclave.endpoints" . | quote }}}
+{{- if include "conclave.tlsSecret" . }}
+- {name: CONCLAVECTL_CACERT, value: /etc/conclave/tls/ca.crt}
+- {name: CONCLAVECTL_CERT, value: /etc/conclave/tls/tls.crt}
+- {name: CONCLAVECTL_KEY, value: /etc/conclave/tls/tls.key}
+{{- end }}
+{{- with include "conclave.passwordSource" . }}
+- {name: CONCLAVECTL_USER, value: root}
+- {name: CONCLAVECTL_PASSWORD, valueFrom: {{ . }}}
+{{- end }}
+{{- end }}
+
+{{- /* Returns the `mounts` and `volumes` of the certificate. */}}
+{{- define "conclave.tlsFiles" -}}
+{{- with include "conclave.tlsSecret" . }}
+mounts: [{name: tls, mountPath: /etc/conclave/tls, readOnly: true}]
+volumes: [{name: tls, secret: {secretName: {{ quote . }}}}]
+{{- else }}
+mounts: []
+volumes: []
+{{- end }}
+{{- end }}
+
+{{- /* Takes a backup location, and returns its `url` and the `args`, `envFrom`, `mounts` and `volumes` that reach it. */}}
+{{- define "conclave.place" -}}
+{{- if eq (empty .url) (empty .claim) }}
+{{- fail "backup.place or restore.place needs exactly one of url and claim" }}
+{{- end }}
+{{- $args := list }}
+{{- $envFrom := list }}
+{{- $mounts := list }}
+{{- $volumes := list }}
+{{- with .claim }}
+{{- $mounts = append $mounts (dict "name" "backups" "mountPath" "/backups") }}
+{{- $volumes = append $volumes (dict "name" "backups" "persistentVolumeClaim" (dict "claimName" .)) }}
+{{- end }}
+{{- with .endpoint }}
+{{- $args = append $args (printf "--store-endpoint=%s" .) }}
+{{- end }}
+{{- with .credentials }}
+{{- $envFrom = list (dict "secretRef" (dict "name" .)) }}
+{{- $mounts = append $mounts (dict "name" "credentials" "mountPath" "/run/credentials" "readOnly" true) }}
+{{- $volumes = append $volumes (dict "name" "credentials" "secret" (dict "secretName" .)) }}
+{{- end }}
+{{- with .encryptionKeySecret }}
+{{- $args = append $args (printf "--encryption-key-file=/run/encryption/%s" .key) }}
+{{- $mounts = append $mounts (dict "name" "encryption" "mountPath" "/run/encryption" "readOnly" true) }}
+{{- $volumes = append $volumes (dict "name" "encryption" "secret" (dict "secretName" .name)) }}
+{{- end }}
+{{- dict "url" (default "/backups" .url) "args" $args "envFrom" $envFrom "mounts" $mounts "volumes" $volumes | toYaml }}
+{{- end }}

@@ -1,0 +1,39 @@
+{{- $selector := include "conclave.selector" . | fromYaml }}
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "conclave.metadata" (list . "" dict) | nindent 2 }}
+  {{- with .Values.service.annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  type: {{ .Values.service.type }}
+  selector: {{ toJson $selector }}
+  ports:
+    - {name: client, port: 2379}
+    {{- if .Values.discovery.dns }}
+    - {name: dns, port: 53, targetPort: 8600, protocol: UDP}
+    - {name: dns-tcp, port: 53, targetPort: 8600, protocol: TCP}
+    {{- end }}
+---
+apiVersion: v1
+kind: Service
+metadata: {{- include "conclave.metadata" (list . "-headless" $selector) | nindent 2 }}
+spec:
+  clusterIP: None
+  # Members must find each other to become ready.
+  publishNotReadyAddresses: true
+  selector: {{ toJson $selector }}
+  ports:
+    - {name: client, port: 2379}
+    - {name: peer, port: 2380}
+    - {name: metrics, port: 2381}
+{{- if .Values.metrics.serviceMonitor.enabled }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata: {{- include "conclave.metadata" (list . "" .Values.metrics.serviceMonitor.labels) | nindent 2 }}
+spec:
+  selector: {matchLabels: {{ toJson $selector }}}
+  endpoints: [{port: metrics}]
+{{- end }}

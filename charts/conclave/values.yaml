@@ -1,0 +1,147 @@
+## @section Cluster
+
+## @param replicas Number of members: 1, 3, 5 or 7. Immutable
+replicas: 3
+
+image:
+  ## @param image.repository Image name, with its registry
+  repository: ghcr.io/conclave-dev/conclave
+  ## @param image.tag Image tag, of version 0.3.0 or later. Defaults to the chart's appVersion
+  tag: ""
+  ## @param image.digest Image digest, which overrides the tag
+  digest: ""
+  ## @param image.pullPolicy Image pull policy
+  pullPolicy: IfNotPresent
+  ## @param image.pullSecrets Names of Secrets for a private registry
+  pullSecrets: []
+
+storage:
+  ## @param storage.size Size of each member's volume. Immutable; edit the claims to grow them
+  size: 8Gi
+  ## @param storage.storageClassName Storage class; empty selects the default, and `-` none. Immutable
+  storageClassName: ""
+
+server:
+  ## @param server.autoCompaction History to keep: a duration, or a number of revisions. 0 keeps all
+  autoCompaction: 1h
+  ## @param server.quotaBytes Store size above which writes are rejected
+  quotaBytes: 2147483648
+  ## @param server.extraArgs Further server flags, as `--name=value`
+  extraArgs: []
+
+discovery:
+  ## @param discovery.dns Answer DNS queries for registered services on port 53 of the Service
+  dns: false
+
+## @section Security
+
+auth:
+  ## @param auth.rootPassword Enables authentication, with this first password for `root`
+  rootPassword: ""
+  ## @param auth.existingSecret Secret that holds the password instead
+  existingSecret: ""
+  ## @param auth.existingSecretPasswordKey Key of the password in that Secret
+  existingSecretPasswordKey: password
+
+tls:
+  ## @param tls.existingSecret Enables TLS, with `ca.crt`, `tls.crt` and `tls.key` from this Secret
+  existingSecret: ""
+  ## @param tls.issuerRef Enables TLS, with a certificate from this cert-manager issuer, as `{name: NAME}`
+  issuerRef: {}
+  ## @param tls.extraDnsNames Further names for the certificate from cert-manager
+  extraDnsNames: []
+  ## @param tls.requireClientCertificates Accept only clients with a certificate from the CA
+  requireClientCertificates: false
+
+## @section Pods and Service
+
+pod:
+  ## @param pod.resources [object] Resources of a member. The default requests 100m of CPU and 256Mi
+  resources:
+    requests:
+      cpu: 100m
+      memory: 256Mi
+  ## @param pod.antiAffinity `soft` prefers a node for each member, and `hard` requires it
+  antiAffinity: soft
+  ## @param pod.affinity Affinity of the members. A `podAntiAffinity` replaces the chart's
+  affinity: {}
+  ## @param pod.topologySpreadConstraints Replaces the preference for different zones
+  topologySpreadConstraints: []
+  ## @param pod.nodeSelector Node labels that all Pods require
+  nodeSelector: {}
+  ## @param pod.tolerations Tolerations of all Pods
+  tolerations: []
+  ## @param pod.priorityClassName Priority class of all Pods
+  priorityClassName: ""
+  ## @param pod.serviceAccountName Existing service account of all Pods, for a cloud identity
+  serviceAccountName: ""
+  ## @param pod.securityContext Overrides for the security context of all Pods
+  securityContext: {}
+  ## @param pod.labels Extra labels for the members
+  labels: {}
+  ## @param pod.annotations Annotations for the members
+  annotations: {}
+  ## @param pod.env Extra environment variables for the members
+  env: []
+
+service:
+  ## @param service.type Type of the client Service
+  type: ClusterIP
+  ## @param service.annotations Annotations for the client Service
+  annotations: {}
+
+metrics:
+  serviceMonitor:
+    ## @param metrics.serviceMonitor.enabled Create a ServiceMonitor for the Prometheus operator
+    enabled: false
+    ## @param metrics.serviceMonitor.labels Labels by which Prometheus selects it
+    labels: {}
+
+## @section Backups
+
+backup:
+  ## @param backup.schedule Cron schedule in UTC, such as `0 */6 * * *`. Empty disables backups
+  schedule: ""
+  ## @param backup.place `claim`, or `url` with `credentials` and `endpoint`; optionally `encryptionKeySecret`
+  place: {}
+  keep:
+    ## @param backup.keep.last Keep this many of the newest backups
+    last: 24
+    ## @param backup.keep.days Also keep backups younger than this many days
+    days: 14
+  ## @param backup.resources [object] Resources of a backup. The default requests 50m of CPU and 128Mi
+  resources:
+    requests:
+      cpu: 50m
+      memory: 128Mi
+
+restore:
+  ## @param restore.backup Name of the backup with which empty volumes start
+  backup: ""
+  ## @param restore.snapshot Name of an etcd snapshot file, instead of a backup
+  snapshot: ""
+  ## @param restore.place Location of either. Defaults to `backup.place`
+  place: {}
+  ## @param restore.extraArgs Further flags of `conclavectl backup restore`
+  extraArgs: []
+
+## @section Names and global values
+
+## @param nameOverride Replaces the chart's name in `RELEASE-conclave`. Immutable
+nameOverride: ""
+## @param fullnameOverride Replaces that whole name. Immutable
+fullnameOverride: ""
+## @param commonLabels Labels for all objects
+commonLabels: {}
+## @param clusterDomain DNS domain of Kubernetes, for the certificate from cert-manager
+clusterDomain: cluster.local
+
+global:
+  ## @param global.imageRegistry Replaces the registry in `image.repository`
+  imageRegistry: ""
+  ## @param global.imagePullSecrets Added to `image.pullSecrets`
+  imagePullSecrets: []
+  ## @param global.storageClass Overrides `storage.storageClassName`
+  storageClass: ""
+  ## @param global.defaultStorageClass Applies if `storage.storageClassName` is empty
+  defaultStorageClass: ""
