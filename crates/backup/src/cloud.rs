@@ -17,7 +17,8 @@ use super::{BackupError, transport::Connector};
 
 /// Enough to transfer an 8 MiB part at 70 kB/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Includes 30 s for the name lookup, which takes 5 s per search domain while the first name server is silent.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long a failing request is retried: enough to outlast a restart or throttling of the store.
 const RETRY_BUDGET: Duration = Duration::from_secs(60);
 const MIN_BACKOFF: Duration = Duration::from_millis(200);

@@ -1,8 +1,10 @@
-//! Network building blocks that the server and `conclavectl` share: URLs, DNS, TLS and connection limits.
+//! Network building blocks that the server and `conclavectl` share: URLs, DNS, dialing, TLS and connection limits.
 
 pub mod connection_limits;
+pub mod dial;
 pub mod dns;
 pub mod initial_cluster;
+pub mod lookup;
 pub mod network;
 pub mod tls;
 pub mod unary;

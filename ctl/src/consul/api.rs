@@ -4,11 +4,12 @@ use std::{cell::Cell, env, fs, path::Path, time::Duration};
 
 use bytes::Bytes;
 use conclave_net::{
+    lookup,
     tls::{self, File, Pair, TlsFlags, TrustPolicy},
     value::boolean,
 };
 use percent_encoding::{NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
-use reqwest::{ClientBuilder, Method, Url, redirect::Policy};
+use reqwest::{ClientBuilder, Method, Url, dns, redirect::Policy};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -44,6 +45,19 @@ impl From<ApiError> for Failure {
     fn from(error: ApiError) -> Self {
         let code = if matches!(error, ApiError::Unreachable { .. }) { code::BAD_CONNECTION } else { code::ERROR };
         Self::new(code, error.to_string())
+    }
+}
+
+/// reqwest counts a lookup towards the connect timeout. This resolver keeps a late answer for the next attempt.
+pub(super) struct Resolver;
+
+impl dns::Resolve for Resolver {
+    fn resolve(&self, name: dns::Name) -> dns::Resolving {
+        Box::pin(async move {
+            // reqwest replaces port 0 with the URL's.
+            let addresses: dns::Addrs = Box::new(lookup::resolve(name.as_str(), 0).await?.into_iter());
+            Ok(addresses)
+        })
     }
 }
 
@@ -114,7 +128,8 @@ impl Api {
             addresses.iter().map(|address| origin(address.trim(), default_scheme)).collect::<Result<_, _>>()?;
         // A redirect would take the token to another server.
         let builder = builder.redirect(Policy::none()).connect_timeout(CONNECT_TIMEOUT).read_timeout(timeout);
-        let http = builder.build().map_err(|error| Failure::new(code::ERROR, innermost(&error)))?;
+        let http =
+            builder.dns_resolver(Resolver).build().map_err(|error| Failure::new(code::ERROR, innermost(&error)))?;
         Ok(Self { http, origins, current: Cell::new(0), token, has_hidden_results: Cell::new(false) })
     }
 

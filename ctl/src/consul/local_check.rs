@@ -5,17 +5,17 @@
 
 use std::{cell::Cell, collections::BTreeMap, ffi::OsString, io, net::SocketAddr, process::Stdio, time::Duration};
 
-use conclave_net::value;
+use conclave_net::{dial, lookup::resolve_authority, value};
 use reqwest::{Method, RequestBuilder, redirect::Policy};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::{
     io::AsyncReadExt,
-    net::{TcpStream, UdpSocket, lookup_host, unix::pipe},
+    net::{UdpSocket, unix::pipe},
     time::timeout,
 };
 
-use super::{definitions::remove, text};
+use super::{api::Resolver, definitions::remove, text};
 use crate::{
     client::{http_builder, innermost, skip_verification},
     supervisor::Tree,
@@ -121,15 +121,16 @@ impl LocalCheck {
     }
 
     async fn connect(&self, address: &str) -> io::Result<CheckResult> {
-        timeout(self.timeout, TcpStream::connect(address)).await??;
+        let found = resolve_authority(address).await?;
+        timeout(self.timeout, dial::connect_any(found)).await??;
         Ok((PASSING, format!("connected to {address}")))
     }
 
     /// As in Consul, silence passes. A closed port makes the receive fail.
     async fn send_datagram(&self, address: &str) -> io::Result<CheckResult> {
-        let found = timeout(self.timeout, lookup_host(address)).await??;
+        let found = resolve_authority(address).await?;
         // Prefer IPv4.
-        let target = found.min_by_key(SocketAddr::is_ipv6).ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let target = found.into_iter().min_by_key(SocketAddr::is_ipv6).ok_or(io::ErrorKind::AddrNotAvailable)?;
         let socket = UdpSocket::bind(if target.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" }).await?;
         socket.connect(target).await?;
 
@@ -210,7 +211,7 @@ fn http_request(check: &mut Value) -> Result<RequestBuilder, String> {
     let tls = if take(check, "tlsskipverify")? { skip_verification() } else { None };
     let redirects = if take(check, "disableredirects")? { Policy::none() } else { Policy::default() };
     let client = http_builder(tls).redirect(redirects).pool_max_idle_per_host(0).user_agent("Consul Health Check");
-    let client = client.build().map_err(|error| innermost(&error))?;
+    let client = client.dns_resolver(Resolver).build().map_err(|error| innermost(&error))?;
 
     let method = match take::<String>(check, "method")?.as_str() {
         "" => Method::GET,

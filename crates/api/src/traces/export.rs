@@ -8,12 +8,11 @@ use std::{
     time::Duration,
 };
 
-use conclave_net::unary;
+use conclave_net::{dial, lookup, unary};
 use conclave_wire::otlp::{
     ExportTraceServiceRequest, ExportTraceServiceResponse, Resource, ResourceSpans, Scope, ScopeSpans, Span,
 };
 use tokio::{
-    net::TcpStream,
     sync::{mpsc, watch},
     time::{Instant, sleep, timeout, timeout_at},
 };
@@ -85,7 +84,7 @@ impl Exporter {
         let started = Instant::now();
         let mut pause = FIRST_PAUSE;
         loop {
-            let connecting = TcpStream::connect(&self.address);
+            let connecting = async { dial::connect_any(lookup::resolve_authority(&self.address).await?).await };
             let server = format!("http://{}", self.address);
             let call = timeout(
                 CALL_TIMEOUT,

@@ -138,8 +138,29 @@ impl Server {
     where
         Wire: AsyncRead + AsyncWrite + Unpin,
     {
+        let config = Arc::clone(&self.config.current().value.config);
+        self.accept_with(config, stream, from).await
+    }
+
+    /// Like [`Self::accept`], but selects HTTP/1.1 for a client that offers both versions of HTTP.
+    ///
+    /// # Errors
+    /// As [`Self::accept`].
+    pub async fn accept_preferring_http1<Wire>(&self, stream: Wire, from: Option<IpAddr>) -> Accepted<Wire>
+    where
+        Wire: AsyncRead + AsyncWrite + Unpin,
+    {
+        let mut config = Arc::clone(&self.config.current().value.config);
+        Arc::make_mut(&mut config).alpn_protocols.reverse();
+        self.accept_with(config, stream, from).await
+    }
+
+    async fn accept_with<Wire>(&self, config: Arc<ServerConfig>, stream: Wire, from: Option<IpAddr>) -> Accepted<Wire>
+    where
+        Wire: AsyncRead + AsyncWrite + Unpin,
+    {
         let from = from.map(|from| from.to_canonical());
-        let handshake = tokio::time::timeout(self.handshake_timeout, self.handshake(stream, from));
+        let handshake = tokio::time::timeout(self.handshake_timeout, self.handshake(config, stream, from));
         let outcome = handshake.await.unwrap_or(Err(HandshakeError::TimedOut));
         if let Err(reason) = &outcome {
             self.rejection_log.log(self.listener, from, reason);
@@ -147,11 +168,10 @@ impl Server {
         outcome
     }
 
-    async fn handshake<Wire>(&self, stream: Wire, from: Option<IpAddr>) -> Accepted<Wire>
+    async fn handshake<Wire>(&self, config: Arc<ServerConfig>, stream: Wire, from: Option<IpAddr>) -> Accepted<Wire>
     where
         Wire: AsyncRead + AsyncWrite + Unpin,
     {
-        let config = Arc::clone(&self.config.current().value.config);
         let stream = TlsAcceptor::from(config).accept(stream).await?;
         let (_, session) = stream.get_ref();
         let caller = match session.peer_certificates() {

@@ -5,6 +5,7 @@ use std::{
     sync::{Arc, Once},
 };
 
+use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use rustls::pki_types::{CertificateDer, DnsName, ServerName};
 use webpki::EndEntityCert;
 
@@ -16,7 +17,10 @@ use super::{
     reload::Live,
     revoked::{RevocationCheck, Revoked},
 };
-use crate::tls::{AllowedNames, TlsFlags};
+use crate::{
+    lookup,
+    tls::{AllowedNames, TlsFlags},
+};
 
 /// The certificate checks for one kind of connection.
 pub(super) struct CertificateRules {
@@ -98,19 +102,26 @@ pub(super) async fn check_source_address(caller: &Caller, from: IpAddr) -> Resul
     }
 
     let names = &caller.dns_names;
-    let reverse_name = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&from)).await;
-    if let Ok(Ok(reverse_name)) = reverse_name
-        && names.iter().any(|name| covers(name, &reverse_name))
-    {
-        return Ok(());
-    }
+    let by_address = async move {
+        lookup::reverse(from).await.is_ok_and(|reverse_name| names.iter().any(|name| covers(name, &reverse_name)))
+    };
+    // The lookups run together, because each takes 5 s while the first name server is silent.
+    let mut lookups = FuturesUnordered::new();
+    lookups.push(by_address.boxed());
     for name in names.iter().filter(|name| !name.starts_with("*.") && DnsName::try_from(name.as_str()).is_ok()) {
-        let found = tokio::net::lookup_host((name.as_str(), 0)).await;
-        if found.is_ok_and(|mut found| found.any(|address| address.ip().to_canonical() == from)) {
+        lookups.push(resolves_to(name, from).boxed());
+    }
+
+    while let Some(is_match) = lookups.next().await {
+        if is_match {
             return Ok(());
         }
     }
     Err(InvalidCertificate::WrongHost { names: names.clone(), from })
+}
+
+async fn resolves_to(name: &str, ip: IpAddr) -> bool {
+    lookup::resolve(name, 0).await.is_ok_and(|found| found.iter().any(|address| address.ip().to_canonical() == ip))
 }
 
 /// As in etcd, a wildcard matches any number of labels.

@@ -15,7 +15,6 @@ use std::{
 
 use conclave_net::{network::Network, url::Url};
 use conclave_state::{members, mvcc::ReadView};
-use tokio::net::lookup_host;
 
 use super::{InvalidTargets, Probe, ProbeOptions, error::GuardError};
 use crate::{Host, Options};
@@ -129,8 +128,8 @@ impl<'a> Guard<'a> {
         // fails to resolve forbids nothing.
         for host in &self.cluster_hosts {
             if let Host::Name(name) = host
-                && let Ok(mut found) = lookup_host((&**name, address.port())).await
-                && found.any(|own| own.ip().to_canonical() == address.ip().to_canonical())
+                && let Ok(found) = conclave_net::lookup::resolve(name, address.port()).await
+                && found.iter().any(|own| own.ip().to_canonical() == address.ip().to_canonical())
             {
                 return Err(GuardError::ClusterPort(address));
             }
