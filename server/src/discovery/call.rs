@@ -2,9 +2,10 @@
 //!
 //! [`Registry`] holds the `--discovery-*` flags. It is unrelated to the service registry.
 
-use std::{io, path::Path, sync::Arc};
+use std::{io, net::SocketAddr, path::Path, sync::Arc};
 
 use conclave_net::{
+    dial, lookup,
     tls::{File, Pair, TlsFlags, TrustPolicy, client_config},
     unary,
 };
@@ -12,7 +13,6 @@ use prost::Message;
 use rustls::pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
     time::timeout,
 };
 use tokio_rustls::TlsConnector;
@@ -40,8 +40,8 @@ impl<'a> Service<'a> {
         Ok(Self { registry, tls })
     }
 
-    async fn connect(&self, secure: bool, address: &str) -> io::Result<Box<dyn Wire>> {
-        let stream = TcpStream::connect(address).await?;
+    async fn connect(&self, secure: bool, address: &str, found: Vec<SocketAddr>) -> io::Result<Box<dyn Wire>> {
+        let stream = dial::connect_any(found).await?;
         let tls = match &self.tls {
             Some(tls) if secure => tls,
             _ => return Ok(Box::new(stream)),
@@ -92,8 +92,14 @@ pub(super) async fn call<Reply: Message + Default + 'static>(
     for endpoint in &registry.endpoints {
         let (secure, address) = address(registry, endpoint);
         let server = format!("{}://{address}", if secure { "https" } else { "http" });
-        let response =
-            unary::call(service.connect(secure, address), registry.dial_timeout, &server, token, path, request);
+        let connecting = match lookup::resolve_authority(address).await {
+            Ok(found) => service.connect(secure, address, found),
+            Err(error) => {
+                last_error = format!("{endpoint}: {error}");
+                continue;
+            }
+        };
+        let response = unary::call(connecting, registry.dial_timeout, &server, token, path, request);
         match timeout(registry.request_timeout + registry.dial_timeout, response).await {
             Ok(Ok(reply)) => return Ok(reply),
             Ok(Err(reason)) => last_error = format!("{endpoint}: {reason}"),

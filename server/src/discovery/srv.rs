@@ -57,8 +57,7 @@ async fn addresses(urls: &[Endpoint]) -> Result<Vec<SocketAddr>, String> {
 }
 
 async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
-    let found = tokio::net::lookup_host((host, port)).await;
-    Ok(found.map_err(|error| format!("lookup {host}: {error}"))?.collect())
+    conclave_net::lookup::resolve(host, port).await.map_err(|error| error.to_string())
 }
 
 /// Names the records. This member is identified by its address. SRV records carry no member names, so another member

@@ -111,8 +111,8 @@ async fn respond(mut stream: impl AsyncRead + AsyncWrite + Unpin, line: &str) ->
 /// # Errors
 /// If the member is unreachable, or its response is invalid.
 pub async fn fetch(tls: &Dialer, url: &str) -> io::Result<Option<Announcement>> {
+    let (read, mut write) = dial::connect_stream(tls, url).await.map_err(io::Error::other)?;
     let exchange = async {
-        let (read, mut write) = dial::connect_stream(tls, url).await.map_err(io::Error::other)?;
         write.send(request().as_bytes()).await?;
 
         let mut lines = BufReader::new(read.take(MAX_RESPONSE_BYTES)).lines();

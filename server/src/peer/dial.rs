@@ -10,8 +10,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    io::{self, ErrorKind},
-    net::IpAddr,
+    io::ErrorKind,
     rc::Rc,
     sync::Arc,
     time::{Duration, Instant},
@@ -31,7 +30,6 @@ use conclave_node::{
 use conclave_storage::types::MemberId;
 use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use rand::RngExt;
-use tokio::net::{TcpSocket, TcpStream};
 
 use super::{
     BATCH_BYTES,
@@ -45,8 +43,6 @@ const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// A connection that lasts this long resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
-/// Replaces the operating system's connect timeout, which is several minutes.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A member to dial.
 #[derive(Clone, Debug)]
@@ -239,34 +235,11 @@ impl Drop for OpenLane<'_> {
     }
 }
 
-/// Connects to the first reachable address of `host`, from the source address `local` if given.
-///
-/// # Errors
-/// Returns the last address's error. Also fails if no address has the IP version of `local`.
-pub async fn connect_tcp(local: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
-    let Some(local) = local else { return TcpStream::connect((host, port)).await };
-    let mut last_error =
-        io::Error::new(ErrorKind::AddrNotAvailable, format!("the peer has no address reachable from {local}"));
-    for address in tokio::net::lookup_host((host, port)).await?.filter(|address| address.is_ipv4() == local.is_ipv4()) {
-        let socket = if local.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        socket.bind((local, 0).into())?;
-        match socket.connect(address).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last_error = error,
-        }
-    }
-    Err(last_error)
-}
-
 /// Opens the TCP or Unix socket that `url` names, with TLS if its scheme asks for it. Sends no hello.
 pub(super) async fn connect_stream(tls: &Dialer, url: &str) -> Result<(ReadEnd, WriteEnd), DialError> {
     let parsed = Endpoint::parse(url).map_err(|error| DialError::Address(error.to_string()))?;
-    let connecting = super::socket::connect(tls.local(), &parsed);
     let failed = |source| DialError::Connect { url: url.to_owned(), source };
-    let stream = tokio::time::timeout(CONNECT_TIMEOUT, connecting)
-        .await
-        .map_err(|_| failed(ErrorKind::TimedOut.into()))?
-        .map_err(failed)?;
+    let stream = super::socket::connect(tls.local(), &parsed).await.map_err(failed)?;
     if !parsed.tls() {
         return Ok(stream::plain(stream));
     }

@@ -29,8 +29,8 @@ const RESPONSE_TIMEOUT: Duration = HELLO_OR_JOIN_TIMEOUT.saturating_add(Duration
 /// # Errors
 /// Returns the reason why no response was obtained.
 pub async fn request_join(tls: &Dialer, url: &str, request: &JoinRequest) -> Result<(ClusterId, JoinResponse), String> {
+    let (read, mut write) = dial::connect_stream(tls, url).await.map_err(|error| format!("{url}: {error}"))?;
     let exchange = async {
-        let (read, mut write) = dial::connect_stream(tls, url).await?;
         let mut reader = Reader::new(read);
         let (member, incarnation) = request.claim.unwrap_or((MemberId(0), 0));
         let join = pb::JoinAsk { peer_urls: request.peer_urls.clone(), member: member.0, incarnation };

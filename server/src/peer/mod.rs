@@ -83,7 +83,6 @@ mod tests;
 pub(crate) use self::http_client::http_get;
 pub use self::{
     convert::{message_from_proto, message_to_proto},
-    dial::connect_tcp,
     join::request_join,
     socket::connect,
     start::{HttpConnection, Peers, PeersConfig, Timing},

@@ -5,11 +5,10 @@
 
 use std::{io, net::IpAddr, os::fd::OwnedFd, time::Duration};
 
-use conclave_net::url::Endpoint;
+use conclave_net::{dial, url::Endpoint};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpStream, UnixStream};
 
-use super::dial::connect_tcp;
 use crate::listener::Stream;
 
 /// Detects dead idle connections even while this process is suspended. Pings detect the rest.
@@ -23,8 +22,7 @@ pub async fn connect(local: Option<IpAddr>, endpoint: &Endpoint) -> io::Result<T
     match endpoint {
         Endpoint::Socket { path, .. } => register(Stream::Unix(UnixStream::connect(path).await?.into_std()?)),
         Endpoint::Network(url) => {
-            let stream = connect_tcp(local, &url.host, url.port).await?;
-            stream.set_nodelay(true)?;
+            let stream = dial::connect(local, &url.host, url.port).await?;
             SockRef::from(&stream)
                 .set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
             Ok(stream)

@@ -33,7 +33,6 @@ use tokio::net::TcpSocket;
 use crate::peer::{
     Peers, PeersConfig, Timing,
     accept::STALLED_AFTER,
-    connect_tcp,
     wire::{self, MAGIC},
 };
 
@@ -458,10 +457,10 @@ fn connections_come_from_the_chosen_address() {
     let (listener, address) = listener();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let local = "127.0.0.2".parse().unwrap();
-    let stream = runtime.block_on(connect_tcp(Some(local), "127.0.0.1", address.port())).unwrap();
+    let stream = runtime.block_on(conclave_net::dial::connect(Some(local), "127.0.0.1", address.port())).unwrap();
     assert_eq!(listener.accept().unwrap().1, stream.local_addr().unwrap());
     assert_eq!(stream.local_addr().unwrap().ip(), local);
     let other = Some("::1".parse().unwrap());
-    let rejected = runtime.block_on(connect_tcp(other, "127.0.0.1", address.port())).unwrap_err();
+    let rejected = runtime.block_on(conclave_net::dial::connect(other, "127.0.0.1", address.port())).unwrap_err();
     assert_eq!(rejected.kind(), std::io::ErrorKind::AddrNotAvailable);
 }
