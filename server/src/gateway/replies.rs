@@ -25,6 +25,8 @@ use crate::transport::Body;
 
 /// This many bytes take about a millisecond to convert. Other calls run between two chunks.
 const CHUNK_BYTES: usize = 32 << 10;
+/// A streamed message of up to this size is sent as one chunk, because clients such as etcd3gw parse each chunk alone.
+const MAX_UNSPLIT_BYTES: usize = 8 << 20;
 
 /// The replies of one call.
 pub(super) struct Replies {
@@ -36,6 +38,7 @@ pub(super) struct Replies {
     /// gRPC bytes that are not converted yet.
     input: BytesMut,
     transcoder: Transcoder,
+    streamed: bool,
     memory: Budget,
     /// Counts the bytes that wait for this connection's client, so that a stalled connection can be closed.
     backlog: Backlog,
@@ -52,7 +55,7 @@ impl Replies {
         let (head, body) = response.into_parts();
         let status = Status::read(&head.headers);
         let transcoder = Transcoder::new(message_type, streamed, CHUNK_BYTES);
-        Self { body, status, frame: Bytes::new(), input: BytesMut::new(), transcoder, memory, backlog }
+        Self { body, status, frame: Bytes::new(), input: BytesMut::new(), transcoder, streamed, memory, backlog }
     }
 
     pub(super) fn is_inside_message(&self) -> bool {
@@ -65,7 +68,17 @@ impl Replies {
             tokio::task::yield_now().await;
         }
         let mut json = Vec::new();
-        while json.len() < CHUNK_BYTES {
+        let mut charge = self.memory.empty(Pool::Replies);
+        let mut pause_at = CHUNK_BYTES;
+        loop {
+            if json.len() >= pause_at {
+                charge.set(json.capacity());
+                if !self.may_extend_chunk(json.len()) {
+                    break;
+                }
+                pause_at = json.len() + CHUNK_BYTES;
+                tokio::task::yield_now().await;
+            }
             match self.transcoder.step(&mut self.input, &mut json)? {
                 Step::MessageEnded => break,
                 Step::Continues => {}
@@ -82,6 +95,7 @@ impl Replies {
         if self.input.is_empty() {
             self.input = BytesMut::new();
         }
+        drop(charge);
         let bytes = json.capacity();
         if bytes <= UNCHARGED_BYTES {
             return Ok(Some(json.into()));
@@ -89,6 +103,12 @@ impl Replies {
         // The chunk exists already, so it is charged even if the budget is full. The guards live as long as its bytes.
         let guards = (self.memory.force(Pool::Replies, bytes), self.backlog.add(bytes));
         Ok(Some(memory::attach(json.into(), guards)))
+    }
+
+    /// Many watchers of one large value would each hold a copy of it, so whole messages get only a share of the budget.
+    fn may_extend_chunk(&self, bytes: usize) -> bool {
+        let has_memory = self.memory.used_in(Pool::Replies) < self.memory.largest(Pool::Replies) / 4;
+        self.streamed && bytes < MAX_UNSPLIT_BYTES && has_memory
     }
 
     /// Appends to the input. Returns false at the end of the call.

@@ -9,6 +9,10 @@ use std::{
     io::{self, IoSlice},
     pin::Pin,
     rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::{Context, Poll, ready},
 };
 
@@ -34,6 +38,7 @@ struct WriteBuffer<S> {
     is_writing: bool,
     /// An error from `send`, reported by the next operation.
     failure: Option<io::Error>,
+    has_input: Arc<AtomicBool>,
 }
 
 impl<S> Clone for BufferedConnection<S> {
@@ -51,7 +56,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BufferedConnection<S> {
             stream_needs_flush: false,
             is_writing: false,
             failure: None,
+            has_input: Arc::default(),
         })))
+    }
+
+    /// Returns a flag that every completed read sets.
+    pub(super) fn input_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.0.borrow().has_input)
     }
 
     /// Whether the protocol code has flushed since its last write.
@@ -114,7 +125,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for BufferedConnection<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let connection = &mut *self.0.borrow_mut();
         connection.take_failure()?;
-        Pin::new(&mut connection.stream).poll_read(cx, buffer)
+        ready!(Pin::new(&mut connection.stream).poll_read(cx, buffer))?;
+        connection.has_input.store(true, Relaxed);
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -6,6 +6,8 @@
 //!
 //! A *blocking query* is a GET with `?index=`, which waits until its result changes.
 
+mod header_timer;
+
 use std::{
     cell::RefCell,
     convert::Infallible,
@@ -21,9 +23,10 @@ use futures::{FutureExt, future::Map};
 use http::{Method, Request, Response, Version, header};
 use http_body::Body as _;
 use hyper::server::conn::http1;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use self::header_timer::HeaderTimer;
 use super::{
     coalesce::BufferedConnection,
     connection::{Ended, Handler, PendingResponse, Settings},
@@ -175,7 +178,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + 'static> Connection<'a, S> {
     fn start_hyper(&mut self, first: Bytes) {
         let max_bytes = usize::try_from(self.settings.header_bytes).expect("usize has 32 bits at least");
         let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(self.settings.header_timeout);
+        builder
+            .timer(HeaderTimer { has_input: self.stream.input_flag() })
+            .header_read_timeout(self.settings.header_timeout);
         builder.max_buf_size(max_bytes).title_case_headers(true);
         let stream = TokioIo::new(Prefixed { prefix: first, stream: self.stream.clone() });
         self.hyper = Some(Box::new(builder.serve_connection(stream, self.responder.clone())));
