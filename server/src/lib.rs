@@ -1,6 +1,7 @@
 //! One member of a Conclave cluster. See `ARCHITECTURE.md` for an overview, and each module's `mod.rs` for its
 //! interface.
 
+mod availability;
 pub mod config;
 pub mod console;
 pub mod discovery;

@@ -1,97 +1,176 @@
-//! Member addresses and the order in which to try them.
+//! The members behind a proxy, and the order in which to try them.
 //!
-//! Both proxies ask for [`Endpoints::order`] when they need a member, try the endpoints in that order, and record each
-//! outcome here. An endpoint is identified by its index in the list.
+//! Each address of an endpoint's name counts as a member. Names are looked up in the background, so no client waits
+//! for DNS.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    net::SocketAddr,
+    rc::Rc,
     time::{Duration, Instant},
 };
 
-use conclave_net::url::Url;
+use conclave_net::{dial, lookup, url::Url};
+use futures::future::join_all;
+use tokio::{
+    task::{JoinHandle, spawn_local},
+    time::sleep,
+};
 
-/// Round-robin endpoints. An unreachable endpoint is tried last for a while.
-#[derive(Debug)]
+use super::{
+    member::{Condition, Member},
+    monitor,
+};
+
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval while a member is silent, because it may return at another address.
+const URGENT_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_ADDRESSES_PER_NAME: usize = 64;
+
+/// The members. Clones share them.
+#[derive(Clone, Default)]
 pub struct Endpoints {
-    all: Vec<Endpoint>,
-    next_index: Cell<usize>,
-    /// How long a failed endpoint is tried last.
-    cooldown: Duration,
-}
-
-#[derive(Debug)]
-struct Endpoint {
-    url: Url,
-    /// Lower ones first (RFC 2782).
-    priority: u16,
-    failed: Cell<Option<Instant>>,
+    members: Rc<RefCell<Vec<Rc<Member>>>>,
+    turn: Rc<Cell<usize>>,
 }
 
 impl Endpoints {
-    #[must_use]
-    pub fn new(urls: impl IntoIterator<Item = (u16, Url)>, cooldown: Duration) -> Self {
-        let to_endpoint = |(priority, url)| Endpoint { url, priority, failed: Cell::new(None) };
-        Self { all: urls.into_iter().map(to_endpoint).collect(), next_index: Cell::new(0), cooldown }
+    /// Looks up the URLs, each of which has a priority, and starts to follow their members. Needs a `LocalSet`.
+    pub async fn start(urls: Vec<(u16, Url)>, cooldown: Duration) -> Self {
+        let endpoints = Self::default();
+        let lookups = urls.into_iter().map(|(priority, url)| {
+            let mut name = Name { url, priority, cooldown, endpoints: endpoints.clone(), members: BTreeMap::new() };
+            async move {
+                if let Err(error) = name.refresh().await {
+                    tracing::warn!(target: "conclave", endpoint = %name.url, %error, "cannot resolve an endpoint");
+                }
+                spawn_local(name.keep_current());
+            }
+        });
+        join_all(lookups).await;
+        endpoints
     }
 
     pub(super) fn count(&self) -> usize {
-        self.all.len()
+        self.members.borrow().len()
     }
 
-    /// Returns all endpoint indexes in the order in which to try them.
+    pub(super) fn any(&self, test: impl Fn(Condition) -> bool) -> bool {
+        self.members.borrow().iter().any(|member| test(member.condition()))
+    }
+
+    /// Returns the first member for which `attempt` succeeds, or else the last error.
     ///
-    /// Endpoints that failed within the cooldown come after all others. Each of the two groups is sorted by priority.
-    /// Every call starts one endpoint further on, which spreads the load.
-    pub(super) fn order(&self) -> Vec<usize> {
-        let first = self.next_index.replace(self.next_index.get().wrapping_add(1));
-        let mut order: Vec<_> = (0..self.count()).map(|n| (first % self.count() + n) % self.count()).collect();
-        // The sort is stable, so endpoints of equal rank keep the round-robin order.
-        order.sort_by_key(|index| {
-            let endpoint = &self.all[*index];
-            let is_cooling_down = endpoint.failed.get().is_some_and(|at| at.elapsed() < self.cooldown);
-            (is_cooling_down, endpoint.priority)
-        });
+    /// Attempts overlap only among members of one rank, so that a near member without a leader cannot overtake a
+    /// distant one that serves.
+    pub(super) async fn first_usable<T, F: Future<Output = Result<T, String>>>(
+        &self,
+        attempt: impl Fn(Rc<Member>) -> F,
+    ) -> Result<(Rc<Member>, T), String> {
+        let mut reason = "no endpoint has an address".to_owned();
+        for equals in self.order().chunk_by(|(rank, _), (next_rank, _)| rank == next_rank) {
+            let attempts = equals.iter().map(|(_, member)| {
+                let running = attempt(Rc::clone(member));
+                async move { running.await.map(|value| (Rc::clone(member), value)) }
+            });
+            match dial::first_success(attempts).await.expect("a chunk is not empty") {
+                Ok((member, value)) => {
+                    member.record_success();
+                    return Ok((member, value));
+                }
+                Err(error) => reason = error,
+            }
+        }
+        Err(reason)
+    }
+
+    /// Returns the members with their ranks, best first. Equally good members take turns.
+    fn order(&self) -> Vec<(u8, Rc<Member>)> {
+        let members = self.members.borrow();
+        let mut order: Vec<_> = members.iter().map(|member| (member.condition().rank(), Rc::clone(member))).collect();
+        let preference = |(rank, member): &(u8, Rc<Member>)| (*rank, member.is_cooling_down(), member.priority);
+        order.sort_by_cached_key(preference);
+
+        let turn = self.turn.replace(self.turn.get().wrapping_add(1));
+        for equals in order.chunk_by_mut(|one, next| preference(one) == preference(next)) {
+            equals.rotate_left(turn % equals.len());
+        }
         order
     }
+}
 
-    pub(super) fn url(&self, index: usize) -> &Url {
-        &self.all[index].url
-    }
+/// One configured endpoint.
+struct Name {
+    url: Url,
+    priority: u16,
+    cooldown: Duration,
+    endpoints: Endpoints,
+    /// The member at each address, and the task that follows it.
+    members: BTreeMap<SocketAddr, (Rc<Member>, JoinHandle<()>)>,
+}
 
-    /// Starts or restarts the endpoint's cooldown.
-    pub(super) fn record_failure(&self, index: usize, reason: &str) {
-        let entry = &self.all[index];
-        let previous_failure = entry.failed.replace(Some(Instant::now()));
-        let was_cooling_down = previous_failure.is_some_and(|at| at.elapsed() < self.cooldown);
-        if !was_cooling_down {
-            tracing::warn!(target: "conclave", endpoint = %entry.url, error = reason, rest = ?self.cooldown, "deactivated endpoint");
+impl Name {
+    async fn keep_current(mut self) {
+        let mut refreshed_at = Instant::now();
+        loop {
+            sleep(URGENT_LOOKUP_INTERVAL).await;
+            let has_silent_member = self.members.values().any(|(member, _)| member.condition() == Condition::Silent);
+            let has_failure = self.members.values().any(|(member, _)| member.has_failed_since(refreshed_at));
+            if self.members.is_empty() || has_silent_member || has_failure || refreshed_at.elapsed() >= LOOKUP_INTERVAL
+            {
+                refreshed_at = Instant::now();
+                // After an error, the known addresses stay in use.
+                let _ = self.refresh().await;
+            }
         }
     }
 
-    /// Returns whether the endpoint failed at or after `moment`.
-    pub(super) fn failed_since(&self, index: usize, moment: Instant) -> bool {
-        self.all[index].failed.get().is_some_and(|at| at >= moment)
-    }
+    async fn refresh(&mut self) -> std::io::Result<()> {
+        let mut addresses = lookup::resolve(&self.url.host, self.url.port).await?;
+        addresses.truncate(MAX_ADDRESSES_PER_NAME);
 
-    pub(super) fn record_success(&self, index: usize) {
-        self.all[index].failed.set(None);
+        let mut all_members = self.endpoints.members.borrow_mut();
+        self.members.retain(|address, (member, monitor)| {
+            let is_listed = addresses.contains(address);
+            if !is_listed {
+                monitor.abort();
+                all_members.retain(|other| !Rc::ptr_eq(other, member));
+            }
+            is_listed
+        });
+        for address in addresses {
+            self.members.entry(address).or_insert_with(|| {
+                let member = Rc::new(Member::new(self.url.clone(), address, self.priority, self.cooldown));
+                all_members.push(Rc::clone(&member));
+                (Rc::clone(&member), spawn_local(monitor::follow(member, self.endpoints.clone())))
+            });
+        }
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
     use super::*;
+    use crate::availability::Availability;
 
     #[test]
     fn endpoints_are_ordered_by_priority_and_health() {
-        let url = |port| Url { tls: false, host: "m".to_owned(), port };
-        let endpoints = Endpoints::new([(0, url(1)), (0, url(2)), (5, url(3))], Duration::from_secs(60));
-        assert_eq!([(); 3].map(|()| endpoints.order()), [[0, 1, 2], [1, 0, 2], [0, 1, 2]]);
-        endpoints.record_failure(0, "gone");
-        assert_eq!([(); 3].map(|()| endpoints.order()), [[1, 2, 0], [1, 2, 0], [1, 2, 0]]);
-        endpoints.record_success(0);
-        assert!(endpoints.order().ends_with(&[2]));
+        let members = [(0, 0), (1, 0), (2, 5)].map(|(port, priority)| {
+            let url = Url { tls: false, host: "m".to_owned(), port };
+            Rc::new(Member::new(url, ([127, 0, 0, 1], port).into(), priority, Duration::from_secs(60)))
+        });
+        let endpoints = Endpoints::default();
+        endpoints.members.replace(members.to_vec());
+        let order = || endpoints.order().iter().map(|(_, member)| member.url.port).collect::<Vec<_>>();
+        assert_eq!([order(), order()], [[0, 1, 2], [1, 0, 2]]);
+
+        members[0].record_failure("gone");
+        assert_eq!([order(), order()], [[1, 2, 0], [1, 2, 0]]);
+
+        members[0].set_condition(Condition::Reported(Availability::Serving));
+        members[2].set_condition(Condition::Reported(Availability::Unable));
+        assert_eq!([order(), order()], [[0, 2, 1], [0, 2, 1]]);
     }
 }

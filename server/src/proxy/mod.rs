@@ -12,6 +12,7 @@
 //! - A slow client blocks no other client. Events that do not fit its outbox are fetched again later.
 //! - No caller gains access through another's credentials. Each must request cached or shared data itself first.
 //! - With a namespace, a call is forwarded unchanged only if it is known to be cluster-wide ([`translation`]).
+//! - A member that is silent or cannot serve gets no traffic while another one serves ([`monitor`]).
 //! - A call is retried only if no member can have received it (`Upstream::send`).
 //!
 //! Listeners and signals are in `server`, and DNS lookup of members is in `discovery`.
@@ -24,6 +25,8 @@ mod calls;
 mod endpoints;
 mod feeds;
 mod flags;
+mod member;
+mod monitor;
 mod namespace;
 mod pages;
 mod registry;

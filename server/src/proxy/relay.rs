@@ -2,31 +2,25 @@
 
 use std::{io, time::Duration};
 
-use tokio::{io::copy_bidirectional, net::TcpStream, time::timeout};
+use socket2::SockRef;
+use tokio::{io::copy_bidirectional, net::TcpStream};
 
 use super::Endpoints;
 
-/// Connect timeout. A slower member is retried later.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Relays both directions until they close. Disconnects the client if no member is reachable.
+/// Relays both directions until they close. The client's own keepalive reaches only the gateway, so the gateway must
+/// disconnect the client if the member fails.
 ///
 /// # Errors
-/// Fails if the connection breaks or no member is reachable.
+/// Fails if the connection breaks, its member stops serving, or no member is reachable.
 pub async fn relay(mut client: TcpStream, endpoints: &Endpoints) -> io::Result<()> {
-    for index in endpoints.order() {
-        let url = endpoints.url(index);
-        match timeout(CONNECT_TIMEOUT, TcpStream::connect((url.host.as_str(), url.port))).await {
-            Ok(Ok(mut member)) => {
-                endpoints.record_success(index);
-                client.set_nodelay(true)?;
-                member.set_nodelay(true)?;
-                copy_bidirectional(&mut client, &mut member).await?;
-                return Ok(());
-            }
-            Ok(Err(error)) => endpoints.record_failure(index, &error.to_string()),
-            Err(_) => endpoints.record_failure(index, "connection timed out"),
+    let connected = endpoints.first_usable(|member| async move { member.connect().await }).await;
+    let (member, mut stream) = connected.map_err(io::Error::other)?;
+    tokio::select! {
+        copied = copy_bidirectional(&mut client, &mut stream) => copied.map(drop),
+        () = member.abandoned() => {
+            // Discard unsent requests. They could otherwise arrive after the client has repeated them elsewhere.
+            SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
+            Err(io::Error::other("the member is silent or cannot serve"))
         }
     }
-    Err(io::ErrorKind::NotConnected.into())
 }

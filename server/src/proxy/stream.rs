@@ -412,7 +412,7 @@ mod tests {
 
     /// The feeds have no member, and their tasks never run. A test passes a member's responses to `deliver` itself.
     fn feeds_without_members() -> Rc<Feeds> {
-        let upstream = Upstream::new(Endpoints::new([], Duration::ZERO), None, None);
+        let upstream = Upstream::new(Endpoints::default(), None, None);
         Rc::new(Feeds::new(Rc::new(upstream), Namespace::default()))
     }
 

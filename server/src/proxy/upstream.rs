@@ -5,8 +5,8 @@
 //! write could then be applied twice.
 
 use std::{
-    io,
     pin::Pin,
+    rc::Rc,
     sync::Arc,
     task::{Context, Poll, ready},
     time::{Duration, Instant},
@@ -14,7 +14,6 @@ use std::{
 
 use bytes::Bytes;
 use conclave_api::{Shape, Status};
-use conclave_net::url::Url;
 use conclave_state::error::Code;
 use futures::{StreamExt, stream::LocalBoxStream};
 use http::{HeaderMap, HeaderValue, Request, Response, Uri, header};
@@ -22,18 +21,18 @@ use http_body::{Body, Frame};
 use hyper::{
     body::Incoming,
     client::conn::{http1, http2},
+    rt::Executor,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-    sync::{Mutex, mpsc},
+    sync::mpsc,
     time::timeout,
 };
 use tokio_rustls::TlsConnector;
 
-use super::Endpoints;
+use super::{Endpoints, member::Member};
 use crate::transport::{self, Messages};
 
 /// Connect timeout, as in etcd's proxy.
@@ -83,11 +82,9 @@ pub struct Upstream {
     endpoints: Endpoints,
     tls: Option<ClientConfig>,
     pings: Option<Pings>,
-    /// One per endpoint. The connecting task holds the lock while others wait.
-    connections: Vec<Mutex<Option<Connection>>>,
 }
 
-type Connection = http2::SendRequest<UpstreamBody>;
+pub(super) type Connection = http2::SendRequest<UpstreamBody>;
 
 /// Keepalive settings for detecting unresponsive members.
 #[derive(Clone, Copy, Debug)]
@@ -101,13 +98,21 @@ pub struct Pings {
 trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
-/// An executor that keeps connection tasks on this thread.
-#[derive(Clone, Copy)]
-struct LocalExecutor;
+/// Runs a connection's tasks on this thread, until the member is abandoned. hyper has no other way to close a
+/// connection that has open streams.
+#[derive(Clone)]
+struct ConnectionTasks(Rc<Member>);
 
-impl<F: Future<Output: 'static> + 'static> hyper::rt::Executor<F> for LocalExecutor {
+impl<F: Future<Output: 'static> + 'static> Executor<F> for ConnectionTasks {
     fn execute(&self, future: F) {
-        tokio::task::spawn_local(future);
+        let member = Rc::clone(&self.0);
+        tokio::task::spawn_local(async move {
+            tokio::select! {
+                biased;
+                _ = future => {}
+                () = member.abandoned() => {}
+            }
+        });
     }
 }
 
@@ -118,8 +123,7 @@ fn unavailable(reason: &str) -> Status {
 impl Upstream {
     #[must_use]
     pub fn new(endpoints: Endpoints, tls: Option<ClientConfig>, pings: Option<Pings>) -> Self {
-        let connections = (0..endpoints.count()).map(|_| Mutex::default()).collect();
-        Self { endpoints, tls, pings, connections }
+        Self { endpoints, tls, pings }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -127,35 +131,48 @@ impl Upstream {
     }
 
     /// Offers only `protocol` in ALPN, because a server expects the protocol that it selects.
-    async fn connect(&self, url: &Url, protocol: &str) -> io::Result<Box<dyn Duplex>> {
-        let stream = TcpStream::connect((url.host.as_str(), url.port)).await?;
-        stream.set_nodelay(true)?;
+    async fn connect(&self, member: &Member, protocol: &str) -> Result<Box<dyn Duplex>, String> {
+        let url = &member.url;
+        let stream = member.connect().await?;
         let tls = match &self.tls {
             Some(tls) if url.tls => tls,
             _ => return Ok(Box::new(stream)),
         };
 
-        let name = ServerName::try_from(url.host.clone()).map_err(io::Error::other)?;
+        let name = ServerName::try_from(url.host.clone()).map_err(|error| error.to_string())?;
         let mut config = tls.clone();
         config.alpn_protocols = vec![protocol.into()];
-        Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
+        let handshake = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
+        Ok(Box::new(handshake.map_err(|error| error.to_string())?))
     }
 
-    /// Returns the endpoint's connection, opening it if necessary.
-    ///
-    /// Callers that waited for a failed attempt fail too, instead of each waiting for a timeout in turn. This relies on
-    /// `send` recording the failure before it next yields: all callers share a thread, so none gets the lock earlier.
-    async fn connection_to(&self, endpoint: usize) -> Result<Connection, String> {
-        let requested_at = Instant::now();
-        let mut existing = self.connections[endpoint].lock().await;
-        if let Some(existing) = existing.as_ref().filter(|existing| !existing.is_closed()) {
-            return Ok(existing.clone());
-        }
-        if self.endpoints.failed_since(endpoint, requested_at) {
-            return Err("the last connection attempt failed".to_owned());
+    /// Returns the member's connection, opening it if necessary.
+    async fn connection_to(self: Rc<Self>, member: Rc<Member>) -> Result<Connection, String> {
+        let existing = member.connection.try_lock().ok().and_then(|existing| existing.clone());
+        if let Some(open) = existing.filter(|existing| !existing.is_closed()) {
+            return Ok(open);
         }
 
-        let mut builder = http2::Builder::new(LocalExecutor);
+        // The task continues if this call goes to another member. A distant member would otherwise never be connected.
+        let opening = tokio::task::spawn_local(async move {
+            let requested_at = Instant::now();
+            let mut existing = member.connection.lock().await;
+            if let Some(open) = existing.as_ref().filter(|existing| !existing.is_closed()) {
+                return Ok(open.clone());
+            }
+            // Callers that waited for a failed attempt fail too, instead of each waiting for a timeout in turn.
+            if member.has_failed_since(requested_at) {
+                return Err("the last connection attempt failed".to_owned());
+            }
+            let opened = self.open(&member).await.inspect_err(|reason| member.record_failure(reason))?;
+            Ok(existing.insert(opened).clone())
+        });
+        opening.await.map_err(|error| error.to_string())?
+    }
+
+    async fn open(&self, member: &Rc<Member>) -> Result<Connection, String> {
+        let tasks = ConnectionTasks(Rc::clone(member));
+        let mut builder = http2::Builder::new(tasks.clone());
         builder.timer(TokioTimer::new()).initial_stream_window_size(STREAM_WINDOW);
         builder.initial_connection_window_size(CONNECTION_WINDOW);
         if let Some(Pings { interval, timeout: time_limit, when_idle }) = self.pings {
@@ -163,17 +180,16 @@ impl Upstream {
         }
 
         let connecting = async {
-            let stream = self.connect(self.endpoints.url(endpoint), "h2").await.map_err(|error| error.to_string())?;
+            let stream = self.connect(member, "h2").await?;
             builder.handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())
         };
         let (sender, connection) =
             timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| "connection timed out".to_owned())??;
-        tokio::task::spawn_local(async move {
+        tasks.execute(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(target: "conclave", %error, "connection to member closed");
             }
         });
-        *existing = Some(sender.clone());
         Ok(sender)
     }
 
@@ -182,38 +198,32 @@ impl Upstream {
     /// # Errors
     /// Returns `Unavailable` if no member is reachable or the connection fails after sending.
     pub(super) async fn send(
-        &self,
+        self: &Rc<Self>,
         path: &str,
         headers: &HeaderMap,
         mut body: UpstreamBody,
     ) -> Result<Response<Incoming>, Status> {
-        let mut reason = "no endpoints are configured".to_owned();
-        // Try each twice, because a cached connection may have closed unnoticed.
-        for endpoint in self.endpoints.order().into_iter().flat_map(|endpoint| [endpoint, endpoint]) {
-            let mut connection = match self.connection_to(endpoint).await {
-                Ok(connection) => connection,
-                Err(error) => {
-                    self.endpoints.record_failure(endpoint, &error);
-                    reason = error;
-                    continue;
-                }
-            };
+        let mut reason = String::new();
+        // The connection to each member may have closed unnoticed.
+        for _ in 0..=self.count() {
+            let chosen = self.endpoints.first_usable(|member| Rc::clone(self).connection_to(member)).await;
+            let (member, mut connection) = chosen.map_err(|reason| unavailable(&reason))?;
 
-            let uri = format!("{}{path}", self.endpoints.url(endpoint));
+            let uri = format!("{}{path}", member.url);
             let uri = uri.parse::<Uri>().map_err(|error| unavailable(&error.to_string()))?;
             let mut request = Request::post(uri).body(body).expect("the method and URI are valid");
             *request.headers_mut() = forwarded_headers(headers);
             match connection.try_send_request(request).await {
-                Ok(response) => {
-                    self.endpoints.record_success(endpoint);
-                    return Ok(response);
-                }
+                Ok(response) => return Ok(response),
                 Err(mut error) => {
                     reason = error.error().to_string();
                     // hyper gives the request back only if it has not begun to send it.
                     let Some(unsent) = error.take_message() else { return Err(unavailable(&reason)) };
                     body = unsent.into_body();
-                    self.connections[endpoint].lock().await.take();
+                    // If the lock is held, another call is replacing the connection.
+                    if let Ok(mut closed) = member.connection.try_lock() {
+                        closed.take();
+                    }
                 }
             }
         }
@@ -225,7 +235,7 @@ impl Upstream {
     /// # Errors
     /// Returns the member's error or that of [`Upstream::send`].
     pub(super) async fn unary(
-        &self,
+        self: &Rc<Self>,
         path: &str,
         headers: &HeaderMap,
         message: Bytes,
@@ -256,11 +266,10 @@ impl Upstream {
     /// # Errors
     /// Fails if no member is reachable.
     pub(super) async fn get(&self, path: &str) -> Result<Response<Incoming>, String> {
-        let mut reason = "no endpoints are configured".to_owned();
-        for endpoint in self.endpoints.order() {
-            let url = self.endpoints.url(endpoint);
+        let fetch = |member: Rc<Member>| async move {
+            let url = &member.url;
             let requesting = async {
-                let stream = self.connect(url, "http/1.1").await.map_err(|error| error.to_string())?;
+                let stream = self.connect(&member, "http/1.1").await?;
                 let handshake = http1::handshake(TokioIo::new(stream)).await;
                 let (mut sender, connection) = handshake.map_err(|error| error.to_string())?;
                 tokio::task::spawn_local(connection);
@@ -269,13 +278,9 @@ impl Upstream {
                 let request = request.map_err(|error| error.to_string())?;
                 sender.send_request(request).await.map_err(|error| error.to_string())
             };
-            match timeout(CONNECT_TIMEOUT, requesting).await {
-                Ok(Ok(response)) => return Ok(response),
-                Ok(Err(error)) => reason = error,
-                Err(_) => "connection timed out".clone_into(&mut reason),
-            }
-        }
-        Err(reason)
+            timeout(CONNECT_TIMEOUT, requesting).await.unwrap_or_else(|_| Err("connection timed out".to_owned()))
+        };
+        self.endpoints.first_usable(fetch).await.map(|(_, response)| response)
     }
 }
 

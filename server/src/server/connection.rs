@@ -7,16 +7,16 @@
 //! 2. Read the first bytes, to see whether they are the preface of HTTP/2.
 //! 3. Run [`http2`] or [`http1`] until the client closes the connection or the member stops.
 
-use std::{future::Future, io, pin::Pin, sync::Arc, time::Duration};
+use std::{future::Future, io, net::IpAddr, pin::Pin, sync::Arc, time::Duration};
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use conclave_api::Origin;
 use conclave_http2::PREFACE;
 use conclave_net::tls;
 use conclave_state::watch::WatcherCount;
-use http::{Request, Response};
+use http::{Request, Response, Version};
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, DuplexStream},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream},
     net::UnixStream,
 };
 
@@ -27,6 +27,7 @@ use super::{
     shutdown::ShutdownSignal,
 };
 use crate::{
+    availability::{self, Availability},
     config::Http2,
     gateway,
     listener::Stream,
@@ -83,6 +84,32 @@ impl Wire {
         stream.peer_addr().ok().map(|from| Origin((from.ip().to_canonical(), from.port()).into()))
     }
 
+    /// Serves the connection to its end if it is a proxy's request for [`availability`] reports. Returns any other.
+    pub(super) async fn unless_monitor(
+        self,
+        current: &dyn Fn() -> Availability,
+        shutdown: &ShutdownSignal,
+    ) -> Option<Self> {
+        let screen = async |stream| {
+            let Stream::Tcp(stream) = stream else { return Some(stream) };
+            let stream = tokio::net::TcpStream::from_std(stream).ok()?;
+            if !availability::is_requested(&stream).await {
+                return stream.into_std().ok().map(Stream::Tcp);
+            }
+            tokio::select! {
+                _ = availability::report(stream, current) => None,
+                () = ShutdownSignal::only(shutdown.stopping.clone()).begins() => None,
+            }
+        };
+        // Boxed, so that a client's connection does not keep this memory.
+        Some(match self {
+            Self::Plain(stream) => Self::Plain(Box::pin(screen(stream)).await?),
+            Self::Tls(stream, tls) => Self::Tls(Box::pin(screen(stream)).await?, tls),
+            Self::Either(stream, tls) => Self::Either(Box::pin(screen(stream)).await?, tls),
+            Self::Decrypted(stream) => Self::Decrypted(stream),
+        })
+    }
+
     /// Resolves [`Self::Either`] by the client's first byte.
     pub(super) async fn detect(self, timeout: Duration) -> io::Result<Self> {
         let Self::Either(stream, tls) = self else { return Ok(self) };
@@ -99,13 +126,34 @@ impl Wire {
     {
         let boxing_handler: Handler<'_> = &move |request| Box::pin(handler(request));
         // Boxed, so that the memory of a TLS handshake is freed after it.
-        let (stream, presented) = Box::pin(self.accept(settings.header_timeout)).await?;
+        let (stream, presented) = Box::pin(self.accept(settings.header_timeout, Version::HTTP_2)).await?;
         serve(stream, presented, boxing_handler, settings, shutdown).await
+    }
+
+    /// Serves HTTP/1, and refuses HTTP/2 with `reason`. A gRPC client counts a completed HTTP/2 handshake as a working
+    /// member, and sends it a share of its calls. A probe that offers both versions gets HTTP/1.
+    pub(super) async fn serve_only_http1(
+        self,
+        handler: Handler<'_>,
+        reason: &str,
+        settings: &Settings,
+        shutdown: ShutdownSignal,
+    ) -> Ended {
+        let (mut stream, _) = self.accept(settings.header_timeout, Version::HTTP_11).await?;
+        let (first, is_http2) = tokio::time::timeout(settings.header_timeout, first_bytes(&mut stream)).await??;
+        if is_http2 {
+            return Ok(tokio::time::timeout(settings.header_timeout, refuse_http2(stream, reason)).await??);
+        }
+        http1::serve(Prefixed { prefix: first, stream }, handler, settings, shutdown).await
     }
 
     /// Completes the TLS handshake, if there is one. Every TLS connection gets a `PresentedCertificate`, which is empty
     /// if the client was not identified.
-    async fn accept(self, timeout: Duration) -> Result<(Box<dyn Duplex>, Option<tls::PresentedCertificate>), Error> {
+    async fn accept(
+        self,
+        timeout: Duration,
+        preferred: Version,
+    ) -> Result<(Box<dyn Duplex>, Option<tls::PresentedCertificate>), Error> {
         let register = tokio::net::TcpStream::from_std;
         Ok(match self.detect(timeout).await? {
             Self::Either(..) => unreachable!("the protocol was detected above"),
@@ -114,15 +162,48 @@ impl Wire {
             Self::Decrypted(stream) => (Box::new(stream), Some(tls::PresentedCertificate(None))),
             Self::Tls(Stream::Tcp(stream), tls) => {
                 let from = stream.peer_addr()?.ip();
-                let (stream, caller) = tls.accept(register(stream)?, Some(from)).await?;
-                (Box::new(stream), Some(tls::PresentedCertificate(caller)))
+                accept_tls(&tls, register(stream)?, Some(from), preferred).await?
             }
             Self::Tls(Stream::Unix(stream), tls) => {
-                let (stream, caller) = tls.accept(UnixStream::from_std(stream)?, None).await?;
-                (Box::new(stream), Some(tls::PresentedCertificate(caller)))
+                accept_tls(&tls, UnixStream::from_std(stream)?, None, preferred).await?
             }
         })
     }
+}
+
+async fn accept_tls(
+    tls: &tls::Server,
+    stream: impl Duplex + 'static,
+    from: Option<IpAddr>,
+    preferred: Version,
+) -> Result<(Box<dyn Duplex>, Option<tls::PresentedCertificate>), Error> {
+    let (stream, caller) = if preferred == Version::HTTP_2 {
+        tls.accept(stream, from).await?
+    } else {
+        tls.accept_preferring_http1(stream, from).await?
+    };
+    Ok((Box::new(stream), Some(tls::PresentedCertificate(caller))))
+}
+
+/// Sends GOAWAY (RFC 9113, 6.8) in place of the server's settings. A client that did not wait for the settings learns
+/// that none of its calls was processed.
+async fn refuse_http2(mut stream: Box<dyn Duplex>, reason: &str) -> io::Result<()> {
+    const GOAWAY: u8 = 7;
+    const LAST_STREAM: u32 = 0;
+    const REFUSED_STREAM: u32 = 7;
+
+    let payload = [&LAST_STREAM.to_be_bytes()[..], &REFUSED_STREAM.to_be_bytes(), reason.as_bytes()].concat();
+    let mut frame = BytesMut::new();
+    frame.put_uint(payload.len() as u64, 3);
+    frame.put_u8(GOAWAY);
+    // No flags, and stream 0.
+    frame.put_bytes(0, 5);
+    frame.put_slice(&payload);
+    stream.write_all(&frame).await?;
+    stream.shutdown().await?;
+
+    // Closing a socket with unread input would reset it, and the client could lose the frame.
+    tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
 }
 
 /// Detects the HTTP version and runs its server. `presented` is `None` for a connection without TLS.

@@ -24,9 +24,9 @@ use tokio::{
 use super::{
     connection::Settings,
     dns::DnsSockets,
-    listen::{Port, serve_on_this_thread},
+    listen::{Port, PortOwner, serve_on_this_thread},
     services::Services,
-    socket::{self, Schemes},
+    socket::{ClosedPort, Schemes},
     thread_failed,
 };
 use crate::{
@@ -99,22 +99,25 @@ fn own_ports(config: &Config) -> Vec<u16> {
     endpoints.filter_map(Endpoint::network).chain(&config.front_ends.listen_dns).map(|url| url.port).collect()
 }
 
-/// The bound sockets of the front ends.
+/// The ports of the front ends, which [`start`] opens.
 pub(super) struct FrontEndSockets {
-    xds: Vec<(ListenSocket, Schemes)>,
-    consul: Vec<(ListenSocket, Schemes)>,
-    dns: Vec<DnsSockets>,
+    xds: ClosedPort,
+    consul: ClosedPort,
 }
 
 impl FrontEndSockets {
     pub(super) fn bind(config: &Config) -> Result<Self, String> {
-        let dns = config.front_ends.listen_dns.iter().map(|url| DnsSockets::bind(url, config.reuse_port));
+        // Like the others, the DNS port is only checked here.
+        bind_dns(config)?;
         Ok(Self {
-            xds: socket::bind_all(&config.registry.listen_xds, "listen-xds-urls", config.reuse_port)?,
-            consul: socket::bind_all(&config.front_ends.listen_consul, "listen-consul-urls", config.reuse_port)?,
-            dns: dns.collect::<Result<_, _>>()?,
+            xds: ClosedPort::check(&config.registry.listen_xds, "listen-xds-urls", config.reuse_port)?,
+            consul: ClosedPort::check(&config.front_ends.listen_consul, "listen-consul-urls", config.reuse_port)?,
         })
     }
+}
+
+fn bind_dns(config: &Config) -> Result<Vec<DnsSockets>, String> {
+    config.front_ends.listen_dns.iter().map(|url| DnsSockets::bind(url, config.reuse_port)).collect()
 }
 
 /// Starts the threads, which end when the member stops.
@@ -128,14 +131,15 @@ pub(super) fn start(
     let settings = super::settings(config);
     let stopping = services.stopping();
     let mut threads = Threads { node, services, tls, limits, settings, stopping, started: Vec::new() };
-    threads.serve_http("xds", sockets.xds, |gate| move |request| transport::xds::serve(gate.clone(), request))?;
-    if !sockets.consul.is_empty() && config.compaction.automatic.is_none() {
+    threads
+        .serve_http("xds", sockets.xds.open()?, |gate| move |request| transport::xds::serve(gate.clone(), request))?;
+    if !config.front_ends.listen_consul.is_empty() && config.compaction.automatic.is_none() {
         tracing::warn!(
             "Consul's clients never compact, so history will fill the quota; set --auto-compaction-retention"
         );
     }
-    threads.serve_consul(sockets.consul, config.front_ends.consul.clone())?;
-    threads.serve_dns(sockets.dns, config.front_ends.dns.clone())?;
+    threads.serve_consul(sockets.consul.open()?, config.front_ends.consul.clone())?;
+    threads.serve_dns(bind_dns(config)?, config.front_ends.dns.clone())?;
 
     let registry = services.registry();
     let check_counters = services.check_counters();
@@ -187,11 +191,11 @@ impl Threads<'_> {
     fn spawn<F: Future<Output = ()>>(
         &mut self,
         name: &str,
-        work: impl FnOnce(Gate) -> F + Send + 'static,
+        work: impl FnOnce(Gate, Handle) -> F + Send + 'static,
     ) -> Result<(), String> {
         // Each front-end thread has its own call counters, numbered in the order of starting.
         let make_gate = self.services.for_front_end(self.started.len());
-        self.started.push(spawn_runtime(name, self.node, move |handle| work(make_gate(handle)))?);
+        self.started.push(spawn_runtime(name, self.node, move |handle| work(make_gate(handle.clone()), handle))?);
         Ok(())
     }
 
@@ -199,7 +203,7 @@ impl Threads<'_> {
         // A front end has metrics only if it is enabled.
         let Some(metrics) = self.services.http().front_ends.dns.clone() else { return Ok(()) };
         let limits = Arc::clone(self.limits);
-        self.spawn("dns", move |gate| async move {
+        self.spawn("dns", move |gate, _| async move {
             let responder = Rc::new(Responder::new(gate.clone(), options, metrics));
             if let Err(error) = sockets.into_iter().try_for_each(|sockets| sockets.serve(&responder, &limits)) {
                 tracing::error!(%error, "cannot serve DNS");
@@ -248,7 +252,7 @@ impl Threads<'_> {
         let limits = Arc::clone(self.limits);
         let stopping = self.stopping.clone();
 
-        self.spawn(name, move |gate| async move {
+        self.spawn(name, move |gate, handle| async move {
             let memory = gate.memory().clone();
             let handler = Rc::new(make_handler(gate));
             let mut accepting = JoinSet::new();
@@ -264,12 +268,12 @@ impl Threads<'_> {
                     }
                 };
                 let limits = Arc::clone(&limits);
-                let memory = Some(memory.clone());
+                let owner = PortOwner::FrontEnd(handle.clone(), memory.clone());
                 accepting.spawn_local(serve_on_this_thread(
                     listener,
                     settings,
                     limits,
-                    memory,
+                    owner,
                     stopping.clone(),
                     per_connection,
                 ));

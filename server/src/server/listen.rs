@@ -5,19 +5,22 @@
 //! - [`serve_on_this_thread`] also serves the connections. The Consul and xDS front ends use it, as do the gRPC proxy
 //!   and a member that is still starting.
 
-use std::{future::Future, io, sync::Arc};
+use std::{future::Future, io, rc::Rc, sync::Arc};
 
 use conclave_net::{connection_limits::ConnectionLimits, tls};
+use conclave_node::handle::Handle;
 use conclave_state::memory::{Backlog, Budget};
 use tokio::{sync::watch::Receiver, task::JoinSet};
 
 use super::{
-    connection::{Settings, Wire},
+    connection::{Handler, Settings, Wire},
     shutdown::ShutdownSignal,
     socket::Schemes,
     worker::{SHUTDOWN_TIMEOUT, Workers},
 };
 use crate::{
+    availability::Availability,
+    http::Starting,
     listener::{Accepted, ListenSocket, Listener, PortKind, Stream},
     transport::{Body, Incoming},
 };
@@ -85,16 +88,53 @@ pub(super) async fn accept(
     Ok(())
 }
 
+/// The user of [`serve_on_this_thread`], where that changes how connections are treated.
+pub(super) enum PortOwner {
+    /// A front end of a running member. A connection is closed if it *stalls*: it makes no progress while it holds
+    /// memory that other clients need. Each request carries the client's address (`Origin`) and the connection's
+    /// [`Backlog`], which tracks that memory and progress.
+    FrontEnd(Handle, Budget),
+    /// A client port of a member that has not started.
+    Starting(Receiver<Starting>),
+    Other,
+}
+
+impl PortOwner {
+    /// Serves one connection. Its errors need no action.
+    async fn serve(&self, wire: Wire, handler: Handler<'_>, settings: &Settings, shutdown: ShutdownSignal) {
+        match self {
+            Self::FrontEnd(handle, memory) => {
+                let Some(wire) = wire.unless_monitor(&|| Availability::of(handle), &shutdown).await else { return };
+                let backlog = Backlog::default();
+                let origin = wire.origin();
+                let call = |mut request: http::Request<Incoming>| {
+                    request.extensions_mut().insert(backlog.clone());
+                    if let Some(origin) = origin {
+                        request.extensions_mut().insert(origin);
+                    }
+                    handler(request)
+                };
+                tokio::select! {
+                    _ = wire.serve(call, settings, shutdown) => {}
+                    () = conclave_api::stalled(backlog.clone(), memory.clone(), origin.map(|origin| origin.0)) => {}
+                }
+            }
+            Self::Starting(state) => {
+                let Some(wire) = wire.unless_monitor(&|| Availability::Starting, &shutdown).await else { return };
+                let reason = state.borrow().reason();
+                let _ = Box::pin(wire.serve_only_http1(handler, &reason, settings, shutdown)).await;
+            }
+            Self::Other => drop(wire.serve(handler, settings, shutdown).await),
+        }
+    }
+}
+
 /// Accepts and serves on this thread until `stop` is set. `make_handler` creates each connection's request handler.
-///
-/// With `memory`, a connection is closed if it *stalls*: it makes no progress while it holds memory that other clients
-/// need. Each request then carries the client's address (`Origin`) and the connection's [`Backlog`], which tracks that
-/// memory and progress.
 pub(super) async fn serve_on_this_thread<F, R>(
     port: Port,
     settings: Settings,
     limits: Arc<ConnectionLimits>,
-    memory: Option<Budget>,
+    owner: PortOwner,
     mut stop: Receiver<bool>,
     make_handler: impl Fn() -> F,
 ) where
@@ -102,6 +142,7 @@ pub(super) async fn serve_on_this_thread<F, R>(
     R: Future<Output = http::Response<Body>> + 'static,
 {
     let Ok(mut listener) = port.listen(PortKind::Other, limits) else { return };
+    let owner = Rc::new(owner);
     let mut connections = JoinSet::new();
     let shutdown = ShutdownSignal::only(stop.clone());
     loop {
@@ -116,34 +157,11 @@ pub(super) async fn serve_on_this_thread<F, R>(
         let wire = port.wire(stream);
         let handler = make_handler();
         let shutdown = shutdown.clone();
-        let memory = memory.clone();
+        let owner = Rc::clone(&owner);
         connections.spawn_local(async move {
             // The connection counts against `limits` until its slot is dropped.
             let _slot = slot;
-            let backlog = Backlog::default();
-            let extensions = if memory.is_some() { Some((wire.origin(), backlog.clone())) } else { None };
-            let call = move |mut request: http::Request<Incoming>| {
-                if let Some((origin, backlog)) = &extensions {
-                    request.extensions_mut().insert(backlog.clone());
-                    if let Some(origin) = origin {
-                        request.extensions_mut().insert(*origin);
-                    }
-                }
-                handler(request)
-            };
-
-            let origin = wire.origin().map(|origin| origin.0);
-            let stalled = async move {
-                match memory {
-                    Some(memory) => conclave_api::stalled(backlog, memory, origin).await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                // Client connection errors need no action.
-                _ = wire.serve(call, &settings, shutdown) => {}
-                () = stalled => {}
-            }
+            owner.serve(wire, &|request| Box::pin(handler(request)), &settings, shutdown).await;
         });
     }
 

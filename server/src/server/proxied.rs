@@ -8,6 +8,7 @@ use std::{
 
 use clap::Parser;
 use conclave_net::{
+    dial, lookup,
     tls::{self, TlsFlags, TlsVersions, TrustPolicy},
     url::{Endpoint, Url},
 };
@@ -20,7 +21,7 @@ use super::{
     MainRuntime,
     connection::Settings,
     descriptors,
-    listen::{Port, serve_on_this_thread},
+    listen::{Port, PortOwner, serve_on_this_thread},
     logging, notify,
     routing::for_grpc,
     socket,
@@ -102,7 +103,7 @@ fn gateway(flags: &GatewayFlags) -> Result<(), String> {
         reject_self_loop(&listener, &member_urls).await?;
 
         let names: Vec<_> = member_urls.iter().map(|(_, url)| url.to_string()).collect();
-        let endpoints = Rc::new(Endpoints::new(member_urls, flags.retry_delay));
+        let endpoints = Endpoints::start(member_urls, flags.retry_delay).await;
         let mut listener =
             Listener::new(ListenSocket::Tcp(listener), PortKind::Other, limits).map_err(|error| error.to_string())?;
         tracing::info!(endpoints = names.join(","), "ready to proxy client requests");
@@ -120,7 +121,7 @@ fn gateway(flags: &GatewayFlags) -> Result<(), String> {
                 unreachable!("the gateway listens on a TCP socket")
             };
             let Ok(client) = tokio::net::TcpStream::from_std(client) else { continue };
-            let endpoints = Rc::clone(&endpoints);
+            let endpoints = endpoints.clone();
             tokio::task::spawn_local(async move {
                 // The connection counts against the connection limit until `slot` is dropped.
                 let _slot = slot;
@@ -174,14 +175,13 @@ async fn verified_members(
 
     let mut verified = Vec::new();
     for (priority, url) in member_urls {
-        let handshake = timeout(MEMBER_HANDSHAKE_TIMEOUT, async {
-            let stream = tokio::net::TcpStream::connect((url.host.as_str(), url.port)).await?;
-            tls.connect(name.clone(), stream).await
-        });
+        let handshake = async {
+            let stream = dial::connect(None, &url.host, url.port).await?;
+            timeout(MEMBER_HANDSHAKE_TIMEOUT, tls.connect(name.clone(), stream)).await?
+        };
         match handshake.await {
-            Ok(Ok(_)) => verified.push((priority, url)),
-            Ok(Err(error)) => tracing::warn!(endpoint = %url, %error, "failed to validate a discovered endpoint"),
-            Err(_) => tracing::warn!(endpoint = %url, "a discovered endpoint does not respond"),
+            Ok(_) => verified.push((priority, url)),
+            Err(error) => tracing::warn!(endpoint = %url, %error, "failed to validate a discovered endpoint"),
         }
     }
     if verified.is_empty() { Err("no endpoints found".to_owned()) } else { Ok(verified) }
@@ -194,16 +194,15 @@ fn trust_policy(ca_file: &Path, flag: &str) -> TrustPolicy {
 /// Rejects endpoints that resolve to the listener, which would relay in an endless loop.
 async fn reject_self_loop(listener: &TcpListener, member_urls: &[(u16, Url)]) -> Result<(), String> {
     let listen_address = listener.local_addr().map_err(|error| error.to_string())?;
-    for (_, url) in member_urls {
-        let addresses = tokio::net::lookup_host((url.host.as_str(), url.port)).await;
-        let mut addresses =
-            addresses.map_err(|error| format!("failed to resolve endpoint host {}: {error}", url.host))?;
+    let lookups = member_urls.iter().map(|(_, url)| lookup::resolve(&url.host, url.port));
+    for ((_, url), addresses) in member_urls.iter().zip(futures::future::join_all(lookups).await) {
+        let addresses = addresses.map_err(|error| format!("failed to resolve endpoint host {}: {error}", url.host))?;
         // A wildcard listener is bound to `[::]` even if it was given as `0.0.0.0`. It also serves loopback.
         let is_own = |ip: std::net::IpAddr| {
             ip == listen_address.ip()
                 || (listen_address.ip().is_unspecified() && (ip.is_unspecified() || ip.is_loopback()))
         };
-        if url.port == listen_address.port() && addresses.any(|address| is_own(address.ip())) {
+        if url.port == listen_address.port() && addresses.iter().any(|address| is_own(address.ip())) {
             return Err(format!("endpoint {url} should not resolve to the listen address ({listen_address})"));
         }
     }
@@ -242,8 +241,8 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
             }
             configured => configured,
         };
-        let proxy =
-            Proxy::new(Upstream::new(Endpoints::new(member_urls, ENDPOINT_COOLDOWN), tls, pings), options(flags));
+        let endpoints = Endpoints::start(member_urls, ENDPOINT_COOLDOWN).await;
+        let proxy = Proxy::new(Upstream::new(endpoints, tls, pings), options(flags));
         tokio::task::spawn_local(Rc::clone(&proxy).register());
 
         let (stop, shutdown) = watch::channel(false);
@@ -255,7 +254,7 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
                 listener,
                 settings(flags),
                 Arc::clone(&limits),
-                None,
+                PortOwner::Other,
                 shutdown.clone(),
                 new_responder,
             ));

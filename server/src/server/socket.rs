@@ -17,8 +17,10 @@ use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
 
 use crate::listener::{BACKLOG, ListenSocket, SocketFile};
 
-/// The TCP keepalive of Go and etcd. Detects a vanished peer within minutes.
+/// The TCP keepalive of Go and etcd.
 const KEEPALIVE: Duration = Duration::from_secs(15);
+/// How long a client may acknowledge nothing. Keepalive alone does not cover a connection with data in flight.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The URL schemes with which an address is listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +49,32 @@ pub(super) fn bind_all(
         sockets.push((bind(endpoint, flag, reuse_port)?, schemes));
     }
     Ok(sockets)
+}
+
+/// The addresses of a port that refuses connections until the member serves. A listening socket would queue them, and
+/// their clients would wait instead of trying another member.
+pub(super) struct ClosedPort {
+    network: Vec<Endpoint>,
+    /// These stay bound, because they must be created with the administrator's umask.
+    unix_sockets: Vec<(ListenSocket, Schemes)>,
+    flag: &'static str,
+    reuse_port: bool,
+}
+
+impl ClosedPort {
+    /// Binds the addresses for a moment, so that an unusable one stops the member before it writes anything.
+    pub(super) fn check(endpoints: &[Endpoint], flag: &'static str, reuse_port: bool) -> Result<Self, String> {
+        let mut sockets = bind_all(endpoints, flag, reuse_port)?;
+        sockets.retain(|(socket, _)| matches!(socket, ListenSocket::Unix(..)));
+        let network = endpoints.iter().filter(|endpoint| endpoint.network().is_some()).cloned().collect();
+        Ok(Self { network, unix_sockets: sockets, flag, reuse_port })
+    }
+
+    pub(super) fn open(self) -> Result<Vec<(ListenSocket, Schemes)>, String> {
+        let mut sockets = bind_all(&self.network, self.flag, self.reuse_port)?;
+        sockets.extend(self.unix_sockets);
+        Ok(sockets)
+    }
 }
 
 /// Binds `--listen-peer-urls`, and reports for each socket whether it uses TLS.
@@ -94,8 +122,9 @@ pub(super) fn bind_network(url: &Url, flag: &str, reuse_port: bool) -> Result<Tc
         if address.is_ipv6() {
             socket.set_only_v6(false)?;
         }
-        // Accepted connections inherit both.
+        // Accepted connections inherit these three.
         socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
+        socket.set_tcp_user_timeout(Some(SILENCE_TIMEOUT))?;
         socket.set_tcp_nodelay(true)?;
         socket.set_nonblocking(true)?;
         socket.bind(&address.into())?;

@@ -1,4 +1,4 @@
-//! Serves a member's ports until it has started. Probes report live but not ready, and clients get `Unavailable`.
+//! Serves a member's ports until it has started. Probes report live but not ready, and gRPC clients cannot connect.
 //!
 //! This runs on a thread of its own, because some start-up steps block the main thread for minutes.
 
@@ -18,8 +18,8 @@ use tokio::{
 use super::{
     Bound,
     connection::Settings,
-    listen::{Port, non_client_limits, serve_on_this_thread},
-    routing::for_grpc,
+    listen::{Port, PortOwner, non_client_limits, serve_on_this_thread},
+    notify,
     socket::Schemes,
     thread_failed,
     tls_setup::TlsSetup,
@@ -28,7 +28,7 @@ use crate::{
     gateway,
     http::Starting,
     listener::ListenSocket,
-    transport::{self, Body, Incoming},
+    transport::{Body, Incoming},
 };
 
 /// How long connections to the client ports wait in the kernel's accept queue. A usual start is over by then, so its
@@ -38,7 +38,6 @@ const CLIENT_DELAY: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PortRole {
     Client,
-    ClientHttp,
     Metrics,
 }
 
@@ -52,11 +51,12 @@ pub(super) struct Probes {
 impl Probes {
     /// Without `tls`, only the ports that need no certificate are served.
     pub(super) fn start(bound: &Bound, tls: Option<&TlsSetup>, settings: Settings) -> Result<Self, String> {
+        notify::extend_start_timeout();
         let client_tls = tls.and_then(|tls| tls.client.clone());
         let metrics_tls = tls.and_then(|tls| tls.metrics.clone());
         let ports = [
             (PortRole::Client, share(&bound.client, &client_tls)?),
-            (PortRole::ClientHttp, share(&bound.http, &client_tls)?),
+            (PortRole::Client, share(&bound.http, &client_tls)?),
             (PortRole::Metrics, share(&bound.metrics, &metrics_tls)?),
         ];
 
@@ -128,17 +128,18 @@ async fn serve(
         }
     }
 
+    let owner = match role {
+        PortRole::Client => PortOwner::Starting(state.clone()),
+        PortRole::Metrics => PortOwner::Other,
+    };
     let handler = move || {
         let state = state.clone();
         move |request: http::Request<Incoming>| std::future::ready(respond(role, &state.borrow(), &request))
     };
-    serve_on_this_thread(listener, settings, non_client_limits(), /* memory */ None, stopped, handler).await;
+    serve_on_this_thread(listener, settings, non_client_limits(), owner, stopped, handler).await;
 }
 
 fn respond(role: PortRole, state: &Starting, request: &http::Request<Incoming>) -> http::Response<Body> {
-    if role == PortRole::Client && for_grpc(request) {
-        return transport::unavailable(&state.reason());
-    }
     if role != PortRole::Metrics && gateway::is_path(request.uri().path()) {
         return gateway::unavailable(&state.reason());
     }

@@ -29,6 +29,7 @@ use super::{
     routing::Service,
     shutdown::ShutdownSignal,
 };
+use crate::availability::Availability;
 
 /// Maximum connections queued for a worker. A worker that lags further is stuck, so new connections are closed.
 const MAX_QUEUED_CONNECTIONS: usize = 1024;
@@ -130,8 +131,9 @@ impl Workers {
             let thread = thread::Builder::new().name(format!("{name}-{number}")).spawn(move || {
                 LocalSet::new().block_on(&runtime, async move {
                     tokio::task::spawn_local(super::allocator::release_periodically());
-                    let service = Rc::new(make_service(handle));
-                    serve_connections(handed_over, service, settings, shutdown, connection_count).await;
+                    let service = Rc::new(make_service(handle.clone()));
+                    serve_connections(handed_over, service, Rc::new(handle), settings, shutdown, connection_count)
+                        .await;
                 });
             })?;
             threads.push(thread);
@@ -165,6 +167,7 @@ impl Workers {
 async fn serve_connections(
     mut handed_over: mpsc::Receiver<(Wire, ConnectionSlot)>,
     service: Rc<impl Protocol>,
+    handle: Rc<Handle>,
     settings: Settings,
     shutdown: ShutdownSignal,
     connection_count: Arc<AtomicUsize>,
@@ -173,11 +176,15 @@ async fn serve_connections(
     let mut stop = shutdown.stopping.clone();
     let serve = |connections: &mut JoinSet<()>, (wire, slot): (Wire, ConnectionSlot)| {
         let service = Rc::clone(&service);
+        let handle = Rc::clone(&handle);
         let shutdown = shutdown.for_new_connection();
         let connection_count = Arc::clone(&connection_count);
         connections.spawn_local(async move {
             let _slot = slot;
-            if let Err(error) = service.serve(wire, settings, shutdown).await {
+            let client = wire.unless_monitor(&|| Availability::of(&handle), &shutdown).await;
+            if let Some(wire) = client
+                && let Err(error) = service.serve(wire, settings, shutdown).await
+            {
                 // Client and network errors need no action.
                 tracing::debug!(%error, "connection ended");
             }

@@ -37,7 +37,6 @@ use std::{
 
 use bytes::Bytes;
 use conclave_api::{Api, Call, ConnectionState, Method, Shape, Status};
-use conclave_state::error::Code;
 use futures::future::Either;
 use http::{HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE};
 
@@ -109,12 +108,6 @@ type BoxedResponse = Pin<Box<dyn Future<Output = Response<Body>>>>;
 /// Boxes a less common case of [`serve`], so that it does not enlarge the future of a unary call.
 fn boxed<F>(response: impl Future<Output = Response<Body>> + 'static) -> Either<F, BoxedResponse> {
     Either::Right(Box::pin(response))
-}
-
-/// Builds an `Unavailable` response, which makes the client try another member.
-#[must_use]
-pub fn unavailable(reason: &str) -> Response<Body> {
-    rejection(&Status::with(Code::Unavailable, format!("conclave: {reason}")))
 }
 
 /// Builds the response for a failed call.
