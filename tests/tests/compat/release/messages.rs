@@ -1,6 +1,9 @@
 //! Released protobuf definitions keep their encoding on the wire, and their exact shape in `conclave-proto`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::release::Release;
@@ -34,10 +37,14 @@ fn describe_field(field: FieldDescriptor) -> String {
     format!("{:?} {:?} {} = {} in {oneof:?}", field.cardinality(), field.kind(), field.name(), field.number())
 }
 
-/// Checks each released definition against its counterpart in `descriptors`.
-fn compare(descriptors: &[u8], is_compatible: fn(&BTreeSet<String>, &BTreeSet<String>) -> bool) -> Result<()> {
+/// Checks each definition in the fixture against its counterpart in `descriptors`.
+fn compare(
+    fixture: &Path,
+    descriptors: &[u8],
+    is_compatible: fn(&BTreeSet<String>, &BTreeSet<String>) -> bool,
+) -> Result<()> {
     let current = shapes(descriptors)?;
-    for (name, released) in shapes(&std::fs::read(Release::Second.fixture("descriptors.bin"))?)? {
+    for (name, released) in shapes(&std::fs::read(fixture)?)? {
         let shape = current.get(&name).with_context(|| format!("{name} is gone"))?;
         let difference: Vec<_> = released.symmetric_difference(shape).collect();
         ensure!(is_compatible(&released, shape), "{name} changed: {difference:?}");
@@ -48,11 +55,18 @@ fn compare(descriptors: &[u8], is_compatible: fn(&BTreeSet<String>, &BTreeSet<St
 /// A new field breaks struct literals, and a new variant breaks matches. Add a new message instead.
 #[test]
 fn published_rust_types_are_unchanged() -> Result<()> {
-    ensure!(compare(conclave_wire::DESCRIPTORS, BTreeSet::eq).is_err(), "the server's own messages have new fields");
-    compare(conclave_proto::DESCRIPTORS, BTreeSet::eq)
+    for fixture in [Release::Second.fixture("descriptors.bin"), Release::Third.fixture("published.bin")] {
+        compare(&fixture, conclave_proto::DESCRIPTORS, BTreeSet::eq)?;
+        let of_server = compare(&fixture, conclave_wire::DESCRIPTORS, BTreeSet::eq);
+        ensure!(of_server.is_err(), "the server's own messages have new fields");
+    }
+    Ok(())
 }
 
 #[test]
 fn the_server_keeps_every_released_field() -> Result<()> {
-    compare(conclave_wire::DESCRIPTORS, BTreeSet::is_subset)
+    for release in [Release::Second, Release::Third] {
+        compare(&release.fixture("descriptors.bin"), conclave_wire::DESCRIPTORS, BTreeSet::is_subset)?;
+    }
+    Ok(())
 }

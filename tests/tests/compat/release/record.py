@@ -19,8 +19,9 @@ from kazoo.client import KazooClient
 from kazoo.security import make_digest_acl
 
 COMMIT = sys.argv[1] if len(sys.argv) == 2 else sys.exit(__doc__)
+LEVEL = {"d9c8979": 1, "191e86dd": 3, "a9a5c95f": 4}[COMMIT]
 # Level 3 added large values, znodes and the service registry.
-HAS_LEVEL_3 = COMMIT != "d9c8979"
+HAS_LEVEL_3 = LEVEL >= 3
 ROOT = Path(__file__).resolve().parents[4]
 FRONT_ENDS = ["zookeeper-urls=zk://", "consul-urls=http://", "xds-urls=http://", "dns="]
 OUT = Path(__file__).resolve().parent / COMMIT
@@ -85,6 +86,10 @@ if HAS_LEVEL_3:
         for parent in ["before", "after"]
         for name in ["large", "protected"]
     ]
+if LEVEL >= 4:
+    BEFORE_BACKUP += ["quota storage 3GiB"]
+    AFTER_BACKUP += ["quota storage 4GiB"]
+    LOOKUPS += ["quota storage", "service health before", "service health after"]
 
 
 def output(*command: str | Path, cwd: Path = OUT.parent) -> str:
@@ -107,12 +112,12 @@ def free_address() -> str:
         return f"127.0.0.1:{listener.getsockname()[1]}"
 
 
-def request(address: str, path: str, body: object = None) -> str:
+def request(address: str, path: str, body: object = None, method: str = "POST") -> str:
     with closing(http.client.HTTPConnection(address, timeout=30)) as connection:
         if body is None:
             connection.request("GET", path)
         else:
-            connection.request("POST", path, json.dumps(body))
+            connection.request(method, path, json.dumps(body))
         return connection.getresponse().read().decode()
 
 
@@ -141,7 +146,8 @@ def start_cluster(
     clients = [client for _, client, _ in members]
     wait_for(lambda: all('"true"' in request(one, "/health") for one in clients))
     if HAS_LEVEL_3:
-        wait_for(lambda: "conclave_feature_level 3" in request(clients[0], "/metrics"))
+        agreed = f"conclave_feature_level {LEVEL}"
+        wait_for(lambda: agreed in request(clients[0], "/metrics"))
     return clients
 
 
@@ -154,6 +160,13 @@ def write_znodes(address: str, parent: str) -> None:
     acl = make_digest_acl("anna", "secret", all=True)
     client.create(f"{parent}/protected", b"private", acl=[acl])
     client.stop()
+
+
+def write_through_consul(address: str, name: str) -> None:
+    service = {"Service": name, "Port": 80}
+    node = {"Node": name, "Address": "192.0.2.1", "Service": service}
+    for path, body in [("catalog/register", node), (f"kv/{name}?flags=7", name)]:
+        assert json.loads(request(address, f"/v1/{path}", body, "PUT")) is True
 
 
 def write_lines(name: str, lines: list[str]) -> None:
@@ -171,11 +184,15 @@ def record_data(binaries: Path, work: Path) -> None:
     with ExitStack() as stack:
         zookeeper = free_address()
         extra = f"--listen-zookeeper-urls=zk://{zookeeper}" if HAS_LEVEL_3 else ""
+        consul = free_address()
+        extra += f" --listen-consul-urls=http://{consul}" if LEVEL >= 4 else ""
         [address] = start_cluster(stack, binaries, work, ["default"], extra)
         for line in BEFORE_BACKUP:
             ctl(line)
         if HAS_LEVEL_3:
             write_znodes(zookeeper, "/before")
+        if LEVEL >= 4:
+            write_through_consul(consul, "before")
         # Flushes the store, so that the directory has table files as well as an unflushed log.
         ctl("defrag")
         time.sleep(3)  # The compaction schedules another flush.
@@ -188,6 +205,8 @@ def record_data(binaries: Path, work: Path) -> None:
             ctl(line)
         if HAS_LEVEL_3:
             write_znodes(zookeeper, "/after")
+        if LEVEL >= 4:
+            write_through_consul(consul, "after")
         schedule.terminate()
         assert schedule.wait(60) == 0
         ctl("snapshot save snapshot.etcd")
@@ -234,7 +253,7 @@ def commands(binaries: Path, words: list[str], inherited: set[str]) -> list[str]
     )
     flags = {flag for pair in found for flag in pair} - {"", "-h", "--help"}
     lines = [" ".join(words + sorted(flags - inherited))]
-    section = text.partition("\nCommands:\n")[2].partition("\n\n")[0]
+    section = "".join(re.findall(r"Commands:\n((?:  .*\n)+)", text))
     for name in re.findall(r"^  ([\w-]+)", section, re.MULTILINE):
         if name != "help":
             lines += commands(binaries, [*words, name], inherited | flags)
@@ -270,11 +289,17 @@ def record_interfaces(binaries: Path, work: Path) -> None:
 
 
 def record_descriptors(_binaries: Path, work: Path) -> None:
-    output("git", "archive", "-o", work / "all.tar", f"{COMMIT}:proto/proto", cwd=ROOT)
+    def record(name: str, *includes: str) -> None:
+        protoc = [sys.executable, "-m", "grpc_tools.protoc", *includes]
+        output(*protoc, f"--descriptor_set_out={OUT / name}", *files, cwd=work)
+
+    output("git", "archive", "-o", work / "all.tar", f"{COMMIT}:proto", cwd=ROOT)
     output("tar", "-xf", "all.tar", cwd=work)
-    files = sorted(path.relative_to(work) for path in work.rglob("*.proto"))
-    target = f"--descriptor_set_out={OUT}/descriptors.bin"
-    output(sys.executable, "-m", "grpc_tools.protoc", "-I.", target, *files, cwd=work)
+    sources = work / "proto"
+    files = sorted(path.relative_to(sources) for path in sources.rglob("*.proto"))
+    record("descriptors.bin", "-Iproto")
+    if (work / "frozen").exists():
+        record("published.bin", "-Ifrozen", "-Iproto")
 
 
 if __name__ == "__main__":

@@ -132,6 +132,10 @@ impl Upgrade {
         ensure!(refused.status.code() == Some(78), "{refused:?}");
         self.cluster.start_members(&[0])?;
 
+        self.check_writes().await
+    }
+
+    async fn check_writes(self) -> Result<()> {
         let acknowledged = self.writers.stop()?;
         self.cluster.wait_converged().await?;
         for url in self.cluster.urls() {
@@ -159,6 +163,20 @@ async fn all_members_roll_back_until_the_upgrade_is_finalized() -> Result<()> {
     }
     upgrade.upgrade_all(Release::Second.level()).await?;
     upgrade.finish().await
+}
+
+#[tokio::test]
+#[ignore = "long: builds the released commit once"]
+async fn a_release_of_the_same_level_upgrades_and_rolls_back_without_finalizing() -> Result<()> {
+    let mut upgrade = Upgrade::from(Release::Third).await?;
+    for program in [None, Some(upgrade.released.clone()), None] {
+        for member in 0..3 {
+            upgrade.restart(member, program.clone()).await?;
+        }
+        upgrade.expect_metric("conclave_feature_level", Release::Third.level()).await?;
+        upgrade.expect_metric("conclave_upgrade_finalization_pending", 0).await?;
+    }
+    upgrade.check_writes().await
 }
 
 #[tokio::test]
