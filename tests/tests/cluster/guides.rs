@@ -84,6 +84,20 @@ fn check_on_one_member(page: &str) -> Result<()> {
 }
 
 #[test]
+fn readme_examples_work_after_make_run() -> Result<()> {
+    let program = Some(root().join("scripts/run.sh"));
+    let env = vec![("CONCLAVE_BIN".to_owned(), Kind::Conclave.program()?.display().to_string())];
+    // These flags, and those for the other ports and the data directory, override the script's.
+    let flags = Ports::free()?.flags();
+    let server = Server::start(Kind::Conclave, &Options { program, env, flags, ..Options::default() })?;
+
+    let mut transcript = Transcript::default();
+    writeln!(transcript.script, "export ETCDCTL_ENDPOINTS={}", server.url())?;
+    transcript.add_blocks(&fs::read_to_string(root().join("README.md"))?.replace("sleep 30", "sleep 0"))?;
+    transcript.check()
+}
+
+#[test]
 fn getting_started_prints_the_documented_output() -> Result<()> {
     check_on_one_member("docs/getting-started.md")
 }
