@@ -14,6 +14,7 @@
 mod deferred_commits;
 mod disk_space;
 mod effects;
+mod health;
 mod input;
 mod leases;
 mod membership;
@@ -35,8 +36,9 @@ use conclave_storage::{
 };
 
 use self::{
-    deferred_commits::DeferredCommits, disk_space::DiskSpace, output::TermSyncBarrier, propose::StepProposals,
-    recovery::RecoveryRequests, replay::ReplayTarget, slow_disk::SlowDisk, steps::StepNumbers, transfer::Transfer,
+    deferred_commits::DeferredCommits, disk_space::DiskSpace, health::HealthMonitor, output::TermSyncBarrier,
+    propose::StepProposals, recovery::RecoveryRequests, replay::ReplayTarget, slow_disk::SlowDisk, steps::StepNumbers,
+    transfer::Transfer,
 };
 use super::{
     batching::ProposalBatcher,
@@ -54,6 +56,7 @@ use crate::{
 
 pub use self::{
     effects::{ConfirmedReads, Effects, Held, Persist},
+    health::Health,
     input::Input,
     recovery::RecoveryTarget,
     replay::Replay,
@@ -132,6 +135,7 @@ pub struct Driver<Io: LogIo> {
     replay_target: Option<ReplayTarget>,
 
     // Health of this member and its peers.
+    health: HealthMonitor,
     links: Links,
     connected_since_ms: Option<u64>,
     followers: Followers,
@@ -172,6 +176,7 @@ impl<Io: LogIo> Driver<Io> {
             reads: Reads::new(member, boot_id, timeout_ms, fresh_ms(election_ms)),
             proposals: Proposals::new(member, boot_id, start.boot_count, timeout_ms, election_ms),
             lease_queries: LeaseQueries::new(boot_id, timeout_ms, fresh_ms(election_ms)),
+            health: HealthMonitor::new(election_ms),
             links: Links::new(heartbeat_ms, election_ms),
             member,
             raft_status: RaftStatus::default(),

@@ -4,15 +4,6 @@
 use conclave_state::error::Error;
 use conclave_storage::types::{LogIndex, MemberId};
 
-use super::request::MAX_IN_FLIGHT;
-
-/// Maximum lag, in entries, of a voter that counts towards a quorum. This is 0.1 s at 10,000 writes per second.
-const MAX_HEALTHY_LAG: u64 = 1_000;
-
-/// Maximum lag, in entries, of a leadership transferee: twice the limit on in-flight writes. A transfer stalls the
-/// cluster until the transferee catches up.
-const MAX_TRANSFEREE_LAG: u64 = 2 * MAX_IN_FLIGHT as u64;
-
 /// One member, as the leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberProgress {
@@ -36,6 +27,8 @@ pub struct Survey {
     /// The last index of the leader's log.
     pub last: LogIndex,
     pub commit: LogIndex,
+    /// The last entry that every healthy member has (`driver::health`).
+    pub due: LogIndex,
     /// Includes the leader.
     pub members: Vec<MemberProgress>,
 }
@@ -51,7 +44,7 @@ pub struct QuorumCheck {
 
 impl Survey {
     fn is_healthy(&self, member: &MemberProgress) -> bool {
-        member.alive && !member.installing && member.matched.0 + MAX_HEALTHY_LAG >= self.last.0
+        member.alive && !member.installing && member.matched >= self.due
     }
 
     fn voters(&self) -> impl Iterator<Item = &MemberProgress> {
@@ -65,8 +58,7 @@ impl Survey {
     /// snapshot.
     pub fn may_lead(&self, id: MemberId) -> Result<(), Error> {
         let voter = self.voters().find(|voter| voter.id == id).ok_or(Error::BadLeaderTransferee)?;
-        let can_take_over = voter.alive && !voter.installing && voter.matched.0 + MAX_TRANSFEREE_LAG >= self.last.0;
-        if can_take_over { Ok(()) } else { Err(Error::Unhealthy) }
+        if self.is_healthy(voter) { Ok(()) } else { Err(Error::Unhealthy) }
     }
 
     /// Checks whether the member can be removed safely.
@@ -119,7 +111,7 @@ mod tests {
     }
 
     fn progress(members: Vec<MemberProgress>) -> Survey {
-        Survey { last: LogIndex(5_000), commit: LogIndex(5_000), members }
+        Survey { last: LogIndex(5_000), commit: LogIndex(5_000), due: LogIndex(4_000), members }
     }
 
     #[test]
@@ -132,7 +124,7 @@ mod tests {
         assert!(three.can_stop(MemberId(4)).against.expect("unknown").contains("not in the cluster"));
         // One member is down, lagging or installing a snapshot. Only it may be removed or stopped.
         let installing = MemberProgress { installing: true, ..member(3, 5_000, true) };
-        for third in [member(3, 5_000, false), member(3, 3_000, true), installing] {
+        for third in [member(3, 5_000, false), member(3, 3_999, true), installing] {
             let weak = progress(vec![member(1, 5_000, true), member(2, 5_000, true), third]);
             assert_eq!(weak.can_remove(MemberId(3)), QuorumCheck { healthy: 2, needed: 2, against: None });
             assert_eq!(weak.can_stop(MemberId(3)).against, None);
@@ -148,7 +140,7 @@ mod tests {
         let request = [1, 2, 3, 4, 5].map(|id| survey.may_lead(MemberId(id)));
         let no = Err(Error::BadLeaderTransferee);
         assert_eq!(request, [Ok(()), Err(Error::Unhealthy), Ok(()), no, no]);
-        let far = Survey { last: LogIndex(4_001 + MAX_TRANSFEREE_LAG), ..survey };
+        let far = Survey { due: LogIndex(4_001), ..survey };
         assert_eq!(far.may_lead(MemberId(3)), Err(Error::Unhealthy));
         let installing = progress(vec![MemberProgress { installing: true, ..member(3, 5_000, true) }]);
         assert_eq!(installing.may_lead(MemberId(3)), Err(Error::Unhealthy));

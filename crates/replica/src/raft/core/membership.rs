@@ -151,7 +151,7 @@ impl<Io: LogIo> Core<Io> {
     }
 
     /// Returns each member's progress, or `None` if this member is not the leader.
-    pub(crate) fn progress(&self, is_alive: impl Fn(MemberId) -> bool) -> Option<Survey> {
+    pub(crate) fn progress(&self, due: LogIndex, is_alive: impl Fn(MemberId) -> bool) -> Option<Survey> {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader {
             return None;
@@ -167,12 +167,12 @@ impl<Io: LogIo> Core<Io> {
                 leaving: state.voters_outgoing.contains(&id) && !state.voters.contains(&id),
                 matched: LogIndex(progress.matched),
                 alive: id == raft.id || is_alive(MemberId(id)),
-                ready: self.is_ready(MemberId(id)) == Some(true),
+                ready: self.is_ready(MemberId(id), due) == Some(true),
                 installing: self.installing.contains(&MemberId(id)),
             })
             .collect();
         members.sort_unstable_by_key(|member| member.id);
-        Some(Survey { last: self.last_index(), commit: LogIndex(raft.raft_log.committed), members })
+        Some(Survey { last: self.last_index(), commit: LogIndex(raft.raft_log.committed), due, members })
     }
 
     /// Records whether a member reports that it is installing a snapshot.
@@ -189,12 +189,12 @@ impl<Io: LogIo> Core<Io> {
     ///
     /// A member installing a snapshot appears caught up, but accepts few or no entries until done. A quorum that needed
     /// it would stall (`docs/decisions/membership.md`).
-    pub(crate) fn is_ready(&self, member: MemberId) -> Option<bool> {
+    pub(crate) fn is_ready(&self, member: MemberId, due: LogIndex) -> Option<bool> {
         let raft = &self.raw.raft;
         let member_matched = raft.prs().get(member.0)?.matched;
         let leader_matched = raft.prs().get(raft.id)?.matched;
         let is_caught_up = u128::from(member_matched) * 100 >= u128::from(leader_matched) * READY_PERCENT;
-        Some(is_caught_up && !self.installing.contains(&member))
+        Some(is_caught_up && member_matched >= due.0 && !self.installing.contains(&member))
     }
 }
 

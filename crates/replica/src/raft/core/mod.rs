@@ -522,6 +522,11 @@ impl<Io: LogIo> Core<Io> {
         Term(self.raw.raft.term)
     }
 
+    /// The last index that this member has synced.
+    pub(crate) fn persisted_index(&self) -> LogIndex {
+        LogIndex(self.raw.raft.raft_log.persisted)
+    }
+
     /// Last index that raft knows, durable or not.
     pub(crate) fn last_index(&self) -> LogIndex {
         LogIndex(self.raw.raft.raft_log.last_index())

@@ -158,6 +158,7 @@ impl<Io: LogIo> Driver<Io> {
 
     fn tick(&mut self, now_ms: u64) {
         self.connected_since_ms = self.connected_since(now_ms);
+        self.update_health(now_ms);
         self.supervise_transfer(now_ms);
 
         // Until the log restarts after a snapshot, which takes one sync, Raft must not campaign: it would read
@@ -186,6 +187,7 @@ impl<Io: LogIo> Driver<Io> {
         // raft-rs calls a step's output a `Ready`, and numbers them.
         let durable_step = persisted.ready();
         self.steps.record_durable(durable_step);
+        self.health.record_sync();
         // Later steps that wrote nothing get no report from the log, so they count as persisted with this one.
         self.core.persisted(self.steps.last_needing_no_sync());
 

@@ -82,7 +82,7 @@ impl<Io: LogIo> Driver<Io> {
             let Some(proposal) = self.queued_changes.next(now_ms, &mut effects.rejected) else { return };
             let entry = conf_changes::decode(&proposal.data).expect("it was decoded when it came");
             // Only the leader knows whether a learner has caught up, so it records that in a promotion or replacement.
-            let entry = core::with_readiness(entry, |member| self.core.is_ready(member));
+            let entry = core::with_readiness(entry, |member| self.core.is_ready(member, self.health().due));
             let request = entry.command.as_ref().and_then(|command| core::requested_change(command.kind.as_ref()?));
             let change = request.expect("only membership changes are queued here");
 
@@ -132,6 +132,6 @@ impl<Io: LogIo> Driver<Io> {
     /// Returns each member's progress, or `None` if this member is not the leader.
     #[must_use]
     pub fn progress(&self, now_ms: u64) -> Option<Survey> {
-        self.core.progress(|member| self.links.is_alive(member, now_ms))
+        self.core.progress(self.health().due, |member| self.links.is_alive(member, now_ms))
     }
 }

@@ -137,6 +137,7 @@ impl<Io: LogIo> Driver<Io> {
     fn confirm_reads(&mut self, now_ms: u64, rounds: Vec<(Bytes, LogIndex)>, effects: &mut Effects) {
         for (context, index) in rounds {
             if let Some((index, mut tokens)) = self.reads.confirmed(now_ms, &context, index) {
+                self.health.record_read_index(index);
                 let status = self.core.raft_status();
                 if status.leading {
                     self.recoveries.confirmed(status.term, &mut tokens);

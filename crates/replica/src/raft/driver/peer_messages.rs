@@ -59,6 +59,7 @@ impl<Io: LogIo> Driver<Io> {
         if message.term >= self.core.term() {
             let log_end = || (self.core.term_at(self.core.last_index()), self.core.last_index());
             self.proposals.isolation.record_message(now_ms, &message, log_end);
+            self.record_sign_of_quorum(now_ms, message.kind);
         }
 
         match message.kind {

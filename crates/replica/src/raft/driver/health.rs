@@ -1,0 +1,148 @@
+//! Judges by time whether members keep up with the cluster.
+//!
+//! An entry is *due* once it has been committed for three election timeouts. A member that lacks a due entry is behind,
+//! however few entries that is. Quorum checks, transfers, promotions and the diagnosis all use this one rule.
+//!
+//! A member also judges whether it can serve its own clients. Sending them away helps only if another member does
+//! better, so neither an election nor a stall of all disks counts against it.
+
+use std::collections::VecDeque;
+
+use conclave_storage::{fs::LogIo, types::LogIndex};
+
+use super::{Driver, TICK_MS};
+use crate::raft::{message::MessageKind, request::RequestToken};
+
+const PATIENCE_ELECTIONS: u64 = 3;
+/// A short election timeout does not make disks faster.
+const MIN_PATIENCE_MS: u64 = 3_000;
+/// How often the commit index is recorded within that time.
+const SAMPLES: u64 = 30;
+/// Every voter campaigns within two election timeouts of losing its leader.
+const VOTER_SILENCE_ELECTIONS: u64 = 2;
+/// A member without a vote hears nothing of an election, which may take a second round.
+const NON_VOTER_SILENCE_ELECTIONS: u64 = 4;
+
+/// A member's judgement, as of its last tick.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Health {
+    /// The last entry that every healthy member has.
+    pub due: LogIndex,
+    /// This member hears from no leader and of no election. As leader, it hears from no quorum.
+    pub is_cut_off: bool,
+    /// This member's log has stopped syncing, and the cluster has committed entries without it.
+    pub is_disk_stalled: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct HealthMonitor {
+    pub(super) current: Health,
+    election_ms: u64,
+    patience_ms: u64,
+    /// Times and the commit index at each, oldest first. The first is due.
+    commits: VecDeque<(u64, LogIndex)>,
+    /// The highest commit index that a ReadIndex round has returned.
+    confirmed_commit: LogIndex,
+    /// This and the next field count ticks, so that a pause of the process adds next to nothing.
+    silence_ms: u64,
+    syncing_ms: u64,
+}
+
+impl HealthMonitor {
+    pub(super) fn new(election_ms: u64) -> Self {
+        Self {
+            current: Health::default(),
+            election_ms,
+            patience_ms: MIN_PATIENCE_MS.max(PATIENCE_ELECTIONS * election_ms),
+            commits: VecDeque::new(),
+            confirmed_commit: LogIndex(0),
+            silence_ms: 0,
+            syncing_ms: 0,
+        }
+    }
+
+    pub(super) fn record_sync(&mut self) {
+        self.syncing_ms = 0;
+    }
+
+    pub(super) fn record_read_index(&mut self, index: LogIndex) {
+        self.confirmed_commit = self.confirmed_commit.max(index);
+    }
+
+    fn record_commit(&mut self, now_ms: u64, commit: LogIndex) {
+        if self.commits.back().is_none_or(|(at_ms, _)| now_ms >= at_ms + self.patience_ms / SAMPLES) {
+            self.commits.push_back((now_ms, commit));
+        }
+        while self.commits.get(1).is_some_and(|(at_ms, _)| now_ms >= at_ms + self.patience_ms) {
+            self.commits.pop_front();
+        }
+        (_, self.current.due) = self.commits[0];
+    }
+}
+
+impl<Io: LogIo> Driver<Io> {
+    #[must_use]
+    pub fn health(&self) -> Health {
+        self.health.current
+    }
+
+    /// Ends a silence if the message, which is not of an earlier term, shows a leader or an election that can succeed.
+    pub(super) fn record_sign_of_quorum(&mut self, now_ms: u64, kind: MessageKind) {
+        use MessageKind::*;
+
+        let is_sign = match kind {
+            Append | Heartbeat | RequestVote => true,
+            RequestPreVote | RequestPreVoteResponse | RequestVoteResponse => {
+                self.links.quorum_since_ms(self.other_voters(), now_ms).is_some()
+            }
+            _ => false,
+        };
+        if is_sign {
+            self.health.silence_ms = 0;
+            self.health.current.is_cut_off = false;
+        }
+    }
+
+    /// Called on every tick.
+    pub(super) fn update_health(&mut self, now_ms: u64) {
+        let status = self.raft_status;
+        let health = &mut self.health;
+        health.record_commit(now_ms, status.commit);
+
+        // A quorum counts as connected for an election timeout after its last message.
+        let leads_quorum = status.sole || (status.leading && self.connected_since_ms.is_some());
+        health.silence_ms = if leads_quorum { health.election_ms } else { health.silence_ms + TICK_MS };
+        let elections = if status.voter { VOTER_SILENCE_ELECTIONS } else { NON_VOTER_SILENCE_ELECTIONS };
+        health.current.is_cut_off = health.silence_ms > elections * health.election_ms;
+
+        if self.steps.is_syncing() {
+            health.syncing_ms += TICK_MS;
+        }
+        let is_overdue = health.syncing_ms >= health.patience_ms;
+        let is_left_behind = status.commit.max(health.confirmed_commit) > self.core.persisted_index();
+        health.current.is_disk_stalled = is_overdue && is_left_behind;
+
+        // Heartbeats reveal no commit beyond what this member has synced. A read does, and needs no disk.
+        let is_time_to_ask = is_overdue && (health.syncing_ms - health.patience_ms) % health.election_ms < TICK_MS;
+        if is_time_to_ask && !is_left_behind && !status.leading {
+            self.reads.add(now_ms, vec![RequestToken::NONE]);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_is_due_after_three_election_timeouts_at_any_write_rate() {
+        for entries_per_second in [1, 100_000] {
+            let mut health = HealthMonitor::new(2_000);
+            for now_ms in (0..=20_000).step_by(10) {
+                health.record_commit(now_ms, LogIndex(now_ms * entries_per_second / 1_000));
+            }
+            assert_eq!(health.current.due, LogIndex(14 * entries_per_second));
+            assert_eq!(health.commits.len() as u64, SAMPLES + 1);
+        }
+    }
+}
