@@ -159,6 +159,7 @@ errors! {
     NotAPlace => InvalidArgument, "conclave: place is not provided";
     SessionStream => InvalidArgument, "conclave: a session stream must send Open exactly once, as its first message, with a stream number above 0";
     PrefixFull => ResourceExhausted, "conclave: a quota is used up that the key's prefix has: delete keys, or have it raised";
+    NoSpaceToDelete => ResourceExhausted, "conclave: too little disk space to keep the deleted keys in the history; compact, then delete fewer keys at a time and compact after each part";
     PrefixBusy => ResourceExhausted, "conclave: write rate quota exceeded for the key's prefix; slow down or raise the quota";
     TooManyReadReplicas => FailedPrecondition, "conclave: too many read replicas in cluster";
     ReadReplicaCannotVote => FailedPrecondition, "conclave: a read replica cannot become a voter; add a learner instead";

@@ -76,9 +76,6 @@ use crate::{
     runtime::{event::Event, queue::Queue, shared::Shared, stats::Stats, thread::stop_process},
 };
 
-/// Shorter than `etcdctl`'s five-second timeout.
-const DEFRAGMENT_WAIT: Duration = Duration::from_secs(2);
-
 /// Added to a proposal's deadline. The Raft stage discards a proposal that has found no leader in time, and reports
 /// that it had no effect. The extra time lets that definite error arrive before a timeout, whose outcome is unknown.
 const DISCARD_GRACE_MS: u64 = 5 * TICK_MS;
@@ -156,7 +153,7 @@ impl Handle {
     /// withdraws the command, unless it is in a log or on its way to the leader.
     ///
     /// # Errors
-    /// Returns the command's error. `NoSpace`, `NotCapable`, `RequestTooLarge`, `RequestTooManyRequests`,
+    /// Returns the command's error. `NoSpace`, `NoSpaceToDelete`, `NotCapable`, `RequestTooLarge`, `RequestTooManyRequests`,
     /// `ContextDeadlineExceeded`, `NoLeader`, `LeaderChanged` and `Stopped` mean that it has no effect. After a timeout
     /// error the outcome is unknown.
     pub async fn propose(&self, command: command::Kind, idempotency: Bytes) -> Result<ProposalResult, Error> {
@@ -207,6 +204,9 @@ impl Handle {
         }
 
         self.check_quota(quota_bytes).await?;
+        if self.shared.deletions.needs_measuring() {
+            Box::pin(self.check_deletions(&command)).await?;
+        }
         self.propose_unchecked(call_ended, caller, command, idempotency).await
     }
 
@@ -480,6 +480,12 @@ impl Handle {
         self.shared.progress().ok_or(Error::NotLeader)
     }
 
+    /// Returns the last entry that has been committed for so long that every healthy member has it.
+    #[must_use]
+    pub fn due_index(&self) -> LogIndex {
+        LogIndex(self.shared.due.load(Relaxed))
+    }
+
     /// Returns whether this member is rejecting clients before a shutdown.
     #[must_use]
     #[inline]
@@ -562,19 +568,17 @@ impl Handle {
         }
     }
 
-    /// Starts a full background compaction and waits for at most [`DEFRAGMENT_WAIT`]. A small store finishes by then,
-    /// so an operator can disarm an alarm right afterwards.
+    /// Rewrites the store, and returns once its unused space is free. The work continues if the future is dropped.
     ///
     /// # Errors
     /// `Stopped`.
     pub async fn defragment(&self) -> Result<(), Error> {
         let shared = &self.shared;
-        if shared.is_stopping() {
-            return Err(Error::Stopped);
-        }
         let request = shared.reclaim.request_full_compaction();
-        let until = tokio::time::Instant::now() + DEFRAGMENT_WAIT;
-        while !shared.reclaim.is_done(request) && tokio::time::Instant::now() < until {
+        while !shared.reclaim.is_done(request) {
+            if shared.is_stopping() {
+                return Err(Error::Stopped);
+            }
             tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
         }
         Ok(())
@@ -608,8 +612,11 @@ impl Handle {
             self.events.push(Event::TransferLeader(to, response));
             match response_rx.await.map_err(|_| Error::Stopped)? {
                 Ok(()) => break,
-                // The member table lists `to` as a voter, and Raft is about to receive that change.
-                Err(Error::BadLeaderTransferee) if self.shared.now_ms() < started_ms + self.limits.election_ms => {
+                // The member table lists `to` as a voter, and Raft is about to receive that change. Or this leader is
+                // new, and has yet to learn how much of the log `to` has.
+                Err(Error::BadLeaderTransferee | Error::Unhealthy)
+                    if self.shared.now_ms() < started_ms + self.limits.election_ms =>
+                {
                     tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
                 }
                 Err(error) => return Err(error),

@@ -11,7 +11,8 @@ use conclave_replica::{
     },
 };
 use conclave_state::{error::Error, snapshot::SnapshotMeta, state::Reconfigured};
-use conclave_storage::types::{LogIndex, MemberId};
+use conclave_storage::types::{LogIndex, MemberId, Term};
+use conclave_wire::conclave::raft::v1::LeaseExpire;
 use tokio::sync::oneshot;
 
 /// Maximum queued peer messages. Further ones are dropped, and Raft resends them. With 1 MiB messages, the peers'
@@ -37,6 +38,8 @@ pub(crate) enum Event {
     LeaseResponses(Vec<AddressedResponse>),
     /// Leases were revoked, and more have expired.
     MoreLeasesExpired,
+    /// The disk has room to delete the keys of these leases, which expired in that term.
+    ExpiryAdmitted(Term, LeaseExpire),
     /// Requests a leadership transfer. The channel reports whether it started.
     TransferLeader(MemberId, oneshot::Sender<Result<(), Error>>),
     /// Requests a leadership transfer to the best voter.

@@ -262,6 +262,13 @@ pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
     // The ballast reserves disk space, which the member can free when the disk is full.
     let ballast = config.hold_ballast.then(|| Ballast::of(&config.data_dir));
     let space = SpaceMonitor::measured(config.data_dir, ballast, Arc::clone(&shared.space));
+    shared.measure_deletion_room(&engine);
+    let monitor_space = {
+        let shared = Arc::clone(&shared);
+        let engine = engine.clone();
+        move || space.run(&shared, &engine)
+    };
+
     let reader = catch_up_reader.reader.clone();
     let seed = config.host.random();
     let throttle = Arc::clone(&shared.throttle);
@@ -281,7 +288,7 @@ pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
         prefetch: shared.prefetcher.start(&engine)?,
         watch: spawn("watch", move || watch.run())?,
         reclaim: spawn("reclaim", move || reclaim.run())?,
-        space: spawn("space", move || space.run())?,
+        space: spawn("space", monitor_space)?,
         log: spawn("log", move || log.run())?,
         raft: spawn("raft", move || raft.run())?,
         shared,
@@ -355,7 +362,7 @@ impl Running {
         join(self.watch);
         self.shared.reclaim.stop();
         join(self.reclaim);
-        self.shared.space.stop();
+        self.shared.deletions.expiries.close();
         join(self.space);
         if let Some(scrub) = self.scrub {
             scrub.stop();

@@ -5,7 +5,7 @@ use std::sync::atomic::{
     Ordering::{AcqRel, Acquire, Release},
 };
 
-use conclave_replica::raft::driver::Replay;
+use conclave_replica::raft::driver::{Health, Replay};
 use conclave_storage::mutants::{self, Mutant};
 use tokio::sync::watch;
 
@@ -29,13 +29,24 @@ pub struct Readiness {
     pub integrity: Integrity,
     /// This read replica may be further behind than its operator allows.
     pub is_stale: bool,
+    /// See [`Health::is_disk_stalled`].
+    pub is_disk_stalled: bool,
+    /// See [`Health::is_cut_off`]. This is no obstacle, because the whole cluster may have lost its quorum. Local reads
+    /// are then the best that any member can offer.
+    pub is_cut_off: bool,
 }
 
 impl Readiness {
     /// Whether clients should move to another member at once, instead of waiting for this one.
     #[must_use]
     pub fn turns_clients_away(self) -> bool {
-        self.integrity == Integrity::Diverged || (self.is_stale && self.replay == Replay::Done)
+        self.integrity == Integrity::Diverged || self.is_disk_stalled || (self.is_stale && self.replay == Replay::Done)
+    }
+
+    /// Whether clients that need the leader, such as lock holders, should move to another member at once.
+    #[must_use]
+    pub fn sheds_sessions(self) -> bool {
+        self.is_cut_off || self.turns_clients_away()
     }
 
     /// Whether contact with a leader may be all that the member lacks. [`Integrity::Unverified`] does not count
@@ -53,6 +64,7 @@ impl Readiness {
             _ if self.integrity == Integrity::Diverged && !mutants::is(Mutant::DivergedMemberServes) => {
                 Some("the member's data differs from the majority's")
             }
+            _ if self.is_disk_stalled => Some("the member's disk has stalled: it cannot sync its Raft log"),
             Replay::Done if self.integrity == Integrity::Unverified => {
                 Some("the member is comparing its data with the other members")
             }
@@ -96,6 +108,23 @@ impl ReadinessGate {
         // Every Raft step calls this. An open gate means that the replay is done, so the lock is not needed.
         if !self.is_open() {
             self.update(|state| state.replay = replay);
+        }
+    }
+
+    pub(crate) fn set_health(&self, Health { is_cut_off, is_disk_stalled, .. }: Health) {
+        let before = self.get();
+        if (is_cut_off, is_disk_stalled) == (before.is_cut_off, before.is_disk_stalled) {
+            return;
+        }
+
+        self.update(|state| *state = Readiness { is_cut_off, is_disk_stalled, ..*state });
+        if before.replay != Replay::Done {
+            return;
+        }
+        if is_cut_off || is_disk_stalled {
+            tracing::warn!(target: "conclave", is_cut_off, is_disk_stalled, "sending clients to other members");
+        } else {
+            tracing::info!(target: "conclave", "no longer sending clients to other members");
         }
     }
 

@@ -32,7 +32,7 @@ use conclave_replica::{
     },
     raft::{
         core::RaftStatus,
-        driver::ConfirmedReads,
+        driver::{ConfirmedReads, Health},
         quorum_check::Survey,
         request::{LEASE_QUERY_RUNTIME, RequestToken},
     },
@@ -63,7 +63,11 @@ use crate::{
         mailbox::{InFlight, Mailbox, Outcome},
         timeout_error::{LeaderTimes, timeout_error},
     },
-    maintenance::{compaction_hashes::CompactionHashes, findings::Findings, space::SpaceStatus},
+    maintenance::{
+        compaction_hashes::CompactionHashes,
+        findings::Findings,
+        space::{SpaceStatus, deletions::Deletions},
+    },
     peers::{membership::MemberListPublisher, transport::Transport},
     snapshot::sessions::OpenSnapshots,
     stages::prefetch::Prefetcher,
@@ -113,6 +117,8 @@ pub(crate) struct Shared {
     /// Whether this member is the only voter.
     sole: AtomicBool,
     committed: AtomicU64,
+    /// See [`Health::due`].
+    pub(crate) due: AtomicU64,
     /// Reads need no ReadIndex round once this index is applied.
     local_reads_from: AtomicU64,
     /// When this member learned of the current or last leader, or [`NEVER`]. This and the next two fields let a request
@@ -149,6 +155,7 @@ pub(crate) struct Shared {
 
     // Disk space, and the readers that keep it from being reclaimed.
     pub(crate) space: Arc<SpaceStatus>,
+    pub(crate) deletions: Deletions,
     pub(crate) quota: Quota,
     pub(crate) throttle: Arc<Throttle>,
     pub(crate) snapshots: Arc<OpenSnapshots>,
@@ -205,6 +212,7 @@ impl Shared {
             compaction_hashes: Arc::default(),
             snapshots: Arc::default(),
             space: Arc::default(),
+            deletions: Deletions::new(),
             throttle: Arc::default(),
             quota: Quota::new(quota_bytes),
             findings: Findings::new(applied),
@@ -231,6 +239,7 @@ impl Shared {
             connected_since_ms: AtomicU64::new(NEVER),
             calls_overtaken_before_ms: AtomicU64::new(0),
             committed: AtomicU64::new(applied.0),
+            due: AtomicU64::new(0),
             applied: AtomicU64::new(applied.0),
             applied_more: Notify::new(),
             local_reads_from: AtomicU64::new(NO_LOCAL_READS),
@@ -298,6 +307,11 @@ impl Shared {
         self.leader.store(status.leader.map_or(0, |leader| leader.0), Relaxed);
         self.term.store(status.term.0, Relaxed);
         self.committed.store(status.commit.0, Relaxed);
+    }
+
+    pub(crate) fn publish_health(&self, health: Health) {
+        self.due.store(health.due.0, Relaxed);
+        self.readiness.set_health(health);
     }
 
     /// Publishes the membership of the latest view.

@@ -229,7 +229,11 @@ impl<Io: LogIo> RaftStage<Io> {
             inputs.push(Input::Applied(applied));
         }
 
+        let previous_health = self.driver.health();
         let mut effects = self.driver.drive(now_ms, inputs);
+        if self.driver.health() != previous_health {
+            self.shared.publish_health(self.driver.health());
+        }
         if let Some(simulator) = &self.shared.host.simulator {
             simulator.raft_stepped(&effects);
         }
@@ -263,6 +267,8 @@ impl<Io: LogIo> RaftStage<Io> {
             Event::LeaseResponses(responses) => Input::LeaseResponses(responses),
             // `step` handles this event.
             Event::MoreLeasesExpired => return None,
+            Event::ExpiryAdmitted(term, _) if term != self.driver.raft_status().term => return None,
+            Event::ExpiryAdmitted(term, expired) => self.lease_proposals(term, vec![Kind::LeaseExpire(expired)]),
             Event::TransferLeader(to, response) => return self.request_transfer(now_ms, to, response),
             Event::StepDown => Input::StepDown,
             Event::Unreachable(member) => Input::Unreachable(member),
@@ -331,18 +337,28 @@ impl<Io: LogIo> RaftStage<Io> {
         if !self.driver.has_applied_earlier_terms() {
             return;
         }
-        let due = take_due(&self.shared.lessor, term);
-        if due.is_empty() {
-            return;
-        }
 
+        let deletions = &self.shared.deletions;
+        let mut due = Vec::new();
+        for command in take_due(&self.shared.lessor, term) {
+            match command {
+                Kind::LeaseExpire(expired) if deletions.needs_measuring() => deletions.queue_expiry(term, expired),
+                command => due.push(command),
+            }
+        }
+        if !due.is_empty() {
+            inputs.push(self.lease_proposals(term, due));
+        }
+    }
+
+    fn lease_proposals(&self, term: Term, due: Vec<Kind>) -> Input {
         for command in &due {
             if let Kind::LeaseExpire(expired) = command {
                 Stats::add(&self.shared.stats.leases_expired, expired.leases.len() as u64);
             }
         }
         let encode = |command| self.shared.entry(term, Default::default(), command).encode_to_vec().into();
-        inputs.push(Input::ProposeAsLeader(due.into_iter().map(encode).collect()));
+        Input::ProposeAsLeader(due.into_iter().map(encode).collect())
     }
 
     /// Adds the due housekeeping proposals: first those that only a leader makes, and then those that every member

@@ -31,7 +31,7 @@ impl Floors {
             low,
             resume_at: low + low / 4,
             ballast: (total / 10).min(MAX_RESERVE_BYTES),
-            release_ballast_below: low / 8,
+            release_ballast_below: low / 2,
         }
     }
 
@@ -42,6 +42,16 @@ impl Floors {
     pub(super) fn ballast_for(self, free: u64, current_bytes: u64) -> u64 {
         let ample = if current_bytes == self.ballast { 2 * AMPLE_BYTES } else { AMPLE_BYTES };
         if free >= ample { SMALL_BALLAST_BYTES } else { self.ballast }
+    }
+
+    /// Returns the bytes that a large deletion may write. It leaves space for the compaction that follows it.
+    pub(super) fn room_for_large_deletions(self, free: u64) -> u64 {
+        free.saturating_sub((free / 2).clamp(self.release_ballast_below, self.low))
+    }
+
+    /// Returns the bytes that small deletions may write. They go on until the ballast is deleted, and then use its space.
+    pub(super) fn room_for_small_deletions(self, free: u64) -> u64 {
+        free.saturating_sub(self.release_ballast_below / 4 * 3)
     }
 
     /// Returns whether space is low. Uses hysteresis, or every compaction would toggle the result.
@@ -66,12 +76,12 @@ mod tests {
         let large = Floors::of(100 << 30);
         assert_eq!(
             large,
-            Floors { low: 256 << 20, resume_at: 320 << 20, ballast: 256 << 20, release_ballast_below: 32 << 20 }
+            Floors { low: 256 << 20, resume_at: 320 << 20, ballast: 256 << 20, release_ballast_below: 128 << 20 }
         );
         let small = Floors::of(800 << 20);
         assert_eq!(
             small,
-            Floors { low: 100 << 20, resume_at: 125 << 20, ballast: 80 << 20, release_ballast_below: 100 << 17 }
+            Floors { low: 100 << 20, resume_at: 125 << 20, ballast: 80 << 20, release_ballast_below: 50 << 20 }
         );
         for floors in [large, small] {
             assert!(!floors.is_low(floors.low, false) && floors.is_low(floors.low - 1, false));

@@ -9,7 +9,7 @@
 //! 1. The monitor sees free space below the threshold.
 //! 2. The leader raises NOSPACE if no quorum has space (`auto_alarms`). The engine flushes once, and the log kept for
 //!    followers is truncated.
-//! 3. If other programs fill the rest, the ballast is deleted.
+//! 3. If deletions or other programs use half of the rest, the ballast is deleted.
 //! 4. Once space is freed, the ballast is recreated and writes are accepted again.
 //!
 //! See also `alarm`, the quota, and `docs/operations/disk-full.md`, which lists the writes still made on a full disk.
@@ -18,25 +18,29 @@
 //!
 //! - Low space is reported before the disk is full. It begins below [`Floors::low`], and ends 25% above that threshold,
 //!   so that it does not flap. The process test `disk_full` checks the report.
+//! - A deletion is proposed only if the history that it writes fits (`deletions`).
 //! - Callers read a cached value and never wait for the disk.
 //! - The ballast holds no data and may be deleted at any time, even by hand.
-//! - The ballast is deleted before the member fails for lack of space: by the monitor when almost nothing is free, by
+//! - The ballast is deleted before the member fails for lack of space: by the monitor when little is free, by
 //!   start-up before opening anything, and by the log when it needs a file (`log::LogIo::release_reserve`).
 //! - Durability does not depend on this module. The log and the engine stop the process on any failed call.
 
+mod deletion_size;
+pub(crate) mod deletions;
 mod floors;
 
 use std::{
     path::{Path, PathBuf},
     sync::{
-        Arc, Condvar, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use conclave_storage::{fs::ballast::Ballast, sync::lock};
+use conclave_storage::{engine::Engine, fs::ballast::Ballast};
 
+use crate::runtime::{queue::TakeResult, shared::Shared};
 use floors::Floors;
 
 /// Short enough to raise an alarm within a second. At 500 MB/s a disk loses 125 MB between polls, less than the
@@ -54,14 +58,12 @@ pub struct Space {
     pub is_low: bool,
 }
 
-/// The shared measurement, and the monitor's stop signal.
+/// The shared measurement.
 #[derive(Debug, Default)]
 pub(crate) struct SpaceStatus {
     free: AtomicU64,
     total: AtomicU64,
     is_low: AtomicBool,
-    must_stop: Mutex<bool>,
-    stop_requested: Condvar,
 }
 
 impl SpaceStatus {
@@ -71,19 +73,6 @@ impl SpaceStatus {
 
     pub(crate) fn is_low(&self) -> bool {
         self.is_low.load(Relaxed)
-    }
-
-    pub(crate) fn stop(&self) {
-        *lock(&self.must_stop) = true;
-        self.stop_requested.notify_all();
-    }
-
-    /// Waits for one poll interval and returns whether to stop.
-    fn wait_for_stop(&self) -> bool {
-        let stop = lock(&self.must_stop);
-        let waited = self.stop_requested.wait_timeout_while(stop, POLL_INTERVAL, |stop| !*stop);
-        let (stop, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        *stop
     }
 
     pub(crate) fn publish(&self, space: Space) {
@@ -100,23 +89,35 @@ pub(crate) struct SpaceMonitor {
     status: Arc<SpaceStatus>,
     /// Whether a measurement error has been logged. Only the first one is.
     error_logged: bool,
+    /// The space that deleting the ballast has freed. It is meant for recovery, so it does not end the shortage.
+    released_bytes: u64,
 }
 
 impl SpaceMonitor {
     /// Creates the monitor and measures once, so that callers never see unmeasured values. Does not create the ballast,
     /// to keep that out of start-up. `None` disables the ballast.
     pub(crate) fn measured(dir: PathBuf, ballast: Option<Ballast>, status: Arc<SpaceStatus>) -> Self {
-        let mut monitor = Self { dir, ballast, status, error_logged: false };
+        let mut monitor = Self { dir, ballast, status, error_logged: false, released_bytes: 0 };
         let may_create_ballast = false;
         monitor.poll(may_create_ballast);
         monitor
     }
 
-    /// Runs until stopped.
-    pub(crate) fn run(mut self) {
-        while !self.status.wait_for_stop() {
-            // `true` allows creating the ballast, which on this thread does not delay start-up.
-            self.poll(true);
+    /// Runs until the queue of expiries is closed.
+    pub(crate) fn run(mut self, shared: &Shared, engine: &Engine) {
+        let mut expiries = Vec::new();
+        let mut polled = Instant::now();
+        let until_poll = |polled: Instant| POLL_INTERVAL.saturating_sub(polled.elapsed());
+        while shared.deletions.expiries.take(&mut expiries, Some(until_poll(polled))) != TakeResult::Closed {
+            if until_poll(polled).is_zero() {
+                polled = Instant::now();
+                // `true` allows creating the ballast, which on this thread does not delay start-up.
+                self.poll(true);
+                shared.measure_deletion_room(engine);
+            }
+            for (term, expired) in expiries.drain(..) {
+                shared.admit_expiry(term, expired);
+            }
         }
     }
 
@@ -126,12 +127,18 @@ impl SpaceMonitor {
         let floors = Floors::of(total);
         let previous = self.status.read();
         if let Some(ballast) = &self.ballast {
+            if free < floors.release_ballast_below {
+                self.released_bytes = self.released_bytes.max(ballast.bytes());
+            }
             adjust_ballast(ballast, &floors, free, may_create_ballast);
         }
 
         // Measure again after any ballast change, keeping the earlier values on failure.
         let (free, total) = self.measure().unwrap_or((free, total));
-        let is_low = floors.is_low(free, previous.is_low);
+        let is_low = floors.is_low(free.saturating_sub(self.released_bytes), previous.is_low);
+        if !is_low || self.ballast.as_ref().is_some_and(|ballast| ballast.bytes() > 0) {
+            self.released_bytes = 0;
+        }
         self.status.publish(Space { free, total, is_low });
         if is_low && !previous.is_low {
             tracing::error!(target: "conclave", free, floor = floors.low, "disk space is low");
@@ -218,15 +225,5 @@ mod tests {
         drop(temp);
         monitor.poll(true);
         assert_eq!(monitor.status.read(), before);
-    }
-
-    #[test]
-    fn the_monitor_stops_on_request() {
-        let temp = tempfile::tempdir().expect("create a directory");
-        let monitor = monitor(temp.path());
-        let status = Arc::clone(&monitor.status);
-        let thread = std::thread::spawn(|| monitor.run());
-        status.stop();
-        thread.join().expect("it does not panic");
     }
 }
