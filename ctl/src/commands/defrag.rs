@@ -1,6 +1,6 @@
 //! `defrag`: asks members to reclaim unused space.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use conclave_wire::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
 
@@ -12,9 +12,21 @@ use crate::{
     print::{duration, emit},
 };
 
+/// Rewriting a large store takes far longer than the default `--command-timeout`.
+const REWRITE_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+/// Opens a session for requests that wait for a rewrite of the store.
+pub(super) fn rewrite_session(globals: &Globals) -> Result<Session, Failure> {
+    let mut session = Session::new(globals)?;
+    if !globals.sources.contains_key("command-timeout") {
+        session.config.command_timeout = REWRITE_TIMEOUT;
+    }
+    Ok(session)
+}
+
 /// Defragments members one at a time, so that at most one is affected.
 pub(super) async fn run(globals: &Globals, args: &Defrag) -> Result<(), Failure> {
-    let session = Session::new(globals)?;
+    let session = rewrite_session(globals)?;
     let mut failed = false;
     for target in endpoint::targets(&session, args.cluster).await? {
         let mut client = endpoint::member_client(&session, target);

@@ -244,13 +244,8 @@ async fn free_space(client: &mut Client, each: &mut [Client]) -> Result<()> {
     client.kv.compact(compact).await.context("compaction failed")?;
     for one in each {
         one.maintenance.defragment(pb::DefragmentRequest {}).await?;
-        // Conclave responds after two seconds at most, and finishes in the background.
-        eventually("reclaimed space", async || {
-            let status = one.maintenance.clone().status(pb::StatusRequest {}).await?.into_inner();
-            ensure!(status.db_size < status.db_size_quota / 5, "{status:?}");
-            Ok(())
-        })
-        .await?;
+        let status = one.maintenance.status(pb::StatusRequest {}).await?.into_inner();
+        ensure!(status.db_size < status.db_size_quota / 5, "{status:?}");
     }
     Ok(())
 }

@@ -243,12 +243,18 @@ fn read_inline(api: &Api, view: &ReadView, request: &pb::TxnRequest) -> Result<O
     }
 }
 
-/// Responds once the compaction is applied, even if it is `physical`, for which etcd waits until the space is freed.
-/// All reads and hashes reflect it from then on; space is reclaimed in the background and affects no response.
+/// Responds once the compaction is applied. All reads and hashes reflect it from then on.
+///
+/// While NOSPACE stops writes, a `physical` one also waits until the space is free, because its caller disarms the alarm
+/// next. That takes a rewrite of the store, which is too costly at other times, and does not fit on a full disk.
 pub(crate) async fn compact(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::CompactionRequest = codec::decode(message)?;
     let command = command::Kind::Compact(Compact { revision: request.revision, automatic: false });
     // No `permit` is needed: `policy::authz` requires the root role for this method before its handler runs.
     let response = api.handle.propose_for(metadata.caller, command, metadata.idempotency).await?;
+    let has_space_alarm = conclave_state::alarm::ActiveAlarms::read(&api.handle.read_view().view).no_space;
+    if request.physical && has_space_alarm && !api.handle.space().is_low {
+        api.handle.defragment().await?;
+    }
     Ok(encoded_response!(api, response, Compact))
 }
