@@ -128,8 +128,18 @@ impl CertificateAuthority {
     /// # Errors
     /// If a file cannot be written.
     pub fn issue(&self, name: &str, options: &CertOptions) -> Result<Issued> {
+        self.issue_until(name, options, day(options.days.1))
+    }
+
+    /// Like [`Self::issue`], with an exact time of expiry.
+    ///
+    /// # Errors
+    /// If a file cannot be written.
+    pub fn issue_until(&self, name: &str, options: &CertOptions, expiry: SystemTime) -> Result<Issued> {
         let (serial, key) = (serial(), KeyPair::generate()?);
-        let certificate = options.params(&serial)?.signed_by(&key, &self.issuer)?;
+        let mut params = options.params(&serial)?;
+        params.not_after = expiry.into();
+        let certificate = params.signed_by(&key, &self.issuer)?;
         let issued = Issued {
             certificate: self.dir.join(format!("{name}.pem")),
             key: self.dir.join(format!("{name}.key")),

@@ -40,6 +40,7 @@ use crate::{
         codec::{self, Encoded},
         metadata::{self, Metadata},
         method, metrics,
+        readiness::is_shed,
         status::Status,
         streams::{Outgoing, Requests, Responses},
         tally::Tally,
@@ -280,9 +281,11 @@ impl Call {
         let requests = Requests::new(requests, &api.calls, method);
         Responses::run(tally, Outgoing::new(&api.memory, connection.backlog()), |out| async move {
             let interrupted = stopped_or_leaderless(api.signals.clone(), metadata.require_leader);
+            let is_shed = is_shed(method, &metadata);
             let handler = pin!(api.dispatch_stream(method, requests, metadata, &out));
             tokio::select! {
                 biased;
+                status = api.sheds_sessions(), if is_shed => Err(status),
                 outcome = within(deadline, handler) => outcome,
                 status = interrupted => Err(status),
                 // This member's state has turned out to be wrong or too old.
@@ -360,7 +363,20 @@ impl Api {
         message: Bytes,
         metadata: Metadata,
     ) -> Pin<Box<dyn Future<Output = Result<Encoded, Status>> + 'a>> {
-        Box::pin(self.run_handler_within_memory(method, message, metadata))
+        if !matches!(method, Method::Lock | Method::Campaign | Method::LockAcquire) {
+            return Box::pin(self.run_handler_within_memory(method, message, metadata));
+        }
+
+        // These calls wait without a limit, for a grant that this member may no longer be able to see.
+        let is_shed = is_shed(method, &metadata);
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                status = self.sheds_sessions(), if is_shed => Err(status),
+                status = self.turns_clients_away(), if !is_shed => Err(status),
+                reply = self.run_handler_within_memory(method, message, metadata) => reply,
+            }
+        })
     }
 
     /// Runs the handler. If a read's reply does not fit the budget, drops the reply, waits for memory and reads again.

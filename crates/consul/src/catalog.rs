@@ -125,6 +125,8 @@ impl Consul {
 
     /// Waits until the catalog is as current as the request demands, and decides whether to trust the client's index.
     pub(crate) async fn start_catalog_query<'a>(&'a self, params: &'a Params) -> Result<Query<'a>, Error> {
+        self.check_not_cut_off(params)?;
+
         // The jitter spreads out the next requests of clients that woke up together.
         let deadline = Instant::now() + params.wait + (params.wait / 16).mul_f64(rand::random());
         let catalog =

@@ -9,8 +9,10 @@ use http::{HeaderValue, Response};
 use crate::{
     Consul,
     params::Params,
-    reply::{self, Error},
+    reply::{self, Error, Reply},
 };
+
+const NO_LEADER: &str = "No cluster leader";
 
 impl Consul {
     pub(crate) fn has_leader(&self) -> bool {
@@ -20,6 +22,24 @@ impl Consul {
     /// Whether this member's own copy satisfies the request.
     pub(crate) fn may_be_stale(&self, params: &Params) -> bool {
         params.stale && params.max_stale.is_none_or(|limit| self.access.registry().staleness() <= limit)
+    }
+
+    /// Fails a request that needs the leader, if this member has been cut off for as long as Consul waits for one.
+    pub(crate) fn check_not_cut_off(&self, params: &Params) -> Result<(), Error> {
+        let is_hopeless = !self.may_be_stale(params)
+            && self.access.handle().readiness().get().is_cut_off
+            && self.access.registry().staleness() > CUT_OFF_AFTER;
+        if is_hopeless { Err(Error::internal(NO_LEADER)) } else { Ok(()) }
+    }
+
+    /// Runs a renewal, but fails as soon as this member sheds its sessions. Clients repeat a failed renewal.
+    pub(crate) async fn unless_shed(&self, renewal: impl Future<Output = Reply>) -> Reply {
+        let shed = self.access.handle().readiness().wait_for(|readiness| readiness.sheds_sessions());
+        tokio::select! {
+            biased;
+            () = shed => Err(Error::internal(NO_LEADER)),
+            reply = renewal => reply,
+        }
     }
 
     /// Completes when a blocked query must fail, so that its client moves to another member.
@@ -43,7 +63,7 @@ impl Consul {
             return pending().await;
         }
         self.access.registry().stale_for(params.max_stale.unwrap_or_default().max(CUT_OFF_AFTER)).await;
-        Error::internal("No cluster leader")
+        Error::internal(NO_LEADER)
     }
 
     /// Builds a response with the headers that clients require of a query.

@@ -123,7 +123,11 @@ impl Frontend {
             Ok(found) => (found.pattern, self.serve(found, parts, body, &backlog).await),
             Err(error) => (OTHER_ROUTE, Err(error)),
         };
-        let response = reply.unwrap_or_else(Error::into_response);
+        let mut response = reply.unwrap_or_else(Error::into_response);
+        // Behind one address, only a new connection can reach another member.
+        if response.status().is_server_error() && parts.version < Version::HTTP_2 && self.gate.sheds_sessions() {
+            response.headers_mut().insert(http::header::CONNECTION, http::HeaderValue::from_static("close"));
+        }
         self.metrics.count(pattern, response.status());
 
         // The body counts towards the connection's backlog of unsent bytes until it is dropped.

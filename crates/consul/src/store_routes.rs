@@ -71,7 +71,9 @@ impl Consul {
             NodeSessions => Selection::Sessions { node: Some(argument) },
             Sessions => Selection::Sessions { node: None },
             OwnToken => return self.own_token(),
-            RenewSession => return Box::pin(self.renew_session(&session_id(argument)?, principal)).await,
+            RenewSession => {
+                return Box::pin(self.unless_shed(self.renew_session(&session_id(argument)?, principal))).await;
+            }
             DestroySession => return Box::pin(self.destroy_session(&session_id(argument)?, principal)).await,
             DeleteKey => {
                 return Box::pin(self.write_key(KeyRequest::new(argument, query).into_delete()?, principal)).await;

@@ -28,7 +28,7 @@ pub struct ClusterReport {
     /// The IDs of the learners that are read replicas.
     pub read_replicas: Vec<u64>,
     pub alarms: Vec<pb::AlarmMember>,
-    /// Whether the list of members comes from a majority.
+    /// Whether a linearizable read succeeded.
     pub is_linearizable: bool,
     /// The feature level that awaits the finalization of an upgrade.
     pub finalizable_level: Option<u32>,
@@ -72,6 +72,13 @@ pub struct MemberReport {
     /// Lower and upper bounds on how far its clock is ahead, in seconds.
     pub clock_offset: Option<(f64, f64)>,
     pub certificate: Option<Validity>,
+    /// The ports on which it reports an expired certificate.
+    pub expired_certificates: Vec<String>,
+    /// The last entry that, by its judgement, every healthy member has. 0 if it is unknown.
+    pub due_index: u64,
+    pub is_draining: bool,
+    /// Its version of Conclave. A status has only the version of etcd's API.
+    pub release: Option<String>,
 }
 
 /// The results of the checks that go beyond each member's status, such as sampling keys. A field is empty if its check
@@ -159,7 +166,17 @@ pub fn name(member: &pb::Member) -> String {
 
 impl MemberReport {
     pub fn new(member: pb::Member, status: Result<pb::StatusResponse, ProbeError>) -> Self {
-        Self { member, status, page: None, clock_offset: None, certificate: None }
+        Self {
+            member,
+            status,
+            page: None,
+            clock_offset: None,
+            certificate: None,
+            expired_certificates: Vec::new(),
+            due_index: 0,
+            is_draining: false,
+            release: None,
+        }
     }
 }
 

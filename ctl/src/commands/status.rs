@@ -1,10 +1,8 @@
 //! `status`: summarizes the cluster on one screen, with its problems and their remedies.
 
-use std::collections::BTreeMap;
-
 use super::{
     Session,
-    diagnose::{ClusterPoller, ClusterReport, Finding, MemberReport, Severity, findings, name},
+    diagnose::{ClusterReport, Finding, MemberReport, Severity, collect, findings, name},
 };
 use crate::{
     cli::Globals,
@@ -21,24 +19,17 @@ pub(super) async fn run(globals: &Globals) -> Result<(), Failure> {
             .not_supported()
             .hint("`conclavectl endpoint status --cluster` has all formats, `conclavectl doctor` has json."));
     }
-    let mut poller = ClusterPoller::new(session.config.clone());
-    let report = poller.collect().await?;
-    let releases = poller.releases(&report).await;
+    let report = collect(&session).await?;
 
     let findings = findings(&report);
-    emit(screen(&report, &releases, &findings).as_bytes())?;
+    emit(screen(&report, &findings).as_bytes())?;
     let has_errors = findings.iter().any(|finding| finding.severity == Severity::Error);
     if has_errors { Err(Failure::silent(code::ERROR)) } else { Ok(()) }
 }
 
-/// `releases` has the Conclave version of each member that reports one, by member ID.
-fn screen(report: &ClusterReport, releases: &BTreeMap<u64, String>, findings: &[Finding]) -> String {
+fn screen(report: &ClusterReport, findings: &[Finding]) -> String {
     let mut out = report.headline() + "\n";
-    let rows: Vec<_> = report
-        .members
-        .iter()
-        .map(|member_report| row(report, member_report, releases.get(&member_report.member.id)))
-        .collect();
+    let rows: Vec<_> = report.members.iter().map(|member_report| row(report, member_report)).collect();
     let header = ["NAME", "ID", "ROLE", "VERSION", "TERM", "APPLIED", "LAG", "SIZE", "IN USE", "CLIENT URLS"];
     out += &draw(&header, &rows);
 
@@ -57,12 +48,12 @@ fn screen(report: &ClusterReport, releases: &BTreeMap<u64, String>, findings: &[
     out
 }
 
-fn row(report: &ClusterReport, member_report: &MemberReport, release: Option<&String>) -> Vec<String> {
+fn row(report: &ClusterReport, member_report: &MemberReport) -> Vec<String> {
     let member = &member_report.member;
     let size = |bytes: i64| humanize(u64::try_from(bytes).unwrap_or_default());
     let figures = match &member_report.status {
         Ok(status) => [
-            release.cloned().unwrap_or_else(|| format!("etcd API {}", status.version)),
+            member_report.release.clone().unwrap_or_else(|| format!("etcd API {}", status.version)),
             status.raft_term.to_string(),
             status.raft_applied_index.to_string(),
             // The lag is measured from the highest commit index that any member reports.
@@ -86,8 +77,9 @@ mod tests {
 
     #[test]
     fn a_healthy_cluster_is_summarized() {
-        let report = report_of((1..=3).map(|id| member_report(id, status(id, 2, 100))).collect());
-        let screen = screen(&report, &[(1, "0.2.7".to_owned())].into(), &findings(&report));
+        let mut report = report_of((1..=3).map(|id| member_report(id, status(id, 2, 100))).collect());
+        report.members[0].release = Some("0.2.7".to_owned());
+        let screen = screen(&report, &findings(&report));
         assert_eq!((screen.matches("0.2.7").count(), screen.matches("etcd API").count()), (1, 2), "{screen}");
         assert!(screen.starts_with("Cluster c1: 3 members, 3 responding. Leader: m2. Revision: 7."), "{screen}");
         assert!(screen.ends_with("No problems found.\n"), "{screen}");
@@ -97,7 +89,7 @@ mod tests {
     fn errors_are_listed_before_notes() {
         let mut report = report_of((1..=4).map(|id| member_report(id, status(id, 2, 100))).collect());
         report.members[0].status = Err(ProbeError::new("connection refused"));
-        let screen = screen(&report, &BTreeMap::new(), &findings(&report));
+        let screen = screen(&report, &findings(&report));
         let index = |text: &str| screen.find(text).unwrap_or_else(|| panic!("{text}: {screen}"));
         assert!(index("Errors:\n  - m1 does not respond") < index("Notes:\n  - 4 voters"));
     }

@@ -68,6 +68,8 @@ fn local_sample(handle: &Handle, shared: &Shared) -> MemberSample {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         time_ms: chrono::Utc::now().timestamp_millis(),
         metrics: metrics::render_summary(handle, shared),
+        due_index: handle.due_index().0,
+        draining: handle.is_draining(),
     }
 }
 

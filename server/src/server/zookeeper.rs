@@ -15,7 +15,7 @@ use std::{
 };
 
 use conclave_api::Common;
-use conclave_node::{handle::Handle, runtime::readiness::Integrity};
+use conclave_node::handle::Handle;
 use conclave_state::memory::Budget;
 use conclave_zookeeper::{BeforeAuth, Frontend, Peer, ReaderPool, Services, Users, Worker, certificate_subject};
 use tokio::{net::TcpStream, sync::watch::Receiver, time::Instant};
@@ -121,18 +121,18 @@ fn load_users(config: &ZooKeeperConfig) -> Result<Users, String> {
     users.map_err(|reason| format!("--zookeeper-sasl-users-file={}: {reason}", path.display()))
 }
 
-/// Sends clients to other members while this one has no leader, is drained or has diverged.
+/// Sends clients to other members while this one has no leader, is drained or sheds its sessions.
 async fn track_availability(frontend: Arc<Frontend>, handle: Handle, mut leader_lost: Receiver<bool>) {
     let mut draining = handle.draining();
     loop {
-        frontend.set_available(!*leader_lost.borrow() && !*draining.borrow());
+        let sheds = handle.readiness().get().sheds_sessions();
+        frontend.set_available(!sheds && !*leader_lost.borrow() && !*draining.borrow());
         tokio::select! {
             Ok(()) = leader_lost.changed() => {}
             Ok(()) = draining.changed() => {}
-            () = handle.readiness().wait_for(|readiness| readiness.integrity == Integrity::Diverged) => break,
+            () = handle.readiness().wait_for(|readiness| readiness.sheds_sessions() != sheds) => {}
         }
     }
-    frontend.set_available(false);
 }
 
 /// Deletes empty containers and expired TTL nodes.

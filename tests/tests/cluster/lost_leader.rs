@@ -15,7 +15,7 @@ const UNBOUNDED: usize = 1;
 const BOUNDED: usize = 2;
 const FLAG: &str = "--read-replica-max-staleness";
 
-async fn watch(client: Client, requires_leader: bool) -> Result<(Sender<pb::WatchRequest>, WatchResponses)> {
+pub(crate) async fn watch(client: Client, requires_leader: bool) -> Result<(Sender<pb::WatchRequest>, WatchResponses)> {
     let mut metadata = MetadataMap::new();
     metadata.insert("hasleader", requires_leader.to_string().parse()?);
     let (requests, mut responses) = client.watch_stream_with(metadata);

@@ -19,6 +19,7 @@ mod leadership;
 mod lock_conformance;
 mod locks;
 mod lost_leader;
+mod member_health;
 mod membership;
 mod non_voters;
 mod packages;

@@ -21,6 +21,12 @@ pub struct Gate {
 }
 
 impl Gate {
+    /// Returns whether clients that need the leader should move to another member.
+    #[must_use]
+    pub fn sheds_sessions(&self) -> bool {
+        self.api.handle.readiness().get().sheds_sessions()
+    }
+
     #[must_use]
     pub fn new(api: Rc<Api>) -> Self {
         Self { identities: Rc::new(Identities::new(Rc::clone(&api))), api }

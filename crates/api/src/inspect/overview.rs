@@ -155,6 +155,8 @@ fn member_report(member: etcdserverpb::Member, probed: &Probed, cluster: &Cluste
             let max_offset = seconds_ahead_of(cluster.began_ms);
             MemberReport {
                 page: Some(Page::parse(&sample.metrics)),
+                due_index: sample.due_index,
+                is_draining: sample.draining,
                 clock_offset: Some((min_offset, max_offset)),
                 ..MemberReport::new(member, Ok(sample.status.clone().unwrap_or_default()))
             }

@@ -8,7 +8,7 @@ pub(crate) mod codec;
 pub(crate) mod metadata;
 pub(crate) mod method;
 pub(crate) mod metrics;
-mod readiness;
+pub(crate) mod readiness;
 pub(crate) mod registry_request;
 pub(crate) mod status;
 pub(crate) mod streams;

@@ -11,11 +11,25 @@ use conclave_node::runtime::readiness::Readiness;
 use conclave_replica::raft::driver::Replay;
 use conclave_state::error::{Code, Error};
 
-use super::status::Status;
+use super::{metadata::Metadata, status::Status};
 use crate::{Api, Method};
 
 /// Long enough for an election, so that most clients of a restarting member see only a delay.
 const MAX_WAIT: Duration = Duration::from_secs(4);
+
+/// This is not etcd's `no leader`, on which its Go client gives up a lease instead of trying another member.
+const CUT_OFF: &str = "the member has no leader: it is cut off from the cluster";
+
+/// Returns whether a member that sheds its sessions refuses the call, and ends it if it is open.
+///
+/// etcd's clients do not repeat a lock request. As in etcd, theirs waits for a leader unless it asks otherwise.
+pub(crate) fn is_shed(method: Method, metadata: &Metadata) -> bool {
+    match method {
+        Method::SessionHold | Method::LockSession | Method::LockAcquire => true,
+        Method::Lock | Method::Campaign => metadata.require_leader || metadata.moves_on_drain(),
+        _ => false,
+    }
+}
 
 /// Returns the reason why `method` cannot be served now, if there is one.
 fn obstacle(readiness: Readiness, method: Method) -> Option<&'static str> {
@@ -23,7 +37,11 @@ fn obstacle(readiness: Readiness, method: Method) -> Option<&'static str> {
         // Administrators and the Kubernetes operator need these to diagnose a cluster that has lost its quorum.
         Method::Status | Method::AdminInfo | Method::InspectOverview => readiness.replay != Replay::Running,
         // After the replay, alarms can be listed and cleared even on a member whose state is wrong or too old.
-        Method::Alarm => readiness.replay == Replay::Done,
+        Method::Alarm => readiness.replay == Replay::Done && !readiness.is_disk_stalled,
+        // These need no disk, and show what is wrong with the member.
+        Method::MemberList | Method::AdminReadReplicas | Method::HealthCheck | Method::HealthList => {
+            return Readiness { is_disk_stalled: false, ..readiness }.obstacle();
+        }
         _ => false,
     };
     if exempt { None } else { readiness.obstacle() }
@@ -58,6 +76,13 @@ impl Api {
         let gate = self.handle.readiness();
         gate.wait_for(Readiness::turns_clients_away).await;
         unavailable(gate.get().obstacle().unwrap_or("the member was not ready"))
+    }
+
+    /// Completes when clients that need the leader should move to another member.
+    pub(crate) async fn sheds_sessions(&self) -> Status {
+        let gate = self.handle.readiness();
+        gate.wait_for(Readiness::sheds_sessions).await;
+        unavailable(gate.get().obstacle().unwrap_or(CUT_OFF))
     }
 
     /// Waits up to [`MAX_WAIT`] until `method` can be served. Fails sooner if the member stops, or if its state is

@@ -56,7 +56,23 @@ pub(crate) fn can_remove(api: &Api, message: Bytes) -> Result<Bytes, Status> {
 
 pub(crate) fn can_stop(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let request: pb::CanStopRequest = codec::decode(message)?;
-    Ok(encode_quorum_check(api, api.handle.progress()?.can_stop(MemberId(request.id))))
+    let survey = api.handle.progress()?;
+    let mut check = survey.can_stop(MemberId(request.id));
+
+    // Open connections outlast their certificates, so the members still look healthy.
+    let is_connected = survey.members.iter().any(|member| member.id.0 == request.id && member.alive);
+    if is_connected && expired_certificates(api).any(|listener| matches!(listener, "peer" | "members")) {
+        let reason = "the leader's peer certificate has expired, so a stopped member could not rejoin; renew it first";
+        check.against.get_or_insert_with(|| reason.to_owned());
+    }
+    Ok(encode_quorum_check(api, check))
+}
+
+/// Returns the listeners on which this member presents an expired certificate.
+fn expired_certificates(api: &Api) -> impl Iterator<Item = &'static str> {
+    let now = chrono::Utc::now().timestamp();
+    let has_expired = move |loaded: &Loaded| !loaded.certificate.is_ca && loaded.certificate.not_after <= now;
+    api.certificates.loaded().into_iter().filter(has_expired).map(|loaded| loaded.listener)
 }
 
 fn encode_quorum_check(api: &Api, advice: QuorumCheck) -> Bytes {
@@ -119,6 +135,8 @@ pub(crate) fn info(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         draining: api.handle.is_draining(),
         cluster_level: version::cluster(&store.view).level,
         finalizable_level: version::finalizable_level(&store.view).unwrap_or(0),
+        due_index: api.handle.due_index().0,
+        expired_certificates: expired_certificates(api).map(str::to_owned).collect(),
     };
     Ok(codec::encode(&response))
 }

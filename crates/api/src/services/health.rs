@@ -1,5 +1,5 @@
 //! The gRPC health service. Only the whole server (the empty service name) has a status. It reports serving, except
-//! during a defragmentation with etcd's `StopGRPCServiceOnDefrag` feature gate enabled. Calls are still handled then.
+//! while the member sheds its sessions, and during a defragmentation with etcd's `StopGRPCServiceOnDefrag` feature gate.
 
 use std::sync::Arc;
 
@@ -9,7 +9,8 @@ use conclave_wire::grpc::health::v1::{
     HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse,
     health_check_response::ServingStatus,
 };
-use tokio::sync::watch::Sender;
+use futures::future::OptionFuture;
+use tokio::sync::watch::{Receiver, Sender};
 
 use crate::{
     Api,
@@ -39,11 +40,6 @@ impl Busy {
         busy.send_modify(|calls| *calls += 1);
         Some(NotServingGuard(Arc::clone(busy)))
     }
-
-    fn status(&self) -> ServingStatus {
-        let is_busy = self.0.as_ref().is_some_and(|busy| *busy.borrow() > 0);
-        if is_busy { ServingStatus::NotServing } else { ServingStatus::Serving }
-    }
 }
 
 impl Drop for NotServingGuard {
@@ -52,17 +48,26 @@ impl Drop for NotServingGuard {
     }
 }
 
+fn status(api: &Api) -> ServingStatus {
+    let is_busy = api.busy.0.as_ref().is_some_and(|busy| *busy.borrow() > 0);
+    if is_busy || api.handle.readiness().get().sheds_sessions() {
+        ServingStatus::NotServing
+    } else {
+        ServingStatus::Serving
+    }
+}
+
 pub(crate) fn check(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let request: HealthCheckRequest = codec::decode(message)?;
     if !request.service.is_empty() {
         return Err(Status::new(Code::NotFound, "unknown service"));
     }
-    Ok(response(api.busy.status()))
+    Ok(response(status(api)))
 }
 
 pub(crate) fn list(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let _: HealthListRequest = codec::decode(message)?;
-    let serving = HealthCheckResponse { status: api.busy.status() as i32 };
+    let serving = HealthCheckResponse { status: status(api) as i32 };
     Ok(codec::encode(&HealthListResponse { statuses: [(String::new(), serving)].into() }))
 }
 
@@ -73,17 +78,20 @@ pub(crate) async fn watch(api: &Api, mut messages: Requests, out: &Outgoing) -> 
         out.send(response(ServingStatus::ServiceUnknown)).await;
         return std::future::pending().await;
     }
-    let Some(busy) = &api.busy.0 else {
-        out.send(response(ServingStatus::Serving)).await;
-        return std::future::pending().await;
-    };
 
-    let mut changes = busy.subscribe();
+    let gate = api.handle.readiness();
+    let mut busy = api.busy.0.as_ref().map(|busy| busy.subscribe());
+    let mut reported = None;
     loop {
-        let reported = api.busy.status();
-        out.send(response(reported)).await;
-        // The sender lives as long as this member's services.
-        while api.busy.status() == reported && changes.changed().await.is_ok() {}
+        let readiness = gate.get();
+        let current = status(api);
+        if reported.replace(current) != Some(current) {
+            out.send(response(current)).await;
+        }
+        tokio::select! {
+            () = gate.wait_for(|now| now != readiness) => {}
+            Some(Ok(())) = OptionFuture::from(busy.as_mut().map(Receiver::changed)) => {}
+        }
     }
 }
 

@@ -6,7 +6,7 @@
 use std::{
     collections::VecDeque,
     future::poll_fn,
-    pin::Pin,
+    pin::{Pin, pin},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -48,6 +48,7 @@ pub(crate) async fn serve(
     let mut in_flight = InFlight::default();
     // Set when reading stops. It is returned once the renewals in flight are answered.
     let mut final_status = None;
+    let mut shed = pin!(api.sheds_sessions());
     loop {
         let count = in_flight.ordered.len() + in_flight.overdue.len();
         let may_read = final_status.is_none() && (count < GUARANTEED_IN_FLIGHT || in_flight.may_use_spare_slot());
@@ -66,6 +67,8 @@ pub(crate) async fn serve(
                 api.calls.renewals.add((response.ttl > 0).into());
                 out.send(codec::encode(&response)).await;
             }
+            // An idle stream stays, because the member may have recovered by the next renewal.
+            status = &mut shed, if count > 0 && metadata.require_leader => return Err(status),
             else => return final_status.unwrap_or(Ok(())),
         }
     }

@@ -18,7 +18,7 @@ use conclave_state::{
 use conclave_storage::types::LeaseId;
 use conclave_wire::conclave::v1::{HoldRequest, HoldResponse, Open, hold_request::Request};
 use futures::future::OptionFuture;
-use tokio::time::{Interval, MissedTickBehavior};
+use tokio::time::{Interval, MissedTickBehavior, timeout};
 
 use super::lease;
 use crate::{
@@ -33,6 +33,10 @@ use crate::{
 
 /// How often a stream checks whether its lease was revoked. The check is one local read.
 const REVOCATION_CHECK: Duration = Duration::from_millis(500);
+
+/// A renewal may wait for this many election timeouts, or for a third of the TTL if that is longer. The client then
+/// needs the remaining time to resume at another member.
+const RENEWAL_ELECTIONS: u32 = 2;
 
 /// The `beat` of a response that answers no heartbeat.
 const NO_BEAT: u64 = 0;
@@ -196,9 +200,8 @@ impl HeldSession {
                     match renewed {
                         Ok(Some(hold)) => self.hold = hold,
                         Ok(None) => return Ok(self.end()),
-                        // A cluster that is busy or has no leader now may recover by the next heartbeat.
+                        // A cluster that is busy now may recover by the next heartbeat.
                         Err(Error::RequestTooManyRequests) => {}
-                        Err(error) if error.code() == Code::Unavailable && error != Error::Stopped => {}
                         Err(error) => return Err(self.detach(error)),
                     }
                 }
@@ -215,11 +218,13 @@ impl HeldSession {
         let Self { id, stream, hold, .. } = *self;
         let api = Rc::clone(&self.api);
         let metadata = self.metadata.clone();
-        self.renewal = Some(Box::pin(async move {
+        let patience = (self.lease_ttl() / 3).max(api.limits.election_timeout * RENEWAL_ELECTIONS);
+        let renewal = async move {
             api.authorize_session(&metadata, id).await?;
             let Some(ttl_ms) = api.handle.session_renew(id, stream).await? else { return Ok(None) };
             Ok(Some(Hold::renewed(hold.terms(), requested_ms, ttl_ms)))
-        }));
+        };
+        self.renewal = Some(Box::pin(async move { timeout(patience, renewal).await.unwrap_or(Err(Error::Timeout)) }));
     }
 
     fn end(&mut self) -> HoldResponse {
@@ -234,8 +239,11 @@ impl HeldSession {
 
 impl Drop for HeldSession {
     fn drop(&mut self) {
-        // If this member is stopping, the client is still alive and will reconnect elsewhere.
-        if self.phase != Phase::Held || *self.api.signals.stopping.borrow() || self.api.handle.is_draining() {
+        // If this member ends the stream, the client is still alive and will reconnect elsewhere.
+        let handle = &self.api.handle;
+        let is_sent_away =
+            *self.api.signals.stopping.borrow() || handle.is_draining() || handle.readiness().get().sheds_sessions();
+        if self.phase != Phase::Held || is_sent_away {
             return;
         }
 

@@ -35,6 +35,8 @@ struct Query<'a> {
 
 impl Consul {
     pub(crate) async fn query_store(&self, selection: Arc<Selection>, params: &Params, principal: &Principal) -> Reply {
+        self.check_not_cut_off(params)?;
+
         let handle = self.access.handle();
         // Catch up with the leader, unless the client accepts stale data. If such a client's index is ahead of this
         // member, try to catch up anyway, to learn whether the member lags or the index is from another cluster.

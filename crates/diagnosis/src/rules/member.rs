@@ -9,8 +9,8 @@ use super::{
 };
 use crate::text::humanize;
 
-/// Tolerated lag in entries, allowing for a write burst between two responses.
-const MAX_LAG: u64 = 1_000;
+/// Tolerated lag in entries, for servers that do not report which entries are due: etcd, and Conclave before 0.3.
+const FALLBACK_MAX_LAG: u64 = 1_000;
 /// Quota usage, in percent, that requires action.
 const QUOTA_WARNING_PERCENT: i64 = 80;
 /// Minimum log syncs for a meaningful 99th percentile.
@@ -84,12 +84,48 @@ pub(super) fn silent(report: &ClusterReport) -> Vec<Finding> {
     })
 }
 
+/// Reports the members that know no leader although the cluster has one.
+pub(super) fn cut_off(report: &ClusterReport) -> Vec<Finding> {
+    per_member(report, |member, member_name| {
+        let status = member.status.as_ref().ok()?;
+        // A member that does not share its status has no header.
+        let is_cut_off = status.header.is_some() && status.leader == 0 && report.leader().is_some();
+        is_cut_off.then(|| {
+            finding(
+                "cut-off",
+                Severity::Error,
+                format!("{member_name} is cut off from the leader"),
+                "it sends its clients to other members, and does not count towards the quorum",
+                "wait if it has just started; otherwise check the network to its peers, its peer certificate and its log",
+            )
+        })
+    })
+}
+
+pub(super) fn drained(report: &ClusterReport) -> Vec<Finding> {
+    per_member(report, |member, member_name| {
+        let endpoint = member.member.client_ur_ls.first().map_or("URL", String::as_str);
+        member.is_draining.then(|| {
+            finding(
+                "drained",
+                Severity::Warning,
+                format!("{member_name} is drained"),
+                "it sends its clients to other members, and fails its readiness check",
+                format!("restart it, or run `conclavectl cluster drain --undo --endpoints={endpoint}`"),
+            )
+        })
+    })
+}
+
 /// Reports lagging members, and learners that can be promoted. A read replica is a learner that is never promoted.
 pub(super) fn lag(report: &ClusterReport) -> Vec<Finding> {
+    let reported_due = report.members.iter().map(|member| member.due_index).filter(|index| *index > 0).max();
+    let due = reported_due.unwrap_or(report.highest_commit_index().saturating_sub(FALLBACK_MAX_LAG));
     per_member(report, |member, member_name| {
-        let lag = report.highest_commit_index().saturating_sub(member.status.as_ref().ok()?.raft_applied_index);
+        let applied = member.status.as_ref().ok()?.raft_applied_index;
+        let lag = report.highest_commit_index().saturating_sub(applied);
         let awaits_promotion = member.member.is_learner && !report.read_replicas.contains(&member.member.id);
-        if lag > MAX_LAG {
+        if applied < due {
             return Some(finding(
                 "lag",
                 if awaits_promotion { Severity::Note } else { Severity::Error },
@@ -220,7 +256,13 @@ fn expiries(member: &MemberReport) -> Vec<Expiry> {
     }
 
     // Metrics give only each port's expiry. The label `door` names the port.
-    let Some(page) = &member.page else { return expiries };
+    let Some(page) = &member.page else {
+        // Without them, it is known only which certificates have expired, and not when.
+        let unlisted =
+            member.expired_certificates.iter().filter(|port| *port != "client" || member.certificate.is_none());
+        expiries.extend(unlisted.map(|port| Expiry { listener: port.clone(), not_after: 0, notice_s: DAY_S }));
+        return expiries;
+    };
     for (listener, not_after) in page.by("conclave_tls_certificate_not_after_seconds", "door") {
         let is_known = listener == "client" && member.certificate.is_some();
         if !is_known {

@@ -16,6 +16,8 @@ type Rule = fn(&ClusterReport) -> Vec<Finding>;
 const RULES: &[Rule] = &[
     cluster::leader,
     member::silent,
+    member::cut_off,
+    member::drained,
     member::lag,
     member::quota,
     member::member_errors,

@@ -1,8 +1,8 @@
 //! Computes how long the member that serves a session's stream can guarantee the session. Pure: callers pass `now_ms`.
 //!
 //! A session is a lease that a client keeps alive with heartbeats on a stream to one member. That member renews the
-//! lease at the leader after each third of the TTL. It answers every heartbeat itself, with the time for which the
-//! client may rely on its locks ([`Hold::safe_ms`]).
+//! lease at the leader after each sixth of the TTL, which leaves time for an election and a move to another member.
+//! It answers every heartbeat itself, with the time for which the client may rely on its locks ([`Hold::safe_ms`]).
 //!
 //! If the stream breaks, the leader shortens the lease to the *grace period*, so that the locks pass on quickly. A
 //! stream can break at any moment, so no answer promises more than that period.
@@ -97,7 +97,7 @@ impl Hold {
         // neither the lock delay nor the time by which the leader's clock may run fast, so subtract both.
         let ttl_ms = u64::try_from(lease_ttl_ms).unwrap_or(0).saturating_sub(terms.delay_ms);
         let until_ms = requested_ms + ttl_ms - ttl_ms / DRIFT;
-        Self { terms, until_ms, renew_ms: requested_ms + ttl_ms / 3 }
+        Self { terms, until_ms, renew_ms: requested_ms + ttl_ms / 6 }
     }
 
     #[must_use]
@@ -152,7 +152,7 @@ mod tests {
         assert_eq!(hold.safe_ms(14_895), 100, "its end is near, and it was not renewed");
         assert_eq!(hold.safe_ms(15_000), 0);
         let renewed = Hold::renewed(terms, 11_000, terms.lease_ttl_ms());
-        assert_eq!((renewed.renew_ms(), renewed.safe_ms(15_000)), (12_666, 600));
+        assert_eq!((renewed.renew_ms(), renewed.safe_ms(15_000)), (11_833, 600));
         assert!(terms.remaining_after_break_ms() > 600 + 200);
     }
 }

@@ -3,7 +3,10 @@
 //! The member list and the alarms come from any of `--endpoints`. Each listed member is then asked for its status at
 //! its own client URLs. A member that does not respond stays in the report, with the error in place of its status.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 use conclave_wire::{
     conclave::admin::v1::{InfoRequest, admin_client::AdminClient},
@@ -16,6 +19,9 @@ use crate::{
     commands::{Session, endpoint, member, rpc, upgrade},
     failure::Failure,
 };
+
+/// In a later response, an entry could be due that was not even committed when the other members responded.
+const MAX_DUE_DELAY: Duration = Duration::from_secs(2);
 
 /// Polls the cluster once.
 ///
@@ -71,7 +77,7 @@ impl ClusterPoller {
             };
             tasks.push(tokio::task::spawn_local(async move {
                 match client {
-                    Ok(mut client) => (MemberReport::new(member, fetch_status(&mut client).await), Some(client)),
+                    Ok(mut client) => (query_member(member, &mut client).await, Some(client)),
                     Err(reason) => (MemberReport::new(member, Err(reason)), None),
                 }
             }));
@@ -90,7 +96,7 @@ impl ClusterPoller {
         }
 
         let cluster = list.header.unwrap_or_default().cluster_id;
-        Ok(ClusterReport {
+        let mut report = ClusterReport {
             cluster,
             members,
             read_replicas,
@@ -98,23 +104,22 @@ impl ClusterPoller {
             is_linearizable,
             finalizable_level: upgrade::finalizable_level(&mut self.client).await,
             inspection: DeepInspection::default(),
-        })
+        };
+        report.is_linearizable = is_linearizable || self.leader_has_quorum(&report).await;
+        Ok(report)
+    }
+
+    /// Asks the leader itself, because the endpoint that failed may be the only member that is cut off.
+    async fn leader_has_quorum(&mut self, report: &ClusterReport) -> bool {
+        let leader = report.responding().find(|(member, _)| report.leader() == Some(member.id));
+        let Some(client) = leader.and_then(|(member, _)| self.client_of(member)) else { return false };
+        let deadline = client.deadline();
+        member::list(client, deadline, /* linearizable */ true).await.is_ok()
     }
 
     /// Returns the connection to a member of the last report.
     pub(in crate::commands) fn client_of(&mut self, member: &pb::Member) -> Option<&mut Client> {
         self.member_clients.get_mut(&member.client_ur_ls)
-    }
-
-    /// Returns the Conclave release of each member that reports one, by ID. A status has only the version of etcd's API.
-    pub(in crate::commands) async fn releases(&mut self, report: &ClusterReport) -> BTreeMap<u64, String> {
-        let mut releases = BTreeMap::new();
-        for (member, _) in report.responding() {
-            let Some(client) = self.client_of(member) else { continue };
-            let info = rpc!(*client, Repeat::Yes, AdminClient.info, InfoRequest {});
-            releases.extend(info.ok().map(|info| (member.id, info.version)));
-        }
-        releases
     }
 }
 
@@ -128,6 +133,25 @@ fn targets(member: &pb::Member) -> Result<Vec<Endpoint>, ProbeError> {
 /// Returns the member's first client URL.
 pub(super) fn target(member: &pb::Member) -> Option<Endpoint> {
     targets(member).ok()?.into_iter().next()
+}
+
+async fn query_member(member: pb::Member, client: &mut Client) -> MemberReport {
+    let started = Instant::now();
+    let report = MemberReport::new(member, fetch_status(client).await);
+    if report.status.is_err() {
+        return report;
+    }
+
+    // etcd lacks this method.
+    let info = rpc!(*client, Repeat::Yes, AdminClient.info, InfoRequest {});
+    let Ok(info) = info else { return report };
+    MemberReport {
+        due_index: if started.elapsed() <= MAX_DUE_DELAY { info.due_index } else { 0 },
+        is_draining: info.draining,
+        expired_certificates: info.expired_certificates,
+        release: Some(info.version),
+        ..report
+    }
 }
 
 async fn fetch_status(client: &mut Client) -> Result<pb::StatusResponse, ProbeError> {

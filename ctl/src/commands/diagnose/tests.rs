@@ -61,6 +61,18 @@ fn a_healthy_cluster_has_no_findings() {
 }
 
 #[test]
+fn lag_is_judged_by_the_entries_that_are_due() {
+    let lag = |applied, due_index| {
+        after(|report| {
+            report.members[1].due_index = due_index;
+            status_mut(report, 0).raft_applied_index = applied;
+        })
+    };
+    assert_eq!(lag(99_999, 100_000), [("lag", Severity::Error)]);
+    assert_eq!(lag(50_000, 50_000), []);
+}
+
+#[test]
 fn findings_include_a_remedy() {
     let mut report = healthy_report();
     report.members[0].status = Err(ProbeError::new("connection refused"));
