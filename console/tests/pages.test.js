@@ -201,6 +201,16 @@ test("a lock changes hands, and revoking the lease releases it", async () => {
   assert.equal(await cluster.get(decode(second.key)), undefined);
 });
 
+test("a long election value leaves room for the names of locks", async () => {
+  await enqueue(cluster, "billing-leader", "v".repeat(100));
+  await tab.page.setViewportSize({ ...LAPTOP, width: 1200 });
+  await tab.visit("locks");
+  const name = tab.page.getByText("billing-leader", { exact: true });
+  const { width, height } = await name.boundingBox();
+  await tab.page.setViewportSize(LAPTOP);
+  assert.ok(width > 3 * height, `the name is wrapped into ${width} by ${height} pixels`);
+});
+
 test("an instance is put into maintenance", async () => {
   await tab.visit("service?name=inventory");
   await tab.click("Start maintenance");

@@ -4,7 +4,7 @@ import { withFields } from "../components/form.js";
 import { icon } from "../components/icon.js";
 import { badge, breadcrumbs, Card, command, emptyState, pageHeader, whenLoaded } from "../components/layout.js";
 import { pager, table } from "../components/table.js";
-import { keyLink, leaseLink, showBytes } from "../components/text.js";
+import { keyLink, leaseLink, showBytes, valuePreview } from "../components/text.js";
 import { fromBase64, fromText, toBase64 } from "../lib/bytes.js";
 import { count, dateTime, duration, plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
@@ -90,7 +90,7 @@ const clientProcess = ({ program, host, pid, user }) => html`
 function owner({ key, client }) {
   if (!key.lease)
     return html`The key ${keyLink(fromBase64(key.key))} has no lease, and blocks the lock until it is deleted`;
-  return html`${client && clientProcess(client)}${key.preview && html`<div>${showBytes(fromBase64(key.preview))}</div>`}${leaseLink(key.lease)}`;
+  return html`${client && clientProcess(client)}${key.preview && html`<div class="fitted">${valuePreview(fromBase64(key.preview))}</div>`}${leaseLink(key.lease)}`;
 }
 
 /** @param {LockClient} [client] */
