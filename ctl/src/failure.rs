@@ -15,9 +15,16 @@ pub(crate) mod code {
     /// A flag has an unsupported value.
     pub(crate) const BAD_FEATURE: i32 = 4;
     pub(crate) const INTERRUPTED: i32 = 5;
+    /// `lock --no-wait` or `--wait` did not get the lock.
+    pub(crate) const BUSY: i32 = 73;
     /// The program was stopped because its lock was lost. It can be retried.
     pub(crate) const UNPROTECTED: i32 = 75;
+    /// The program cannot be started, or does not exist. Both match a shell's codes.
+    pub(crate) const NOT_EXECUTABLE: i32 = 126;
+    pub(crate) const NO_SUCH_PROGRAM: i32 = 127;
     pub(crate) const BAD_ARGS: i32 = 128;
+    /// A signal ended the program. Its number is added, as in a shell.
+    pub(crate) const SIGNAL_BASE: i32 = 128;
     /// The output was closed. Matches a shell's code for SIGPIPE.
     pub(crate) const BROKEN_PIPE: i32 = 141;
 }
@@ -31,13 +38,15 @@ pub(crate) struct Failure {
     hints: Vec<String>,
     /// A long-running command can continue with a new session.
     pub(crate) is_retryable: bool,
+    /// The process should die of this signal instead of exiting.
+    pub(crate) signal: Option<i32>,
 }
 
 impl Failure {
     pub(crate) fn new(code: i32, text: impl Into<String>) -> Self {
         let text = text.into();
         let hints = hint_for(&text).into_iter().map(str::to_owned).collect();
-        Self { code, text: Some(text), hints, is_retryable: false }
+        Self { code, text: Some(text), hints, is_retryable: false, signal: None }
     }
 
     pub(crate) fn bad_args(text: impl Into<String>) -> Self {
@@ -46,7 +55,12 @@ impl Failure {
 
     /// Creates a failure that prints nothing.
     pub(crate) fn silent(code: i32) -> Self {
-        Self { code, text: None, hints: Vec::new(), is_retryable: false }
+        Self { code, text: None, hints: Vec::new(), is_retryable: false, signal: None }
+    }
+
+    /// Creates a failure that prints nothing, and ends the process with `signal`.
+    pub(crate) fn signalled(signal: i32) -> Self {
+        Self { signal: Some(signal), ..Self::silent(code::SIGNAL_BASE + signal) }
     }
 
     pub(crate) fn retryable(self, is_retryable: bool) -> Self {
@@ -78,7 +92,7 @@ impl From<BackupError> for Failure {
             ErrorKind::InvalidOption => code::BAD_ARGS,
             ErrorKind::Failed => code::ERROR,
         };
-        Self { code, text: Some(error.text().to_owned()), hints: error.hints, is_retryable: false }
+        Self { code, text: Some(error.text().to_owned()), hints: error.hints, is_retryable: false, signal: None }
     }
 }
 

@@ -32,11 +32,13 @@ fn main() -> ExitCode {
     let outcome = run();
     print::notices::finish(outcome.as_ref().err());
 
-    match outcome {
-        Ok(()) => ExitCode::SUCCESS,
-        // All codes are below 256.
-        Err(failure) => std::process::exit(failure.code),
+    let Err(failure) = outcome else { return ExitCode::SUCCESS };
+    // A container's first process cannot die of its own signal.
+    if let Some(signal) = failure.signal.filter(|_| !rustix::process::getpid().is_init()) {
+        let _ = signal_hook::low_level::emulate_default_handler(signal);
     }
+    // All codes are below 256.
+    std::process::exit(failure.code)
 }
 
 fn run() -> Result<(), Failure> {

@@ -97,18 +97,20 @@ impl Registry {
     /// Fails if the change does not fit the instance, this member's settings or the registry's limits.
     pub async fn plan(&self, handle: &Handle, view: &ReadView, write: &Write) -> Result<Transition, RegistryError> {
         let Write { key, change } = write;
+        // Reject probes of forbidden targets, which include this machine and the cluster's own ports. This comes
+        // first, so that `conclavectl` can test a target without registering an instance.
+        for spec in change.new_checks().iter().filter_map(Check::probe) {
+            Guard::strict(&self.options, view)
+                .admit(&spec.probe, &spec.options)
+                .map_err(|error| RegistryError::Rejected(error.to_string()))?;
+        }
+
         let current = store::registration(view, key);
         let Some(mut next) = change.apply(key, current.as_ref())? else {
             return Ok(Transition { current, next: None });
         };
 
         if matches!(change, Change::Register { .. } | Change::AddCheck(_)) {
-            // Reject probes of forbidden targets, which include this machine and the cluster's own ports.
-            for spec in change.new_checks().iter().filter_map(Check::probe) {
-                Guard::strict(&self.options, view)
-                    .admit(&spec.probe, &spec.options)
-                    .map_err(|error| RegistryError::Rejected(error.to_string()))?;
-            }
             if next.needs_level_4() && !handle.has_level(NODES_LEVEL).await {
                 return Err(Error::UpgradeNotFinalized.into());
             }

@@ -4,7 +4,7 @@ use std::{ffi::OsString, time::Duration};
 
 use clap::Args;
 
-use super::value;
+use super::{Supervision, value};
 
 /// `lock`
 #[derive(Clone, Debug, Args)]
@@ -12,21 +12,28 @@ use super::value;
 Examples:
   conclavectl lock deploy                      hold it until this command is stopped
   conclavectl lock deploy -- ./deploy.sh -v    run a program while it is held
+  conclavectl lock --no-wait backup -- ./backup.sh
 
 The program gets ETCD_LOCK_KEY, ETCD_LOCK_REV and the fencing token CONCLAVE_LOCK_TOKEN in its environment. Its exit
-code becomes this command's. The lock is released when the program and all its descendants have exited.
+code becomes this command's. Signals go to the program. The lock is released when it and its background processes,
+except for daemons, have exited.
 
-If the lock is lost or about to expire, they are stopped and the exit code is 75. If this command is killed, so are they.")]
+If the lock is lost or about to expire, all are stopped and the exit code is 75. If this command is killed, so are they.")]
 pub(crate) struct Lock {
     /// NAME, and optionally a program with its arguments
     #[arg(value_name = "NAME [PROGRAM ARG...]")]
     pub(crate) args: Vec<OsString>,
-    /// Maximum seconds until the lock is released if this command dies
-    #[arg(long, default_value = "10", value_parser = value::int64)]
+    /// Maximum time until the lock is released if this command dies, such as 30 or 30s
+    #[arg(long, default_value = "10", value_parser = value::seconds)]
     pub(crate) ttl: i64,
-    /// Time from a forwarded signal until the program is killed; 0 waits indefinitely
-    #[arg(long, default_value = "10s", value_parser = value::duration)]
-    pub(crate) kill_after: Duration,
+    /// Exit with code 73 if another client holds the lock
+    #[arg(long, conflicts_with = "wait")]
+    pub(crate) no_wait: bool,
+    /// Exit with code 73 if the lock is not granted within this time [default: wait indefinitely]
+    #[arg(long, value_name = "DURATION", value_parser = value::duration)]
+    pub(crate) wait: Option<Duration>,
+    #[command(flatten)]
+    pub(crate) supervision: Supervision,
 }
 
 /// `locks`

@@ -17,6 +17,34 @@ Run `conclavectl options` for the options that every command accepts.";
 const EXAMPLES: &str = include_str!("examples.txt");
 const MAX_EXAMPLES: usize = 3;
 
+/// The sections of the main help, each with its commands.
+const GROUPS: [(&str, &str); 8] = [
+    ("Everyday", "get put del watch lock locks elect service cron status doctor"),
+    ("Key", "tree history diff edit txn lease"),
+    ("Coordination", "queue topic throttle flag ring shards transactions sagas"),
+    ("Cluster", "member cluster endpoint move-leader alarm quota compaction defrag upgrade downgrade top check bench"),
+    ("Access", "context auth user role"),
+    ("Recovery", "backup snapshot recover debug"),
+    ("Migration", "import export conversion mirror make-mirror zookeeper consul"),
+    ("Other", "version completion man options"),
+];
+
+/// Lists the commands of the main help in sections, which clap cannot do.
+pub(super) fn grouped(root: Command) -> Command {
+    let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let mut sections = String::new();
+    for (title, names) in GROUPS {
+        sections += &format!("{title} Commands:\n");
+        for command in names.split(' ').filter_map(|name| root.find_subcommand(name)) {
+            let summary = command.get_about().map(ToString::to_string).unwrap_or_default();
+            sections += &format!("  {:width$}  {summary}\n", command.get_name());
+        }
+        sections += "\n";
+    }
+    sections += "Run `conclavectl help COMMAND` or `conclavectl COMMAND --help` for its options and examples.";
+    root.help_template(TEMPLATE.replace("{all-args}\n", &sections))
+}
+
 pub(super) fn with_examples(root: Command) -> Command {
     root.mut_subcommands(|command| add_examples(command, ""))
 }
@@ -54,6 +82,15 @@ mod tests {
         let mut root = concise(tree());
         root.build();
         check(&mut root);
+    }
+
+    #[test]
+    fn the_main_help_lists_every_command_once() {
+        let help = grouped(concise(tree())).render_help().to_string();
+        for command in tree().get_subcommands() {
+            let name = command.get_name();
+            assert_eq!(help.matches(&format!("\n  {name} ")).count(), 1, "add {name} to GROUPS: {help}");
+        }
     }
 
     #[test]

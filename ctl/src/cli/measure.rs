@@ -131,8 +131,8 @@ pub(crate) struct Bench {
     /// Number of connections, spread over the endpoints
     #[arg(long, default_value = "5")]
     pub(crate) connections: usize,
-    /// Duration in seconds
-    #[arg(long, default_value = "10")]
+    /// Duration of the run, such as 30 or 30s
+    #[arg(long, default_value = "10", value_parser = run_seconds)]
     pub(crate) seconds: u32,
     /// Requests per second; 0 for no limit
     #[arg(long, default_value = "0")]
@@ -149,4 +149,8 @@ pub(crate) struct Bench {
     /// Consistency of get: l (linearizable) or s (serializable)
     #[arg(long, default_value = "l")]
     pub(crate) consistency: String,
+}
+
+fn run_seconds(text: &str) -> Result<u32, String> {
+    u32::try_from(value::seconds(text)?).map_err(|_| format!("it must be between 0 and {} seconds", u32::MAX))
 }

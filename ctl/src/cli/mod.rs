@@ -32,6 +32,7 @@ mod import_export;
 mod kv;
 mod measure;
 mod mirror;
+mod program;
 mod quota;
 pub(crate) mod recipes;
 mod service;
@@ -60,6 +61,7 @@ pub(crate) use kv::{Compaction, Del, Get, Lease, Put, Txn, TxnLine, TxnRequest, 
 pub(crate) use measure::{Bench, Check, CheckRun, Doctor, Top};
 pub(crate) use mirror::{Ends, FinishOptions, MakeMirror, Mirror};
 pub(crate) use parse::{Read, read, read_line, tree};
+pub(crate) use program::Supervision;
 pub(crate) use quota::{Quota, QuotaLimits};
 pub(crate) use service::{CheckStatus, InstanceName, Service, ServiceInstance};
 pub(crate) use users::{Auth, Role, Span as RoleSpan, User};
@@ -78,6 +80,7 @@ Commands, flags, output and exit codes are etcdctl's; the environment is read fr
 Examples:
   conclavectl put greeting hello
   conclavectl get greeting
+  conclavectl lock scheduler -- ./scheduler    run a program on one machine at a time
   conclavectl status                           the whole cluster on one screen
   conclavectl --endpoints=m1:2379,m2:2379,m3:2379 endpoint status -w table
   conclavectl help member add")]

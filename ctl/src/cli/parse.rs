@@ -20,6 +20,8 @@ use crate::failure::{Failure, code};
 const PREFIXES: [&str; 2] = ["CONCLAVECTL_", "ETCDCTL_"];
 /// Variables that have no flag. `watch`, `contexts` and `recover` read them.
 const VARIABLES_WITHOUT_FLAG: [&str; 4] = ["WATCH_KEY", "WATCH_RANGE_END", "CONFIG", "LOST_CLUSTER_ID"];
+/// The commands whose last arguments are a program.
+const PROGRAM_COMMANDS: [&str; 4] = ["lock", "cron", "queue work", "service register"];
 
 /// The result of parsing a command line.
 pub(crate) enum Read {
@@ -34,7 +36,7 @@ pub(crate) fn read(
     environment: &[(OsString, OsString)],
     warn: &mut dyn FnMut(String),
 ) -> Result<Read, Failure> {
-    let command = with_environment(help::concise(tree()), environment);
+    let command = with_environment(help::grouped(help::concise(tree())), environment);
     let mut matches = match command.clone().try_get_matches_from(line) {
         Ok(matches) => matches,
         Err(error) => return explain(&error),
@@ -206,6 +208,13 @@ fn explain(error: &clap::Error) -> Result<Read, Failure> {
 
     let similar = [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg].map(text).concat();
     let failure = if similar.is_empty() { failure } else { failure.hint(format!("Did you mean `{similar}`?")) };
+    let usage = text(ContextKind::Usage);
+    let takes_program = PROGRAM_COMMANDS.iter().any(|command| usage.contains(&format!(" {command} ")));
+    let failure = if takes_program && error.kind() == ErrorKind::UnknownArgument {
+        failure.hint("Put `--` before the program, so that its arguments are not read as those of this command.")
+    } else {
+        failure
+    };
     Err(failure.hint("Run `conclavectl help` to list the commands, or `conclavectl help COMMAND` for details."))
 }
 
@@ -293,6 +302,27 @@ mod tests {
         assert_eq!(rejected("get a --limit"), (1, "flag needs an argument: --limit".into()));
         let wait = "invalid argument \"x\" for \"--command-timeout\" flag: time: invalid duration \"x\"";
         assert_eq!(rejected("get a --command-timeout=x"), (1, wait.into()));
+    }
+
+    #[test]
+    fn a_program_without_the_separator_gets_a_hint() {
+        for line in [
+            "lock x ls -l",
+            "lock x --ttl=5 ls --all",
+            "cron c @daily ls",
+            "queue work q ls",
+            "service register s a:1 ls",
+        ] {
+            let failure = cli(line).unwrap_err().to_string();
+            assert!(failure.contains("Put `--` before the program"), "{line}: {failure}");
+        }
+        assert!(!cli("get a -l").unwrap_err().to_string().contains("program"));
+    }
+
+    #[test]
+    fn cron_takes_a_schedule_and_a_program_or_neither() {
+        assert!(cli("cron c").is_ok() && cli("cron c @daily --ttl=30s -- ls").is_ok());
+        assert!(cli("cron c @daily").is_err() && cli("cron c -- ls").is_err());
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::{ffi::OsString, time::Duration};
 use clap::{Args, Subcommand};
 use conclave_client::{Schedule, queue::QueueOptions, topic::TopicOptions};
 
-use super::value;
+use super::{Supervision, value};
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Recipe {
@@ -47,16 +47,19 @@ Examples:
     Transactions { name: String },
     /// Show unfinished sagas and their last errors
     Sagas { name: String },
-    /// Run a program on a schedule, on one of the machines that run this command
+    /// Run a program on a schedule, on one machine at a time, or show its last run
     #[command(after_help = "\
 Examples:
   conclavectl cron reports '0 3 * * *' -- ./report.sh
+  conclavectl cron reports                     show the last run and its result
 
 The program gets CONCLAVE_CRON_TIME (seconds since 1970) and CONCLAVE_CRON_TOKEN. No scheduled time runs twice.")]
+    #[command(mut_arg("words", |words| words.required(false).requires("schedule")))]
     Cron {
         name: String,
         /// Minute, hour, day, month and weekday in UTC, optionally preceded by the second
-        schedule: Schedule,
+        #[arg(requires = "words")]
+        schedule: Option<Schedule>,
         #[command(flatten)]
         program: Program,
     },
@@ -90,12 +93,11 @@ Examples:
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Program {
-    /// Seconds until another machine takes over if this one is unreachable; the program is stopped first
-    #[arg(long, default_value_t = 10)]
+    /// Time until another machine takes over if this one is unreachable, such as 30 or 30s; the program is stopped first
+    #[arg(long, default_value = "10", value_parser = value::seconds)]
     pub(crate) ttl: i64,
-    /// Time from a forwarded signal until the program is killed; 0 waits indefinitely
-    #[arg(long, default_value = "10s", value_parser = value::duration)]
-    pub(crate) kill_after: Duration,
+    #[command(flatten)]
+    pub(crate) supervision: Supervision,
     /// Exit after this many runs
     #[arg(long)]
     pub(crate) count: Option<u64>,

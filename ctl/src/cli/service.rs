@@ -1,22 +1,25 @@
 //! Services and their instances.
 
-use std::time::Duration;
+use std::{ffi::OsString, time::Duration};
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use conclave_client::Check;
 
-use super::value;
+use super::{Supervision, value};
 
 /// `service`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Service {
-    /// Register an instance until this command is stopped, or permanently with --detach, --ttl or --check
+    /// Register an instance while this command or its program runs, or permanently with --detach, --ttl or --check
     #[command(after_help = "\
 Examples:
+  conclavectl service register payments 10.0.0.7:8080 -- ./payments --port=8080
   conclavectl service register payments 10.0.0.7:8080
   conclavectl service register payments 10.0.0.7:8080 --weight=3 --zone=a --label=version=2
   conclavectl service register payments 10.0.0.7:8080 --check=http://10.0.0.7:8080/health
   conclavectl service register payments 10.0.0.7:8080 --ttl=30s --tag=canary
+
+With a program, the instance is registered once the program listens, and removed before the program is told to stop.
 
 With --check, the command exits after the first passing check and the cluster keeps probing until `service deregister`.
 The address must be within the members' --health-checks-targets.
@@ -121,7 +124,27 @@ pub(crate) struct ServiceInstance {
     #[arg(long, value_parser = value::duration, requires = "checks")]
     pub(crate) remove_after: Option<Duration>,
     #[command(flatten)]
+    pub(crate) program: ServiceProgram,
+    #[command(flatten)]
     pub(crate) managed: ManagedOptions,
+}
+
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "With a program")]
+// No other machine waits for this program to end, so its graceful stop needs no limit.
+#[command(mut_arg("kill_after", |limit| limit.default_value("0")))]
+pub(crate) struct ServiceProgram {
+    /// Time from the instance's removal until the program gets a stop signal, in which callers learn of the removal
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = value::duration, requires = "words")]
+    pub(crate) drain: Duration,
+    /// Register at once, without waiting until ADDRESS accepts connections
+    #[arg(long, requires = "words")]
+    pub(crate) no_wait: bool,
+    #[command(flatten)]
+    pub(crate) supervision: Supervision,
+    /// Program that serves ADDRESS, with its arguments
+    #[arg(value_name = "PROGRAM", last = true)]
+    pub(crate) words: Vec<OsString>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]

@@ -58,10 +58,17 @@ pub(crate) fn boolean(text: &str) -> Result<bool, String> {
     }
 }
 
-/// Parses a Go duration: decimal numbers with units, or 0. Negative durations become zero.
+/// Parses a whole number of seconds, or a [`duration`], which is rounded up.
+pub(crate) fn seconds(text: &str) -> Result<i64, String> {
+    int64(text).or_else(|error| duration(text).map(|time| time.as_secs_f64().ceil() as i64).map_err(|_| error))
+}
+
+/// Parses a Go duration, such as `1m30s`, or a number of seconds. Negative durations become zero.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let quoted = crate::print::quote(text.as_bytes());
-    match unsigned_duration(text.strip_prefix(['-', '+']).unwrap_or(text)) {
+    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
+    let default_unit = if unsigned.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') { "s" } else { "" };
+    match unsigned_duration(&format!("{unsigned}{default_unit}")) {
         Ok(_) if text.starts_with('-') => Ok(Duration::ZERO),
         Ok(duration) => Ok(duration),
         Err(DurationError::Invalid) => Err(format!("time: invalid duration {quoted}")),
@@ -96,11 +103,22 @@ mod tests {
     }
 
     #[test]
+    fn times_take_a_unit_or_count_seconds() {
+        for text in ["30", "30s", "0.5m", "30.0"] {
+            assert_eq!((duration(text), seconds(text)), (Ok(Duration::from_secs(30)), Ok(30)), "{text}");
+        }
+        assert_eq!(seconds("100ms"), Ok(1), "0 would select a default");
+        for text in ["", ".", "1.2.3", "30 s", "99999999999999999999"] {
+            assert!(duration(text).is_err() && seconds(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
     fn durations_parse_as_in_go() {
         for (text, millis) in [("5s", 5000), ("1m30s", 90_000), ("1.5h", 5_400_000), ("100ms", 100), ("0", 0)] {
             assert_eq!(duration(text), Ok(Duration::from_millis(millis)), "{text}");
         }
-        assert_eq!(duration("5").unwrap_err(), "time: missing unit in duration \"5\"");
+        assert_eq!(duration("1m5").unwrap_err(), "time: missing unit in duration \"1m5\"");
         assert_eq!(duration("x").unwrap_err(), "time: invalid duration \"x\"");
         assert_eq!(duration("5d").unwrap_err(), "time: unknown unit \"d\" in duration \"5d\"");
     }

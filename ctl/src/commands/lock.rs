@@ -2,54 +2,91 @@
 
 use std::{
     ffi::{OsStr, OsString},
-    os::unix::ffi::OsStrExt,
-    process::Command,
+    os::unix::{ffi::OsStrExt, process::ExitStatusExt},
+    process::{Command, ExitStatus},
     time::Duration,
 };
 
 use bytes::Bytes;
+use conclave_client::Guard;
+use conclave_wire::etcdserverpb::RangeResponse;
+use tokio::time::{Instant, timeout_at};
 
 use super::{
     Session, bytes, program,
-    session::{Holder, Holding},
+    session::{Holder, Holding, Stop},
 };
 use crate::{
     cli::{Globals, Lock},
-    failure::Failure,
-    print::Printable,
+    failure::{Failure, code},
+    print::{Printable, quote},
 };
 
 const EXPIRED: &str = "session expired";
 
 pub(super) async fn run(globals: &Globals, args: Lock) -> Result<(), Failure> {
-    let mut words = args.args.into_iter();
-    let Some(name) = words.next() else {
+    let [name, words @ ..] = &args.args[..] else {
         return Err(Failure::bad_args("lock takes a lock name argument and an optional command to execute"));
     };
     let session = Session::new(globals)?;
-    let mut holder = Holder::new(&session, args.ttl).await?;
-    let done = hold(&session, &mut holder, name, words.collect(), args.kill_after).await;
+    let stop = Stop::for_command(/* has_program */ !words.is_empty())?;
+    let mut holder = Holder::with_stop(&session, args.ttl, stop.subscribe()?).await?;
+    let done = hold(&session, &mut holder, stop, bytes(name.clone()), words, &args).await;
     holder.close().await;
     done
+}
+
+/// Waits for the lock for at most `limit`, or indefinitely.
+async fn acquire(
+    session: &Session,
+    holder: &mut Holder,
+    name: &Bytes,
+    limit: Option<Duration>,
+) -> Result<(Guard, RangeResponse), Failure> {
+    let Some(limit) = limit else { return holder.acquire(session, name, Bytes::new()).await };
+    let deadline = Instant::now() + limit;
+    let text = str::from_utf8(name).map_err(|_| Failure::bad_args("--wait and --no-wait need a lock name in UTF-8"))?;
+
+    // The limit does not apply to the first attempt, so that a slow cluster never makes a free lock seem held.
+    if let Some(granted) = holder.current.try_acquire(text).await? {
+        return Ok(granted);
+    }
+    if limit.is_zero() {
+        return Err(Failure::new(code::BUSY, format!("the lock {} is held by another client", quote(name))));
+    }
+    let waited = timeout_at(deadline, holder.acquire(session, name, Bytes::new())).await;
+    waited
+        .map_err(|_| Failure::new(code::BUSY, format!("the lock {} was not granted within {limit:?}", quote(name))))?
 }
 
 async fn hold(
     session: &Session,
     holder: &mut Holder,
-    name: OsString,
-    words: Vec<OsString>,
-    kill_after: Duration,
+    mut stop: Stop,
+    name: Bytes,
+    words: &[OsString],
+    args: &Lock,
 ) -> Result<(), Failure> {
-    let name = bytes(name);
-    let (guard, found) = holder.acquire(session, &name, Bytes::new()).await?;
+    let limit = if args.no_wait { Some(Duration::ZERO) } else { args.wait };
+    let (guard, found) = tokio::select! {
+        biased;
+        // A standby that is stopped has not failed, but exit code 0 would tell a script that the program has run.
+        signal = stop.next_request(), if !words.is_empty() => {
+            return program::exit_like(ExitStatus::from_raw(signal.as_raw()));
+        }
+        granted = acquire(session, holder, &name, limit) => granted?,
+    };
     if words.is_empty() {
         session.print(&Printable::Get(found))?;
         return holder.hold(&guard, EXPIRED).await;
     }
+
     let prepare = |command: &mut Command| {
         command.env("ETCD_LOCK_KEY", OsStr::from_bytes(guard.key()));
         command.env("ETCD_LOCK_REV", guard.revision().to_string());
         command.env("CONCLAVE_LOCK_TOKEN", guard.token().to_string());
     };
-    program::check_status(program::supervise(holder, &name, &Holding::Lock(&guard), &words, kill_after, prepare).await?)
+    program::exit_like(
+        program::supervise(holder, &name, &Holding::Lock(&guard), words, args.supervision, prepare).await?,
+    )
 }

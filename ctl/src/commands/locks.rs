@@ -12,7 +12,7 @@ use conclave_wire::conclave::admin::v1::{
 };
 use serde_json::{Value, json};
 
-use super::{Session, bytes, rpc};
+use super::{Session, bytes, rpc, session::is_foreign};
 use crate::{
     cli::{Globals, Locks},
     client::Repeat,
@@ -34,8 +34,8 @@ pub(super) async fn run(globals: &Globals, args: Locks) -> Result<(), Failure> {
         _ if is_json => locks.iter().map(|lock| format!("{}\n", escaped_json(&to_json(lock).to_string()))).collect(),
         ([], None) => "No lock is held, or none that you may read.\n".to_owned(),
         ([], Some(name)) => format!("The lock {} is free, or you may not read its keys.\n", quote(&name)),
-        (_, None) => overview(&locks) + &keys_without_lease(&locks),
-        ([lock, ..], Some(_)) => queue_table(lock) + &keys_without_lease(&locks),
+        (_, None) => overview(&locks) + &name_conflicts(&locks),
+        ([lock, ..], Some(_)) => queue_table(lock) + &name_conflicts(&locks),
     };
     emit(text.as_bytes())
 }
@@ -80,7 +80,13 @@ fn overview(locks: &[LockEntry]) -> String {
 
 fn queue_table(lock: &LockEntry) -> String {
     let row = |(position, entry): (u64, &QueueEntry)| {
-        let state = if position < lock.holders { "holds" } else { "waits" };
+        let state = if is_data(lock, entry) {
+            "not a lock key"
+        } else if position < lock.holders {
+            "holds"
+        } else {
+            "waits"
+        };
         let mode = if entry.shared { " (shared)" } else { "" };
         [&[format!("{state}{mode}")][..], &entry_cells(entry)].concat()
     };
@@ -92,14 +98,23 @@ fn queue_table(lock: &LockEntry) -> String {
     if is_complete { table } else { format!("{table}Showing {} of {bound}{}.\n", rows.len(), lock.length) }
 }
 
-/// Names the keys that never expire. These are usually ordinary keys that happen to be under a lock's prefix.
-fn keys_without_lease(locks: &[LockEntry]) -> String {
-    let keys = locks.iter().flat_map(|lock| &lock.queue).filter_map(|entry| entry.key.as_ref());
-    let mut text = String::new();
-    for key in keys.filter(|key| key.lease == 0) {
-        text += &format!("The key {} has no lease, and blocks its lock until it is deleted.\n", quote(&key.key));
-    }
-    text
+/// Whether an entry is ordinary data that happens to be under the lock's prefix.
+fn is_data(lock: &LockEntry, entry: &QueueEntry) -> bool {
+    entry.key.as_ref().is_some_and(|key| is_foreign(lock_name(lock), &key.key, key.lease))
+}
+
+/// Names the first key of each lock that is not a lock key.
+fn name_conflicts(locks: &[LockEntry]) -> String {
+    let describe = |lock: &LockEntry| {
+        let key = lock.queue.iter().find(|entry| is_data(lock, entry))?.key.as_ref()?;
+        let problem = if key.lease == 0 { "has no lease" } else { "is not a lock key" };
+        Some(format!(
+            "The key {} {problem}, so {} cannot be used as a lock. The name may be that of a service or a schedule.\n",
+            quote(&key.key),
+            quote(lock_name(lock))
+        ))
+    };
+    locks.iter().filter_map(describe).collect()
 }
 
 fn entry_cells(entry: &QueueEntry) -> [String; 6] {

@@ -16,7 +16,6 @@ use std::{
     path::PathBuf,
     pin::pin,
     process::{Command, ExitStatus},
-    time::Duration,
 };
 
 use rustix::{
@@ -31,19 +30,15 @@ use super::{
     session::{Holder, Holding, OpenSession},
 };
 use crate::{
+    cli::Supervision,
     failure::{Failure, code},
-    print::{quote, warn},
-    supervisor::{Keyboard, Tree},
+    print::quote,
+    supervisor::{Event, Running, Tree},
 };
 
 /// The program gets SIGTERM a tenth of the TTL before its lock can expire, and SIGKILL a hundredth before.
 pub(super) const SIGTERM_TTL_DIVISOR: u32 = 10;
 const SIGKILL_TTL_DIVISOR: u32 = 100;
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The time from the program's exit until its remaining processes are reported.
-const WARNING_DELAY: Duration = Duration::from_secs(1);
-/// The exit code if a signal ended the program. etcdctl exits with -1, which the shell sees as 255.
-const SIGNALLED_EXIT_CODE: i32 = 255;
 
 /// Fails if the program is missing or not executable, so that a worker finds out before it uses up a job or a run.
 pub(super) fn check_executable(argv: &[OsString]) -> Result<(), Failure> {
@@ -67,8 +62,7 @@ pub(super) fn check_executable(argv: &[OsString]) -> Result<(), Failure> {
     Err(cannot_run(argv, &io::Error::from(reason)))
 }
 
-/// Waits until the previous program for `resource` has ended, and then runs this one until all its processes have
-/// exited. Signals are forwarded, and followed by SIGKILL after `kill_after`.
+/// Waits until the previous program for `resource` has ended, and then runs this one.
 ///
 /// # Errors
 /// With [`code::UNPROTECTED`] if the program was stopped or not started because `holding` was lost or about to be.
@@ -77,7 +71,7 @@ pub(super) async fn supervise(
     resource: &[u8],
     holding: &Holding<'_>,
     argv: &[OsString],
-    kill_after: Duration,
+    options: Supervision,
     prepare: impl FnOnce(&mut Command),
 ) -> Result<ExitStatus, Failure> {
     // While the program runs, a *marker* lease tells the next holder of `resource` to wait. The marker's ID is a hash
@@ -87,93 +81,69 @@ pub(super) async fn supervise(
     let mut marker = RunMarker::new(&holder.current.client, &resource, holder.current.ttl);
     tokio::select! {
         biased;
-        signal = holder.stop.next() => return Ok(ExitStatus::from_raw(signal.as_raw())),
+        signal = holder.stop.next_request() => return Ok(ExitStatus::from_raw(signal.as_raw())),
         () = holder.current.at_risk(holding, SIGTERM_TTL_DIVISOR) => return Err(unprotected(argv, "not started")),
         () = marker.acquire() => {}
     }
 
     let ended = tokio::select! {
-        ended = run(holder, holding, argv, kill_after, prepare) => ended,
+        ended = run(holder, holding, argv, options, prepare) => ended,
         never = marker.keep() => match never {},
     };
     marker.release().await;
     ended
 }
 
-/// Starts the program, and waits for the first of three endings:
-///
-/// - The program and all its descendants, the `Tree`, have exited.
-/// - `kill_after` has passed since the first forwarded signal, so the tree is killed. Zero disables this.
-/// - `holding` is lost or about to expire, so the tree gets SIGTERM and then SIGKILL.
+/// Starts the program. The watchdog kills it at `deadline`, unless that is postponed.
+pub(super) fn start(
+    argv: &[OsString],
+    options: Supervision,
+    deadline: Option<Instant>,
+    prepare: impl FnOnce(&mut Command),
+) -> Result<Running, Failure> {
+    Tree::spawn(argv, deadline, prepare)
+        .and_then(|tree| Running::new(tree, quote(argv[0].as_encoded_bytes()), options))
+        .map_err(|error| cannot_run(argv, &error))
+}
+
+/// Runs the program to its end. If `holding` is lost or about to expire first, all its processes are stopped.
 async fn run(
     holder: &mut Holder,
     holding: &Holding<'_>,
     argv: &[OsString],
-    kill_after: Duration,
+    options: Supervision,
     prepare: impl FnOnce(&mut Command),
 ) -> Result<ExitStatus, Failure> {
-    let name = quote(argv[0].as_encoded_bytes());
-    let to_failure = |error: io::Error| cannot_run(argv, &error);
     let session = &holder.current;
     let deadline = || session.at_risk_from(holding, SIGKILL_TTL_DIVISOR);
-    let mut keyboard = Keyboard::new().map_err(to_failure)?;
-    let mut tree = Tree::spawn(argv, Some(deadline()), prepare).map_err(to_failure)?;
+    let mut running = start(argv, options, Some(deadline()), prepare)?;
+    // Unlike the other commands, `lock` starts no further program.
+    if matches!(holding, Holding::Lock(_)) {
+        holder.stop.receive_ignored()?;
+    }
 
     let mut at_risk = pin!(session.at_risk(holding, SIGTERM_TTL_DIVISOR));
-    let mut signalled_at = None::<Instant>;
-    // When the program was first seen to have exited while its descendants still ran.
-    let mut background_since = None::<Instant>;
-    let mut has_warned = false;
-    // A signal that cut the work short, but that the program's own exit status may not show.
-    let mut interrupted_by = None::<Signal>;
     let ended = loop {
-        // Wake up in time to postpone the watchdog's deadline again, however short the TTL or a job's claim is.
         let kill_at = deadline();
-        tree.postpone_deadline(kill_at);
-        let pause = POLL_INTERVAL.min(kill_at.saturating_duration_since(Instant::now()) / 2);
-
-        // A signal stays queued until there is a program to forward it to.
-        let has_started = tree.has_started();
+        running.tree.postpone_deadline(kill_at);
         tokio::select! {
             biased;
-            // Signals come first, because one that was sent to the whole process group may have ended the tree already.
-            signal = holder.stop.next(), if has_started => {
-                if background_since.is_some() || tree.is_background_only() {
-                    interrupted_by = Some(signal);
-                }
-                tree.forward(signal, &mut keyboard);
-                signalled_at.get_or_insert_with(Instant::now);
-            }
-            ended = tree.wait() => break ended,
-            () = &mut at_risk => return Err(stop_before_expiry(&mut tree, session, holding, argv).await),
-            () = sleep(pause) => {}
-        }
-
-        if !kill_after.is_zero() && signalled_at.is_some_and(|at| at.elapsed() >= kill_after) {
-            interrupted_by = Some(Signal::KILL);
-            warn(format_args!("{name} did not stop within --kill-after and was killed"));
-            break tree.kill().await;
-        }
-
-        // Warn once, and not about background processes that end right after the program.
-        if !has_warned && tree.is_background_only() {
-            let since = *background_since.get_or_insert_with(Instant::now);
-            if since.elapsed() >= WARNING_DELAY {
-                warn(format_args!("{name} has exited; waiting for its background processes"));
-                has_warned = true;
-            }
+            event = running.step(&mut holder.stop) => match event {
+                Some(Event::StopSignal(signal)) => running.forward(signal),
+                Some(Event::Ended(ended)) => break ended,
+                None => {}
+            },
+            () = &mut at_risk => return Err(stop_before_expiry(&mut running.tree, session, holding, argv).await),
+            // Wake up in time to postpone the watchdog's deadline again, however short the TTL or a job's claim is.
+            () = sleep(kill_at.saturating_duration_since(Instant::now()) / 2) => {}
         }
     };
 
     // The watchdog killed the tree because its deadline was not postponed in time, as when this process is paused.
-    if tree.has_timed_out() {
+    if running.tree.has_timed_out() {
         return Err(unprotected(argv, "killed"));
     }
-    let status = ended.map_err(to_failure)?;
-    match interrupted_by {
-        Some(signal) if status.success() => Ok(ExitStatus::from_raw(signal.as_raw())),
-        _ => Ok(status),
-    }
+    ended.map_err(|error| cannot_run(argv, &error))
 }
 
 /// Asks the tree to stop, and kills it before another holder can start. Returns the error to report.
@@ -198,8 +168,9 @@ async fn stop_before_expiry(
     }
 }
 
-fn cannot_run(argv: &[OsString], error: &io::Error) -> Failure {
-    Failure::new(code::ERROR, format!("cannot run {}: {error}", quote(argv[0].as_encoded_bytes())))
+pub(super) fn cannot_run(argv: &[OsString], error: &io::Error) -> Failure {
+    let code = if error.kind() == io::ErrorKind::NotFound { code::NO_SUCH_PROGRAM } else { code::NOT_EXECUTABLE };
+    Failure::new(code, format!("cannot run {}: {error}", quote(argv[0].as_encoded_bytes())))
 }
 
 fn unprotected(argv: &[OsString], outcome: &str) -> Failure {
@@ -211,13 +182,21 @@ fn unprotected(argv: &[OsString], outcome: &str) -> Failure {
     )
 }
 
-/// Makes the program's exit code that of this command.
+/// Fails with the code that a shell reports for `status`, unless that is 0.
 pub(super) fn check_status(status: ExitStatus) -> Result<(), Failure> {
-    match (status.code(), status.signal()) {
+    match (status.code(), status.signal().unwrap_or_default()) {
         (Some(0), _) => Ok(()),
         (Some(code), _) => Err(Failure::new(code, format!("exit status {code}"))),
-        (None, signal) => {
-            Err(Failure::new(SIGNALLED_EXIT_CODE, format!("ended by signal {}", signal.unwrap_or_default())))
-        }
+        (None, signal) => Err(Failure::new(code::SIGNAL_BASE + signal, format!("ended by signal {signal}"))),
+    }
+}
+
+/// Ends this command as its program ended.
+pub(super) fn exit_like(status: ExitStatus) -> Result<(), Failure> {
+    match status.signal().and_then(Signal::from_named_raw) {
+        // An exit code would not do. systemd counts only death by these signals as a clean stop, and a shell ends its
+        // script after Ctrl-C only if the command died of it.
+        Some(signal @ (Signal::TERM | Signal::INT)) => Err(Failure::signalled(signal.as_raw())),
+        _ => check_status(status),
     }
 }

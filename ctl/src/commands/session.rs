@@ -103,6 +103,32 @@ impl OpenSession {
         }
     }
 
+    /// Returns a granted lock with a read of its key, once it is safe to use.
+    async fn confirm(&self, guard: Guard) -> Result<(Guard, pb::RangeResponse), Failure> {
+        let found = self.client.range(pb::RangeRequest { key: guard.key().clone(), ..Default::default() }).await?;
+        self.wait_until_protected().await;
+        // The fencing token is the key's creation revision, so this checks that the granted key is still there.
+        let exists = found.kvs.first().is_some_and(|kv| kv.create_revision == guard.token());
+        if exists { Ok((guard, found)) } else { Err(session_lost()) }
+    }
+
+    /// Like [`Holder::acquire`], but returns `None` if the lock has a holder or waiter, and opens no new session.
+    pub(super) async fn try_acquire(&self, name: &str) -> Result<Option<(Guard, pb::RangeResponse)>, Failure> {
+        let attempt = async {
+            let guard = match self.session.mutex(name).try_lock().await {
+                Err(Error::Held) => return Ok(None),
+                granted => granted?,
+            };
+            // The program may fence its own writes. This makes the next holder wait until the release has committed.
+            let _ = guard.fence();
+            self.confirm(guard).await.map(Some)
+        };
+        tokio::select! {
+            granted = attempt => granted,
+            () = self.session.unprotected() => Err(session_lost()),
+        }
+    }
+
     /// Reports who is first in the queue of `name`, and warns of a key that is not a lock key. One read is enough,
     /// because only keys that already exist can block this waiter.
     ///
@@ -114,7 +140,7 @@ impl OpenSession {
 
         if let Some(first) = ahead().next() {
             notice(format_args!("Waiting for {}", display(&first.key, /* hex */ false)));
-            if let Some(foreign) = ahead().find(|kv| is_foreign(name, kv)) {
+            if let Some(foreign) = ahead().find(|kv| is_foreign(name, &kv.key, kv.lease)) {
                 warn_if_foreign(name, foreign);
             }
             if let Some(holder) = locks::describe_holder(command, name, first.create_revision).await {
@@ -126,13 +152,13 @@ impl OpenSession {
 }
 
 /// Whether a key under `NAME/` is not a lock key. A lock key has a lease, and starts with `NAME/LEASE_ID`.
-fn is_foreign(name: &[u8], kv: &KeyValue) -> bool {
-    kv.lease == 0 || !kv.key.starts_with(&[name, format!("/{:x}", kv.lease).as_bytes()].concat())
+pub(super) fn is_foreign(name: &[u8], key: &[u8], lease: i64) -> bool {
+    lease == 0 || !key.starts_with(&[name, format!("/{lease:x}").as_bytes()].concat())
 }
 
 /// Locks share etcd's layout, in which every key under `NAME/` is part of the queue.
 pub(super) fn warn_if_foreign(name: &[u8], kv: &KeyValue) {
-    if is_foreign(name, kv) {
+    if is_foreign(name, &kv.key, kv.lease) {
         let key = display(&kv.key, /* hex */ false);
         let name = display(name, /* hex */ false);
         warn(format_args!(
@@ -141,11 +167,18 @@ pub(super) fn warn_if_foreign(name: &[u8], kv: &KeyValue) {
     }
 }
 
+fn session_lost() -> Failure {
+    Failure::new(code::ERROR, "session expired").retryable(true)
+}
+
 impl Holder {
     /// Opens a session that ends at most `ttl` seconds after this process. Zero or less means [`DEFAULT_TTL`].
     pub(super) async fn new(command: &Session, ttl: i64) -> Result<Self, Failure> {
-        // Catch signals first. Otherwise one could end the process before it has closed the new session.
-        let stop = Stop::new()?;
+        Self::with_stop(command, ttl, Stop::new()?).await
+    }
+
+    /// `stop` exists before the session, so that no signal can end the process before it has closed the session.
+    pub(super) async fn with_stop(command: &Session, ttl: i64, stop: Stop) -> Result<Self, Failure> {
         notices::write_in_background()?;
         let ttl = u64::try_from(ttl).ok().filter(|ttl| *ttl > 0).map_or(DEFAULT_TTL, Duration::from_secs);
         Ok(Self {
@@ -164,7 +197,7 @@ impl Holder {
         mut work: impl AsyncFnMut(&mut Self) -> Result<T, Failure>,
     ) -> Result<Option<T>, Failure> {
         // Every `Stop` receives each signal, so this one also sees a signal that `work` has taken from `self.stop`.
-        let mut stop = Stop::new()?;
+        let mut stop = self.stop.subscribe()?;
         let mut backoff = Backoff::default();
         loop {
             let mut failure = match work(self).await {
@@ -204,24 +237,18 @@ impl Holder {
         name: &Bytes,
         value: Bytes,
     ) -> Result<(Guard, pb::RangeResponse), Failure> {
-        let lost = || Failure::new(code::ERROR, "session expired").retryable(true);
         let attempt = async |Self { current, stop }: &mut Self| {
             let granted = async {
                 let guard = match current.session.lock_with_etcd_key(name.clone(), value.clone()).await {
-                    Err(Error::SessionLost) => return Err(lost()),
+                    Err(Error::SessionLost) => return Err(session_lost()),
                     granted => granted?,
                 };
-                let found =
-                    current.client.range(pb::RangeRequest { key: guard.key().clone(), ..Default::default() }).await?;
-                current.wait_until_protected().await;
-                // The fencing token is the key's creation revision, so this checks that the granted key is still there.
-                let exists = found.kvs.first().is_some_and(|kv| kv.create_revision == guard.token());
-                if exists { Ok(Some((guard, found))) } else { Err(lost()) }
+                current.confirm(guard).await.map(Some)
             };
             tokio::select! {
                 biased;
                 () = stop.requested() => Ok(None),
-                () = current.session.ended() => Err(lost()),
+                () = current.session.ended() => Err(session_lost()),
                 granted = granted => granted,
                 never = current.explain_wait(command, name) => match never {},
             }

@@ -7,14 +7,15 @@
 //! The watchdog is this executable again. It is a subreaper, so it adopts the orphans of the tree. If `conclavectl`
 //! dies, the watchdog kills the tree.
 //!
-//! The program stays in the process group of `conclavectl`, so it can read from the terminal.
+//! In a terminal, the program stays in the process group of `conclavectl`, so that it can read from the terminal.
 //!
-//! - [`Tree`] runs a program under a lock. The watchdog exits only when the tree is empty, and if the watchdog dies,
-//!   `conclavectl` kills the tree.
+//! - [`Tree`] runs a program under a lock or registration. The watchdog exits only when the tree is empty, and if the
+//!   watchdog dies, `conclavectl` kills the tree. [`Running`] adds the rules for signals and daemons.
 //! - [`run`] runs every other program. The watchdog exits with the program, which may leave daemons behind.
 
 mod deadline;
 mod processes;
+mod running;
 mod signals;
 pub(crate) mod watchdog;
 
@@ -30,11 +31,13 @@ use std::{
     time::Duration,
 };
 
+use processes::Process;
+pub(crate) use running::{Event, Running};
 use rustix::{
     fs::{MemfdFlags, memfd_create},
-    process::{Pid, Signal, getpid, set_child_subreaper},
+    process::{Pid, Signal, WaitOptions, getpid, set_child_subreaper, waitpid},
 };
-pub(crate) use signals::{Keyboard, Stop};
+pub(crate) use signals::Stop;
 use tokio::{
     signal::unix::{self, SignalKind},
     time::Instant,
@@ -105,14 +108,13 @@ impl Tree {
         Ok(Self { watchdog, report, child_exited })
     }
 
-    /// Whether the program has been started, so that a signal reaches it.
-    pub(crate) fn has_started(&self) -> bool {
-        Report::read(&self.report).is_some()
+    fn report(&self) -> Option<Report> {
+        Report::read(&self.report)
     }
 
-    /// Whether the program itself has exited, and some of its descendants still run.
-    pub(crate) fn is_background_only(&self) -> bool {
-        matches!(Report::read(&self.report), Some(Report::BackgroundOnly))
+    /// Lists the watchdog's children: the program, and the processes whose parent has exited.
+    fn top_processes(&self) -> Vec<Process> {
+        processes::children(Pid::from_child(&self.watchdog))
     }
 
     /// Replaces the deadline that was given to [`Tree::spawn`] with a later one.
@@ -123,7 +125,7 @@ impl Tree {
 
     /// Whether the watchdog has ended the tree because its deadline passed.
     pub(crate) fn has_timed_out(&self) -> bool {
-        matches!(Report::read(&self.report), Some(Report::TimedOut))
+        self.report() == Some(Report::TimedOut)
     }
 
     /// Waits until the tree is empty and returns the program's exit status. Cancel safe.
@@ -143,16 +145,25 @@ impl Tree {
 
     /// Sends a signal to every process of the tree.
     pub(crate) fn signal(&self, signal: Signal) {
-        processes::signal_descendants(Pid::from_child(&self.watchdog), signal, /* skipped_group */ None);
+        processes::signal_descendants(Pid::from_child(&self.watchdog), signal);
     }
 
-    /// Passes on a signal that this process has received.
-    ///
-    /// The terminal sends Ctrl-C to this process's whole group. That group is then skipped, because many programs take
-    /// a second Ctrl-C as "abort".
-    pub(crate) fn forward(&self, signal: Signal, keyboard: &mut Keyboard) {
-        let skipped_group = if keyboard.has_sent(signal) { processes::own_group() } else { None };
-        processes::signal_descendants(Pid::from_child(&self.watchdog), signal, skipped_group);
+    /// Ends the watchdog, and lets the remaining processes continue.
+    fn detach(&mut self) -> io::Result<()> {
+        // They pass to the process that would have adopted them without `conclavectl`.
+        set_child_subreaper(None)?;
+        self.watchdog.kill()?;
+        self.watchdog.wait().map(drop)
+    }
+
+    /// As a container's first process, this one adopts orphans from outside the tree. Reaps those that have exited.
+    fn reap_as_init(&self) {
+        if getpid().is_init() {
+            let children = processes::children(getpid()).into_iter().filter_map(|child| Pid::from_raw(child.pid));
+            for orphan in children.filter(|child| *child != Pid::from_child(&self.watchdog)) {
+                let _ = waitpid(Some(orphan), WaitOptions::NOHANG);
+            }
+        }
     }
 
     /// Kills the tree and waits until it is empty.

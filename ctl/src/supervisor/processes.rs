@@ -9,13 +9,20 @@ use rustix::{
 
 /// Fields of `/proc/PID/stat`.
 #[derive(Debug, PartialEq, Eq)]
-struct Stat {
-    pid: i32,
+pub(super) struct Process {
+    pub(super) pid: i32,
+    pub(super) name: String,
     parent: i32,
-    group: i32,
+    pub(super) group: i32,
+    pub(super) session: i32,
+    has_terminal: bool,
 }
 
-impl Stat {
+impl Process {
+    pub(super) fn own() -> Option<Self> {
+        Self::read(Path::new("/proc/self"))
+    }
+
     fn read(directory: &Path) -> Option<Self> {
         Self::parse(&fs::read(directory.join("stat")).ok()?)
     }
@@ -24,35 +31,59 @@ impl Stat {
         // The name can contain any bytes, including parentheses.
         let stat = String::from_utf8_lossy(stat);
         let (pid, rest) = stat.split_once(" (")?;
-        // The fields after it begin with the state, parent and group.
-        let fields: Vec<_> = rest.rsplit_once(") ")?.1.split(' ').collect();
-        let field = |index: usize| fields.get(index)?.parse().ok();
-        Some(Self { pid: pid.parse().ok()?, parent: field(1)?, group: field(2)? })
-    }
-}
-
-/// Returns the ID of this process's group.
-pub(super) fn own_group() -> Option<i32> {
-    Stat::read(Path::new("/proc/self")).map(|own| own.group)
-}
-
-/// Sends `signal` to every process below `root`, but not to `root` itself or to the process group `skipped_group`.
-pub(super) fn signal_descendants(root: Pid, signal: Signal, skipped_group: Option<i32>) {
-    let mut children: BTreeMap<i32, Vec<Stat>> = BTreeMap::new();
-    for stat in fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| Stat::read(&entry.path())) {
-        children.entry(stat.parent).or_default().push(stat);
+        let (name, rest) = rest.rsplit_once(") ")?;
+        // The first field after it is the state.
+        let fields: Vec<_> = rest.split(' ').collect();
+        let field = |index: usize| fields.get(index)?.parse::<i32>().ok();
+        Some(Self {
+            pid: pid.parse().ok()?,
+            name: name.to_owned(),
+            parent: field(1)?,
+            group: field(2)?,
+            session: field(3)?,
+            has_terminal: field(4)? != 0,
+        })
     }
 
-    let mut pending = children.remove(&root.as_raw_nonzero().get()).unwrap_or_default();
-    while let Some(process) = pending.pop() {
-        pending.extend(children.remove(&process.pid).unwrap_or_default());
-        if Some(process.group) != skipped_group
-            && let Some(pid) = Pid::from_raw(process.pid)
-        {
+    pub(super) fn signal(&self, signal: Signal) {
+        if let Some(pid) = Pid::from_raw(self.pid) {
             // It may have exited since it was listed.
             let _ = kill_process(pid, signal);
         }
     }
+}
+
+/// Whether this process has a controlling terminal.
+pub(super) fn has_terminal() -> bool {
+    Process::own().is_some_and(|own| own.has_terminal)
+}
+
+fn all() -> impl Iterator<Item = Process> {
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| Process::read(&entry.path()))
+}
+
+pub(super) fn children(parent: Pid) -> Vec<Process> {
+    all().filter(|process| process.parent == parent.as_raw_nonzero().get()).collect()
+}
+
+/// Lists the processes below `root`, each after its parent.
+pub(super) fn descendants(root: Pid) -> Vec<Process> {
+    let mut by_parent: BTreeMap<i32, Vec<Process>> = BTreeMap::new();
+    for process in all() {
+        by_parent.entry(process.parent).or_default().push(process);
+    }
+
+    let mut found = Vec::new();
+    let mut pending = by_parent.remove(&root.as_raw_nonzero().get()).unwrap_or_default();
+    while let Some(process) = pending.pop() {
+        pending.extend(by_parent.remove(&process.pid).unwrap_or_default());
+        found.push(process);
+    }
+    found
+}
+
+pub(super) fn signal_descendants(root: Pid, signal: Signal) {
+    descendants(root).iter().for_each(|process| process.signal(signal));
 }
 
 /// Reaps the children that have exited, and returns whether any remain.
@@ -70,20 +101,23 @@ pub(super) fn reap(mut exited: impl FnMut(Pid, WaitStatus)) -> bool {
 /// descendants, so none is left once it has no children.
 pub(super) async fn kill_all() {
     while reap(|_, _| {}) {
-        signal_descendants(getpid(), Signal::KILL, /* skipped_group */ None);
+        signal_descendants(getpid(), Signal::KILL);
         tokio::time::sleep(super::POLL_INTERVAL).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Stat;
+    use super::Process;
 
     #[test]
     fn stat_parsing_handles_any_process_name() {
-        for stat in [&b"18 (sh) S 17 16 12 0 -1 0"[..], b"18 (a) Z 1 \xff) R 17 16 12 0 -1 0"] {
-            assert_eq!(Stat::parse(stat), Some(Stat { pid: 18, parent: 17, group: 16 }));
+        for (name, parsed) in [(&b"sh"[..], "sh"), (b"a) Z 1 \xff", "a) Z 1 \u{fffd}")] {
+            let stat = [b"18 (", name, b") S 17 16 12 0 -1 0"].concat();
+            let expected =
+                Process { pid: 18, name: parsed.to_owned(), parent: 17, group: 16, session: 12, has_terminal: false };
+            assert_eq!(Process::parse(&stat), Some(expected));
         }
-        assert_eq!(Stat::parse(b""), None);
+        assert_eq!(Process::parse(b""), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The signals that ask a command to stop.
+//! The signals that stop a command, or that it passes on to its program.
 
 use std::{fs, future::poll_fn, io, task::Poll};
 
@@ -6,6 +6,7 @@ use rustix::process::Signal;
 use signal_hook::iterator::{SignalsInfo, exfiltrator::WithRawSiginfo};
 use tokio::signal::unix::{self, SignalKind};
 
+use super::processes::has_terminal;
 use crate::failure::{Failure, code};
 
 /// The signals that `Stop` receives besides SIGINT and SIGTERM, unless they are ignored at start, as SIGHUP is under
@@ -23,48 +24,99 @@ const OTHERS: [Signal; 10] = [
     Signal::POWER,
 ];
 
+/// Whether `signal` asks a program to stop. Servers use the other signals to reload, or to reopen their logs.
+pub(super) fn asks_to_stop(signal: Signal) -> bool {
+    [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal)
+}
+
 /// Receives terminating signals. Once a `Stop` has been created, those signals no longer end the process. If there are
 /// several, each receives every signal.
-pub(crate) struct Stop(Vec<(Signal, unix::Signal)>);
+pub(crate) struct Stop {
+    streams: Vec<(Signal, unix::Signal)>,
+    has_program: bool,
+    had_terminal: bool,
+}
 
 impl Stop {
+    /// For a command that every signal stops.
     pub(crate) fn new() -> Result<Self, Failure> {
-        let others = without_ignored(&OTHERS);
+        Self::for_command(/* has_program */ false)
+    }
 
-        let listen =
-            |signal: Signal| unix::signal(SignalKind::from_raw(signal.as_raw())).map(|stream| (signal, stream));
-        let streams = [Signal::INT, Signal::TERM].into_iter().chain(others).map(listen).collect::<Result<_, _>>();
-        streams.map(Self).map_err(|error| Failure::new(code::ERROR, format!("cannot listen for signals: {error}")))
+    /// A command with a program is stopped only by the signals that stop a program. A reload or a log rotation is often
+    /// sent to every machine, and must not end the commands that stand by.
+    pub(crate) fn for_command(has_program: bool) -> Result<Self, Failure> {
+        let mut stop = Self { streams: Vec::new(), has_program, had_terminal: has_terminal() };
+        stop.receive(&[Signal::INT, Signal::TERM])?;
+        stop.receive(&without_ignored(&OTHERS))?;
+        if has_program {
+            stop.receive(&[Signal::WINCH])?;
+        }
+        Ok(stop)
+    }
+
+    /// Returns another receiver of the signals that arrive from now on.
+    pub(crate) fn subscribe(&self) -> Result<Self, Failure> {
+        Self::for_command(self.has_program)
+    }
+
+    /// Also receives the signals that were ignored at start. A server under `nohup` may still handle SIGHUP.
+    ///
+    /// Call this after the last program has been started, because a later one would not inherit that they are ignored.
+    pub(crate) fn receive_ignored(&mut self) -> Result<(), Failure> {
+        self.receive(&OTHERS)
+    }
+
+    fn receive(&mut self, signals: &[Signal]) -> Result<(), Failure> {
+        for &signal in signals {
+            if self.streams.iter().all(|(received, _)| *received != signal) {
+                let stream = unix::signal(SignalKind::from_raw(signal.as_raw()))
+                    .map_err(|error| Failure::new(code::ERROR, format!("cannot listen for signals: {error}")))?;
+                self.streams.push((signal, stream));
+            }
+        }
+        Ok(())
     }
 
     pub(crate) async fn next(&mut self) -> Signal {
         poll_fn(|cx| {
             let received =
-                self.0.iter_mut().find_map(|(signal, stream)| stream.poll_recv(cx).is_ready().then_some(*signal));
+                self.streams.iter_mut().find_map(|(signal, stream)| stream.poll_recv(cx).is_ready().then_some(*signal));
             received.map_or(Poll::Pending, Poll::Ready)
         })
         .await
     }
 
+    /// Waits for a signal that stops the command, and discards the others.
+    pub(crate) async fn next_request(&mut self) -> Signal {
+        loop {
+            let signal = self.next().await;
+            let has_terminal_closed = signal == Signal::HUP && self.had_terminal && !has_terminal();
+            if !self.has_program || asks_to_stop(signal) || has_terminal_closed {
+                return signal;
+            }
+        }
+    }
+
     pub(crate) async fn requested(&mut self) {
-        self.next().await;
+        self.next_request().await;
     }
 }
 
-/// Tells a SIGINT or SIGQUIT that was typed at the terminal from one that a process sent. [`Stop`] still receives both.
-pub(crate) struct Keyboard(Vec<(Signal, SignalsInfo<WithRawSiginfo>)>);
+/// Tells a signal of the terminal, such as Ctrl-C, from one that a process sent. [`Stop`] still receives both.
+pub(super) struct Terminal(Vec<(Signal, SignalsInfo<WithRawSiginfo>)>);
 
-impl Keyboard {
-    pub(crate) fn new() -> io::Result<Self> {
+impl Terminal {
+    pub(super) fn new() -> io::Result<Self> {
         let mut listeners = Vec::new();
-        for signal in without_ignored(&[Signal::INT, Signal::QUIT]) {
+        for signal in without_ignored(&[Signal::INT, Signal::QUIT, Signal::WINCH]) {
             listeners.push((signal, SignalsInfo::<WithRawSiginfo>::new([signal.as_raw()])?));
         }
         Ok(Self(listeners))
     }
 
     /// Whether the terminal sent `signal`, which has just been received.
-    pub(crate) fn has_sent(&mut self, signal: Signal) -> bool {
+    pub(super) fn has_sent(&mut self, signal: Signal) -> bool {
         // Linux's code for a signal that comes from the kernel, which includes the terminal driver.
         const SI_KERNEL: i32 = 0x80;
         let Some((_, listener)) = self.0.iter_mut().find(|(listened, _)| *listened == signal) else { return false };

@@ -15,7 +15,10 @@ use rustix::{
 };
 use tokio::signal::unix::{self, SignalKind};
 
-use super::{Stop, deadline, processes};
+use super::{
+    POLL_INTERVAL, Stop, deadline,
+    processes::{self, Process},
+};
 use crate::failure::{Failure, code};
 
 /// The first argument of a watchdog. The mode, the parent's ID, the parent's descriptor of the report file and the
@@ -27,19 +30,24 @@ pub(super) const WAIT_FOR_TREE: &str = "tree";
 pub(super) const WAIT_FOR_PROGRAM: &str = "program";
 /// The time between SIGTERM and SIGKILL in the mode [`WAIT_FOR_PROGRAM`]. The other mode sends no SIGTERM.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// The longest time between two checks for whether the remaining processes have become daemons.
+const MAX_DAEMON_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The state of the program. The watchdog's exit code could not tell the program's failure from its own.
 ///
 /// Stored at the start of the report file, as a tag byte and an `i32`.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Report {
-    Running,
+    /// With the program's process ID.
+    Running(i32),
     /// With the error number.
     NotStarted(i32),
     /// With the raw wait status.
     Exited(i32),
-    /// The program has exited, and the watchdog waits for the processes that it left behind.
-    BackgroundOnly,
+    /// The program has exited with this status, and the watchdog waits for the processes that it left behind.
+    BackgroundOnly(i32),
+    /// The same, but all of those are *daemons*: they have left the program's session with `setsid`.
+    DaemonsOnly(i32),
     /// The deadline has passed, so the watchdog kills the tree.
     TimedOut,
 }
@@ -50,15 +58,26 @@ impl Report {
         let (tag, number) = match self {
             Self::NotStarted(errno) => (1, errno),
             Self::Exited(status) => (2, status),
-            Self::Running => (3, 0),
-            Self::BackgroundOnly => (4, 0),
+            Self::Running(pid) => (3, pid),
+            Self::BackgroundOnly(status) => (4, status),
             Self::TimedOut => (5, 0),
+            Self::DaemonsOnly(status) => (6, status),
         };
         file.write_all_at(&[&[tag][..], &number.to_ne_bytes()].concat(), 0)
     }
 
     /// Returns `None` until the watchdog has written its first report.
     pub(super) fn read(file: &File) -> Option<Self> {
+        // A read during a write could mix old and new bytes, so read until two results agree.
+        loop {
+            let report = Self::read_once(file);
+            if Self::read_once(file) == report {
+                return report;
+            }
+        }
+    }
+
+    fn read_once(file: &File) -> Option<Self> {
         let mut bytes = [0; 1 + size_of::<i32>()];
         file.read_exact_at(&mut bytes, 0).ok()?;
         let [tag, number @ ..] = bytes;
@@ -66,9 +85,10 @@ impl Report {
         match tag {
             1 => Some(Self::NotStarted(number)),
             2 => Some(Self::Exited(number)),
-            3 => Some(Self::Running),
-            4 => Some(Self::BackgroundOnly),
+            3 => Some(Self::Running(number)),
+            4 => Some(Self::BackgroundOnly(number)),
             5 => Some(Self::TimedOut),
+            6 => Some(Self::DaemonsOnly(number)),
             _ => None,
         }
     }
@@ -99,43 +119,44 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
     if deadline::remaining(&report_file) == Some(Duration::ZERO) {
         return Report::TimedOut.write(&report_file);
     }
-    let program_pid = match Command::new(program).args(program_args).spawn() {
-        Ok(child) => Pid::from_child(&child),
+    let program = match Program::start(Command::new(program).args(program_args), mode == WAIT_FOR_TREE) {
+        Ok(program) => program,
         Err(error) => {
             let errno = error.raw_os_error().unwrap_or(Errno::INVAL.raw_os_error());
             return Report::NotStarted(errno).write(&report_file);
         }
     };
 
-    // Leave the process group of `conclavectl` and the program. A SIGKILL for that group misses the descendants that
-    // have left it, so the watchdog must survive to kill them.
-    //
-    // This takes a new session, not only a new group. A process whose parent is in another group of the same session
-    // keeps its own group from being *orphaned*. The program would be such a process, so its exit could orphan the
-    // caller's group. The kernel sends SIGHUP to a newly orphaned group if any of its processes is stopped.
-    setsid()?;
-
-    let mut state = Report::Running;
+    let mut exit_status = None;
+    let mut daemon_poll_interval = POLL_INTERVAL;
     while parent_lives() {
         let has_children = processes::reap(|pid, status| {
-            if pid == program_pid && matches!(state, Report::Running) {
-                state = Report::Exited(status.as_raw());
+            if pid.as_raw_nonzero().get() == program.pid {
+                exit_status.get_or_insert(status.as_raw());
             }
         });
-        let has_exited = matches!(state, Report::Exited(_));
-        if !has_children || (mode == WAIT_FOR_PROGRAM && has_exited) {
-            return state.write(&report_file);
-        }
-        let progress = if has_exited { Report::BackgroundOnly } else { Report::Running };
-        progress.write(&report_file)?;
+        let report = match exit_status {
+            None => Report::Running(program.pid),
+            Some(status) if !has_children || mode == WAIT_FOR_PROGRAM => {
+                return Report::Exited(status).write(&report_file);
+            }
+            Some(status) if program.has_only_daemons() => Report::DaemonsOnly(status),
+            Some(status) => Report::BackgroundOnly(status),
+        };
+        report.write(&report_file)?;
 
         // Without a deadline, only a signal ends the wait.
-        let remaining = deadline::remaining(&report_file).unwrap_or(Duration::MAX);
-        if remaining.is_zero() {
+        let mut pause = deadline::remaining(&report_file).unwrap_or(Duration::MAX);
+        if pause.is_zero() {
             Report::TimedOut.write(&report_file)?;
             break;
         }
-        let _ = tokio::time::timeout(remaining, sigchld.recv()).await;
+        // A daemon usually calls `setsid` just after its parent has exited, and no signal announces that.
+        if matches!(report, Report::BackgroundOnly(_)) {
+            pause = pause.min(daemon_poll_interval);
+            daemon_poll_interval = (daemon_poll_interval * 2).min(MAX_DAEMON_POLL_INTERVAL);
+        }
+        let _ = tokio::time::timeout(pause, sigchld.recv()).await;
     }
 
     // The parent has died or the deadline has passed, so the program must end.
@@ -147,9 +168,47 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
     Ok(())
 }
 
+struct Program {
+    pid: i32,
+    /// The session in which it was started.
+    session: i32,
+}
+
+impl Program {
+    /// Starts the program, and moves the watchdog out of the process group of `conclavectl`. A SIGKILL for that group
+    /// misses the descendants that have left it, so the watchdog must survive to kill them.
+    ///
+    /// This takes a new session, not only a new group. A process whose parent is in another group of the same session
+    /// keeps its own group from being *orphaned*. The program would be such a process, so its exit could orphan the
+    /// caller's group. The kernel sends SIGHUP to a newly orphaned group if any of its processes is stopped.
+    fn start(command: &mut Command, are_signals_forwarded: bool) -> io::Result<Self> {
+        // The program moves too, so that a signal for the group does not reach it both directly and by forwarding.
+        // It must stay if there is a terminal, which only that group may read.
+        let moves_program = are_signals_forwarded && !processes::has_terminal();
+        if moves_program {
+            setsid()?;
+        }
+        let session = Process::own().ok_or(Errno::SRCH)?.session;
+        let pid = Pid::from_child(&command.spawn()?).as_raw_nonzero().get();
+        if !moves_program {
+            setsid()?;
+        }
+        Ok(Self { pid, session })
+    }
+
+    /// A process that forks and exits during the search cannot hide its work: it stays listed until it is reaped.
+    fn has_only_daemons(&self) -> bool {
+        // If the program itself has called `setsid`, its session has its process ID.
+        let is_daemon = |process: &Process| process.session != self.session && process.session != self.pid;
+        let remaining = processes::descendants(getpid());
+        // The list is empty if `/proc` hides the processes of other users.
+        !remaining.is_empty() && remaining.iter().all(is_daemon)
+    }
+}
+
 /// Sends SIGTERM to all descendants, and waits at most [`GRACE_PERIOD`] for them to exit.
 async fn ask_descendants_to_exit(sigchld: &mut unix::Signal) {
-    processes::signal_descendants(getpid(), Signal::TERM, /* skipped_group */ None);
+    processes::signal_descendants(getpid(), Signal::TERM);
     let all_exited = async {
         // `reap` collects the children that have exited, and returns whether any remain.
         while processes::reap(|_, _| {}) {

@@ -15,6 +15,7 @@ mod maintenance;
 mod metrics;
 mod monitoring;
 mod procedures;
+mod programs;
 mod release;
 mod service_discovery;
 mod third_party_clients;

@@ -1,5 +1,7 @@
 //! The commands that hold something: their programs never outlive it, and they rejoin after losing a session.
 
+mod everyday;
+
 use std::{
     cell::RefCell,
     fs,
@@ -11,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_client::{Client, Keys, Record};
+use conclave_client::{Client, Keys, Put, Record};
 use conclave_tests::{
     cluster::eventually,
     etcdctl::Bare,
@@ -185,7 +187,7 @@ async fn workers_stop_their_program_and_rejoin() -> Result<()> {
     ] {
         let worker = Running::start(&server, &args, IGNORES_SIGNALS)?;
         let (_, first) = worker.watchdog_and_orphan().await?;
-        client.revoke_lease(client.leader(leased).await?.context("the worker's key")?.lease).await?;
+        client.revoke_lease(client.participants(leased, 1).await?.pop().context("the worker's key")?.lease).await?;
         let (_, second) = worker.watchdog_and_orphan().await?;
         client.delete(&Keys::prefix(held)).await?;
         worker.watchdog_and_orphan().await?;
@@ -195,16 +197,16 @@ async fn workers_stop_their_program_and_rejoin() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_waiter_names_a_foreign_key_and_survives_its_session() -> Result<()> {
+async fn a_waiter_survives_its_session() -> Result<()> {
     let (server, client, _) = start().await?;
-    client.put("config/colour", "blue").await?;
-    let mut waiter = Running::start(&server, &["lock", "config"], "exit 4")?;
-    let queued = eventually("the warning", async || {
-        ensure!(fs::read_to_string(waiter.dir.path().join("log"))?.contains("config/colour is not a lock key"));
-        client.participants("config", 0).await?.into_iter().nth(1).context("the waiter's key")
+    let lease = client.grant_lease(Duration::from_secs(600)).await?;
+    client.transaction().then(Put::new(format!("l/{lease:x}"), "").lease(lease)).commit().await?;
+    let mut waiter = Running::start(&server, &["lock", "l"], "exit 4")?;
+    let queued = eventually("the waiter", async || {
+        client.participants("l", 0).await?.into_iter().nth(1).context("the waiter's key")
     });
     client.revoke_lease(queued.await?.lease).await?;
-    client.delete(&Keys::one("config/colour")).await?;
+    client.revoke_lease(lease).await?;
     ensure!(waiter.exit_code()? == Some(4));
     Ok(())
 }

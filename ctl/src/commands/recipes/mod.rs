@@ -15,8 +15,9 @@ use std::{
 };
 
 use bytes::Bytes;
+use chrono::{DateTime, SecondsFormat};
 use conclave_client::{
-    Client, Error, Rate, RateLimiter,
+    Client, Error, Rate, RateLimiter, Scheduler,
     commit::{Saga, TwoPhase},
     placement::Assigner,
     store::{MAX_BATCH, MAX_BATCH_BYTES},
@@ -57,7 +58,10 @@ pub(super) async fn run(globals: &Globals, command: Recipe) -> Result<(), Failur
         Recipe::Topic(command) => topic::run(&context, command).await,
         Recipe::Ring(command) => ring::run(&context, command).await,
         Recipe::Flag(command) => flag::run(&context, command).await,
-        Recipe::Cron { name, schedule, program } => running::cron(&context, &name, schedule, &program).await,
+        Recipe::Cron { name, schedule: None, .. } => show_last_run(&context, &name).await,
+        Recipe::Cron { name, schedule: Some(schedule), program } => {
+            running::cron(&context, &name, schedule, &program).await
+        }
         Recipe::Throttle { name, permits, per_ms, burst, now } => {
             let limiter = RateLimiter::declare(client, &name, Rate { permits, per_ms, burst }).await?;
             Ok(if now { limiter.try_acquire(1).await } else { limiter.acquire(1).await }?)
@@ -66,6 +70,18 @@ pub(super) async fn run(globals: &Globals, command: Recipe) -> Result<(), Failur
         Recipe::Transactions { name } => show_transactions(&context, &name).await,
         Recipe::Sagas { name } => show_sagas(&context, &name).await,
     }
+}
+
+/// Prints when a schedule's last run was due, and what became of it.
+async fn show_last_run(context: &RecipeContext, name: &str) -> Result<(), Failure> {
+    let Some(run) = Scheduler::last_run(&context.client, name).await? else { return show!(context, state = "new") };
+    let state = match (run.is_done, run.is_running) {
+        (true, _) => "done",
+        (false, true) => "running",
+        (false, false) => "interrupted",
+    };
+    let time = DateTime::from_timestamp(run.time_s, 0).map(|time| time.to_rfc3339_opts(SecondsFormat::Secs, true));
+    show!(context, last_run = time, state = state, result = run.result, host = run.host)
 }
 
 /// Prints each shard's number and, if it has an owner, that owner's name and fencing token.

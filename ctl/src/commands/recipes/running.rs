@@ -5,7 +5,14 @@
 //! `supervise` stops the program if the job's claim, the schedule's leadership or the session is about to be lost.
 //! `run_in_session` then opens a new session and continues.
 
-use std::{convert::Infallible, fs::File, os::unix::fs::FileExt, process::Command, slice, time::Duration};
+use std::{
+    convert::Infallible,
+    fs::{self, File},
+    os::unix::fs::FileExt,
+    process::Command,
+    slice,
+    time::Duration,
+};
 
 use conclave_client::{
     Backoff, Error, Schedule, Scheduler,
@@ -71,12 +78,12 @@ pub(super) async fn run_in_session(
     context: &RecipeContext,
     ttl: i64,
     count: Option<u64>,
+    mut stop: Stop,
     mut work: impl AsyncFnMut(&mut Holder, &mut Stop, &mut u64) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    // `supervise` takes signals from the holder's own `Stop`, and forwards them to the program. This second listener
+    // `supervise` takes signals from the holder's own `Stop`, and forwards them to the program. `stop`
     // still has the signal afterwards, so `work` ends instead of starting another run.
-    let mut stop = Stop::new()?;
-    let mut holder = Holder::new(&context.session, ttl).await?;
+    let mut holder = Holder::with_stop(&context.session, ttl, stop.subscribe()?).await?;
     let mut remaining = count.unwrap_or(u64::MAX);
     let attempt = async |holder: &mut Holder| match work(holder, &mut stop, &mut remaining).await {
         // No run is left, so a new session would have nothing to do.
@@ -99,7 +106,8 @@ pub(super) async fn work(
     check_executable(&program.words)?;
     // A claim on a job lasts this long unless it is extended.
     let visibility = Duration::from_millis(queue.options().visibility_ms.into());
-    run_in_session(context, program.ttl, program.count, async |holder, stop, remaining| {
+    let stop = Stop::for_command(/* has_program */ true)?;
+    run_in_session(context, program.ttl, program.count, stop, async |holder, stop, remaining| {
         let mut worker = queue.worker(holder.session());
         while *remaining > 0 {
             let claims = retry_until_stopped(stop, async || worker.claim(1).await).await?;
@@ -119,7 +127,7 @@ pub(super) async fn work(
             let job = Holding::Job(&claim, visibility);
             let job_id = claim.id();
             let ended = tokio::select! {
-                ended = supervise(holder, job_id.as_bytes(), &job, &program.words, program.kill_after, prepare) => {
+                ended = supervise(holder, job_id.as_bytes(), &job, &program.words, program.supervision, prepare) => {
                     ended
                 }
                 never = extend(&claim, visibility / EXTENSIONS_PER_TIMEOUT) => match never {},
@@ -174,7 +182,8 @@ pub(super) async fn cron(
     program: &Program,
 ) -> Result<(), Failure> {
     check_executable(&program.words)?;
-    run_in_session(context, program.ttl, program.count, async |holder, stop, remaining| {
+    let stop = Stop::for_command(/* has_program */ true)?;
+    run_in_session(context, program.ttl, program.count, stop, async |holder, stop, remaining| {
         let mut scheduler = Scheduler::join(&context.client, holder.session(), name, schedule.clone()).await?;
         while *remaining > 0 {
             let Some(run) = retry_until_stopped(stop, async || scheduler.next().await).await? else { break };
@@ -195,14 +204,16 @@ pub(super) async fn cron(
                 name.as_bytes(),
                 &Holding::Shard(&run.office),
                 &program.words,
-                program.kill_after,
+                program.supervision,
                 prepare,
             )
             .await?;
-            if let Err(failure) = check_status(ended) {
+            let failure = check_status(ended).err();
+            if let Some(failure) = &failure {
                 warn(format_args!("the run of {} failed: {}", run.time_s, failure.text()));
             }
-            run.done().await?;
+            let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+            run.done_with(failure.as_ref().map_or("ok", Failure::text), host.trim_end()).await?;
         }
         Ok(())
     })

@@ -10,7 +10,7 @@ use super::{
     running::{retry_until_stopped, run_in_session},
     show, text,
 };
-use crate::{cli::recipes::Topic as Command, failure::Failure};
+use crate::{cli::recipes::Topic as Command, failure::Failure, supervisor::Stop};
 
 const CONSUMER_SESSION_TTL_S: i64 = 10;
 
@@ -65,7 +65,7 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
 }
 
 async fn consume(context: &RecipeContext, topic: &Topic, group: &str, count: Option<u64>) -> Result<(), Failure> {
-    run_in_session(context, CONSUMER_SESSION_TTL_S, count, async |holder, stop, remaining| {
+    run_in_session(context, CONSUMER_SESSION_TTL_S, count, Stop::new()?, async |holder, stop, remaining| {
         let mut consumer =
             topic.consumer(holder.session(), group, &format!("conclavectl-{}", std::process::id())).await?;
         while *remaining > 0 {

@@ -84,6 +84,39 @@ pub(super) async fn register(client: &Client, args: ServiceInstance) -> Result<(
     Ok(())
 }
 
+/// Fails if the cluster will never run the check of a plain record.
+///
+/// Such a check is an ordinary key, which no member validates. So this offers the same check for an instance that does
+/// not exist: the Registry API tests the target first, and then stores nothing.
+pub(super) async fn check_target(client: &Client, args: &ServiceInstance) -> Result<(), Error> {
+    let Some(check) = checks(args).pop() else { return Ok(()) };
+    let absent = client.registry().instance(&args.service, &format!("absent-{:016x}", rand::random::<u64>()));
+    // The API's other rules do not apply to a plain record.
+    let applies = |text: &str| text.contains("checks are disabled") || text.contains("is not among");
+    match absent.add_check(check).await {
+        Err(error) if applies(&error.to_string()) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Replaces "not found" with the real reason if the instance exists as a plain record.
+pub(super) async fn explain_if_plain(
+    client: &Client,
+    name: &InstanceName,
+    outcome: Result<(), Error>,
+) -> Result<(), Failure> {
+    if matches!(outcome, Err(Error::Refused { code: Code::NotFound, .. } | Error::NoSuch(_))) {
+        let listed = client.registry().instances(&name.service).await.unwrap_or_default();
+        if listed.iter().any(|instance| !instance.managed && instance.id == name.id) {
+            let text = format!("{:?} of service {:?} is a plain record, not a managed instance", name.id, name.service);
+            return Err(Failure::new(code::ERROR, text).hint(
+                "Stop its process to take it out of service, or register it with --detach or --ttl to manage it.",
+            ));
+        }
+    }
+    Ok(outcome?)
+}
+
 /// Removes a managed instance, or else a plain record that has a health check, together with that check.
 ///
 /// The arguments do not say which kind it is, so this tries the Registry API first. If that does not have the instance,

@@ -1,13 +1,14 @@
 //! `service`: registers, lists and watches the instances of services.
 //!
-//! An instance is registered in one of three ways:
+//! An instance has one of two lifetimes:
 //!
-//! - With any flag of `ManagedOptions`, it is a *managed* instance, which goes through the Registry API (`managed`).
-//! - Otherwise it is a *plain record*, a key with its address. With `--check`, the cluster keeps the record while the
-//!   check passes.
-//! - A plain record without `--check` exists only while this process runs.
+//! - It exists while this process runs, optionally with a program (`serving`). It is then a *plain record*: a key with
+//!   its address.
+//! - It stays until it is deregistered. With any flag of `ManagedOptions`, it is a *managed* instance, which goes through
+//!   the Registry API (`managed`). With only `--check`, it is a plain record that the cluster probes.
 
 mod managed;
+mod serving;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -31,22 +32,28 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
         Format::Json => true,
         format => return Err(format.not_supported()),
     };
-    let mut stop = Stop::new()?;
+    let has_program = matches!(&command, Service::Register(instance) if !instance.program.words.is_empty());
+    let mut stop = Stop::for_command(has_program)?;
     let client = session.config.options().connect().await.map_err(Fault::from)?;
 
     match command {
         Service::Register(instance) => register(&client, *instance, stop, is_json).await?,
-        Service::Deregister(instance) => managed::deregister(&client, &instance).await?,
+        Service::Deregister(instance) => {
+            let outcome = managed::deregister(&client, &instance).await;
+            managed::explain_if_plain(&client, &instance, outcome).await?;
+        }
         Service::Health { service } => managed::show_health(&client, &service, is_json).await?,
         Service::Heartbeat { instance, status, note, check_id } => {
             let check = check_id.unwrap_or_default();
             let note = note.unwrap_or_default();
-            managed::instance(&client, &instance).set_check(&check, status.into(), &note).await?;
+            let outcome = managed::instance(&client, &instance).set_check(&check, status.into(), &note).await;
+            managed::explain_if_plain(&client, &instance, outcome).await?;
         }
         Service::Maintenance { instance, reason, disable } => {
             // `None` ends the maintenance.
             let reason = if disable { None } else { Some(reason.unwrap_or_default()) };
-            managed::instance(&client, &instance).set_maintenance(reason.as_deref()).await?;
+            let outcome = managed::instance(&client, &instance).set_maintenance(reason.as_deref()).await;
+            managed::explain_if_plain(&client, &instance, outcome).await?;
         }
         Service::Expose { service, remove: true, .. } => client.registry().unexpose(&service).await?,
         Service::Expose { service, prefix, .. } => {
@@ -94,6 +101,19 @@ async fn register(client: &Client, args: ServiceInstance, mut stop: Stop, is_jso
     let labels = args.labels.iter().cloned().chain(tags).collect();
     let record = Record { weight: args.weight, zone: args.zone.clone(), labels, ..Record::new(&args.address) };
     let instance = DiscoveredInstance { id: args.managed.id.clone().unwrap_or_else(|| args.address.clone()), record };
+    let warning = match instance.record.validate(&args.service) {
+        // As in Consul, a managed instance may have no port. The member checks the rest of its address.
+        Err(_) if args.is_managed() && args.address.ends_with(":0") => None,
+        validated => validated.map_err(|error| Failure::bad_args(error.to_string()))?,
+    };
+    let has_program = !args.program.words.is_empty();
+    if has_program && (args.is_managed() || args.check.is_some()) {
+        return Err(Failure::bad_args("a program cannot be combined with --check or an option for managed instances")
+            .hint(
+                "Those register an instance that outlives this command. A program's instance ends with the program.",
+            ));
+    }
+
     if args.is_managed() {
         managed::register(client, args).await?;
         return show("+", &instance, is_json);
@@ -102,10 +122,12 @@ async fn register(client: &Client, args: ServiceInstance, mut stop: Stop, is_jso
     if args.tags.iter().any(|tag| tag.contains(',')) {
         return Err(Failure::new(code::BAD_ARGS, "only a managed instance can have a tag with a comma; add --detach"));
     }
-    let warning =
-        instance.record.validate(&args.service).map_err(|error| Failure::new(code::BAD_ARGS, error.to_string()))?;
     warning.iter().for_each(warn);
+    if has_program {
+        return serving::run(client, &args, &instance.record, stop).await;
+    }
     if let Some(check) = &args.check {
+        managed::check_target(client, &args).await?;
         let withdraw_after = args.withdraw_after.unwrap_or(DEFAULT_WITHDRAW_AFTER);
         let registered = client
             .register_checked_with(&args.service, &instance.record, check, withdraw_after, args.remove_after)

@@ -1,0 +1,17 @@
+//! The options of every command that runs a program.
+
+use std::time::Duration;
+
+use clap::Args;
+
+use super::value;
+
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct Supervision {
+    /// Time from a forwarded SIGTERM, SIGINT or SIGQUIT until the program is killed; 0 waits indefinitely
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = value::duration)]
+    pub(crate) kill_after: Duration,
+    /// After the program exits, also wait for the daemons that it started (processes that called setsid)
+    #[arg(long)]
+    pub(crate) wait_for_daemons: bool,
+}

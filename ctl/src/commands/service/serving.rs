@@ -1,0 +1,139 @@
+//! `service register -- PROGRAM`: keeps an instance discoverable while its program can serve.
+//!
+//! The instance is registered after the program has begun to listen, and removed before the program is told to stop.
+//! Unlike a lock, a registration excludes nobody, so the program keeps running through any outage of the cluster.
+
+use std::{io, process::ExitStatus, time::Duration};
+
+use conclave_client::{Backoff, Client, Record, Registration, status::is_quota_error};
+use reqwest::Url;
+use rustix::process::Signal;
+use tokio::{
+    net::{TcpStream, UnixStream},
+    time::{Instant, sleep, timeout},
+};
+
+use crate::{
+    cli::ServiceInstance,
+    commands::program,
+    failure::Failure,
+    print::{escaped, notice, notices, warn},
+    supervisor::{Event, Running, Stop},
+};
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time after which a program that does not listen yet is reported.
+const NOTICE_DELAY: Duration = Duration::from_secs(3);
+/// Limits how long an unreachable cluster delays a stop. The record then expires with its session.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) async fn run(
+    client: &Client,
+    args: &ServiceInstance,
+    record: &Record,
+    mut signals: Stop,
+) -> Result<(), Failure> {
+    let options = &args.program;
+    notices::write_in_background()?;
+    let mut running = program::start(&options.words, options.supervision, /* deadline */ None, |_| {})?;
+    signals.receive_ignored()?;
+
+    let mut registration = None;
+    let mut refusal = None;
+    let event = tokio::select! {
+        event = serve(&mut running, &mut signals) => event,
+        // After a success, the pattern does not match, so only `serve` continues.
+        Err(failure) = async { publish(client, args, record).await.map(|begun| registration = Some(begun)) } => {
+            refusal = Some(failure);
+            Some(Event::StopSignal(Signal::TERM))
+        }
+    };
+
+    if let Some(registration) = registration {
+        if timeout(LEAVE_TIMEOUT, registration.leave()).await.is_err() {
+            warn(format_args!("the cluster has not confirmed the instance's removal; its record will expire"));
+        }
+        if matches!(event, Some(Event::StopSignal(_))) {
+            let _ = timeout(options.drain, running.tree.wait()).await;
+        }
+    }
+
+    let ended = finish(&mut running, &mut signals, event).await;
+    match refusal {
+        Some(failure) => Err(failure),
+        None => program::exit_like(ended.map_err(|error| program::cannot_run(&options.words, &error))?),
+    }
+}
+
+/// Waits until the instance must leave discovery. Returns `None` if the program has died and left processes behind.
+async fn serve(running: &mut Running, signals: &mut Stop) -> Option<Event> {
+    loop {
+        let event = running.step(signals).await;
+        if event.is_some() || running.is_stopping() {
+            return event;
+        }
+    }
+}
+
+/// Handles `event` and the later ones, until the run is over.
+async fn finish(running: &mut Running, signals: &mut Stop, mut event: Option<Event>) -> io::Result<ExitStatus> {
+    loop {
+        match event {
+            Some(Event::StopSignal(signal)) => running.forward(signal),
+            Some(Event::Ended(ended)) => return ended,
+            None => {}
+        }
+        event = running.step(signals).await;
+    }
+}
+
+/// Registers the instance once it listens. Retries through outages and quota errors.
+async fn publish(client: &Client, args: &ServiceInstance, record: &Record) -> Result<Registration, Failure> {
+    if !args.program.no_wait {
+        wait_until_listening(&record.address).await;
+    }
+
+    let mut backoff = Backoff::default();
+    loop {
+        match Registration::begin(client, &args.service, record.clone()).await {
+            Ok(registration) => {
+                // Standard output belongs to the program.
+                notice(escaped(&format!("Registered {} as an instance of {}", record.address, args.service)));
+                return Ok(registration);
+            }
+            Err(error) if error.can_rejoin() || is_quota_error(&error.to_string()) => {
+                warn(format_args!("cannot register the instance: {error}; retrying"));
+                backoff.wait().await;
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+async fn wait_until_listening(address: &str) {
+    let mut notice_at = Some(Instant::now() + NOTICE_DELAY);
+    loop {
+        let connected = timeout(PROBE_TIMEOUT, connect(address)).await;
+        let Err(error) = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) else { return };
+        // Only a refusal shows that nothing listens. Behind NAT, a machine may be unable to reach its own address.
+        if !matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) {
+            return warn(format_args!("cannot check that the program listens on {address}: {error}; registering it"));
+        }
+
+        if notice_at.take_if(|at| *at <= Instant::now()).is_some() {
+            notice(format_args!("Waiting for the program to listen on {address}; --no-wait registers it at once"));
+        }
+        sleep(PROBE_INTERVAL).await;
+    }
+}
+
+/// Opens and closes a connection to a record's address: `HOST:PORT`, a URL or a Unix socket.
+async fn connect(address: &str) -> io::Result<()> {
+    if let Some(("unix" | "unixs", path)) = address.split_once(':') {
+        return UnixStream::connect(path.strip_prefix("//").unwrap_or(path)).await.map(drop);
+    }
+    let url = Url::parse(address).ok().filter(|_| address.contains("://"));
+    let authority = url.and_then(|url| Some(format!("{}:{}", url.host_str()?, url.port_or_known_default()?)));
+    TcpStream::connect(authority.as_deref().unwrap_or(address)).await.map(drop)
+}

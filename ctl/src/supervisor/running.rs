@@ -1,0 +1,196 @@
+//! Decides which processes of a running program get a signal, and when its run is over.
+//!
+//! The program should behave as it does alone, so it alone gets the signals, and manages its own children. An *orphan*
+//! is a process whose parent has exited. Orphans get signals only after the program has exited:
+//!
+//! - If it exited by itself, it was a launcher, and the orphans take its place. The run ends when only daemons remain.
+//! - If it was asked to stop, or died of a signal, each orphan gets SIGTERM. The run ends when no process remains.
+
+use std::{
+    io,
+    os::unix::process::ExitStatusExt,
+    process::ExitStatus,
+    time::{Duration, Instant},
+};
+
+use rustix::process::Signal;
+use tokio::time::sleep;
+
+use super::{
+    Stop, Tree,
+    processes::Process,
+    signals::{Terminal, asks_to_stop},
+    watchdog::Report,
+};
+use crate::{
+    cli::Supervision,
+    print::{quote, warn},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The time from the program's exit until its remaining processes are reported.
+const WARNING_DELAY: Duration = Duration::from_secs(1);
+
+pub(crate) enum Event {
+    /// A signal that asks the program to stop. The caller passes it to [`Running::forward`].
+    StopSignal(Signal),
+    /// The run is over.
+    Ended(io::Result<ExitStatus>),
+}
+
+/// One run of a program.
+pub(crate) struct Running {
+    pub(crate) tree: Tree,
+    /// The program's name, quoted for messages.
+    name: String,
+    options: Supervision,
+    terminal: Terminal,
+    is_stopping: bool,
+    /// The time from which `--kill-after` counts.
+    kill_timer_start: Option<Instant>,
+    /// The processes that have been asked to stop. Many programs take a second request as "abort".
+    asked_pids: Vec<i32>,
+    /// When the program was first seen to have exited while its descendants still ran.
+    background_since: Option<Instant>,
+    has_warned: bool,
+    /// A signal that may have cut the work short, but that the program's own exit status does not show.
+    interrupted_by: Option<Signal>,
+}
+
+impl Running {
+    pub(crate) fn new(tree: Tree, name: String, options: Supervision) -> io::Result<Self> {
+        Ok(Self {
+            tree,
+            name,
+            options,
+            terminal: Terminal::new()?,
+            is_stopping: false,
+            kill_timer_start: None,
+            asked_pids: Vec::new(),
+            background_since: None,
+            has_warned: false,
+            interrupted_by: None,
+        })
+    }
+
+    /// Whether the program was asked to stop, or has died of a signal.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping
+    }
+
+    /// Supervises the program until the next event, or for a moment. Call it in a loop. Cancel safe.
+    pub(crate) async fn step(&mut self, signals: &mut Stop) -> Option<Event> {
+        let report = self.tree.report();
+        if let Some(Report::BackgroundOnly(status) | Report::DaemonsOnly(status)) = report {
+            let status = ExitStatus::from_raw(status);
+            self.is_stopping |= status.signal().is_some();
+            if !self.is_stopping && matches!(report, Some(Report::DaemonsOnly(_))) && !self.options.wait_for_daemons {
+                return Some(Event::Ended(self.leave_daemons().map(|()| self.outcome(status))));
+            }
+            self.wait_for_orphans();
+        }
+        self.kill_if_overdue();
+        self.tree.reap_as_init();
+
+        tokio::select! {
+            biased;
+            // Signals come first, because one that was sent to every process may have ended the tree already. A signal
+            // stays queued until there is a program to forward it to.
+            signal = signals.next(), if report.is_some() => {
+                if asks_to_stop(signal) {
+                    return Some(Event::StopSignal(signal));
+                }
+                self.forward(signal);
+                None
+            }
+            ended = self.tree.wait() => Some(Event::Ended(ended.map(|status| self.outcome(status)))),
+            () = sleep(POLL_INTERVAL) => None,
+        }
+    }
+
+    /// Passes a signal on to the program, or to the orphans that have taken its place.
+    pub(crate) fn forward(&mut self, signal: Signal) {
+        let mut recipients = self.tree.top_processes();
+        let report = self.tree.report();
+        if let Some(Report::Running(program)) = report {
+            recipients.retain(|process| process.pid == program);
+        }
+
+        // The terminal signals this process's whole group, so that group has the signal already.
+        let is_from_terminal = self.terminal.has_sent(signal);
+        let skipped_group = Process::own().filter(|_| is_from_terminal).map(|own| own.group);
+        for process in recipients.iter().filter(|process| Some(process.group) != skipped_group) {
+            process.signal(signal);
+        }
+
+        let has_background_work = match report {
+            Some(Report::BackgroundOnly(_)) => true,
+            Some(Report::DaemonsOnly(_)) => self.options.wait_for_daemons,
+            _ => self.background_since.is_some(),
+        };
+        if has_background_work && signal != Signal::WINCH && self.interrupted_by != Some(Signal::KILL) {
+            self.interrupted_by = Some(signal);
+        }
+
+        if asks_to_stop(signal) {
+            self.is_stopping = true;
+            // An interactive program handles Ctrl-C and continues, and a shell's background jobs ignore it.
+            if !is_from_terminal {
+                self.asked_pids = recipients.iter().map(|process| process.pid).collect();
+                self.kill_timer_start.get_or_insert_with(Instant::now);
+            }
+        }
+    }
+
+    /// Handles the processes that remain after the program's exit.
+    fn wait_for_orphans(&mut self) {
+        if self.is_stopping {
+            self.kill_timer_start.get_or_insert_with(Instant::now);
+            let orphans = self.tree.top_processes();
+            for orphan in orphans.iter().filter(|orphan| !self.asked_pids.contains(&orphan.pid)) {
+                orphan.signal(Signal::TERM);
+            }
+            self.asked_pids = orphans.iter().map(|orphan| orphan.pid).collect();
+        }
+
+        // Warn once, and not about processes that end right after the program.
+        let since = *self.background_since.get_or_insert_with(Instant::now);
+        if !self.has_warned && !self.options.wait_for_daemons && since.elapsed() >= WARNING_DELAY {
+            warn(format_args!("{} has exited; waiting for its background processes", self.name));
+            self.has_warned = true;
+        }
+    }
+
+    /// Each call kills again, because a process can fork between being listed and being killed.
+    fn kill_if_overdue(&mut self) {
+        let limit = self.options.kill_after;
+        if limit.is_zero() || self.kill_timer_start.is_none_or(|start| start.elapsed() < limit) {
+            return;
+        }
+        if self.interrupted_by.replace(Signal::KILL) != Some(Signal::KILL) {
+            warn(format_args!("{} did not stop within --kill-after and was killed", self.name));
+        }
+        self.tree.signal(Signal::KILL);
+    }
+
+    fn leave_daemons(&mut self) -> io::Result<()> {
+        // The daemon could be the real work, which now loses its lock or registration.
+        if let Some(daemon) = self.tree.top_processes().first() {
+            warn(format_args!(
+                "{} has exited, and its daemon {} (pid {}) continues unsupervised; add --wait-for-daemons if it is \
+                 part of the work",
+                self.name,
+                quote(daemon.name.as_bytes()),
+                daemon.pid
+            ));
+        }
+        self.tree.detach()
+    }
+
+    fn outcome(&self, status: ExitStatus) -> ExitStatus {
+        match self.interrupted_by {
+            Some(signal) if status.success() => ExitStatus::from_raw(signal.as_raw()),
+            _ => status,
+        }
+    }
+}

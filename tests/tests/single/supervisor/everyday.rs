@@ -1,0 +1,204 @@
+//! Reloads, daemons, limited waits, a schedule's last run, and services with a program.
+
+use std::{
+    fs,
+    io::Write,
+    net::TcpListener,
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use conclave_client::{Client, Keys};
+use conclave_tests::{
+    cluster::eventually,
+    delay::delay,
+    process::{conclavectl, free_ports},
+};
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{IGNORES_SIGNALS, Running, exists, start};
+
+/// Runs until the test calls `finish`, and then exits with 3.
+const SERVER: &str = r#"trap "echo reloaded >&2" USR1; trap "echo interrupted >&2" INT; echo started >&2
+    until test -e finish; do sleep 0.1; done; rm finish; exit 3"#;
+/// Longer than the `--kill-after` of these tests.
+const PAST_KILL_AFTER: Duration = Duration::from_millis(600);
+
+impl Running {
+    fn signal(&self, signal: Signal) -> Result<()> {
+        Ok(kill_process(Pid::from_child(&self.child), signal)?)
+    }
+
+    fn finish(&self) -> Result<()> {
+        Ok(fs::write(self.dir.path().join("finish"), "")?)
+    }
+}
+
+async fn wait_for_keys(client: &Client, prefix: &'static str, count: usize) -> Result<()> {
+    eventually(prefix, async || {
+        ensure!(client.list(&Keys::prefix(prefix)).await?.kvs.len() == count);
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_launchers_work_keeps_the_lock_and_gets_reloads() -> Result<()> {
+    let (server, client, _) = start().await?;
+    // `$0` is the launcher's process ID.
+    let work = format!("sh -c 'while test -e /proc/$0; do sleep 0.1; done; {SERVER}' $$ & exit 4");
+    for (args, script) in
+        [(&["lock", "l"][..], work.clone()), (&["lock", "l", "--wait-for-daemons"], format!("setsid {work}"))]
+    {
+        let mut holder = Running::start(&server, args, &script)?;
+        holder.wait_for_log("started").await?;
+        holder.signal(Signal::USR1)?;
+        holder.wait_for_log("reloaded").await?;
+        delay(PAST_KILL_AFTER, "a reload must not start the timer").await;
+        ensure!(client.leader("l").await?.is_some(), "{args:?}");
+        holder.finish()?;
+        assert_eq!(holder.exit_code()?, Some(4));
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_daemon_outlives_an_exit_but_not_a_crash() -> Result<()> {
+    let (server, ..) = start().await?;
+    for (ending, code, survives) in [("exit 0", 0, true), ("kill -KILL $$", 137, false)] {
+        let script =
+            IGNORES_SIGNALS.replace("; sleep 120", &format!("; until test -e pids; do sleep 0.1; done; {ending}"));
+        let mut holder = Running::start(&server, &["lock", "l"], &script)?;
+        assert_eq!(holder.exit_code()?, Some(code));
+        let (watchdog, daemon) = holder.watchdog_and_orphan().await?;
+        assert_eq!((exists(watchdog), exists(daemon)), (false, survives));
+        if survives {
+            kill_process(daemon, Signal::KILL)?;
+            holder.wait_for_log("--wait-for-daemons").await?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_interactive_program_gets_ctrl_c_once_and_continues() -> Result<()> {
+    let (server, ..) = start().await?;
+    let dir = tempfile::tempdir()?;
+    let line =
+        r#"exec env --default-signal "$CTL" --endpoints "$URL" lock l --kill-after=200ms -- sh -c "$SCRIPT" 2>log"#;
+    let mut terminal = Command::new("script");
+    terminal.args(["--quiet", "--return", "--command", line, "/dev/null"]).current_dir(&dir);
+    terminal.env("SHELL", "/bin/sh").env("CTL", conclavectl()?).env("URL", server.url());
+    terminal.env("SCRIPT", format!("read word </dev/tty; echo $word >&2; {SERVER}"));
+    let mut holder = Running { child: terminal.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?, dir };
+    let mut keyboard = holder.child.stdin.take().context("piped")?;
+
+    keyboard.write_all(b"typed\n")?;
+    holder.wait_for_log("started").await?;
+    keyboard.write_all(b"\x03")?;
+    holder.wait_for_log("interrupted").await?;
+    delay(PAST_KILL_AFTER, "Ctrl-C must not start the timer").await;
+    holder.finish()?;
+    assert_eq!(holder.exit_code()?, Some(3));
+    holder.wait_for_log("typed\nstarted\ninterrupted\nError: exit status 3").await
+}
+
+#[tokio::test]
+async fn a_limited_wait_has_its_own_exit_code() -> Result<()> {
+    let (server, client, ctl) = start().await?;
+    let holder = Running::start(&server, &["lock", "l", "--wait=1ns"], SERVER)?;
+    holder.wait_for_log("started").await?;
+    for limit in ["--no-wait", "--wait=0", "--wait=0.3"] {
+        let skipped = ctl.run(&["lock", "l", limit, "echo", "ran"], "")?;
+        assert_eq!((skipped.code, skipped.out.as_str()), (Some(73), ""), "{limit}");
+        assert_eq!(client.participants("l", 0).await?.len(), 1, "{limit}");
+    }
+
+    let mut patient = Running::start(&server, &["lock", "l", "--wait=10m"], "exit 4")?;
+    patient.wait_for_log("Waiting for").await?;
+    holder.finish()?;
+    assert_eq!(patient.exit_code()?, Some(4));
+    Ok(())
+}
+
+#[tokio::test]
+async fn cron_survives_a_reload_and_shows_its_last_run() -> Result<()> {
+    let (server, client, ctl) = start().await?;
+    let shows = async |name: &str, text: &str| {
+        eventually(text, async || {
+            let shown = ctl.run(&["cron", name], "")?.out;
+            ensure!(shown.contains(text), "{shown}");
+            Ok(())
+        })
+        .await
+    };
+    ensure!(!ctl.run(&["cron", "unknown"], "")?.success);
+    let _rare = Running::start(&server, &["cron", "rare", "7 7 29 2 *"], "true")?;
+    wait_for_keys(&client, "rare/last", 1).await?;
+    shows("rare", "state=new").await?;
+
+    let second_fails = format!("test -e ran && exit 5; touch ran; {SERVER}");
+    let mut worker = Running::start(&server, &["cron", "c", "* * * * * *", "--count=2"], &second_fails)?;
+    worker.wait_for_log("started").await?;
+    shows("c", "Z state=running").await?;
+    worker.signal(Signal::USR1)?;
+    worker.wait_for_log("reloaded").await?;
+    worker.finish()?;
+    assert_eq!(worker.exit_code()?, Some(0));
+    shows("c", "state=done result=\"exit status 5\" host=").await?;
+    ensure!(ctl.run(&["locks", "c"], "")?.out.contains("cannot be used as a lock"));
+
+    let worker = Running::start(&server, &["cron", "c", "* * * * * *", "--count=1"], SERVER)?;
+    worker.wait_for_log("started").await?;
+    client.revoke_lease(client.participants("c/office/worker", 1).await?[0].lease).await?;
+    shows("c", "state=interrupted").await
+}
+
+#[tokio::test]
+async fn a_program_is_registered_from_listening_until_its_exit() -> Result<()> {
+    let (server, client, ctl) = start().await?;
+    let address = free_ports()?.0.to_string();
+    let mut service = Running::start(&server, &["service", "register", "web", &address], SERVER)?;
+    service.wait_for_log("Waiting for the program to listen").await?;
+    wait_for_keys(&client, "web/", 0).await?;
+    let _listener = TcpListener::bind(&address)?;
+    wait_for_keys(&client, "web/", 1).await?;
+    for command in ["maintenance", "heartbeat", "deregister"] {
+        let errors = ctl.run(&["service", command, "web", &address], "")?.errors.concat();
+        ensure!(errors.contains("is a plain record"), "{command}: {errors}");
+    }
+
+    // A lost session does not stop the program.
+    client.revoke_lease(client.list(&Keys::prefix("web/")).await?.kvs[0].lease).await?;
+    wait_for_keys(&client, "web/", 1).await?;
+    service.finish()?;
+    assert_eq!(service.exit_code()?, Some(3));
+    ensure!(client.list(&Keys::prefix("web/")).await?.kvs.is_empty());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_refused_registration_names_its_cause() -> Result<()> {
+    let (server, client, ctl) = start().await?;
+    let refuses = |line: &str, cause: &str| {
+        let line = format!("service register web {line}");
+        let errors = ctl.run(&line.split(' ').collect::<Vec<_>>(), "")?.errors.concat();
+        ensure!(errors.contains(cause), "{line}: {errors}");
+        Ok(())
+    };
+    let own = server.client;
+    let check = format!("--check=tcp://{own}");
+    for mode in ["--weight=1", "--detach", "--ttl=30", &check, "--no-wait -- true"] {
+        refuses(&format!("0.0.0.0:{} {mode}", own.port()), "clients cannot connect to 0.0.0.0")?;
+    }
+    refuses(&format!("{own} {check}"), "checks are disabled; set --health-checks-targets")?;
+    refuses(&format!("{own} --detach -- true"), "cannot be combined")?;
+
+    let admin = client.admin();
+    admin.add_user("root", Some("secret")).await?;
+    admin.grant_role("root", "root").await?;
+    admin.add_user("guest", Some("secret")).await?;
+    admin.enable_auth().await?;
+    refuses(&format!("{own} --user=guest:secret --no-wait -- sleep 600"), "permission denied")
+}
