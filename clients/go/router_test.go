@@ -11,6 +11,7 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
 )
 
 // balancer is one address in front of a live member.
@@ -53,9 +54,9 @@ func (b *balancer) silence(futureConnections int64) {
 	b.silentThrough.Store(b.accepted.Load() + futureConnections)
 }
 
-func connectTo(t *testing.T, endpoint string) *clientv3.Client {
+func connectTo(t *testing.T, endpoint string, options ...grpc.DialOption) *clientv3.Client {
 	client := eventually(t, func(context.Context) (*clientv3.Client, error) {
-		return clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, Username: "root", Password: "secret"})
+		return clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, Username: "root", Password: "secret", DialOptions: options})
 	})
 	t.Cleanup(func() { _ = client.Close() })
 	return client
@@ -125,4 +126,24 @@ func TestStaleAndAgeingTokensAreReplaced(t *testing.T) {
 			t.Fatal("the token was not renewed")
 		}
 	}
+}
+
+func TestASessionFallsBackOnTheCallsOfOldMembers(t *testing.T) {
+	t.Parallel()
+	ctx := withinAMinute(t)
+	var isHidden atomic.Bool
+	hideRun := func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
+		isHidden.Store(true)
+		return open(ctx, desc, conn, strings.Replace(method, "/Run", "/Unknown", 1), options...)
+	}
+	front := startBalancer(t, listen("127.0.0.1:0"))
+	session := must(NewSession(ctx, connectTo(t, front.Addr().String(), grpc.WithChainStreamInterceptor(hideRun)), Options{TTL: time.Minute}))
+	defer session.Close()
+	held := must(session.Lock(ctx, t.Name()))
+
+	front.silence(0)
+	if _, err := session.TryLock(ctx, t.Name()); err != ErrHeld || !isHidden.Load() {
+		t.Fatal(err, isHidden.Load())
+	}
+	must(0, context.Cause(held.Context()))
 }
