@@ -20,10 +20,7 @@
 
 use std::{error::Error as _, time::Duration};
 
-use conclave_proto::{
-    conclave::admin::v1::{InfoRequest, InfoResponse},
-    etcdserverpb as pb,
-};
+use conclave_proto::conclave::admin::v1::{InfoRequest, InfoResponse};
 use prost::Message;
 use tokio::{
     sync::mpsc,
@@ -39,17 +36,21 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::{Client, error::Error, options::Credentials, status::server_code};
+use crate::{Client, error::Error, link::Link, status::server_code};
 
 /// Initial retry delay. Doubles up to `MAX_PAUSE`.
 pub(crate) const FIRST_PAUSE: Duration = Duration::from_millis(10);
 pub(crate) const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+pub(crate) const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
 const SERVER_STOPPED: &str = "etcdserver: server stopped";
 
 /// How many retries of [`Client::deduplicates`] wait only [`FIRST_PAUSE`]. Later ones wait [`MAX_PAUSE`].
 const QUICK_INFO_RETRIES: usize = 8;
+
+/// A probe would wait behind a large request, so it is delayed by the time that sending takes at this rate.
+const SLOW_UPLOAD_BYTES_PER_MS: u64 = 250;
 
 /// Capacity of a stream's send queue.
 const SEND_QUEUE_CAPACITY: usize = 64;
@@ -66,13 +67,6 @@ pub(crate) enum Repeat {
     IfDeduplicated,
     /// The request is not sent again, and the call fails with [`Error::Unknown`].
     No,
-}
-
-/// A connection and the index of its endpoint.
-#[derive(Clone)]
-pub(crate) struct Link {
-    pub(crate) channel: Channel,
-    pub(crate) index: usize,
 }
 
 impl Client {
@@ -119,6 +113,7 @@ impl Client {
             .then(|| BinaryMetadataValue::from_bytes(&random_bytes));
         let mut pause = FIRST_PAUSE;
         let mut has_renewed_token = false;
+        let upload_time = Duration::from_millis(message.encoded_len() as u64 / SLOW_UPLOAD_BYTES_PER_MS);
         loop {
             let link = self.link(until).await?;
             let mut request = self.request(message.clone());
@@ -129,6 +124,9 @@ impl Client {
             // A request that must not be sent again keeps waiting, even for an unhealthy member, because only that
             // member's response can tell its outcome. In that case `abandon` never completes.
             let abandon = async {
+                if !upload_time.is_zero() {
+                    tokio::time::sleep(upload_time).await;
+                }
                 self.switch_when_unhealthy(&link).await;
                 if !Box::pin(self.may_repeat(repeat, until)).await {
                     std::future::pending::<()>().await;
@@ -142,7 +140,8 @@ impl Client {
                 }
                 Ok(Err(status)) => status,
                 Err(_) => {
-                    self.switch_member_after_timeout(&link);
+                    // The member may be hung, and a short deadline passes before a probe could show that.
+                    self.disconnect(&link);
                     return Err(Error::Deadline);
                 }
             };
@@ -168,15 +167,6 @@ impl Client {
                 return Err(Error::Deadline);
             }
             pause = (pause * 2).min(MAX_PAUSE);
-        }
-    }
-
-    fn switch_member_after_timeout(&self, link: &Link) {
-        // The member may be hung, and a short deadline passes before the first probe could show that. Dropping the
-        // connection moves later calls to the next member, and this one is probed before it is used again. With a
-        // single endpoint, there is nothing to switch to.
-        if self.shared.endpoints.len() > 1 {
-            self.disconnect(link);
         }
     }
 
@@ -242,51 +232,6 @@ impl Client {
             tokio::time::sleep(pause).await;
         }
         false
-    }
-
-    /// Prepares a new login after a stream was rejected with `status`. Fails if the user supplied the rejected token,
-    /// because every reconnect would present it again.
-    pub(crate) fn renew_token(&self, status: &Status) -> Result<(), Error> {
-        if matches!(self.options().credentials, Some(Credentials::Token(_))) {
-            return Err(Error::rejected(status));
-        }
-        self.forget_token();
-        Ok(())
-    }
-
-    /// Authenticates unless a token is cached. Succeeds if the server has authentication disabled.
-    pub(crate) async fn log_in(&self, channel: &Channel) -> Result<(), Error> {
-        if self.token().is_some() {
-            return Ok(());
-        }
-        let ascii =
-            |token| AsciiMetadataValue::try_from(token).map_err(|_| Error::Login("the token is not ASCII".into()));
-        let request = match self.options().credentials.clone() {
-            None => return Ok(()),
-            Some(Credentials::Token(token)) => {
-                self.set_token(ascii(token)?);
-                return Ok(());
-            }
-            Some(Credentials::Password { user, password }) => pb::AuthenticateRequest { name: user, password },
-        };
-
-        let response = unary::<_, pb::AuthenticateResponse>(
-            channel.clone(),
-            "/etcdserverpb.Auth/Authenticate",
-            Request::new(request),
-        );
-        match response.await {
-            Ok(response) => {
-                self.set_token(ascii(response.token)?);
-                Ok(())
-            }
-            Err(status) if status.message() == "etcdserver: authentication is not enabled" => Ok(()),
-            Err(status) if classify(&status) == AttemptOutcome::Rejected => {
-                Err(Error::Login(status.message().to_owned()))
-            }
-            // The caller fills in the endpoint, and tries the next one.
-            Err(status) => Err(Error::Unreachable { endpoint: String::new(), why: status.message().to_owned() }),
-        }
     }
 }
 
@@ -414,7 +359,7 @@ pub(crate) fn classify(status: &Status) -> AttemptOutcome {
         (Code::Unauthenticated, _) | (_, "etcdserver: revision of auth store is old") => {
             AttemptOutcome::Unauthenticated
         }
-        (_, "etcdserver: too many requests" | "etcdserver: no leader") => AttemptOutcome::NotDone,
+        (_, TOO_MANY_REQUESTS | "etcdserver: no leader") => AttemptOutcome::NotDone,
         (_, "etcdserver: rpc not supported for learner") => AttemptOutcome::NotDone,
         _ if has_no_connection(status) => AttemptOutcome::NotDone,
         // This includes `SERVER_STOPPED`, which etcd also returns for a write that it has already proposed.
@@ -445,6 +390,7 @@ mod tests {
     };
 
     use bytes::BytesMut;
+    use conclave_proto::etcdserverpb as pb;
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         net::TcpListener,

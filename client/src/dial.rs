@@ -1,8 +1,12 @@
 //! One connection to one endpoint.
 
+mod activity;
+pub(crate) mod lookup;
+
 use std::{
     future::Future,
     io,
+    net::SocketAddr,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -14,6 +18,8 @@ use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpStream, UnixStream},
+    task::JoinSet,
+    time::timeout,
 };
 use tokio_rustls::TlsConnector;
 use tonic::{
@@ -22,6 +28,11 @@ use tonic::{
 };
 
 use crate::endpoint::{Address, Encryption, Endpoint};
+pub(crate) use activity::Activity;
+use activity::RecordingSocket;
+
+/// The head start of each attempt to connect over the next one.
+pub(crate) const STAGGER: Duration = Duration::from_millis(200);
 
 /// Large enough that big responses do not stall on window updates.
 const STREAM_WINDOW: u32 = 4 << 20;
@@ -32,6 +43,7 @@ const CONNECTION_WINDOW: u32 = 8 << 20;
 pub struct TransportOptions {
     /// Trusted CAs and client certificate, for TLS endpoints.
     pub tls: Option<Arc<ClientConfig>>,
+    /// The limit for connecting, not counting the lookup of a name.
     pub dial_timeout: Duration,
     /// Ping interval and timeout.
     pub keepalive: (Duration, Duration),
@@ -66,10 +78,21 @@ impl TransportOptions {
     /// Returns a description of the failure.
     pub async fn dial(&self, target: &Endpoint) -> Result<Channel, String> {
         let (endpoint, connector) = self.configure(target).map_err(|error| error.to_string())?;
-        match tokio::time::timeout(self.dial_timeout, endpoint.connect_with_connector(connector)).await {
-            Ok(Ok(channel)) => Ok(channel),
-            Ok(Err(error)) => Err(root_cause(&error)),
-            Err(_) => Err(format!("no connection within {:?}", self.dial_timeout)),
+        endpoint.connect_with_connector(connector).await.map_err(|error| root_cause(&error))
+    }
+
+    /// Connects to a member, and waits for its first frame. A relay or the kernel may accept connections for a member
+    /// that is gone.
+    pub(crate) async fn dial_member(&self, target: &Endpoint) -> Result<(Channel, Arc<Activity>), String> {
+        let (endpoint, mut connector) = self.configure(target).map_err(|error| error.to_string())?;
+        let (activity, greeting) = Activity::new();
+        connector.activity = Some(Arc::clone(&activity));
+
+        let channel = endpoint.connect_with_connector(connector).await.map_err(|error| root_cause(&error))?;
+        match timeout(self.dial_timeout, greeting).await {
+            Ok(Ok(Err(refusal))) => Err(refusal),
+            Ok(_) => Ok((channel, activity)),
+            Err(_) => Err("timed out waiting for a response".to_owned()),
         }
     }
 
@@ -79,7 +102,7 @@ impl TransportOptions {
     /// Fails if the address is invalid, or TLS is required but not configured.
     pub fn dial_lazy(&self, target: &Endpoint) -> Result<Channel, String> {
         let (endpoint, connector) = self.configure(target).map_err(|error| error.to_string())?;
-        Ok(endpoint.connect_timeout(self.dial_timeout).connect_with_connector_lazy(connector))
+        Ok(endpoint.connect_with_connector_lazy(connector))
     }
 
     fn configure(&self, target: &Endpoint) -> Result<(transport::Endpoint, Connector), UnusableEndpoint> {
@@ -102,7 +125,7 @@ impl TransportOptions {
             .initial_connection_window_size(CONNECTION_WINDOW)
             .http2_keep_alive_interval(ping_interval)
             .keep_alive_timeout(ping_timeout);
-        Ok((endpoint, Connector { target: target.clone(), tls }))
+        Ok((endpoint, Connector { target: target.clone(), tls, dial_timeout: self.dial_timeout, activity: None }))
     }
 }
 
@@ -123,9 +146,12 @@ fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
 }
 
 /// Opens sockets for tonic. It always connects to `target`, and ignores the URI that tonic passes.
+#[derive(Clone)]
 struct Connector {
     target: Endpoint,
     tls: Option<Arc<ClientConfig>>,
+    dial_timeout: Duration,
+    activity: Option<Arc<Activity>>,
 }
 
 trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -141,23 +167,52 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let target = self.target.clone();
-        let tls = self.tls.clone();
-        Box::pin(async move { open_socket(&target, tls).await.map(TokioIo::new) })
+        let connector = self.clone();
+        Box::pin(async move { connector.connect().await.map(TokioIo::new) })
     }
 }
 
-async fn open_socket(target: &Endpoint, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Socket>> {
-    let plain: Box<dyn Socket> = match &target.place {
-        Address::Tcp { host, port } => {
-            let stream = TcpStream::connect((host.as_str(), *port)).await?;
-            stream.set_nodelay(true)?;
-            Box::new(stream)
+impl Connector {
+    async fn connect(self) -> io::Result<Box<dyn Socket>> {
+        let addresses = match &self.target.place {
+            Address::Tcp { host, port } => lookup::addresses(host, *port).await?,
+            Address::Unix(_) => Vec::new(),
+        };
+        let too_slow = |_| io::Error::other(format!("no connection within {:?}", self.dial_timeout));
+        let socket = timeout(self.dial_timeout, self.open_socket(addresses)).await.map_err(too_slow)??;
+
+        let Some(activity) = self.activity else { return Ok(socket) };
+        Ok(Box::new(RecordingSocket { socket, activity }))
+    }
+
+    async fn open_socket(&self, addresses: Vec<SocketAddr>) -> io::Result<Box<dyn Socket>> {
+        let plain: Box<dyn Socket> = match &self.target.place {
+            Address::Tcp { .. } => Box::new(connect_to_any(addresses).await?),
+            Address::Unix(path) => Box::new(UnixStream::connect(path).await?),
+        };
+        let Some(tls) = self.tls.clone() else { return Ok(plain) };
+        let name = ServerName::try_from(self.target.server_name()).map_err(io::Error::other)?;
+        let stream = TlsConnector::from(tls).connect(name, plain).await?;
+        Ok(Box::new(stream))
+    }
+}
+
+/// Returns the first connection that succeeds. Tries the next address after [`STAGGER`], or when one fails.
+async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    let mut untried = addresses.into_iter();
+    let mut attempts = JoinSet::new();
+    let mut failure = io::Error::other("the name has no address");
+    loop {
+        if let Some(address) = untried.next() {
+            attempts.spawn(TcpStream::connect(address));
         }
-        Address::Unix(path) => Box::new(UnixStream::connect(path).await?),
-    };
-    let Some(tls) = tls else { return Ok(plain) };
-    let name = ServerName::try_from(target.server_name()).map_err(io::Error::other)?;
-    let stream = TlsConnector::from(tls).connect(name, plain).await?;
-    Ok(Box::new(stream))
+        let Ok(ended) = timeout(STAGGER, attempts.join_next()).await else { continue };
+        match ended.transpose()? {
+            Some(Ok(stream)) => return stream.set_nodelay(true).map(|()| stream),
+            // A refusal says more than the lack of a route, which is common for IPv6.
+            Some(Err(_)) if failure.kind() == io::ErrorKind::ConnectionRefused => {}
+            Some(Err(error)) => failure = error,
+            None => return Err(failure),
+        }
+    }
 }

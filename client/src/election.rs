@@ -7,11 +7,11 @@ use conclave_proto::{
     etcdserverpb::PutRequest,
     v3electionpb::{LeaderRequest, LeaderResponse},
 };
-use tonic::Streaming;
 
 use crate::{
     Client, Error, Get, Guard, KeyValue, Keys, Session, SortTarget,
     call::{AttemptOutcome, classify},
+    link::MonitoredStream,
     lock::Mutex,
 };
 
@@ -56,12 +56,13 @@ impl Client {
         Observer { client: self.clone(), name: self.namespace.name(election), responses: None, last: None }
     }
 
-    /// Returns the key of an election's current leader, if there is one.
+    /// Returns the key of an election's current leader. There is none while the oldest key under `election/` is not a
+    /// candidate's.
     ///
     /// # Errors
     /// The errors of any call.
     pub async fn leader(&self, election: &str) -> Result<Option<KeyValue>, Error> {
-        Ok(self.participants(election, 1).await?.pop())
+        Ok(self.participants(election, 1).await?.pop().filter(is_candidate))
     }
 
     /// Returns up to `limit` keys (0: all) of a lock or an election in queue order, the holder first.
@@ -72,6 +73,13 @@ impl Client {
         let queue = Get::range(Keys::prefix(format!("{name}/"))).ascending(SortTarget::Create).limit(limit);
         Ok(self.range(queue.into()).await?.kvs)
     }
+}
+
+/// A candidate's key names its own lease: in hexadecimal, or in decimal as Node's `etcd3` does.
+fn is_candidate(kv: &KeyValue) -> bool {
+    let names_lease = |part: &str, radix| i128::from_str_radix(part, radix).is_ok_and(|id| id as i64 == kv.lease);
+    kv.lease != 0
+        && String::from_utf8_lossy(&kv.key).split('/').any(|part| names_lease(part, 16) || names_lease(part, 10))
 }
 
 impl Leader {
@@ -115,7 +123,7 @@ impl Leader {
 pub struct Observer {
     client: Client,
     name: String,
-    responses: Option<Streaming<LeaderResponse>>,
+    responses: Option<MonitoredStream<LeaderResponse>>,
     /// The leader's key when its value was last returned.
     last: Option<KeyValue>,
 }
@@ -136,7 +144,9 @@ impl Observer {
                     // The `()` stands for the sender of further requests, which this stream does not have.
                     let begin = || (tokio_stream::once(request.clone()), ());
                     match self.client.stream("/v3electionpb.Election/Observe", begin).await {
-                        Ok((responses, (), _)) => self.responses.insert(responses),
+                        Ok((responses, (), link)) => {
+                            self.responses.insert(MonitoredStream::new(&self.client, link, responses))
+                        }
                         // There may be no leader yet, so keep waiting.
                         Err(Error::Deadline) => continue,
                         Err(error) => return Err(error),
@@ -146,7 +156,7 @@ impl Observer {
 
             match responses.message().await {
                 Ok(Some(response)) => {
-                    let Some(kv) = response.kv else { continue };
+                    let Some(kv) = response.kv.filter(is_candidate) else { continue };
                     // A stream begins with a linearizable read, so it can repeat the last leader but cannot lag.
                     // So any difference is reported, even a lower revision, which comes from a restored cluster.
                     if self.last.as_ref() != Some(&kv) {
@@ -159,6 +169,8 @@ impl Observer {
                 Err(status) => {
                     if classify(&status) == AttemptOutcome::Unauthenticated {
                         self.client.renew_token(&status)?;
+                    } else {
+                        self.client.switch_member(&responses.link, &status);
                     }
                     self.responses = None;
                 }

@@ -1,27 +1,35 @@
 //! Chooses the member to talk to. The library and `conclavectl` share this policy.
 //!
 //! A member is *healthy* if it responds to a probe and knows a leader. A slow request is no reason to leave a healthy member,
-//! so large reads and lock waits are never cut short. With a single endpoint there is no choice, and nothing is probed.
+//! so large reads and lock waits are never cut short. A connection is given up only once its replacement is ready.
 
-use std::{future::pending, time::Duration};
+mod search;
 
-use conclave_proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
+use std::{
+    future::pending,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use conclave_proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus};
 use tokio::{
+    sync::Mutex,
     task::JoinSet,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tonic::{Request, metadata::AsciiMetadataValue, transport::Channel};
 
 use crate::{
-    Endpoint, Error, TransportOptions,
+    Address, Endpoint, Error, TransportOptions,
     call::{AttemptOutcome, classify, is_broken, unary},
+    dial::{Activity, lookup},
+    store::cancel_on,
 };
+use search::Search;
 
-/// The head start of each endpoint over the next one.
-const STAGGER: Duration = Duration::from_millis(250);
-/// How long a request waits before its member is probed. The interval doubles up to the maximum.
+/// How long a request waits before its member is probed. The interval grows with the wait, up to the maximum.
 const FIRST_PROBE: Duration = Duration::from_millis(500);
-const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(4);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Ordered from worst to best.
@@ -36,13 +44,6 @@ enum Health {
     Healthy,
 }
 
-/// An endpoint that accepted a connection.
-struct Candidate {
-    health: Health,
-    index: usize,
-    channel: Channel,
-}
-
 async fn probe(channel: &Channel, limit: Duration) -> Health {
     let mut request = Request::new(HealthCheckRequest::default());
     // Makes a member without a leader fail the request.
@@ -54,8 +55,119 @@ async fn probe(channel: &Channel, limit: Duration) -> Health {
         Ok(Err(status)) if matches!(classify(&status), AttemptOutcome::NotDone | AttemptOutcome::Lost) => {
             Health::Unavailable
         }
+        Ok(Ok(response)) if response.status() == ServingStatus::NotServing => Health::Unavailable,
         // Any other response counts, even a rejection.
         Ok(_) => Health::Healthy,
+    }
+}
+
+/// The endpoints of a cluster, and how to connect to them.
+pub struct Route {
+    transport: TransportOptions,
+    pub(crate) endpoints: Vec<Endpoint>,
+}
+
+impl Route {
+    #[must_use]
+    pub fn new(transport: &TransportOptions, endpoints: &[Endpoint]) -> Arc<Self> {
+        Arc::new(Self { transport: transport.clone(), endpoints: endpoints.to_vec() })
+    }
+
+    /// Looks up all names, so that no failover waits for a name server. Returns once an endpoint can be dialed, or all
+    /// lookups have failed, which the dial then reports.
+    pub async fn look_up(&self) {
+        let mut lookups = JoinSet::new();
+        for endpoint in &self.endpoints {
+            match &endpoint.place {
+                Address::Tcp { host, port } => lookups.spawn(lookup::prefetch(host, *port)),
+                Address::Unix(_) => lookups.spawn(async { Ok(()) }),
+            };
+        }
+        while let Some(Ok(Err(_))) = lookups.join_next().await {}
+    }
+
+    /// Connects to the first healthy endpoint from index `first` on, or to the best one if none is healthy.
+    ///
+    /// # Errors
+    /// [`Error::Unreachable`] if no endpoint accepts a connection; [`Error::NoEndpoint`].
+    pub async fn connect(self: &Arc<Self>, first: usize) -> Result<Arc<Connection>, Error> {
+        Search::new(self, first).best().await
+    }
+}
+
+/// A connection to one member.
+pub struct Connection {
+    pub channel: Channel,
+    /// The index of its endpoint.
+    pub index: usize,
+    pub(crate) opened: Instant,
+    route: Arc<Route>,
+    activity: Arc<Activity>,
+    /// Locked during a search, so that all users of this connection share one.
+    successor: Mutex<Weak<Self>>,
+}
+
+impl Connection {
+    fn new(route: Arc<Route>, index: usize, channel: Channel, activity: Arc<Activity>) -> Arc<Self> {
+        Arc::new(Self { channel, index, opened: Instant::now(), route, activity, successor: Mutex::default() })
+    }
+
+    /// Returns another connection to a healthy member, however long that takes.
+    pub async fn replacement(&self) -> Arc<Self> {
+        let mut successor = self.successor.lock().await;
+        if let Some(found) = successor.upgrade().filter(|found| found.activity.silence() < PROBE_TIMEOUT) {
+            return found;
+        }
+        let found = Box::pin(Search::new(&self.route, self.index + 1).healthy()).await;
+        *successor = Arc::downgrade(&found);
+        found
+    }
+
+    /// Returns a replacement once this member is unhealthy. Run it beside a request that is safe to repeat.
+    pub async fn request_failover(&self) -> Arc<Self> {
+        let started = Instant::now();
+        loop {
+            sleep((started.elapsed() / 4).clamp(FIRST_PROBE, MAX_PROBE_INTERVAL)).await;
+            // Boxed, so that the future of every request stays small.
+            if let Some(found) = Box::pin(self.replacement_if_unhealthy()).await {
+                return found;
+            }
+        }
+    }
+
+    /// Like [`Self::request_failover`], for a stream that may be idle. It probes only while nothing arrives.
+    pub async fn stream_failover(&self) -> Arc<Self> {
+        loop {
+            // The streams of a connection wake at different times, so that one probe serves them all.
+            let limit = MAX_PROBE_INTERVAL.mul_f64(rand::random_range(0.7..=1.0));
+            sleep(limit.saturating_sub(self.activity.silence())).await;
+            if self.activity.silence() >= limit
+                && let Some(found) = Box::pin(self.replacement_if_unhealthy()).await
+            {
+                return found;
+            }
+        }
+    }
+
+    /// Returns `None` if the member is healthy, or recovers before another is found.
+    async fn replacement_if_unhealthy(&self) -> Option<Arc<Self>> {
+        if self.is_healthy().await {
+            return None;
+        }
+        let recovered = async {
+            while !self.is_healthy().await {
+                sleep(FIRST_PROBE).await;
+            }
+        };
+        cancel_on(recovered, self.replacement()).await
+    }
+
+    async fn is_healthy(&self) -> bool {
+        match probe(&self.channel, PROBE_TIMEOUT).await {
+            // On a slow network, the probe's response waits behind a large one.
+            Health::Silent => self.activity.silence() < PROBE_TIMEOUT,
+            health => health == Health::Healthy,
+        }
     }
 }
 
@@ -65,7 +177,8 @@ impl TransportOptions {
     /// # Errors
     /// [`Error::Unreachable`] if no endpoint accepts a connection; [`Error::NoEndpoint`].
     pub async fn dial_any(&self, endpoints: &[Endpoint], first: usize) -> Result<(usize, Channel), Error> {
-        self.race(endpoints, first, endpoints.len()).await.map(|Candidate { index, channel, .. }| (index, channel))
+        let connection = Route::new(self, endpoints).connect(first).await?;
+        Ok((connection.index, connection.channel.clone()))
     }
 
     /// Completes when the member at index `current` is unhealthy and another is healthy, and returns the other's index.
@@ -76,53 +189,12 @@ impl TransportOptions {
         if endpoints.len() < 2 {
             return pending().await;
         }
-        let mut interval = FIRST_PROBE;
+        let (activity, _) = Activity::new();
+        let connection = Connection::new(Route::new(self, endpoints), current, channel.clone(), activity);
         loop {
-            sleep(interval).await;
-            // Boxed, so that the future of every request stays small.
-            if Box::pin(probe(channel, PROBE_TIMEOUT)).await == Health::Healthy {
-                interval = (interval * 2).min(MAX_PROBE_INTERVAL);
-            } else if let Ok(Candidate { health: Health::Healthy, index, .. }) =
-                Box::pin(self.race(endpoints, current + 1, endpoints.len() - 1)).await
-            {
+            let index = connection.request_failover().await.index;
+            if index != current {
                 return index;
-            }
-        }
-    }
-
-    /// Dials and probes `count` endpoints from index `first`, starting one every [`STAGGER`] or when an attempt ends.
-    /// Returns the first healthy one, or else the best.
-    async fn race(&self, endpoints: &[Endpoint], first: usize, count: usize) -> Result<Candidate, Error> {
-        let mut order = (0..count).map(|step| (first + step) % endpoints.len());
-        let mut attempts = JoinSet::new();
-        let mut best = Err(Error::NoEndpoint);
-        loop {
-            if let Some(index) = order.next() {
-                let options = self.clone();
-                let endpoint = endpoints[index].clone();
-                let is_only = endpoints.len() == 1;
-                attempts.spawn(async move {
-                    let dialed = options.dial(&endpoint).await;
-                    let channel = dialed.map_err(|why| Error::Unreachable { endpoint: endpoint.text, why })?;
-                    let health = if is_only { Health::Healthy } else { probe(&channel, options.dial_timeout).await };
-                    Ok(Candidate { health, index, channel })
-                });
-            }
-
-            // Wait for an attempt to end, or for the head start to pass (`Err`). A healthy member is returned at once,
-            // and any other outcome is kept if it is the best so far. A failure to connect ranks as `None`, below every
-            // health.
-            let rank = |outcome: &Result<Candidate, Error>| outcome.as_ref().ok().map(|found| found.health);
-            match timeout(STAGGER, attempts.join_next()).await {
-                Ok(Some(Ok(outcome))) if rank(&outcome) == Some(Health::Healthy) => return outcome,
-                Ok(Some(Ok(outcome))) if best.is_err() || rank(&outcome) > rank(&best) => best = outcome,
-                // All attempts have ended.
-                Ok(None) => return best,
-                // All attempts have started, and the best member is unavailable. That is probably an election, so do
-                // not wait for the member whose silence caused it.
-                Err(_) if order.len() == 0 && rank(&best) == Some(Health::Unavailable) => return best,
-                // The head start is over, or an attempt ended without a better result.
-                _ => {}
             }
         }
     }

@@ -3,14 +3,15 @@
 //!
 //! ```no_run
 //! # async fn run() -> Result<(), conclave_client::Error> {
-//! use conclave_client::{Options, Session, SessionOptions};
+//! use conclave_client::Options;
 //!
 //! let client = Options::new(["http://127.0.0.1:2379"]).connect().await?;
-//! let session = Session::begin(&client, SessionOptions::default()).await?;
-//! let guard = session.mutex("nightly-job").lock().await?;
-//! // Send the token with every write to another system, and have that system reject lower tokens than it has seen.
-//! println!("fencing token {}", guard.token());
-//! guard.release().await?;
+//! // Runs in one process at a time, and is cancelled before another takes over.
+//! client.lead("scheduler", "host-7", |leader| async move {
+//!     // Send the token with every write to another system, and have that system reject lower tokens than it has seen.
+//!     println!("fencing token {}", leader.guard().token());
+//!     leader.guard().put("schedule", "hourly").await
+//! }).await?;
 //! # Ok(()) }
 //! ```
 //!
@@ -51,14 +52,17 @@ mod double_barrier;
 mod election;
 mod endpoint;
 mod error;
-mod failover;
+#[doc(hidden)]
+pub mod failover;
 mod flags;
 mod hash;
 mod kv;
 mod latch;
 mod lease;
 mod limiter;
+mod link;
 mod lock;
+mod login;
 mod mutexes;
 mod namespace;
 mod numbered;
@@ -69,6 +73,8 @@ pub mod queue;
 pub mod registry;
 mod rejoin;
 mod renamed;
+#[doc(hidden)]
+pub mod rereading;
 mod scheduler;
 mod sequence;
 mod service;
@@ -82,13 +88,7 @@ mod transaction;
 mod txn;
 mod watch;
 
-use std::sync::{
-    Arc, Mutex as StdMutex, PoisonError,
-    atomic::{AtomicUsize, Ordering::Relaxed},
-};
-
-use tokio::time::Instant;
-use tonic::{metadata::AsciiMetadataValue, transport};
+use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 
 // Every foreign type in a public signature, so that this crate is the only dependency that a program needs.
 pub use bytes::{self, Bytes};
@@ -135,8 +135,6 @@ pub use stm::{Isolation, Stm};
 pub use transaction::{Delete, Field, Get, Put, Txn, TxnOutcome};
 pub use watch::{Changes, Watcher};
 
-use call::Link;
-
 /// A cluster client that uses one member at a time. Clones share connections.
 #[derive(Clone)]
 pub struct Client {
@@ -146,12 +144,10 @@ pub struct Client {
 
 pub(crate) struct Shared {
     options: Options,
-    endpoints: Vec<Endpoint>,
-    /// The connection to each endpoint, if one is open and logged in.
-    channels: Vec<StdMutex<Option<transport::Channel>>>,
-    /// The endpoint in use.
-    current_index: AtomicUsize,
-    token: StdMutex<Option<AsciiMetadataValue>>,
+    route: Arc<failover::Route>,
+    current: StdMutex<link::Current>,
+    /// `None` if the next call must log in.
+    login: StdMutex<Option<login::Login>>,
     /// Whether the servers deduplicate writes.
     pub(crate) deduplicates: std::sync::OnceLock<bool>,
     /// Serializes dialing, because all calls reconnect at once when a member fails.
@@ -164,7 +160,7 @@ pub(crate) struct Shared {
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Client")
-            .field("endpoint", &self.endpoint(self.shared.current_index.load(Relaxed)))
+            .field("endpoint", &self.endpoint(locked(&self.shared.current).index))
             .finish_non_exhaustive()
     }
 }
@@ -179,11 +175,10 @@ impl Client {
             namespace: namespace::Namespace::default(),
             shared: Arc::new(Shared {
                 checked_names: StdMutex::default(),
+                route: failover::Route::new(&options.links, &endpoints),
                 options,
-                channels: endpoints.iter().map(|_| StdMutex::new(None)).collect(),
-                endpoints,
-                current_index: AtomicUsize::new(0),
-                token: StdMutex::new(None),
+                current: StdMutex::default(),
+                login: StdMutex::default(),
                 deduplicates: std::sync::OnceLock::new(),
                 dialing: tokio::sync::Mutex::new(()),
             }),
@@ -195,105 +190,6 @@ impl Client {
     }
 
     pub(crate) fn endpoint(&self, index: usize) -> &str {
-        &self.shared.endpoints[index].text
-    }
-
-    pub(crate) fn token(&self) -> Option<AsciiMetadataValue> {
-        locked(&self.shared.token).clone()
-    }
-
-    pub(crate) fn set_token(&self, token: AsciiMetadataValue) {
-        *locked(&self.shared.token) = Some(token);
-    }
-
-    /// Makes the next call log in again. Only a new connection logs in, so this drops the connections too.
-    pub(crate) fn forget_token(&self) {
-        *locked(&self.shared.token) = None;
-        self.shared.channels.iter().for_each(|channel| *locked(channel) = None);
-    }
-
-    /// Returns the connection in use. If there is none, tries the endpoints until one connects or `until` passes.
-    pub(crate) async fn link(&self, until: Instant) -> Result<Link, Error> {
-        if let Some(link) = self.current_link() {
-            return Ok(link);
-        }
-
-        let Ok(_dialing) = tokio::time::timeout_at(until, self.shared.dialing.lock()).await else {
-            return Err(Error::Deadline);
-        };
-        let mut pause = call::FIRST_PAUSE;
-        let mut last_error = None;
-        loop {
-            // Another call may have connected while this one waited.
-            if let Some(link) = self.current_link() {
-                return Ok(link);
-            }
-            match tokio::time::timeout_at(until, Box::pin(self.dial_and_log_in())).await {
-                Ok(Err(error @ Error::Unreachable { .. })) => last_error = Some(error),
-                Ok(dialed) => return dialed,
-                Err(_) => return Err(last_error.unwrap_or(Error::Deadline)),
-            }
-            if tokio::time::timeout_at(until, tokio::time::sleep(pause)).await.is_err() {
-                return Err(last_error.unwrap_or(Error::Deadline));
-            }
-            // With a factor of 1.5, reconnecting lags recovery by at most half the outage.
-            pause = (pause * 3 / 2).min(call::MAX_PAUSE);
-        }
-    }
-
-    fn current_link(&self) -> Option<Link> {
-        let index = self.shared.current_index.load(Relaxed);
-        locked(&self.shared.channels[index]).clone().map(|channel| Link { channel, index })
-    }
-
-    async fn dial_and_log_in(&self) -> Result<Link, Error> {
-        let (index, channel) =
-            self.options().links.dial_any(&self.shared.endpoints, self.shared.current_index.load(Relaxed)).await?;
-        self.shared.current_index.store(index, Relaxed);
-        let link = Link { channel, index };
-
-        let why = match store::cancel_on(self.switch_when_unhealthy(&link), self.log_in(&link.channel)).await {
-            Some(Ok(())) => {
-                *locked(&self.shared.channels[index]) = Some(link.channel.clone());
-                return Ok(link);
-            }
-            Some(Err(Error::Unreachable { why, .. })) => why,
-            Some(Err(error)) => return Err(error),
-            None => "no response to the login".to_owned(),
-        };
-        self.rotate_endpoint(index);
-        Err(Error::Unreachable { endpoint: self.endpoint(index).to_owned(), why })
-    }
-
-    /// Probes the link's member until it is unhealthy and another is healthy, and then switches the client to the
-    /// other.
-    ///
-    /// This may never complete, so race it against a request on `link`.
-    pub(crate) async fn switch_when_unhealthy(&self, link: &Link) {
-        let next = self.options().links.failover(&self.shared.endpoints, link.index, &link.channel).await;
-        *locked(&self.shared.channels[link.index]) = None;
-        // If another call has switched already, its choice stands.
-        let _ = self.shared.current_index.compare_exchange(link.index, next, Relaxed, Relaxed);
-    }
-
-    /// Switches to the next member after a request failed with `status`. Keeps the connection unless it is broken.
-    pub(crate) fn switch_member(&self, link: &Link, status: &tonic::Status) {
-        if call::is_broken(status) {
-            self.disconnect(link);
-        } else {
-            self.rotate_endpoint(link.index);
-        }
-    }
-
-    /// Drops the link's connection, and switches to the next member.
-    pub(crate) fn disconnect(&self, link: &Link) {
-        *locked(&self.shared.channels[link.index]) = None;
-        self.rotate_endpoint(link.index);
-    }
-
-    /// Advances past endpoint `from` once, even if many calls fail on it concurrently.
-    pub(crate) fn rotate_endpoint(&self, from: usize) {
-        let next = (from + 1) % self.shared.endpoints.len();
-        let _ = self.shared.current_index.compare_exchange(from, next, Relaxed, Relaxed);
+        &self.shared.route.endpoints[index].text
     }
 }

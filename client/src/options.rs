@@ -28,7 +28,7 @@ impl std::fmt::Debug for Trace {
 
 #[derive(Clone)]
 pub(crate) enum Credentials {
-    Password { user: String, password: String },
+    Password { user: String, password: Arc<dyn Fn() -> String + Send + Sync> },
     Token(String),
 }
 
@@ -42,8 +42,8 @@ impl std::fmt::Debug for Credentials {
 }
 
 impl Options {
-    /// Takes endpoints as `host:port`, `http://…`, `https://…` or `unix:…`. List all members: the client uses one and
-    /// fails over to the next.
+    /// Takes endpoints as `host:port`, `http://…`, `https://…` or `unix:…`. List all members, or give a name or
+    /// a load balancer that leads to all.
     pub fn new(endpoints: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
@@ -64,8 +64,15 @@ impl Options {
     }
 
     #[must_use]
-    pub fn user(mut self, name: impl Into<String>, password: impl Into<String>) -> Self {
-        self.credentials = Some(Credentials::Password { user: name.into(), password: password.into() });
+    pub fn user(self, name: impl Into<String>, password: impl Into<String>) -> Self {
+        let password = password.into();
+        self.user_with(name, move || password.clone())
+    }
+
+    /// Like [`user`](Self::user), for a password that changes. `password` is called for each login, and must be quick.
+    #[must_use]
+    pub fn user_with(mut self, name: impl Into<String>, password: impl Fn() -> String + Send + Sync + 'static) -> Self {
+        self.credentials = Some(Credentials::Password { user: name.into(), password: Arc::new(password) });
         self
     }
 
@@ -98,7 +105,7 @@ impl Options {
         self
     }
 
-    /// Connects to a member and authenticates.
+    /// Connects to a member and authenticates. The lookup of names can take 15 s more than the deadline.
     ///
     /// # Errors
     /// [`Error::NoEndpoint`], [`Error::BadEndpoint`], [`Error::Unreachable`] or [`Error::Login`].
@@ -108,9 +115,9 @@ impl Options {
         if endpoints.is_empty() {
             return Err(Error::NoEndpoint);
         }
-        let until = tokio::time::Instant::now() + self.deadline;
         let client = Client::new(self, endpoints);
-        client.link(until).await?;
+        client.shared.route.look_up().await;
+        client.link(tokio::time::Instant::now() + client.options().deadline).await?;
         Ok(client)
     }
 }

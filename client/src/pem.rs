@@ -4,22 +4,23 @@ use std::{fmt::Display, fs, path::Path, sync::Arc};
 
 use rustls::{
     ClientConfig, ConfigBuilder, RootCertStore,
-    client::WantsClientCert,
+    client::{WantsClientCert, WebPkiServerVerifier, danger::ServerCertVerifier},
+    crypto::ring::default_provider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 
-use crate::{Error, Options};
+use crate::{Error, Options, rereading};
 
 impl Options {
-    /// Uses TLS and trusts the CA certificates in a PEM file.
+    /// Uses TLS and trusts the CA certificates in a PEM file, which is read again for each connection.
     ///
     /// # Errors
     /// [`Error::BadArgument`] if the file cannot be read or holds no valid certificate.
     pub fn tls_from_pem(self, ca: impl AsRef<Path>) -> Result<Self, Error> {
-        Ok(self.tls(with_roots(ca.as_ref())?.with_no_client_auth()))
+        Ok(self.tls(trusting(ca.as_ref())?))
     }
 
-    /// Like [`tls_from_pem`](Self::tls_from_pem), and presents a client certificate.
+    /// Like [`tls_from_pem`](Self::tls_from_pem), and presents a client certificate. Renewed files need no restart.
     ///
     /// # Errors
     /// [`Error::BadArgument`] if a file cannot be used, or the key does not match the certificate.
@@ -29,21 +30,43 @@ impl Options {
         certificate: impl AsRef<Path>,
         key: impl AsRef<Path>,
     ) -> Result<Self, Error> {
-        let key = key.as_ref();
-        let private = PrivateKeyDer::from_pem_slice(&read(key)?)
-            .map_err(|_| unusable(key, "no unencrypted private key found"))?;
-        let config = with_roots(ca.as_ref())?.with_client_auth_cert(certificates(certificate.as_ref())?, private);
-        Ok(self.tls(config.map_err(|error| unusable(key, error))?))
+        let files = [certificate.as_ref(), key.as_ref()];
+        let [certificate, key] = files.map(Path::to_owned);
+        let mut config = trusting(ca.as_ref())?;
+        rereading::identity(&mut config, &files, move || presenting(&certificate, &key))?;
+        Ok(self.tls(config))
     }
 }
 
-fn with_roots(ca: &Path) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
+/// Starts a configuration that trusts no server.
+fn builder() -> ConfigBuilder<ClientConfig, WantsClientCert> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
+    builder
+        .with_safe_default_protocol_versions()
+        .expect("ring supports them")
+        .with_root_certificates(RootCertStore::empty())
+}
+
+fn trusting(ca: &Path) -> Result<ClientConfig, Error> {
+    let path = ca.to_owned();
+    let mut config = builder().with_no_client_auth();
+    rereading::trust(&mut config, &[ca], move || verifier(&path))?;
+    Ok(config)
+}
+
+fn presenting(certificate: &Path, key: &Path) -> Result<ClientConfig, Error> {
+    let private =
+        PrivateKeyDer::from_pem_slice(&read(key)?).map_err(|_| unusable(key, "no unencrypted private key found"))?;
+    builder().with_client_auth_cert(certificates(certificate)?, private).map_err(|error| unusable(key, error))
+}
+
+fn verifier(ca: &Path) -> Result<Arc<dyn ServerCertVerifier>, Error> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(ca)? {
         roots.add(certificate).map_err(|error| unusable(ca, error))?;
     }
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    Ok(builder.with_safe_default_protocol_versions().expect("ring supports them").with_root_certificates(roots))
+    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider())).build();
+    Ok(verifier.map_err(|error| unusable(ca, error))?)
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {

@@ -7,6 +7,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::{Client, Error, Leader, Session, SessionOptions, State, status::is_quota_error};
 
+/// The grace period outlasts the failure of a member and an election, so that neither interrupts a leader.
+const LEAD_SESSION: SessionOptions =
+    SessionOptions { ttl: Duration::from_secs(10), grace: Duration::from_secs(5), delay: Duration::ZERO };
+
 /// Pauses between attempts to reconnect: 100 ms at first, doubled up to 5 s, with jitter.
 #[derive(Debug, Default)]
 pub struct Backoff {
@@ -86,6 +90,26 @@ impl Client {
             }
             backoff.wait().await;
         }
+    }
+
+    /// Runs `work` whenever this process leads the election `name`, and stands by otherwise. Observers read `value`.
+    ///
+    /// `work` is dropped before another candidate can lead, and the candidate rejoins after any outage. When `work`
+    /// succeeds, this resigns and returns its result. A crashed leader is replaced after 5 s, and a silent one within 10 s;
+    /// [`Client::leader_latch`] takes other times.
+    ///
+    /// # Errors
+    /// Same as [`LeaderLatch::run`].
+    pub async fn lead<T, F>(
+        &self,
+        name: impl Into<String>,
+        value: impl Into<Bytes>,
+        work: impl Fn(Arc<Leader>) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        self.leader_latch(name, value).session_options(LEAD_SESSION).run(work).await
     }
 
     /// Creates a candidate for the election `name`. Observers read `value` while it leads.

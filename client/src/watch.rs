@@ -15,11 +15,12 @@ use conclave_proto::{
     mvccpb::Event,
 };
 use tokio::sync::mpsc;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
 use crate::{
     Client, Error, EventType, Keys,
-    call::{AttemptOutcome, Link, classify, messages},
+    call::{AttemptOutcome, classify, messages},
+    link::MonitoredStream,
 };
 use continuity::Observed;
 
@@ -54,9 +55,7 @@ enum RequestSender {
 
 struct Stream {
     requests: RequestSender,
-    responses: Streaming<WatchResponse>,
-    /// The connection to the member that serves this stream.
-    link: Link,
+    responses: MonitoredStream<WatchResponse>,
     /// Whether the server is known to have the history that earlier streams delivered.
     is_checked: bool,
 }
@@ -150,7 +149,7 @@ impl Watcher {
             let mut response = match stream.responses.message().await {
                 Ok(Some(response)) => response,
                 ended => {
-                    let endpoint = self.client.endpoint(stream.link.index).to_owned();
+                    let endpoint = self.client.endpoint(stream.responses.link.index).to_owned();
                     match ended {
                         Err(status) => self.prepare_reconnect(&status)?,
                         Ok(_) => self.stream = None,
@@ -253,7 +252,8 @@ impl Watcher {
                 client.stream("/conclave.v1.Watch/Watch", || messages(create.clone())).await?;
             (responses, RequestSender::Native(sender), link)
         };
-        self.stream = Some(Stream { requests, responses, link, is_checked: false });
+        let responses = MonitoredStream::new(client, link, responses);
+        self.stream = Some(Stream { requests, responses, is_checked: false });
         Ok(())
     }
 
@@ -263,8 +263,8 @@ impl Watcher {
         match (classify(status), stream) {
             (AttemptOutcome::Rejected, _) => return Err(Error::rejected(status)),
             (AttemptOutcome::Unauthenticated, _) => self.client.renew_token(status)?,
-            (AttemptOutcome::NotDone | AttemptOutcome::Lost, Some(Stream { link, .. })) => {
-                self.client.switch_member(&link, status)
+            (AttemptOutcome::NotDone | AttemptOutcome::Lost, Some(Stream { responses, .. })) => {
+                self.client.switch_member(&responses.link, status)
             }
             (AttemptOutcome::NotDone | AttemptOutcome::Lost, None) => {}
         }

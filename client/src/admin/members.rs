@@ -1,8 +1,7 @@
 //! Membership and leadership.
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
+use tokio::time::Instant;
 
 use super::{Admin, Member};
 use crate::{Error, call::Repeat};
@@ -75,12 +74,12 @@ impl Admin {
     pub async fn move_leader(&self, target_id: u64) -> Result<(), Error> {
         let client = &self.client;
         let request = pb::MoveLeaderRequest { target_id };
-        let mut untried = client.shared.endpoints.len() - 1;
+        let mut untried = client.shared.route.endpoints.len() - 1;
         loop {
             match client.call("/etcdserverpb.Maintenance/MoveLeader", Repeat::No, request).await {
                 Err(Error::Refused { text, .. }) if text == "etcdserver: not leader" && untried > 0 => {
                     untried -= 1;
-                    client.rotate_endpoint(client.shared.current_index.load(Relaxed));
+                    client.disconnect(&client.link(Instant::now() + client.options().deadline).await?);
                 }
                 outcome => return outcome,
             }

@@ -10,6 +10,8 @@
 //! (`fallback`). If the server has no sessions either, as in etcd, the session is a plain lease.
 
 use std::{
+    future::pending,
+    pin::pin,
     sync::{Arc, LazyLock, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -22,22 +24,19 @@ use conclave_proto::{
 };
 use tokio::{
     sync::{Notify, oneshot},
-    time::{Instant, MissedTickBehavior, timeout, timeout_at},
+    time::{Instant, MissedTickBehavior, sleep, sleep_until, timeout, timeout_at},
 };
 use tonic::{Code, Status};
 
-use super::{SessionOptions, SessionShared, stream::Stream};
+use super::{SessionOptions, SessionShared, stream::Stream, timing::Timing};
 use crate::{
     Client, Error,
-    call::{AttemptOutcome, Link, Repeat, classify, unavailable_on},
+    call::{AttemptOutcome, Repeat, TOO_MANY_REQUESTS, classify, unavailable_on},
+    link::Link,
     locked,
     store::{cancel_on, either},
 };
 
-/// How long a stream may be silent before the task moves to another member. `heartbeat_timing` clamps this to between
-/// half and twice the grace period. A member can vanish without closing the connection, and the session needs a new
-/// stream before its locks stop being safe.
-const FAILOVER_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// Delay between connection attempts. `reopen` starts with this, and backs off.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long to wait for the server to confirm a close, and then for the revocation that replaces it.
@@ -77,20 +76,15 @@ enum StreamKind {
     Emulated,
 }
 
-struct HeartbeatTiming {
-    interval: Duration,
-    response_timeout: Duration,
-}
-
 enum StreamEnd {
     /// The application closed or dropped the session.
     Closed,
-    /// The server reported that the session has ended.
+    /// The server reported that the session has ended, or no member responded for its TTL.
     Lost,
     /// The stream failed.
-    Broken,
-    /// The member or the connection stopped responding.
-    Silent,
+    Broken(Status),
+    /// A heartbeat is overdue, and the client has switched to a healthy member.
+    Replaced,
 }
 
 /// Opens a session and keeps it alive until dropped or closed. Returns its ID.
@@ -127,11 +121,12 @@ pub(super) async fn begin(
             AttemptOutcome::Unauthenticated => task.client.renew_token(&status)?,
             AttemptOutcome::NotDone | AttemptOutcome::Lost => task.client.switch_member(&link, &status),
         }
-        tokio::time::sleep(RETRY_DELAY).await;
+        sleep(RETRY_DELAY).await;
     };
 
     let id = task.session;
-    tokio::spawn(task.run(stream, link, dropped));
+    let client = client.clone();
+    tokio::spawn(async move { either(task.run(stream, link, dropped), client.keep_token_fresh()).await });
     Ok(id)
 }
 
@@ -217,23 +212,22 @@ impl KeepAliveTask {
     async fn run(mut self, mut stream: Stream, mut link: Link, mut dropped: oneshot::Receiver<()>) {
         loop {
             let opened = Instant::now();
-            match self.send_heartbeats(&mut stream, &mut dropped).await {
+            let failure = match self.send_heartbeats(&mut stream, &link, &mut dropped).await {
                 StreamEnd::Closed => {
                     self.close(stream, &link).await;
                     break;
                 }
                 StreamEnd::Lost => break,
-                // Both cases move to the next member. Silence also drops the connection, which may be dead.
-                StreamEnd::Broken => self.client.rotate_endpoint(link.index),
-                StreamEnd::Silent => self.client.disconnect(&link),
-            }
+                StreamEnd::Broken(status) => Some((link, status)),
+                StreamEnd::Replaced => None,
+            };
 
             // A stream that fails at once must not cause a busy loop.
-            tokio::time::sleep_until(opened + RETRY_DELAY).await;
+            sleep_until(opened + RETRY_DELAY).await;
             // Keep the old stream open until it is replaced: closing it would make the session expire sooner.
             let closing = Arc::clone(&self.closing);
             let closed_by_application = either(closing.notified(), &mut dropped);
-            let Some(reopened) = cancel_on(closed_by_application, self.reopen()).await else {
+            let Some(reopened) = cancel_on(closed_by_application, self.reopen(failure)).await else {
                 self.revoke().await;
                 break;
             };
@@ -248,24 +242,20 @@ impl KeepAliveTask {
         self.shared.changed.send_replace(());
     }
 
-    /// With the default grace of 600 ms, a session sends a heartbeat every 200 ms, and waits 1 s for its response.
-    fn heartbeat_timing(&self) -> HeartbeatTiming {
-        let grace = self.options.grace;
-        let heartbeats_per_grace: u32 = if self.is_lease { 6 } else { 3 };
-        let interval = grace / heartbeats_per_grace;
-        // The longest acceptable time between two responses: one interval, plus the wait for the response.
-        let max_response_gap = if self.is_lease {
-            // etcd's proxy responds only after its own next renewal: a third of the TTL, and up to half a second more.
-            grace / 2 + Duration::from_millis(600)
-        } else {
-            FAILOVER_TIMEOUT.max(grace / 2).min(grace * 2)
-        };
-        HeartbeatTiming { interval, response_timeout: max_response_gap.saturating_sub(interval) }
+    /// Returns when the session counts as lost, unless a member responds.
+    fn expiry(&self) -> Instant {
+        let silent_ms = self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.silent_ms(now_ms));
+        Instant::now() + self.options.ttl.saturating_sub(Duration::from_millis(silent_ms))
     }
 
     /// Sends heartbeats until the session or stream ends.
-    async fn send_heartbeats(&mut self, stream: &mut Stream, dropped: &mut oneshot::Receiver<()>) -> StreamEnd {
-        let HeartbeatTiming { interval, response_timeout } = self.heartbeat_timing();
+    async fn send_heartbeats(
+        &mut self,
+        stream: &mut Stream,
+        link: &Link,
+        dropped: &mut oneshot::Receiver<()>,
+    ) -> StreamEnd {
+        let Timing { interval, response_timeout, min_promise, .. } = Timing::new(self.options, self.is_lease);
 
         // The start of the stream counts as the first heartbeat.
         let since_start =
@@ -274,8 +264,10 @@ impl KeepAliveTask {
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let closing = Arc::clone(&self.closing);
 
-        // Set while a heartbeat is unanswered: the time at which the stream counts as silent.
-        let mut response_due = None;
+        // Heartbeats go on during the search for a replacement, because the member may only be slow.
+        let mut is_waiting = false;
+        let mut response_due = Instant::now();
+        let mut replacement = pin!(replacement_after(None, link));
         loop {
             tokio::select! {
                 biased;
@@ -284,16 +276,17 @@ impl KeepAliveTask {
                 _ = heartbeats.tick() => {
                     let number = self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.beat(now_ms));
                     stream.send(Request::Beat(Beat { number }));
-                    response_due.get_or_insert(Instant::now() + response_timeout);
+                    if !is_waiting {
+                        is_waiting = true;
+                        response_due = Instant::now() + response_timeout;
+                        replacement.set(replacement_after(Some(response_due), link));
+                    }
                 }
                 response = stream.next_response() => match response {
                     Ok(response) => {
-                        // A status answers a heartbeat. Lock events also show that the member is alive, which matters
-                        // if a heartbeat waits behind many requests. Emulated events come from this process, and do
-                        // not.
-                        let is_from_member = response.status.is_some() || !self.shared.is_emulated.load(Relaxed);
-                        if is_from_member {
-                            response_due = None;
+                        if self.shows_member_serves(&response, min_promise) {
+                            is_waiting = false;
+                            replacement.set(replacement_after(None, link));
                         }
                         let has_ended = reports_session_end(&response);
                         self.apply(response);
@@ -303,44 +296,68 @@ impl KeepAliveTask {
                     }
                     Err(status) => {
                         tracing::debug!(session = self.session, %status, "session stream failed");
-                        return StreamEnd::Broken;
+                        return StreamEnd::Broken(status);
                     }
                 },
-                () = tokio::time::sleep_until(response_due.unwrap_or_else(Instant::now)), if response_due.is_some() => {
-                    return StreamEnd::Silent;
+                found = &mut replacement => {
+                    self.client.adopt(&found);
+                    return StreamEnd::Replaced;
                 }
+                () = sleep_until(self.expiry().max(response_due)), if is_waiting => return StreamEnd::Lost,
             }
         }
     }
 
-    /// Opens a stream on any responsive member. Returns `None` if the session ended or its TTL passed without a
-    /// response.
-    async fn reopen(&mut self) -> Option<(Stream, Link)> {
+    fn shows_member_serves(&self, response: &LockSessionResponse, min_promise: Duration) -> bool {
+        match response.status {
+            Some(status) => u128::try_from(status.safe_ms).unwrap_or(0) >= min_promise.as_millis(),
+            // Lock events count, because a heartbeat can wait behind many requests. Emulated ones come from this process.
+            None => !self.shared.is_emulated.load(Relaxed),
+        }
+    }
+
+    /// Opens a stream on any healthy member. `failure` says how the last stream broke, if it did. Returns `None` if the
+    /// session ended or its TTL passed without a response.
+    async fn reopen(&mut self, mut failure: Option<(Link, Status)>) -> Option<(Stream, Link)> {
+        let Timing { interval, mut response_timeout, .. } = Timing::new(self.options, self.is_lease);
+        let until = self.expiry();
         let mut pause = RETRY_DELAY;
-        // The grace period must cover one unresponsive member and one successful attempt.
-        let mut attempt_timeout = self.options.grace / 3;
-        loop {
-            let silent_ms = self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.silent_ms(now_ms));
-            let remaining = self.options.ttl.checked_sub(Duration::from_millis(silent_ms))?;
-            let until = Instant::now() + remaining;
-            let link = self.client.link(until).await.ok()?;
-            match timeout(attempt_timeout, self.open(&link)).await {
-                Ok(Ok(Some(stream))) => return Some((stream, link)),
-                Ok(Ok(None)) => return None,
-                Ok(Err(status)) if classify(&status) == AttemptOutcome::Unauthenticated => self.client.forget_token(),
-                // Authentication was enabled after the client connected.
-                Ok(Err(status)) if status.message() == "etcdserver: user name is empty" => self.client.forget_token(),
-                Ok(Err(status)) => self.client.switch_member(&link, &status),
-                Err(_) => {
-                    self.client.disconnect(&link);
-                    // The members may only be slow, or the session may have many locks to resume. Double the timeout,
-                    // up to a third of the TTL, but never shorten it.
-                    let doubled = (attempt_timeout * 2).min(self.options.ttl / 3);
-                    attempt_timeout = attempt_timeout.max(doubled);
-                }
+        while Instant::now() < until {
+            if let Some((link, status)) = failure.take() {
+                timeout_at(until, self.recover_from(&link, &status)).await.ok()?;
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 3 / 2).min(self.options.grace / 3);
+
+            let link = self.client.link(until).await.ok()?;
+            // An attempt is dropped only when the next can follow at once, since its end may start the grace period.
+            let replacement = replacement_after(Some(Instant::now() + response_timeout), &link);
+            let opened = tokio::select! {
+                biased;
+                opened = self.open(&link) => opened,
+                () = sleep_until(until) => return None,
+                found = replacement => {
+                    self.client.adopt(&found);
+                    // The members may only be slow, or the session may have many locks to resume.
+                    response_timeout = (response_timeout * 3 / 2).min(self.options.ttl / 3).max(response_timeout);
+                    continue;
+                }
+            };
+            match opened {
+                Ok(stream) => return stream.map(|stream| (stream, link)),
+                Err(status) => failure = Some((link, status)),
+            }
+            sleep(pause).await;
+            pause = (pause * 3 / 2).min(interval);
+        }
+        None
+    }
+
+    /// Prepares the client for the next stream, after one failed on `link`.
+    async fn recover_from(&self, link: &Link, status: &Status) {
+        match (classify(status), status.message()) {
+            // The second means that authentication was enabled after the client connected.
+            (AttemptOutcome::Unauthenticated, _) | (_, "etcdserver: user name is empty") => self.client.forget_token(),
+            (AttemptOutcome::Rejected, _) | (_, TOO_MANY_REQUESTS) => self.client.switch_member(link, status),
+            (AttemptOutcome::NotDone | AttemptOutcome::Lost, _) => self.client.adopt(&link.replacement().await),
         }
     }
 
@@ -379,6 +396,13 @@ impl KeepAliveTask {
         });
         let _ = timeout(CLOSE_TIMEOUT, revocation).await;
     }
+}
+
+/// Searches for a healthy member from the time `due` on, or never.
+async fn replacement_after(due: Option<Instant>, link: &Link) -> Link {
+    let Some(due) = due else { return pending().await };
+    sleep_until(due).await;
+    link.replacement().await
 }
 
 fn reports_session_end(response: &LockSessionResponse) -> bool {

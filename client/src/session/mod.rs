@@ -7,6 +7,7 @@ mod keep_alive;
 mod retired;
 mod stream;
 mod table;
+mod timing;
 
 use std::{
     future::pending,
@@ -32,7 +33,8 @@ pub struct SessionOptions {
     /// Expiry time when the holder goes silent, as in a machine failure or partition. 1 s to 24 h.
     pub ttl: Duration,
     /// Expiry time after the holder's connection closes, as in a process crash. 100 ms to `ttl`. Also the longest that
-    /// the holder can rely on the session without a response.
+    /// the holder can rely on the session without a response. With the default of 600 ms, the failure of a member
+    /// interrupts the protection of locks, though they are not lost. [`Client::lead`] uses 5 s to avoid that.
     pub grace: Duration,
     /// Extra delay before other clients take over, so that the holder's in-flight requests arrive first. For resources
     /// that cannot check a fencing token.

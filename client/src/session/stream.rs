@@ -6,7 +6,7 @@ use tokio_stream::{StreamExt, wrappers::UnboundedReceiverStream};
 use tonic::{Status, Streaming};
 
 use super::{fallback::Fallback, table::Requests};
-use crate::{Client, call::Link};
+use crate::{Client, link::Link};
 
 pub(super) struct Stream {
     requests: mpsc::UnboundedSender<Request>,

@@ -5,11 +5,11 @@
 
 use std::{
     error::Error as _,
-    sync::atomic::Ordering::Relaxed,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
-use conclave_client::status::server_code;
+use conclave_client::{failover::Connection, status::server_code};
 use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient};
 use prost::Message;
 use tonic::{Code, Request, Response, Status, metadata::AsciiMetadataValue, transport::Channel};
@@ -25,6 +25,8 @@ const FIRST_PAUSE: Duration = Duration::from_millis(25);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// Delay before a request is sent again, to the next endpoint.
 const RESEND_PAUSE: Duration = Duration::from_millis(25);
+/// How long a broken stream waits for a healthy member, before it tries any member and reports why that fails.
+const REPLACEMENT_WAIT: Duration = Duration::from_secs(3);
 /// The version of the API that this client was written for; etcd logs and counts it.
 const API_VERSION: &str = "3.7";
 
@@ -241,6 +243,7 @@ impl Client {
             return Err(Fault::Status(Status::resource_exhausted(status)));
         }
 
+        let deadline = self.look_up(deadline).await;
         let mut attempt = 0;
         let mut has_renewed_token = false;
         loop {
@@ -265,11 +268,11 @@ impl Client {
             if deadline.has_expired() && matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled) {
                 return Err(Fault::Deadline { connect_error: None });
             }
-            // The token is stale. Dropping the token and the channel makes `connected` log in again. If the new token
+            // The token is stale. Dropping the token and the connection makes `connected` log in again. If the new token
             // is rejected too, another login would not help, so the error is returned below.
             if !has_renewed_token && self.can_reauthenticate(status.message()) {
                 self.token = None;
-                self.channel = None;
+                self.replacement = self.connection.take();
                 has_renewed_token = true;
                 continue;
             }
@@ -287,19 +290,47 @@ impl Client {
         }
     }
 
+    /// Looks up the endpoints' names if there is no connection. That has its own limit, so this postpones `deadline` by
+    /// the time that it took.
+    pub(crate) async fn look_up(&self, deadline: Deadline) -> Deadline {
+        if self.connection.is_some() {
+            return deadline;
+        }
+        let remaining = deadline.remaining();
+        self.route.look_up().await;
+        remaining.map_or(Deadline::NEVER, Deadline::after)
+    }
+
     /// Waits for a response on the current connection, and meanwhile probes the member's health.
     ///
-    /// Fails as unavailable once this member is unhealthy and another is healthy, which never happens with a single
-    /// endpoint. The connection stays as it is: the caller must switch to another endpoint.
+    /// Fails as unavailable once this member is unhealthy and another is healthy. The caller must then reconnect.
     pub(crate) async fn with_failover<T>(
-        &self,
+        &mut self,
         response: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let Some(channel) = &self.channel else { return response.await };
+        let Some(connection) = self.connection.clone() else { return response.await };
+        self.unless_replaced(connection.request_failover(), response).await
+    }
+
+    /// Like [`Self::with_failover`], for the next message of a stream that may be idle.
+    pub(crate) async fn with_stream_failover<T>(
+        &mut self,
+        message: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let Some(connection) = self.connection.clone() else { return message.await };
+        self.unless_replaced(connection.stream_failover(), message).await
+    }
+
+    async fn unless_replaced<T>(
+        &mut self,
+        replacement: impl Future<Output = Arc<Connection>>,
+        response: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
         tokio::select! {
             biased;
             response = response => response,
-            _ = self.config.transport.failover(&self.config.targets, self.current, channel) => {
+            found = replacement => {
+                self.replacement = Some(found);
                 Err(Status::unavailable("the member does not respond or has no leader"))
             }
         }
@@ -329,10 +360,11 @@ impl Client {
     /// Returns the current connection, or opens one. Retries the endpoints until the deadline, because a member may be
     /// restarting.
     pub(crate) async fn connected(&mut self, deadline: Deadline) -> Result<Channel, Fault> {
+        let deadline = self.look_up(deadline).await;
         let mut pause = FIRST_PAUSE;
         loop {
-            if let Some(channel) = &self.channel {
-                return Ok(channel.clone());
+            if let Some(connection) = &self.connection {
+                return Ok(connection.channel.clone());
             }
             let ConnectError { endpoint, reason } = match Box::pin(self.try_connect(deadline)).await? {
                 ConnectAttempt::Connected => continue,
@@ -352,24 +384,29 @@ impl Client {
         }
     }
 
-    /// Connects to any endpoint, logs in, and sets `self.channel`.
+    /// Connects to any endpoint, logs in, and sets `self.connection`.
     async fn try_connect(&mut self, deadline: Deadline) -> Result<ConnectAttempt, Fault> {
-        let dialed = deadline.limit(self.config.transport.dial_any(&self.config.targets, self.current)).await;
-        let (current, channel) = match dialed.ok_or_else(|| self.deadline_fault())? {
+        let dialed = match self.replacement.take() {
+            Some(connection) => Some(Ok(connection)),
+            None => deadline.limit(self.route.connect(self.current)).await,
+        };
+        let connection = match dialed.ok_or_else(|| self.deadline_fault())? {
             Err(conclave_client::Error::Unreachable { endpoint, why }) => {
                 return Ok(ConnectAttempt::Failed(ConnectError { endpoint, reason: why }));
             }
             Err(error) => return Err(error.into()),
             Ok(connected) => connected,
         };
+        let current = connection.index;
         self.current = current;
         self.debug(|| format!("connected to {}", self.endpoint()));
 
         // As in `with_failover`, give up on the login if this member is unhealthy and another is healthy.
         let config = self.config.clone();
         let login = tokio::select! {
-            login = self.authenticate(&channel, deadline) => login,
-            _ = config.transport.failover(&config.targets, current, &channel) => {
+            login = self.authenticate(&connection.channel, deadline) => login,
+            found = connection.request_failover() => {
+                self.replacement = Some(found);
                 Err(Fault::Login(Status::unavailable("no response to the login")))
             }
         };
@@ -385,7 +422,7 @@ impl Client {
 
         // Clients that are created later from this configuration try this endpoint first.
         config.preferred.store(current, Relaxed);
-        self.channel = Some(channel);
+        self.connection = Some(connection);
         self.connect_error = None;
         Ok(ConnectAttempt::Connected)
     }
@@ -409,7 +446,8 @@ impl Client {
                 Ok(())
             }
             Some(Credentials::Password { user, password }) => {
-                let request = self.request(pb::AuthenticateRequest { name: user, password }, deadline);
+                let request =
+                    self.request(pb::AuthenticateRequest { name: user, password: password.current() }, deadline);
                 let reply = deadline.limit(AuthClient::new(channel.clone()).authenticate(request)).await;
                 match reply {
                     None => Err(self.deadline_fault()),
@@ -426,13 +464,18 @@ impl Client {
 
     /// Drops the connection. The next request tries the next endpoint first.
     fn disconnect(&mut self) {
-        self.channel = None;
+        self.connection = None;
         self.current = (self.current + 1) % self.config.targets.len();
     }
 
-    /// Prepares to reopen a broken stream: the next request connects and logs in again.
-    pub(crate) fn reset_connection(&mut self) {
-        self.token = None;
+    /// Prepares to reopen a stream that ended with `fault`: with a new token if that was stale, or else at a healthy member.
+    pub(crate) async fn prepare_reconnect(&mut self, fault: &Fault) {
+        if self.can_reauthenticate(&fault.text()) {
+            self.token = None;
+            self.replacement = self.connection.take();
+        } else if let (Some(failed), None) = (&self.connection, &self.replacement) {
+            self.replacement = tokio::time::timeout(REPLACEMENT_WAIT, failed.replacement()).await.ok();
+        }
         self.disconnect();
     }
 }

@@ -10,7 +10,7 @@
 //! - Attempts are bounded by the command's deadline, or by [`MAX_ATTEMPTS`] if it has none.
 //! - The server's certificate is verified unless `--insecure-skip-tls-verify` is set (`tls`).
 //!
-//! The library's `TransportOptions::dial_any` chooses the member, and its `failover` decides when a read moves to
+//! The library's `failover` module chooses the member, and decides when a read moves to
 //! another. Watches and renewals that outlive a connection are in `commands`, and error messages in `failure`.
 //!
 //! The retry loop is not the library's, because scripts depend on etcdctl's behaviour: the library sends a write again
@@ -31,17 +31,21 @@ use std::{
     time::Duration,
 };
 
-use tonic::{metadata::AsciiMetadataValue, transport::Channel};
+use tonic::metadata::AsciiMetadataValue;
 
 pub(crate) use call::{Deadline, Fault, Repeat, status_text};
 pub(crate) use conclave_client::Endpoint;
-use conclave_client::TransportOptions;
+use conclave_client::{
+    TransportOptions,
+    failover::{Connection, Route},
+};
 pub(crate) use http_client::{HttpClient, METRICS, http_builder, innermost};
 pub(crate) use password::prompt as prompt_password;
 pub(crate) use tls::skip_verification;
 
 use crate::{
     cli::Globals,
+    contexts::Secret,
     failure::{Failure, code},
 };
 
@@ -68,8 +72,21 @@ pub(crate) struct Config {
 
 #[derive(Clone)]
 enum Credentials {
-    Password { user: String, password: String },
+    Password { user: String, password: Password },
     Token(String),
+}
+
+#[derive(Clone)]
+struct Password {
+    initial: String,
+    /// Read again for each login. A password command runs only once, because it may prompt.
+    file: Option<Secret>,
+}
+
+impl Password {
+    fn current(&self) -> String {
+        self.file.as_ref().and_then(|file| file.read().ok()).unwrap_or_else(|| self.initial.clone())
+    }
 }
 
 impl Config {
@@ -119,7 +136,7 @@ impl Config {
             conclave_client::Options::new(endpoints).transport(self.transport.clone()).deadline(self.command_timeout);
         match self.credentials.clone() {
             None => options,
-            Some(Credentials::Password { user, password }) => options.user(user, password),
+            Some(Credentials::Password { user, password }) => options.user_with(user, move || password.current()),
             Some(Credentials::Token(token)) => options.token(token),
         }
     }
@@ -131,7 +148,7 @@ impl Config {
     /// Returns the credentials in the form that a member's Consul port accepts.
     pub(crate) fn consul_token(&self) -> Option<String> {
         self.credentials.clone().map(|credentials| match credentials {
-            Credentials::Password { user, password } => format!("{user}:{password}"),
+            Credentials::Password { user, password } => format!("{user}:{}", password.current()),
             Credentials::Token(token) => token,
         })
     }
@@ -149,25 +166,31 @@ fn credentials(globals: &Globals) -> Result<Option<Credentials>, Failure> {
     if globals.user.is_empty() {
         return Ok(None);
     }
-    let (user, password) = if !globals.password.is_empty() {
+    let mut file = None;
+    let (user, initial) = if !globals.password.is_empty() {
         (globals.user.clone(), globals.password.clone())
     } else if let Some((user, password)) = globals.user.split_once(':') {
         (user.to_owned(), password.to_owned())
     } else if let Some(secret) = &globals.secret {
+        file = matches!(secret, Secret::PasswordFile(_)).then(|| secret.clone());
         (globals.user.clone(), secret.read()?)
     } else {
         let password = password::prompt("Password: ")
             .map_err(|error| Failure::new(code::ERROR, format!("cannot read the password: {error}")))?;
         (globals.user.clone(), password)
     };
-    Ok(Some(Credentials::Password { user, password }))
+    Ok(Some(Credentials::Password { user, password: Password { initial, file } }))
 }
 
 /// A client that uses one endpoint at a time. Clones share the connection until it ends.
 #[derive(Clone)]
 pub(crate) struct Client {
     pub(crate) config: Arc<Config>,
-    channel: Option<Channel>,
+    route: Arc<Route>,
+    /// The connection in use, after the login.
+    connection: Option<Arc<Connection>>,
+    /// The connection to use next, instead of dialing.
+    replacement: Option<Arc<Connection>>,
     /// The index of the endpoint in use.
     current: usize,
     token: Option<AsciiMetadataValue>,
@@ -178,7 +201,16 @@ pub(crate) struct Client {
 impl Client {
     pub(crate) fn new(config: Config) -> Self {
         let current = config.preferred.load(Relaxed);
-        Self { config: Arc::new(config), channel: None, current, token: None, connect_error: None }
+        let route = Route::new(&config.transport, &config.targets);
+        Self {
+            config: Arc::new(config),
+            route,
+            connection: None,
+            replacement: None,
+            current,
+            token: None,
+            connect_error: None,
+        }
     }
 
     /// The endpoint in use, as it was given.

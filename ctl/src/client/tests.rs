@@ -25,12 +25,17 @@ const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 
 /// Returns an address that accepts connections but never responds to requests.
 async fn silent() -> String {
+    greets_with(&SETTINGS).await
+}
+
+async fn greets_with(frame: &'static [u8]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         let mut held = Vec::new();
         while let Ok((mut stream, _)) = listener.accept().await {
-            stream.write_all(&SETTINGS).await.unwrap();
+            // The client may have abandoned this dial.
+            let _ = stream.write_all(frame).await;
             held.push(stream);
         }
     });
@@ -67,6 +72,16 @@ async fn a_refused_connection_moves_to_the_next_endpoint() {
     let deadline = client.deadline();
     client.connected(deadline).await.unwrap();
     assert_eq!(client.endpoint(), silent);
+}
+
+#[tokio::test]
+async fn a_member_that_does_not_complete_the_handshake_gets_no_request() {
+    const GOAWAY: &[u8] = b"\0\0\x10\x07\0\0\0\0\0\0\0\0\0\0\0\0\x07starting";
+    for (frame, dial_timeout, reason) in [(GOAWAY, "60s", "starting"), (&[][..], "100ms", "")] {
+        let client = client(&format!("--endpoints={} --dial-timeout={dial_timeout}", greets_with(frame).await));
+        let error = client.route.connect(0).await.err().unwrap();
+        assert!(error.to_string().ends_with(reason), "{error}");
+    }
 }
 
 /// A sent write has an unknown outcome, so a retry could apply it twice.

@@ -2,7 +2,7 @@
 
 use std::{path::Path, sync::Arc};
 
-use conclave_client::{Encryption, Endpoint};
+use conclave_client::{Encryption, Endpoint, rereading};
 use conclave_net::tls::{self, File, Pair, TlsFlags, TrustPolicy};
 use rustls::ClientConfig;
 
@@ -37,8 +37,13 @@ pub(super) fn config(globals: &Globals) -> Result<Option<Arc<ClientConfig>>, Fai
         }
     };
 
-    let mut config =
-        tls::client_config(&TlsFlags::default(), &trust_policy, presented.as_ref()).map_err(Failure::bad_args)?;
+    // The next two steps replace the verifier and the certificate with ones that follow their files.
+    let presenting = |pair: Option<&Pair>| tls::client_config(&TlsFlags::default(), &TrustPolicy::Any, pair);
+    let mut config = presenting(None).map_err(Failure::bad_args)?;
+    rereading::trust(&mut config, &[Path::new(&globals.cacert)], move || trust_policy.verifier(&TlsFlags::default()))
+        .map_err(Failure::bad_args)?;
+    let files = [&globals.cert, &globals.key].map(Path::new);
+    rereading::identity(&mut config, &files, move || presenting(presented.as_ref())).map_err(Failure::bad_args)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Some(Arc::new(config)))
 }

@@ -71,9 +71,8 @@ async fn observe(session: &Session, name: OsString) -> Result<(), Failure> {
         if !fault.is_unavailable() && !client.can_reauthenticate(&fault.text()) {
             return Err(fault.into());
         }
-        client.reset_connection();
         warn(format_args!("{}; reconnecting", fault.text()));
-        backoff.wait().await;
+        tokio::join!(client.prepare_reconnect(&fault), backoff.wait());
     }
 }
 
@@ -92,8 +91,10 @@ async fn follow(
     let deadline = Deadline::NEVER;
     let leaders = rpc!(client, by deadline, Repeat::Yes, ElectionClient.observe, request.clone());
     let mut leaders = leaders.map_err(ObserveError::Stream)?;
-    while let Some(LeaderResponse { header, kv }) =
-        leaders.message().await.map_err(|status| ObserveError::Stream(Fault::Status(status)))?
+    while let Some(LeaderResponse { header, kv }) = client
+        .with_stream_failover(leaders.message())
+        .await
+        .map_err(|status| ObserveError::Stream(Fault::Status(status)))?
     {
         // A new stream starts with the current leader, which may already have been printed.
         let leader = kv.as_ref().map(|kv| (kv.key.clone(), kv.mod_revision));

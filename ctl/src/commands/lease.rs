@@ -3,7 +3,7 @@
 //! A [`Session`] holds the command's connection settings and printer, and has nothing to do with leases. [`Repeat`]
 //! says whether a call with an unknown outcome may be retried. `Failure::within` wraps an error's text in context.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use conclave_wire::etcdserverpb::{self as pb, lease_client::LeaseClient};
 use tokio::sync::mpsc;
@@ -19,8 +19,8 @@ use crate::{
 
 /// TTL assumed until the first response, as in etcd's client.
 const FIRST_TTL: Duration = Duration::from_secs(5);
-/// Delay before trying the next endpoint, as in etcd's client.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The least time between two streams of renewals.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(globals: &Globals, command: Lease) -> Result<(), Failure> {
@@ -39,7 +39,11 @@ fn parse_id(text: &str) -> Result<i64, Failure> {
 
 async fn grant(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     let [ttl] = args else { return Err(Failure::bad_args("lease grant command needs TTL argument")) };
-    let ttl = int64_in(ttl, 10).map_err(|reason| Failure::bad_args(format!("bad TTL ({reason})")))?;
+    let with_unit =
+        conclave_net::value::duration(ttl).and_then(|ttl| i64::try_from(ttl.as_millis().div_ceil(1_000)).ok());
+    let ttl = int64_in(ttl, 10)
+        .or_else(|reason| with_unit.ok_or(reason))
+        .map_err(|reason| Failure::bad_args(format!("bad TTL ({reason})")))?;
     let session = Session::new(globals)?;
     let response = rpc!(session.client(), Repeat::No, LeaseClient.lease_grant, pb::LeaseGrantRequest { ttl, id: 0 })
         .map_err(|fault| {
@@ -83,7 +87,7 @@ async fn keep_alive(globals: &Globals, args: &[String], once: bool) -> Result<()
     let session = Session::new(globals)?;
     let mut client = session.client();
     if once {
-        let deadline = client.deadline();
+        let deadline = client.look_up(client.deadline()).await;
         let mut renewals = Renewals::open(&mut client, deadline).await.map_err(|f| f.failure(code::BAD_CONNECTION))?;
         let response = renewals.renew(id, deadline).await.map_err(|fault| fault.failure(code::BAD_CONNECTION))?;
         if response.ttl <= 0 {
@@ -109,40 +113,34 @@ async fn renew_until_expired(
     on_renewal: &mut dyn FnMut(pb::LeaseKeepAliveResponse) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     // Every wait ends at this time, so a missed deadline counts as the lease's expiry.
-    let mut expiry = Instant::now() + FIRST_TTL;
+    let mut expiry = client.look_up(Deadline::after(FIRST_TTL)).await;
     loop {
-        let mut renewals = match Renewals::open(client, deadline_at(expiry)).await {
+        let mut renewals = match Renewals::open(client, expiry).await {
             Ok(renewals) => renewals,
             Err(Fault::Deadline { .. }) => return Ok(()),
             Err(fault) => return Err(fault.failure(code::BAD_CONNECTION)),
         };
 
-        loop {
-            let deadline = deadline_at(expiry);
+        let fault = loop {
             // The outer error says that another member should be used. The inner result is that of the renewal.
-            let renewal = client.with_failover(async { Ok(renewals.renew(id, deadline).await) }).await;
+            let renewal = client.with_failover(async { Ok(renewals.renew(id, expiry).await) }).await;
             match renewal.unwrap_or_else(|status| Err(Fault::Status(status))) {
                 // The lease has expired or was revoked.
                 Ok(response) if response.ttl <= 0 => return Ok(()),
                 Ok(response) => {
                     let ttl = Duration::from_secs(response.ttl.unsigned_abs());
-                    expiry = Instant::now() + ttl;
+                    expiry = Deadline::after(ttl);
                     on_renewal(response)?;
                     tokio::time::sleep((ttl / 3).max(MIN_RENEWAL_INTERVAL)).await;
                 }
                 Err(Fault::Deadline { .. }) => return Ok(()),
                 // Only connection, election and stale token errors are retried.
-                Err(fault) if fault.is_unavailable() || client.can_reauthenticate(&fault.text()) => break,
+                Err(fault) if fault.is_unavailable() || client.can_reauthenticate(&fault.text()) => break fault,
                 Err(fault) => return Err(fault.failure(code::BAD_CONNECTION)),
             }
-        }
-        client.reset_connection();
-        tokio::time::sleep(RETRY_DELAY).await;
+        };
+        tokio::join!(expiry.limit(client.prepare_reconnect(&fault)), tokio::time::sleep(RETRY_DELAY));
     }
-}
-
-fn deadline_at(time: Instant) -> Deadline {
-    Deadline::after(time.saturating_duration_since(Instant::now()))
 }
 
 /// A stream of renewals.

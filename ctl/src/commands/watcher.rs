@@ -80,7 +80,7 @@ pub(super) async fn run_until_cancelled(
 
         let response = async {
             match &mut state.stream {
-                Some(stream) => stream.responses.message().await,
+                Some(stream) => state.client.with_stream_failover(stream.responses.message()).await,
                 None => std::future::pending().await,
             }
         };
@@ -279,8 +279,7 @@ impl WatchSession<'_> {
         let fault = Fault::Status(status.clone());
         if fault.is_unavailable() || self.client.can_reauthenticate(status.message()) {
             warn(format_args!("{}; reconnecting", fault.text()));
-            self.client.reset_connection();
-            self.backoff.wait().await;
+            tokio::join!(self.client.prepare_reconnect(&fault), self.backoff.wait());
             return Ok(());
         }
         while !self.watches.is_empty() {

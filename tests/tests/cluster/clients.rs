@@ -1,13 +1,19 @@
 //! The Rust client's choice of a member, and generated Java stubs.
 
-use std::process::Command;
+use std::{net::SocketAddr, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use conclave_client::{Options, Session, SessionOptions};
+use conclave_client::{Keys, Options, Session, SessionOptions, TransportOptions};
 use conclave_tests::{
     cluster::{Cluster, eventually},
     etcdctl::Bare,
     process::{Kind, conclavectl, root},
+};
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpListener, TcpStream},
+    sync::watch,
+    time::timeout,
 };
 
 fn pause(cluster: &Cluster, member: usize, paused: bool) -> Result<()> {
@@ -29,6 +35,60 @@ async fn two_hung_members_of_five_are_skipped() -> Result<()> {
         let printed = ctl.run(&[&[endpoints.as_str()][..], &line].concat(), "")?;
         ensure!(printed.success, "{line:?}: {printed:?}");
     }
+    Ok(())
+}
+
+/// Returns an address that leads to `failing`. Once `has_failed` is set, every tenth connection goes to `healthy`.
+async fn unlucky_balancer(
+    failing: SocketAddr,
+    healthy: SocketAddr,
+    has_failed: watch::Receiver<bool>,
+) -> Result<String> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?.to_string();
+    tokio::spawn(async move {
+        let mut since_failure = 0;
+        while let Ok((mut client, _)) = listener.accept().await {
+            since_failure += usize::from(*has_failed.borrow());
+            let member = if since_failure % 10 == 9 { healthy } else { failing };
+            tokio::spawn(async move { copy_bidirectional(&mut client, &mut TcpStream::connect(member).await?).await });
+        }
+    });
+    Ok(address)
+}
+
+#[tokio::test]
+async fn holders_and_watchers_behind_one_address_leave_a_silent_leader() -> Result<()> {
+    let cluster = Cluster::unproxied(Kind::Conclave, 3, Vec::new())?;
+    let leader = cluster.leader().await?;
+    let silent = cluster.members[leader].client;
+    let healthy = cluster.members[(leader + 1) % 3].client;
+    let (fail, has_failed) = watch::channel(false);
+    // A client that waited for a dial or a ping to time out would never move.
+    let hour = Duration::from_secs(3_600);
+    let transport = TransportOptions { tls: None, dial_timeout: hour, keepalive: (hour, hour) };
+    let connect = async || {
+        let address = unlucky_balancer(silent, healthy, has_failed.clone()).await?;
+        anyhow::Ok(Options::new([address]).transport(transport.clone()).deadline(hour).connect().await?)
+    };
+
+    let options = SessionOptions { ttl: hour, grace: Duration::from_secs(20), delay: Duration::ZERO };
+    let session = Session::begin(&connect().await?, options).await?;
+    let elected = session.election("e").campaign("before").await?;
+    let mut observer = connect().await?.observe("e");
+    let mut watcher = connect().await?.watch(Keys::prefix("e/"), 1);
+    tokio::try_join!(observer.next(), watcher.next())?;
+
+    fail.send_replace(true);
+    pause(&cluster, leader, true)?;
+    let recovered = elected.run(async {
+        // This needs the session's stream.
+        session.mutex("other").lock().await?.release().await?;
+        elected.proclaim("after").await?;
+        tokio::try_join!(observer.next(), watcher.next())
+    });
+    let (value, changes) = timeout(Duration::from_secs(120), recovered).await???;
+    ensure!(value == "after" && changes.events.len() == 1, "{value:?}, {changes:?}");
     Ok(())
 }
 

@@ -80,6 +80,32 @@ async fn a_wrong_certificate_is_named() -> Result<()> {
 }
 
 #[tokio::test]
+async fn running_clients_use_a_new_authority_and_certificate() -> Result<()> {
+    let [old, new] = [TestCerts::new()?, TestCerts::new()?];
+    let server = secure(Kind::Conclave, new.flags("", &new.good, true))?;
+    let url = format!("https://{}", server.client);
+    let files = |certs: &TestCerts| [&certs.ca.file, &certs.good.certificate, &certs.good.key].map(Clone::clone);
+    let [ca, certificate, key] = files(&old);
+
+    let options = ClientOptions::new([&url]).mutual_tls_from_pem(&ca, &certificate, &key)?;
+    let mut watch = std::process::Command::new(conclave_tests::process::conclavectl()?);
+    watch.args(["watch", "k", "--rev=1", "--endpoints", &url]);
+    watch.arg("--cacert").arg(&ca).arg("--cert").arg(&certificate).arg("--key").arg(&key);
+    let mut watch = conclave_tests::drop_in::Started::new(watch)?;
+    watch.until("Waiting for")?;
+
+    for (renewed, used) in files(&new).iter().zip(files(&old)).rev() {
+        std::fs::copy(renewed, used)?;
+    }
+    options.clone().connect().await?.put("k", "renewed").await?;
+    watch.until("renewed")?;
+
+    std::fs::write(key, "half written")?;
+    options.connect().await?.put("k", "again").await?;
+    Ok(())
+}
+
+#[tokio::test]
 async fn tls_is_configured_from_pem_files() -> Result<()> {
     let certs = TestCerts::new()?;
     let server = secure(Kind::Conclave, certs.flags("", &certs.good, true))?;

@@ -15,7 +15,8 @@ use tonic::{Status, Streaming};
 
 use crate::{
     Client,
-    call::{KEEP_ALIVE, Link, messages},
+    call::{KEEP_ALIVE, messages},
+    link::Link,
     session::stream::ended,
 };
 

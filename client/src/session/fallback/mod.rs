@@ -36,7 +36,7 @@ use tonic::{Code, Status};
 
 use self::heartbeats::Heartbeats;
 use super::{stream::ended, table::Requests};
-use crate::{Client, Error, call::Link, locked};
+use crate::{Client, Error, link::Link, locked};
 
 /// A place is `stream number << PLACE_BITS | n`, for the nth key that the stream creates.
 const PLACE_BITS: u32 = 32;

@@ -166,7 +166,9 @@ impl Proxy {
         }
         let (request, is_write) = buffer(request).await?;
         // The client asks whether a write is safe to repeat before it retries.
-        if request.uri().path().ends_with("/Info") && self.has_injected() {
+        let precedes_retry = request.uri().path().ends_with("/Info") && self.has_injected();
+        let is_probe = request.uri().path().ends_with("Health/Check");
+        if precedes_retry || is_probe {
             return forward(self.server.clone(), request).await;
         }
         match self.count_request(is_write) {

@@ -1,0 +1,153 @@
+//! Finds a healthy member by dialing and probing several at once.
+//!
+//! One endpoint can stand for several members, so a search dials it again and again. If a third of the connections go to
+//! a failed member, 12 dials take 2.2 s, and all of them miss in one search of 500,000.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep, sleep_until, timeout_at},
+};
+
+use super::{Connection, Health, Route, probe};
+use crate::{Error, dial::STAGGER};
+
+/// The interval between dials when more of them are unlikely to help.
+const SLOW_INTERVAL: Duration = Duration::from_millis(500);
+/// A search that has made this many dials faces more than the failure of one member.
+const QUICK_DIALS: usize = 24;
+/// Up to this many dials follow at once when a single endpoint leads to a member that cannot serve.
+const IMMEDIATE_DIALS: usize = 4;
+/// Up to this many connections to unavailable members are probed again, which shows the end of an election soonest.
+const MAX_RECHECKS: usize = 3;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    /// The first dial of an endpoint.
+    FirstDial,
+    Redial,
+    Recheck,
+}
+
+type Outcome = Result<(Health, Arc<Connection>), Error>;
+
+fn health_of(outcome: &Outcome) -> Option<Health> {
+    outcome.as_ref().ok().map(|(health, _)| *health)
+}
+
+pub(super) struct Search {
+    route: Arc<Route>,
+    /// The index of the endpoint to start with.
+    first: usize,
+    /// If false, any member that responds counts as healthy.
+    probes: bool,
+    dials: usize,
+    rechecks: usize,
+    next_dial: Instant,
+    attempts: JoinSet<(Step, Outcome)>,
+}
+
+impl Search {
+    pub(super) fn new(route: &Arc<Route>, first: usize) -> Self {
+        let route = Arc::clone(route);
+        Self { route, first, probes: true, dials: 0, rechecks: 0, next_dial: Instant::now(), attempts: JoinSet::new() }
+    }
+
+    /// Returns the first healthy member, however long that takes.
+    pub(super) async fn healthy(mut self) -> Arc<Connection> {
+        loop {
+            match self.next().await {
+                (_, Ok((Health::Healthy, connection))) => return connection,
+                (_, Ok((Health::Unavailable, connection))) if self.rechecks < MAX_RECHECKS => self.recheck(connection),
+                _ => {}
+            }
+        }
+    }
+
+    /// Returns the first healthy member, or the best one once each endpoint has been tried.
+    pub(super) async fn best(mut self) -> Result<Arc<Connection>, Error> {
+        let mut untried = self.route.endpoints.len();
+        // With one endpoint, the caller's request tells as much as a probe would.
+        self.probes = untried > 1;
+        let mut best = Err(Error::NoEndpoint);
+        let mut settle_at = None;
+
+        while untried > 0 && health_of(&best) != Some(Health::Healthy) {
+            let ended = match settle_at {
+                Some(time) => timeout_at(time, self.next()).await,
+                None => Ok(self.next().await),
+            };
+            let Ok((step, outcome)) = ended else { break };
+            untried -= usize::from(step == Step::FirstDial);
+
+            // A failure to connect ranks as `None`, below every health.
+            if best.is_err() || health_of(&outcome) > health_of(&best) {
+                best = outcome;
+            }
+            // That is probably an election, so do not wait long for the member whose silence caused it.
+            if health_of(&best) == Some(Health::Unavailable) {
+                settle_at.get_or_insert(Instant::now() + STAGGER * u32::try_from(untried).unwrap_or(1));
+            }
+        }
+        best.map(|(_, connection)| connection)
+    }
+
+    /// Starts dials as they become due, until an attempt ends. It is safe to cancel.
+    async fn next(&mut self) -> (Step, Outcome) {
+        let (step, outcome) = loop {
+            if self.next_dial <= Instant::now() {
+                self.dial();
+            }
+            tokio::select! {
+                biased;
+                Some(Ok(ended)) = self.attempts.join_next() => break ended,
+                () = sleep_until(self.next_dial) => {}
+            }
+        };
+        self.rechecks -= usize::from(step == Step::Recheck);
+
+        let endpoints = self.route.endpoints.len();
+        let may_reach_another = endpoints == 1 && self.dials < IMMEDIATE_DIALS;
+        if self.dials < endpoints || may_reach_another {
+            self.next_dial = Instant::now();
+        } else if outcome.is_err() && self.dials < QUICK_DIALS {
+            // The members may be restarting, and a refused dial costs them nothing.
+            self.next_dial = self.next_dial.min(Instant::now() + STAGGER / 2);
+        }
+        (step, outcome)
+    }
+
+    fn dial(&mut self) {
+        let route = Arc::clone(&self.route);
+        let endpoints = route.endpoints.len();
+        let index = (self.first + self.dials) % endpoints;
+        let step = if self.dials < endpoints { Step::FirstDial } else { Step::Redial };
+        let probes = self.probes;
+
+        self.dials += 1;
+        // A list usually names each member, so its second round finds no new one.
+        let quick_dials = if endpoints == 1 { QUICK_DIALS } else { endpoints };
+        self.next_dial = Instant::now() + if self.dials < quick_dials { STAGGER } else { SLOW_INTERVAL };
+
+        self.attempts.spawn(async move {
+            let endpoint = &route.endpoints[index];
+            let (channel, activity) = match route.transport.dial_member(endpoint).await {
+                Ok(dialed) => dialed,
+                Err(why) => return (step, Err(Error::Unreachable { endpoint: endpoint.text.clone(), why })),
+            };
+            let health = if probes { probe(&channel, route.transport.dial_timeout).await } else { Health::Healthy };
+            (step, Ok((health, Connection::new(route, index, channel, activity))))
+        });
+    }
+
+    fn recheck(&mut self, connection: Arc<Connection>) {
+        let pause = if self.dials < QUICK_DIALS { STAGGER } else { SLOW_INTERVAL };
+        self.rechecks += 1;
+        self.attempts.spawn(async move {
+            sleep(pause).await;
+            let health = probe(&connection.channel, connection.route.transport.dial_timeout).await;
+            (Step::Recheck, Ok((health, connection)))
+        });
+    }
+}
