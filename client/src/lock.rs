@@ -45,7 +45,8 @@ impl Mutex {
     /// Waits for the lock. Dropping the future leaves the queue.
     ///
     /// # Errors
-    /// [`Error::SessionLost`], or any request error.
+    /// [`Error::SessionLost`]; [`Error::Refused`] if a key under `NAME/` that is not a lock key is in the way; or any request
+    /// error.
     pub async fn lock(&self) -> Result<Guard, Error> {
         self.0.acquire(AcquireLock::default()).await
     }

@@ -235,41 +235,51 @@ impl Acquisition {
 
     async fn wait_and_hold(&mut self, waiter: &WaiterKey) -> Result<LockEvent, Error> {
         let ended_early = if self.is_held { None } else { self.wait(waiter).await? };
-        let state = match ended_early {
-            Some(state) => state,
-            None => self.hold(waiter).await?,
+        let event = match ended_early {
+            Some(event) => event,
+            None => final_event(self.id, self.hold(waiter).await?),
         };
         self.has_ended = true;
-        Ok(final_event(self.id, state))
+        Ok(event)
     }
 
-    /// Waits for the grant. Returns the final state if the acquisition ends first.
-    async fn wait(&mut self, waiter: &WaiterKey) -> Result<Option<State>, Error> {
+    /// Waits for the grant. Returns the final event if the acquisition ends first.
+    async fn wait(&mut self, waiter: &WaiterKey) -> Result<Option<LockEvent>, Error> {
         let api = Rc::clone(&self.context.api);
         let options = &self.options;
         // The mode of `AcquireKind::EtcdLock` is `Endless`, which reports a deleted key only when its turn would have
         // come, as etcd's Lock service does. A stream uses only etcd's key format, and reports the loss at once.
         let wait_mode = if self.has_etcd_key { WaitMode::WhileKeyExists } else { options.kind.wait_mode() };
-        let outcome = tokio::select! {
-            biased;
-            release = &mut self.released => {
-                let release = release.map_err(|_| Error::Stopped)?;
-                return self.delete(waiter, release.writes_completed).await.map(Some);
+        let rule = options.kind.rule();
+        let outcome = loop {
+            let obstacle = tokio::select! {
+                biased;
+                release = &mut self.released => {
+                    let release = release.map_err(|_| Error::Stopped)?;
+                    return Ok(Some(final_event(self.id, self.delete(waiter, release.writes_completed).await?)));
+                }
+                outcome = retry_transient(async || api.wait_queues.wait(&api, waiter, options, wait_mode).await) => break outcome?,
+                obstacle = api.wait_queues.wait_for_obstacle(&api, waiter, rule) => obstacle,
+            };
+            // The obstacle may be gone by now, and a later stream may have granted the lock.
+            let leave = async || waiter.delete_if_behind(&api, &self.context.metadata, &obstacle.keys).await;
+            if retry_transient(leave).await? {
+                return Ok(Some(rejection(self.id, obstacle.error)));
             }
-            outcome = retry_transient(async || api.wait_queues.wait(&api, waiter, options, wait_mode).await) => outcome?,
         };
 
         if outcome == WaitOutcome::Blocked {
             // The client asked not to wait. It never held the lock, so it has no writes in flight under it.
             let writes_completed = true;
+            let refusal = api.wait_queues.obstacle(&api, waiter, rule).map(|status| rejection(self.id, status));
             self.delete(waiter, writes_completed).await?;
-            return Ok(Some(State::Busy));
+            return Ok(refusal.or(Some(final_event(self.id, State::Busy))));
         }
         // The client may have lost its permission during the wait.
         self.authorize().await?;
         let view = api.handle.read_view();
         if outcome == WaitOutcome::KeyDeleted || !waiter.exists_in(&view) {
-            return Ok(Some(State::Lost));
+            return Ok(Some(final_event(self.id, State::Lost)));
         }
         self.grant(waiter, view.position.revision);
         Ok(None)

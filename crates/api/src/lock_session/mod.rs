@@ -15,7 +15,7 @@
 //! - A key's name contains the number of the stream that created it. No stream touches the keys of a later stream.
 //! - Once a client may have been told of a key, a stream deletes the key only if the client releases it, or resumes
 //!   without it. The client cannot take either back, so a late deletion is harmless. Any other failure ends the stream
-//!   and leaves the key.
+//!   and leaves the key. A waiter behind a foreign key is deleted too, by a transaction that proves it is still blocked.
 //! - A key's name is used again only after its deletion has committed, and only if no write of the key had an unknown
 //!   outcome. Such a write could still be applied later.
 

@@ -210,7 +210,14 @@ async fn wait_for_grant(
     // the key exists, and continue with `Endless` below if the deletion had another cause.
     let is_etcd = options.kind.wait_mode() == WaitMode::Endless;
     let wait_mode = if is_etcd { WaitMode::WhileKeyExists } else { options.kind.wait_mode() };
-    let mut outcome = api.wait_queues.wait(api, waiter, options, wait_mode).await.map_err(to_status)?;
+    let mut outcome = tokio::select! {
+        biased;
+        outcome = api.wait_queues.wait(api, waiter, options, wait_mode) => outcome.map_err(to_status)?,
+        obstacle = api.wait_queues.wait_for_obstacle(api, waiter, options.kind.rule()), if !is_etcd => {
+            waiter.check_permissions(api, metadata, &api.handle.read_view()).map_err(to_status)?;
+            return Err(obstacle.error);
+        }
+    };
 
     let key_exists = waiter.exists_in(&api.handle.read_view());
     let may_be_cleaned_up = !key_exists && !options.client_cleans_up && has_lease();
@@ -228,7 +235,9 @@ async fn wait_for_grant(
     waiter.check_permissions(api, metadata, &view).map_err(to_status)?;
     match outcome {
         // The client asked not to wait.
-        WaitOutcome::Blocked => return Err(Error::LockHeld.into()),
+        WaitOutcome::Blocked => {
+            return Err(api.wait_queues.obstacle(api, waiter, options.kind.rule()).unwrap_or(Error::LockHeld.into()));
+        }
         // `LockOfTheDead` is a defect planted for tests: it grants the lock although the key is gone.
         WaitOutcome::Granted if waiter.exists_in(&view) || mutants::is(Mutant::LockOfTheDead) => {}
         // In the remaining cases the key is gone. A candidate whose lease still exists has lost the election.

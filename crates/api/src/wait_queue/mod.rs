@@ -11,6 +11,7 @@ pub(crate) mod acquire;
 pub(crate) mod attempt;
 pub(crate) mod entry;
 pub(crate) mod errors;
+pub(crate) mod foreign;
 pub(crate) mod options;
 pub(crate) mod reads;
 pub(crate) mod registry;

@@ -24,7 +24,7 @@ use std::{
 use bytes::Bytes;
 use conclave_state::{
     error::Error,
-    session::{WaitMode, WaitOutcome, WaiterId, Waiters, queue_prefix},
+    session::{Rule, WaitMode, WaitOutcome, WaiterId, Waiters, queue_prefix},
 };
 use conclave_storage::types::Revision;
 use conclave_wire::mvccpb::{Event, event::EventType};
@@ -36,12 +36,13 @@ use tokio::{
 use super::{
     attempt::{self, RecentGrants},
     errors::retry_transient,
+    foreign::{ForeignKeys, Obstacle},
     options::AcquireOptions,
     reads::{self, MAX_KEYS},
     waiter_key::{self, WaiterKey},
     watcher::{EventFilter, InternalWatcher},
 };
-use crate::Api;
+use crate::{Api, pipeline::status::Status};
 
 /// Maximum release notifications that a runtime has not processed yet.
 const MAX_RELEASED: usize = 1_024;
@@ -69,6 +70,7 @@ type Notifier = oneshot::Sender<Result<WaitOutcome, Error>>;
 struct FollowedQueue {
     /// A copy of the queue's keys, and this runtime's calls that wait in it.
     state: RefCell<Waiters<Notifier>>,
+    foreign: ForeignKeys,
 }
 
 /// A released key and its create revision.
@@ -160,6 +162,16 @@ impl WaitQueues {
         Ok(outcome)
     }
 
+    /// Completes if keys that are not lock keys block `waiter`. Run it beside [`Self::wait`].
+    pub(crate) async fn wait_for_obstacle(&self, api: &Rc<Api>, waiter: &WaiterKey, rule: Rule) -> Obstacle {
+        self.follow(api, &waiter.prefix).foreign.wait_for_obstacle(api, waiter, rule).await
+    }
+
+    /// Returns their error for a try-lock that [`Self::wait`] has found blocked, if it applies.
+    pub(crate) fn obstacle(&self, api: &Api, waiter: &WaiterKey, rule: Rule) -> Option<Status> {
+        self.followed.borrow().get(&waiter.prefix)?.foreign.obstacle(api, waiter, rule).map(|obstacle| obstacle.error)
+    }
+
     /// Briefly delays a client that releases a lock and rejoins its long queue in one request.
     ///
     /// All such requests wait for the same deadline, so they share one write of the Raft log. The next holder is not
@@ -231,11 +243,15 @@ impl FollowedQueue {
             let at = view.position.revision;
             let mut watcher = InternalWatcher::open(api, waiter_key::all_below(prefix), at, EventFilter::Both)?;
             let keys = retry_transient(async || reads::keys(api, view.clone(), prefix, MAX_KEYS).await).await?;
+            self.foreign.load(&view, prefix, &keys);
             self.change(&api.wait_queues, |waiters| waiters.read(keys, at))?;
             loop {
                 tokio::select! {
                     seen = watcher.next() => match seen? {
-                        Some((_, event)) => self.change(&api.wait_queues, |waiters| apply_event(waiters, event))?,
+                        Some((_, event)) => {
+                            self.foreign.apply(prefix, &event);
+                            self.change(&api.wait_queues, |waiters| apply_event(waiters, event))?;
+                        }
                         // Events were missed, so reload the queue.
                         None => break,
                     },

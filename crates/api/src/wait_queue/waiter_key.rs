@@ -95,6 +95,18 @@ impl WaiterKey {
             .map(|_| ())
     }
 
+    /// Deletes the key if all `blockers` still exist, so that it cannot have been granted. Returns whether it did.
+    pub(crate) async fn delete_if_behind(
+        &self,
+        api: &Api,
+        metadata: &Metadata,
+        blockers: &[(Bytes, Revision)],
+    ) -> Result<bool, Error> {
+        let exist = blockers.iter().map(|(key, created)| created_at(key, *created));
+        let conditions = exist.chain([created_at(&self.key, self.revision)]).collect();
+        Ok(commit(api, metadata, delete_if(&self.key, conditions), &[]).await?.succeeded)
+    }
+
     /// Updates the key's value, if it is still held.
     pub(crate) async fn proclaim(
         &self,
