@@ -1,8 +1,10 @@
 //! Tracks a service's instances.
 
+use std::collections::BTreeMap;
+
 use crate::{Cache, CacheOptions, ChangeListener, Client, Error, Keys, balance::Instance};
 
-use super::{BadRecord, Record};
+use super::{BadRecord, Record, registration::is_spare};
 
 /// A live, ordered set of instances. Clones share it.
 ///
@@ -48,14 +50,21 @@ impl Discovery {
         for kv in self.cache.list().kvs {
             let id = String::from_utf8_lossy(&kv.key[self.prefix_len..]).into_owned();
             match Record::decode(&kv.value) {
+                Ok(record) if is_spare(&id, &record.address) => {
+                    found.push((record.address.clone(), record, kv.mod_revision))
+                }
                 // Skip the instances of a nested service: for `web`, the key `web/admin/host:80` belongs to
                 // `web/admin`. An ID that equals the record's address, such as `http://host:80`, may contain slashes.
                 record if id.contains('/') && !record.as_ref().is_ok_and(|record| record.address == id) => {}
-                Ok(record) => found.push(DiscoveredInstance { id, record }),
+                Ok(record) => found.push((id, record, kv.mod_revision)),
                 Err(why) => rejected.push(RejectedRecord { id, why }),
             }
         }
-        (found, rejected)
+
+        // Of the registrations that share an address, the last in this order is kept.
+        found.sort_by_key(|(_, record, revision)| (record.healthy && record.weight > 0, *revision));
+        let by_id: BTreeMap<_, _> = found.into_iter().map(|(id, record, _)| (id, record)).collect();
+        (by_id.into_iter().map(|(id, record)| DiscoveredInstance { id, record }).collect(), rejected)
     }
 
     /// Subscribes to instance changes.

@@ -1,11 +1,11 @@
 //! The stored record of an instance.
 //!
 //! `{"Op":0,"Addr":"10.0.0.7:8080","Metadata":{"weight":3,"zone":"a","healthy":false,"labels":{"version":"2"}}}`
-//! follows etcd's Go `naming` package, whose readers ignore `Metadata`. Missing fields default as in [`Record::new`].
+//! follows etcd's Go `naming` package. Missing fields default as in [`Record::new`].
 
 use std::{
     collections::BTreeMap,
-    net::{Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
 use serde::{Deserialize, Serialize};
@@ -77,7 +77,8 @@ impl Record {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Self { address, weight, zone, healthy, labels } = self.clone();
-        let metadata = Metadata { weight, zone, healthy, labels };
+        // The gRPC resolver of some etcd clients panics on an object, so defaults are written as null.
+        let metadata = (*self != Self::new(&address)).then_some(Metadata { weight, zone, healthy, labels });
         serde_json::to_vec(&Update { op: 0, addr: address, metadata }).expect("all map keys are strings")
     }
 
@@ -115,7 +116,8 @@ impl Record {
     /// find it.
     ///
     /// # Errors
-    /// [`Error::BadArgument`] if the service name is empty, the address has no host or port, or the record is too long.
+    /// [`Error::BadArgument`] if the service name is empty, the address has no host or port or is a wildcard, or the
+    /// record is too long.
     pub fn validate(&self, service: &str) -> Result<Option<String>, Error> {
         if service.is_empty() {
             return Err(Error::BadArgument("a registration needs a service name".to_owned()));
@@ -124,6 +126,11 @@ impl Record {
             return Err(Error::BadArgument(format!(
                 "the address {:?} must be HOST:PORT, with an IPv6 address in brackets, or a URL",
                 self.address
+            )));
+        }
+        if let Some(host) = wildcard_host(&self.address) {
+            return Err(Error::BadArgument(format!(
+                "clients cannot connect to {host}; give the instance's own address"
             )));
         }
         let bytes = self.encode().len();
@@ -165,13 +172,27 @@ fn is_address(address: &str) -> bool {
     if let Some(("unix" | "unixs", path)) = address.split_once(':') {
         return !path.is_empty();
     }
-    let (scheme, authority) = match address.split_once("://") {
-        Some((scheme, rest)) => (scheme, rest.split('/').next().unwrap_or_default()),
-        None => ("", address),
-    };
+    let (scheme, authority) = scheme_and_authority(address);
     let is_port = |port: &str| !port.starts_with('+') && port.parse::<u16>().is_ok_and(|port| port != 0);
     authority.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && is_port(port))
         || (matches!(scheme, "http" | "https") && is_host(authority))
+}
+
+fn scheme_and_authority(address: &str) -> (&str, &str) {
+    match address.split_once("://") {
+        Some((scheme, rest)) => (scheme, rest.split('/').next().unwrap_or_default()),
+        None => ("", address),
+    }
+}
+
+/// Returns the host if it is one that a server listens on to accept connections on all its addresses.
+fn wildcard_host(address: &str) -> Option<IpAddr> {
+    let (_, authority) = scheme_and_authority(address);
+    let host = match authority.strip_prefix('[') {
+        Some(rest) => rest.split(']').next(),
+        None => authority.split(':').next(),
+    };
+    Some(host?.parse::<IpAddr>().ok()?.to_canonical()).filter(IpAddr::is_unspecified)
 }
 
 fn is_host(host: &str) -> bool {
@@ -201,6 +222,7 @@ mod tests {
         let json = r#"{"Op":0,"Addr":"10.0.0.7:8080","Metadata":{"weight":3,"zone":"a","healthy":false,"labels":{"version":"2"}}}"#;
         assert_eq!(String::from_utf8_lossy(&record.encode()), json);
         assert_eq!(Record::decode(json.as_bytes()), Ok(record));
+        assert_eq!(Record::new("a:1").encode(), br#"{"Op":0,"Addr":"a:1","Metadata":null}"#);
     }
 
     #[test]

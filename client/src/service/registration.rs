@@ -1,19 +1,24 @@
 //! Keeps a service instance registered.
+//!
+//! Several processes may register one address, as the workers of a server do. One of them has the *main key*,
+//! `SERVICE/ADDRESS`. Each other has a *spare key*, `SERVICE/ADDRESS#LEASE`, until the main key is free. Readers show them
+//! as one instance, which thus stays while any of the processes does.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 
 use super::Record;
-use crate::{Client, Delete, Error, Field, Session, SessionOptions, store::until_lost};
+use crate::{Client, Code, Delete, Error, Field, Put, Session, SessionOptions, store::until_lost};
 
 /// Delay before retrying a failed write.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Keeps an instance discoverable until dropped.
 ///
-/// It has its own session. If the session is lost or the key is deleted, the instance registers again.
+/// It has its own session. If the session is lost or the key is deleted, the instance registers again. Registrations of
+/// the same address count as one instance, which stays until the last has ended.
 #[must_use = "dropping this deregisters the instance"]
 pub struct Registration {
     service: Box<str>,
@@ -32,6 +37,8 @@ struct RegistrationTask {
     service: Arc<str>,
     record: watch::Receiver<Record>,
     published: watch::Sender<Option<Record>>,
+    /// The keys that the current session may have written.
+    keys: BTreeSet<Bytes>,
 }
 
 impl Registration {
@@ -64,6 +71,7 @@ impl Registration {
             service: service.into(),
             record: record_receiver,
             published,
+            keys: BTreeSet::new(),
         };
         let session = task.register().await?;
         tokio::spawn(async move {
@@ -108,38 +116,73 @@ impl Registration {
     }
 }
 
+fn spare_key(main: &[u8], session: &Session) -> Bytes {
+    [main, format!("#{:016x}", session.id()).as_bytes()].concat().into()
+}
+
+/// Whether `id`, the part of a key after the service, is that of a spare key for `address`.
+pub(super) fn is_spare(id: &str, address: &str) -> bool {
+    let lease = id.strip_prefix(address).and_then(|rest| rest.strip_prefix('#'));
+    lease.is_some_and(|lease| lease.len() == 16 && lease.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
 impl RegistrationTask {
     async fn register(&mut self) -> Result<Session, Error> {
         let session = Session::begin(&self.client, self.options).await?;
         let record = self.record.borrow_and_update().clone();
-        self.publish(&session, None, record).await?;
+        self.keys.clear();
+        self.publish(&session, record).await?;
         Ok(session)
     }
 
-    fn key(&self, record: &Record) -> Bytes {
+    fn main_key(&self, record: &Record) -> Bytes {
         Bytes::from(format!("{}/{}", self.service, record.address))
     }
 
-    /// Writes the record. The key contains the address, so a new address also deletes the key of `former`.
-    async fn publish(&self, session: &Session, former: Option<Record>, record: Record) -> Result<(), Error> {
-        self.client.put_in(session, self.key(&record), record.encode()).await?;
-        if let Some(former) = former.filter(|former| former.address != record.address) {
-            self.deregister(session, &former).await?;
+    /// Writes the record, and then deletes the session's other keys, such as that of a former address.
+    async fn publish(&mut self, session: &Session, record: Record) -> Result<(), Error> {
+        let main = self.main_key(&record);
+        self.keys.insert(main.clone());
+        let written = match self.write_beside_others(session, &record).await {
+            // The user may be allowed only to write the main key.
+            Err(Error::Refused { code: Code::PermissionDenied, .. }) => {
+                self.keys.remove(&spare_key(&main, session));
+                self.client.put_in(session, main.clone(), record.encode()).await?;
+                main
+            }
+            written => written?,
+        };
+
+        for key in self.keys.iter().filter(|key| **key != written) {
+            let is_ours = Field::lease(key.clone()).equals(session.id());
+            self.client.transaction().when(is_ours).then(Delete::key(key.clone())).commit().await?;
         }
+        self.keys = BTreeSet::from([written]);
         self.published.send_replace(Some(record));
         Ok(())
     }
 
-    /// Deletes the key, unless another process has since registered the same address.
-    async fn deregister(&self, session: &Session, record: &Record) -> Result<(), Error> {
-        let key = self.key(record);
-        let is_ours = Field::lease(key.clone()).equals(session.id());
-        self.client.transaction().when(is_ours).then(Delete::key(key)).commit().await.map(drop)
+    /// Writes the main key, or the spare key if another session has that. Returns the key.
+    async fn write_beside_others(&mut self, session: &Session, record: &Record) -> Result<Bytes, Error> {
+        let main = self.main_key(record);
+        // A missing key has lease 0.
+        for owner in [0, session.id()] {
+            let put = Put::new(main.clone(), record.encode()).lease(session.id());
+            let write = self.client.transaction().when(Field::lease(main.clone()).equals(owner)).then(put);
+            if write.commit().await?.succeeded {
+                return Ok(main);
+            }
+        }
+
+        let spare = spare_key(&main, session);
+        self.keys.insert(spare.clone());
+        self.client.put_in(session, spare.clone(), record.encode()).await?;
+        Ok(spare)
     }
 
     async fn keep_registered(mut self, mut session: Session, mut leaving: oneshot::Receiver<()>) {
         loop {
-            let key = self.key(&self.record.borrow());
+            let key = self.main_key(&self.record.borrow());
             tokio::select! {
                 biased;
                 _ = &mut leaving => return session.close().await,
@@ -151,15 +194,12 @@ impl RegistrationTask {
                         session = self.reregister() => session,
                     };
                 }
-                // The key was deleted. Marking the record as changed makes the next branch publish it again. The
-                // closure accepts any value, so a key that another registration has overwritten is left alone until it
-                // is deleted.
+                // The main key was deleted, whoever had it. This makes the next branch publish the record again.
                 () = until_lost(&self.client, key, |_| true) => self.record.mark_changed(),
                 // This fails only after the registration is dropped, and then the first branch wins.
                 _ = self.record.changed() => {
-                    let former = self.published.borrow().clone();
                     let record = self.record.borrow_and_update().clone();
-                    if let Err(error) = self.publish(&session, former, record).await {
+                    if let Err(error) = self.publish(&session, record).await {
                         tracing::warn!(service = &*self.service, %error, "cannot update instance; retrying");
                         self.record.mark_changed();
                         tokio::time::sleep(RETRY_DELAY).await;

@@ -3,6 +3,7 @@
 //! | Key | Value |
 //! |---|---|
 //! | `SERVICE/SUFFIX` | The endpoint record, written by the registry or by any client |
+//! | `SERVICE/ADDRESS#LEASE` | A spare record of the instance `SERVICE/ADDRESS`, from a further process with that address |
 //! | `conclave/registry/SERVICE/SUFFIX` | The registration of a managed instance |
 //! | `conclave/registry/_nodes/NAME` | The record of a node, under its name in lower case |
 //! | `conclave/heartbeats/SERVICE/SUFFIX/CHECK` | Empty. Attached to the lease of a TTL check |

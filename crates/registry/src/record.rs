@@ -11,7 +11,7 @@ use crate::{Check, CheckKind, Host, Instance, InstanceKey};
 /// The client libraries ignore longer records too.
 const MAX_BYTES: usize = 64 << 10;
 
-#[derive(Serialize)]
+#[derive(PartialEq, Serialize)]
 struct Metadata {
     weight: u32,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -112,6 +112,15 @@ pub(crate) fn decode(key: &InstanceKey, value: &[u8]) -> Option<Instance> {
     })
 }
 
+/// Returns the address if `suffix` has the form `ADDRESS#LEASE` and `value` is a record of that address. A client writes
+/// such a *spare* record while another client has the key `SERVICE/ADDRESS`.
+pub(crate) fn address_of_spare<'s>(suffix: &'s str, value: &[u8]) -> Option<&'s str> {
+    let is_lease = |text: &str| text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let (address, _) = suffix.rsplit_once('#').filter(|(address, lease)| !address.is_empty() && is_lease(lease))?;
+    let record: Value = serde_json::from_slice(without_bom(value)).ok()?;
+    (record["Addr"] == address).then_some(address)
+}
+
 /// The checks of an unhealthy record.
 pub(crate) fn failing(reason: &str) -> Box<[Check]> {
     [Check { output: reason.into(), ..Check::new(CheckKind::Record) }].into()
@@ -133,5 +142,7 @@ fn parse_address(address: &str) -> Option<(Host, u16)> {
 pub(crate) fn encode(instance: &Instance) -> Bytes {
     let labels = instance.meta.iter().cloned().collect();
     let metadata = Metadata { weight: instance.effective_weight(), zone: instance.zone.clone(), healthy: true, labels };
+    // The gRPC resolver of some etcd clients panics on an object, so defaults are written as null.
+    let metadata = (metadata != Metadata::read(&Value::Null)).then_some(metadata);
     json!({ "Op": 0, "Addr": instance.address(), "Metadata": metadata }).to_string().into()
 }

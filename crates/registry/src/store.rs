@@ -25,6 +25,8 @@ use crate::{
 
 /// The most exposed prefixes that are read. They are limited because each changed key is compared with all of them.
 const MAX_EXPOSED: usize = 10_000;
+/// The most spare records that are read for one instance.
+const MAX_SPARES: usize = 256;
 
 /// The stored form of a registration.
 #[derive(Serialize, Deserialize)]
@@ -85,6 +87,23 @@ fn detect_missing_record(view: &ReadView, key: &InstanceKey, instance: &mut Inst
             check.overdue = false;
         }
     }
+}
+
+/// Reads the record at `stored_key`, which ends with the instance's suffix, and its spares. Returns the newest that
+/// accepts calls, or else the newest, so that a worker that stops does not withdraw the others.
+fn plain_record(view: &ReadView, key: &InstanceKey, stored_key: &[u8]) -> Option<Instance> {
+    let suffix_start = stored_key.len().saturating_sub(key.suffix.len());
+    let mut stored_keys = vec![stored_key.to_vec()];
+    scan(view, prefix_range(&[stored_key, b"#"].concat()), MAX_SPARES, &mut |kv| {
+        let suffix = String::from_utf8_lossy(&kv.key[suffix_start..]);
+        if record::address_of_spare(&suffix, kv.value) == Some(&*key.suffix) {
+            stored_keys.push(kv.key.to_vec());
+        }
+    });
+
+    let stored = stored_keys.iter().filter_map(|stored_key| mvcc::get(&view.view, stored_key));
+    let records = stored.filter_map(|kv| Some(with_revisions(record::decode(key, &kv.value)?, &kv)));
+    records.max_by_key(|record| (record.health().is_healthy() && record.weight > 0, record.mod_revision))
 }
 
 /// Reads the record of the node that an instance is on.
@@ -175,7 +194,13 @@ impl Sources {
         let exposed = self.exposed.iter();
         let exposed =
             exposed.filter_map(|(service, prefix)| InstanceKey::from_parts(service, key.strip_prefix(&prefix[..])?));
-        exposed.chain(InstanceKey::from_endpoint(key)).collect()
+        let merge_spare = |mut instance: InstanceKey| {
+            if let Some(address) = record::address_of_spare(&instance.suffix, value) {
+                instance.suffix = address.into();
+            }
+            instance
+        };
+        exposed.chain(InstanceKey::from_endpoint(key)).map(merge_spare).collect()
     }
 
     /// Reads an instance from the first of these keys that describes it:
@@ -185,10 +210,7 @@ impl Sources {
     /// 3. `SUFFIX` under the service's exposed prefix, also a plain record.
     /// 4. `conclave/checks/SERVICE/SUFFIX`, the definition of a check that contains a plain record.
     pub(crate) fn instance(&self, view: &ReadView, key: &InstanceKey) -> Option<Instance> {
-        let record_at = |stored_key: &[u8]| {
-            let kv = mvcc::get(&view.view, stored_key)?;
-            Some(with_revisions(record::decode(key, &kv.value)?, &kv))
-        };
+        let record_at = |stored_key: &[u8]| plain_record(view, key, stored_key);
         let exposed = || {
             let at = self.exposed.binary_search_by(|(service, _)| service.cmp(&key.service)).ok()?;
             let (_, prefix) = &self.exposed[at];

@@ -1,10 +1,11 @@
 //! The Rust readers and writers of service records, on the cases that the Go and Python packages are tested with.
 
-use std::{collections::BTreeMap, process::Command};
+use std::{collections::BTreeMap, process::Command, time::Duration};
 
 use anyhow::{Result, ensure};
-use conclave_client::{Error, Record, Registration};
+use conclave_client::{Discovery, Error, Keys, Record, Registration, Session, SessionOptions};
 use conclave_tests::{
+    cluster::eventually,
     drop_in::Started,
     etcdctl::Bare,
     process::{Kind, Options, Server, conclavectl},
@@ -14,11 +15,14 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 const CASES: &str = include_str!("../../../clients/records.json");
+const LASTING: SessionOptions =
+    SessionOptions { ttl: Duration::from_secs(900), grace: Duration::from_secs(600), delay: Duration::ZERO };
 
 #[derive(Deserialize)]
 struct Cases {
     valid_addresses: Vec<String>,
     invalid_addresses: Vec<String>,
+    unspecified_addresses: Vec<String>,
     metadata: Vec<MetadataCase>,
 }
 
@@ -49,6 +53,75 @@ async fn an_odd_field_changes_no_other_field() -> Result<()> {
 }
 
 #[tokio::test]
+async fn workers_that_share_an_address_are_one_instance_until_the_last_leaves() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let client = conclave_client::Options::new([server.url()]).connect().await?;
+    let discovery = Discovery::begin(&client, "web").await?;
+    for address in ["a:1", "http://a:1"] {
+        let register = || Registration::begin_with(&client, "web", Record::new(address), LASTING);
+        let is_one_healthy_instance = async || {
+            discovery.refresh().await?;
+            let (found, _) = discovery.instances();
+            let served = client.registry().instances("web").await?;
+            ensure!(matches!(&found[..], [only] if only.id == address && only.record.healthy), "{found:?}");
+            ensure!(matches!(&served[..], [only] if only.id == address && only.health() == Health::Passing));
+            anyhow::Ok(())
+        };
+
+        let [oldest, staying, newest] = [register().await?, register().await?, register().await?];
+        let first = client.put("marker", "").await?;
+        for mut worker in [newest, oldest] {
+            worker.try_update(|record| record.healthy = false).await?;
+            is_one_healthy_instance().await?;
+            worker.leave().await;
+            is_one_healthy_instance().await?;
+        }
+        eventually("the move to the main key", async || {
+            let keys = client.participants("web", 0).await?;
+            ensure!(matches!(&keys[..], [only] if only.key == format!("web/{address}")), "{keys:?}");
+            Ok(())
+        })
+        .await?;
+        for revision in first..client.put("marker", "").await? {
+            let all = conclave_client::Get::range(Keys::prefix("web/")).into();
+            ensure!(client.range(conclave_client::RangeRequest { revision, ..all }).await?.count > 0);
+        }
+
+        staying.leave().await;
+        ensure!(client.registry().instances("web").await?.is_empty());
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_lock_names_the_key_that_would_block_it() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let client = conclave_client::Options::new([server.url()]).connect().await?;
+    let session = Session::begin(&client, LASTING).await?;
+    let _early = Registration::begin_with(&client, "early", Record::new("a:1"), LASTING).await?;
+    let holder = session.mutex("late").lock().await?;
+    ensure!(matches!(session.mutex("late").try_lock().await, Err(Error::Held)));
+    let _late = Registration::begin_with(&client, "late", Record::new("a:1"), LASTING).await?;
+    let _nested = session.mutex("jobs/nightly").lock().await?;
+    client.put("users/1", "no lease").await?;
+
+    for (name, key) in [("late", "late/a:1"), ("early", "early/a:1"), ("jobs", "jobs/nightly/"), ("users", "users/1")] {
+        let before = client.participants(name, 0).await?;
+        let mutex = session.mutex(name);
+        let led = client.lead(name, "", |_| async { Ok(()) }).await;
+        for outcome in [led, mutex.try_lock().await.map(drop), mutex.lock().await.map(drop)] {
+            ensure!(matches!(&outcome, Err(Error::Refused { text, .. }) if text.contains(key)), "{outcome:?}");
+        }
+        ensure!(client.participants(name, 0).await? == before);
+    }
+    ensure!(holder.is_protected() && client.leader("early").await?.is_none());
+
+    client.delete(&Keys::one("users/1")).await?;
+    ensure!(client.lead("users", "", |_| async { Ok("led") }).await? == "led");
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_registration_is_listed_or_says_why_not() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let client = conclave_client::Options::new([server.url()]).connect().await?;
@@ -58,7 +131,7 @@ async fn a_registration_is_listed_or_says_why_not() -> Result<()> {
         client.put("web/id", Record::new(&address).encode()).await?;
         ensure!(client.registry().instances("web").await?.is_empty() == address.starts_with("unix:"), "{address}");
     }
-    for address in cases.invalid_addresses {
+    for address in cases.invalid_addresses.into_iter().chain(cases.unspecified_addresses) {
         let begun = Registration::begin(&client, "web", Record::new(&address)).await;
         ensure!(matches!(begun, Err(Error::BadArgument(_))), "{address:?}");
     }
@@ -72,7 +145,7 @@ async fn a_registration_is_listed_or_says_why_not() -> Result<()> {
     let mut nested = Started::new(nested)?;
     nested.until("conclavectl service expose")?;
     ensure!(ctl.run(&["service", "expose", "greeter", "--prefix=services/greeter/"], "")?.success);
-    conclave_tests::cluster::eventually("the exposed instance", async || {
+    eventually("the exposed instance", async || {
         ensure!(client.registry().instances("greeter").await?.len() == 1);
         Ok(())
     })
