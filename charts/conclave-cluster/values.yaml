@@ -4,7 +4,7 @@
 replicas: 3
 ## @param readReplicas Number of members that do not vote and serve clients through the Service `NAME-read`, up to 8
 readReplicas: 0
-## @param version Server version, which is also the image tag. Defaults to the chart's appVersion
+## @param version Server version, which is also the default image tag. Defaults to the chart's appVersion
 version: ""
 ## @param finalizeVersion Finalize the upgrade to this version once all members run it. This ends the possibility of a rollback
 finalizeVersion: ""
@@ -12,11 +12,11 @@ finalizeVersion: ""
 paused: false
 ## @param hibernate Stop all Pods and keep the disks
 hibernate: false
-## @param image Image settings: `repository`, `digest`, `pullPolicy`, `pullSecrets`
+## @param image Image settings: `repository`, `tag`, `digest`, `pullPolicy`, `pullSecrets`
 image: {}
 
 storage:
-  ## @param storage.size Size of each member's disk. It can grow but not shrink
+  ## @param storage.size Size of each member's disk. Lowering it shrinks no disk
   size: 8Gi
   ## @param storage.storageClassName Storage class; empty selects the default class. Immutable
   storageClassName: ""

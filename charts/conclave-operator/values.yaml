@@ -84,7 +84,7 @@ networkPolicy:
 
 ## @param resources [object] CPU and memory of the operator
 resources:
-  requests: {cpu: 10m, memory: 32Mi}
+  requests: {cpu: 100m, memory: 32Mi}
   limits: {memory: 256Mi}
 ## @param extraEnv Extra environment variables, as `[{name: …, value: …}]`
 extraEnv: []

@@ -7,6 +7,7 @@ use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     process::ExitCode,
     sync::Arc,
+    time::Duration,
 };
 
 use clap::{Args, Parser, Subcommand};
@@ -14,15 +15,20 @@ use conclave_operator::{
     control::{self, Lease, Observation},
     members::UnreachableSince,
     metrics::{self, Metrics},
+    observe::eligible_nodes,
     plan::{Plan, plan},
     resource::{ConclaveCluster, definitions},
 };
+use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, ResourceExt, api::ListParams};
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
 };
 use tracing_subscriber::EnvFilter;
+
+/// Bounds the wait for a silent API server. It exceeds the 290 s for which a watch may be idle.
+const API_READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Runs Conclave clusters on Kubernetes.
 #[derive(Parser)]
@@ -112,7 +118,7 @@ async fn run(args: Run) -> Done {
     let listener = listen(args.listen).await.map_err(|error| format!("cannot listen on {}: {error}", args.listen))?;
     tokio::spawn(metrics::serve(listener, Arc::clone(&metrics)));
 
-    let client = Client::try_default().await?;
+    let client = connect().await?;
     // Operators compete only with those that manage the same clusters.
     let lease_name = args
         .namespace
@@ -142,6 +148,13 @@ async fn run(args: Run) -> Done {
     Ok(())
 }
 
+async fn connect() -> Result<Client, kube::Error> {
+    let mut config = kube::Config::infer().await.map_err(kube::Error::InferConfig)?;
+    config.read_timeout = Some(API_READ_TIMEOUT);
+    config.reset_reader_on_write = true;
+    Client::try_from(config)
+}
+
 /// `[::]` falls back to IPv4 on a kernel without IPv6.
 async fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     match TcpListener::bind(address).await {
@@ -153,7 +166,7 @@ async fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 }
 
 async fn print_plans(args: Show) -> Done {
-    let client = Client::try_default().await?;
+    let client = connect().await?;
     let namespace = args.namespace.unwrap_or_else(|| client.default_namespace().to_owned());
     let names = match args.cluster {
         Some(name) => vec![name],
@@ -162,12 +175,21 @@ async fn print_plans(args: Show) -> Done {
             clusters.list_metadata(&ListParams::default()).await?.iter().map(ResourceExt::name_any).collect()
         }
     };
+    let nodes = match Api::<Node>::all(client.clone()).list(&ListParams::default()).await {
+        Ok(nodes) => nodes.items,
+        Err(error) => {
+            eprintln!("planning without the list of nodes: {error}");
+            Vec::new()
+        }
+    };
+
     for name in names {
         let objects = control::read(&client, &namespace, &name).await?;
         let objects = objects.ok_or_else(|| format!("there is no ConclaveCluster {name} in {namespace}"))?;
         let urls = objects.urls();
         let has_pods = !urls.is_empty();
-        let observation = Observation::query(urls, objects, &mut UnreachableSince::default()).await?;
+        let mut observation = Observation::query(urls, objects, &mut UnreachableSince::default()).await?;
+        observation.observed.nodes = eligible_nodes(&observation.objects.cluster, &nodes);
         if has_pods && observation.responses.clusters.is_empty() {
             eprintln!("no Pod of {name} responds; this is expected outside the Kubernetes network");
         }

@@ -77,6 +77,9 @@ fn users_are_created_updated_and_removed() {
     assert_eq!(current.roles["conclave.dev/billing"].len(), 1);
     assert!(!current.users.contains_key("audit") && !current.roles.contains_key("conclave.dev/audit"));
 
+    let rolled_back = DesiredAccess { keeps_undeclared_users: true, ..DesiredAccess::declared(Auth::Unmanaged, &[]) };
+    assert_eq!(settle(&mut current, &rolled_back), 0);
+
     // In unmanaged mode, the authentication setting is left unchanged.
     assert_eq!(settle(&mut current, &DesiredAccess::declared(Auth::Unmanaged, &[])), 2);
     assert!(current.auth_enabled);

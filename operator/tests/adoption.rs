@@ -18,7 +18,7 @@ const OTHER: Option<ClusterId> = Some(ClusterId(0xc2));
 
 fn with_disks(disks: &[(u32, Disk)]) -> Observed {
     with(empty_state(3), |observed| {
-        observed.disks = disks.iter().map(|(serial, disk)| (Serial(*serial), *disk)).collect()
+        observed.disks = disks.iter().map(|(serial, disk)| (Serial(*serial), disk.clone())).collect()
     })
 }
 

@@ -234,7 +234,9 @@ fn f12_destructive_steps_have_preconditions() {
     let recorded = with(restart, |observed| observed.status.version = 8);
     assert!(!guards[2].holds(&recorded));
 
-    let remove = with(settled(3), |observed| operation(observed, OperationKind::Remove { member: id(2) }));
+    let mut remove = with(settled(3), |observed| operation(observed, OperationKind::Remove { member: id(2) }));
+    assert_eq!(begins(&remove), OperationKind::Quiet, "the voter is not surplus");
+    remove.desired.replicas = 1;
     assert_eq!(act(&remove).guards, [Guard::MayRemove(id(2)), Guard::Status(7)]);
     let leftover = with(settled(3), |observed| {
         observed.desired.replicas = 2;

@@ -202,9 +202,8 @@ fn only_template_changes_make_a_pod_outdated() {
     assert_ne!(manifest::template(&full()), manifest::template(&plain()));
 }
 
-/// The resize patch must explicitly name removed resources.
 #[test]
-fn resource_changes_resize_pods_in_place() {
+fn resources_have_their_own_hash() {
     let with = |resources: Value| cluster(&json!({ "version": "0.4.1", "pod": { "resources": resources } }));
     let small = with(json!({ "requests": { "cpu": "1", "memory": "1Gi" }, "limits": { "memory": "1Gi" } }));
     let large = with(json!({ "requests": { "cpu": "2", "memory": "1Gi" } }));
@@ -213,9 +212,6 @@ fn resource_changes_resize_pods_in_place() {
     let mut pod = manifest::pod(&small, Serial(1), &Start::Resume { cluster: None, member: None });
     assert_eq!(manifest::pod_resources_hash(&pod), Some(manifest::resources_hash(&small)));
     assert_ne!(manifest::pod_resources_hash(&pod), Some(manifest::resources_hash(&large)));
-    let resources = json!({ "requests": { "cpu": "2", "memory": "1Gi" }, "limits": { "memory": null } });
-    let resize = json!({ "spec": { "containers": [{ "name": "conclave", "resources": resources }] } });
-    assert_eq!(manifest::resize(&large, &pod), resize);
     let condition = json!({ "type": "PodResizePending", "status": "True", "reason": "Infeasible" });
     pod.status = Some(serde_json::from_value(json!({ "conditions": [condition] })).unwrap());
     assert_eq!(manifest::pod_resources_hash(&pod), None, "it has to be exchanged");
@@ -257,4 +253,31 @@ fn quantities_are_parsed_to_bytes() {
     ] {
         assert_eq!(manifest::disk_bytes(&Quantity(text.to_owned())), bytes, "{text:?}");
     }
+}
+
+fn pod_spec(mut spec: Value) -> Value {
+    spec["version"] = "0.4.1".into();
+    json!(manifest::pod(&cluster(&spec), Serial(3), &starts()[2].0).spec)
+}
+
+/// A plain `kubectl drain` refuses to evict a Pod with an `emptyDir`.
+#[test]
+fn a_pod_has_local_storage_only_if_the_user_mounts_it() {
+    let has_local_storage = |pod: Value| pod_spec(json!({ "pod": pod }))["volumes"].to_string().contains("emptyDir");
+    assert!(!has_local_storage(json!({})));
+    assert!(has_local_storage(
+        json!({ "sidecars": [{ "name": "a", "volumeMounts": [{ "name": "tmp", "mountPath": "/a" }] }] })
+    ));
+}
+
+#[test]
+fn a_dns_server_stops_only_after_queries_have_moved_away() {
+    let spec = pod_spec(json!({ "discovery": { "dns": true } }));
+    assert_eq!(spec["containers"][0]["lifecycle"]["preStop"]["sleep"]["seconds"], 5);
+}
+
+#[test]
+fn an_image_tag_overrides_the_version() {
+    let spec = pod_spec(json!({ "image": { "repository": "shop/conclave", "tag": "0.4.1-a9a5c95" } }));
+    assert_eq!(spec["containers"][0]["image"], "shop/conclave:0.4.1-a9a5c95");
 }

@@ -1,5 +1,6 @@
-//! Model-checks small clusters. The operator must never break quorum, delete needed data, bootstrap a second cluster or
-//! spread a bad change, and it must reach the desired state once faults stop.
+//! Model-checks small clusters. The operator must never break quorum, delete needed data, bootstrap a second cluster,
+//! spread a bad change or lower the number of node or zone failures that the cluster survives.
+//! It must reach the desired state once faults stop.
 //!
 //! By default, scenarios get one additional fault, and only two of them get several. The long tests add the rest.
 //!
@@ -12,8 +13,9 @@ use conclave_operator::plan::{Desired, Lifecycle, Recovery, Request, Retention, 
 
 use crate::model::{
     defects::Defect,
-    search::{Scenario, explore},
-    world::{Faults, NEVER_READY, NO_SUCH_IMAGE, NOT_IN_PLACE, UNAPPROVED, desired},
+    nodes::Nodes,
+    search::{Scenario, explore, explore_on},
+    world::{Faults, NEVER_READY, NO_SUCH_IMAGE, UNAPPROVED, desired},
 };
 
 const NO_FAULTS: Faults =
@@ -39,7 +41,6 @@ fn scenarios() -> Vec<(&'static str, Scenario)> {
     let settled = |desired_states, faults| Scenario { desired_states, settled: true, faults };
     let one_of = |template| Desired { template, ..desired(1) };
     let three_of = |template| Desired { template, ..desired(3) };
-    let with_resources = |resources_hash| Desired { resources_hash, ..desired(3) };
     let unapproved = Desired { rollout: Rollout::Held("approval".to_owned()), ..three_of(UNAPPROVED) };
     let keeping = |replicas| Desired { when_scaled: Retention::Retain, ..desired(replicas) };
     let hibernating = Desired { lifecycle: Lifecycle::Hibernating, ..desired(3) };
@@ -57,8 +58,6 @@ fn scenarios() -> Vec<(&'static str, Scenario)> {
         ("one disk of three is emptied", settled(vec![desired(3)], wiped)),
         ("one disk of three is gone", settled(vec![desired(3)], lost)),
         (UPGRADE, settled(vec![three_of(1), three_of(2)], NO_FAULTS)),
-        ("three get more memory", settled(vec![desired(3), with_resources(2)], NO_FAULTS)),
-        ("three cannot be resized in place", settled(vec![desired(3), with_resources(NOT_IN_PLACE)], NO_FAULTS)),
         (
             "three get an image that does not exist, and back",
             settled(vec![three_of(1), three_of(NO_SUCH_IMAGE), three_of(1)], NO_FAULTS),
@@ -176,9 +175,9 @@ fn the_widest_scenarios_survive_an_eviction_or_a_lost_status() {
 }
 
 #[test]
-#[ignore = "long: a quarter of a million states"]
-fn invariants_hold_when_a_resize_is_superseded() {
-    let desired_states = [1, 2, NOT_IN_PLACE].map(|resources_hash| Desired { resources_hash, ..desired(3) });
+#[ignore = "long: two rollouts with pairs of faults"]
+fn invariants_hold_when_a_change_of_resources_is_superseded() {
+    let desired_states = [1, 2, 3].map(|resources_hash| Desired { resources_hash, ..desired(3) });
     for faults in [
         Faults { late_calls: 1, crashes: 1, ..NO_FAULTS },
         Faults { old_views: 1, crashes: 1, ..NO_FAULTS },
@@ -189,6 +188,60 @@ fn invariants_hold_when_a_resize_is_superseded() {
         let scenario = Scenario { desired_states: desired_states.to_vec(), settled: true, faults };
         assert_eq!(explore(&scenario, None).err(), None);
     }
+}
+
+fn placement_scenarios() -> Vec<(&'static str, Nodes, Scenario)> {
+    let settled = |desired_states, faults| Scenario { desired_states, settled: true, faults };
+    let three = |faults| settled(vec![desired(3)], faults);
+    let on = Nodes::in_zones;
+    let drained = |zones| Nodes { drains_left: 1, ..on(zones) };
+    let apart = |nodes| Nodes { anti_affinity: true, ..nodes };
+    let delayed = Faults { delays: 1, ..NO_FAULTS };
+    let wiped = Faults { wipes: 1, ..NO_FAULTS };
+    let replaced = Desired { requests: vec![Request::Replace(Serial(1))], ..desired(3) };
+    vec![
+        ("one of three nodes is drained", drained("aaa"), three(delayed)),
+        ("a zone is drained, and another has a spare node", drained("abcb"), three(delayed)),
+        ("a node is drained, and its zone has a spare one", drained("abca"), three(delayed)),
+        ("a node is drained under anti-affinity", apart(drained("abc")), three(delayed)),
+        ("a disk is emptied under anti-affinity", apart(on("abc")), three(wiped)),
+        ("a disk is emptied on the only node", on("a"), three(wiped)),
+        ("a claim is deleted under its Pod", Nodes { claim_deletions_left: 1, ..on("abc") }, three(NO_FAULTS)),
+        ("one node becomes three", on("aBC"), three(NO_FAULTS)),
+        ("a healthy voter is replaced", on("abc"), settled(vec![desired(3), replaced], NO_FAULTS)),
+        ("three become five on three nodes", on("aaa"), settled(vec![desired(3), desired(5)], NO_FAULTS)),
+        ("five become three on three nodes", on("aaa"), settled(vec![desired(5), desired(3)], NO_FAULTS)),
+    ]
+}
+
+#[track_caller]
+fn placement_holds(more: Faults) {
+    for (name, nodes, mut scenario) in placement_scenarios() {
+        let Faults { wipes, delays, .. } = scenario.faults;
+        scenario.faults = Faults { wipes, delays, ..more };
+        let tally = explore_on(Some(nodes), &scenario, None).unwrap_or_else(|reason| panic!("{name}: {reason}"));
+        println!("{name}: {} states, {} moves", tally.states, tally.moves);
+    }
+}
+
+#[test]
+fn voters_stay_spread() {
+    placement_holds(NO_FAULTS);
+}
+
+#[test]
+#[ignore = "long: thirty thousand states"]
+fn voters_stay_spread_with_a_late_call_or_a_crash() {
+    placement_holds(Faults { late_calls: 1, ..NO_FAULTS });
+    placement_holds(Faults { crashes: 1, ..NO_FAULTS });
+}
+
+#[test]
+fn a_drain_costs_the_spread_if_placement_is_ignored() {
+    let (_, nodes, scenario) = placement_scenarios().swap_remove(0);
+    let found =
+        explore_on(Some(nodes), &scenario, Some(Defect::PlacementIgnored)).err().expect("the checker finds the defect");
+    assert!(found.starts_with("fewer failures") && found.contains("Drain"), "{found}");
 }
 
 /// Covers the seed, the only member, and all members of three.

@@ -102,18 +102,17 @@ fn pod_state_follows_container_status() {
 }
 
 #[test]
-fn readiness_counts_from_the_last_transition_or_resize() {
+fn readiness_counts_from_the_last_transition() {
     let cluster = plain_cluster();
     let pod = manifest::pod(&cluster, Serial(3), &Start::Resume { cluster: None, member: None });
     let pod = stored(&pod, &container("Running", &json!({ "running": {} }), &json!({})));
-    let ready_since_s = |status: &str, change: &Value| {
+    let ready_since_s = |status: &str| {
         let ready = json!({ "type": "Ready", "status": status, "lastTransitionTime": "2026-09-21T14:13:40Z" });
-        let pod = stored(&stored(&pod, change), &json!({ "status": { "conditions": [ready] } }));
+        let pod = stored(&pod, &json!({ "status": { "conditions": [ready] } }));
         observe::pods(&cluster, &[pod], &BTreeMap::new()).unwrap()[&Serial(3)].ready_since_s
     };
-    assert_eq!(ready_since_s("False", &json!({})), None);
-    assert_eq!(ready_since_s("True", &json!({})), Some(CREATED_S + 20));
-    assert_eq!(ready_since_s("True", &manifest::resized(&cluster, true, CREATED_S + 90)), Some(CREATED_S + 90));
+    assert_eq!(ready_since_s("False"), None);
+    assert_eq!(ready_since_s("True"), Some(CREATED_S + 20));
 }
 
 #[test]
@@ -172,7 +171,8 @@ fn zone_and_node_loss_are_read_from_the_node() {
     ] {
         let nodes = nodes.into_iter().map(|(name, node)| (name.to_owned(), node)).collect();
         let pods = observe::pods(&plain_cluster(), std::slice::from_ref(&pod), &nodes).unwrap();
-        assert_eq!((pods[&Serial(3)].node_gone, pods[&Serial(3)].zone.as_str()), (gone, zone));
+        let found = pods[&Serial(3)].location.as_ref().and_then(|location| location.zone.as_deref());
+        assert_eq!((pods[&Serial(3)].node_gone, found.unwrap_or_default()), (gone, zone));
     }
 }
 
@@ -193,7 +193,7 @@ fn disks_are_read_from_claims() {
     let claim = manifest::disk(&cluster(&json!({ "version": "0.4.1" })), Serial(3), 8 << 30);
     let read = |change: &Value| {
         let claim: PersistentVolumeClaim = stored(&claim, change);
-        observe::disks(&[claim]).map(|disks| disks[&Serial(3)])
+        observe::disks(&[claim]).map(|disks| disks[&Serial(3)].clone())
     };
     let fresh = read(&json!({})).unwrap();
     assert_eq!((fresh.stamp, fresh.member, fresh.bytes, fresh.retained), (STAMP, None, 8 << 30, false));

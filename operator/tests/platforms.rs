@@ -53,7 +53,7 @@ fn any_user_id_can_read_the_certificates() {
             assert_eq!(spec["securityContext"][id], context[id]);
         }
         assert_eq!(spec["securityContext"]["runAsNonRoot"], true);
-        assert_eq!(spec["volumes"][2]["secret"]["defaultMode"], mode);
+        assert_eq!(spec["volumes"][1]["secret"]["defaultMode"], mode);
     }
 }
 

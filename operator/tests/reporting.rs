@@ -27,6 +27,11 @@ fn condition<'s>(status: &'s ClusterStatus, kind: &str) -> &'s Condition {
     status.conditions.iter().find(|one| one.type_ == kind).unwrap()
 }
 
+/// Returns one condition of the status that this observation gives.
+pub(crate) fn reported(observed: &Observed, kind: &str) -> Condition {
+    condition(&report(&resource(), observed, &[], &plan(observed), None, &at(5)), kind).clone()
+}
+
 #[test]
 fn a_healthy_cluster_reports_ready() {
     let status = report(&resource(), &settled(3), &[], &Plan::Settled, None, &at(5));

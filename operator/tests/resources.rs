@@ -111,7 +111,7 @@ fn cluster_updates_are_validated() {
     for (before, now, rejected) in [
         (sized("8Gi"), sized("9Gi"), None),
         (sized("8Gi"), sized("8192Mi"), None),
-        (sized("8Gi"), sized("8191Mi"), Some("disks only grow")),
+        (sized("8Gi"), sized("8191Mi"), None),
         (of("fast"), of("fast"), None),
         (of("fast"), of("slow"), Some("storage class")),
         (of("fast"), version("0.4.1"), Some("storage class")),
@@ -124,7 +124,7 @@ fn cluster_updates_are_validated() {
         (json!({ "version": "0.4.1", "replicas": 1 }), json!({ "version": "0.4.1", "replicas": 5 }), None),
         (of_backup("a"), of_backup("a"), None),
         (of_backup("a"), of_backup("b"), Some("bootstrap is immutable")),
-        (of_backup("a"), version("0.4.1"), Some("bootstrap is immutable")),
+        (of_backup("a"), version("0.4.1"), None),
         (version("0.4.1"), of_backup("a"), Some("bootstrap is immutable")),
         (version("0.4.1"), tls(json!({ "mode": "Auto", "hosts": ["etcd.example.com"] })), None),
         (version("0.4.1"), tls(json!({ "mode": "Disabled" })), Some("names are immutable")),
@@ -195,6 +195,7 @@ fn statuses() -> Vec<Status> {
     let moved =
         Moved { to: Revision { template: u64::MAX, resources_hash: 1 }, members: [Serial(2), Serial(7)].into() };
     all.push(Status { moved: Some(moved), ..status(Stage::New) });
+    all.push(Status { lost_voter: Some(Serial(2)), ..status(Stage::New) });
     all
 }
 

@@ -162,13 +162,12 @@ fn a_serving_pod_is_not_removed_while_another_is_unready() {
 }
 
 #[test]
-fn resizing_needs_approval_and_pauses_between_pods() {
+fn a_change_of_resources_needs_approval_and_restarts_each_server() {
     let mut observed = with(settled(3), |observed| observed.desired.resources_hash = 2);
     assert!(waits(&with(observed.clone(), hold)).contains("approval"));
 
     for serial in [2, 3, 1] {
-        write_status(&mut observed);
-        assert_eq!(step(&observed), Step::ResizePod { serial: Serial(serial) });
+        assert_eq!(begins(&observed), restart(serial));
         pod_of(&mut observed, serial).resources_hash = Some(2);
         pod_of(&mut observed, serial).ready_since_s = Some(observed.now_s);
         assert!(waits(&observed).contains("minReadySeconds"));

@@ -1,5 +1,5 @@
 {{- $name := include "conclave-cluster.name" . }}
-{{- $image := printf "%s:%s" (default "ghcr.io/conclave-dev/conclave" .Values.image.repository) (include "conclave-cluster.version" .) }}
+{{- $image := printf "%s:%s" (default "ghcr.io/conclave-dev/conclave" .Values.image.repository) (default (include "conclave-cluster.version" .) .Values.image.tag) }}
 {{- if .Values.image.digest }}
 {{- $image = printf "%s@%s" (default "ghcr.io/conclave-dev/conclave" .Values.image.repository) .Values.image.digest }}
 {{- end }}

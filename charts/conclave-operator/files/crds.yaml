@@ -263,7 +263,7 @@ spec:
                 description: Stops all Pods and keeps the disks.
                 type: boolean
               image:
-                description: The container image. Its tag is `version`.
+                description: The container image.
                 properties:
                   digest:
                     description: Image digest (`sha256:…`). Overrides the tag.
@@ -295,6 +295,13 @@ spec:
                   repository:
                     description: Repository without a tag. Defaults to the project's repository.
                     maxLength: 255
+                    type: string
+                  tag:
+                    description: >-
+                      Image tag. Defaults to `version`, which must still be the version of the server
+                      in the image.
+                    maxLength: 128
+                    pattern: ^([A-Za-z0-9_][A-Za-z0-9._-]*)?$
                     type: string
                 type: object
               paused:
@@ -1774,9 +1781,7 @@ spec:
                       type: object
                     type: array
                   volumes:
-                    description: >-
-                      Extra volumes, as in a Pod. The names `data`, `tmp` and `certificates` are
-                      taken.
+                    description: Extra volumes, as in a Pod. The names `data` and `certificates` are taken.
                     items:
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
@@ -1800,7 +1805,9 @@ spec:
                 properties:
                   replace:
                     default: true
-                    description: Replace a lost member with a new one.
+                    description: >-
+                      Replace a lost member with a new one, and move voters that share a node or zone
+                      to a free one.
                     type: boolean
                   silentSeconds:
                     default: 300
@@ -1957,7 +1964,7 @@ spec:
                     type: object
                   size:
                     default: 8Gi
-                    description: Size of each disk. It can grow but not shrink.
+                    description: Size of each disk. A lower value than before is accepted, but shrinks no disk.
                     nullable: true
                     x-kubernetes-int-or-string: true
                   storageClassName:
@@ -1986,9 +1993,6 @@ spec:
                 - fieldPath: .size
                   message: the size must be at least 1Gi; the Raft log alone takes up to 320Mi
                   rule: quantity(string(self.size)).compareTo(quantity('1Gi')) >= 0
-                - fieldPath: .size
-                  message: disks only grow; to shrink them, restore a backup into a new cluster
-                  rule: quantity(string(self.size)).compareTo(quantity(string(oldSelf.size))) >= 0
                 - message: >-
                     the storage class is immutable; to change it, restore a backup into a new
                     cluster
@@ -2065,7 +2069,7 @@ spec:
                     default: 10
                     description: >-
                       Seconds that all other members must have been ready before the next one is
-                      stopped or resized.
+                      stopped.
                     format: int32
                     maximum: 3600.0
                     minimum: 0.0
@@ -2078,7 +2082,7 @@ spec:
                     type: string
                 type: object
               version:
-                description: Server version, such as 0.4.1. It is also the image tag.
+                description: Server version, such as 0.4.1. It is also the default image tag.
                 maxLength: 14
                 pattern: ^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$
                 type: string
@@ -2129,9 +2133,7 @@ spec:
                 int(self.version.split('.')[1]) - int(oldSelf.version.split('.')[1]) in [-1, 0, 1]
             - fieldPath: .bootstrap
               message: bootstrap is immutable; to restore a backup, create a new cluster
-              rule: >-
-                has(self.bootstrap) == has(oldSelf.bootstrap) && (!has(self.bootstrap) ||
-                self.bootstrap == oldSelf.bootstrap)
+              rule: "!has(self.bootstrap) || !has(oldSelf.bootstrap) || self.bootstrap == oldSelf.bootstrap"
             - fieldPath: .auth
               message: >-
                 authentication requires TLS, because the operator authenticates with a
@@ -2148,6 +2150,10 @@ spec:
             properties:
               authEnabled:
                 description: Whether authentication was on when the operator last checked.
+                nullable: true
+                type: boolean
+              authEnabledByOperator:
+                description: "Whether `auth: Enabled` turned authentication on. Unset while it is off."
                 nullable: true
                 type: boolean
               clusterId:
@@ -2221,6 +2227,11 @@ spec:
                   form:
                     description: Format version of this record.
                     format: int32
+                    type: integer
+                  lostVoter:
+                    description: Number of a lost member that stays stopped while it is replaced.
+                    minimum: 0.0
+                    nullable: true
                     type: integer
                   nextSerial:
                     description: Number of the next new member.
@@ -2396,6 +2407,11 @@ spec:
                 format: int32
                 nullable: true
                 type: integer
+              restored:
+                description: >-
+                  Whether the cluster has started with `bootstrap`. That field then has no
+                  further effect, and can be removed.
+                type: boolean
               selector:
                 description: Label selector for the member Pods.
                 nullable: true
@@ -2430,6 +2446,10 @@ spec:
             the name must not end in -peers, which could collide with another cluster's
             service
           rule: "!self.metadata.name.endsWith('-peers')"
+        - message: >-
+            bootstrap is immutable, but can be removed once the restore is complete; to
+            restore a backup, create a new cluster
+          rule: "has(self.spec.bootstrap) == has(oldSelf.spec.bootstrap) || (has(oldSelf.status) && has(oldSelf.status.progress) ? has(oldSelf.status.restored) : !has(self.spec.bootstrap))"
         - message: >-
             the name must start with a letter and contain no dots, because it names a
             Service

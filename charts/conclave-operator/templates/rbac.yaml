@@ -36,7 +36,6 @@ rules:
   - {apiGroups: [conclave.dev], resources: [conclavebackupschedules], verbs: [list, watch]}
   - {apiGroups: [conclave.dev], resources: [conclavebackups/status, conclavebackupschedules/status], verbs: [patch]}
   - {apiGroups: [""], resources: [pods], verbs: [list, watch, create, patch, delete]}
-  - {apiGroups: [""], resources: [pods/resize], verbs: [patch]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list, watch, create, patch, delete]}
   # The operator reads the data of Secrets with a cluster's label only, but RBAC cannot express that.
   - {apiGroups: [""], resources: [secrets], verbs: [list, watch, create, update]}
@@ -56,7 +55,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ ternary "Role" "ClusterR
 subjects: [{kind: ServiceAccount, name: {{ include "conclave-operator.account" . | quote }}, namespace: {{ .Release.Namespace | quote }}}]
 {{- if dig "nodes" true .Values.rbac }}
 ---
-# Reading nodes shows their zones and whether they still exist.
+# Reading nodes shows their zones, and whether they exist and accept Pods.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

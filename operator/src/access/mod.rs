@@ -51,6 +51,8 @@ pub struct DesiredAccess {
     pub users: BTreeMap<String, Permissions>,
     /// The users that may use the ZooKeeper port.
     pub zookeeper_users: BTreeSet<String>,
+    /// Delete no user. After a rollback that leaves authentication on, these users may be the only ones with access.
+    pub keeps_undeclared_users: bool,
 }
 
 /// The cluster's observed state.
@@ -207,7 +209,7 @@ pub fn changes(desired: &DesiredAccess, current: &ObservedAccess) -> Vec<Change>
     // Delete the users and roles whose resource is gone.
     for role in current.roles.keys() {
         let Some(user) = role.strip_prefix(ROLE_PREFIX) else { continue };
-        if desired.users.contains_key(user) || current.has_role(user, RESTORED_ROLE) {
+        if desired.keeps_undeclared_users || desired.users.contains_key(user) || current.has_role(user, RESTORED_ROLE) {
             continue;
         }
         if current.has_role(user, role) {

@@ -28,6 +28,17 @@ pub fn is_superseded(backup: &ConclaveBackup, schedule: &ConclaveBackupSchedule)
     !is_stored(backup) && problem(backup).is_some() && backup.spec != backup_for_schedule(schedule, 0).spec
 }
 
+/// Returns whether the schedule has stored a backup since it got its current cluster and location. `backups` must be
+/// sorted with the oldest first.
+#[must_use]
+pub fn has_stored(schedule: &ConclaveBackupSchedule, backups: &[ConclaveBackup]) -> bool {
+    let spec = &schedule.spec;
+    let newest_first = backups.iter().rev();
+    newest_first
+        .take_while(|backup| backup.spec.cluster == spec.cluster && backup.spec.place == spec.place)
+        .any(is_stored)
+}
+
 fn is_stored(backup: &ConclaveBackup) -> bool {
     backup.status.as_ref().is_some_and(|status| status.name.is_some())
 }

@@ -77,6 +77,11 @@ pub fn next(
             StoredCas { desired: CertificateAuthority::new(&cluster.name_any(), now_s)?, former: None, request: None };
         return Ok(write_cas(objects, &cas, "created the cluster's CA"));
     };
+    let aligned = manifest::with_lifetime_of_disks(cluster, secret.clone());
+    if aligned != *secret {
+        return Ok(Next::Write { secret: Box::new(aligned), reason: "applied `storage.whenDeleted` to the CA" });
+    }
+
     let inputs = Inputs { objects, now_s, stored_cas: StoredCas::read(secret)?, hosts: hosts(cluster, domain) };
     let members = objects.secret(&names.members_secret()).and_then(|secret| TlsIdentity::read(secret, now_s));
     let Some(members) = members else {
@@ -257,7 +262,7 @@ fn wait(description: impl Into<String>) -> Next {
 
 fn write_cas(objects: &Objects, cas: &StoredCas, reason: &'static str) -> Next {
     let empty = manifest::secret(&objects.cluster, Names::of(&objects.cluster).ca_secret());
-    write(objects, empty, reason, |secret| cas.write(secret))
+    write(objects, manifest::with_lifetime_of_disks(&objects.cluster, empty), reason, |secret| cas.write(secret))
 }
 
 /// Updates the Secret, starting from `empty` if it does not exist. Preserves other metadata, such as labels.

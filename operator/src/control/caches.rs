@@ -23,7 +23,8 @@ use serde::de::DeserializeOwned;
 
 use crate::{
     manifest::{CLUSTER, cluster_of},
-    observe::{Objects, node_of},
+    observe::{Objects, eligible_nodes, node_of},
+    plan,
     resource::{ConclaveCluster, ConclaveOperation, ConclaveUser},
 };
 
@@ -83,6 +84,12 @@ impl Caches {
             stream::iter(node_changes).flatten().filter(|_| std::future::ready(false)).boxed(),
         ]);
         (Self { pods, claims, secrets, nodes, operations, users, services, budgets }, changes)
+    }
+
+    /// Returns the nodes that the cluster's members are allowed on, or none without permission to list nodes.
+    pub(super) fn eligible_nodes(&self, cluster: &ConclaveCluster) -> Vec<plan::Node> {
+        let nodes = self.nodes.as_ref().map(Store::state).unwrap_or_default();
+        eligible_nodes(cluster, nodes.iter().map(Arc::as_ref))
     }
 
     /// Returns a cluster's objects. Waits for the initial lists, so that an unread object is not mistaken for a missing

@@ -5,7 +5,7 @@ use crate::{certificates::Unusable, report::Problem, resource::Unreadable};
 /// The default code of an admission webhook that denies a request.
 const BAD_REQUEST: u16 = 400;
 pub(super) const FORBIDDEN: u16 = 403;
-/// The object is invalid, or the change is not possible in place.
+/// The object is invalid.
 pub(super) const UNPROCESSABLE: u16 = 422;
 
 #[derive(Debug, thiserror::Error)]
@@ -28,7 +28,7 @@ pub(super) enum ReconcileError {
     NameConflict { kind: String, name: String },
     #[error("{0}")]
     Auth(String),
-    #[error("the API server drops `status.workingTemplate`; apply the CRDs of this operator version")]
+    #[error("the API server drops fields of the status; apply the CRDs of this operator version")]
     OutdatedCrds,
     /// The state changed after the step was planned.
     #[error("the state changed after the step was planned")]

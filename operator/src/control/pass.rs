@@ -153,6 +153,7 @@ impl Operator {
                 return Err(error);
             }
         };
+        observation.observed.nodes = self.caches.eligible_nodes(cluster);
         // Marks the Pods that keep terminating, so that the planner waits before it recreates them.
         memory.backoff.apply(&mut observation.observed);
         // Time during which the operator may not recreate Pods does not count against a member or the quorum.
@@ -172,7 +173,8 @@ impl Operator {
         let namespace = cluster.namespace().unwrap_or_default();
         let name = cluster.name_any();
         let objects = live::read(&self.client, &namespace, &name).await?.ok_or(ReconcileError::Stale)?;
-        let observation = Observation::query(objects.urls(), objects, unreachable).await?;
+        let mut observation = Observation::query(objects.urls(), objects, unreachable).await?;
+        observation.observed.nodes = self.caches.eligible_nodes(cluster);
         if let Some(guard) = planned.guards.iter().find(|guard| !guard.holds(&observation.observed)) {
             tracing::debug!(namespace, cluster = name, ?guard, step = ?planned.step, "step skipped because its precondition no longer holds");
             return Err(ReconcileError::Stale);
@@ -253,7 +255,6 @@ fn step_name(step: &Step) -> &'static str {
         Step::KeepDisk { .. } => "DiskKept",
         Step::DeleteDisk { .. } => "DiskDeleted",
         Step::CreatePod { .. } => "PodCreated",
-        Step::ResizePod { .. } => "PodResized",
         Step::DeletePod { .. } => "PodDeleted",
         Step::AddLearner { .. } => "LearnerAdded",
         Step::AddReadReplica { .. } => "ReadReplicaAdded",

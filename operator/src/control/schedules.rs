@@ -22,7 +22,7 @@ use super::{
     ownership::check_name_conflict,
 };
 use crate::{
-    backup::{Times, failure, is_superseded, last_success, surplus},
+    backup::{Times, failure, has_stored, is_superseded, last_success, surplus},
     manifest::{SCHEDULE, backup_for_schedule},
     metrics::ScheduleHealth,
     report::{self, ConditionState, Readiness, condition},
@@ -57,7 +57,7 @@ impl Report {
     }
 }
 
-/// A failing or overdue backup, as the schedule's conditions describe it.
+/// A missing, failing or overdue backup, as the schedule's conditions describe it.
 struct Problem {
     reason: &'static str,
     message: String,
@@ -138,16 +138,19 @@ async fn advance(
     status.last_success_time = status.last_success_time.take().max(last_success(&created));
 
     let now_s = now_s();
+    let cluster = backups.cluster(&namespace, &schedule.spec.cluster).await;
     let since = status.last_time.clone().or_else(|| schedule.creation_timestamp());
-    let mut due_s = times.due(since.as_ref().map_or(0, seconds), now_s);
-    // If the newest backup is failing and the user has since changed the schedule's settings, retry with those in the
-    // current minute. The next scheduled time may be days away.
-    if let Some(newest) = created.last().filter(|newest| is_superseded(newest, schedule)) {
-        cancel(&backups.client, newest).await?;
-        due_s = Some(now_s - now_s % 60);
-    }
+    let scheduled_s = times.due(since.as_ref().map_or(0, seconds), now_s);
 
-    let mut problem = failure(&created).map(|message| Problem { reason: "BackupFailing", message });
+    // New or corrected settings are tried in the current minute, because the next scheduled time may be days away.
+    let superseded = created.last().filter(|newest| is_superseded(newest, schedule));
+    if let Some(newest) = superseded {
+        cancel(&backups.client, newest).await?;
+    }
+    let is_due_now = superseded.is_some() || needs_first_backup(schedule, cluster.as_ref(), &created);
+    let due_s = if is_due_now { Some(now_s - now_s % 60) } else { scheduled_s };
+
+    let mut problem = problem_of(schedule, &created);
     if let Some(due_s) = due_s {
         let backup_exists = create_backup_and_prune(&backups.client, schedule, &created, due_s).await?;
         if backup_exists {
@@ -157,9 +160,30 @@ async fn advance(
             problem.get_or_insert(Problem { reason: "BackupOverdue", message });
         }
     }
-
-    let cluster = backups.cluster(&namespace, &schedule.spec.cluster).await;
     Ok(describe(cluster.as_ref(), problem, &times, now_s))
+}
+
+/// Returns whether the schedule has stored nothing at its location, and a backup could start now.
+fn needs_first_backup(
+    schedule: &ConclaveBackupSchedule,
+    cluster: Option<&ConclaveCluster>,
+    created: &[ConclaveBackup],
+) -> bool {
+    let mut conditions = cluster.into_iter().flat_map(|cluster| &cluster.status).flat_map(|status| &status.conditions);
+    let is_available = conditions.any(|condition| condition.type_ == "Available" && condition.status == "True");
+    is_available && !has_stored(schedule, created) && created.iter().all(is_finished)
+}
+
+fn problem_of(schedule: &ConclaveBackupSchedule, created: &[ConclaveBackup]) -> Option<Problem> {
+    if let Some(message) = failure(created) {
+        return Some(Problem { reason: "BackupFailing", message });
+    }
+    let message = "the first backup at this location is not stored yet".to_owned();
+    (!has_stored(schedule, created)).then_some(Problem { reason: "Pending", message })
+}
+
+fn is_finished(backup: &ConclaveBackup) -> bool {
+    backup.status.as_ref().is_some_and(|status| status.phase.is_finished())
 }
 
 /// Reports a valid schedule. A missing or hibernated cluster takes precedence over `problem`.
@@ -201,7 +225,6 @@ async fn create_backup_and_prune(
     if created.iter().any(|backup| backup.name_any() == desired.name_any()) {
         return Ok(true);
     }
-    let is_finished = |backup: &ConclaveBackup| backup.status.as_ref().is_some_and(|status| status.phase.is_finished());
     if !created.iter().all(is_finished) {
         return Ok(false);
     }
@@ -220,6 +243,38 @@ async fn create_backup_and_prune(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_schedule_is_due_and_pending_until_it_has_stored_a_backup_at_its_location() {
+        let schedule_to = |claim: &str| {
+            let spec = serde_json::json!({ "cluster": "orders", "schedule": "0 3 1 1 *", "place": { "claim": claim } });
+            ConclaveBackupSchedule::new("orders", serde_json::from_value(spec).expect("a valid schedule"))
+        };
+        let backup = |claim, phase| {
+            let name = (phase == BackupPhase::Succeeded).then(|| "stored".to_owned());
+            let status = Some(BackupStatus { phase, name, ..BackupStatus::default() });
+            ConclaveBackup { status, ..backup_for_schedule(&schedule_to(claim), 0) }
+        };
+        let available =
+            condition("Available", ConditionState::new(true, "", ""), &[], None, &Time(Timestamp::UNIX_EPOCH));
+        let cluster = serde_json::json!({ "metadata": {}, "spec": { "version": "0.2.0" } });
+        let mut cluster: ConclaveCluster = serde_json::from_value(cluster).expect("a valid cluster");
+        let schedule = schedule_to("new");
+        assert!(!needs_first_backup(&schedule, Some(&cluster), &[]), "the cluster is not available yet");
+
+        cluster.status.get_or_insert_default().conditions.push(available);
+        for (created, is_due, is_scheduled) in [
+            (vec![], true, false),
+            (vec![backup("new", BackupPhase::Running)], false, false),
+            (vec![backup("new", BackupPhase::Failed)], true, false),
+            (vec![backup("old", BackupPhase::Succeeded)], true, false),
+            (vec![backup("new", BackupPhase::Succeeded), backup("old", BackupPhase::Succeeded)], true, false),
+            (vec![backup("new", BackupPhase::Succeeded)], false, true),
+        ] {
+            assert_eq!(needs_first_backup(&schedule, Some(&cluster), &created), is_due, "{created:?}");
+            assert_eq!(problem_of(&schedule, &created).is_none(), is_scheduled, "{created:?}");
+        }
+    }
 
     /// Deployment tools that use the kstatus library wait while `Ready` is false or `Reconciling` is true, so a
     /// failing schedule must have neither condition.

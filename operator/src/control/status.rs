@@ -60,7 +60,7 @@ impl Operator {
         }
 
         if let Some(applied_access) = applied_access {
-            new.auth_enabled = Some(applied_access.auth_enabled);
+            problems.extend(report::record_auth(&mut new, cluster, applied_access.auth_enabled));
             new.conditions.extend(report::undeclared_users(cluster, &applied_access.undeclared_users, &now));
         }
         report::add_readiness(&mut new, cluster, &objects.pods, &problems, &now);
@@ -106,7 +106,7 @@ impl Operator {
         let mut status = serde_json::to_value(new).unwrap_or_default();
         // A field that is left out of a merge patch would keep its old value.
         if let Some(fields) = status.as_object_mut() {
-            for field in ["leader", "replicas", "readReplicas", "ready", "zookeeperConnect"] {
+            for field in ["leader", "replicas", "readReplicas", "ready", "zookeeperConnect", "authEnabledByOperator"] {
                 fields.entry(field).or_insert(Value::Null);
             }
         }

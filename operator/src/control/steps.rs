@@ -18,20 +18,15 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use super::{
-    error::{ReconcileError, UNPROCESSABLE},
-    observation::Observation,
-    ownership::check_name_conflict,
-    platform::Platform,
-};
+use super::{error::ReconcileError, observation::Observation, ownership::check_name_conflict, platform::Platform};
 use crate::{
     access,
     certificates::credentials,
-    manifest::{self, CLUSTER, Names, PEER_URL, READ_REPLICA, Start},
+    manifest::{self, CLUSTER, INSTANCE, Names, PEER_URL, READ_REPLICA, Start},
     members::{self, Change},
-    observe::{CLUSTER_ID, MEMBER, RETAINED_LABEL},
-    plan::{Mode, Operation, OperationKind, PodState, Serial, Stage, Stamp, Status, Step},
-    resource::{ConclaveCluster, PodTemplate, Progress, read_version, write_id, write_uid},
+    observe::{CLUSTER_ID, LAST_NODE, LAST_ZONE, MEMBER, RETAINED_LABEL},
+    plan::{ClusterId, MemberId, Mode, Operation, OperationKind, PodState, Serial, Stage, Stamp, Status, Step},
+    resource::{ConclaveCluster, PodTemplate, Progress, write_id, write_uid},
 };
 
 /// `self` must be a fresh observation in which the step's preconditions hold.
@@ -56,9 +51,7 @@ impl Observation {
                 check_name_conflict(client, &claim, CLUSTER, created).await?;
             }
             Step::MarkDisk { serial, cluster, member } => {
-                let labels = json!({ MEMBER: write_id(member.0), CLUSTER_ID: write_id(cluster.0) });
-                let metadata = json!({ "labels": labels, "annotations": { PEER_URL: names.peer_url(serial) } });
-                self.patch_disk(&claims, serial, json!({ "metadata": metadata })).await?;
+                self.patch_disk(&claims, serial, self.disk_marks(serial, cluster, member)).await?;
             }
             Step::KeepDisk { serial } => {
                 self.patch_disk(&claims, serial, json!({ "metadata": { "labels": { RETAINED_LABEL: "true" } } }))
@@ -84,7 +77,6 @@ impl Observation {
                 }
                 created?;
             }
-            Step::ResizePod { serial } => self.resize(&pods, serial).await?,
             Step::DeletePod { serial, force } => {
                 self.dry_run_replacement(client, platform, serial).await?;
                 let stamp = self.observed.pods.get(&serial).ok_or(ReconcileError::Stale)?.stamp;
@@ -133,7 +125,8 @@ impl Observation {
 
         let written = clusters.replace_status(&cluster.name_any(), &PostParams::default(), &cluster).await?;
         // The API server silently drops a field that the installed CRD lacks.
-        if status.working.is_some() && written.with_working_template().is_none() {
+        let lacks_template = status.working.is_some() && written.with_working_template().is_none();
+        if lacks_template || written.status.and_then(|stored| stored.progress) != Some(Progress::of(status)) {
             return Err(ReconcileError::OutdatedCrds);
         }
         Ok(())
@@ -180,26 +173,19 @@ impl Observation {
         }
     }
 
-    /// Resizes a Pod in place, or marks it for replacement if that is impossible.
-    async fn resize(&self, pods: &Api<Pod>, serial: Serial) -> Result<(), ReconcileError> {
+    /// Builds the patch that records a member's identity and location on its claim.
+    fn disk_marks(&self, serial: Serial, cluster_id: ClusterId, member: MemberId) -> Value {
         let cluster = &self.objects.cluster;
-        let stamp = self.observed.pods.get(&serial).ok_or(ReconcileError::Stale)?.stamp;
-        let name = Names::of(cluster).member(serial);
-        let pod = self.objects.pods.iter().find(|pod| pod.name_any() == name).ok_or(ReconcileError::Stale)?;
+        // Earlier releases set `INSTANCE`. A null removes it, unless the user asks for it.
+        let instance = cluster.spec.storage.labels.get(INSTANCE);
+        let labels = json!({ MEMBER: write_id(member.0), CLUSTER_ID: write_id(cluster_id.0), INSTANCE: instance });
 
-        let params = PatchParams::default();
-        let change = conditional_patch(stamp, manifest::resize(cluster, pod));
-        let (is_resized, version) = match pods.patch_resize(&name, &params, &Patch::Strategic(change)).await {
-            Ok(resized) => (true, read_version(resized.metadata.resource_version.as_deref().unwrap_or_default())?),
-            Err(kube::Error::Api(rejected)) if rejected.code == UNPROCESSABLE => (false, stamp.version),
-            Err(error) => return Err(error.into()),
-        };
-
-        // Record the result on the Pod, where the next observation finds it.
-        let change =
-            conditional_patch(Stamp { version, ..stamp }, manifest::resized(cluster, is_resized, self.observed.now_s));
-        pods.patch(&name, &params, &Patch::Merge(change)).await?;
-        Ok(())
+        let mut annotations = json!({ PEER_URL: Names::of(cluster).peer_url(serial) });
+        if let Some(location) = self.observed.pods.get(&serial).and_then(|pod| pod.location.as_ref()) {
+            annotations[LAST_NODE] = json!(location.node);
+            annotations[LAST_ZONE] = json!(location.zone);
+        }
+        json!({ "metadata": { "labels": labels, "annotations": annotations } })
     }
 
     async fn send_to_leader(&self, change: Change) -> Result<(), ReconcileError> {
@@ -221,7 +207,11 @@ impl Observation {
 
         let is_replica = self.observed.disks.get(&serial).is_some_and(|disk| disk.read_replica);
         let build = if is_replica { manifest::read_replica_pod } else { manifest::pod };
-        let pod = build(cluster, serial, &self.start_parameters(serial, mode)?);
+        let mut pod = build(cluster, serial, &self.start_parameters(serial, mode)?);
+        if let Some(exclusions) = self.observed.exclusions_for(serial) {
+            manifest::exclude(&mut pod, &exclusions);
+        }
+
         let default_resources = cluster.spec.pod.resources.is_none();
         let created = platform.create_pod(client, cluster, pod.clone(), default_resources, params).await;
         check_name_conflict(client, &pod, CLUSTER, created).await

@@ -115,7 +115,10 @@ impl Operator {
         // Without authentication, some Pods would serve every client or none. It stays on until they are replaced.
         let auth =
             if pods_rely_on_auth(cluster, &observation.objects.pods) { Auth::Enabled } else { cluster.spec.auth };
-        let desired = DesiredAccess::declared(auth, &observation.objects.users);
+        let desired = DesiredAccess {
+            keeps_undeclared_users: cluster.has_undeclared_auth(),
+            ..DesiredAccess::declared(auth, &observation.objects.users)
+        };
         let declared_passwords = Passwords::declared(&observation.objects);
 
         let is_outdated =

@@ -22,6 +22,8 @@ pub(super) const SERIAL: &str = "conclave.dev/serial";
 pub(super) const SERVES: &str = "conclave.dev/serves";
 /// Label on the Pods and claims of read replicas.
 pub const READ_REPLICA: &str = "conclave.dev/read-replica";
+/// Label that claims and the CA must not have: Argo CD prunes an object without an owner if this names an application.
+pub(crate) const INSTANCE: &str = "app.kubernetes.io/instance";
 
 /// The names of one cluster's objects.
 #[derive(Clone, Copy, Debug)]
@@ -198,7 +200,7 @@ impl<'c> Names<'c> {
         let mut labels = self.selector();
         for (name, value) in [
             ("app.kubernetes.io/name", "conclave".to_owned()),
-            ("app.kubernetes.io/instance", self.0.name_any()),
+            (INSTANCE, self.0.name_any()),
             ("app.kubernetes.io/managed-by", "conclave-operator".to_owned()),
         ] {
             labels.insert(name.to_owned(), value);

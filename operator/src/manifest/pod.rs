@@ -5,9 +5,9 @@
 
 use k8s_openapi::{
     api::core::v1::{
-        Container, ContainerStateTerminated, ContainerStatus, EmptyDirVolumeSource, EnvVar, HTTPGetAction,
-        PersistentVolumeClaimVolumeSource, Pod, PodSpec, Probe, SecretVolumeSource, TopologySpreadConstraint, Volume,
-        VolumeMount,
+        Container, ContainerStateTerminated, ContainerStatus, EmptyDirVolumeSource, EnvVar, HTTPGetAction, Lifecycle,
+        LifecycleHandler, PersistentVolumeClaimVolumeSource, Pod, PodSpec, Probe, SecretVolumeSource, SleepAction,
+        Volume, VolumeMount,
     },
     apimachinery::pkg::util::intstr::IntOrString,
 };
@@ -19,7 +19,8 @@ use super::{
     auth_guard::{self, CLIENT_CERT_OPTIONAL},
     backup::add_restore_container,
     front_ends, hash,
-    labels::{Names, READ_REPLICA, SERVES, matching, set_serial},
+    labels::{Names, READ_REPLICA, SERVES, set_serial},
+    placement::spread,
     pod_resources::{resources, set_resources_hash},
     ports::{CLIENT, METRICS, PEER, Port},
     secret::{CERTIFICATE, KEY, TRUSTED},
@@ -30,7 +31,7 @@ use crate::{
     resource::{ClientCertificates, ConclaveCluster, PodSpecPart, PullPolicy},
 };
 
-/// The release image. Its tag is the cluster's version.
+/// The release image.
 const REPOSITORY: &str = "ghcr.io/conclave-dev/conclave";
 /// Increment this to replace Pods created by an older operator. That restarts every member of every cluster, so it
 /// needs a good reason.
@@ -39,6 +40,9 @@ const POD_FORMAT_VERSION: u32 = 1;
 const TEMPLATE_ANNOTATION: &str = "conclave.dev/template";
 /// Long enough for a member to transfer leadership, drain its clients and flush.
 const GRACE_S: i64 = 60;
+/// Time for every node to stop routing queries to a terminating Pod. A DNS client notices a lost query only by timeout.
+const DNS_DRAIN_S: i64 = 5;
+const TMP_VOLUME: &str = "tmp";
 const DATA_VOLUME: &str = "data";
 const DATA_MOUNT_PATH: &str = "/var/lib/conclave";
 /// A subdirectory, because file systems may keep their own files in the mount's root.
@@ -63,8 +67,8 @@ pub enum Start {
 }
 
 /// Hashes the spec fields whose change requires a new Pod: [`Desired::template`](crate::plan::Desired::template). This
-/// excludes the operator's version, unset fields, immutable fields such as whether TLS is enabled, and resources that
-/// can change in place ([`resources_hash`](super::resources_hash())).
+/// excludes the operator's version, unset fields, immutable fields such as whether TLS is enabled, and resources
+/// ([`resources_hash`](super::resources_hash())).
 #[must_use]
 pub fn template(cluster: &ConclaveCluster) -> u64 {
     let spec = &cluster.spec;
@@ -198,8 +202,8 @@ pub(super) fn common_spec(cluster: &ConclaveCluster) -> PodSpec {
 pub(super) fn image(cluster: &ConclaveCluster) -> (String, String) {
     let image = &cluster.spec.image;
     let repository = if image.repository.is_empty() { REPOSITORY } else { &image.repository };
-    let tag_or_digest =
-        image.digest.as_ref().map_or_else(|| format!(":{}", cluster.spec.version), |digest| format!("@{digest}"));
+    let tag = if image.tag.is_empty() { &cluster.spec.version } else { &image.tag };
+    let tag_or_digest = image.digest.as_ref().map_or_else(|| format!(":{tag}"), |digest| format!("@{digest}"));
     let policy = match image.pull_policy {
         PullPolicy::IfNotPresent => "IfNotPresent",
         PullPolicy::Always => "Always",
@@ -225,7 +229,8 @@ fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Contai
         ports.extend(front_ends::DNS);
     }
 
-    let mut mounts = vec![data_mount(), mount("tmp", "/tmp")];
+    let mut mounts = vec![data_mount()];
+    mounts.extend(needs_tmp_volume(&cluster.spec.pod).then(|| mount(TMP_VOLUME, "/tmp")));
     if Names::of(cluster).has_tls() {
         mounts.push(VolumeMount { read_only: Some(true), ..mount(CERTIFICATES, CERTIFICATES_DIR) });
     }
@@ -259,8 +264,14 @@ fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Contai
         startup_probe: probe("/livez", 5, 30 * 60),
         liveness_probe: probe("/livez", 10, 60),
         readiness_probe: probe("/readyz", 5, 15),
+        lifecycle: (cluster.spec.discovery.dns && !recovers).then(drain_dns),
         ..Container::default()
     }
+}
+
+fn drain_dns() -> Lifecycle {
+    let sleep = LifecycleHandler { sleep: Some(SleepAction { seconds: DNS_DRAIN_S }), ..LifecycleHandler::default() };
+    Lifecycle { pre_stop: Some(sleep), ..Lifecycle::default() }
 }
 
 fn http_probe(path: &str, period_s: i32, failures: i32) -> Probe {
@@ -385,10 +396,12 @@ fn conclavectl_environment() -> Vec<EnvVar> {
 
 fn volumes(names: Names<'_>, serial: Serial) -> Vec<Volume> {
     let claim = PersistentVolumeClaimVolumeSource { claim_name: names.member(serial), read_only: None };
-    let mut volumes = vec![
-        Volume { name: DATA_VOLUME.to_owned(), persistent_volume_claim: Some(claim), ..Volume::default() },
-        Volume { name: "tmp".to_owned(), empty_dir: Some(EmptyDirVolumeSource::default()), ..Volume::default() },
-    ];
+    let mut volumes =
+        vec![Volume { name: DATA_VOLUME.to_owned(), persistent_volume_claim: Some(claim), ..Volume::default() }];
+    if needs_tmp_volume(&names.0.spec.pod) {
+        let empty_dir = Some(EmptyDirVolumeSource::default());
+        volumes.push(Volume { name: TMP_VOLUME.to_owned(), empty_dir, ..Volume::default() });
+    }
     if names.has_tls() {
         let secret = SecretVolumeSource {
             secret_name: Some(names.members_secret()),
@@ -400,16 +413,10 @@ fn volumes(names: Names<'_>, serial: Serial) -> Vec<Volume> {
     volumes
 }
 
-/// Spreads members over zones and nodes on a best-effort basis: a cluster on one node is better than none.
-fn spread(names: Names<'_>, role: &str) -> Vec<TopologySpreadConstraint> {
-    // Counting replicas with voters could put a majority of the voters in one zone.
-    let selector = if names.0.spec.read_replicas > 0 { names.role_selector(role) } else { names.selector() };
-    let over = |key: &str| TopologySpreadConstraint {
-        max_skew: 1,
-        topology_key: key.to_owned(),
-        when_unsatisfiable: "ScheduleAnyway".to_owned(),
-        label_selector: Some(matching(selector.clone())),
-        ..TopologySpreadConstraint::default()
-    };
-    vec![over("topology.kubernetes.io/zone"), over("kubernetes.io/hostname")]
+/// Returns whether the user mounts the volume `tmp` without defining it, as earlier releases allowed. Other Pods get no
+/// such volume, because a plain `kubectl drain` refuses to evict a Pod with an `emptyDir`.
+fn needs_tmp_volume(pod: &PodSpecPart) -> bool {
+    let of_sidecars = pod.sidecars.iter().flat_map(|sidecar| sidecar.volume_mounts.iter().flatten());
+    of_sidecars.chain(&pod.volume_mounts).any(|mount| mount.name == TMP_VOLUME)
+        && pod.volumes.iter().all(|volume| volume.name != TMP_VOLUME)
 }

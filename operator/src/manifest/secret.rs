@@ -1,9 +1,10 @@
 //! Builds empty Secrets, which `certificates` fills.
 
 use k8s_openapi::{api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::ObjectMeta};
+use kube::{Resource, ResourceExt};
 
-use super::labels::{Names, owned_by};
-use crate::resource::{ConclaveCluster, ConclaveUser};
+use super::labels::{INSTANCE, Names, owned_by};
+use crate::resource::{ConclaveCluster, ConclaveUser, Retention};
 
 /// The conventional Secret keys for the CA bundle, certificate and private key.
 pub const TRUSTED: &str = "ca.crt";
@@ -22,6 +23,25 @@ pub fn secret_of(cluster: &ConclaveCluster, user: &ConclaveUser) -> Secret {
     let names = Names::of(cluster);
     let metadata = names.retained_meta(names.user_secret(&user.user_name()));
     of(ObjectMeta { owner_references: owned_by(user), ..metadata })
+}
+
+/// Makes the CA's Secret outlive the resource if the disks do, so that clients still trust a reinstalled cluster.
+#[must_use]
+pub fn with_lifetime_of_disks(cluster: &ConclaveCluster, mut secret: Secret) -> Secret {
+    let mut owners = secret.metadata.owner_references.take().unwrap_or_default();
+    owners.retain(|owner| owner.kind != ConclaveCluster::kind(&()));
+    // A resource that has not adopted the disks never deletes them.
+    let has_disks = cluster.status.as_ref().is_some_and(|status| status.cluster_id.is_some());
+    if owners.is_empty() && has_disks && cluster.spec.storage.when_deleted == Retention::Delete {
+        owners.extend(owned_by(cluster).into_iter().flatten());
+    }
+    secret.metadata.owner_references = (!owners.is_empty()).then_some(owners);
+
+    // A Secret that another tool provides keeps its labels.
+    if Names::of(cluster).owns(&secret.metadata) {
+        secret.labels_mut().remove(INSTANCE);
+    }
+    secret
 }
 
 fn of(metadata: ObjectMeta) -> Secret {

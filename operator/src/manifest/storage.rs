@@ -7,7 +7,7 @@ use k8s_openapi::{
     apimachinery::pkg::api::resource::Quantity,
 };
 
-use super::labels::{Names, add_labels, set_serial};
+use super::labels::{INSTANCE, Names, add_labels, set_serial};
 use crate::{plan::Serial, resource::ConclaveCluster};
 
 /// Annotation: the peer URL of the member on this disk.
@@ -18,6 +18,7 @@ pub const PEER_URL: &str = "conclave.dev/peer-url";
 pub fn disk(cluster: &ConclaveCluster, serial: Serial, bytes: u64) -> PersistentVolumeClaim {
     let names = Names::of(cluster);
     let mut metadata = names.retained_meta(names.member(serial));
+    metadata.labels.get_or_insert_default().remove(INSTANCE);
     set_serial(&mut metadata, serial);
     add_labels(&mut metadata, &cluster.spec.storage.labels);
     let annotations = metadata.annotations.insert(cluster.spec.storage.annotations.clone());

@@ -8,7 +8,7 @@ use kube::ResourceExt;
 use super::stamp;
 use crate::{
     manifest::{Names, PEER_URL, READ_REPLICA, disk_bytes, serial_of},
-    plan::{ClusterId, Disk, DiskState, MemberId, Serial},
+    plan::{ClusterId, Disk, DiskState, Location, MemberId, Serial},
     resource::{Unreadable, read_id},
 };
 
@@ -18,6 +18,9 @@ pub const MEMBER: &str = "conclave.dev/member";
 pub const CLUSTER_ID: &str = "conclave.dev/cluster-id";
 /// Label: the disk is retained for administrators.
 pub const RETAINED_LABEL: &str = "conclave.dev/kept";
+/// Annotations: the node and the zone in which the member last ran.
+pub const LAST_NODE: &str = "conclave.dev/last-node";
+pub const LAST_ZONE: &str = "conclave.dev/last-zone";
 
 /// Converts the claims that match a cluster's selector.
 ///
@@ -56,6 +59,7 @@ fn disk(claim: &PersistentVolumeClaim) -> Result<Disk, Unreadable> {
     };
     let member = claim.labels().get(MEMBER).map(|id| read_id(id)).transpose()?.map(MemberId);
     let cluster = claim.labels().get(CLUSTER_ID).map(|id| read_id(id)).transpose()?.map(ClusterId);
+    let annotation = |name: &str| claim.annotations().get(name).cloned();
     Ok(Disk {
         stamp: stamp(&claim.metadata)?,
         member,
@@ -64,5 +68,6 @@ fn disk(claim: &PersistentVolumeClaim) -> Result<Disk, Unreadable> {
         retained: claim.labels().contains_key(RETAINED_LABEL),
         read_replica: claim.labels().contains_key(READ_REPLICA),
         state,
+        location: annotation(LAST_NODE).map(|node| Location { node, zone: annotation(LAST_ZONE) }),
     })
 }

@@ -7,14 +7,16 @@ mod backoff;
 mod desired;
 mod disks;
 mod members;
+mod nodes;
 mod objects;
 mod operations;
 mod pods;
 
 pub use backoff::Backoff;
 pub use desired::{ROLL_OUT, desired, status};
-pub use disks::{CLUSTER_ID, MEMBER, RETAINED_LABEL, disks};
+pub use disks::{CLUSTER_ID, LAST_NODE, LAST_ZONE, MEMBER, RETAINED_LABEL, disks};
 pub use members::members;
+pub use nodes::eligible_nodes;
 pub use objects::Objects;
 pub use operations::{has_outlived_ttl, progress_of};
 pub use pods::{node_of, pods};

@@ -111,6 +111,8 @@ impl Objects {
             disks,
             pods: pods(&self.cluster, &self.pods, &self.nodes)?,
             cluster: members(&self.cluster, now_s, responses, unreachable),
+            // `self.nodes` has only the nodes with members. A caller that can list all nodes fills this in.
+            nodes: Vec::new(),
         })
     }
 }

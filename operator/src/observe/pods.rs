@@ -7,11 +7,10 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{ContainerStatus, Node, Pod as KubePod};
 use kube::ResourceExt;
 
-use super::stamp;
+use super::{nodes::location, stamp};
 use crate::{
     manifest::{
-        RESTORE, has_needless_auth_guard, is_terminal, last_end, mode_of, pod_resources_hash, resized_s, serial_of,
-        template_of,
+        RESTORE, has_needless_auth_guard, is_terminal, last_end, mode_of, pod_resources_hash, serial_of, template_of,
     },
     plan::{Mode, Pod, PodState, Serial},
     report::problem,
@@ -34,7 +33,6 @@ const DISK_CAUSES: [&str; 10] = [
 ];
 /// The taint that administrators put on a node that is permanently down.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
-const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// Converts the Pods that match a cluster's selector. `nodes` holds the existing nodes by name.
 ///
@@ -78,15 +76,15 @@ fn convert(cluster: &ConclaveCluster, pod: &KubePod, nodes: &BTreeMap<String, No
         needless_auth_guard: has_needless_auth_guard(cluster, pod),
         // An unscheduled Pod has not lost its node.
         node_gone: node_name.is_some() && node.is_none_or(is_out_of_service),
-        zone: node.and_then(|node| node.labels().get(ZONE)).cloned().unwrap_or_default(),
+        location: node_name.zip(node).map(|(name, node)| location(name, node)),
     })
 }
 
-/// Returns when the Pod became ready or was last resized, whichever is later, or `None` if it is not ready.
+/// Returns when the Pod became ready, or `None` if it is not ready.
 fn ready_since_s(pod: &KubePod) -> Option<u64> {
     let conditions = pod.status.as_ref()?.conditions.as_deref()?;
     let ready = conditions.iter().find(|condition| condition.type_ == "Ready" && condition.status == "True")?;
-    Some(ready.last_transition_time.as_ref().map(seconds).max(resized_s(pod)).unwrap_or(0))
+    Some(ready.last_transition_time.as_ref().map_or(0, seconds))
 }
 
 /// Returns the Pod's state, and when it entered that state.

@@ -33,7 +33,9 @@ pub(super) fn ensure_pods(observed: &Observed, member_list: Option<&MemberList>)
             Some(member_list) => member_list.find(serial).is_some_and(|(_, member)| member.voter),
             None => !disk.read_replica,
         };
-        if !is_voter {
+        // Without a leader, even a voter that seemed lost may be the one that restores the quorum.
+        let stays_stopped = member_list.is_some() && observed.status.lost_voter == Some(serial);
+        if !is_voter || stays_stopped {
             continue;
         }
         let Some(plan) = ensure_pod(observed, serial) else { continue };
@@ -120,6 +122,12 @@ fn remove_stray_learner(context: &Context<'_>) -> Option<Plan> {
     let (id, _) = members.find(|(_, member)| !member.voter && !member.read_replica && member.serial.is_some())?;
     let reason = format!("removing leftover learner {:x}", id.0);
     Some(context.begin_operation(OperationKind::Remove { member: *id }, reason))
+}
+
+/// Returns the size of a joining member's disk. If `storage.size` was lowered, the data may no longer fit in that size.
+pub(super) fn new_disk_bytes(observed: &Observed) -> u64 {
+    let smallest = observed.disks.values().filter(|disk| !disk.retained).map(|disk| disk.bytes).min();
+    observed.desired.disk_bytes.max(smallest.unwrap_or(0))
 }
 
 /// Expands disks; they never shrink. A storage class that rejects the expansion blocks no other step.

@@ -41,6 +41,8 @@
 //!   deleted. Missing Pods are still created, all at once, so that a leader can be elected.
 //! - *Quorum is preserved.* Just before a member is stopped or removed, the leader confirms that the quorum does not
 //!   need it.
+//! - *Voters stay spread.* No replacement lowers the number of node or zone failures that the cluster survives, and
+//!   scaling gives no node or zone a majority (`placement`). A voter whose disk is lost or deleted counts as failed.
 //! - *A bad change costs at most one voter.* Only the rollout takes a member off the working revision (`trial`), and a
 //!   serving Pod is removed only while the others are ready.
 //! - *A member never moves to another disk.* A member that lost its disk is replaced under a new serial.
@@ -54,10 +56,10 @@
 //! 1. A seed bootstraps the cluster alone (`bootstrap`). The cluster ID is recorded, and the Pod is replaced by one that
 //!    rejects an empty disk.
 //! 2. Members are added one at a time (`scaling`): recorded, added as a learner, given a disk and Pod, labelled and
-//!    promoted (`operation`).
+//!    promoted (`addition`).
 //! 3. Missing Pods are recreated (`maintenance`), members with lost disks are replaced (`repair`), and outdated Pods are
 //!    replaced, followers first (`restart`), with the revision that `trial` chooses. `rollout` does the rest of an
-//!    update: it replaces broken Pods, resizes Pods in place, and records the new working revision.
+//!    update: it replaces broken Pods, and records the new working revision.
 //! 4. A lost quorum is recovered only when a user names the survivor (`recovery`).
 //! 5. Users request compactions, leadership transfers, restarts and replacements (`requests`). The last two are carried
 //!    out as operations, so they wait for the current operation to end.
@@ -71,10 +73,12 @@
 //! to one disk, a removed member exits, and a stopping leader transfers leadership (`docs/peer-protocol.md`).
 
 mod observed;
+mod placement;
 mod step;
 mod trial;
 mod trust;
 
+mod addition;
 mod adoption;
 mod bootstrap;
 mod budget;
@@ -92,10 +96,11 @@ mod shutdown;
 
 pub use budget::min_available;
 pub use observed::{
-    Cluster, ClusterId, Desired, Disk, DiskState, Lifecycle, ListedMember, MemberId, MemberList, Mode, Moved, Observed,
-    Operation, OperationKind, Pod, PodState, QuorumRisk, Recovery, Request, Retention, Revision, Rollout, Serial,
-    Stage, Stamp, Status,
+    Cluster, ClusterId, Desired, Disk, DiskState, Lifecycle, ListedMember, Location, MemberId, MemberList, Mode, Moved,
+    Node, Observed, Operation, OperationKind, Pod, PodState, QuorumRisk, Recovery, Request, Retention, Revision,
+    Rollout, Serial, Stage, Stamp, Status,
 };
+pub use placement::Exclusions;
 pub use requests::{RequestStatus, request_status};
 pub use step::{Blocked, Guard, Plan, PlannedStep, Reason, Step};
 pub use trust::{CaFingerprint, CertificateSet, Rotation, Trust, rotate};

@@ -52,6 +52,22 @@ pub struct Observed {
     pub disks: BTreeMap<Serial, Disk>,
     pub pods: BTreeMap<Serial, Pod>,
     pub cluster: Cluster,
+    /// The nodes that members are allowed on. Empty if they are unknown, as without permission to list nodes.
+    pub nodes: Vec<Node>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Node {
+    pub location: Location,
+    /// The node accepts new Pods: it is ready and not cordoned.
+    pub open: bool,
+}
+
+/// The name of a node, and its zone.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Location {
+    pub node: String,
+    pub zone: Option<String>,
 }
 
 /// The desired state.
@@ -64,7 +80,7 @@ pub struct Desired {
     /// Hash of the settings whose change requires a new Pod. It excludes the operator's version, so that operator
     /// upgrades restart no cluster.
     pub template: u64,
-    /// Hash of a Pod's CPU and memory, which can change in place.
+    /// Hash of a Pod's CPU and memory. It is separate because the Pods of earlier releases record it separately.
     pub resources_hash: u64,
     /// Whether members may move to this template and these resources now.
     pub rollout: Rollout,
@@ -167,6 +183,8 @@ pub struct Status {
     /// The last revision on which all voters were ready.
     pub working: Option<Revision>,
     pub moved: Option<Moved>,
+    /// The voter that the current operation replaces, if its Pod must not be recreated although its claim exists.
+    pub lost_voter: Option<Serial>,
 }
 
 impl Status {
@@ -181,6 +199,7 @@ impl Status {
             recovered: None,
             working: None,
             moved: None,
+            lost_voter: None,
         }
     }
 }
@@ -225,7 +244,7 @@ pub enum OperationKind {
 }
 
 /// A member's `PersistentVolumeClaim`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Disk {
     pub stamp: Stamp,
     /// The member that has run on the disk, from its label. No other member will use it.
@@ -239,6 +258,8 @@ pub struct Disk {
     /// The disk was created for a read replica.
     pub read_replica: bool,
     pub state: DiskState,
+    /// Where the member last ran. The Pod of a member whose node is drained does not tell.
+    pub location: Option<Location>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -255,12 +276,12 @@ pub struct Pod {
     pub stamp: Stamp,
     pub mode: Mode,
     pub template: u64,
-    /// Hash of the Pod's resources, or `None` if they cannot be changed in place.
+    /// Hash of the Pod's resources, or `None` if they are unknown.
     pub resources_hash: Option<u64>,
     pub state: PodState,
     /// When the Pod entered this state.
     pub since_s: u64,
-    /// Since when the Pod has been ready with its current resources. Services route only to ready Pods.
+    /// Since when the Pod has been ready. Services route only to ready Pods.
     pub ready_since_s: Option<u64>,
     /// Kubernetes reports why the Pod or one of its containers cannot run.
     pub failing: bool,
@@ -268,7 +289,8 @@ pub struct Pod {
     pub needless_auth_guard: bool,
     /// The node is deleted or marked out of service, so the Pod is no longer running.
     pub node_gone: bool,
-    pub zone: String,
+    /// `None` if the Pod is not scheduled, or its node was deleted.
+    pub location: Option<Location>,
 }
 
 impl Pod {
@@ -416,6 +438,11 @@ impl Observed {
     /// Returns whether a requested restart of this member is pending.
     pub(super) fn should_restart(&self, serial: Serial) -> bool {
         self.desired.requests.iter().any(|request| matches!(request, Request::Restart(old) if old.contains(&serial)))
+    }
+
+    /// Returns whether the member's claim was deleted. Its data then lasts only as long as its Pod.
+    pub(super) fn is_disk_leaving(&self, serial: Serial) -> bool {
+        self.disks.get(&serial).is_some_and(|disk| disk.state == DiskState::Leaving)
     }
 
     pub(super) fn has_passed(&self, since_s: u64, seconds: u64) -> bool {

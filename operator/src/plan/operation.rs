@@ -14,9 +14,8 @@
 //! restarted member 2 at once, the deletion could still arrive, and two of three voters would be down.
 
 use super::{
-    maintenance,
-    observed::{DiskState, MemberId, OperationKind, PodState, Serial, Stamp},
-    repair,
+    addition::{self, Addition},
+    observed::{MemberId, OperationKind, PodState, Serial, Stamp},
     running::Context,
     step::{Guard, Plan, Step},
 };
@@ -26,7 +25,9 @@ pub(super) fn advance(context: &Context<'_>) -> Option<Plan> {
     let operation = context.operation?;
     let overdue = context.observed.has_passed(operation.since_s, context.observed.desired.lost_after_s);
     Some(match operation.kind {
-        OperationKind::Add { serial, replaces } => add(context, serial, replaces, operation.since_s),
+        OperationKind::Add { serial, replaces } => {
+            addition::advance(context, Addition { serial, replaces, since_s: operation.since_s })
+        }
         OperationKind::Remove { member } => remove(context, member, overdue),
         OperationKind::Restart { serial, pod } => restart(context, serial, pod, overdue),
         OperationKind::Quiet if overdue => {
@@ -36,81 +37,16 @@ pub(super) fn advance(context: &Context<'_>) -> Option<Plan> {
     })
 }
 
-/// Adds a learner, creates its disk and its Pod, then promotes it. The membership changes first, so any
-/// disk or Pod without a member is a *leftover*, which the planner may delete.
-fn add(context: &Context<'_>, serial: Serial, replaces: Option<MemberId>, since_s: u64) -> Plan {
-    let observed = context.observed;
-    let Some((id, member)) = context.member_list.find(serial) else {
-        if observed.disks.contains_key(&serial) || observed.pods.contains_key(&serial) {
-            return context.end_operation(format!("{serial} was removed while joining; a new member will be added"));
-        }
-        let add = Plan::act(Step::AddLearner { serial }, format!("adding {serial} as a learner"));
-        return add.only_if(Guard::Unused(serial));
-    };
-    if member.voter {
-        return context.end_operation(format!("{serial} is now a voter"));
-    }
-    if member.read_replica {
-        return context
-            .end_operation(format!("a delayed call made {serial} a read replica; another member will be added"));
-    }
-
-    // Give up on a learner that cannot or need not become a voter.
-    let disk = observed.disks.get(&serial);
-    let rejected = observed.pods.get(&serial).is_some_and(|pod| pod.state == PodState::Rejected);
-    let is_disk_lost = match disk {
-        // A disk that was created for a read replica cannot be used for a voter either.
-        Some(disk) => disk.state != DiskState::Intact || disk.read_replica,
-        // A learner that never started is still waiting for its disk.
-        None => member.started,
-    };
-    if rejected || is_disk_lost {
-        return context.begin_operation(
-            OperationKind::Remove { member: id },
-            format!("{serial} lost its disk before it was promoted"),
-        );
-    }
-    if replaces.is_none() && context.member_list.voters().count() >= context.desired_voters() {
-        return context.begin_operation(OperationKind::Remove { member: id }, format!("{serial} is no longer needed"));
-    }
-
-    let Some(disk) = disk else {
-        let bytes = observed.desired.disk_bytes;
-        return Plan::act(
-            Step::CreateDisk { serial, bytes, read_replica: false },
-            format!("creating the disk of {serial}"),
-        );
-    };
-    if let Some(plan) = maintenance::ensure_pod(observed, serial) {
-        return plan;
-    }
-
-    // Do not replace a voter that serves clients with a member that will be unable to. A learner's Pod is never ready,
-    // so readiness cannot predict that. A failing container can: it would keep the Pod unready after the promotion.
-    let old = replaces.and_then(|old| context.member_list.members.get(&old));
-    let would_lose_serving_pod =
-        old.is_some_and(|old| context.is_serving(old)) && context.pod_of(member).is_some_and(|pod| pod.failing);
-    let has_caught_up = member.ready;
-    // `maintenance::label_disks` labels the disk once the member has run on it. From then on, new Pods resume instead
-    // of joining, and reject an empty disk. That must hold before the member votes, as a wiped disk has lost its votes.
-    let is_disk_labelled = disk.member == Some(id);
-    if has_caught_up && context.is_steadily_running(member) && is_disk_labelled && !would_lose_serving_pod {
-        return match replaces.filter(|old| context.member_list.members.contains_key(old)) {
-            Some(old) => {
-                Plan::act(Step::Replace { old, new: id }, format!("{serial} has caught up and replaces the old member"))
-            }
-            None => Plan::act(Step::Promote { member: id }, format!("{serial} has caught up and becomes a voter")),
-        };
-    }
-    repair::remove_stalled_learner(context, serial, id, since_s)
-        .unwrap_or_else(|| Plan::wait(format!("{serial} to catch up")))
-}
-
 /// Removes a member, after which its Pod and disk are leftovers.
 fn remove(context: &Context<'_>, id: MemberId, overdue: bool) -> Plan {
-    if !context.member_list.members.contains_key(&id) {
+    let Some(member) = context.member_list.members.get(&id) else {
         return context.end_operation(format!("member {:x} was removed", id.0));
+    };
+    // A delayed call has promoted the learner, or `replicas` was raised again.
+    if member.voter && context.member_list.voters().count() <= context.desired_voters() {
+        return abandon(context, &format!("member {:x} is needed as a voter", id.0));
     }
+
     // A leader first hands over its leadership, and a later pass removes it.
     match context.member_list.may_remove(id) {
         Ok(()) => context.transfer_leadership(id).unwrap_or_else(|| {
@@ -162,6 +98,9 @@ fn restart(context: &Context<'_>, serial: Serial, recorded: Stamp, overdue: bool
 
 /// Deletes the recorded Pod of a restart, once neither the quorum nor the clients need it.
 fn delete_when_safe(context: &Context<'_>, id: MemberId, serial: Serial, recorded: Stamp, overdue: bool) -> Plan {
+    if context.observed.is_disk_leaving(serial) {
+        return abandon(context, &format!("the claim of {serial} was deleted"));
+    }
     // A restart can be stuck indefinitely: the old Pod is deleted only after a dry run of creating the new Pod, which
     // the API server may keep rejecting. No repair starts during an operation, so give up if another voter needs one.
     if overdue && context.member_list.voters().any(|(other, voter)| other != id && !voter.is_reachable()) {

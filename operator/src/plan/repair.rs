@@ -3,7 +3,8 @@
 //!
 //! A *serial* is the sequence number that names a member's Pod and disk. A [`Loss`] is either proven or suspected. A
 //! voter with a proven loss is replaced at once. A voter that is only unreachable is replaced at most once an hour, and
-//! only if the Pod settings are known to work, because a new member with broken settings would fail too.
+//! only if the Pod settings are known to work, because a new member with broken settings would fail too. It may
+//! return, so its replacement must also leave the voters as well spread (`placement`).
 
 use super::{
     observed::{DiskState, ListedMember, MemberId, OperationKind, PodState, Serial, Status},
@@ -19,7 +20,7 @@ const SUSPECTED_LOSS_INTERVAL_S: u64 = 3_600;
 const SLOWEST_COPY_BYTES_PER_S: u64 = 1 << 20;
 
 pub(super) enum Loss {
-    /// The member cannot return, because data that it acknowledged is gone.
+    /// The member cannot return, because data that it acknowledged is gone, or goes with its Pod.
     Proven(String),
     /// The member has been unreachable for too long.
     Suspected(String),
@@ -32,6 +33,12 @@ pub(super) fn loss(context: &Context<'_>, member: &ListedMember) -> Option<Loss>
     let disk = observed.disks.get(&serial).map(|disk| disk.state);
     if disk != Some(DiskState::Intact) && !member.is_reachable() {
         return Some(Loss::Proven(format!("the disk of {serial} is gone")));
+    }
+    if disk.is_some_and(|disk| disk != DiskState::Intact) {
+        return Some(Loss::Proven(format!("the claim or volume of {serial} was deleted")));
+    }
+    if observed.status.lost_voter == Some(serial) && !member.is_reachable() {
+        return Some(Loss::Proven(format!("{serial} was stopped for its replacement")));
     }
     // `Rejected` means that the server refused to start on its data directory. That proves a loss unless the Pod has an
     // *unproven revision*: new settings that have worked for no member yet, and may be at fault instead of the disk.
@@ -78,18 +85,45 @@ pub(super) fn replace_lost(context: &Context<'_>) -> Option<Plan> {
     if !context.observed.desired.repair {
         return None;
     }
-    context.member_list.voters().find_map(|(id, member)| match loss(context, member)? {
+    // Voters that are down come first, because they weaken the quorum already.
+    let mut lost: Vec<_> =
+        context.member_list.voters().filter_map(|(id, member)| Some((id, member, loss(context, member)?))).collect();
+    lost.sort_by_key(|(_, member, _)| member.is_reachable());
+    lost.into_iter().find_map(|(id, member, loss)| match loss {
         Loss::Proven(reason) => Some(context.begin_adding(Some(id), format!("{reason}; replacing the member"))),
-        Loss::Suspected(reason) if may_replace_suspect(context) && !has_unproven_revision(context, member) => {
-            Some(context.begin_replacing_suspect(id, format!("{reason}; replacing the member")))
+        Loss::Suspected(reason) => {
+            let is_due = may_replace_suspect(context)
+                && !has_unproven_revision(context, member)
+                && may_find_node(context, id, member);
+            is_due.then(|| context.begin_replacing_suspect(id, format!("{reason}; replacing the member")))
         }
-        Loss::Suspected(_) => None,
     })
+}
+
+/// Returns whether a replacement could be as well placed as this voter. If the nodes are unknown, only an attempt tells.
+fn may_find_node(context: &Context<'_>, id: MemberId, voter: &ListedMember) -> bool {
+    let observed = context.observed;
+    observed.nodes.is_empty() || observed.has_open_node(&observed.exclusions_to_keep_spread(id, voter))
+}
+
+/// Replaces a voter that shares its node or zone, if another node lets the cluster survive more failures.
+pub(super) fn improve_spread(context: &Context<'_>) -> Option<Plan> {
+    let id = voter_to_move(context)?;
+    let all_ready = context.member_list.voters().all(|(_, voter)| context.is_steadily_ready(voter));
+    all_ready.then(|| context.begin_adding(Some(id), "moving a voter to a less crowded node or zone"))
+}
+
+/// Prefers a follower, and then the newest voter.
+pub(super) fn voter_to_move(context: &Context<'_>) -> Option<MemberId> {
+    let voters = context.member_list.voters();
+    let movable = voters.filter(|(id, voter)| context.observed.exclusions_to_improve_spread(*id, voter).is_some());
+    let (id, _) = movable.max_by_key(|(id, voter)| (*id != context.member_list.leader, voter.serial))?;
+    (context.observed.desired.repair && may_replace_suspect(context)).then_some(id)
 }
 
 /// Explains why a lost voter is not being replaced.
 pub(super) fn pending(context: &Context<'_>) -> Option<Plan> {
-    context.member_list.voters().find_map(|(_, member)| {
+    context.member_list.voters().find_map(|(id, member)| {
         let Some(Loss::Proven(reason) | Loss::Suspected(reason)) = loss(context, member) else {
             let event = "an unreachable member to return, or to exceed `repair.silentSeconds`";
             return (!member.is_reachable()).then(|| Plan::wait(event));
@@ -105,7 +139,13 @@ pub(super) fn pending(context: &Context<'_>) -> Option<Plan> {
                           the other members are left running";
             return Some(Plan::blocked(Reason::PodsDoNotStart, message, remedy));
         }
-        let limit = "another unreachable member was replaced within the hour";
+        if !may_find_node(context, id, member) {
+            return Some(Plan::wait(format!(
+                "a member to return: {reason}, and a replacement would share a node or zone with more voters; \
+                 if it is lost, add a node or run a `replace` operation"
+            )));
+        }
+        let limit = "another replacement was tried within the hour";
         Some(Plan::wait(format!("the replacement limit: {reason}, but {limit}")))
     })
 }
@@ -120,8 +160,12 @@ pub(super) fn remove_stalled_learner(
 ) -> Option<Plan> {
     let limit_s = context.observed.desired.lost_after_s + context.member_list.db_bytes / SLOWEST_COPY_BYTES_PER_S;
     (context.observed.has_passed(since_s, limit_s) && may_replace_suspect(context)).then(|| {
-        let status = Status { suspected_s: Some(context.observed.now_s), ..context.observed.status.clone() };
-        let reason = format!("{serial} has not caught up in {limit_s} s; retrying with a new member");
-        context.record_operation(Some(OperationKind::Remove { member: id }), status, reason)
+        remove_learner(context, id, format!("{serial} has not caught up in {limit_s} s; retrying with a new member"))
     })
+}
+
+/// Gives up on a learner, and records the time for the hourly limit.
+pub(super) fn remove_learner(context: &Context<'_>, id: MemberId, reason: String) -> Plan {
+    let status = Status { suspected_s: Some(context.observed.now_s), ..context.observed.status.clone() };
+    context.record_operation(Some(OperationKind::Remove { member: id }), status, reason)
 }

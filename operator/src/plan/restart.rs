@@ -70,7 +70,8 @@ pub(super) fn begin(context: &Context<'_>) -> Option<Plan> {
 fn due_restart<'a>(context: &'a Context<'_>, id: MemberId, member: &'a ListedMember) -> Option<DueRestart<'a>> {
     let observed = context.observed;
     let serial = member.serial?;
-    let pod = context.pod_of(member).filter(|pod| pod.state == PodState::Running)?;
+    let pod =
+        context.pod_of(member).filter(|pod| pod.state == PodState::Running && !observed.is_disk_leaving(serial))?;
 
     // This is set if the Pod is outdated and the rollout allows its member to be updated now.
     let updated_status = if context.needs_new_pod(pod) { observed.status_after_moving(serial) } else { None };

@@ -1,4 +1,4 @@
-//! Plans the steps of a rollout other than its restarts: replacing broken Pods, resizing, and recording its completion.
+//! Plans the steps of a rollout other than its restarts: replacing broken Pods, and recording its completion.
 //!
 //! A *revision* is a set of Pod settings. A new Pod gets the *working* revision, the last one on which all voters were
 //! ready, unless the status says that its member has *moved* to the desired one. A moved member is *on trial*, and the
@@ -10,7 +10,7 @@
 use super::{
     observed::{Observed, PodState, Rollout, Serial, Status},
     running::Context,
-    step::{Guard, Plan, Reason, Step},
+    step::{Plan, Reason, Step},
 };
 
 /// A Pod that has not started in this time is failing. Some causes, such as a missing volume, are not in its status.
@@ -49,7 +49,7 @@ pub(super) fn replace_silent_voter(observed: &Observed, silent_since_s: u64) -> 
         return None;
     }
     let is_sole_voter = observed.voters_by_disk().count() == 1;
-    observed.voters_by_disk().find_map(|serial| {
+    observed.voters_by_disk().filter(|serial| !observed.is_disk_leaving(*serial)).find_map(|serial| {
         let pod = observed.pods.get(&serial)?;
         let is_abandoned = observed.has_abandoned_revision(serial);
         // The members may have a quorum that only the operator cannot reach. A ready Pod may be part of it, and so may
@@ -85,44 +85,6 @@ pub(super) fn record_working_revision(context: &Context<'_>) -> Option<Plan> {
     Some(Plan::act(Step::WriteStatus(status), "all voters run the current specification"))
 }
 
-/// The member with the least value is resized first. Fields are compared from the top, and `false` sorts first. So
-/// voters and learners precede read replicas. Among them, those that do not serve come first, and a serving leader
-/// last.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct ResizeOrder {
-    is_read_replica: bool,
-    is_serving: bool,
-    is_leader: bool,
-}
-
-/// Resizes one running Pod in place. Too little memory can stop the member, so, as for a restart, the other members
-/// must be healthy enough to do its work.
-pub(super) fn resize(context: &Context<'_>) -> Option<Plan> {
-    let observed = context.observed;
-    let desired = observed.desired.revision();
-    let due = context.member_list.members.iter().filter_map(|(id, member)| {
-        let pod = context.pod_of(member).filter(|pod| pod.state == PodState::Running)?;
-        let only_resources_differ = !pod.has(desired) && !context.needs_new_pod(pod);
-        only_resources_differ.then_some((*id, member, member.serial?, pod))
-    });
-    let (id, _, serial, pod) = due.min_by_key(|&(id, member, ..)| ResizeOrder {
-        is_read_replica: member.read_replica,
-        is_serving: context.is_serving(member),
-        is_leader: id == context.member_list.leader,
-    })?;
-
-    if !context.others_can_cover(id) {
-        return None;
-    }
-    let status = observed.status_after_moving(serial)?;
-    // Record the move first. The next pass finds the status unchanged, and resizes the Pod.
-    if status != observed.status {
-        return Some(Plan::act(Step::WriteStatus(status), format!("the Pod of {serial} is resized next")));
-    }
-    let resize = Plan::act(Step::ResizePod { serial }, format!("resizing the Pod of {serial}"));
-    Some(resize.only_if(Guard::Pod(serial, pod.stamp)))
-}
-
 /// Finalizes an upgrade on request. That cannot be undone, so no Pod may have, or be recreated with, an older image.
 pub(super) fn finalize(context: &Context<'_>) -> Option<Plan> {
     let observed = context.observed;
@@ -147,7 +109,6 @@ pub(super) fn report_halt(serial: Serial) -> Plan {
 /// Explains why the rollout or its finalization is not complete.
 pub(super) fn pending(context: &Context<'_>) -> Option<Plan> {
     let observed = context.observed;
-    let desired = observed.desired.revision();
     if let Some(serial) = observed.unhealthy_updated_members().next() {
         let pod = observed.pods.get(&serial)?;
         if pod.ready_since_s.is_none() && observed.has_passed(pod.since_s, observed.desired.lost_after_s) {
@@ -156,7 +117,7 @@ pub(super) fn pending(context: &Context<'_>) -> Option<Plan> {
         return Some(Plan::wait(format!("the updated Pod of {serial} to be ready for `update.minReadySeconds`")));
     }
 
-    if observed.pods.values().any(|pod| context.needs_new_pod(pod) || !pod.has(desired)) {
+    if observed.pods.values().any(|pod| context.needs_new_pod(pod)) {
         return Some(Plan::wait(match &observed.desired.rollout {
             Rollout::Held(until) => format!("{until} before outdated Pods are replaced"),
             Rollout::Now => "all other members to be healthy before the next Pod is replaced".to_owned(),

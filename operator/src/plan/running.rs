@@ -43,7 +43,7 @@ const RULES: &[fn(&Context<'_>) -> Option<Plan>] = &[
     read_replicas::remove_lost,
     read_replicas::ensure_pods,
     read_replicas::ensure_disks,
-    rollout::resize,
+    repair::improve_spread,
     rollout::finalize,
     maintenance::grow_disks,
     read_replicas::grow,
@@ -141,16 +141,12 @@ impl Context<'_> {
         self.observed.pods.get(&member.serial?)
     }
 
-    /// Returns whether the Pod is outdated in a way that resizing cannot correct.
+    /// Returns whether the Pod is outdated.
     ///
-    /// A bootstrap Pod always is: it gets no client traffic, and would create another cluster on an empty disk. A Pod
-    /// has no `resources_hash` if its CPU and memory cannot be changed in place. The *auth guard* keeps clients out
-    /// until authentication is on.
+    /// A bootstrap Pod always is: it gets no client traffic, and would create another cluster on an empty disk. The
+    /// *auth guard* keeps clients out until authentication is on.
     pub(super) fn needs_new_pod(&self, pod: &Pod) -> bool {
-        pod.mode == Mode::Bootstrap
-            || pod.template != self.observed.desired.template
-            || pod.resources_hash.is_none()
-            || pod.needless_auth_guard
+        pod.mode == Mode::Bootstrap || !pod.has(self.observed.desired.revision()) || pod.needless_auth_guard
     }
 
     /// Returns whether the member is reachable and its Pod has run for `min_ready_s`.
@@ -241,7 +237,7 @@ impl Context<'_> {
     ) -> Plan {
         let operation = kind.map(|kind| Operation { since_s: self.observed.now_s, kind });
         let stage = Stage::Running { cluster: self.member_list.cluster, operation };
-        Plan::act(Step::WriteStatus(Status { stage, ..status }), reason)
+        Plan::act(Step::WriteStatus(Status { stage, lost_voter: None, ..status }), reason)
     }
 
     /// When no rule applies, explains any remaining difference from the spec.
@@ -261,6 +257,9 @@ impl Context<'_> {
         }
         if let Some(plan) = rollout::pending(self).or_else(|| read_replicas::pending(self)) {
             return plan;
+        }
+        if repair::voter_to_move(self).is_some() {
+            return Plan::wait("all voters to be ready before one moves to a less crowded node or zone");
         }
         let leaving = self.observed.pods.iter().find(|(_, pod)| pod.state == PodState::Leaving);
         leaving.map_or(Plan::Settled, |(serial, _)| Plan::wait(format!("the Pod of {serial} to terminate")))

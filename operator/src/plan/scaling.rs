@@ -4,32 +4,36 @@
 //! step only records the addition or removal in the status, and `operation` carries it out.
 
 use super::{
-    observed::{ListedMember, Mode, OperationKind},
+    observed::{Mode, OperationKind},
+    repair::{self, Loss},
     running::Context,
     step::Plan,
 };
 
-/// Removes one surplus voter. Prefers, in order: an unhealthy member, one in the most crowded zone, a follower, the
-/// newest.
+/// Removes one surplus voter: a lost one, or one that the best spread of the smaller cluster does not need. Prefers, in
+/// order: an unhealthy member, one in the most crowded zone, one on the most crowded node, a follower, the newest.
 pub(super) fn shrink(context: &Context<'_>) -> Option<Plan> {
     if context.member_list.voters().count() <= context.desired_voters() {
         return None;
     }
 
-    let zone = |member: &ListedMember| context.pod_of(member).map_or("", |pod| pod.zone.as_str());
-    let voters_in_zone =
-        |member: &ListedMember| context.member_list.voters().filter(|(_, other)| zone(other) == zone(member)).count();
+    let observed = context.observed;
     // A member without a serial number was not added by the operator, and is left alone.
-    let removable = context
-        .member_list
-        .voters()
-        .filter(|(id, member)| member.serial.is_some() && context.member_list.may_remove(*id).is_ok());
+    let managed = || context.member_list.voters().filter(|(_, member)| member.serial.is_some());
+    let is_lost = |member| matches!(repair::loss(context, member), Some(Loss::Proven(_)));
+    let survived_without = |id| observed.spread(Some(id)).failures_survived_at(context.desired_voters());
+    let best = managed().map(|(id, _)| survived_without(id)).max()?;
+    let removable = managed()
+        .filter(|&(id, member)| is_lost(member) || survived_without(id) == best)
+        .filter(|(id, _)| context.member_list.may_remove(*id).is_ok());
+
     // The largest key wins, and `true` sorts last.
     let (id, _) = removable.max_by_key(|&(id, member)| {
         (
             !context.is_serving(member),
+            is_lost(member),
             !context.is_steadily_ready(member),
-            voters_in_zone(member),
+            observed.spread(Some(id)).neighbours_at(observed.location_of_member(member)),
             id != context.member_list.leader,
             member.serial,
         )

@@ -3,10 +3,17 @@
 
 use super::{
     observed::{DiskState, Observed, Retention, Stage},
-    step::Plan,
+    step::{Plan, Reason},
 };
 
 pub(super) fn hibernate(observed: &Observed) -> Plan {
+    if let Some(serial) = observed.pods.keys().find(|serial| observed.is_disk_leaving(**serial)) {
+        return Plan::blocked(
+            Reason::DisksDeleted,
+            format!("the claim of {serial} was deleted, so stopping its Pod would destroy its data"),
+            "set `hibernate` to false until the member has been replaced",
+        );
+    }
     stop_all(observed, "hibernating the cluster; its disks are kept").unwrap_or(Plan::Settled)
 }
 

@@ -38,6 +38,8 @@ pub enum Reason {
     NoReplicas,
     /// Disks of an earlier cluster exist and cannot be adopted.
     DisksOfBefore,
+    /// Hibernation would destroy the data on deleted claims.
+    DisksDeleted,
     BootstrapFailed,
     /// The first member of a new or recovered cluster is not its only voter.
     NotAlone,
@@ -51,9 +53,10 @@ pub enum Reason {
 }
 
 impl Reason {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::NoReplicas,
         Self::DisksOfBefore,
+        Self::DisksDeleted,
         Self::BootstrapFailed,
         Self::NotAlone,
         Self::SplitBrain,
@@ -69,7 +72,7 @@ impl Reason {
     #[must_use]
     pub const fn condition(self) -> &'static str {
         match self {
-            Self::DisksOfBefore => "StorageReady",
+            Self::DisksOfBefore | Self::DisksDeleted => "StorageReady",
             Self::NotAlone | Self::SplitBrain => "ClusterIDConsistent",
             Self::BootstrapFailed | Self::QuorumLost | Self::NoSuchSurvivor | Self::RecoveryFailed => "Available",
             Self::NoReplicas | Self::PodsDoNotStart => "Progressing",
@@ -91,7 +94,7 @@ pub enum Step {
         bytes: u64,
         read_replica: bool,
     },
-    /// Labels the disk with the member that runs on it.
+    /// Labels the disk with the member that runs on it, and records where its Pod runs.
     MarkDisk {
         serial: Serial,
         cluster: ClusterId,
@@ -112,10 +115,6 @@ pub enum Step {
     CreatePod {
         serial: Serial,
         mode: Mode,
-    },
-    /// Resizes the Pod's CPU and memory in place, or marks it for replacement if that is impossible.
-    ResizePod {
-        serial: Serial,
     },
     /// Deletes the Pod. `force` skips waiting for its node, which is gone.
     DeletePod {
@@ -253,12 +252,15 @@ impl Observed {
         Some(Plan::act(step, reason).only_if(Guard::Disk(serial, disk.stamp)))
     }
 
-    /// Labels the disk with its member, unless the labels are already correct.
+    /// Labels the disk with its member and location, unless those are already correct.
     pub(super) fn label_disk(&self, serial: Serial, member: MemberId) -> Option<Plan> {
         let cluster = self.member_list()?.cluster;
-        let disk =
-            self.disks.get(&serial).filter(|disk| (disk.cluster, disk.member) != (Some(cluster), Some(member)))?;
-        let reason = format!("recording the identity of {serial} on its disk");
+        let disk = self.disks.get(&serial)?;
+        let has_identity = (disk.cluster, disk.member) == (Some(cluster), Some(member));
+        if has_identity && disk.location.as_ref() == self.location_of(serial) {
+            return None;
+        }
+        let reason = format!("recording the identity and node of {serial} on its disk");
         Some(Plan::act(Step::MarkDisk { serial, cluster, member }, reason).only_if(Guard::Disk(serial, disk.stamp)))
     }
 

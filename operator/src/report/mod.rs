@@ -18,7 +18,7 @@ pub use certificates::certificates;
 pub(crate) use pods::{is_ready, problem, termination_messages};
 pub(crate) use readiness::Readiness;
 pub use readiness::{Problem, add_readiness, backup, operation, unknown};
-pub use users::{undeclared_users, user};
+pub use users::{record_auth, undeclared_users, user};
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ use k8s_openapi::{
 
 use crate::{
     manifest::Names,
-    plan::{Cluster, Lifecycle, MemberList, Mode, Observed, Plan, Stage},
+    plan::{Cluster, DiskState, Lifecycle, MemberList, Mode, Observed, Plan, Stage},
     resource::{ClusterStatus, ConclaveCluster, write_id},
 };
 
@@ -73,11 +73,11 @@ pub fn report(
             "ClusterIDConsistent",
             ConditionState::new(true, "OneCluster", "all responding members belong to one cluster"),
         ),
-        ("StorageReady", ConditionState::new(true, "DisksKnown", "all disks are accounted for")),
+        ("StorageReady", storage(names, observed)),
     ]);
     conditions.extend(membership.map(|member_list| ("FinalizationPending", finalization(cluster, member_list))));
     if let (Plan::Blocked(blocked), Some(problem)) = (plan, Problem::blocked(plan, pods)) {
-        // A blocked plan overrides the condition that its reason affects, such as the two that default to true above.
+        // A blocked plan overrides the condition that its reason affects.
         // `Degraded` is the only one of these conditions for which true is bad.
         let condition = blocked.reason.condition();
         conditions.insert(condition, ConditionState::new(condition == "Degraded", problem.reason, problem.message));
@@ -85,7 +85,10 @@ pub fn report(
 
     let summary = match plan {
         Plan::Settled if observed.desired.lifecycle == Lifecycle::Hibernating => "Hibernated".to_owned(),
-        Plan::Settled => "Ready".to_owned(),
+        Plan::Settled => match observed.single_point_of_failure() {
+            Some(domain) => format!("Ready, but {domain} holds a majority"),
+            None => "Ready".to_owned(),
+        },
         Plan::Blocked(blocked) => format!("{:?}", blocked.reason),
         Plan::Act(_) | Plan::Wait(_) => progress.message.clone(),
     };
@@ -100,6 +103,8 @@ pub fn report(
         progress: None,
         working_template: None,
         auth_enabled: cluster.status.as_ref().and_then(|status| status.auth_enabled),
+        auth_enabled_by_operator: cluster.status.as_ref().and_then(|status| status.auth_enabled_by_operator),
+        restored: is_restored(cluster, observed),
         zookeeper_connect: names.zookeeper_connect(),
         cluster_id: match observed.status.stage {
             Stage::Running { cluster, .. } => Some(write_id(cluster.0)),
@@ -133,6 +138,33 @@ pub(crate) fn condition(
         observed_generation: generation,
         last_transition_time: before.map_or(now, |old| &old.last_transition_time).clone(),
     }
+}
+
+fn is_restored(cluster: &ConclaveCluster, observed: &Observed) -> bool {
+    let has_started = matches!(observed.status.stage, Stage::Running { .. });
+    (has_started && cluster.spec.bootstrap.is_some()) || cluster.status.as_ref().is_some_and(|status| status.restored)
+}
+
+fn storage(names: Names<'_>, observed: &Observed) -> ConditionState {
+    let deleted: Vec<_> = observed
+        .disks
+        .iter()
+        .filter(|(serial, disk)| disk.state != DiskState::Intact && observed.pods.contains_key(serial))
+        .map(|(serial, _)| names.member(*serial))
+        .collect();
+    if !deleted.is_empty() {
+        let message = format!(
+            "the claims or volumes of these Pods were deleted, and their data is lost when they stop: {}",
+            deleted.join(", ")
+        );
+        return ConditionState::new(false, "DisksDeleted", message);
+    }
+
+    if observed.disks.values().any(|disk| !disk.retained && disk.bytes > observed.desired.disk_bytes) {
+        let message = "disks are larger than `storage.size`; to shrink them, restore a backup into a new cluster";
+        return ConditionState::new(true, "DisksLarger", message);
+    }
+    ConditionState::new(true, "DisksKnown", "all disks are accounted for")
 }
 
 fn progressing(plan: &Plan, step_error: Option<&str>) -> ConditionState {
@@ -205,8 +237,19 @@ fn degraded(observed: &Observed) -> ConditionState {
         .filter(|(_, member)| !member.is_reachable() || member.corrupt)
         .map(|(id, member)| member.serial.map_or_else(|| format!("member {:x}", id.0), |serial| serial.to_string()))
         .collect();
-    if unhealthy.is_empty() {
-        return ConditionState::new(false, "AllHeard", "all voting members are healthy");
+    if !unhealthy.is_empty() {
+        return ConditionState::new(true, "MembersMissed", format!("unreachable or corrupt: {}", unhealthy.join(", ")));
     }
-    ConditionState::new(true, "MembersMissed", format!("unreachable or corrupt: {}", unhealthy.join(", ")))
+
+    if let Some(domain) = observed.single_point_of_failure() {
+        let remedy = if observed.desired.repair && !observed.nodes.is_empty() {
+            "the operator moves a voter once a third node or zone has room"
+        } else {
+            "make room on another node, and move a voter with a `replace` operation"
+        };
+        let message =
+            format!("{domain} holds a majority of the voters, so its failure would stop all writes: {remedy}");
+        return ConditionState::new(true, "PoorlySpread", message);
+    }
+    ConditionState::new(false, "AllHeard", "all voting members are healthy")
 }

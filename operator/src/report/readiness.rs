@@ -59,7 +59,7 @@ pub(crate) enum Readiness {
     Stalled,
     /// Stopped on request. There is no `Ready` condition: true would be wrong, and kstatus would wait for ever on false.
     Suspended,
-    /// A schedule is in place, but its backups fail. This has no `Ready` condition either: the next backup may be days
+    /// A schedule is in place, but stores nothing. This has no `Ready` condition either: the next backup may be days
     /// away, and may need the very upgrade or rollback that kstatus would hold up.
     BackupsFail,
 }

@@ -1,15 +1,30 @@
-//! Builds the status of a `ConclaveUser`.
+//! Builds the status of a `ConclaveUser`, and the parts of a cluster's status that concern authentication.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
-use super::{ConditionState, Readiness, condition};
+use super::{ConditionState, Problem, Readiness, condition};
 use crate::{
     access::UserState,
-    resource::{ConclaveCluster, ConclaveUser, UserStatus},
+    resource::{Auth, ClusterStatus, ConclaveCluster, ConclaveUser, UserStatus},
 };
 
 /// The most user names in one message.
 const MAX_NAMES: usize = 20;
+
+/// Records whether authentication is on, and why. Returns a problem if the spec that turned it on was rolled back.
+pub fn record_auth(status: &mut ClusterStatus, cluster: &ConclaveCluster, is_enabled: bool) -> Option<Problem> {
+    let by_operator = status.auth_enabled_by_operator.unwrap_or(cluster.spec.auth == Auth::Enabled);
+    status.auth_enabled = Some(is_enabled);
+    status.auth_enabled_by_operator = is_enabled.then_some(by_operator);
+
+    let message = "authentication is still on although `auth` is no longer Enabled, and deleted users keep their \
+                   access: set `auth` to Disabled to admit every client, or to Enabled to admit only declared users";
+    (is_enabled && cluster.has_undeclared_auth()).then(|| Problem {
+        reason: "AuthStillEnabled".to_owned(),
+        message: message.to_owned(),
+        needs_user: true,
+    })
+}
 
 /// Builds the cluster's condition for restored users that no resource declares, if there are any.
 #[must_use]

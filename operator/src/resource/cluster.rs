@@ -56,7 +56,12 @@ fn flag_variable_rule() -> String {
     validation = Rule::new("self.metadata.name.size() <= 40")
         .message("the name must have at most 40 characters, because Pod and Service names are derived from it"),
     validation = Rule::new("!self.metadata.name.endsWith('-peers')")
-        .message("the name must not end in -peers, which could collide with another cluster's service")
+        .message("the name must not end in -peers, which could collide with another cluster's service"),
+    validation = Rule::new(
+        "has(self.spec.bootstrap) == has(oldSelf.spec.bootstrap) || \
+         (has(oldSelf.status) && has(oldSelf.status.progress) ? has(oldSelf.status.restored) : !has(self.spec.bootstrap))"
+    )
+        .message("bootstrap is immutable, but can be removed once the restore is complete; to restore a backup, create a new cluster")
 )]
 #[x_kube(
     validation = Rule::new("self.replicas % 2 == 1")
@@ -68,9 +73,7 @@ fn flag_variable_rule() -> String {
     )
         .message("upgrade or downgrade by one minor version at a time")
         .field_path(".version"),
-    validation = Rule::new(
-        "has(self.bootstrap) == has(oldSelf.bootstrap) && (!has(self.bootstrap) || self.bootstrap == oldSelf.bootstrap)"
-    )
+    validation = Rule::new("!has(self.bootstrap) || !has(oldSelf.bootstrap) || self.bootstrap == oldSelf.bootstrap")
         .message("bootstrap is immutable; to restore a backup, create a new cluster")
         .field_path(".bootstrap"),
     validation = Rule::new("!has(self.auth) || self.auth != 'Enabled' || self.tls.mode != 'Disabled'")
@@ -92,7 +95,7 @@ pub struct ClusterSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 8))]
     pub read_replicas: i32,
-    /// Server version, such as 0.4.1. It is also the image tag.
+    /// Server version, such as 0.4.1. It is also the default image tag.
     #[schemars(regex(pattern = r"^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$"), length(max = 14))]
     pub version: String,
     /// Finalizes the upgrade to this version once all members run it. After that, they cannot return to an earlier version.
@@ -140,7 +143,7 @@ pub struct ClusterSpec {
     pub console: Option<Console>,
 }
 
-/// The container image. Its tag is `version`.
+/// The container image.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Image {
@@ -148,6 +151,10 @@ pub struct Image {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(max = 255))]
     pub repository: String,
+    /// Image tag. Defaults to `version`, which must still be the version of the server in the image.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(regex(pattern = "^([A-Za-z0-9_][A-Za-z0-9._-]*)?$"), length(max = 128))]
+    pub tag: String,
     /// Image digest (`sha256:…`). Overrides the tag.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(regex(pattern = "^sha256:[0-9a-f]{64}$"))]
@@ -176,9 +183,6 @@ pub enum PullPolicy {
     validation = Rule::new("quantity(string(self.size)).compareTo(quantity('1Gi')) >= 0")
         .message("the size must be at least 1Gi; the Raft log alone takes up to 320Mi")
         .field_path(".size"),
-    validation = Rule::new("quantity(string(self.size)).compareTo(quantity(string(oldSelf.size))) >= 0")
-        .message("disks only grow; to shrink them, restore a backup into a new cluster")
-        .field_path(".size"),
     validation = Rule::new(
         "has(self.storageClassName) == has(oldSelf.storageClassName) && \
          (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)"
@@ -187,7 +191,7 @@ pub enum PullPolicy {
 )]
 #[serde(rename_all = "camelCase")]
 pub struct DiskSpec {
-    /// Size of each disk. It can grow but not shrink.
+    /// Size of each disk. A lower value than before is accepted, but shrinks no disk.
     #[serde(default = "default_disk_size")]
     pub size: Quantity,
     /// Storage class. If unset, the default class is used. Immutable.
@@ -375,7 +379,7 @@ pub struct PodSpecPart {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(max = 64))]
     pub env: Vec<EnvVar>,
-    /// Extra volumes, as in a Pod. The names `data`, `tmp` and `certificates` are taken.
+    /// Extra volumes, as in a Pod. The names `data` and `certificates` are taken.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(schema_with = "opaque_list")]
     pub volumes: Vec<Volume>,
@@ -429,7 +433,7 @@ pub struct Update {
     /// `Auto` (the default), or `Supervised` to wait until the annotation `conclave.dev/roll-out` equals the generation.
     #[serde(default, skip_serializing_if = "is_default")]
     pub strategy: Strategy,
-    /// Seconds that all other members must have been ready before the next one is stopped or resized.
+    /// Seconds that all other members must have been ready before the next one is stopped.
     #[serde(default = "default_min_ready_seconds")]
     #[schemars(range(min = 0, max = 3600))]
     pub min_ready_seconds: i32,
@@ -448,7 +452,7 @@ pub enum Strategy {
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Repair {
-    /// Replace a lost member with a new one.
+    /// Replace a lost member with a new one, and move voters that share a node or zone to a free one.
     #[serde(default = "default_replace")]
     pub replace: bool,
     /// Seconds that a member may be unreachable before the operator treats it as lost.
@@ -474,6 +478,12 @@ pub struct ClusterStatus {
     /// Whether authentication was on when the operator last checked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auth_enabled: Option<bool>,
+    /// Whether `auth: Enabled` turned authentication on. Unset while it is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub auth_enabled_by_operator: Option<bool>,
+    /// Whether the cluster has started with `bootstrap`. That field then has no further effect, and can be removed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub restored: bool,
     /// Connect string for ZooKeeper clients. Its addresses stay valid when members are replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zookeeper_connect: Option<String>,
@@ -502,6 +512,16 @@ pub struct ClusterStatus {
     /// The cluster ID in hexadecimal. Disks and backups carry it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
+}
+
+impl ConclaveCluster {
+    /// Returns whether authentication is on only because of an earlier spec, as after a rollback. Turning it off could
+    /// open the cluster by accident, so a user must decide.
+    #[must_use]
+    pub fn has_undeclared_auth(&self) -> bool {
+        let by_operator = self.status.as_ref().and_then(|status| status.auth_enabled_by_operator);
+        self.spec.auth == Auth::Unmanaged && by_operator == Some(true)
+    }
 }
 
 impl Default for DiskSpec {

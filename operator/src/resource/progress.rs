@@ -34,6 +34,9 @@ pub struct Progress {
     pub recovered: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutRecord>,
+    /// Number of a lost member that stays stopped while it is replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_voter: Option<u32>,
 }
 
 /// The rollout in progress.
@@ -171,6 +174,7 @@ impl Progress {
             suspected: status.suspected_s,
             recovered: status.recovered.map(write_uid),
             rollout: status.moved.as_ref().map(RolloutRecord::of),
+            lost_voter: status.lost_voter.map(|serial| serial.0),
         }
     }
 
@@ -203,6 +207,7 @@ impl Progress {
             suspected_s: self.suspected,
             recovered: self.recovered.as_deref().map(read_uid).transpose()?,
             working: None,
+            lost_voter: self.lost_voter.map(Serial),
             moved: self.rollout.as_ref().map(RolloutRecord::read).transpose()?,
         })
     }

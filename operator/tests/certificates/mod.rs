@@ -6,7 +6,7 @@ mod world;
 use conclave_operator::{
     certificates::{CertificateState, Next, credentials, domain, progress_of},
     manifest::Names,
-    resource::{ConclaveUser, Phase},
+    resource::{ConclaveUser, Phase, Retention},
 };
 use handshake::has_name;
 use serde_json::json;
@@ -124,6 +124,23 @@ fn each_user_gets_its_own_certificate() {
     world.request_rotation(600);
     assert_eq!(world.settle().len(), 11, "it follows the same three steps as clients");
     greets(&world);
+}
+
+#[test]
+fn the_ca_lives_as_long_as_the_disks() {
+    let mut world = World::new(&json!({}));
+    world.objects.cluster.metadata.uid = Some("first".to_owned());
+    world.objects.cluster.status.get_or_insert_default().cluster_id = Some("c1".to_owned());
+    for (retention, is_owned) in [(Retention::Retain, false), (Retention::Delete, true), (Retention::Retain, false)] {
+        world.objects.cluster.spec.storage.when_deleted = retention;
+        world.settle();
+        assert_eq!(world.secret("orders-authority").metadata.owner_references.is_some(), is_owned);
+    }
+
+    let old_client = world.secret("orders-client");
+    world.objects.secrets.retain(|secret| secret.metadata.owner_references.is_none());
+    assert_eq!(world.settle().len(), 2, "a reinstall issues the two certificates again");
+    world.handshake(&old_client, &world.secret("orders-members"), "orders").unwrap();
 }
 
 /// Deleting the Secret loses the CA key, which affects only the operator.

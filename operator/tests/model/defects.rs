@@ -33,6 +33,8 @@ pub(crate) enum Defect {
     ReadinessIgnored,
     /// Every new Pod gets the desired template.
     NewestTemplateForAll,
+    /// Placement is left to the scheduler.
+    PlacementIgnored,
 }
 
 impl Defect {
@@ -66,6 +68,10 @@ impl Defect {
                 ended.for_each(|pod| pod.state = PodState::Waiting);
             }
             Self::ReadinessIgnored => view.pods.values_mut().for_each(|pod| pod.ready_since_s = Some(pod.since_s)),
+            Self::PlacementIgnored => {
+                view.pods.values_mut().for_each(|pod| pod.location = None);
+                view.disks.values_mut().for_each(|disk| disk.location = None);
+            }
             Self::DiskNotKept => view.desired.when_scaled = Retention::Delete,
             Self::NoQuorumAsked => {
                 if let Cluster::HasLeader(member_list) = &mut view.cluster {

@@ -3,14 +3,14 @@
 use std::rc::Rc;
 
 use conclave_operator::plan::{
-    Cluster, Desired, Disk, DiskState, Lifecycle, MemberId, Mode, Observed, Plan, PlannedStep, Pod, PodState, Request,
-    Retention, Revision, Serial, Stage, Step,
+    Cluster, ClusterId, Desired, Disk, DiskState, Lifecycle, MemberId, Mode, Observed, Plan, PlannedStep, Pod,
+    PodState, Request, Retention, Revision, Serial, Stage, Step,
 };
 
 use super::{
     defects::Defect,
     raft::{Member, Raft},
-    world::{Call, LONG_AGO_S, NEVER_READY, NOT_IN_PLACE, World, runs},
+    world::{Call, LONG_AGO_S, NEVER_READY, World, runs},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +42,12 @@ pub(crate) enum Move {
     },
     Wipe(Serial),
     Lose(Serial),
+    /// The scheduler puts a Pod on the node with this index.
+    Schedule(Serial, usize),
+    Drain(usize),
+    Uncordon(usize),
+    /// A claim is deleted under its Pod.
+    DeleteClaim(Serial),
 }
 
 /// The sequence of desired states, and the injected defect.
@@ -63,7 +69,7 @@ impl Rules {
 impl World {
     /// Returns all fault-free moves, with the environment's before the operator's.
     pub(crate) fn progress(&self) -> Vec<Move> {
-        let mut moves = Vec::new();
+        let mut moves = self.scheduling();
         if self.call.is_some() {
             moves.push(Move::Arrive);
         }
@@ -82,11 +88,14 @@ impl World {
             moves.push(Move::ChangeDesired);
         }
         moves.push(Move::Operate);
+        if self.nodes.is_some() {
+            moves.extend(self.node_returns());
+        }
         moves
     }
 
     pub(crate) fn faults(&self) -> Vec<Move> {
-        let mut moves = Vec::new();
+        let mut moves = self.node_faults();
         if self.faults.late_calls > 0 && self.call.is_none() {
             moves.push(Move::Die);
         }
@@ -157,6 +166,10 @@ impl World {
             Move::LoseStatus { recreated } => next.lose_status(recreated),
             Move::Wipe(serial) => next.wipe(serial),
             Move::Lose(serial) => next.lose(serial),
+            Move::Schedule(serial, node) => next.schedule(serial, node),
+            Move::Drain(node) => next.drain(node),
+            Move::Uncordon(node) => next.nodes.as_mut().map(|nodes| nodes.all[node].open = true),
+            Move::DeleteClaim(serial) => next.delete_claim(serial),
         };
         if happened.is_none() {
             return Ok(None);
@@ -195,7 +208,16 @@ impl World {
         };
         let lost = if let Stage::Recovering { lost, .. } = observed.status.stage { Some(lost) } else { None };
         let saw_leader = lost.and(observed.member_list()).is_some();
+        let exclusions = match act.step {
+            Step::CreatePod { serial, .. }
+                if self.nodes.is_some() && rules.defect != Some(Defect::PlacementIgnored) =>
+            {
+                observed.exclusions_for(serial)
+            }
+            _ => None,
+        };
         let call = Call {
+            exclusions,
             act: *act,
             template,
             resources_hash,
@@ -247,24 +269,17 @@ impl World {
                         retained: false,
                         read_replica: *read_replica,
                         state: DiskState::Intact,
+                        location: None,
                     },
                 );
                 self.data.insert(*serial, None);
             }
-            Step::MarkDisk { serial, cluster, member } => {
-                self.change_disk(*serial, |disk| (disk.cluster, disk.member) = (Some(*cluster), Some(*member)))
-            }
+            Step::MarkDisk { serial, cluster, member } => self.mark_disk(*serial, *cluster, *member),
             Step::GrowDisk { serial, bytes } => self.change_disk(*serial, |disk| disk.bytes = *bytes),
             Step::KeepDisk { serial } => self.change_disk(*serial, |disk| disk.retained = true),
             Step::DeleteDisk { serial } => self.delete_disk(*serial)?,
             Step::CreatePod { serial, mode } if !self.pods.contains_key(serial) => {
                 self.create_pod(*serial, *mode, call)
-            }
-            Step::ResizePod { serial } => {
-                let state = self.pods.get(serial).map(|pod| pod.state);
-                state.into_iter().for_each(|state| self.change_pod(*serial, state));
-                let given = Some(call.resources_hash).filter(|resources_hash| *resources_hash != NOT_IN_PLACE);
-                self.pods.entry(*serial).and_modify(|pod| pod.resources_hash = given);
             }
             Step::DeletePod { serial, force } => self.delete_pod(*serial, *force),
             Step::AddLearner { .. }
@@ -273,9 +288,11 @@ impl World {
             | Step::Replace { .. }
             | Step::RemoveMember { .. }
             | Step::MoveLeader { .. } => {
+                let before = self.tolerance();
                 if let Some(raft) = self.raft.as_mut().filter(|raft| raft.leader.is_some()) {
                     raft.change(&call.act.step);
                 }
+                self.check_tolerance(before)?;
             }
             Step::CreateDisk { .. } | Step::CreatePod { .. } | Step::Compact { .. } | Step::FinalizeUpgrade => {}
         }
@@ -284,6 +301,15 @@ impl World {
             return Err(format!("no quorum is left after: {:?} ({})", call.act.step, call.act.reason));
         }
         Ok(())
+    }
+
+    fn mark_disk(&mut self, serial: Serial, cluster: ClusterId, member: MemberId) {
+        let location = self.pods.get(&serial).and_then(|pod| pod.location.clone());
+        self.change_disk(serial, |disk| {
+            disk.cluster = Some(cluster);
+            disk.member = Some(member);
+            disk.location = location.or(disk.location.take());
+        });
     }
 
     fn is_stop_requested(&self) -> bool {
@@ -318,9 +344,12 @@ impl World {
             failing: call.template == NEVER_READY,
             needless_auth_guard: false,
             node_gone: false,
-            zone: String::new(),
+            location: None,
         };
         self.pods.insert(serial, pod);
+        if let (Some(nodes), Some(exclusions)) = (&mut self.nodes, &call.exclusions) {
+            nodes.exclusions.insert(serial, exclusions.clone());
+        }
 
         // The new Pod postdates the restart request, which therefore no longer applies to it.
         if self.desired.requests.iter().any(|request| matches!(request, Request::Restart(_))) {
@@ -356,7 +385,7 @@ impl World {
     }
 
     /// Notes that a fault or a spec change overtook the call in flight, whose sender is then not to blame for its effect.
-    fn excuse(&mut self) -> Option<()> {
+    pub(crate) fn excuse(&mut self) -> Option<()> {
         if let Some(call) = &mut self.call {
             call.excused = true;
         }
@@ -376,6 +405,7 @@ impl World {
         self.status.suspected_s = None;
         self.status.working = None;
         self.status.moved = None;
+        self.status.lost_voter = None;
         self.change_status();
         if recreated {
             self.pods.clear();

@@ -11,6 +11,7 @@ use conclave_operator::plan::{Desired, Lifecycle, Mode, Plan, Request, Stage};
 use super::{
     defects::Defect,
     moves::{Move, Rules},
+    nodes::Nodes,
     raft::Raft,
     world::{Faults, World},
 };
@@ -47,13 +48,23 @@ struct Search {
 /// # Errors
 /// Returns a violated invariant with the shortest path to it.
 pub(crate) fn explore(scenario: &Scenario, defect: Option<Defect>) -> Result<Tally, String> {
+    explore_on(None, scenario, defect)
+}
+
+/// Like [`explore`], with Pods that need a node. Cordoned nodes return only after the cluster has settled.
+pub(crate) fn explore_on(nodes: Option<Nodes>, scenario: &Scenario, defect: Option<Defect>) -> Result<Tally, String> {
     let rules = Rules { desired_states: scenario.desired_states.clone(), defect };
-    let start = World::new(scenario.desired_states[0].clone());
+    let mut start = World { nodes: nodes.map(Box::new), ..World::new(scenario.desired_states[0].clone()) };
+    let cordoned: Vec<_> =
+        start.nodes.iter_mut().flat_map(|nodes| nodes.all.extract_if(.., |node| !node.open)).collect();
     let mut search =
         Search { start, rules, predecessors: Vec::new(), known: HashSet::new(), converging: HashSet::new() };
     if scenario.settled {
         search.start = search.converges(&search.start.clone())?;
         search.converging.clear();
+    }
+    if let Some(nodes) = &mut search.start.nodes {
+        nodes.all.extend(cordoned);
     }
     search.start.changes_left = scenario.desired_states.len() - 1;
     search.start.faults = scenario.faults;
@@ -205,7 +216,7 @@ impl World {
 
         let healthy = match self.desired.lifecycle {
             Lifecycle::Running if is_lost => matches!(plan, Plan::Blocked(_)),
-            Lifecycle::Running => plan == Plan::Settled && self.is_as_requested(),
+            Lifecycle::Running => plan == Plan::Settled && self.is_as_requested() && self.is_spread(),
             Lifecycle::Hibernating | Lifecycle::Deleted => plan == Plan::Settled && self.pods.is_empty(),
             Lifecycle::Paused => true,
         };

@@ -3,12 +3,15 @@
 use std::{collections::BTreeMap, rc::Rc};
 
 use conclave_operator::plan::{
-    Cluster, ClusterId, Desired, Disk, DiskState, Guard, Lifecycle, ListedMember, MemberId, MemberList, Mode, Observed,
-    Operation, OperationKind, PlannedStep, Pod, PodState, QuorumRisk, Retention, Rollout, Serial, Stage, Stamp, Status,
-    Step,
+    Cluster, ClusterId, Desired, Disk, DiskState, Exclusions, Guard, Lifecycle, ListedMember, MemberId, MemberList,
+    Mode, Observed, Operation, OperationKind, PlannedStep, Pod, PodState, QuorumRisk, Retention, Rollout, Serial,
+    Stage, Stamp, Status, Step,
 };
 
-use super::raft::{Member, Raft};
+use super::{
+    nodes::Nodes,
+    raft::{Member, Raft},
+};
 
 /// The model has only two times: now and long ago.
 pub(crate) const NOW_S: u64 = 1_000_000;
@@ -21,9 +24,6 @@ pub(crate) const NO_SUCH_IMAGE: u64 = 404;
 pub(crate) const NEVER_READY: u64 = 503;
 /// A template whose rollout is never approved.
 pub(crate) const UNAPPROVED: u64 = 403;
-
-/// Resources that cannot be applied by an in-place resize.
-pub(crate) const NOT_IN_PLACE: u64 = 422;
 
 /// The remaining number of faults of each kind.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -52,6 +52,7 @@ pub(crate) struct Call {
     pub(crate) act: PlannedStep,
     pub(crate) template: u64,
     pub(crate) resources_hash: u64,
+    pub(crate) exclusions: Option<Exclusions>,
     /// The user had requested that Pods be stopped when the call was made.
     pub(crate) stop_requested: bool,
     /// The cluster that was being recovered when the call was made.
@@ -84,6 +85,8 @@ pub(crate) struct World {
     pub(crate) served: Option<ClusterId>,
     /// With the defect of F1 the seed's Pod is like any other.
     pub(crate) seeds_serve: bool,
+    /// If `None`, Pods start without a node.
+    pub(crate) nodes: Option<Box<Nodes>>,
 }
 
 pub(crate) fn desired(replicas: u32) -> Desired {
@@ -123,6 +126,7 @@ impl World {
             next_token: 1,
             served: None,
             seeds_serve: false,
+            nodes: None,
         }
     }
 
@@ -150,6 +154,7 @@ impl World {
             disks: self.disks.clone(),
             pods: self.pods.clone(),
             cluster,
+            nodes: self.nodes.as_ref().map_or_else(Vec::new, |nodes| nodes.all.clone()),
         }
     }
 
@@ -162,6 +167,10 @@ impl World {
         disks.retain(|serial, disk| disk.state != DiskState::Leaving || pods.contains_key(serial));
         data.retain(|serial, _| disks.contains_key(serial));
         self.tokens.retain(|serial, _| pods.contains_key(serial));
+        if let Some(nodes) = &mut self.nodes {
+            nodes.volumes.retain(|serial, _| disks.contains_key(serial));
+            nodes.exclusions.retain(|serial, _| pods.contains_key(serial));
+        }
         if let Some(raft) = &mut self.raft {
             for (id, member) in &mut raft.members {
                 let runs = self.pods.get(&member.serial).is_some_and(runs);
@@ -223,7 +232,7 @@ impl World {
         let Some(data) = self.data.get(&serial).copied().filter(|_| pod.template != NO_SUCH_IMAGE) else {
             return Ok(None);
         };
-        if self.disks[&serial].state != DiskState::Intact {
+        if self.disks[&serial].state != DiskState::Intact || (self.nodes.is_some() && pod.location.is_none()) {
             return Ok(None);
         }
         let listed = self.raft.as_ref().and_then(|raft| raft.find(serial));

@@ -30,6 +30,7 @@ pub(crate) fn disk(serial: u32) -> Disk {
         retained: false,
         read_replica: false,
         state: DiskState::Intact,
+        location: None,
     }
 }
 
@@ -46,7 +47,7 @@ pub(crate) fn pod(serial: u32) -> Pod {
         failing: false,
         needless_auth_guard: false,
         node_gone: false,
-        zone: "a".to_owned(),
+        location: None,
     }
 }
 
@@ -86,7 +87,15 @@ pub(crate) fn empty_state(replicas: u32) -> Observed {
     };
     let status = Status { next_serial: Serial(1), ..Status::new(7) };
     let cluster = Cluster::Silent { since_s: LONG_AGO_S };
-    Observed { now_s: NOW_S, desired, status, disks: BTreeMap::new(), pods: BTreeMap::new(), cluster }
+    Observed {
+        now_s: NOW_S,
+        desired,
+        status,
+        disks: BTreeMap::new(),
+        pods: BTreeMap::new(),
+        cluster,
+        nodes: Vec::new(),
+    }
 }
 
 /// Members 1 to `replicas` run, and 1 leads.

@@ -78,7 +78,7 @@ fn row(observation: &Observation, serial: Serial) -> Vec<String> {
     let info = member.and_then(|(id, _)| observation.responses.infos.get(&id));
     let lag = member.filter(|(_, member)| member.is_reachable()).map(|(_, member)| member.lag.to_string());
     let pod = objects.pods.iter().find(|pod| serial_of(&pod.metadata) == Some(serial));
-    let zone = observed.pods.get(&serial).map(|pod| pod.zone.clone()).filter(|zone| !zone.is_empty());
+    let zone = observed.pods.get(&serial).and_then(|pod| pod.location.as_ref()?.zone.clone());
 
     let cells = [
         Some(Names::of(&objects.cluster).member(serial)),

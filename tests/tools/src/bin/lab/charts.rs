@@ -80,6 +80,7 @@ pub(crate) async fn install(client: &Client, state: &Path) -> Result<()> {
         })
         .await?;
     resize(&subject).await?;
+    orphan_pod(&subject).await?;
     users::check_user_lifecycle(client, "shop", &subject).await?;
     // Authentication is now on, so backups need permissions too.
     backups::schedule(client, "shop", &subject).await?;
@@ -105,7 +106,7 @@ pub(crate) async fn install(client: &Client, state: &Path) -> Result<()> {
     helm(&["uninstall", "conclave", "--namespace", OPERATOR])
 }
 
-/// Changes the members' resources and checks that no Pod is replaced.
+/// Changes the members' resources and checks that every server restarts with them.
 async fn resize(subject: &TestCluster) -> Result<()> {
     let pods = async || {
         let pods = subject.members().await?.into_iter();
@@ -118,9 +119,18 @@ async fn resize(subject: &TestCluster) -> Result<()> {
     subject.change(json!({ "pod": { "resources": { "requests": { "cpu": "60m" } } } })).await?;
     subject.settled(BOUND).await?;
     let after = pods().await?;
-    let same = before.iter().zip(&after).all(|((before, old), (after, new))| before == after && old != new);
-    ensure!(same, "Pods were replaced or not resized: {after:?}");
-    println!("        resized {} members in place", after.len());
+    let are_new = before.iter().zip(&after).all(|((before, old), (after, new))| before != after && old != new);
+    ensure!(are_new, "Pods were not replaced with the new resources: {after:?}");
+    Ok(())
+}
+
+/// Removes a Pod's owner, as restore tools do, and waits for the operator to adopt the Pod.
+async fn orphan_pod(subject: &TestCluster) -> Result<()> {
+    let name = subject.leader().await?;
+    let change = Patch::Merge(json!({ "metadata": { "ownerReferences": null } }));
+    subject.pods.patch(&name, &PatchParams::default(), &change).await?;
+    let owners = async || subject.pods.get(&name).await.ok()?.metadata.owner_references;
+    subject.until("to adopt its Pod", BOUND, async |_| owners().await.map(drop)).await?;
     Ok(())
 }
 

@@ -31,6 +31,11 @@ async fn has(subject: &TestCluster, members: i32) -> Result<()> {
             (is_reported && pods.len() == count && pods.iter().all(is_running)).then_some(())
         })
         .await?;
+    let is_spread = async || {
+        let conditions = subject.get().await.ok()?.status?.conditions;
+        conditions.iter().any(|one| one.type_ == "Degraded" && one.status == "False").then_some(())
+    };
+    subject.until("to spread its voters", BOUND, async |_| is_spread().await).await?;
     subject.settled(BOUND).await?;
     Ok(())
 }
@@ -195,7 +200,7 @@ pub(crate) async fn all(subject: &TestCluster) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Disconnects a node. Its member must be replaced, and cleaned up when the node returns.
+/// Disconnects a node. The other two must get no second voter, and its member must return with it.
 ///
 /// # Errors
 /// Fails if either does not happen.
@@ -206,17 +211,15 @@ pub(crate) async fn lose_node(subject: &TestCluster) -> Result<()> {
     let node = lost.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).context("the Pod has no node")?;
     connect_node(node, "down")?;
     subject
-        .until("to recover from a lost node", 2 * BOUND, async |_| {
-            let pods = subject.members().await.ok()?;
-            let others = pods.iter().filter(|pod| pod.metadata.uid != lost.metadata.uid && is_running(pod));
-            (others.count() == 3).then_some(())
+        .until("to wait for the lost node", 2 * BOUND, async |cluster| {
+            cluster.status.as_ref()?.summary.as_ref()?.contains("would share a node or zone").then_some(())
         })
         .await?;
-    println!("{:>6.1} s  a node is gone, and three members are on the other two", started.elapsed().as_secs_f32());
+    println!("{:>6.1} s  a node is gone, and its member is not replaced", started.elapsed().as_secs_f32());
     connect_node(node, "up")?;
     has(subject, 3).await?;
     let remaining = subject.members().await?;
-    ensure!(remaining.iter().all(|pod| pod.metadata.uid != lost.metadata.uid), "the old member is still there");
+    ensure!(remaining.iter().any(|pod| pod.metadata.name == lost.metadata.name), "the member was replaced");
     Ok(())
 }
 
@@ -299,7 +302,8 @@ pub(crate) async fn check_rejections(subject: &TestCluster) -> Result<()> {
         let rejected = response.err().map(|error| error.to_string()).unwrap_or_default();
         ensure!(rejected.contains(word), "{spec}: {rejected:?}");
     }
-    for (change, word) in [(json!({ "storage": { "size": "1Gi" } }), "grow"), (json!({ "version": "0.9.0" }), "minor")]
+    for (change, word) in
+        [(json!({ "storage": { "storageClassName": "other" } }), "class"), (json!({ "version": "0.9.0" }), "minor")]
     {
         let rejected = subject.change(change.clone()).await.err().map(|error| error.to_string()).unwrap_or_default();
         ensure!(rejected.contains(word), "{change}: {rejected:?}");

@@ -44,9 +44,9 @@ pub(super) async fn drain(release: &Release) -> Result<()> {
     let (leader, mut pods) = (cluster.leader().await?, cluster.members().await?);
     pods.sort_by_key(|pod| pod.name_any() != leader);
     let (first, second) = node_of(&pods[0]).zip(node_of(&pods[1])).context("a Pod is not scheduled")?;
-    release.kubectl(&format!("drain {first} --delete-emptydir-data --timeout=3m"))?;
+    release.kubectl(&format!("drain {first} --timeout=3m"))?;
     writer.progress().await?;
-    let blocked = release.kubectl(&format!("drain {second} --delete-emptydir-data --timeout=10s"));
+    let blocked = release.kubectl(&format!("drain {second} --timeout=10s"));
     let message = blocked.err().context("a second node was drained, although the quorum needs it")?.to_string();
     ensure!(message.contains("disruption budget"), "{message}");
     release.reports("Progressing").await?;

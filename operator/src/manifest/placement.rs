@@ -1,0 +1,64 @@
+//! Tells the scheduler where members should run.
+
+use k8s_openapi::api::core::v1::{
+    NodeSelectorRequirement, NodeSelectorTerm, Pod, PreferredSchedulingTerm, TopologySpreadConstraint,
+};
+
+use super::labels::{Names, matching};
+use crate::plan::Exclusions;
+
+/// The node labels over which members are spread.
+pub(crate) const ZONE: &str = "topology.kubernetes.io/zone";
+pub(crate) const HOSTNAME: &str = "kubernetes.io/hostname";
+const HIGHEST_WEIGHT: i32 = 100;
+
+/// Spreads members over zones and nodes on a best-effort basis: a cluster on one node is better than none.
+pub(super) fn spread(names: Names<'_>, role: &str) -> Vec<TopologySpreadConstraint> {
+    // Counting replicas with voters could put a majority of the voters in one zone.
+    let selector = if names.0.spec.read_replicas > 0 { names.role_selector(role) } else { names.selector() };
+    let over = |key: &str| TopologySpreadConstraint {
+        max_skew: 1,
+        topology_key: key.to_owned(),
+        when_unsatisfiable: "ScheduleAnyway".to_owned(),
+        label_selector: Some(matching(selector.clone())),
+        ..TopologySpreadConstraint::default()
+    };
+    vec![over(ZONE), over(HOSTNAME)]
+}
+
+/// Adds the exclusions to the Pod's node affinity. The spread constraints are not enough, because they also count the
+/// member that is being replaced.
+pub fn exclude(pod: &mut Pod, exclusions: &Exclusions) {
+    if exclusions.zones.is_empty() && exclusions.nodes.is_empty() {
+        return;
+    }
+
+    // A rule on a field can have only one value.
+    let not_in = |key: &str, value: &String| NodeSelectorRequirement {
+        key: key.to_owned(),
+        operator: "NotIn".to_owned(),
+        values: Some(vec![value.clone()]),
+    };
+    let restrict = |term: &mut NodeSelectorTerm| {
+        term.match_expressions.get_or_insert_default().extend(exclusions.zones.iter().map(|zone| not_in(ZONE, zone)));
+        term.match_fields
+            .get_or_insert_default()
+            .extend(exclusions.nodes.iter().map(|node| not_in("metadata.name", node)));
+    };
+
+    let affinity = pod.spec.get_or_insert_default().affinity.get_or_insert_default();
+    let affinity = affinity.node_affinity.get_or_insert_default();
+    if exclusions.required {
+        let required = affinity.required_during_scheduling_ignored_during_execution.get_or_insert_default();
+        if required.node_selector_terms.is_empty() {
+            required.node_selector_terms.push(NodeSelectorTerm::default());
+        }
+        // A node has to match only one of the user's terms.
+        required.node_selector_terms.iter_mut().for_each(restrict);
+    } else {
+        let mut preference = NodeSelectorTerm::default();
+        restrict(&mut preference);
+        let preferred = affinity.preferred_during_scheduling_ignored_during_execution.get_or_insert_default();
+        preferred.push(PreferredSchedulingTerm { preference, weight: HIGHEST_WEIGHT });
+    }
+}
