@@ -6,6 +6,7 @@ use conclave_wire::{
     conclave::admin::v1::{self as admin, admin_client::AdminClient},
     etcdserverpb::{self as pb, cluster_client::ClusterClient},
 };
+use futures::{StreamExt, stream::FuturesUnordered};
 
 use super::{Session, endpoint, member, rpc};
 use crate::{
@@ -61,12 +62,13 @@ async fn connect_to_leader(session: &Session) -> Result<Client, Failure> {
     let until = Instant::now() + ELECTION_TIMEOUT;
     loop {
         let whole_cluster = true;
-        for target in endpoint::targets(session, whole_cluster).await? {
-            let mut client = endpoint::member_client(session, target);
-            let deadline = client.deadline();
-            let Ok(status) = endpoint::status(&mut client, deadline).await else { continue };
-            if status.leader != 0 && status.header.unwrap_or_default().member_id == status.leader {
-                return Ok(client);
+        let targets = endpoint::targets(session, whole_cluster).await?;
+        // Ask all members at once, so that a failed one does not cost its timeout.
+        let mut candidates: FuturesUnordered<_> =
+            targets.into_iter().map(|target| keep_if_leader(endpoint::member_client(session, target))).collect();
+        while let Some(candidate) = candidates.next().await {
+            if let Some(leader) = candidate {
+                return Ok(leader);
             }
         }
         if Instant::now() >= until {
@@ -75,6 +77,12 @@ async fn connect_to_leader(session: &Session) -> Result<Client, Failure> {
         }
         tokio::time::sleep(LEADER_POLL_INTERVAL).await;
     }
+}
+
+async fn keep_if_leader(mut client: Client) -> Option<Client> {
+    let deadline = client.deadline();
+    let status = endpoint::status(&mut client, deadline).await.ok()?;
+    (status.leader != 0 && status.header.unwrap_or_default().member_id == status.leader).then_some(client)
 }
 
 async fn progress(session: &Session) -> Result<(), Failure> {
