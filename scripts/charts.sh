@@ -31,7 +31,7 @@ template() {
   "$helm" template trial "charts/$1" --namespace trial --values "$2" "${@:3}"
 }
 
-for chart in conclave-operator conclave-cluster; do
+for chart in conclave conclave-operator conclave-cluster; do
   readme=charts/$chart/README.md
   cp "$readme" "$work/README.md"
   "$cache/node_modules/.bin/readme-generator" -v "charts/$chart/values.yaml" -r "$work/README.md" >"$work/log" || fail "$(cat "$work/log")"
@@ -44,7 +44,7 @@ for chart in conclave-operator conclave-cluster; do
     template "$chart" "$values" --api-versions monitoring.coreos.com/v1 >"$work/all.yaml"
     "$cache/bin/python" - "$work/all.yaml" "$work/known.yaml" <<'P'
 import sys, yaml
-foreign = ("conclave.dev/", "monitoring.coreos.com/")
+foreign = ("conclave.dev/", "monitoring.coreos.com/", "cert-manager.io/")
 documents = [one for one in yaml.safe_load_all(open(sys.argv[1])) if one and not one["apiVersion"].startswith(foreign)]
 yaml.safe_dump_all(documents, open(sys.argv[2], "w"))
 P
@@ -131,6 +131,17 @@ refuse conclave-cluster "no entry in users" --set passwordSecrets.app.name=a,pas
 refuse conclave-cluster "no entry in users" --set zookeeperAccess.app=true
 refuse conclave-cluster finalizeVersion --set finalizeVersion=true
 refuse conclave-cluster "only one of" --set "backup.schedule=0 2 * * *" --set backup.continuous.fullEverySeconds=60
+refuse conclave-cluster "backup.place is needed" --values charts/conclave-cluster/values-production.yaml
+template conclave-cluster charts/conclave-cluster/values-production.yaml --values docs/kubernetes/examples/values.yaml \
+  --set backup.place.url=s3://bucket/orders >"$work/log"
+refuse conclave replicas --set replicas=2
+refuse conclave replicaCount --set replicaCount=3
+refuse conclave rbac --set auth.rbac.rootPassword=secret
+refuse conclave "only one of" --set auth.rootPassword=secret,auth.existingSecret=login
+refuse conclave "needs tls.existingSecret" --set tls.requireClientCertificates=true
+refuse conclave "one of url and claim" --set backup.schedule=@daily
+refuse conclave "needs restore.backup" --set restore.place.claim=backups
+release=a-name-that-is-much-longer-than-any-member-could-bear refuse conclave "45 characters"
 
 # omits PATTERN RELEASE CHART ARGUMENT...: the chart renders, and no line matches
 omits() {
@@ -141,6 +152,7 @@ for chart in conclave-operator conclave-cluster; do
   omits '(runAs(User|Group)|fsGroup): [0-9]' trial "$chart" --api-versions security.openshift.io/v1
   omits ': 2024([,}]|$)' 2024 "$chart" --namespace 2024 --set networkPolicy.enabled=true --set-string fullnameOverride=2024
 done
+omits '(runAs(User|Group)|fsGroup)"' trial conclave --api-versions security.openshift.io/v1
 omits 'port: (dns|consul|xds|zookeeper)' trial conclave-cluster --values charts/conclave-cluster/ci/protocols-values.yaml \
   --set-json 'networkPolicy.clients=[],networkPolicy.dnsClients=[]'
 omits '^  name: "(billing|.*_.*)"' copy conclave-cluster --set prefixUserResources=true --set-json 'users={"billing": [], "app_user": []}'
@@ -169,4 +181,11 @@ for name in shop-locks shop; do
 done
 if "$helm" template shop "$work/shop" >"$work/log" 2>&1; then fail "two clusters share a name"; fi
 grep -qF "both name their cluster shop" "$work/log" || fail "$(cat "$work/log")"
+
+if [ -z "${CONCLAVE_BIN:-}" ]; then
+  . scripts/env.sh
+  cargo build --locked --workspace --bin conclave --bin conclavectl
+  CONCLAVE_BIN=${CARGO_TARGET_DIR:-target}/debug/conclave
+fi
+HELM=$helm CONCLAVE_BIN=$(realpath "$CONCLAVE_BIN") "$cache/bin/python" -B -m unittest discover tests/charts
 echo "step passed: charts"

@@ -1,8 +1,8 @@
-# A starting point for production. docs/kubernetes/examples.md lists what you must add.
+# A starting point for production. docs/kubernetes/examples.md lists the values to add.
 replicas: 3
 
 storage:
-  # Room for the quota, a second copy of the data while a snapshot is installed, and the Raft log.
+  # Space for the quota, a second copy of the data while a snapshot is installed, and the Raft log.
   size: 20Gi
 
 server:

@@ -1,0 +1,105 @@
+"""Runs the Deployments of docs/kubernetes/examples, and the members of the Compose file."""
+
+import re
+import socket
+import struct
+
+import yaml
+from pods import ROOT, Pod, Site, first, render
+
+EXAMPLES = ROOT / "docs/kubernetes/examples"
+
+
+class Deployments(Site):
+    def setUp(self) -> None:
+        """Starts one member, with the users that the operator would create from the examples' values."""
+        super().setUp()
+        wanted = yaml.safe_load((EXAMPLES / "values.yaml").read_text())
+        values = {
+            "replicas": 1,
+            "auth": {"rootPassword": "secret"},
+            "tls": {"issuerRef": {"name": "authority"}, "requireClientCertificates": True},
+            "discovery": {"dns": wanted["discovery"]["dns"]},
+            "server": {"extraArgs": [f"--registry-anonymous-user={wanted['discovery']['anonymousUser']}"]},
+        }
+        manifests = render(values)
+        [self.member] = self.install(manifests)
+        self.addresses["orders"] = self.member.address
+        self.issue_rendered_certificate(manifests)
+        self.run_until_ready([self.member])
+
+        for user, [grant] in wanted["users"].items():
+            self.member.ctl("user", "add", user, "--no-password")
+            self.member.ctl("role", "add", user)
+            self.member.ctl("role", "grant-permission", user, "--prefix", grant["access"].lower(), grant["prefix"])
+            self.member.ctl("user", "grant-role", user, user)
+
+    def start(self, example: str, name: str) -> Pod:
+        manifests = list(yaml.safe_load_all((EXAMPLES / example).read_text()))
+        return Pod(self, name, first(manifests, "Deployment")["spec"]["template"]["spec"]).start()
+
+    def is_in_dns(self, pod: Pod) -> bool:
+        header = struct.pack(">6H", 1, 0, 1, 0, 0, 0)
+        address_query = header + b"\x03web\x07service\x08conclave\x00" + struct.pack(">2H", 1, 1)
+        with socket.socket(type=socket.SOCK_DGRAM) as resolver:
+            resolver.settimeout(60)
+            resolver.sendto(address_query, (self.member.address, 8600))
+            return socket.inet_aton(pod.address) in resolver.recv(512)
+
+    def test_one_scheduler_leads_at_a_time(self) -> None:
+        def tokens(pod: Pod) -> list[int]:
+            return [int(token) for token in re.findall(r"leading with fencing token (\d+)", pod.log.read_text())]
+
+        self.issue("orders-user-scheduler", "scheduler", "authority")
+        leader = self.start("scheduler.yaml", "leader")
+        self.until("one Pod leads", lambda: tokens(leader))
+        standby = self.start("scheduler.yaml", "standby")
+        queue = ["get", "scheduler/", "--prefix", "--keys-only"]
+        self.until("the other waits", lambda: len(self.member.ctl(*queue).split()) == 2)
+        self.assertEqual(tokens(standby), [])
+
+        leader.stop()
+        self.until("it takes over with a higher token", lambda: tokens(standby) > tokens(leader))
+
+    def test_a_service_outlives_its_certificate(self) -> None:
+        # The first certificate has a CA of its own, so that the test decides when it stops being valid.
+        self.issue("expiring", "expiring")
+        self.issue("conclave-client", "web", "expiring")
+        self.trust("conclave-client", "authority")
+        self.trust("shop-conclave-tls", "authority", "expiring")
+        web = self.start("web.yaml", "web")
+        self.until("DNS lists the Pod", lambda: self.is_in_dns(web))
+
+        self.member.kill()
+        self.issue("conclave-client", "web", "authority")
+        self.trust("shop-conclave-tls", "authority")
+        self.run_until_ready([self.member])
+        for lease in self.member.ctl("lease", "list").splitlines()[1:]:
+            # The lease may also expire by itself.
+            result = self.member.try_ctl("lease", "revoke", lease)
+            self.assertRegex(result.stdout + result.stderr, "revoked|lease not found")
+        self.until("the Pod registers again", lambda: web.address in self.member.ctl("get", "web/", "--prefix"))
+        self.until("DNS lists it again", lambda: self.is_in_dns(web))
+
+        web.stop()
+        self.until("DNS drops the Pod", lambda: not self.is_in_dns(web))
+
+
+class Compose(Site):
+    def test_the_three_members_form_one_cluster(self) -> None:
+        pods = []
+        for name, service in yaml.safe_load((ROOT / "packaging/compose.yaml").read_text())["services"].items():
+            volume, path = service["volumes"][0].split(":")
+            container = {
+                "command": ["conclave"],
+                "args": service["command"],
+                "env": [{"name": key, "value": value} for key, value in service["environment"].items()],
+                "volumeMounts": [{"name": volume, "mountPath": path}],
+            }
+            volumes = [{"name": volume, "persistentVolumeClaim": {"claimName": volume}}]
+            pods.append(Pod(self, name, {"containers": [container], "volumes": volumes}).start())
+
+        endpoints = [f"--endpoints={pod.address}:2379" for pod in pods]
+        self.until("all are healthy", lambda: pods[0].try_ctl(*endpoints, "endpoint", "health").returncode == 0)
+        pods[0].ctl(endpoints[0], "put", "greeting", "hello")
+        self.assertEqual([pods[0].ctl(endpoint, "get", "greeting") for endpoint in endpoints], ["greeting\nhello"] * 3)
