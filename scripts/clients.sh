@@ -4,7 +4,8 @@
 #   scripts/clients.sh generate                regenerate their code from proto/proto/conclave/v1
 #   scripts/clients.sh build DIR [COMMIT]      install both packages, their examples and their tests into DIR
 #   scripts/clients.sh current                 the same for the checkout, once, in the cache; prints the directory
-#   scripts/clients.sh examples DIR HOST:PORT  after `build DIR`, run the guide's examples and those of the last release
+#   scripts/clients.sh examples DIR HOST:PORT  after `build DIR`, run the examples of the guides and the packages
+#   scripts/clients.sh released DIR HOST:PORT  after `build DIR`, run the examples of each release on today's packages
 #   scripts/clients.sh java DIR                generate Java stubs and compile them into DIR, beside jetcd
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -12,7 +13,6 @@ cd "$(dirname "$0")/.."
 
 # Generated Python needs a protobuf at least as new as its generator, so this is the oldest supported version.
 generator=grpcio-tools==1.71.2
-released=191e86dd
 tools=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}/client-tools
 go=$(scripts/setup.sh oracle)
 export CGO_ENABLED=0
@@ -29,6 +29,21 @@ pip_install() {
 # Runs a holder program until its output is closed, and checks that it got the lock twice.
 takes_turns() {
   [ "$(timeout 120 "$@" 2>holder.log | head -n 6 | uniq | wc -l)" -ge 2 ] || { cat holder.log >&2; return 1; }
+}
+
+# Builds a release's Go tests and example against today's package, and unpacks its Python ones, into $2.
+build_released() {
+  rm -rf "$2"
+  mkdir -p "$2/source"
+  cp -R clients/go "$2/source"
+  rm "$2"/source/go/*_test.go
+  tar -xzf "$1" -C "$2/source"
+  build_go "$2"
+}
+
+build_go() {
+  "$go" -C "$1/source/go" build -trimpath -ldflags=-s -o "$1/go-holder" ./examples/holder
+  "$go" -C "$1/source/go" test -trimpath -ldflags=-s -vet=off -c -o "$1/go-tests"
 }
 
 case ${1:-} in
@@ -52,9 +67,11 @@ case ${1:-} in
     else
       cp -RT clients "$out/source"
       "$go" -C "$out/source/go" build -trimpath -o "$out/go-driver" ./internal/driver
+      for archive in clients/released/*.tar.gz; do
+        build_released "$archive" "$out/released/$(basename "$archive" .tar.gz)"
+      done
     fi
-    "$go" -C "$out/source/go" build -trimpath -o "$out/go-holder" ./examples/holder
-    "$go" -C "$out/source/go" test -trimpath -vet=off -c -o "$out/go-tests"
+    build_go "$out"
     pip_install --no-compile --no-warn-conflicts --upgrade --target "$out/python" "$out/source/python"
     ;;
   current)
@@ -74,18 +91,16 @@ case ${1:-} in
   examples)
     out=$(realpath "${2:?examples needs a directory}")
     endpoint=${3:?examples needs the address of a member}
-    mkdir -p "$out/app/released"
-    sed "s/127.0.0.1:2379/$endpoint/" docs/clients/packages.md | awk -v app="$out/app" '
+    mkdir -p "$out/app"
+    sed "s/127.0.0.1:2379/$endpoint/" docs/clients/{go,python}.md | awk -v app="$out/app" '
       /^```/ { file = $0 == "```go" ? app "/main.go" : $0 == "```python" ? app "/guide" NR ".py" : ""; next }
       file { print > file }'
-    git show "$released:clients/go/examples/holder/main.go" >"$out/app/released/main.go"
-    git show "$released:clients/python/examples/holder.py" >"$out/app/released/holder.py"
     cd "$out/app"
 
     "$go" mod init example.test/app
     "$go" mod edit -replace "github.com/conclave-dev/conclave/clients/go=$out/source/go"
     "$go" mod tidy
-    "$go" build -trimpath -o bin/ . ./released
+    "$go" build -trimpath -o bin/ .
     timeout 120 bin/app
 
     pip_install --no-compile --target "$out/gevent" gevent
@@ -95,10 +110,19 @@ case ${1:-} in
       grep -q asyncio "$example" || timeout 120 python3 -m gevent.monkey "$example"
     done
 
-    takes_turns bin/released "$endpoint" released-go
-    takes_turns python3 released/holder.py "$endpoint" released-python
     takes_turns "$out/go-holder" "$endpoint" go
     takes_turns python3 "$out/source/python/examples/holder.py" "$endpoint" python
+    ;;
+  released)
+    out=$(realpath "${2:?released needs a directory}")
+    endpoint=${3:?released needs the address of a member}
+    logs=$(mktemp -d)
+    trap 'rm -r "$logs"' EXIT
+    cd "$logs"
+    for release in "$out"/released/*; do
+      takes_turns "$release/go-holder" "$endpoint" "go-${release##*/}"
+      PYTHONPATH=$out/python takes_turns python3 "$release/source/python/examples/holder.py" "$endpoint" "python-${release##*/}"
+    done
     ;;
   java)
     out=$(realpath "${2:?java needs a directory}")
@@ -115,7 +139,7 @@ case ${1:-} in
     javac -J-XX:TieredStopAtLevel=1 -cp "$out/lib/*" -d "$out" "$out"/dev/conclave/v1/*.java tests/foreign/java/GeneratedStubs.java
     ;;
   *)
-    sed -n '2,8s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,9s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

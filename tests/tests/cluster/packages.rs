@@ -47,28 +47,35 @@ impl Packages {
         command
     }
 
-    /// Runs their own tests on a cluster with authentication, whose first endpoint is its dead leader.
     async fn test(&self) -> Result<()> {
-        let mut cluster = Cluster::unproxied(Kind::Conclave, 3, vec!["--bcrypt-cost=4".to_owned()])?;
-        let leader = cluster.leader().await?;
-        let mut urls = cluster.urls();
-        urls.rotate_left(leader);
-        let ctl = Bare::new(cluster.members[leader].client).by(conclavectl()?);
-        ensure!(ctl.run(&["user", "add", "root:secret"], "")?.success && ctl.run(&["auth", "enable"], "")?.success);
-        // A linearizable read makes each member apply `auth enable`, which the tests of wrong passwords depend on.
-        for url in &urls {
-            let options = Options::new([url]).user("root", "secret");
-            eventually("a read as root", async || Ok(options.clone().connect().await?.get("k").await?)).await?;
-        }
-        cluster.kill(leader)?;
-
-        for mut tests in [self.python("tests/test_conclave.py"), self.program("go-tests")] {
-            tests.env("CONCLAVE_ENDPOINTS", urls.join(",")).current_dir(self.0.join("source/go"));
-            let status = wait_for_end(&mut tests.spawn()?, Duration::from_secs(300))?;
-            ensure!(status.success(), "{tests:?}: {status}");
-        }
-        Ok(())
+        run_tests(self.python("tests/test_conclave.py"), &self.0, 3).await
     }
+}
+
+/// Runs Python tests, and the Go tests in `build`, on a cluster with authentication.
+/// With several members, the first endpoint is the dead leader.
+async fn run_tests(python: Command, build: &Path, members: usize) -> Result<()> {
+    let mut cluster = Cluster::unproxied(Kind::Conclave, members, vec!["--bcrypt-cost=4".to_owned()])?;
+    let leader = cluster.leader().await?;
+    let mut urls = cluster.urls();
+    urls.rotate_left(leader);
+    let ctl = Bare::new(cluster.members[leader].client).by(conclavectl()?);
+    ensure!(ctl.run(&["user", "add", "root:secret"], "")?.success && ctl.run(&["auth", "enable"], "")?.success);
+    // A linearizable read makes each member apply `auth enable`, which the tests of wrong passwords depend on.
+    for url in &urls {
+        let options = Options::new([url]).user("root", "secret");
+        eventually("a read as root", async || Ok(options.clone().connect().await?.get("k").await?)).await?;
+    }
+    if members > 1 {
+        cluster.kill(leader)?;
+    }
+
+    for mut tests in [python, Command::new(build.join("go-tests"))] {
+        tests.env("CONCLAVE_ENDPOINTS", urls.join(",")).current_dir(build.join("source/go"));
+        let status = wait_for_end(&mut tests.spawn()?, Duration::from_secs(300))?;
+        ensure!(status.success(), "{tests:?}: {status}");
+    }
+    Ok(())
 }
 
 #[tokio::test]
@@ -76,16 +83,38 @@ async fn the_packages_pass_their_tests() -> Result<()> {
     Packages::current()?.test().await
 }
 
+fn releases_with_packages() -> impl Iterator<Item = Release> {
+    Release::ALL.into_iter().filter(|release| *release != Release::First)
+}
+
 #[tokio::test]
-#[ignore = "long: builds the packages of the last release"]
+async fn released_tests_and_examples_pass_on_todays_packages() -> Result<()> {
+    let today = Packages::current()?;
+    for release in releases_with_packages() {
+        let build = today.0.join("released").join(release.commit());
+        let mut python = today.python("tests/released.py");
+        python.arg(build.join("source/python/tests/test_conclave.py"));
+        // A test of 191e86dd checks a fence with a serializable read, which a lagging follower would fail.
+        run_tests(python, &build, 1).await?;
+    }
+
+    let cluster = Cluster::bootstrap(Kind::Conclave, 1, &[]).await?;
+    script("released", &today.0, Some(&cluster.members[0].client.to_string()))
+}
+
+#[tokio::test]
+#[ignore = "long: builds the packages of each release"]
 async fn the_released_packages_pass_their_tests() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    Packages::install(dir.path(), Some(Release::Second.commit()))?.test().await
+    for release in releases_with_packages() {
+        let dir = tempfile::tempdir()?;
+        Packages::install(dir.path(), Some(release.commit()))?.test().await?;
+    }
+    Ok(())
 }
 
 #[tokio::test]
 #[ignore = "long: builds Go applications, and installs gevent"]
-async fn the_guides_examples_and_released_programs_run() -> Result<()> {
+async fn the_guides_examples_run() -> Result<()> {
     let dir = tempfile::tempdir()?;
     Packages::install(dir.path(), None)?;
     let cluster = Cluster::bootstrap(Kind::Conclave, 1, &[]).await?;
