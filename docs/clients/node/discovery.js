@@ -4,7 +4,7 @@ import { on, once } from "node:events";
 import { setTimeout } from "node:timers/promises";
 import { connect } from "./store.js";
 
-const SERVICE = "services/greeter/";
+const SERVICE = "greeter/";
 const client = connect();
 
 /** Keeps the address known until the signal comes. */

@@ -10,7 +10,7 @@ import pyetcd
 from pyetcd.events import PutEvent
 from store import connect
 
-SERVICE = "services/greeter/"
+SERVICE = "greeter/"
 
 
 @contextmanager

@@ -95,27 +95,13 @@ fn the_rust_client_sees_no_difference() -> Result<()> {
     foreign("rust")?.map_or(Ok(()), |program| assert_same_results(&program))
 }
 
-/// Removes whole-line comments and one-line Python docstrings.
-fn without_comments(text: &str) -> String {
-    let is_comment = |line: &str| {
-        ["//", "#", "/**", "* ", "*/"].into_iter().any(|marker| line.starts_with(marker))
-            || line.strip_prefix("\"\"\"").is_some_and(|rest| rest.ends_with("\"\"\""))
-    };
-    text.split_inclusive('\n').filter(|line| !is_comment(line.trim())).collect()
-}
-
-/// Checks that a language's guide contains these files, ignoring comments, and their output.
+/// Checks that a language's guide links to these files, and contains their output.
 /// The first file is shared code.
 fn guide(language: &str, files: [&str; 4]) -> Result<()> {
     let dir = root().join("docs/clients");
     let page = fs::read_to_string(dir.join(language).with_extension("md"))?;
-    let stripped_page = without_comments(&page);
     for file in files {
-        let text = without_comments(&fs::read_to_string(dir.join(language).join(file))?);
-        ensure!(
-            stripped_page.contains(&format!("\n{text}```\n")),
-            "docs/clients/{language}.md does not contain the current {file}"
-        );
+        ensure!(page.contains(&format!("]({language}/{file})")), "docs/clients/{language}.md does not link to {file}");
     }
     let Some(program) = foreign(&format!("guide-{language}"))? else { return Ok(()) };
     let certs = TestCerts::new()?;

@@ -20,7 +20,7 @@ import (
 	"conclave.example/clients/store"
 )
 
-const service = "services/greeter"
+const service = "greeter"
 
 // register keeps an address known until ctx is done.
 func register(ctx context.Context, client *clientv3.Client, address string) {

@@ -15,7 +15,7 @@ import java.util.function.Consumer;
 
 /** Two servers come, a client sees them by the name of their service, and one goes. */
 public final class Discovery {
-    private static final String SERVICE = "services/greeter/";
+    private static final String SERVICE = "greeter/";
 
     /** Keeps the address known until this thread is interrupted. */
     static Void register(Client client, String address) throws InterruptedException {
