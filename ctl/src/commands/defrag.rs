@@ -7,7 +7,7 @@ use conclave_wire::etcdserverpb::{self as pb, maintenance_client::MaintenanceCli
 use super::{Session, endpoint, rpc};
 use crate::{
     cli::{Defrag, Globals},
-    client::Repeat,
+    client::{Client, Deadline, Repeat},
     failure::{Failure, code},
     print::{duration, emit},
 };
@@ -15,23 +15,23 @@ use crate::{
 /// Rewriting a large store takes far longer than the default `--command-timeout`.
 const REWRITE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// Opens a session for requests that wait for a rewrite of the store.
-pub(super) fn rewrite_session(globals: &Globals) -> Result<Session, Failure> {
-    let mut session = Session::new(globals)?;
-    if !globals.sources.contains_key("command-timeout") {
-        session.config.command_timeout = REWRITE_TIMEOUT;
-    }
-    Ok(session)
+/// Returns the deadline for a request that waits for a rewrite of the store.
+pub(super) async fn rewrite_deadline(globals: &Globals, client: &mut Client) -> Deadline {
+    let usual = client.deadline();
+    // An unreachable member must still fail in the usual time.
+    let may_wait = !globals.sources.contains_key("command-timeout") && endpoint::status(client, usual).await.is_ok();
+    if may_wait { Deadline::after(REWRITE_TIMEOUT) } else { usual }
 }
 
 /// Defragments members one at a time, so that at most one is affected.
 pub(super) async fn run(globals: &Globals, args: &Defrag) -> Result<(), Failure> {
-    let session = rewrite_session(globals)?;
+    let session = Session::new(globals)?;
     let mut failed = false;
     for target in endpoint::targets(&session, args.cluster).await? {
         let mut client = endpoint::member_client(&session, target);
         let started = Instant::now();
-        let response = rpc!(client, Repeat::No, MaintenanceClient.defragment, pb::DefragmentRequest {});
+        let deadline = rewrite_deadline(globals, &mut client).await;
+        let response = rpc!(client, by deadline, Repeat::No, MaintenanceClient.defragment, pb::DefragmentRequest {});
         let elapsed = duration(started.elapsed());
         let name = client.endpoint();
         match response {

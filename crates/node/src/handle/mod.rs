@@ -610,17 +610,19 @@ impl Handle {
         loop {
             let (response, response_rx) = oneshot::channel();
             self.events.push(Event::TransferLeader(to, response));
-            match response_rx.await.map_err(|_| Error::Stopped)? {
-                Ok(()) => break,
-                // The member table lists `to` as a voter, and Raft is about to receive that change. Or this leader is
-                // new, and has yet to learn how much of the log `to` has.
-                Err(Error::BadLeaderTransferee | Error::Unhealthy)
-                    if self.shared.now_ms() < started_ms + self.limits.election_ms =>
-                {
-                    tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
-                }
-                Err(error) => return Err(error),
+            let Err(error) = response_rx.await.map_err(|_| Error::Stopped)? else { break };
+            let is_down = |survey: Survey| survey.members.iter().any(|member| member.id == to && !member.alive);
+            let may_pass_soon = match error {
+                // The member table lists `to` as a voter, and Raft is about to receive that change.
+                Error::BadLeaderTransferee => true,
+                // A new leader has yet to learn how much of the log `to` has.
+                Error::Unhealthy => !self.shared.progress().is_some_and(is_down),
+                _ => false,
+            };
+            if !may_pass_soon || self.shared.now_ms() >= started_ms + self.limits.election_ms {
+                return Err(error);
             }
+            tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
         }
 
         // Raft aborts after one election timeout. Allow another to learn of the new leader.
