@@ -73,7 +73,9 @@ async fn a_replica_serves_reads_watches_writes_and_leases() -> Result<()> {
     wait_until_ready(&cluster).await?;
     cluster.kill(VOTER)?;
     ensure!(get(&cluster.client(REPLICA).await?, true).await? == revision);
-    cluster.rejected(REPLICA, &["get", "key", "--command-timeout=1s"]).context("a read needs the leader")?;
+    let ctl = Bare::new(cluster.members[REPLICA].client).by(conclavectl()?);
+    let read = ctl.run(&["get", "key", "--command-timeout=1s"], "")?;
+    ensure!(!read.success, "a read needs the leader: {read:?}");
     Ok(())
 }
 
