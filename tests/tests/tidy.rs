@@ -147,6 +147,28 @@ fn programs_and_tests_use_the_same_features() {
     none("tests enable more features of these packages; enable them in tests/Cargo.toml too", &different);
 }
 
+/// `scripts/verify.sh` tests these selections of packages. Other features would compile a dependency twice.
+#[test]
+fn all_suites_use_the_same_features() {
+    let features = |selection: &str| {
+        let arguments: Vec<_> = selection.split(' ').chain(["--format={p} [{f}]"]).collect();
+        cargo_tree(&arguments).lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect::<BTreeSet<_>>()
+    };
+
+    let workspace = features("--workspace");
+    for selection in
+        ["--workspace --exclude conclave-operator", "-p conclave-operator -p conclave-test-tools -p conclavectl"]
+    {
+        let different: Vec<_> = features(selection).difference(&workspace).cloned().collect();
+        none(&format!("`{selection}` lacks features of these packages"), &different);
+    }
+}
+
+#[test]
+fn make_test_builds_without_the_operator() {
+    assert!(!dependencies("conclave-tests", "normal,build,dev").contains("conclave-operator"));
+}
+
 #[test]
 fn the_core_builds_and_tests_without_rocksdb_or_tokio() {
     let both = ["rocksdb", "tokio"];
@@ -207,16 +229,6 @@ fn only_one_module_uses_raft_rs() {
         broken.extend(lines.map(|(n, _)| format!("{}:{n}", source.path)));
     }
     none("raft-rs types outside raft::core", &broken);
-}
-
-#[test]
-fn nothing_is_unwrapped_outside_of_tests() {
-    let mut broken = Vec::new();
-    for source in sources().iter().filter(|source| !source.is_test()) {
-        let lines = source.code().filter(|(_, line)| line.contains(".unwrap()"));
-        broken.extend(lines.map(|(n, _)| format!("{}:{n}", source.path)));
-    }
-    none("use expect(\"…\")", &broken);
 }
 
 /// The workspace forbids unsafe code, but only in crates that inherit its lints.

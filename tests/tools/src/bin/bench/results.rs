@@ -120,10 +120,6 @@ fn load(dir: &Path, section: &str) -> Result<Run> {
 ///
 /// # Errors
 /// Fails if a page's markers are invalid, or a section is missing or from another commit or machine.
-fn generate() -> Result<[(&'static str, String); 3]> {
-    generate_from(root())
-}
-
 fn generate_from(dir: &Path) -> Result<[(&'static str, String); 3]> {
     let Run { commit, machine, .. } = load(dir, SECTIONS[0].0)?;
     let mut pages = BTreeMap::new();
@@ -168,10 +164,10 @@ fn fill_in(path: &'static str, texts: &BTreeMap<&str, String>) -> Result<(&'stat
 
 #[cfg(test)]
 mod tests {
-    use conclave_tests::generated::check_file;
+    use conclave_tests::{generated::check_file, process::root};
 
     #[test]
     fn the_benchmark_reference_is_current() -> anyhow::Result<()> {
-        super::generate()?.iter().try_for_each(|(path, text)| check_file(path, text))
+        super::generate_from(root())?.iter().try_for_each(|(path, text)| check_file(path, text))
     }
 }
