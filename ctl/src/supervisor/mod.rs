@@ -108,6 +108,13 @@ impl Tree {
         Ok(Self { watchdog, report, child_exited })
     }
 
+    /// Waits until a signal can reach the program, or until it has failed to start.
+    pub(crate) async fn started(&mut self) {
+        while self.report().is_none() && matches!(self.watchdog.try_wait(), Ok(None)) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     fn report(&self) -> Option<Report> {
         Report::read(&self.report)
     }

@@ -38,6 +38,8 @@ pub(super) async fn run(
     notices::write_in_background()?;
     let mut running = program::start(&options.words, options.supervision, /* deadline */ None, |_| {})?;
     signals.receive_ignored()?;
+    // If the cluster refuses the instance, there must be a program to stop.
+    running.tree.started().await;
 
     let mut registration = None;
     let mut refusal = None;

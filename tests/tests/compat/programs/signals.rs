@@ -18,8 +18,7 @@ setsid sh -c 'echo started; until test -e finish || ! test -e scheduler; do slee
 until wait; do :; done
 "#;
 
-async fn check_signals(wrapper: &str) -> Result<()> {
-    let machine = Machine::new().await?;
+async fn check_signals(machine: Machine, wrapper: &str) -> Result<()> {
     fs::write(machine.path("scheduler"), SCHEDULER)?;
     ensure!(machine.start("conclavectl queue create q && conclavectl queue put q job")?.code().await? == 0);
     let job = machine.start(&format!("exec {wrapper} sh scheduler"))?;
@@ -42,7 +41,12 @@ async fn check_signals(wrapper: &str) -> Result<()> {
 
 #[tokio::test]
 async fn each_signal_reaches_only_the_program_and_only_once() -> Result<()> {
-    try_join_all([ALONE, TINI, LOCK, REGISTER, CRON, QUEUE].map(check_signals)).await.map(drop)
+    // Starting a member blocks this thread, so start all of them before any check waits for something.
+    let mut checks = Vec::new();
+    for wrapper in [ALONE, TINI, LOCK, REGISTER, CRON, QUEUE] {
+        checks.push(check_signals(Machine::new().await?, wrapper));
+    }
+    try_join_all(checks).await.map(drop)
 }
 
 #[tokio::test]

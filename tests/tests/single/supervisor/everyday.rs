@@ -180,10 +180,12 @@ async fn a_program_is_registered_from_listening_until_its_exit() -> Result<()> {
 
 #[tokio::test]
 async fn a_refused_registration_names_its_cause() -> Result<()> {
-    let (server, client, ctl) = start().await?;
+    let (server, client, _) = start().await?;
     let refuses = |line: &str, cause: &str| {
         let line = format!("service register web {line}");
-        let errors = ctl.run(&line.split(' ').collect::<Vec<_>>(), "")?.errors.concat();
+        let mut command = Running::spawn(&server, &line.split(' ').collect::<Vec<_>>(), "")?;
+        ensure!(command.exit_code()? != Some(0), "{line}");
+        let errors = fs::read_to_string(command.dir.path().join("log"))?;
         ensure!(errors.contains(cause), "{line}: {errors}");
         Ok(())
     };
