@@ -29,7 +29,7 @@ use tonic::{
 
 use crate::endpoint::{Address, Encryption, Endpoint};
 pub(crate) use activity::Activity;
-use activity::RecordingSocket;
+use activity::{Greeting, RecordingSocket};
 
 /// The head start of each attempt to connect over the next one.
 pub(crate) const STAGGER: Duration = Duration::from_millis(200);
@@ -81,19 +81,15 @@ impl TransportOptions {
         endpoint.connect_with_connector(connector).await.map_err(|error| root_cause(&error))
     }
 
-    /// Connects to a member, and waits for its first frame. A relay or the kernel may accept connections for a member
-    /// that is gone.
-    pub(crate) async fn dial_member(&self, target: &Endpoint) -> Result<(Channel, Arc<Activity>), String> {
+    /// Connects to a member. A relay or the kernel may accept connections for one that is gone, so only the greeting
+    /// shows that it is there.
+    pub(crate) async fn dial_member(&self, target: &Endpoint) -> Result<(Channel, Arc<Activity>, Greeting), String> {
         let (endpoint, mut connector) = self.configure(target).map_err(|error| error.to_string())?;
         let (activity, greeting) = Activity::new();
         connector.activity = Some(Arc::clone(&activity));
 
         let channel = endpoint.connect_with_connector(connector).await.map_err(|error| root_cause(&error))?;
-        match timeout(self.dial_timeout, greeting).await {
-            Ok(Ok(Err(refusal))) => Err(refusal),
-            Ok(_) => Ok((channel, activity)),
-            Err(_) => Err("timed out waiting for a response".to_owned()),
-        }
+        Ok((channel, activity, greeting))
     }
 
     /// Returns a channel that connects on first use and reconnects after failures.

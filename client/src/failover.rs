@@ -7,7 +7,8 @@ mod search;
 
 use std::{
     future::pending,
-    sync::{Arc, Weak},
+    pin::pin,
+    sync::{Arc, Mutex as StdMutex, Weak},
     time::Duration,
 };
 
@@ -23,14 +24,17 @@ use crate::{
     Address, Endpoint, Error, TransportOptions,
     call::{AttemptOutcome, classify, is_broken, unary},
     dial::{Activity, lookup},
+    locked,
     store::cancel_on,
 };
-use search::Search;
+use search::{Pace, Search};
 
 /// How long a request waits before its member is probed. The interval grows with the wait, up to the maximum.
 const FIRST_PROBE: Duration = Duration::from_millis(500);
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A probe that has timed out stays open this long, because its response would end the search for another member.
+const LATE_PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Ordered from worst to best.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -91,7 +95,7 @@ impl Route {
     /// # Errors
     /// [`Error::Unreachable`] if no endpoint accepts a connection; [`Error::NoEndpoint`].
     pub async fn connect(self: &Arc<Self>, first: usize) -> Result<Arc<Connection>, Error> {
-        Search::new(self, first).best().await
+        Search::new(self, first, Pace::Gentle).best().await
     }
 }
 
@@ -103,24 +107,45 @@ pub struct Connection {
     pub(crate) opened: Instant,
     route: Arc<Route>,
     activity: Arc<Activity>,
-    /// Locked during a search, so that all users of this connection share one.
-    successor: Mutex<Weak<Self>>,
+    /// The result of the last search.
+    successor: StdMutex<Weak<Self>>,
+    /// Locked during an urgent search, so that the sessions on this connection share one.
+    urgent_search: Mutex<()>,
+    /// When the member last proved healthy. Locked during a check, so that all requests and streams share one.
+    healthy_at: Mutex<Option<Instant>>,
 }
 
 impl Connection {
     fn new(route: Arc<Route>, index: usize, channel: Channel, activity: Arc<Activity>) -> Arc<Self> {
-        Arc::new(Self { channel, index, opened: Instant::now(), route, activity, successor: Mutex::default() })
+        Arc::new(Self {
+            channel,
+            index,
+            opened: Instant::now(),
+            route,
+            activity,
+            successor: StdMutex::default(),
+            urgent_search: Mutex::default(),
+            healthy_at: Mutex::default(),
+        })
     }
 
-    /// Returns another connection to a healthy member, however long that takes.
+    /// Returns another connection to a healthy member as soon as possible, however long that takes.
     pub async fn replacement(&self) -> Arc<Self> {
-        let mut successor = self.successor.lock().await;
-        if let Some(found) = successor.upgrade().filter(|found| found.activity.silence() < PROBE_TIMEOUT) {
+        let _searching = self.urgent_search.lock().await;
+        self.search(Pace::Urgent).await
+    }
+
+    async fn search(&self, pace: Pace) -> Arc<Self> {
+        if let Some(found) = self.live_successor() {
             return found;
         }
-        let found = Box::pin(Search::new(&self.route, self.index + 1).healthy()).await;
-        *successor = Arc::downgrade(&found);
+        let found = Box::pin(Search::new(&self.route, self.index + 1, pace).healthy()).await;
+        *locked(&self.successor) = Arc::downgrade(&found);
         found
+    }
+
+    fn live_successor(&self) -> Option<Arc<Self>> {
+        locked(&self.successor).upgrade().filter(|found| found.activity.silence() < PROBE_TIMEOUT)
     }
 
     /// Returns a replacement once this member is unhealthy. Run it beside a request that is safe to repeat.
@@ -138,9 +163,9 @@ impl Connection {
     /// Like [`Self::request_failover`], for a stream that may be idle. It probes only while nothing arrives.
     pub async fn stream_failover(&self) -> Arc<Self> {
         loop {
-            // The streams of a connection wake at different times, so that one probe serves them all.
+            // Clients that got the same event must not all probe at the same moment.
             let limit = MAX_PROBE_INTERVAL.mul_f64(rand::random_range(0.7..=1.0));
-            sleep(limit.saturating_sub(self.activity.silence())).await;
+            sleep(limit.saturating_sub(self.activity.silence()).max(FIRST_PROBE)).await;
             if self.activity.silence() >= limit
                 && let Some(found) = Box::pin(self.replacement_if_unhealthy()).await
             {
@@ -151,23 +176,40 @@ impl Connection {
 
     /// Returns `None` if the member is healthy, or recovers before another is found.
     async fn replacement_if_unhealthy(&self) -> Option<Arc<Self>> {
-        if self.is_healthy().await {
+        let requested = Instant::now();
+        let mut healthy_at = self.healthy_at.lock().await;
+        if healthy_at.is_some_and(|time| requested < time + FIRST_PROBE / 2) {
             return None;
         }
-        let recovered = async {
-            while !self.is_healthy().await {
-                sleep(FIRST_PROBE).await;
-            }
-        };
-        cancel_on(recovered, self.replacement()).await
+        if let Some(found) = self.live_successor().filter(|_| self.activity.silence() >= PROBE_TIMEOUT) {
+            return Some(found);
+        }
+
+        let found = self.probe_and_search().await;
+        *healthy_at = found.is_none().then(Instant::now);
+        found
     }
 
-    async fn is_healthy(&self) -> bool {
-        match probe(&self.channel, PROBE_TIMEOUT).await {
-            // On a slow network, the probe's response waits behind a large one.
-            Health::Silent => self.activity.silence() < PROBE_TIMEOUT,
-            health => health == Health::Healthy,
+    async fn probe_and_search(&self) -> Option<Arc<Self>> {
+        let mut first_probe = pin!(probe(&self.channel, LATE_PROBE_TIMEOUT));
+        let timely = timeout(PROBE_TIMEOUT, &mut first_probe).await.ok();
+        // On a slow network, the probe's response waits behind a large one.
+        let is_receiving = timely.is_none() && self.activity.silence() < PROBE_TIMEOUT;
+        if timely == Some(Health::Healthy) || is_receiving {
+            return None;
         }
+
+        let recovered = async {
+            let mut health = match timely {
+                Some(health) => health,
+                None => first_probe.await,
+            };
+            while health != Health::Healthy {
+                sleep(FIRST_PROBE).await;
+                health = probe(&self.channel, LATE_PROBE_TIMEOUT).await;
+            }
+        };
+        cancel_on(recovered, self.search(Pace::Gentle)).await
     }
 }
 

@@ -1,19 +1,20 @@
 //! Finds a healthy member by dialing and probing several at once.
 //!
 //! One endpoint can stand for several members, so a search dials it again and again. If a third of the connections go to
-//! a failed member, 12 dials take 2.2 s, and all of them miss in one search of 500,000.
+//! a failed member, 12 dials all miss in one search of 500,000. They take 2.2 s for a session, and 5.5 s otherwise.
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::{
+    sync::Semaphore,
     task::JoinSet,
-    time::{Instant, sleep, sleep_until, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
 use super::{Connection, Health, Route, probe};
 use crate::{Error, dial::STAGGER};
 
-/// The interval between dials when more of them are unlikely to help.
+/// The usual interval between repeated dials. The members may only be overloaded, and dials add to that.
 const SLOW_INTERVAL: Duration = Duration::from_millis(500);
 /// A search that has made this many dials faces more than the failure of one member.
 const QUICK_DIALS: usize = 24;
@@ -21,6 +22,16 @@ const QUICK_DIALS: usize = 24;
 const IMMEDIATE_DIALS: usize = 4;
 /// Up to this many connections to unavailable members are probed again, which shows the end of an election soonest.
 const MAX_RECHECKS: usize = 3;
+
+/// Limits the repeated dials that a process has in progress at [`Pace::Gentle`], since it may itself be the slow side.
+static GENTLE_REDIALS: Semaphore = Semaphore::const_new(64);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pace {
+    Gentle,
+    /// A lease is running out.
+    Urgent,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
@@ -36,12 +47,29 @@ fn health_of(outcome: &Outcome) -> Option<Health> {
     outcome.as_ref().ok().map(|(health, _)| *health)
 }
 
+async fn dial_and_assess(route: Arc<Route>, index: usize, probes: bool) -> Outcome {
+    let endpoint = &route.endpoints[index];
+    let unreachable = |why: String| Error::Unreachable { endpoint: endpoint.text.clone(), why };
+    let (channel, activity, greeting) = route.transport.dial_member(endpoint).await.map_err(unreachable)?;
+
+    let limit = route.transport.dial_timeout;
+    let health = match timeout(limit, greeting).await {
+        Ok(Ok(Err(refusal))) => return Err(unreachable(refusal)),
+        Ok(_) if probes => probe(&channel, limit).await,
+        Ok(_) => Health::Healthy,
+        // The member may only be overloaded, so this connection is better than none.
+        Err(_) => Health::Silent,
+    };
+    Ok((health, Connection::new(Arc::clone(&route), index, channel, activity)))
+}
+
 pub(super) struct Search {
     route: Arc<Route>,
     /// The index of the endpoint to start with.
     first: usize,
     /// If false, any member that responds counts as healthy.
     probes: bool,
+    pace: Pace,
     dials: usize,
     rechecks: usize,
     next_dial: Instant,
@@ -49,9 +77,18 @@ pub(super) struct Search {
 }
 
 impl Search {
-    pub(super) fn new(route: &Arc<Route>, first: usize) -> Self {
+    pub(super) fn new(route: &Arc<Route>, first: usize, pace: Pace) -> Self {
         let route = Arc::clone(route);
-        Self { route, first, probes: true, dials: 0, rechecks: 0, next_dial: Instant::now(), attempts: JoinSet::new() }
+        Self {
+            route,
+            first,
+            probes: true,
+            pace,
+            dials: 0,
+            rechecks: 0,
+            next_dial: Instant::now(),
+            attempts: JoinSet::new(),
+        }
     }
 
     /// Returns the first healthy member, however long that takes.
@@ -108,7 +145,7 @@ impl Search {
         self.rechecks -= usize::from(step == Step::Recheck);
 
         let endpoints = self.route.endpoints.len();
-        let may_reach_another = endpoints == 1 && self.dials < IMMEDIATE_DIALS;
+        let may_reach_another = self.pace == Pace::Urgent && endpoints == 1 && self.dials < IMMEDIATE_DIALS;
         if self.dials < endpoints || may_reach_another {
             self.next_dial = Instant::now();
         } else if outcome.is_err() && self.dials < QUICK_DIALS {
@@ -127,17 +164,15 @@ impl Search {
 
         self.dials += 1;
         // A list usually names each member, so its second round finds no new one.
-        let quick_dials = if endpoints == 1 { QUICK_DIALS } else { endpoints };
+        let quick_dials = if endpoints == 1 && self.pace == Pace::Urgent { QUICK_DIALS } else { endpoints };
         self.next_dial = Instant::now() + if self.dials < quick_dials { STAGGER } else { SLOW_INTERVAL };
 
+        let is_limited = self.pace == Pace::Gentle && step == Step::Redial && !self.attempts.is_empty();
+        let Ok(permit) = is_limited.then(|| GENTLE_REDIALS.try_acquire()).transpose() else { return };
         self.attempts.spawn(async move {
-            let endpoint = &route.endpoints[index];
-            let (channel, activity) = match route.transport.dial_member(endpoint).await {
-                Ok(dialed) => dialed,
-                Err(why) => return (step, Err(Error::Unreachable { endpoint: endpoint.text.clone(), why })),
-            };
-            let health = if probes { probe(&channel, route.transport.dial_timeout).await } else { Health::Healthy };
-            (step, Ok((health, Connection::new(route, index, channel, activity))))
+            let outcome = dial_and_assess(route, index, probes).await;
+            drop(permit);
+            (step, outcome)
         });
     }
 

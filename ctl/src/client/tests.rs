@@ -75,13 +75,11 @@ async fn a_refused_connection_moves_to_the_next_endpoint() {
 }
 
 #[tokio::test]
-async fn a_member_that_does_not_complete_the_handshake_gets_no_request() {
+async fn a_starting_member_gets_no_request_and_says_why() {
     const GOAWAY: &[u8] = b"\0\0\x10\x07\0\0\0\0\0\0\0\0\0\0\0\0\x07starting";
-    for (frame, dial_timeout, reason) in [(GOAWAY, "60s", "starting"), (&[][..], "100ms", "")] {
-        let client = client(&format!("--endpoints={} --dial-timeout={dial_timeout}", greets_with(frame).await));
-        let error = client.route.connect(0).await.err().unwrap();
-        assert!(error.to_string().ends_with(reason), "{error}");
-    }
+    let client = client(&format!("--endpoints={} --dial-timeout=60s", greets_with(GOAWAY).await));
+    let error = client.route.connect(0).await.err().unwrap();
+    assert!(error.to_string().ends_with("starting"), "{error}");
 }
 
 /// A sent write has an unknown outcome, so a retry could apply it twice.

@@ -204,9 +204,9 @@ async fn many_services_are_followed() -> Result<()> {
     }
     let count = |service: &Discovery| service.instances().0.len();
     ensure!(all.iter().all(|(_, service)| count(service) == INSTANCES), "a client has the wrong number of instances");
-    for service in 0..SERVICES {
-        client.delete(&Keys::one(format!("services/{service}/10.0.3.1:{}", service + 1))).await?;
-    }
+    let leaving = (0..SERVICES).map(|service| Keys::one(format!("services/{service}/10.0.3.1:{}", service + 1)));
+    let leaving: Vec<_> = leaving.collect();
+    futures::future::try_join_all(leaving.iter().map(|key| client.delete(key))).await?;
     eventually("change in every service", async || {
         let behind = all.iter().filter(|(_, service)| count(service) != INSTANCES - 1).count();
         ensure!(behind == 0, "{behind} clients have not seen it");
