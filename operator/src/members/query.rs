@@ -21,6 +21,8 @@ use crate::plan::{ClusterId, MemberId, QuorumRisk};
 pub(super) const DEADLINE: Duration = Duration::from_secs(5);
 /// Connect timeout. Connections to a lost node hang instead of being refused.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The name lookup comes before the connect timeout. A silent name server costs 5 s per search domain.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Part of the error with which a member rejects calls during its replay.
 const REPLAYING: &str = "replaying its Raft log";
@@ -109,10 +111,10 @@ async fn query_member(url: String, tls: Option<Credentials>) -> Result<MemberRes
 pub(super) async fn connect(url: &str, tls: Option<&Credentials>, deadline: Duration) -> Option<Channel> {
     let endpoint = Channel::from_shared(url.to_owned()).ok()?.connect_timeout(CONNECT_TIMEOUT).timeout(deadline);
     let endpoint = match tls {
-        Some(tls) => endpoint.tls_config(tls.config()).ok()?,
+        Some(tls) => endpoint.tls_config(tls.config().timeout(DEADLINE)).ok()?,
         None => endpoint,
     };
-    endpoint.connect().await.ok()
+    tokio::time::timeout(LOOKUP_TIMEOUT + CONNECT_TIMEOUT + DEADLINE, endpoint.connect()).await.ok()?.ok()
 }
 
 /// Asks the leader about all members. Fails unless there is a quorum, because it reads the member list linearizably.
