@@ -38,9 +38,10 @@ pub(crate) enum Availability {
 impl Availability {
     pub(crate) fn of(handle: &Handle) -> Self {
         let status = handle.status();
-        if !handle.readiness().is_open() || status.leader.is_none() || !status.serves_clients() {
+        let readiness = handle.readiness();
+        if !readiness.is_open() || readiness.get().sheds_sessions() || !status.serves_clients() {
             Self::Unable
-        } else if handle.is_draining() {
+        } else if handle.is_draining() || status.leader.is_none() {
             Self::Reluctant
         } else {
             Self::Serving

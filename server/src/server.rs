@@ -100,7 +100,7 @@ use front_ends::FrontEndSockets;
 use listen::{Port, non_client_limits};
 use node_setup::{memory_budget, node_config};
 use services::Services;
-use socket::Schemes;
+use socket::{ClosedPort, Schemes};
 use starting::Probes;
 use tls_setup::TlsSetup;
 use worker::{Threads, Workers};
@@ -209,7 +209,7 @@ struct Bound {
     metrics: Vec<(ListenSocket, Schemes)>,
     http: Vec<(ListenSocket, Schemes)>,
     front_ends: FrontEndSockets,
-    zookeeper: Vec<(ListenSocket, Schemes)>,
+    zookeeper: ClosedPort,
 }
 
 /// Bound sockets with their TLS acceptors.
@@ -219,7 +219,7 @@ struct Sockets {
     metrics: Vec<Port>,
     http: Vec<Port>,
     front_ends: (FrontEndSockets, Option<Arc<tls::Server>>),
-    zookeeper: Vec<Port>,
+    zookeeper: (ClosedPort, Option<Arc<tls::Server>>),
 }
 
 impl Bound {
@@ -231,7 +231,7 @@ impl Bound {
             metrics: bind(&config.listen_metrics, "listen-metrics-urls")?,
             http: bind(&config.listen_client_http, "listen-client-http-urls")?,
             front_ends: FrontEndSockets::bind(config)?,
-            zookeeper: bind(&config.zookeeper.listen, "listen-zookeeper-urls")
+            zookeeper: ClosedPort::check(&config.zookeeper.listen, "listen-zookeeper-urls", config.reuse_port)
                 .map_err(ZooKeeperConfig::restore_schemes)?,
         })
     }
@@ -247,7 +247,7 @@ impl Bound {
             metrics: Port::all(self.metrics, &tls_setup.metrics),
             http: Port::all(self.http, &tls_setup.client),
             front_ends: (self.front_ends, tls_setup.client.clone()),
-            zookeeper: Port::all(self.zookeeper, &tls_setup.zookeeper.clone().or(tls_setup.client.clone())),
+            zookeeper: (self.zookeeper, tls_setup.zookeeper.clone().or(tls_setup.client.clone())),
         }
     }
 }
@@ -418,9 +418,11 @@ impl Server {
 
         let limits = descriptors::client_limits(&self.config);
         joins.extend(front_ends::start(&self.config, self.sockets.front_ends, &self.node, &services, &limits)?);
+        let (closed_port, tls) = self.sockets.zookeeper;
+        let zookeeper_ports = Port::all(closed_port.open().map_err(ZooKeeperConfig::restore_schemes)?, &tls);
         let listeners = [
             ListenerGroup { listeners: self.sockets.client, workers: clients, limits: Arc::clone(&limits) },
-            ListenerGroup { listeners: self.sockets.zookeeper, workers: zookeeper, limits: Arc::clone(&limits) },
+            ListenerGroup { listeners: zookeeper_ports, workers: zookeeper, limits: Arc::clone(&limits) },
             ListenerGroup { listeners: self.sockets.http, workers: http, limits },
             ListenerGroup { listeners: self.sockets.metrics, workers: metrics, limits: non_client_limits() },
         ];

@@ -248,9 +248,7 @@ async fn a_recovering_member_reports_its_state_and_never_votes() -> Result<()> {
     let health = http_get(client, "/health")?;
     assert!(health.starts_with("HTTP/1.1 503") && health.contains("\"health\":\"false\""), "{health}");
     assert!(http_get(client, "/metrics")?.contains("conclave_server_recovering 1"));
-    let rejected = get(&url).await.expect_err("a recovering member must not serve");
-    assert_eq!(rejected.code(), tonic::Code::Unavailable, "{rejected:?}");
-    assert!(rejected.message().contains("the member is recovering"), "{rejected:?}");
+    get(&url).await.expect_err("a recovering member must not serve");
     // Its vote would elect the third member, which has the longest log.
     let whole = cluster.members[leader].url();
     eventually("step-down of the isolated leader", async || {

@@ -14,6 +14,7 @@ mod fairness;
 mod footprint;
 mod grpc;
 mod lock_sessions;
+mod member_ports;
 mod memory;
 mod mirror;
 mod mirror_recipes;

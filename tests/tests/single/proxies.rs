@@ -1,5 +1,7 @@
 //! Runs `gateway` and `grpc-proxy` with etcd's flags, and checks that they are transparent to clients.
 
+mod failover;
+
 use std::{net::SocketAddr, process::Command};
 
 use anyhow::{Context, Result, ensure};
