@@ -1,7 +1,7 @@
 # Each target installs the tools that it needs on Debian or Ubuntu, and honours CARGO_TARGET_DIR.
 
 .DEFAULT_GOAL := help
-.PHONY: help setup run cluster build test verify sim situations mutants mutate sanitize fuzz lint chaos power rot lab bench profile catchup changes leases availability locks queues apiserver scale size release format soak docs
+.PHONY: help setup run cluster build test verify sim situations site mutants mutate sanitize fuzz lint chaos power rot lab bench profile catchup changes leases availability locks queues apiserver scale size release format soak docs
 
 help:
 	@sed -n 's/^\([a-z]*\):.*## /  make \1|/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-14s %s\n", $$1, $$2 }'
@@ -45,7 +45,7 @@ release: ## Build and test the archive, Debian package and container image
 
 # Single test tools; see docs/testing.md.
 
-sim situations mutants sanitize chaos power:
+sim situations site mutants sanitize chaos power:
 	@scripts/$@.sh
 
 mutate:

@@ -5,8 +5,8 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 test=(quick unit)
-verify=(cluster single compat faults tools situation_sample console other_tests doc_tests charts dependencies lint)
-soak=(long_tests situations schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages semver fuzz sanitize)
+verify=(cluster single compat faults tools situation_sample console site_sample other_tests doc_tests charts dependencies lint)
+soak=(long_tests situations site schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages semver fuzz sanitize)
 # These use the CPU while the other suites wait for their servers.
 busy=(unit other_tests doc_tests charts dependencies lint)
 
@@ -42,7 +42,7 @@ programs_of() {
     quick | charts | console) once programs build "${product[@]}" --test cluster --test single ;;
     cluster | single) programs_of quick && once examples build --examples ;;
     compat | faults) once "$1" build "${product[@]}" --test "$1" ;;
-    tools | situation_sample) once tools build "${product[@]}" --test tools --bin situations ;;
+    tools | situation_sample | site_sample) once tools build "${product[@]}" --test tools --bin situations --bin site ;;
   esac
 }
 
@@ -93,6 +93,11 @@ prove_situation_sample() {
 }
 
 # These two find conclavectl beside the server. It would warn about the variable.
+prove_site_sample() {
+  use_programs_of site_sample
+  BUILT=$(dirname "$(program site)") scripts/site.sh --events=power-loss --victims=follower --copies=1 --seconds=12
+}
+
 prove_charts() {
   use_programs_of charts
   env -u CONCLAVECTL_BIN scripts/charts.sh
@@ -123,6 +128,7 @@ prove_other_tests() {
 prove_doc_tests() { test_cargo test --no-fail-fast --workspace --doc; }
 prove_lint() { nice scripts/lint.sh; }
 prove_situations() { scripts/situations.sh; }
+prove_site() { scripts/site.sh; }
 prove_fuzz() { scripts/fuzz.sh; }
 prove_sanitize() { scripts/sanitize.sh; }
 

@@ -1,0 +1,44 @@
+"""An application of the site test. tests/tools/src/bin/site/applications.rs describes its settings and output."""
+
+import os
+import sys
+import threading
+from pathlib import Path
+
+import grpc
+from conclave import Client, Instance, Lock, Registration, Session, watch_instances
+
+
+def report(line):
+    os.write(1, f"{line}\n".encode())
+
+
+def hold(session):
+    guard = Lock(session, os.environ["LOCK"]).acquire()
+    report("held")
+    guard.lost.wait()
+    report("lost")
+
+
+def stand_by(session):
+    sys.stdin.read()
+    Lock(session, os.environ["STANDBY_LOCK"]).acquire()
+    report("took over")
+
+
+def main():
+    files = [Path(os.environ[f"ETCDCTL_{name}"]).read_bytes() for name in ("CACERT", "KEY", "CERT")]
+    tls = grpc.ssl_channel_credentials(*files)
+    user, _, password = os.environ.get("ETCDCTL_USER", "").partition(":")
+    with (
+        Client(os.environ["ETCDCTL_ENDPOINTS"].split(","), tls=tls, user=user, password=password) as client,
+        Registration(client, os.environ["SERVICE"], Instance("app.test:80")),
+        Session(client) as session,
+    ):
+        for task in (hold, stand_by):
+            threading.Thread(target=task, args=(session,), daemon=True).start()
+        for instances in watch_instances(client, "beacon"):
+            report(instances)
+
+
+main()

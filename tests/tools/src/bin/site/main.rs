@@ -1,0 +1,126 @@
+//! Deploys a site as the manual describes it, fails one member's machine, and counts what the applications lose.
+//!
+//! Three `machines` run the `servers`, and two run the `applications`, which use all `routes` at once. Each `round`
+//! deploys a new site and applies one of the `events`. The `journal` holds what the applications reported, and the
+//! `verdict` compares that with the guarantee. `scripts/site.sh` installs the programs and starts this one.
+
+mod applications;
+mod beacon;
+mod events;
+mod journal;
+mod machines;
+mod round;
+mod routes;
+mod rust_application;
+mod servers;
+mod verdict;
+
+use std::{env, path::PathBuf, process::ExitCode};
+
+use anyhow::{Context, Result, ensure};
+use clap::{Parser, ValueEnum};
+use conclave_tests::{
+    chaos::network::{self, Namespaces, Network},
+    process::skip,
+};
+
+use crate::{
+    applications::Library,
+    events::{Event, Victim},
+    machines::Machines,
+    routes::Route,
+    servers::System,
+};
+
+#[derive(Debug, Parser)]
+#[command(about = "Fails one machine of a deployed site, and prints what its applications lost")]
+struct Args {
+    /// The ways in which a machine fails.
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Event::value_variants().to_vec())]
+    events: Vec<Event>,
+    /// The members whose machines fail.
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Victim::value_variants().to_vec())]
+    victims: Vec<Victim>,
+    /// The ways in which applications reach the members.
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Route::value_variants().to_vec())]
+    routes: Vec<Route>,
+    /// The clients that the applications use.
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Library::value_variants().to_vec())]
+    libraries: Vec<Library>,
+    /// Applications for each library and route, on each of the two machines.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
+    copies: u8,
+    /// Length of each event. A lock of `consul lock` can take 45 seconds to pass to a second holder.
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(12..=3_600))]
+    seconds: u64,
+    /// The servers. The other systems show what their own clients lose there.
+    #[arg(long, value_enum, default_value = "conclave")]
+    system: System,
+    #[command(flatten)]
+    programs: Programs,
+}
+
+/// The programs that `scripts/site.sh` has installed.
+#[derive(Debug, clap::Args)]
+struct Programs {
+    #[arg(long, hide = true)]
+    go: PathBuf,
+    #[arg(long, hide = true)]
+    python: PathBuf,
+    #[arg(long, hide = true)]
+    kazoo: PathBuf,
+    #[arg(long, hide = true)]
+    consul: PathBuf,
+}
+
+/// Returns the name that a value has on the command line.
+fn name(value: impl ValueEnum) -> String {
+    value.to_possible_value().expect("no value is skipped").get_name().to_owned()
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<ExitCode> {
+    if env::args().nth(1).as_deref() == Some(rust_application::ARGUMENT) {
+        return rust_application::run().await.map(|()| ExitCode::SUCCESS);
+    }
+
+    let args = Args::parse();
+    let network = Network::of_this_process();
+    if let Network::Namespaces { .. } = network {
+        return run_rounds(&args, &Machines::connect(network)?).await.map(|()| ExitCode::SUCCESS);
+    }
+
+    if let Err(reason) = network::possible() {
+        eprintln!("{reason:#}");
+        skip("no network namespaces: the loss of a machine is not tested");
+        return Ok(ExitCode::SUCCESS);
+    }
+    args.system.install()?;
+    let status = Namespaces::make(machines::APPLICATIONS.end)?.run_inside().await?;
+    Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+async fn run_rounds(args: &Args, machines: &Machines) -> Result<()> {
+    let mut failed = Vec::new();
+    for &event in &args.events {
+        for &victim in &args.victims {
+            let selection = format!("--events={} --victims={}", name(event), name(victim));
+            println!("{selection}");
+
+            let dir = tempfile::Builder::new().prefix("conclave-site-").tempdir()?;
+            let outcome = round::run(args, machines, event, victim, dir.path()).await;
+            machines.heal().context("healing the network")?;
+            if let Err(error) = outcome {
+                println!("  FAILED, with logs in {}: {error:#}", dir.keep().display());
+                failed.push(selection);
+            }
+        }
+    }
+
+    ensure!(failed.is_empty(), "these rounds failed:\n{}", failed.join("\n"));
+    if args.system == System::Conclave {
+        println!("Losses of Conclave's clients: none. Locks with two holders: none.");
+    }
+    println!("step passed: site");
+    Ok(())
+}

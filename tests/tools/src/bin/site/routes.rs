@@ -1,0 +1,94 @@
+//! The ways in which an application reaches the members, and the relays that its machine runs for them.
+
+use std::{fs, path::Path};
+
+use anyhow::{Result, ensure};
+use conclave_tests::cluster::{NAMELESS, eventually};
+
+use crate::{
+    Args,
+    machines::{APPLICATIONS, MEMBER_NAMES, Machines, Process, SERVICE_NAME, SHARED_NAME},
+    servers::{CONSUL_PORT, ETCD_PORT, Servers, System, consul_agent},
+};
+
+const PROXY_ADDRESS: &str = "127.0.0.1:23790";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub(crate) enum Route {
+    /// A list of all members.
+    List,
+    /// One address that keeps sending a third of the connections to a failed member, as a Kubernetes Service does.
+    Service,
+    /// A name with three addresses.
+    Name,
+    /// A TCP gateway on the application's machine.
+    Gateway,
+    /// A gRPC proxy on the application's machine.
+    Proxy,
+}
+
+impl Route {
+    /// Returns the comma-separated endpoints for a port of the members. A list starts at the member `first`.
+    pub(crate) fn endpoints(self, scheme: &str, port: u16, first: usize) -> String {
+        match self {
+            Self::List => {
+                let mut endpoints = MEMBER_NAMES.map(|name| format!("{scheme}{name}:{port}"));
+                endpoints.rotate_left(first % MEMBER_NAMES.len());
+                endpoints.join(",")
+            }
+            Self::Service => format!("{scheme}{SERVICE_NAME}:{port}"),
+            Self::Name => format!("{scheme}{SHARED_NAME}:{port}"),
+            Self::Gateway => format!("{scheme}127.0.0.1:{port}"),
+            Self::Proxy => format!("{scheme}{PROXY_ADDRESS}"),
+        }
+    }
+}
+
+/// Starts the gateways, proxies or agents of both application machines, and waits until they serve.
+/// Those of one machine list the `victim` first, so that the event is sure to affect them.
+pub(crate) async fn start_relays(
+    args: &Args,
+    machines: &Machines,
+    servers: &Servers,
+    victim: usize,
+    dir: &Path,
+) -> Result<Vec<Process>> {
+    let mut relays = Vec::new();
+    for (machine, first) in APPLICATIONS.zip(victim..) {
+        if args.system == System::Consul {
+            relays.push(Process::spawn(&mut consul_agent(args, machines, machine, dir)?)?);
+            wait_for_log(&dir.join(format!("m{}.log", machine + 1)), "Synced node info").await?;
+        }
+        let Some(cluster) = servers.cluster() else { continue };
+
+        for port in [ETCD_PORT, CONSUL_PORT] {
+            let log = dir.join(format!("gateway-{port}-m{}.log", machine + 1));
+            let mut gateway = machines.command(machine, cluster.kind.program()?, &log)?;
+            gateway.args(["gateway", "start", "--listen-addr", &Route::Gateway.endpoints("", port, first)]);
+            gateway.args(["--endpoints", &Route::List.endpoints("", port, first)]);
+            relays.push(Process::spawn(&mut gateway)?);
+            wait_for_log(&log, "ready to proxy client requests").await?;
+        }
+
+        if args.system == System::Conclave {
+            let log = dir.join(format!("proxy-m{}.log", machine + 1));
+            let mut proxy = machines.command(machine, cluster.kind.program()?, &log)?;
+            proxy.current_dir(dir).args(["grpc-proxy", "start", "--listen-addr", PROXY_ADDRESS]);
+            proxy.args(["--endpoints", &Route::List.endpoints("https://", ETCD_PORT, first)]);
+            proxy.args([format!("--cert={NAMELESS}.pem"), format!("--key={NAMELESS}.key")]);
+            proxy.args(["--cacert=authority.pem", "--cert-file=members.pem", "--key-file=members.key"]);
+            relays.push(Process::spawn(&mut proxy)?);
+            wait_for_log(&log, "started gRPC proxy").await?;
+        }
+    }
+    Ok(relays)
+}
+
+async fn wait_for_log(path: &Path, text: &str) -> Result<()> {
+    eventually(&format!("{text:?} in {}", path.display()), async || {
+        let log = fs::read_to_string(path)?;
+        ensure!(log.contains(text), "{log}");
+        Ok(())
+    })
+    .await
+}

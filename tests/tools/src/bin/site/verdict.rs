@@ -1,0 +1,95 @@
+//! Prints what the applications lost in a round, and compares it with the guarantee.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use anyhow::{Result, ensure};
+
+use crate::{
+    applications::{Application, Library},
+    events::Event,
+    name,
+    servers::System,
+};
+
+const MAX_WATCHER_LAG: Duration = Duration::from_secs(10);
+/// etcd's client looks for expired leases only once a second, so it is that late on any server.
+const ETCD_CLIENT_OVERLAP: Duration = Duration::from_secs(1);
+
+/// What happened to one application.
+pub(crate) struct Outcome<'a> {
+    pub application: &'a Application,
+    /// Measured from the start of the event.
+    pub lost_lock_after: Option<Duration>,
+    /// Whether the cluster removed the key of the lock's holder or of its standby.
+    pub lost_lock_key: bool,
+    pub lost_registration: bool,
+    /// How long the lock had two holders.
+    pub overlap: Duration,
+    /// `None` if the application has no watcher.
+    pub watcher_lag: Option<Duration>,
+}
+
+impl Outcome<'_> {
+    fn violations(&self, event: Event) -> Vec<String> {
+        let library = self.application.library;
+        let mut found = Vec::new();
+        let allowed_overlap = if library == Library::EtcdGo { ETCD_CLIENT_OVERLAP } else { Duration::ZERO };
+        if self.overlap > allowed_overlap {
+            found.push(format!("its lock had two holders for {:.1?}", self.overlap));
+        }
+        if loses_on_its_own_system(library, event) {
+            return found;
+        }
+
+        if let Some(time) = self.lost_lock_after {
+            found.push(format!("lost its lock after {time:.1?}"));
+        } else if self.lost_lock_key {
+            found.push("its lock lost the key of the holder or standby".to_owned());
+        }
+        if self.lost_registration {
+            found.push("lost its registration".to_owned());
+        }
+        if let Some(lag) = self.watcher_lag.filter(|lag| *lag > MAX_WATCHER_LAG) {
+            found.push(format!("its watcher was {lag:.1?} behind"));
+        }
+        found
+    }
+}
+
+/// Returns whether runs with `--system` show that this event costs the library locks on its own servers too.
+fn loses_on_its_own_system(library: Library, event: Event) -> bool {
+    library.system() != System::Conclave && matches!(event, Event::PowerLoss | Event::CutFromClients)
+}
+
+pub(crate) fn check(event: Event, outcomes: &[Outcome]) -> Result<()> {
+    let mut lines = Vec::new();
+    for outcome in outcomes {
+        let violations = outcome.violations(event);
+        if !violations.is_empty() {
+            lines.push(format!("\n    {}: {}", outcome.application.name, violations.join("; ")));
+        }
+    }
+    ensure!(lines.is_empty(), "the guarantee did not hold{}", lines.concat());
+    Ok(())
+}
+
+/// Prints a row for each route and system of clients.
+pub(crate) fn print(outcomes: &[Outcome]) {
+    let mut rows = BTreeMap::<_, Vec<_>>::new();
+    for outcome in outcomes {
+        let Application { library, route, .. } = outcome.application;
+        rows.entry((name(library.system()), *route)).or_default().push(outcome);
+    }
+
+    println!("  clients of  route    applications  locks lost  two holders  registrations lost  watcher lag");
+    for ((system, route), row) in rows {
+        let locks = row.iter().filter(|outcome| outcome.lost_lock_after.is_some()).count();
+        let overlaps = row.iter().filter(|outcome| !outcome.overlap.is_zero()).count();
+        print!("  {system:<12}{:<9}{:>12}{locks:>12}{overlaps:>13}", name(route), row.len());
+        if let Some(lag) = row.iter().filter_map(|outcome| outcome.watcher_lag).max() {
+            let registrations = row.iter().filter(|outcome| outcome.lost_registration).count();
+            print!("{registrations:>20}{:>11.1} s", lag.as_secs_f64());
+        }
+        println!();
+    }
+}
