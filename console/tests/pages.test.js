@@ -201,14 +201,16 @@ test("a lock changes hands, and revoking the lease releases it", async () => {
   assert.equal(await cluster.get(decode(second.key)), undefined);
 });
 
-test("a long election value leaves room for the names of locks", async () => {
-  await enqueue(cluster, "billing-leader", "v".repeat(100));
-  await tab.page.setViewportSize({ ...LAPTOP, width: 1200 });
+test("a long election value takes no room from the names of locks", async () => {
   await tab.visit("locks");
-  const name = tab.page.getByText("billing-leader", { exact: true });
-  const { width, height } = await name.boundingBox();
-  await tab.page.setViewportSize(LAPTOP);
-  assert.ok(width > 3 * height, `the name is wrapped into ${width} by ${height} pixels`);
+  const nameColumnWith = async (name, value) => {
+    await enqueue(cluster, name, value);
+    await tab.see(name, "td");
+    return (await tab.page.locator("th").first().boundingBox()).width;
+  };
+  const usual = await nameColumnWith("brief-value", "v");
+  const squeezed = await nameColumnWith("long-value", "v".repeat(100));
+  assert.ok(squeezed > 0.9 * usual, `the column shrank from ${usual} to ${squeezed} pixels`);
 });
 
 test("an instance is put into maintenance", async () => {
