@@ -37,8 +37,7 @@ async fn advice_for_a_full_store_resumes_writes() -> Result<()> {
 
         shell.follow(&advice, "compaction", "compacted")?;
         shell.follow(&advice, "defrag", "Finished")?;
-        // A defragmentation that takes long continues in the background.
-        eventually("free space", async || shell.fails("conclavectl status | grep 'of its quota'", "")).await?;
+        shell.fails("conclavectl status | grep 'of its quota'", "")?;
         shell.follow(&advice, "alarm disarm", "")?;
         shell.run("conclavectl put big/again <value")?;
     }

@@ -245,3 +245,12 @@ fn a_restore_prints_the_flags_of_the_other_members() -> Result<()> {
     assert_eq!(word_after(&first, "new cluster ")?, word_after(&second, "new cluster ")?);
     Ok(())
 }
+
+#[tokio::test]
+async fn advice_ends_a_drain() -> Result<()> {
+    let cluster = Cluster::bootstrap(Kind::Conclave, 1, &[]).await?;
+    let shell = Shell::new(&cluster.urls()[0])?;
+    shell.run("conclavectl cluster drain")?;
+    shell.follow(&shell.remedy("status", "is drained").await?, "cluster drain", "serves clients again")?;
+    shell.finish("advice_ends_a_drain")
+}
