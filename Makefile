@@ -41,7 +41,7 @@ bench: ## Compare with etcd, ZooKeeper and Consul; updates docs/benchmarks.md
 
 release: ## Build and test the archive, Debian package and container image
 	@scripts/release.sh
-	@scripts/packages.sh "$${CARGO_TARGET_DIR:-target}/release"
+	@scripts/packages.sh "$${CARGO_TARGET_DIR:-target}$(if $(PORTABLE),/portable)/release"
 
 # Single test tools; see docs/testing.md.
 

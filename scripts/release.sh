@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Packs what is published:
 #
-#   scripts/release.sh                     builds for glibc 2.28, and packs into `dist` beside the build (CARGO_TARGET_DIR)
+#   scripts/release.sh                     builds, and packs into `dist` beside the build (CARGO_TARGET_DIR)
+#   PORTABLE=1 scripts/release.sh          the same, for glibc 2.28 and without a C++ library; needs micromamba
 #   scripts/release.sh PROGRAMS FOLDER     packs the programs in one folder into another
 #
 #   conclave-VERSION-linux-MACHINE.tar.gz  conclave and conclavectl with completions, to be unpacked in /usr/local
@@ -24,12 +25,15 @@ if [ $# = 0 ]; then
   CONCLAVE_GIT_SHA=$(git describe --always --dirty --exclude='*')
   export CONCLAVE_GIT_SHA
   target=${CARGO_TARGET_DIR:-$PWD/target}
-  rocksdb=$(scripts/portable.sh run scripts/rocksdb.sh)
-  server=$(CARGO_TARGET_DIR=$target/portable ROCKSDB_LIB_DIR=$rocksdb \
-    scripts/portable.sh run scripts/build.sh conclave conclavectl conclave-operator)
-  programs=$(dirname "$server")
-  scripts/portable.sh check "$programs"/{conclave,conclavectl,conclave-operator}
-  set -- "$programs" "$target/dist"
+  build=(scripts/build.sh conclave conclavectl conclave-operator)
+  if [ -n "${PORTABLE:-}" ]; then
+    rocksdb=$(scripts/portable.sh run scripts/rocksdb.sh)
+    server=$(CARGO_TARGET_DIR=$target/portable ROCKSDB_LIB_DIR=$rocksdb scripts/portable.sh run "${build[@]}")
+    scripts/portable.sh check "$(dirname "$server")"/{conclave,conclavectl,conclave-operator}
+  else
+    server=$("${build[@]}")
+  fi
+  set -- "$(dirname "$server")" "$target/dist"
 fi
 programs=$(realpath "$1") out=$(realpath -m "$2")
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
@@ -76,7 +80,7 @@ echo /etc/default/conclave >"$package/DEBIAN/conffiles"
 # Which libraries, and which versions of them, the programs were linked with.
 mkdir "$work/debian"
 touch "$work/debian/control"
-if scripts/portable.sh check "$package"/usr/bin/*; then
+if scripts/portable.sh check "$package"/usr/bin/* 2>/dev/null; then
   libraries='shlibs:Depends=libc6 (>= 2.28)'
 else
   libraries=$(cd "$work" && dpkg-shlibdeps -O package/usr/bin/*)

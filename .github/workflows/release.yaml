@@ -21,7 +21,7 @@ jobs:
         with:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
-      - run: scripts/release.sh
+      - run: PORTABLE=1 scripts/release.sh
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.machine }}
