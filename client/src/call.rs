@@ -121,17 +121,7 @@ impl Client {
                 request.metadata_mut().insert_bin("conclave-idempotency-key-bin", idempotency_key.clone());
             }
 
-            // A request that must not be sent again keeps waiting, even for an unhealthy member, because only that
-            // member's response can tell its outcome. In that case `abandon` never completes.
-            let abandon = async {
-                if !upload_time.is_zero() {
-                    tokio::time::sleep(upload_time).await;
-                }
-                self.switch_when_unhealthy(&link).await;
-                if !Box::pin(self.may_repeat(repeat, until)).await {
-                    std::future::pending::<()>().await;
-                }
-            };
+            let abandon = self.until_abandoned(&link, upload_time, repeat, until);
             let attempt = unavailable_on(abandon, unary(link.channel.clone(), path, request));
             let status = match timeout_at(until, attempt).await {
                 Ok(Ok(mut response)) => {
@@ -167,6 +157,19 @@ impl Client {
                 return Err(Error::Deadline);
             }
             pause = (pause * 2).min(MAX_PAUSE);
+        }
+    }
+
+    /// Completes when an attempt on `link` should be given up for one at another member.
+    async fn until_abandoned(&self, link: &Link, upload_time: Duration, repeat: Repeat, until: Instant) {
+        if !upload_time.is_zero() {
+            tokio::time::sleep(upload_time).await;
+        }
+        self.switch_when_unhealthy(link).await;
+
+        // A request that must not be sent again keeps waiting, because only its member can tell the outcome.
+        if !Box::pin(self.may_repeat(repeat, until)).await {
+            std::future::pending::<()>().await;
         }
     }
 
