@@ -105,15 +105,18 @@ fn every_change_can_be_undone_and_then_reaches_the_pods() {
         |cluster: &ConclaveCluster| manifest::pod(cluster, Serial(1), &Start::Resume { cluster: None, member: None });
     let revision = |cluster: &ConclaveCluster| observe::desired(cluster).unwrap().revision();
 
+    let mut all_changed = earlier.clone();
     let mut left_on_pods = BTreeSet::new();
     for (name, patch) in changes() {
         let changed = stored(&earlier, &json!({ "spec": patch }));
         assert_ne!(changed.spec, earlier.spec, "{name} needs a value in CHANGES");
-        earlier.validate_cel_update(&changed).unwrap_or_else(|error| panic!("{name}: {error}"));
+        all_changed = stored(&all_changed, &json!({ "spec": patch }));
         if pod(&changed) != pod(&earlier) && revision(&changed) == revision(&earlier) {
             left_on_pods.insert(name);
         }
     }
+
+    earlier.validate_cel_update(&all_changed).unwrap();
     // The operator turns authentication on through the running members. Read replicas change only the spread
     // constraints, which have no effect on a running Pod.
     assert_eq!(left_on_pods, BTreeSet::from(["auth", "readReplicas"].map(str::to_owned)));

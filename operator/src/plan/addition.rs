@@ -197,8 +197,8 @@ fn promote(context: &Context<'_>, addition: Addition, id: MemberId, learner: &Li
 
 fn await_node(context: &Context<'_>, addition: Addition, need: &Need) -> Plan {
     let node = format!("a suitable node for {}", addition.serial);
-    let can_make_room = |old: &ListedMember| !need.is_optional && old.stop.is_ok() && context.pod_of(old).is_some();
-    match old_voter(context, addition.replaces).and_then(|(_, old)| old.serial.filter(|_| can_make_room(old))) {
+    let can_free_node = |old: &ListedMember| !need.is_optional && old.stop.is_ok() && context.pod_of(old).is_some();
+    match old_voter(context, addition.replaces).and_then(|(_, old)| old.serial.filter(|_| can_free_node(old))) {
         Some(old) => Plan::wait(format!("{node}; add one, or free one by deleting the claim and the Pod of {old}")),
         None => Plan::wait(node),
     }

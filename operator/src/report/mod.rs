@@ -243,9 +243,9 @@ fn degraded(observed: &Observed) -> ConditionState {
 
     if let Some(domain) = observed.single_point_of_failure() {
         let remedy = if observed.desired.repair && !observed.nodes.is_empty() {
-            "the operator moves a voter once a third node or zone has room"
+            "the operator moves a voter once a third node or zone is free"
         } else {
-            "make room on another node, and move a voter with a `replace` operation"
+            "provide another node, and move a voter with a `replace` operation"
         };
         let message =
             format!("{domain} holds a majority of the voters, so its failure would stop all writes: {remedy}");
