@@ -24,6 +24,9 @@ pub(super) const SERVES: &str = "conclave.dev/serves";
 pub const READ_REPLICA: &str = "conclave.dev/read-replica";
 /// Label that claims and the CA must not have: Argo CD prunes an object without an owner if this names an application.
 pub(crate) const INSTANCE: &str = "app.kubernetes.io/instance";
+/// Label whose value is [`OPERATOR`] on the objects that the operator has created.
+pub(super) const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
+pub(super) const OPERATOR: &str = "conclave-operator";
 
 /// The names of one cluster's objects.
 #[derive(Clone, Copy, Debug)]
@@ -201,7 +204,7 @@ impl<'c> Names<'c> {
         for (name, value) in [
             ("app.kubernetes.io/name", "conclave".to_owned()),
             (INSTANCE, self.0.name_any()),
-            ("app.kubernetes.io/managed-by", "conclave-operator".to_owned()),
+            (MANAGED_BY, OPERATOR.to_owned()),
         ] {
             labels.insert(name.to_owned(), value);
         }

@@ -3,7 +3,7 @@
 use k8s_openapi::{api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::ObjectMeta};
 use kube::{Resource, ResourceExt};
 
-use super::labels::{INSTANCE, Names, owned_by};
+use super::labels::{INSTANCE, MANAGED_BY, Names, OPERATOR, owned_by};
 use crate::resource::{ConclaveCluster, ConclaveUser, Retention};
 
 /// The conventional Secret keys for the CA bundle, certificate and private key.
@@ -32,7 +32,9 @@ pub fn with_lifetime_of_disks(cluster: &ConclaveCluster, mut secret: Secret) -> 
     owners.retain(|owner| owner.kind != ConclaveCluster::kind(&()));
     // A resource that has not adopted the disks never deletes them.
     let has_disks = cluster.status.as_ref().is_some_and(|status| status.cluster_id.is_some());
-    if owners.is_empty() && has_disks && cluster.spec.storage.when_deleted == Retention::Delete {
+    // A CA that the user has supplied is not the operator's to delete.
+    let is_generated = secret.labels().get(MANAGED_BY).is_some_and(|manager| manager == OPERATOR);
+    if owners.is_empty() && is_generated && has_disks && cluster.spec.storage.when_deleted == Retention::Delete {
         owners.extend(owned_by(cluster).into_iter().flatten());
     }
     secret.metadata.owner_references = (!owners.is_empty()).then_some(owners);

@@ -143,6 +143,21 @@ fn the_ca_lives_as_long_as_the_disks() {
     world.handshake(&old_client, &world.secret("orders-members"), "orders").unwrap();
 }
 
+#[test]
+fn a_ca_that_the_user_supplied_is_never_deleted_with_the_cluster() {
+    let mut world = World::new(&json!({}));
+    world.objects.cluster.metadata.uid = Some("first".to_owned());
+    world.objects.cluster.status.get_or_insert_default().cluster_id = Some("c1".to_owned());
+    world.settle();
+    for secret in &mut world.objects.secrets {
+        secret.metadata.labels.get_or_insert_default().remove("app.kubernetes.io/managed-by");
+    }
+
+    world.objects.cluster.spec.storage.when_deleted = Retention::Delete;
+    world.settle();
+    assert_eq!(world.secret("orders-authority").metadata.owner_references, None);
+}
+
 /// Deleting the Secret loses the CA key, which affects only the operator.
 #[test]
 fn a_lost_ca_is_replaced() {
