@@ -74,11 +74,15 @@ func isDirectTCP(endpoint string) bool {
 	if socketPattern.MatchString(endpoint) {
 		return false
 	}
+	proxy, err := http.ProxyFromEnvironment(&http.Request{URL: &url.URL{Scheme: "https", Host: authorityOf(endpoint)}})
+	return proxy == nil && err == nil
+}
+
+func authorityOf(endpoint string) string {
 	if _, rest, isURL := strings.Cut(endpoint, "://"); isURL {
 		endpoint, _, _ = strings.Cut(rest, "/")
 	}
-	proxy, err := http.ProxyFromEnvironment(&http.Request{URL: &url.URL{Scheme: "https", Host: endpoint}})
-	return proxy == nil && err == nil
+	return endpoint
 }
 
 // nameCache keeps a slow name server from delaying a dial. The lookup continues, and the dial uses the last result.
@@ -108,6 +112,16 @@ func (n *nameCache) dial(ctx context.Context, address string, lap int) (net.Conn
 		address = net.JoinHostPort(addresses[lap%len(addresses)], port)
 	}
 	return new(net.Dialer).DialContext(ctx, "tcp", address)
+}
+
+// prefetch starts to look up the names of endpoints, so that no failover waits for a name server.
+func (n *nameCache) prefetch(endpoints []string) {
+	for _, endpoint := range endpoints {
+		host, _, _ := net.SplitHostPort(authorityOf(endpoint))
+		if host != "" && net.ParseIP(host) == nil && isDirectTCP(endpoint) {
+			n.refresh(host)
+		}
+	}
 }
 
 func (n *nameCache) addresses(host string) ([]string, error) {

@@ -19,6 +19,7 @@ import (
 
 const (
 	dialInterval     = 150 * time.Millisecond
+	patience         = time.Second
 	fastSearch       = 3 * time.Second
 	slowDialInterval = 500 * time.Millisecond
 	dialTimeout      = 10 * time.Second
@@ -36,6 +37,10 @@ var routers sync.Map
 //
 // A default session has 2.75 s left when it notices a silent member. That is enough for 16 dials, so a balancer that
 // sends a third of them to the silent member defeats one search in 40 million.
+//
+// Handshakes are costly, so haste would make an overload worse. All clients of a crashed member dial at once, and
+// have more time left, so a search begins slowly unless a heartbeat is overdue. In that case the member may only be
+// slow, so the router doubts the connection: it competes with the dials, and is left only if it loses.
 type router struct {
 	client *clientv3.Client
 	names  nameCache
@@ -51,10 +56,12 @@ type router struct {
 // search is guarded by the router's mutex.
 type search struct {
 	// ctx ends when a dial has won.
-	ctx      context.Context
-	end      context.CancelFunc
-	began    time.Time
+	ctx context.Context
+	end context.CancelFunc
+	// fastFrom begins the period of fast dials.
+	fastFrom time.Time
 	dials    int
+	lastDial time.Time
 	nextDial *time.Timer
 	failure  error
 }
@@ -129,11 +136,35 @@ func (r *router) currentOrSearch() (*connection, *search) {
 	if r.current != nil && r.current.inUse.Err() == nil && r.current.retain() {
 		return r.current, nil
 	}
+	r.ensureSearch()
+	return nil, r.search
+}
+
+func (r *router) ensureSearch() {
 	if r.search == nil {
-		r.search = &search{began: time.Now(), nextDial: time.NewTimer(0), failure: errors.New("no connection was answered")}
+		r.search = &search{fastFrom: time.Now().Add(patience), nextDial: time.NewTimer(0), failure: errors.New("no connection was answered")}
 		r.search.ctx, r.search.end = context.WithCancel(r.client.Ctx())
 	}
-	return nil, r.search
+}
+
+// doubtIfChosenBefore makes the current connection compete in a fast search, unless it has won one since moment.
+func (r *router) doubtIfChosenBefore(moment time.Time) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	isInUse := r.current != nil && r.current.inUse.Err() == nil
+	if isInUse && !r.current.chosen.Before(moment) {
+		return
+	}
+
+	r.ensureSearch()
+	if now := time.Now(); now.Before(r.search.fastFrom) {
+		r.search.fastFrom = now
+		r.search.nextDial.Reset(0)
+	}
+	if isInUse {
+		go r.compete(r.search, r.current, r.turn-1)
+		r.current = nil
+	}
 }
 
 // leaveIfChosenBefore leaves the current connection if it may lead to a member that failed after moment.
@@ -149,13 +180,15 @@ func (r *router) leaveIfChosenBefore(moment time.Time) {
 func (r *router) startDial(running *search) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if time.Since(running.began) < fastSearch {
+	endpoints := r.client.Endpoints()
+	// A list usually names each member, so its second round finds no new one.
+	mayFindAnother := len(endpoints) == 1 || running.dials+1 < len(endpoints)
+	if elapsed := time.Since(running.fastFrom); mayFindAnother && elapsed >= 0 && elapsed < fastSearch {
 		running.nextDial.Reset(dialInterval)
 	} else {
 		running.nextDial.Reset(slowDialInterval)
 	}
 
-	endpoints := r.client.Endpoints()
 	if len(endpoints) == 0 {
 		return clientv3.ErrNoAvailableEndpoints
 	}
@@ -166,6 +199,7 @@ func (r *router) startDial(running *search) error {
 	go r.compete(running, newConnection(dialed, &r.login), r.turn)
 	r.turn++
 	running.dials++
+	running.lastDial = time.Now()
 	return nil
 }
 
@@ -186,13 +220,18 @@ func (r *router) compete(running *search, candidate *connection, turn int) {
 		// Try each endpoint twice without a pause, since a name often has an IPv6 and an IPv4 address.
 		if running.dials < 2*len(r.client.Endpoints()) {
 			running.nextDial.Reset(0)
+		} else if time.Since(running.fastFrom) < fastSearch {
+			running.nextDial.Reset(dialInterval - time.Since(running.lastDial))
 		}
 	default:
+		if candidate.chosen.IsZero() {
+			go candidate.monitor()
+			r.names.prefetch(r.client.Endpoints())
+		}
 		candidate.chosen = time.Now()
 		r.current = candidate
 		r.turn = turn + 1
 		r.search = nil
 		running.end()
-		go candidate.monitor()
 	}
 }

@@ -19,6 +19,8 @@ type balancer struct {
 	net.Listener
 	accepted      atomic.Int64
 	silentThrough atomic.Int64
+	// If set, the connections up to this number stall until the next one arrives, and all later ones are silent.
+	overloadedAt atomic.Int64
 }
 
 func listen(address string) net.Listener { return must(net.Listen("tcp", address)) }
@@ -43,7 +45,11 @@ func (b *balancer) relay(source, target net.Conn, number int64) {
 	defer target.Close()
 	data := make([]byte, 64<<10)
 	for size, err := source.Read(data); err == nil; size, err = source.Read(data) {
-		if number > b.silentThrough.Load() {
+		last := b.overloadedAt.Load()
+		for b.accepted.Load() == last {
+			time.Sleep(10 * time.Millisecond)
+		}
+		if number > b.silentThrough.Load() && (last == 0 || number <= last) {
 			_, _ = target.Write(data[:size])
 		}
 	}
@@ -86,6 +92,39 @@ func TestALockAndAWatchPassManySilentConnectionsToOneAddress(t *testing.T) {
 		t.Fatal(leader, err)
 	}
 	must(0, context.Cause(held.Context()))
+}
+
+func TestALateHeartbeatNeedsNoNewConnection(t *testing.T) {
+	t.Parallel()
+	ctx := withinAMinute(t)
+	front := startBalancer(t, listen("127.0.0.1:0"))
+	session := must(NewSession(ctx, connectTo(t, front.Addr().String()), Options{TTL: time.Minute}))
+	defer session.Close()
+
+	front.overloadedAt.Store(front.accepted.Load())
+	must(session.Lock(ctx, t.Name()))
+	must(session.router.connect(ctx)).release()
+}
+
+func TestAllNamesAreLookedUpBeforeAMemberFails(t *testing.T) {
+	t.Parallel()
+	ctx := withinAMinute(t)
+	address := startBalancer(t, listen("127.0.0.1:0")).Addr().String()
+	client := connectTo(t, address)
+	client.SetEndpoints(address, strings.Replace(address, "127.0.0.1", "localhost", 1))
+	lookedUp := make(chan struct{}, 1)
+	routerOf(client).turn = 0
+	routerOf(client).names.lookUpHost = func(context.Context, string) ([]string, error) {
+		notify(lookedUp)
+		return []string{"127.0.0.1"}, nil
+	}
+
+	must(Instances(ctx, client, t.Name()))
+	select {
+	case <-lookedUp:
+	case <-ctx.Done():
+		t.Fatal("the second endpoint was not looked up")
+	}
 }
 
 func TestEachAddressOfANameIsTriedWhileTheNameServerIsSilent(t *testing.T) {

@@ -219,11 +219,32 @@ func (s *Session) sendHeartbeats(on *stream) error {
 		attempt, cancel := context.WithTimeout(s.ctx, s.responseTimeout())
 		err := s.awaitStatus(attempt, on, sent)
 		cancel()
+		if err == errSilent {
+			err = s.awaitLateStatus(on, sent)
+		}
 		if err != nil {
 			return err
 		}
 	}
 	return context.Cause(on.ctx)
+}
+
+// awaitLateStatus goes on waiting for an overdue status, until the router has a connection on which to resume.
+func (s *Session) awaitLateStatus(on *stream, sent time.Time) error {
+	if s.ctx.Err() != nil {
+		return errSilent
+	}
+	s.router.doubtIfChosenBefore(sent)
+
+	searching, stop := context.WithDeadline(s.ctx, s.lastHeard.Add(s.options.TTL))
+	defer stop()
+	go func() {
+		defer stop()
+		if conn, err := s.router.connect(searching); err == nil {
+			conn.release()
+		}
+	}()
+	return s.awaitStatus(searching, on, sent)
 }
 
 // resume replaces a stream that failed with err.
@@ -233,7 +254,8 @@ func (s *Session) resume(err error) (*stream, error) {
 	}
 	s.router.leaveIfChosenBefore(s.lastHeard)
 
-	timeout := s.responseTimeout()
+	// Unlike a heartbeat, resuming waits for the leader, and its member has just passed a probe.
+	timeout := 2 * s.responseTimeout()
 	for err != ErrLost && pause(s.ctx, min(retryPause, s.options.Grace/32)) {
 		var next *stream
 		next, err = s.reopen(timeout)
@@ -242,7 +264,7 @@ func (s *Session) resume(err error) (*stream, error) {
 		}
 		if err == errSilent {
 			// Logging in may take longer than a heartbeat.
-			timeout = min(timeout*3/2, 2*attemptTimeout)
+			timeout = max(timeout, min(timeout*3/2, 2*attemptTimeout))
 		}
 	}
 	return nil, err

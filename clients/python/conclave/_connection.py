@@ -44,19 +44,25 @@ class Endpoint:
             raise ValueError(f"endpoint {text!r} is not encrypted, but TLS credentials were given")
 
         self.is_encrypted = scheme == "https" or has_tls
+        self._is_address = ":" in self._host or self._host.replace(".", "").isdigit()
         self._addresses: list[str] = []
         self._failure = "no name server has responded"
         self._looking_up = threading.Lock()
 
     def addresses(self) -> list[str]:
         """Return the endpoint's addresses. A slow lookup continues in the background, and the last result is used."""
-        if ":" in self._host or self._host.replace(".", "").isdigit():
+        if self._is_address:
             return [self.authority]
         if self._looking_up.acquire(blocking=False):
             spawn("lookup", self._look_up).join(_LOOKUP_WAIT_S)
         if not self._addresses:
             raise ConnectionError(f"cannot look up {self._host!r}: {self._failure}")
         return self._addresses
+
+    def prefetch(self) -> None:
+        """Start the first lookup, so that no failover waits for a name server."""
+        if not self._is_address and not self._addresses and self._looking_up.acquire(blocking=False):
+            spawn("lookup", self._look_up)
 
     def _look_up(self) -> None:
         try:

@@ -6,8 +6,13 @@ among the endpoints and their addresses. They also repeat an address, because it
 
 A default session has 2.75 s left when it notices a silent member. That is enough for 16 dials, so a balancer that sends
 a third of them to the silent member defeats one search in 40 million.
+
+Handshakes are costly, so haste would make an overload worse. All clients of a crashed member dial at once, and have
+more time left, so a search begins slowly unless a heartbeat is overdue. In that case the member may only be slow, so
+the client *doubts* the connection: it competes with the dials, and is left only if it loses.
 """
 
+import math
 import threading
 import time
 import weakref
@@ -22,6 +27,7 @@ from ._errors import ClosedError, UnavailableError
 from ._threads import spawn
 
 _DIAL_INTERVAL_S = 0.15
+_PATIENCE_S = 1.0
 _FAST_SEARCH_S = 3.0
 _SLOW_DIAL_INTERVAL_S = 0.5
 _DIAL_TIMEOUT_S = 10.0
@@ -51,9 +57,11 @@ class Router:
 
         # The state of the search. `_turn` selects the next dial's endpoint and address.
         self._candidates: set[Connection] = set()
+        self._doubted: Connection | None = None
         self._turn = 0
         self._dials = 0
-        self._first_dial_at = 0.0
+        self._fast_from = math.inf
+        self._last_dial_at = 0.0
         self._next_dial_at = 0.0
         self._failure = _NO_RESPONSE
 
@@ -75,8 +83,8 @@ class Router:
     def leave(self, connection: Connection) -> None:
         """Give a connection no new calls, and cancel its watches. Its other calls continue."""
         with self._mutex:
-            if connection is self._current:
-                self._current = None
+            if connection in (self._current, self._doubted):
+                self._current = self._doubted = None
                 self._left.add(connection)
             for cancel in self._watches.get(connection, []):
                 cancel()
@@ -86,6 +94,16 @@ class Router:
         with self._mutex:
             if self._current and self._chosen_at < moment:
                 self.leave(self._current)
+
+    def doubt_if_chosen_before(self, moment: float) -> None:
+        """Make the current connection compete in a fast search, unless it has won one since `moment`."""
+        with self._mutex:
+            if self._current and self._chosen_at < moment:
+                self._doubted = self._current
+                self._current = None
+                spawn("probe", partial(self._probe_doubted, self._doubted, self._turn))
+            if not self._current and time.monotonic() < self._fast_from:
+                self._fast_from = self._next_dial_at = time.monotonic()
 
     @contextmanager
     def watching(self, connection: Connection, cancel: Callable[[], object]) -> Iterator[None]:
@@ -104,8 +122,8 @@ class Router:
     def close(self) -> None:
         with self._mutex:
             self.is_closed = True
-            if self._current:
-                self.leave(self._current)
+            if used := self._current or self._doubted:
+                self.leave(used)
             connections = [*self._candidates, *self._left]
             self._mutex.notify_all()
         for connection in connections:
@@ -123,12 +141,26 @@ class Router:
             except ConnectionError:
                 self.leave(connection)
 
+    def _probe_doubted(self, connection: Connection, next_turn: int) -> None:
+        try:
+            _await_leader(connection)
+        except ConnectionError:
+            self.leave(connection)
+
+        with self._mutex:
+            losers = self._choose(connection, next_turn) if connection is self._doubted else set()
+        for loser in losers:
+            loser.channel.close()
+
     def _start_dial(self, now: float) -> None:
         if self._dials == 0:
-            self._first_dial_at = now
+            self._fast_from = min(self._fast_from, now + _PATIENCE_S)
             self._failure = _NO_RESPONSE
-        is_recent = now - self._first_dial_at < _FAST_SEARCH_S
-        self._next_dial_at = now + (_DIAL_INTERVAL_S if is_recent else _SLOW_DIAL_INTERVAL_S)
+        # A list usually names each member, so its second round finds no new one.
+        may_find_another = len(self._endpoints) == 1 or self._dials + 1 < len(self._endpoints)
+        is_fast = may_find_another and 0 <= now - self._fast_from < _FAST_SEARCH_S
+        self._last_dial_at = now
+        self._next_dial_at = now + (_DIAL_INTERVAL_S if is_fast else _SLOW_DIAL_INTERVAL_S)
         spawn("dial", partial(self._dial, self._turn))
         self._turn += 1
         self._dials += 1
@@ -146,7 +178,9 @@ class Router:
                 # Try each endpoint twice without a pause, since a name often has an IPv6 and an IPv4 address.
                 if self._dials < 2 * len(self._endpoints):
                     self._next_dial_at = 0.0
-                    self._mutex.notify_all()
+                elif time.monotonic() - self._fast_from < _FAST_SEARCH_S:
+                    self._next_dial_at = self._last_dial_at + _DIAL_INTERVAL_S
+                self._mutex.notify_all()
 
     def _compete(self, candidate: Connection, turn: int) -> None:
         """Make the candidate current if it is the first to pass its probe, and close the losers."""
@@ -160,19 +194,31 @@ class Router:
 
             with self._mutex:
                 if candidate in self._candidates:
-                    losers = self._candidates - {candidate}
-                    self._candidates.clear()
-                    self._current = candidate
-                    self._chosen_at = time.monotonic()
-                    self._turn = turn + 1
-                    self._dials = 0
-                    self._next_dial_at = 0.0
-                    self._mutex.notify_all()
+                    losers = self._choose(candidate, turn + 1)
         finally:
             with self._mutex:
                 self._candidates.discard(candidate)
             for loser in losers:
                 loser.channel.close()
+
+    def _choose(self, winner: Connection, next_turn: int) -> set[Connection]:
+        """End the search. Return the other candidates, which the caller closes after it has released the mutex."""
+        if self._doubted and self._doubted is not winner:
+            self.leave(self._doubted)
+        self._doubted = None
+        self._current = winner
+        self._chosen_at = time.monotonic()
+        self._mutex.notify_all()
+        for endpoint in self._endpoints:
+            endpoint.prefetch()
+
+        losers = self._candidates - {winner}
+        self._candidates.clear()
+        self._turn = next_turn
+        self._dials = 0
+        self._fast_from = math.inf
+        self._next_dial_at = 0.0
+        return losers
 
 
 def _await_leader(candidate: Connection) -> None:

@@ -22,7 +22,7 @@ from . import _etcd_pb2 as etcd
 from ._adapter import Adapter
 from ._client import RETRY_PAUSE_S, Client
 from ._connection import ATTEMPT_TIMEOUT_S, Connection
-from ._errors import ClosedError, ConclaveError, DeniedError, LostError, log
+from ._errors import ClosedError, ConclaveError, DeniedError, LostError, UnavailableError, log
 from ._stream import RunStream, Stream
 from ._table import LockTable
 from ._threads import spawn
@@ -126,7 +126,7 @@ class Session:
             sent = time.monotonic()
             start = StartSession(open=request, process=_this_process())
             self._table.attach(stream, start, keeps_waiters=isinstance(stream, RunStream))
-            self._await_status(stream, sent)
+            self._await_status(stream, sent, self._time_to_respond())
         except BaseException as error:
             if isinstance(error, TimeoutError):
                 self._response_timeout = min(self._response_timeout * 1.5, 2 * ATTEMPT_TIMEOUT_S)
@@ -134,8 +134,11 @@ class Session:
             raise
         return stream
 
-    def _await_status(self, stream: Stream, sent: float) -> None:
-        status = stream.next_status(self._response_timeout + len(self._table) * _ALLOWANCE_PER_LOCK_S)
+    def _time_to_respond(self) -> float:
+        return self._response_timeout + len(self._table) * _ALLOWANCE_PER_LOCK_S
+
+    def _await_status(self, stream: Stream, sent: float, timeout: float) -> None:
+        status = stream.next_status(timeout)
         self.id = status.session
         self._last_heard = sent
         self._is_connected = True
@@ -149,9 +152,10 @@ class Session:
                 stream = self._stream
                 try:
                     self._send_heartbeats(stream)
-                except (TimeoutError, ConnectionError, grpc.RpcError):
+                except (TimeoutError, ConnectionError, grpc.RpcError) as failure:
                     self._is_connected = False
-                    self._client._router.leave(stream.connection)
+                    if not isinstance(failure, TimeoutError):
+                        self._client._router.leave(stream.connection)
                     self._client._router.leave_if_chosen_before(self._last_heard)
                     # Closing the old stream first would start the grace period.
                     self._stream = self._resume()
@@ -175,9 +179,26 @@ class Session:
             self._client._renew_token_if_due()
             sent = time.monotonic()
             stream.send(LockSessionRequest(beat=Beat(number=number)))
-            self._await_status(stream, sent)
+            try:
+                self._await_status(stream, sent, self._time_to_respond())
+            except TimeoutError:
+                self._await_late_status(stream, sent)
+
+    def _await_late_status(self, stream: Stream, sent: float) -> None:
+        """Go on waiting for an overdue status, until the router has a connection on which to resume."""
+        self._is_connected = False
+        self._client._router.doubt_if_chosen_before(sent)
+        found = None
+        while not found and time.monotonic() < self._last_heard + self._ttl:
+            with suppress(UnavailableError):
+                found = self._client._router.connect(RETRY_PAUSE_S)
+            with suppress(TimeoutError):
+                return self._await_status(stream, sent, 0)
+        raise TimeoutError("no response")
 
     def _resume(self) -> Stream:
+        # Unlike a heartbeat, resuming waits for the leader, and its member has just passed a probe.
+        self._response_timeout *= 2
         deadline = self._last_heard + self._ttl
         while True:
             time.sleep(min(RETRY_PAUSE_S, self._grace / 32))

@@ -453,11 +453,16 @@ class Balancer(ExitStack):
         self.port = self._listener.getsockname()[1]
         self._accepted = 0
         self._silent_through = 0
+        self._overloaded_at = float("inf")
         threading.Thread(target=self._accept, daemon=True).start()
 
     def silence(self, future_connections: int) -> None:
         """Drop all data of the open connections, and of the next ones."""
         self._silent_through = self._accepted + future_connections
+
+    def overload(self) -> None:
+        """Stall the open connections until the next one arrives, and drop all data of new ones."""
+        self._overloaded_at = self._accepted
 
     def _accept(self) -> None:
         host, port = ENDPOINTS.rpartition("//")[2].split(":")
@@ -472,7 +477,9 @@ class Balancer(ExitStack):
     def _relay(self, source: socket.socket, target: socket.socket, number: int) -> None:
         with suppress(OSError):
             while data := source.recv(65536):
-                if number > self._silent_through:
+                while self._accepted == self._overloaded_at:
+                    time.sleep(0.01)
+                if self._silent_through < number <= self._overloaded_at:
                     target.sendall(data)
 
 
@@ -492,6 +499,23 @@ class FailoverTest(unittest.TestCase):
             with Lock(session, name, value=b"new"):
                 self.assertEqual(leaders.next(TIMEOUT_S), b"new")
             self.assertFalse(guard.lost.is_set())
+
+    def test_a_late_heartbeat_needs_no_new_connection(self) -> None:
+        balancer = self.enterContext(Balancer())
+        client = self.connect(f"127.0.0.1:{balancer.port}")
+        with Session(client, ttl=60) as session:
+            connection = client._router.connect(TIMEOUT_S)
+            balancer.overload()
+            Lock(session, uuid.uuid4().hex).acquire(TIMEOUT_S)
+            self.assertIs(client._router.connect(TIMEOUT_S), connection)
+
+    def test_all_names_are_looked_up_before_a_member_fails(self) -> None:
+        port = self.enterContext(Balancer()).port
+        client = self.connect(f"127.0.0.1:{port},spare.test:{port}")
+        looked_up = threading.Event()
+        client._router._endpoints[1]._look_up = looked_up.set
+        self.assertIsNone(get(client, "absent"))
+        self.assertTrue(looked_up.wait(TIMEOUT_S))
 
     def test_each_address_of_a_name_is_tried_while_the_name_server_is_silent(self) -> None:
         balancer = self.enterContext(Balancer())
