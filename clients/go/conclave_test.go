@@ -86,6 +86,15 @@ func expectNext[T any](t *testing.T, next func() (T, error, bool), expected T) {
 	}
 }
 
+func TestANestedCandidateLeadsItsParent(t *testing.T) {
+	client, session := connect(t)
+	ctx := withinAMinute(t)
+	must(session.Campaign(ctx, t.Name()+"/a", "one"))
+	if value, _, err := Leader(ctx, client, t.Name()); value != "one" {
+		t.Fatal(value, err)
+	}
+}
+
 func TestWatchFollowsTheLeader(t *testing.T) {
 	client, session := connect(t)
 	ctx, cancel := context.WithCancel(t.Context())

@@ -63,10 +63,12 @@ func WatchLeader(ctx context.Context, client *clientv3.Client, name string) iter
 
 // isCandidate tells a lock key, which is named after its lease, from other keys such as service records.
 func isCandidate(election string, kv *mvccpb.KeyValue) bool {
-	segment, _, _ := strings.Cut(strings.TrimPrefix(string(kv.Key), election+"/"), "/")
+	// In the key of a nested election, the lease comes in a later segment.
+	segments := strings.Split(strings.TrimPrefix(string(kv.Key), election+"/"), "/")
 	// Node's etcd3 writes the lease in decimal.
 	spellings := []string{strconv.FormatInt(kv.Lease, 16), strconv.FormatUint(uint64(kv.Lease), 16), strconv.FormatInt(kv.Lease, 10)}
-	return kv.Lease != 0 && slices.Contains(spellings, strings.TrimLeft(segment, "0"))
+	namesLease := func(segment string) bool { return slices.Contains(spellings, strings.TrimLeft(segment, "0")) }
+	return kv.Lease != 0 && slices.ContainsFunc(segments, namesLease)
 }
 
 // Instances returns the instances of a service, including unhealthy ones. Invalid records are logged and skipped.

@@ -72,6 +72,7 @@ class Lock(LockBase):
         self._write(self._require(self._own()), changes)
 
     def __enter__(self) -> "Guard":
+        self._owners.is_contested = True
         # A block takes over what its own thread has acquired, as in `lock.acquire(5)` followed by `with lock:`.
         entry = self._own() or self._acquire(None)
         self._enter_block(entry)
@@ -134,6 +135,7 @@ def _leader_value(prefix: bytes, queue: Iterable[KeyValue]) -> bytes | None:
     if oldest is None:
         return None
     # Unlike a service record, a candidate's key is named after its lease. Node's etcd3 writes that in decimal.
-    segment = oldest.key.removeprefix(prefix).partition(b"/")[0].lstrip(b"0")
+    # In the key of a nested election, the lease comes in a later segment.
+    segments = oldest.key.removeprefix(prefix).split(b"/")
     spellings = (b"%x" % oldest.lease, b"%x" % (oldest.lease % 2**64), b"%d" % oldest.lease)
-    return oldest.value if segment in spellings else None
+    return oldest.value if any(segment.lstrip(b"0") in spellings for segment in segments) else None

@@ -4,15 +4,17 @@
 grant, and calls `_give_up` after a timeout. It returns a *guard*: a second lock object for just that acquisition.
 A `with` block returns a guard too. Any thread or task may use a guard.
 
-Threads may also pass the lock object itself around, as `asyncio.to_thread` does: any of them may read or release its
-one acquisition. That changes once the object is *contested*: two acquisitions have overlapped, one was cancelled, or
-it serves asyncio tasks. For an acquisition that holds the lock, each thread or task then has a role:
+Several threads or tasks may also use the lock object itself. For an acquisition that holds the lock, each has a role:
 
 - The *owner* asked for it, or took it over in a `with` block.
 - A *rival* is any other that has ever tried to acquire the same object. For a rival, the lock counts as not acquired.
   Otherwise, the `finally: lock.release()` after its failed attempt would release the owner's lock.
 - Any other caller may read the token and release the lock, but only while the object has had a single owner. After
   that, the caller could be a former owner, which must not mistake its successor's acquisition for its own.
+
+`asyncio.to_thread` spreads one holder's calls over many threads. So a thread that asyncio has lent is no rival, and
+only rivals are restricted, until the object is *contested*: a `with` block has used it, two acquisitions have
+overlapped, one was cancelled, or it serves asyncio tasks.
 
 Only the owner may write without a guard. Suppose that a worker reads a value, its owner's block ends, another client
 changes the value, and the owner acquires the lock again. With the new token, the worker's stale write would succeed.
@@ -22,6 +24,7 @@ import math
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
+from contextvars import ContextVar
 from weakref import WeakSet
 
 from . import _etcd_pb2 as etcd
@@ -35,6 +38,14 @@ from .v1.lock_session_pb2 import AcquireLock, LockEvent
 
 Changes = Mapping[str, str | bytes | None] | Mapping[bytes, str | bytes | None]
 _COMPARE_CREATE_REVISION = 1
+# The ID of the thread that has last asked for a lock in this context.
+_acquiring_thread: ContextVar[int | None] = ContextVar("conclave_acquiring_thread", default=None)
+
+
+def _is_lent_thread() -> bool:
+    """Whether this thread may have made its earlier attempts to acquire on behalf of other code."""
+    # `to_thread` gives each call a new context. `run_in_executor` does not, but asyncio names its own pool's threads.
+    return _acquiring_thread.get() != threading.get_ident() or threading.current_thread().name.startswith("asyncio_")
 
 
 def _unreleased(entries: list[Acquisition]) -> list[Acquisition]:
@@ -121,8 +132,10 @@ class LockBase(ABC):
         return min(granted, key=lambda entry: (entry.is_released, entry.owner is not caller), default=None)
 
     def _is_visible(self, entry: Acquisition, caller: object) -> bool:
-        if entry is self._guarded or entry.owner is caller or not self._owners.is_contested:
+        if entry is self._guarded or entry.owner is caller:
             return True
+        if not self._owners.is_contested:
+            return caller not in self._owners.contenders or _is_lent_thread()
         return self._owners.is_only(entry.owner) and caller not in self._owners.contenders
 
     def _own(self) -> Acquisition | None:
@@ -175,6 +188,7 @@ class LockBase(ABC):
 
     def _assign_to_caller(self, entry: Acquisition) -> None:
         entry.owner = self._caller()
+        _acquiring_thread.set(threading.get_ident())
         if entry.owner is not None:
             with self._table.mutex:
                 self._owners.contenders.add(entry.owner)
@@ -184,7 +198,8 @@ class LockBase(ABC):
             if any(other.owner is entry.owner for other in _unreleased(self._siblings)):
                 raise RuntimeError(f"lock {self._name!r} is already acquired, and is not reentrant")
             self._siblings[:] = [*_unreleased(self._siblings), entry]
-            self._owners.is_contested |= len(self._siblings) > 1
+            if len(self._siblings) > 1:
+                self._owners.is_contested = True
             if self._guarded:
                 self._acquisitions[:] = [*_unreleased(self._acquisitions), entry]
             if entry.request.no_wait and entry.local_holder():

@@ -13,6 +13,7 @@ import unittest
 import uuid
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from contextvars import copy_context
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
@@ -95,15 +96,39 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
             self.session._table.end("it expired")
             self.assertFalse(self.session.protected)
 
-    def test_any_thread_may_use_a_lock_whose_acquisitions_never_overlap(self) -> None:
+    def test_threads_that_asyncio_lends_may_pass_a_lock_around(self) -> None:
         threads = [self.enterContext(ThreadPoolExecutor(1)) for _ in range(2)]
+        # Like `asyncio.to_thread`, run each call in a copy of the context.
         for acquirer, releaser in product(threads, repeat=2):
             with Lock(self.session, "lock"):
-                self.assertIsInstance(releaser.submit(self.lock.acquire, 0).exception(), HeldError)
-            guard = acquirer.submit(self.lock.acquire).result()
+                self.assertIsInstance(releaser.submit(copy_context().run, self.lock.acquire, 0).exception(), HeldError)
+            guard = acquirer.submit(copy_context().run, self.lock.acquire).result()
             self.assertEqual((self.lock.token, self.lock.protected), (guard.token, True))
-            releaser.submit(self.lock.release).result()
+            releaser.submit(copy_context().run, self.lock.release).result()
             self.assertIsNone(leader(self.client, "lock"))
+
+    async def test_the_default_executor_may_pass_a_lock_around(self) -> None:
+        loop = asyncio.get_running_loop()
+        await loop.run_in_executor(None, lambda: self.lock.acquire().release())
+        self.lock.acquire()
+        await loop.run_in_executor(None, self.lock.release)
+        self.assertIsNone(leader(self.client, "lock"))
+
+    def test_a_former_holder_does_not_see_a_later_acquisition(self) -> None:
+        self.lock.acquire().release()
+        guard = self.pool.submit(self.lock.acquire).result()
+        self.assertEqual((self.lock.token, self.lock.protected, self.lock.lost.is_set()), (0, False, True))
+        self.assertRaises(RuntimeError, self.lock.release)
+        self.assertTrue(guard.protected)
+
+    async def test_a_lent_thread_does_not_see_a_later_block(self) -> None:
+        await asyncio.to_thread(lambda: self.lock.acquire().release())
+        with self.lock:
+            self.assertFalse(await asyncio.to_thread(lambda: self.lock.protected))
+
+    def test_a_nested_candidate_leads_its_parent(self) -> None:
+        with Lock(self.session, "lock/a", value=b"nested"):
+            self.assertEqual(leader(self.client, "lock"), b"nested")
 
     def test_the_cluster_fences_a_holder_that_was_not_told(self) -> None:
         guard = self.lock.acquire()
