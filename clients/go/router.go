@@ -22,6 +22,7 @@ const (
 	patience         = time.Second
 	fastSearch       = 3 * time.Second
 	slowDialInterval = 500 * time.Millisecond
+	maxDialInterval  = 3 * time.Second
 	dialTimeout      = 10 * time.Second
 )
 
@@ -186,7 +187,8 @@ func (r *router) startDial(running *search) error {
 	if elapsed := time.Since(running.fastFrom); mayFindAnother && elapsed >= 0 && elapsed < fastSearch {
 		running.nextDial.Reset(dialInterval)
 	} else {
-		running.nextDial.Reset(slowDialInterval)
+		// Overloaded members recover only if the dials thin out.
+		running.nextDial.Reset(min(max(elapsed/4, slowDialInterval), maxDialInterval))
 	}
 
 	if len(endpoints) == 0 {
@@ -222,6 +224,8 @@ func (r *router) compete(running *search, candidate *connection, turn int) {
 			running.nextDial.Reset(0)
 		} else if time.Since(running.fastFrom) < fastSearch {
 			running.nextDial.Reset(dialInterval - time.Since(running.lastDial))
+		} else if ctx.Err() == nil {
+			running.nextDial.Reset(slowDialInterval - time.Since(running.lastDial))
 		}
 	default:
 		if candidate.chosen.IsZero() {

@@ -30,6 +30,7 @@ _DIAL_INTERVAL_S = 0.15
 _PATIENCE_S = 1.0
 _FAST_SEARCH_S = 3.0
 _SLOW_DIAL_INTERVAL_S = 0.5
+_MAX_DIAL_INTERVAL_S = 3.0
 _DIAL_TIMEOUT_S = 10.0
 # A dial that finds a member without a leader waits for the election.
 _ELECTION_PROBES = 8
@@ -159,13 +160,16 @@ class Router:
         # A list usually names each member, so its second round finds no new one.
         may_find_another = len(self._endpoints) == 1 or self._dials + 1 < len(self._endpoints)
         is_fast = may_find_another and 0 <= now - self._fast_from < _FAST_SEARCH_S
+        # Overloaded members recover only if the dials thin out.
+        slow_interval = min(max((now - self._fast_from) / 4, _SLOW_DIAL_INTERVAL_S), _MAX_DIAL_INTERVAL_S)
         self._last_dial_at = now
-        self._next_dial_at = now + (_DIAL_INTERVAL_S if is_fast else _SLOW_DIAL_INTERVAL_S)
+        self._next_dial_at = now + (_DIAL_INTERVAL_S if is_fast else slow_interval)
         spawn("dial", partial(self._dial, self._turn))
         self._turn += 1
         self._dials += 1
 
     def _dial(self, turn: int) -> None:
+        began = time.monotonic()
         lap, index = divmod(turn, len(self._endpoints))
         endpoint = self._endpoints[index]
         try:
@@ -180,6 +184,8 @@ class Router:
                     self._next_dial_at = 0.0
                 elif time.monotonic() - self._fast_from < _FAST_SEARCH_S:
                     self._next_dial_at = self._last_dial_at + _DIAL_INTERVAL_S
+                elif time.monotonic() - began < _DIAL_TIMEOUT_S:
+                    self._next_dial_at = self._last_dial_at + _SLOW_DIAL_INTERVAL_S
                 self._mutex.notify_all()
 
     def _compete(self, candidate: Connection, turn: int) -> None:
