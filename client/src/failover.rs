@@ -135,6 +135,12 @@ impl Connection {
         self.search(Pace::Urgent).await
     }
 
+    /// Like [`Self::replacement`], for a connection that was closed and did not fall silent.
+    pub(crate) async fn replacement_after_reset(&self) -> Arc<Self> {
+        let _searching = self.urgent_search.lock().await;
+        self.search(Pace::AfterReset).await
+    }
+
     async fn search(&self, pace: Pace) -> Arc<Self> {
         if let Some(found) = self.live_successor() {
             return found;

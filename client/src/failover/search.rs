@@ -20,6 +20,8 @@ const SLOW_INTERVAL: Duration = Duration::from_millis(500);
 const QUICK_DIALS: usize = 24;
 /// Up to this many dials follow at once when a single endpoint leads to a member that cannot serve.
 const IMMEDIATE_DIALS: usize = 4;
+/// At [`Pace::AfterReset`], dials are slow for this long.
+const PATIENCE: Duration = Duration::from_secs(1);
 /// Up to this many connections to unavailable members are probed again, which shows the end of an election soonest.
 const MAX_RECHECKS: usize = 3;
 
@@ -31,6 +33,9 @@ pub(super) enum Pace {
     Gentle,
     /// A lease is running out.
     Urgent,
+    /// A lease is running out, but the failure was noticed at once. The member's other clients are dialing too, so the
+    /// first dials are more likely slow than lost.
+    AfterReset,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -72,6 +77,7 @@ pub(super) struct Search {
     pace: Pace,
     dials: usize,
     rechecks: usize,
+    began: Instant,
     next_dial: Instant,
     attempts: JoinSet<(Step, Outcome)>,
 }
@@ -86,6 +92,7 @@ impl Search {
             pace,
             dials: 0,
             rechecks: 0,
+            began: Instant::now(),
             next_dial: Instant::now(),
             attempts: JoinSet::new(),
         }
@@ -145,7 +152,7 @@ impl Search {
         self.rechecks -= usize::from(step == Step::Recheck);
 
         let endpoints = self.route.endpoints.len();
-        let may_reach_another = self.pace == Pace::Urgent && endpoints == 1 && self.dials < IMMEDIATE_DIALS;
+        let may_reach_another = self.pace != Pace::Gentle && endpoints == 1 && self.dials < IMMEDIATE_DIALS;
         if self.dials < endpoints || may_reach_another {
             self.next_dial = Instant::now();
         } else if outcome.is_err() && self.dials < QUICK_DIALS {
@@ -164,8 +171,9 @@ impl Search {
 
         self.dials += 1;
         // A list usually names each member, so its second round finds no new one.
-        let quick_dials = if endpoints == 1 && self.pace == Pace::Urgent { QUICK_DIALS } else { endpoints };
-        self.next_dial = Instant::now() + if self.dials < quick_dials { STAGGER } else { SLOW_INTERVAL };
+        let quick_dials = if endpoints == 1 && self.pace != Pace::Gentle { QUICK_DIALS } else { endpoints };
+        let is_patient = self.pace == Pace::AfterReset && self.began.elapsed() < PATIENCE;
+        self.next_dial = Instant::now() + if self.dials < quick_dials && !is_patient { STAGGER } else { SLOW_INTERVAL };
 
         let is_limited = self.pace == Pace::Gentle && step == Step::Redial && !self.attempts.is_empty();
         let Ok(permit) = is_limited.then(|| GENTLE_REDIALS.try_acquire()).transpose() else { return };

@@ -31,7 +31,7 @@ use tonic::{Code, Status};
 use super::{SessionOptions, SessionShared, stream::Stream, timing::Timing};
 use crate::{
     Client, Error,
-    call::{AttemptOutcome, Repeat, TOO_MANY_REQUESTS, classify, unavailable_on},
+    call::{AttemptOutcome, Repeat, TOO_MANY_REQUESTS, classify, is_broken, unavailable_on},
     link::Link,
     locked,
     store::{cancel_on, either},
@@ -319,8 +319,11 @@ impl KeepAliveTask {
     /// Opens a stream on any healthy member. `failure` says how the last stream broke, if it did. Returns `None` if the
     /// session ended or its TTL passed without a response.
     async fn reopen(&mut self, mut failure: Option<(Link, Status)>) -> Option<(Stream, Link)> {
-        let Timing { interval, mut response_timeout, .. } = Timing::new(self.options, self.is_lease);
+        let Timing { interval, response_timeout, .. } = Timing::new(self.options, self.is_lease);
+        // Resuming waits for the leader. While the member is healthy, starting again elsewhere would only add load.
+        let resume_timeout = response_timeout.max(self.options.ttl / 3);
         let until = self.expiry();
+        let client = self.client.clone();
         let mut pause = RETRY_DELAY;
         while Instant::now() < until {
             if let Some((link, status)) = failure.take() {
@@ -329,15 +332,14 @@ impl KeepAliveTask {
 
             let link = self.client.link(until).await.ok()?;
             // An attempt is dropped only when the next can follow at once, since its end may start the grace period.
-            let replacement = replacement_after(Some(Instant::now() + response_timeout), &link);
+            let replacement = replacement_after(Some(Instant::now() + resume_timeout), &link);
             let opened = tokio::select! {
                 biased;
                 opened = self.open(&link) => opened,
                 () = sleep_until(until) => return None,
+                () = client.switch_when_unhealthy(&link) => continue,
                 found = replacement => {
                     self.client.adopt(&found);
-                    // The members may only be slow, or the session may have many locks to resume.
-                    response_timeout = (response_timeout * 3 / 2).min(self.options.ttl / 3).max(response_timeout);
                     continue;
                 }
             };
@@ -357,6 +359,7 @@ impl KeepAliveTask {
             // The second means that authentication was enabled after the client connected.
             (AttemptOutcome::Unauthenticated, _) | (_, "etcdserver: user name is empty") => self.client.forget_token(),
             (AttemptOutcome::Rejected, _) | (_, TOO_MANY_REQUESTS) => self.client.switch_member(link, status),
+            _ if is_broken(status) => self.client.adopt(&link.replacement_after_reset().await),
             (AttemptOutcome::NotDone | AttemptOutcome::Lost, _) => self.client.adopt(&link.replacement().await),
         }
     }
