@@ -23,6 +23,7 @@ mod completion;
 mod console;
 mod default_host;
 mod discovery;
+pub(crate) mod durations;
 mod file;
 mod flags;
 mod front_ends;

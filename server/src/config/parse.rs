@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use conclave_net::{url::Endpoint, value};
 
 use super::{
-    StartError, file,
+    StartError, durations, file,
     flags::{FLAGS, Flag, Kind},
     gates::Gates,
     legacy::Legacy,
@@ -75,7 +75,8 @@ impl ProvidedValues {
 
     /// Validates and stores a value. Feature gates accumulate; any other value replaces the previous one.
     pub(super) fn set(&mut self, flag: &Flag, value: &str) -> Result<(), String> {
-        let value = normalize(flag, value);
+        let rewritten = durations::rewrite(flag, value, self.from_file)?;
+        let value = normalize(flag, rewritten.as_deref().unwrap_or(value));
         check(flag, value)?;
         let value = match self.get(flag.name) {
             Some(earlier) if flag.kind == Kind::Gates => format!("{earlier},{value}"),

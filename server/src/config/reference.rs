@@ -11,6 +11,8 @@ const INTRODUCTION: &str = "# Server flags
 <!-- Generated from server/src/config/flags.rs: UPDATE_GOLDENFILES=1 cargo test -p conclave-server --lib config::reference -->
 
 Write a flag as `--name=value` or `--name value`; a boolean takes only the first form, or no value. Durations look like `300ms` or `1h30m`.
+A plain number means seconds, unless the flag's description names another unit. Flags that are usually set in milliseconds, such as
+`--warning-apply-duration` and ZooKeeper's session timeouts, need a unit. `--election-timeout`, `--heartbeat-interval` and `--auth-token-ttl` accept one.
 Lists are comma-separated. `conclave --help=WORD` searches the flags.
 
 Each flag has an environment variable, such as `ETCD_DATA_DIR` for `--data-dir`. Flags of the Conclave group use the prefix `CONCLAVE_`.

@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::config;
+use crate::config::{self, durations};
 
 /// The proxy subcommands.
 #[derive(Debug, Parser)]
@@ -75,7 +75,7 @@ pub struct ProxyFlags {
     #[arg(long, default_value = "", hide_default_value = true)]
     pub resolver_prefix: String,
     /// TTL of this proxy's registration, in seconds.
-    #[arg(long, default_value_t = 0)]
+    #[arg(long, default_value_t = 0, value_parser = seconds)]
     pub resolver_ttl: i64,
     /// Prefix added to all keys, and hidden from clients.
     #[arg(long, default_value = "", hide_default_value = true)]
@@ -203,7 +203,12 @@ fn path(text: &str) -> Result<PathBuf, String> {
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
-    conclave_net::value::duration(text).ok_or_else(|| format!("time: invalid duration {text:?}"))
+    let time = conclave_net::value::duration(text).or_else(|| durations::plain_seconds(text));
+    time.ok_or_else(|| format!("time: invalid duration {text:?}"))
+}
+
+fn seconds(text: &str) -> Result<i64, String> {
+    text.parse::<i64>().or_else(|_| durations::count_units(duration(text)?, Duration::from_secs(1)))
 }
 
 fn boolean(text: &str) -> Result<bool, String> {

@@ -31,4 +31,5 @@ mod service_records;
 mod sockets;
 mod stacks;
 mod supervisor;
+mod time_flags;
 mod tls;
