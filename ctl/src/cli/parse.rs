@@ -37,7 +37,7 @@ pub(crate) fn read(
     warn: &mut dyn FnMut(String),
 ) -> Result<Read, Failure> {
     let command = with_environment(help::grouped(help::concise(tree())), environment);
-    let mut matches = match command.clone().try_get_matches_from(line) {
+    let mut matches = match match_line(&command, &line.into_iter().collect::<Vec<_>>()) {
         Ok(matches) => matches,
         Err(error) => return explain(&error),
     };
@@ -50,6 +50,25 @@ pub(crate) fn read(
         }
         Err(error) => explain(&error),
     }
+}
+
+/// In `service register -- NAME ADDRESS`, the `--` only ends the flags, but clap takes the rest for a program. Such a
+/// line lacks an argument, and is parsed again as one that has no program.
+fn match_line(command: &Command, line: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    match command.clone().try_get_matches_from(line) {
+        Err(error) if error.kind() == ErrorKind::MissingRequiredArgument => command
+            .clone()
+            .mut_subcommand("service", |service| service.mut_subcommand("register", without_program))
+            .try_get_matches_from(line)
+            .map_err(|_| error),
+        parsed => parsed,
+    }
+}
+
+fn without_program(command: Command) -> Command {
+    let reject = |_: &str| Err::<OsString, &'static str>("unexpected argument");
+    command
+        .mut_args(|argument| if argument.is_last_set() { argument.last(false).value_parser(reject) } else { argument })
 }
 
 /// All commands, with flags that behave like Go's.

@@ -151,9 +151,12 @@ impl OpenSession {
     }
 }
 
-/// Whether a key under `NAME/` is not a lock key. A lock key has a lease, and starts with `NAME/LEASE_ID`.
+/// Whether a key under `NAME/` is not a lock key. One segment of a lock key names its lease: in hexadecimal, or in
+/// decimal as Node's `etcd3` does. That includes the keys of a nested lock, such as `NAME/a/LEASE_ID`.
 pub(super) fn is_foreign(name: &[u8], key: &[u8], lease: i64) -> bool {
-    lease == 0 || !key.starts_with(&[name, format!("/{lease:x}").as_bytes()].concat())
+    let rest = String::from_utf8_lossy(key.strip_prefix(name).unwrap_or(key));
+    let names_lease = |segment: &str, radix| i128::from_str_radix(segment, radix).is_ok_and(|id| id as i64 == lease);
+    lease == 0 || !rest.split('/').any(|segment| names_lease(segment, 16) || names_lease(segment, 10))
 }
 
 /// Locks share etcd's layout, in which every key under `NAME/` is part of the queue.

@@ -124,6 +124,10 @@ impl Tree {
         processes::children(Pid::from_child(&self.watchdog))
     }
 
+    fn all_processes(&self) -> Vec<Process> {
+        processes::descendants(Pid::from_child(&self.watchdog))
+    }
+
     /// Replaces the deadline that was given to [`Tree::spawn`] with a later one.
     pub(crate) fn postpone_deadline(&self, deadline: Instant) {
         // If the write fails, the earlier deadline stays, which is safe.

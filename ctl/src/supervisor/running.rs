@@ -4,6 +4,7 @@
 //! is a process whose parent has exited. Orphans get signals only after the program has exited:
 //!
 //! - If it exited by itself, it was a launcher, and the orphans take its place. The run ends when only daemons remain.
+//!   They continue only after exit code 0, because a shell reports the crash of its command as an ordinary exit.
 //! - If it was asked to stop, or died of a signal, each orphan gets SIGTERM. The run ends when no process remains.
 
 use std::{
@@ -30,6 +31,8 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time from the program's exit until its remaining processes are reported.
 const WARNING_DELAY: Duration = Duration::from_secs(1);
+/// The longest time between the SIGTERM for every process and the SIGKILL of `--kill-after`.
+const MAX_FINAL_NOTICE: Duration = Duration::from_secs(1);
 
 pub(crate) enum Event {
     /// A signal that asks the program to stop. The caller passes it to [`Running::forward`].
@@ -50,6 +53,7 @@ pub(crate) struct Running {
     kill_timer_start: Option<Instant>,
     /// The processes that have been asked to stop. Many programs take a second request as "abort".
     asked_pids: Vec<i32>,
+    has_asked_all: bool,
     /// When the program was first seen to have exited while its descendants still ran.
     background_since: Option<Instant>,
     has_warned: bool,
@@ -67,15 +71,23 @@ impl Running {
             is_stopping: false,
             kill_timer_start: None,
             asked_pids: Vec::new(),
+            has_asked_all: false,
             background_since: None,
             has_warned: false,
             interrupted_by: None,
         })
     }
 
-    /// Whether the program was asked to stop, or has died of a signal.
+    /// Whether the program, or what it left behind, is being stopped.
     pub(crate) fn is_stopping(&self) -> bool {
         self.is_stopping
+    }
+
+    /// If the program has exited with an error, makes the next steps stop what it left behind.
+    pub(crate) fn stop_if_failed(&mut self) {
+        if let Some(Report::BackgroundOnly(status) | Report::DaemonsOnly(status)) = self.tree.report() {
+            self.is_stopping |= !ExitStatus::from_raw(status).success();
+        }
     }
 
     /// Supervises the program until the next event, or for a moment. Call it in a loop. Cancel safe.
@@ -85,7 +97,10 @@ impl Running {
             let status = ExitStatus::from_raw(status);
             self.is_stopping |= status.signal().is_some();
             if !self.is_stopping && matches!(report, Some(Report::DaemonsOnly(_))) && !self.options.wait_for_daemons {
-                return Some(Event::Ended(self.leave_daemons().map(|()| self.outcome(status))));
+                if status.success() {
+                    return Some(Event::Ended(self.leave_daemons().map(|()| self.outcome(status))));
+                }
+                self.is_stopping = true;
             }
             self.wait_for_orphans();
         }
@@ -144,7 +159,7 @@ impl Running {
 
     /// Handles the processes that remain after the program's exit.
     fn wait_for_orphans(&mut self) {
-        if self.is_stopping {
+        if self.is_stopping && !self.has_asked_all {
             self.kill_timer_start.get_or_insert_with(Instant::now);
             let orphans = self.tree.top_processes();
             for orphan in orphans.iter().filter(|orphan| !self.asked_pids.contains(&orphan.pid)) {
@@ -164,13 +179,30 @@ impl Running {
     /// Each call kills again, because a process can fork between being listed and being killed.
     fn kill_if_overdue(&mut self) {
         let limit = self.options.kill_after;
-        if limit.is_zero() || self.kill_timer_start.is_none_or(|start| start.elapsed() < limit) {
+        let Some(start) = self.kill_timer_start.filter(|_| !limit.is_zero()) else { return };
+        let remaining = limit.saturating_sub(start.elapsed());
+        if !remaining.is_zero() {
+            if !self.has_asked_all && remaining <= MAX_FINAL_NOTICE.min(limit / 3) {
+                self.ask_all_to_stop();
+            }
             return;
         }
+
         if self.interrupted_by.replace(Signal::KILL) != Some(Signal::KILL) {
             warn(format_args!("{} did not stop within --kill-after and was killed", self.name));
         }
         self.tree.signal(Signal::KILL);
+    }
+
+    /// A shell does not pass a signal on to its foreground command, and runs its trap only after that has ended.
+    fn ask_all_to_stop(&mut self) {
+        self.has_asked_all = true;
+        for process in self.tree.all_processes() {
+            if !self.asked_pids.contains(&process.pid) {
+                process.signal(Signal::TERM);
+                self.interrupted_by = Some(Signal::TERM);
+            }
+        }
     }
 
     fn leave_daemons(&mut self) -> io::Result<()> {

@@ -68,10 +68,12 @@ pub(super) async fn run(
     }
 }
 
-/// Waits until the instance must leave discovery. Returns `None` if the program has died and left processes behind.
+/// Waits until the instance must leave discovery. Returns `None` if the program has failed and left processes behind.
 async fn serve(running: &mut Running, signals: &mut Stop) -> Option<Event> {
     loop {
         let event = running.step(signals).await;
+        // A helper that outlives a failed server must not keep the dead address listed.
+        running.stop_if_failed();
         if event.is_some() || running.is_stopping() {
             return event;
         }

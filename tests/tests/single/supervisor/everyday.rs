@@ -64,9 +64,9 @@ async fn a_launchers_work_keeps_the_lock_and_gets_reloads() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_daemon_outlives_an_exit_but_not_a_crash() -> Result<()> {
+async fn a_daemon_outlives_only_a_successful_exit() -> Result<()> {
     let (server, ..) = start().await?;
-    for (ending, code, survives) in [("exit 0", 0, true), ("kill -KILL $$", 137, false)] {
+    for (ending, code, survives) in [("exit 0", 0, true), ("exit 1", 1, false), ("kill -KILL $$", 137, false)] {
         let script =
             IGNORES_SIGNALS.replace("; sleep 120", &format!("; until test -e pids; do sleep 0.1; done; {ending}"));
         let mut holder = Running::start(&server, &["lock", "l"], &script)?;
@@ -78,6 +78,27 @@ async fn a_daemon_outlives_an_exit_but_not_a_crash() -> Result<()> {
             holder.wait_for_log("--wait-for-daemons").await?;
         }
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_shell_that_waits_for_a_command_runs_its_trap() -> Result<()> {
+    let (server, ..) = start().await?;
+    let script = "trap 'exit 7' TERM; sh -c 'echo started >&2; exec sleep 120'; exit 1";
+    let mut holder = Running::spawn(&server, &["lock", "l", "--kill-after=3s", "--", "sh", "-c", script], "")?;
+    holder.wait_for_log("started").await?;
+    holder.signal(Signal::TERM)?;
+    assert_eq!(holder.exit_code()?, Some(7));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_nested_lock_is_shown_as_a_holder() -> Result<()> {
+    let (server, _, ctl) = start().await?;
+    let holder = Running::start(&server, &["lock", "jobs/a"], SERVER)?;
+    holder.wait_for_log("started").await?;
+    let shown = ctl.run(&["locks", "jobs"], "")?.out;
+    ensure!(shown.contains("holds") && !shown.contains("not a lock key"), "{shown}");
     Ok(())
 }
 
@@ -175,6 +196,29 @@ async fn a_program_is_registered_from_listening_until_its_exit() -> Result<()> {
     service.finish()?;
     assert_eq!(service.exit_code()?, Some(3));
     ensure!(client.list(&Keys::prefix("web/")).await?.kvs.is_empty());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_helper_does_not_keep_a_failed_server_registered() -> Result<()> {
+    let (server, client, _) = start().await?;
+    let args = ["service", "register", "web", "127.0.0.1:1", "--no-wait"];
+    let mut service = Running::start(&server, &args, &format!("sleep 600 & {SERVER}"))?;
+    wait_for_keys(&client, "web/", 1).await?;
+    service.finish()?;
+    assert_eq!(service.exit_code()?, Some(3));
+    ensure!(client.list(&Keys::prefix("web/")).await?.kvs.is_empty());
+    Ok(())
+}
+
+#[tokio::test]
+async fn two_dashes_may_precede_a_services_name_or_address() -> Result<()> {
+    let (server, client, ctl) = start().await?;
+    for (words, prefix) in [(["--", "-a"], "-a/"), (["b", "--"], "b/")] {
+        let _service = Running::spawn(&server, &["service", "register", words[0], words[1], "127.0.0.1:1"], "")?;
+        wait_for_keys(&client, prefix, 1).await?;
+    }
+    ensure!(!ctl.run(&["service", "register", "c", "--", "127.0.0.1:1", "true"], "")?.success);
     Ok(())
 }
 
