@@ -416,17 +416,6 @@ impl Server {
             peer_http.dispatch_within_limits(wire, &peer_limits);
         });
 
-        let limits = descriptors::client_limits(&self.config);
-        joins.extend(front_ends::start(&self.config, self.sockets.front_ends, &self.node, &services, &limits)?);
-        let (closed_port, tls) = self.sockets.zookeeper;
-        let zookeeper_ports = Port::all(closed_port.open().map_err(ZooKeeperConfig::restore_schemes)?, &tls);
-        let listeners = [
-            ListenerGroup { listeners: self.sockets.client, workers: clients, limits: Arc::clone(&limits) },
-            ListenerGroup { listeners: zookeeper_ports, workers: zookeeper, limits: Arc::clone(&limits) },
-            ListenerGroup { listeners: self.sockets.http, workers: http, limits },
-            ListenerGroup { listeners: self.sockets.metrics, workers: metrics, limits: non_client_limits() },
-        ];
-
         let mut stop_signals = self.stop_signals;
         let removed = self.main_runtime.block_on(LocalSet::new().run_until(async {
             let handle = self.node.handle();
@@ -442,6 +431,18 @@ impl Server {
                     return Ok(None);
                 }
             }
+
+            // No port may open earlier, or it would serve clients without authentication.
+            let limits = descriptors::client_limits(&self.config);
+            joins.extend(front_ends::start(&self.config, self.sockets.front_ends, &self.node, &services, &limits)?);
+            let (closed_port, tls) = self.sockets.zookeeper;
+            let zookeeper_ports = Port::all(closed_port.open().map_err(ZooKeeperConfig::restore_schemes)?, &tls);
+            let listeners = [
+                ListenerGroup { listeners: self.sockets.client, workers: clients, limits: Arc::clone(&limits) },
+                ListenerGroup { listeners: zookeeper_ports, workers: zookeeper, limits: Arc::clone(&limits) },
+                ListenerGroup { listeners: self.sockets.http, workers: http, limits },
+                ListenerGroup { listeners: self.sockets.metrics, workers: metrics, limits: non_client_limits() },
+            ];
 
             // From here on, the workers answer on the member's ports.
             drop(self.probes);

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, eventually, wait_converged},
-    process::Kind,
+    process::{Kind, free_ports},
 };
 use conclave_wire::{conclave::admin::v1 as admin, etcdserverpb as pb};
 
@@ -59,6 +59,31 @@ async fn a_crashed_member_without_quorum_serves_only_diagnostics() -> Result<()>
     ensure!(
         eventually("read", async || Ok(client.kv.clone().range(get.clone()).await?.into_inner().count)).await? == 1
     );
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_front_end_opens_before_the_initial_root_password_applies() -> Result<()> {
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 2, &[]).await?;
+    cluster.ctl(0, &["put", "k", "v"])?;
+    (0..2).try_for_each(|n| cluster.kill(n))?;
+    let (consul, zookeeper) = free_ports()?;
+    cluster.members[0].flags.extend([
+        "--initial-root-password=secretsecret".to_owned(),
+        "--bcrypt-cost=4".to_owned(),
+        format!("--listen-consul-urls=http://{consul}"),
+        format!("--listen-zookeeper-urls=zk://{zookeeper}"),
+    ]);
+
+    cluster.spawn(0)?;
+    cluster.wait_for_log(0, "enabling authentication before serving clients").await?;
+    for address in [consul, zookeeper] {
+        ensure!(std::net::TcpStream::connect(address).is_err(), "{address} is open");
+    }
+
+    cluster.spawn(1)?;
+    let (head, page) = eventually("Consul's port", async || conclave_tests::drop_in::get(consul, "/v1/kv/k")).await?;
+    ensure!(head.starts_with("HTTP/1.1 403"), "{head}: {page}");
     Ok(())
 }
 
