@@ -103,9 +103,10 @@ async fn a_lock_names_the_key_that_would_block_it() -> Result<()> {
     ensure!(matches!(session.mutex("late").try_lock().await, Err(Error::Held)));
     let _late = Registration::begin_with(&client, "late", Record::new("a:1"), LASTING).await?;
     let _nested = session.mutex("jobs/nightly").lock().await?;
+    ensure!(matches!(session.mutex("jobs").try_lock().await, Err(Error::Held)), "a nested lock is an ordinary holder");
     client.put("users/1", "no lease").await?;
 
-    for (name, key) in [("late", "late/a:1"), ("early", "early/a:1"), ("jobs", "jobs/nightly/"), ("users", "users/1")] {
+    for (name, key) in [("late", "late/a:1"), ("early", "early/a:1"), ("users", "users/1")] {
         let before = client.participants(name, 0).await?;
         let mutex = session.mutex(name);
         let led = client.lead(name, "", |_| async { Ok(()) }).await;
