@@ -12,7 +12,7 @@ use std::{
 };
 
 use conclave_net::{dial, lookup, url::Url};
-use futures::future::join_all;
+use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::{
     task::{JoinHandle, spawn_local},
     time::sleep,
@@ -27,6 +27,25 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval while a member is silent, because it may return at another address.
 const URGENT_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_ADDRESSES_PER_NAME: usize = 64;
+/// How long a proxy's start waits for further names once one has resolved.
+const SLOW_NAME_WAIT: Duration = Duration::from_secs(1);
+/// A member without connections is held only by its [`Name`] and its monitor.
+const IDLE_REFERENCES: usize = 2;
+
+/// Returns the results of the lookups, except those that end much later than the first success.
+pub(crate) async fn prompt_answers<T, E>(
+    lookups: impl Iterator<Item = impl Future<Output = Result<T, E>>>,
+) -> Vec<Result<T, E>> {
+    let mut running: FuturesUnordered<_> = lookups.collect();
+    let mut answers: Vec<Result<T, E>> = Vec::new();
+    while answers.last().is_none_or(Result::is_err)
+        && let Some(answer) = running.next().await
+    {
+        answers.push(answer);
+    }
+    answers.extend(running.take_until(sleep(SLOW_NAME_WAIT)).collect::<Vec<_>>().await);
+    answers
+}
 
 /// The members. Clones share them.
 #[derive(Clone, Default)]
@@ -41,14 +60,17 @@ impl Endpoints {
         let endpoints = Self::default();
         let lookups = urls.into_iter().map(|(priority, url)| {
             let mut name = Name { url, priority, cooldown, endpoints: endpoints.clone(), members: BTreeMap::new() };
-            async move {
-                if let Err(error) = name.refresh().await {
+            let first_lookup = spawn_local(async move {
+                let outcome = name.refresh().await;
+                if let Err(error) = &outcome {
                     tracing::warn!(target: "conclave", endpoint = %name.url, %error, "cannot resolve an endpoint");
                 }
                 spawn_local(name.keep_current());
-            }
+                outcome
+            });
+            async move { first_lookup.await.map_err(std::io::Error::other)? }
         });
-        join_all(lookups).await;
+        prompt_answers(lookups).await;
         endpoints
     }
 
@@ -132,19 +154,26 @@ impl Name {
 
         let mut all_members = self.endpoints.members.borrow_mut();
         self.members.retain(|address, (member, monitor)| {
-            let is_listed = addresses.contains(address);
-            if !is_listed {
-                monitor.abort();
-                all_members.retain(|other| !Rc::ptr_eq(other, member));
+            if addresses.contains(address) {
+                return true;
             }
-            is_listed
+
+            // The address gets no new clients. Those that it has must still be moved if it fails.
+            all_members.retain(|other| !Rc::ptr_eq(other, member));
+            let has_connections = Rc::strong_count(member) > IDLE_REFERENCES;
+            if !has_connections {
+                monitor.abort();
+            }
+            has_connections
         });
         for address in addresses {
-            self.members.entry(address).or_insert_with(|| {
+            let (member, _) = self.members.entry(address).or_insert_with(|| {
                 let member = Rc::new(Member::new(self.url.clone(), address, self.priority, self.cooldown));
-                all_members.push(Rc::clone(&member));
                 (Rc::clone(&member), spawn_local(monitor::follow(member, self.endpoints.clone())))
             });
+            if !all_members.iter().any(|other| Rc::ptr_eq(other, member)) {
+                all_members.push(Rc::clone(member));
+            }
         }
         Ok(())
     }
@@ -154,6 +183,36 @@ impl Name {
 mod tests {
     use super::*;
     use crate::availability::Availability;
+
+    #[tokio::test]
+    async fn a_slow_name_does_not_hold_up_the_others() {
+        let lookups = [None, Some(Err(1)), Some(Ok(2))].map(|answer| async move {
+            let Some(answer) = answer else { return std::future::pending().await };
+            answer
+        });
+        assert_eq!(prompt_answers(lookups.into_iter()).await, [Err(1), Ok(2)]);
+    }
+
+    #[tokio::test]
+    async fn an_unlisted_address_is_followed_while_it_has_connections() -> std::io::Result<()> {
+        // The set never runs, so the monitors dial nothing.
+        let tasks = tokio::task::LocalSet::new();
+        let _entered = tasks.enter();
+        let url = Url { tls: false, host: "127.0.0.1".to_owned(), port: 1 };
+        let endpoints = Endpoints::default();
+        let mut name = Name { url, priority: 0, cooldown: Duration::ZERO, endpoints, members: BTreeMap::new() };
+        name.refresh().await?;
+        let in_use = name.endpoints.order();
+
+        name.url.port = 2;
+        name.refresh().await?;
+        assert_eq!((name.endpoints.count(), name.members.len()), (1, 2));
+
+        drop(in_use);
+        name.refresh().await?;
+        assert_eq!((name.endpoints.count(), name.members.len()), (1, 1));
+        Ok(())
+    }
 
     #[test]
     fn endpoints_are_ordered_by_priority_and_health() {

@@ -38,6 +38,7 @@ mod upstream;
 
 pub use calls::{HighestRevision, Options, Proxy};
 pub use endpoints::Endpoints;
+pub(crate) use endpoints::prompt_answers;
 pub use flags::{Command, Discover, GatewayFlags, ProxyFlags, Start};
 pub use relay::relay;
 pub use upstream::{Pings, Upstream};

@@ -192,11 +192,21 @@ fn trust_policy(ca_file: &Path, flag: &str) -> TrustPolicy {
 }
 
 /// Rejects endpoints that resolve to the listener, which would relay in an endless loop.
+///
+/// One name must resolve. The others may belong to members that are down.
 async fn reject_self_loop(listener: &TcpListener, member_urls: &[(u16, Url)]) -> Result<(), String> {
     let listen_address = listener.local_addr().map_err(|error| error.to_string())?;
-    let lookups = member_urls.iter().map(|(_, url)| lookup::resolve(&url.host, url.port));
-    for ((_, url), addresses) in member_urls.iter().zip(futures::future::join_all(lookups).await) {
-        let addresses = addresses.map_err(|error| format!("failed to resolve endpoint host {}: {error}", url.host))?;
+    let lookups = member_urls.iter().map(|(_, url)| async move {
+        match lookup::resolve(&url.host, url.port).await {
+            Ok(addresses) => Ok((url, addresses)),
+            Err(error) => Err(format!("failed to resolve endpoint host {}: {error}", url.host)),
+        }
+    });
+    let answers = crate::proxy::prompt_answers(lookups).await;
+    let is_any_resolved = answers.iter().any(Result::is_ok);
+
+    for answer in answers.into_iter().filter(|answer| answer.is_ok() || !is_any_resolved) {
+        let (url, addresses) = answer?;
         // A wildcard listener is bound to `[::]` even if it was given as `0.0.0.0`. It also serves loopback.
         let is_own = |ip: std::net::IpAddr| {
             ip == listen_address.ip()
