@@ -5,13 +5,15 @@
 
 use std::{
     future::poll_fn,
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
+use futures::future::OptionFuture;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    sync::watch::Receiver,
+    sync::{Notify, watch::Receiver},
     task::JoinSet,
 };
 
@@ -27,12 +29,14 @@ pub(super) struct ShutdownSignal {
     /// Set while an operator *drains* the member, which moves its clients to other members. Only connections from
     /// before the drain are closed, so that the operator can still connect to cancel it.
     pub(super) draining: Receiver<bool>,
+    /// Closes this connection alone.
+    pub(super) dismissal: Option<Arc<Notify>>,
 }
 
 impl ShutdownSignal {
     /// For connections that are never drained.
     pub(super) fn only(stopping: Receiver<bool>) -> Self {
-        Self { draining: stopping.clone(), stopping }
+        Self { draining: stopping.clone(), stopping, dismissal: None }
     }
 
     /// Returns the signal for a connection that opens now, which ignores a drain that is already in progress.
@@ -53,12 +57,13 @@ impl ShutdownSignal {
         background.join_next().await;
     }
 
-    /// Completes when the member stops, or when a drain has begun since [`Self::for_new_connection`].
+    /// Completes when the member stops, on a dismissal, or when a drain has begun since [`Self::for_new_connection`].
     pub(super) async fn begins(mut self) {
         // A dropped sender means that the member has stopped.
         tokio::select! {
             biased;
             _ = self.stopping.wait_for(|stopping| *stopping) => {}
+            Some(()) = OptionFuture::from(self.dismissal.as_deref().map(Notify::notified)) => {}
             // The loop skips changes to false, which cancel a drain.
             () = async { while self.draining.changed().await.is_ok() && !*self.draining.borrow_and_update() {} } => {}
         }
@@ -107,7 +112,7 @@ mod tests {
     fn a_drain_closes_the_connections_that_were_open_when_it_began() {
         let (_stop, stopping) = watch::channel(false);
         let (drain, draining) = watch::channel(false);
-        let worker = ShutdownSignal { stopping, draining };
+        let worker = ShutdownSignal { stopping, draining, dismissal: None };
 
         let before = worker.for_new_connection();
         drain.send_replace(true);

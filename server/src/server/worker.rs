@@ -5,6 +5,7 @@
 //! with the fewest connections then serves it in a task, and frees the slot when it ends.
 
 use std::{
+    cell::OnceCell,
     io,
     rc::Rc,
     sync::{
@@ -15,12 +16,12 @@ use std::{
     time::Duration,
 };
 
-use conclave_api::ConnectionState;
+use conclave_api::{Api, ConnectionState, is_from_etcd_go_client};
 use conclave_net::connection_limits::{ConnectionLimits, ConnectionSlot};
 use conclave_node::{handle::Handle, startup::Node};
 use tokio::{
     runtime,
-    sync::{mpsc, watch::Receiver},
+    sync::{Notify, mpsc, watch::Receiver},
     task::{JoinSet, LocalSet},
 };
 
@@ -29,7 +30,7 @@ use super::{
     routing::Service,
     shutdown::ShutdownSignal,
 };
-use crate::availability::Availability;
+use crate::{availability::Availability, transport::Incoming};
 
 /// Maximum connections queued for a worker. A worker that lags further is stuck, so new connections are closed.
 const MAX_QUEUED_CONNECTIONS: usize = 1024;
@@ -59,13 +60,36 @@ impl Protocol for Service {
                 connection_state.origin(),
             ));
         }
-        let call = move |request| Rc::clone(&self).call(request, connection_state.clone());
+
+        // etcd's Go client keeps its connection whatever errors it gets. Only a GOAWAY makes it dial again.
+        let dismissal = Arc::new(Notify::new());
+        let shutdown = ShutdownSignal { dismissal: Some(Arc::clone(&dismissal)), ..shutdown };
+        let dismissing = OnceCell::new();
+        let call = move |request: http::Request<Incoming>| {
+            if let Some(api) = &self.api
+                && dismissing.get().is_none()
+                && is_from_etcd_go_client(request.headers())
+            {
+                dismissing.get_or_init(|| spawn_dismissal(Rc::clone(api), Arc::clone(&dismissal)));
+            }
+            Rc::clone(&self).call(request, connection_state.clone())
+        };
         tokio::select! {
             biased;
             ended = wire.serve(call, &settings, shutdown) => ended,
             Some(_) = stalled.join_next() => Ok(()),
         }
     }
+}
+
+/// Signals `dismissal` once the member cannot serve. Dropping the result cancels that.
+fn spawn_dismissal(api: Rc<Api>, dismissal: Arc<Notify>) -> JoinSet<()> {
+    let mut task = JoinSet::new();
+    task.spawn_local(async move {
+        api.dismisses_client().await;
+        dismissal.notify_one();
+    });
+    task
 }
 
 /// Starts pools of workers and collects their threads.
@@ -127,7 +151,7 @@ impl Workers {
                 node.handle()
             };
 
-            let shutdown = ShutdownSignal { stopping: stopping.clone(), draining: handle.draining() };
+            let shutdown = ShutdownSignal { stopping: stopping.clone(), draining: handle.draining(), dismissal: None };
             let thread = thread::Builder::new().name(format!("{name}-{number}")).spawn(move || {
                 LocalSet::new().block_on(&runtime, async move {
                     tokio::task::spawn_local(super::allocator::release_periodically());

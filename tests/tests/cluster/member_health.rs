@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
 use conclave_client::{Options, Session, SessionOptions};
 use conclave_tests::{
     client::{Client, in_time},
@@ -20,7 +21,10 @@ use conclave_wire::{
     grpc::health::v1::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient},
     v3lockpb::LockRequest,
 };
-use tokio::task::JoinHandle;
+use http_body_util::{BodyExt, Full};
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::{net::TcpStream, task::JoinHandle};
 use tonic::{Code, Status, transport::Channel};
 
 use crate::lost_leader::watch;
@@ -75,6 +79,41 @@ async fn blocked_lock(mut client: Client) -> Result<JoinHandle<Option<Status>>> 
     Ok(waiting)
 }
 
+/// Calls `Status` with the headers of etcd's Go client. The task ends when the member closes the connection.
+async fn connect_as_etcd_go_client(cluster: &Cluster, n: usize) -> Result<JoinHandle<Result<()>>> {
+    let socket = TokioIo::new(TcpStream::connect(cluster.members[n].client).await?);
+    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), socket).await?;
+    let connection = tokio::spawn(connection);
+
+    let request = http::Request::post(format!("{}/etcdserverpb.Maintenance/Status", cluster.members[n].url()))
+        .header("content-type", "application/grpc")
+        .header("user-agent", "grpc-go/1.83.2")
+        .header("client-api-version", "3.7")
+        .body(Full::new(Bytes::from_static(&[0; 5])))?;
+    let response = sender.send_request(request).await?.into_body().collect().await?;
+    ensure!(response.trailers().context("Status failed")?["grpc-status"] == "0");
+
+    Ok(tokio::spawn(async move {
+        // Without a sender, the client would close the connection.
+        let _sender = sender;
+        Ok(connection.await??)
+    }))
+}
+
+#[tokio::test]
+async fn a_cut_off_member_makes_etcds_client_dial_again() -> Result<()> {
+    for flag in ["--http2=own", "--http2=hyper"] {
+        let mut cluster = Cluster::bootstrap(Kind::Conclave, 2, &[flag]).await?;
+        let earlier = connect_as_etcd_go_client(&cluster, 0).await?;
+        cluster.kill(1)?;
+        in_time("end of the earlier connection", earlier).await???;
+
+        let later = connect_as_etcd_go_client(&cluster, 0).await?;
+        in_time("end of the later connection", later).await???;
+    }
+    Ok(())
+}
+
 async fn hung_disk_is_noticed(places_after_leader: usize) -> Result<()> {
     let cluster = Cluster::bootstrap(Kind::Conclave, 3, &[]).await?;
     let hung = (cluster.leader().await? + places_after_leader) % 3;
@@ -107,6 +146,15 @@ async fn hung_disk_is_noticed(places_after_leader: usize) -> Result<()> {
         Ok(())
     })
     .await?;
+
+    // etcd's client repeats a refused write on its next endpoint, and the write is applied once.
+    let endpoints = format!("--endpoints={},{}", cluster.members[hung].url(), cluster.members[other].url());
+    for _ in 0..8 {
+        cluster.ctl(hung, &[&endpoints, "--command-timeout=30s", "put", "repeated", "value"])?;
+    }
+    let repeated = pb::RangeRequest { key: "repeated".into(), ..Default::default() };
+    ensure!(cluster.client(other).await?.kv.range(repeated).await?.into_inner().kvs[0].version == 8);
+
     let query = pb::LeaseTimeToLiveRequest { id: session.id(), keys: false };
     let remaining = cluster.client(other).await?.lease.lease_time_to_live(query).await?.into_inner().ttl;
     ensure!(remaining > 2 * grace.as_secs().cast_signed(), "shedding a session started its grace period");

@@ -14,7 +14,7 @@ use conclave_state::{
     watch::WatcherCount,
 };
 use conclave_wire::conclave::raft::v1::Caller;
-use http::{HeaderMap, HeaderValue};
+use http::{HeaderMap, HeaderValue, header::USER_AGENT};
 
 use super::status::Status;
 use crate::{
@@ -25,6 +25,13 @@ use crate::{
         fairness::{ConnectionState, Portion},
     },
 };
+
+/// Returns whether a request comes from etcd's Go client, which `etcdctl` and Kubernetes use.
+#[must_use]
+pub fn is_from_etcd_go_client(headers: &HeaderMap) -> bool {
+    let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok());
+    agent.is_some_and(|agent| agent.contains("grpc-go/")) && headers.contains_key("client-api-version")
+}
 
 /// The request metadata that this server uses.
 #[derive(Clone, Debug, Default)]
@@ -37,6 +44,8 @@ pub(crate) struct Metadata {
     pub(crate) idempotency: Bytes,
     /// Whether the method is one of etcd's.
     pub(crate) is_etcd_api: bool,
+    /// See [`is_from_etcd_go_client`].
+    pub(crate) is_from_etcd_go_client: bool,
     /// The auth token. Never logged or stored.
     pub(crate) token: Option<HeaderValue>,
     /// The caller, if already authenticated (`policy::authz`).
@@ -106,6 +115,7 @@ impl Metadata {
             require_leader: leader.is_some_and(|value| value.as_bytes() == b"true"),
             client_cleans_up: cleanup.is_some_and(|value| value.as_bytes() == b"client"),
             idempotency: idempotency(key_bin, key)?,
+            is_from_etcd_go_client: is_from_etcd_go_client(headers),
             token: token.or(authorization).cloned().map(|mut token| {
                 // Hides the token from `Debug` output.
                 token.set_sensitive(true);

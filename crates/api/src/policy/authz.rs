@@ -108,7 +108,7 @@ impl Api {
     /// the caller in `metadata` for proposals.
     pub(crate) async fn authorize_method(&self, method: Method, metadata: &mut Metadata) -> Result<(), Status> {
         if !self.handle.readiness().is_open() {
-            Box::pin(self.wait_until_ready(method)).await?;
+            Box::pin(self.wait_until_ready(method, metadata)).await?;
         }
         let request = match requirement(method) {
             Requirement::Nothing | Requirement::ByMessage => return Ok(()),
