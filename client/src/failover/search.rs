@@ -16,6 +16,8 @@ use crate::{Error, dial::STAGGER};
 
 /// The usual interval between repeated dials. The members may only be overloaded, and dials add to that.
 const SLOW_INTERVAL: Duration = Duration::from_millis(500);
+/// While dials go unanswered, the interval grows up to this, so that overloaded members can recover.
+const MAX_INTERVAL: Duration = Duration::from_secs(3);
 /// A search that has made this many dials faces more than the failure of one member.
 const QUICK_DIALS: usize = 24;
 /// Up to this many dials follow at once when a single endpoint leads to a member that cannot serve.
@@ -78,6 +80,7 @@ pub(super) struct Search {
     dials: usize,
     rechecks: usize,
     began: Instant,
+    last_dial: Instant,
     next_dial: Instant,
     attempts: JoinSet<(Step, Outcome)>,
 }
@@ -93,6 +96,7 @@ impl Search {
             dials: 0,
             rechecks: 0,
             began: Instant::now(),
+            last_dial: Instant::now(),
             next_dial: Instant::now(),
             attempts: JoinSet::new(),
         }
@@ -155,9 +159,10 @@ impl Search {
         let may_reach_another = self.pace != Pace::Gentle && endpoints == 1 && self.dials < IMMEDIATE_DIALS;
         if self.dials < endpoints || may_reach_another {
             self.next_dial = Instant::now();
-        } else if outcome.is_err() && self.dials < QUICK_DIALS {
+        } else if outcome.is_err() && self.last_dial.elapsed() < STAGGER {
             // The members may be restarting, and a refused dial costs them nothing.
-            self.next_dial = self.next_dial.min(Instant::now() + STAGGER / 2);
+            let pause = if self.dials < QUICK_DIALS { STAGGER / 2 } else { SLOW_INTERVAL };
+            self.next_dial = self.next_dial.min(Instant::now() + pause);
         }
         (step, outcome)
     }
@@ -170,10 +175,12 @@ impl Search {
         let probes = self.probes;
 
         self.dials += 1;
+        self.last_dial = Instant::now();
         // A list usually names each member, so its second round finds no new one.
         let quick_dials = if endpoints == 1 && self.pace != Pace::Gentle { QUICK_DIALS } else { endpoints };
+        let slow = (self.began.elapsed() / 8).clamp(SLOW_INTERVAL, MAX_INTERVAL);
         let is_patient = self.pace == Pace::AfterReset && self.began.elapsed() < PATIENCE;
-        self.next_dial = Instant::now() + if self.dials < quick_dials && !is_patient { STAGGER } else { SLOW_INTERVAL };
+        self.next_dial = Instant::now() + if self.dials < quick_dials && !is_patient { STAGGER } else { slow };
 
         let is_limited = self.pace == Pace::Gentle && step == Step::Redial && !self.attempts.is_empty();
         let Ok(permit) = is_limited.then(|| GENTLE_REDIALS.try_acquire()).transpose() else { return };
