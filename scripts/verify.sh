@@ -95,7 +95,8 @@ prove_situation_sample() {
 # These two find conclavectl beside the server. It would warn about the variable.
 prove_site_sample() {
   use_programs_of site_sample
-  BUILT=$(dirname "$(program site)") scripts/site.sh --events=power-loss --victims=follower --copies=1 --seconds=12
+  BUILT=$(dirname "$(program site)") scripts/site.sh \
+    --routes=service,gateway --events=power-loss --victims=follower --copies=1 --seconds=12
 }
 
 prove_charts() {

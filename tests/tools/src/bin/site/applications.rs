@@ -16,7 +16,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use conclave_tests::{
     cluster::{APP, NAMELESS, PASSWORD},
     process::{conclavectl, root},
@@ -34,6 +34,9 @@ use crate::{
 
 /// The work under a command's lock. It reports its own end, because the command may take longer to exit.
 const HOLDER_SCRIPT: &str = "trap 'echo lost; kill $!; exit' TERM; echo held; tail -f --pid=$PPID /dev/null & wait";
+/// A waiting `consul lock` exits on any error. It is started again, or it could never become a second holder.
+const CONSUL_STANDBY_SCRIPT: &str =
+    r#"read _; for _ in $(seq 100); do "$0" lock -shell=false "$STANDBY_LOCK" echo took over && break; sleep 1; done"#;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(crate) enum Library {
@@ -87,27 +90,24 @@ pub(crate) struct Application {
 
 impl Application {
     /// Returns the selected applications, without starting them.
-    pub(crate) fn plan(args: &Args) -> Result<Vec<Self>> {
+    pub(crate) fn plan(args: &Args, route: Route) -> Vec<Self> {
         let mut applications = Vec::new();
-        for &library in &args.libraries {
-            for &route in args.routes.iter().filter(|route| library.can_use(args.system, **route)) {
-                for copy in 0..usize::from(args.copies) {
-                    let name_on = |machine: usize| format!("{}-{}-{copy}-m{}", name(library), name(route), machine + 1);
-                    applications.extend(APPLICATIONS.zip(APPLICATIONS.rev()).map(|(machine, other)| Self {
-                        library,
-                        route,
-                        name: name_on(machine),
-                        twin: name_on(other),
-                        journal: SharedJournal::default(),
-                        machine,
-                        copy,
-                        processes: Vec::new(),
-                    }));
-                }
+        for &library in args.libraries.iter().filter(|library| library.can_use(args.system, route)) {
+            for copy in 0..usize::from(args.copies) {
+                let name_on = |machine: usize| format!("{}-{}-{copy}-m{}", name(library), name(route), machine + 1);
+                applications.extend(APPLICATIONS.zip(APPLICATIONS.rev()).map(|(machine, other)| Self {
+                    library,
+                    route,
+                    name: name_on(machine),
+                    twin: name_on(other),
+                    journal: SharedJournal::default(),
+                    machine,
+                    copy,
+                    processes: Vec::new(),
+                }));
             }
         }
-        ensure!(!applications.is_empty(), "no selected library can use the selected routes and system");
-        Ok(applications)
+        applications
     }
 
     pub(crate) fn service(&self) -> String {
@@ -176,7 +176,7 @@ impl Application {
             ],
             Library::ConsulLock => vec![
                 shell(&programs.consul, r#"exec "$0" lock -shell=false "$LOCK" sh -c "$1""#)?,
-                shell(&programs.consul, r#"read _; exec "$0" lock -shell=false "$STANDBY_LOCK" echo took over"#)?,
+                shell(&programs.consul, CONSUL_STANDBY_SCRIPT)?,
             ],
         })
     }

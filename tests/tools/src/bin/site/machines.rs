@@ -69,7 +69,12 @@ impl Machines {
     }
 
     pub(crate) fn addresses(&self) -> Vec<MemberAddresses> {
-        self.network.addresses()
+        let mut machines = self.network.addresses();
+        // A real member has its own processors, and does not take turns with each application.
+        for member in &mut machines[MEMBERS] {
+            member.under.extend(["nice", "-n", "-10"].map(str::to_owned));
+        }
+        machines
     }
 
     /// Returns a command that runs on a machine, and appends its output to `log`.

@@ -1,7 +1,7 @@
 //! Deploys a site as the manual describes it, fails one member's machine, and counts what the applications lose.
 //!
-//! Three `machines` run the `servers`, and two run the `applications`, which use all `routes` at once. Each `round`
-//! deploys a new site and applies one of the `events`. The `journal` holds what the applications reported, and the
+//! Three `machines` run the `servers`, and two run the `applications`. Each `round` deploys a new site with one of the
+//! `routes`, and applies one of the `events`. The `journal` holds what the applications reported, and the
 //! `verdict` compares that with the guarantee. `scripts/site.sh` installs the programs and starts this one.
 
 mod applications;
@@ -28,6 +28,7 @@ use crate::{
     applications::Library,
     events::{Event, Victim},
     machines::Machines,
+    round::Round,
     routes::Route,
     servers::System,
 };
@@ -47,12 +48,12 @@ struct Args {
     /// The clients that the applications use.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Library::value_variants().to_vec())]
     libraries: Vec<Library>,
-    /// Applications for each library and route, on each of the two machines.
+    /// Applications for each library, on each of the two machines.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
     copies: u8,
-    /// Length of each event. A lock of `consul lock` can take 45 seconds to pass to a second holder.
-    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(12..=3_600))]
-    seconds: u64,
+    /// Length of each event. The default is 15, or 50 where `consul lock` runs, whose locks take that long to pass on.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(12..=3_600))]
+    seconds: Option<u64>,
     /// The servers. The other systems show what their own clients lose there.
     #[arg(long, value_enum, default_value = "conclave")]
     system: System,
@@ -101,19 +102,18 @@ async fn main() -> Result<ExitCode> {
 }
 
 async fn run_rounds(args: &Args, machines: &Machines) -> Result<()> {
-    let mut failed = Vec::new();
-    for &event in &args.events {
-        for &victim in &args.victims {
-            let selection = format!("--events={} --victims={}", name(event), name(victim));
-            println!("{selection}");
+    let rounds = Round::plan(args);
+    ensure!(!rounds.is_empty(), "no selected library can use the selected routes and system");
 
-            let dir = tempfile::Builder::new().prefix("conclave-site-").tempdir()?;
-            let outcome = round::run(args, machines, event, victim, dir.path()).await;
-            machines.heal().context("healing the network")?;
-            if let Err(error) = outcome {
-                println!("  FAILED, with logs in {}: {error:#}", dir.keep().display());
-                failed.push(selection);
-            }
+    let mut failed = Vec::new();
+    for round in rounds {
+        println!("{round}");
+        let dir = tempfile::Builder::new().prefix("conclave-site-").tempdir()?;
+        let outcome = round::run(args, machines, round, dir.path()).await;
+        machines.heal().context("healing the network")?;
+        if let Err(error) = outcome {
+            println!("  FAILED, with logs in {}: {error:#}", dir.keep().display());
+            failed.push(round.to_string());
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    fmt,
     path::Path,
     time::{Duration, Instant},
 };
@@ -12,11 +13,12 @@ use conclave_tests::{cluster::eventually, delay::delay};
 
 use crate::{
     Args,
-    applications::Application,
+    applications::{Application, Library},
     beacon::Beacon,
     events::{Event, Victim},
     machines::{MEMBERS, Machines},
-    routes::start_relays,
+    name,
+    routes::{Route, start_relays},
     servers::{Servers, System},
     verdict::{self, Outcome},
 };
@@ -26,11 +28,40 @@ const CONCURRENT_STARTS: usize = 4;
 /// How long the applications are observed after the member is back.
 const AFTERMATH: Duration = Duration::from_secs(6);
 
-pub(crate) async fn run(args: &Args, machines: &Machines, event: Event, role: Victim, dir: &Path) -> Result<()> {
-    let mut applications = Application::plan(args)?;
+/// A round has only one route, because the applications of all five would overload a host with two cores.
+#[derive(Clone, Copy)]
+pub(crate) struct Round {
+    event: Event,
+    role: Victim,
+    route: Route,
+}
+
+impl Round {
+    /// Returns each selected combination that has applications.
+    pub(crate) fn plan(args: &Args) -> Vec<Self> {
+        let mut rounds = Vec::new();
+        for &route in args.routes.iter().filter(|route| !Application::plan(args, **route).is_empty()) {
+            for &event in &args.events {
+                rounds.extend(args.victims.iter().map(|&role| Self { event, role, route }));
+            }
+        }
+        rounds
+    }
+}
+
+/// Shows the arguments that select this round.
+impl fmt::Display for Round {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "--routes={} --events={} --victims={}", name(self.route), name(self.event), name(self.role))
+    }
+}
+
+pub(crate) async fn run(args: &Args, machines: &Machines, round: Round, dir: &Path) -> Result<()> {
+    let Round { event, role, route } = round;
+    let mut applications = Application::plan(args, route);
     let mut servers = Servers::deploy(args, machines, dir).await?;
     let expected_victim = role.find(&servers).await?;
-    let _relays = start_relays(args, machines, &servers, expected_victim, dir).await?;
+    let _relays = start_relays(args, machines, &servers, route, expected_victim, dir).await?;
 
     for batch in applications.chunks_mut(CONCURRENT_STARTS) {
         batch.iter_mut().try_for_each(|application| application.start(args, machines, expected_victim, dir))?;
@@ -48,7 +79,8 @@ pub(crate) async fn run(args: &Args, machines: &Machines, event: Event, role: Vi
     let before = beacon.during(wait_until_settled(&applications, observer.as_ref())).await??;
 
     let began = Instant::now();
-    let length = Duration::from_secs(args.seconds);
+    let has_slow_locks = applications.iter().any(|application| application.library == Library::ConsulLock);
+    let length = Duration::from_secs(args.seconds.unwrap_or(if has_slow_locks { 50 } else { 15 }));
     let has_returned = beacon.during(event.apply(machines, &mut servers, victim, length, dir)).await?;
     beacon.during(delay(AFTERMATH, "the member's return must cost nothing either")).await?;
 
@@ -84,6 +116,13 @@ async fn wait_until_settled(applications: &[Application], observer: Option<&Clie
             ensure!(application.journal.lock().is_watching(), "{name} does not watch");
             ensure!(keys.count(&application.service()) > 0, "{name} is not registered");
             ensure!(keys.count(name) >= 2, "{name} has no standby");
+        }
+        for application in applications {
+            ensure!(
+                application.journal.lock().lost_at.is_none(),
+                "{} lost its lock without an event",
+                application.name
+            );
         }
         Ok(keys)
     })

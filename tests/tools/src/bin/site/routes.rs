@@ -50,6 +50,7 @@ pub(crate) async fn start_relays(
     args: &Args,
     machines: &Machines,
     servers: &Servers,
+    route: Route,
     victim: usize,
     dir: &Path,
 ) -> Result<Vec<Process>> {
@@ -61,7 +62,8 @@ pub(crate) async fn start_relays(
         }
         let Some(cluster) = servers.cluster() else { continue };
 
-        for port in [ETCD_PORT, CONSUL_PORT] {
+        let gateway_ports: &[u16] = if route == Route::Gateway { &[ETCD_PORT, CONSUL_PORT] } else { &[] };
+        for &port in gateway_ports {
             let log = dir.join(format!("gateway-{port}-m{}.log", machine + 1));
             let mut gateway = machines.command(machine, cluster.kind.program()?, &log)?;
             gateway.args(["gateway", "start", "--listen-addr", &Route::Gateway.endpoints("", port, first)]);
@@ -70,7 +72,7 @@ pub(crate) async fn start_relays(
             wait_for_log(&log, "ready to proxy client requests").await?;
         }
 
-        if args.system == System::Conclave {
+        if route == Route::Proxy {
             let log = dir.join(format!("proxy-m{}.log", machine + 1));
             let mut proxy = machines.command(machine, cluster.kind.program()?, &log)?;
             proxy.current_dir(dir).args(["grpc-proxy", "start", "--listen-addr", PROXY_ADDRESS]);

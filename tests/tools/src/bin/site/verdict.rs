@@ -8,7 +8,7 @@ use crate::{
     applications::{Application, Library},
     events::Event,
     name,
-    servers::System,
+    routes::Route,
 };
 
 const MAX_WATCHER_LAG: Duration = Duration::from_secs(10);
@@ -37,7 +37,7 @@ impl Outcome<'_> {
         if self.overlap > allowed_overlap {
             found.push(format!("its lock had two holders for {:.1?}", self.overlap));
         }
-        if loses_on_its_own_system(library, event) {
+        if loses_on_its_own_system(library, self.application.route, event) {
             return found;
         }
 
@@ -57,8 +57,11 @@ impl Outcome<'_> {
 }
 
 /// Returns whether runs with `--system` show that this event costs the library locks on its own servers too.
-fn loses_on_its_own_system(library: Library, event: Event) -> bool {
-    library.system() != System::Conclave && matches!(event, Event::PowerLoss | Event::CutFromClients)
+fn loses_on_its_own_system(library: Library, route: Route, event: Event) -> bool {
+    // No server can help a client that talks directly to a silent machine, and takes too long to notice.
+    matches!(library, Library::EtcdGo | Library::Kazoo)
+        && matches!(route, Route::List | Route::Service | Route::Name)
+        && matches!(event, Event::PowerLoss | Event::CutFromClients)
 }
 
 pub(crate) fn check(event: Event, outcomes: &[Outcome]) -> Result<()> {
