@@ -48,6 +48,18 @@ enum Health {
     Healthy,
 }
 
+/// Waits for `interval`, and up to three times more while timers fire late. The process is then overloaded, so its
+/// probes would time out on a healthy member, and the dials that follow would add to its load.
+async fn wait_to_probe(interval: Duration) {
+    for _ in 0..4 {
+        let began = Instant::now();
+        sleep(interval).await;
+        if began.elapsed() < interval + PROBE_TIMEOUT / 4 {
+            return;
+        }
+    }
+}
+
 async fn probe(channel: &Channel, limit: Duration) -> Health {
     let mut request = Request::new(HealthCheckRequest::default());
     // Makes a member without a leader fail the request.
@@ -158,7 +170,7 @@ impl Connection {
     pub async fn request_failover(&self) -> Arc<Self> {
         let started = Instant::now();
         loop {
-            sleep((started.elapsed() / 4).clamp(FIRST_PROBE, MAX_PROBE_INTERVAL)).await;
+            wait_to_probe((started.elapsed() / 4).clamp(FIRST_PROBE, MAX_PROBE_INTERVAL)).await;
             // Boxed, so that the future of every request stays small.
             if let Some(found) = Box::pin(self.replacement_if_unhealthy()).await {
                 return found;
@@ -171,7 +183,7 @@ impl Connection {
         loop {
             // Clients that got the same event must not all probe at the same moment.
             let limit = MAX_PROBE_INTERVAL.mul_f64(rand::random_range(0.7..=1.0));
-            sleep(limit.saturating_sub(self.activity.silence()).max(FIRST_PROBE)).await;
+            wait_to_probe(limit.saturating_sub(self.activity.silence()).max(FIRST_PROBE)).await;
             if self.activity.silence() >= limit
                 && let Some(found) = Box::pin(self.replacement_if_unhealthy()).await
             {

@@ -16,6 +16,8 @@ use crate::{Error, dial::STAGGER};
 
 /// The usual interval between repeated dials. The members may only be overloaded, and dials add to that.
 const SLOW_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a dial that failed at once. Several must fit in a session's default grace period of 0.6 s.
+const REFUSAL_PAUSE: Duration = Duration::from_millis(70);
 /// While dials go unanswered, the interval grows up to this, so that overloaded members can recover.
 const MAX_INTERVAL: Duration = Duration::from_secs(3);
 /// A search that has made this many dials faces more than the failure of one member.
@@ -23,7 +25,7 @@ const QUICK_DIALS: usize = 24;
 /// Up to this many dials follow at once when a single endpoint leads to a member that cannot serve.
 const IMMEDIATE_DIALS: usize = 4;
 /// At [`Pace::AfterReset`], dials are slow for this long.
-const PATIENCE: Duration = Duration::from_secs(1);
+const SLOW_START: Duration = Duration::from_secs(1);
 /// Up to this many connections to unavailable members are probed again, which shows the end of an election soonest.
 const MAX_RECHECKS: usize = 3;
 
@@ -159,9 +161,9 @@ impl Search {
         let may_reach_another = self.pace != Pace::Gentle && endpoints == 1 && self.dials < IMMEDIATE_DIALS;
         if self.dials < endpoints || may_reach_another {
             self.next_dial = Instant::now();
-        } else if outcome.is_err() && self.last_dial.elapsed() < STAGGER {
-            // The members may be restarting, and a refused dial costs them nothing.
-            let pause = if self.dials < QUICK_DIALS { STAGGER / 2 } else { SLOW_INTERVAL };
+        } else if matches!(health_of(&outcome), None | Some(Health::Broken)) && self.last_dial.elapsed() < STAGGER {
+            // The members may be restarting, and a refused or reset dial costs them nothing.
+            let pause = if self.dials < QUICK_DIALS { REFUSAL_PAUSE } else { SLOW_INTERVAL };
             self.next_dial = self.next_dial.min(Instant::now() + pause);
         }
         (step, outcome)
@@ -179,8 +181,8 @@ impl Search {
         // A list usually names each member, so its second round finds no new one.
         let quick_dials = if endpoints == 1 && self.pace != Pace::Gentle { QUICK_DIALS } else { endpoints };
         let slow = (self.began.elapsed() / 8).clamp(SLOW_INTERVAL, MAX_INTERVAL);
-        let is_patient = self.pace == Pace::AfterReset && self.began.elapsed() < PATIENCE;
-        self.next_dial = Instant::now() + if self.dials < quick_dials && !is_patient { STAGGER } else { slow };
+        let starts_slowly = self.pace == Pace::AfterReset && self.began.elapsed() < SLOW_START;
+        self.next_dial = Instant::now() + if self.dials < quick_dials && !starts_slowly { STAGGER } else { slow };
 
         let is_limited = self.pace == Pace::Gentle && step == Step::Redial && !self.attempts.is_empty();
         let Ok(permit) = is_limited.then(|| GENTLE_REDIALS.try_acquire()).transpose() else { return };
