@@ -8,6 +8,7 @@ use conclave_tests::{
     etcdctl::Bare,
     process::{Kind, Options, Server, conclavectl, free_ports},
 };
+use conclave_wire::etcdserverpb::LeaseGrantRequest;
 
 use super::{all_keys, assert_rejected, compact, done, put};
 
@@ -21,13 +22,18 @@ struct Source {
 
 impl Source {
     /// Prepares a directory for each history, and serves the first. A history puts one key per character.
+    /// A digit's key gets the lease with that ID, which makes it a candidate in the election `k`.
     async fn new(kind: Kind, histories: &[&str]) -> Result<Self> {
         let mut source = Self { server: None, kind, dir: tempfile::tempdir()?, addresses: free_ports()? };
         for history in histories.iter().rev() {
             source.serve(history)?;
             let client = Client::connect(&source.url()).await?;
             for key in history.chars() {
-                put(&client, format!("k/{key}"), "", 0).await?;
+                let lease = key.to_digit(10).map_or(0, i64::from);
+                if lease != 0 {
+                    client.lease.clone().lease_grant(LeaseGrantRequest { id: lease, ttl: 3_600 }).await?;
+                }
+                put(&client, format!("k/{key}"), "", lease).await?;
             }
         }
         Ok(source)
@@ -116,7 +122,7 @@ async fn a_mirror_stops_when_a_longer_history_has_the_same_cluster_id() -> Resul
 #[tokio::test]
 async fn watchers_and_caches_notice_another_history() -> Result<()> {
     for kind in [Kind::Conclave, Kind::Etcd] {
-        let mut source = Source::new(kind, &["ab", "cdefg", "h"]).await?;
+        let mut source = Source::new(kind, &["1b", "2defg", "3"]).await?;
         let client = conclave_client::Options::new([source.url()]).deadline(TIMEOUT).connect().await?;
         let mut watcher = client.watch(Keys::prefix("k/"), 3);
         ensure!(in_time("watch event", watcher.next()).await??.revision == 3);
@@ -125,12 +131,12 @@ async fn watchers_and_caches_notice_another_history() -> Result<()> {
         in_time("the first leader", observer.next()).await??;
         let counter = client.counter("n");
 
-        source.serve("ab")?;
+        source.serve("1b")?;
         put(&Client::connect(&source.url()).await?, "k/z", "", 0).await?;
         ensure!(in_time("an event after a plain restart", watcher.next()).await??.revision == 4);
         in_time("the cache", cache.until(|listing| (listing.kvs.len() == 3).then_some(()))).await??;
 
-        for history in ["cdefg", "h"] {
+        for history in ["2defg", "3"] {
             source.serve(history)?;
             let outcome = in_time("an error", watcher.next()).await?;
             ensure!(matches!(outcome, Err(Error::Compacted)), "{kind:?}, {history}: {outcome:?}");

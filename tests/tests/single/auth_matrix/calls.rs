@@ -510,16 +510,13 @@ fn registry() -> Vec<Call> {
     let register = v1::RegisterRequest { instance: Some(instance), ..Default::default() };
     let list = v1::ListInstancesRequest { service: "c".into(), ..Default::default() };
     let missing = "instance c/i is not registered";
+    let disabled = "HTTP, TCP and gRPC checks are disabled; set --health-checks-targets or use a TTL check";
     vec![
-        write(
-            Method::RegistryRegister,
-            &register,
-            "HTTP, TCP and gRPC checks are disabled; set --health-checks-targets or use a TTL check",
-        ),
+        write(Method::RegistryRegister, &register, disabled),
         write(Method::RegistryDeregister, &named, missing),
         write(Method::RegistrySetCheck, &named, missing),
         write(Method::RegistrySetMaintenance, &named, missing),
-        write(Method::RegistryAddCheck, &add, missing),
+        write(Method::RegistryAddCheck, &add, disabled),
         write(Method::RegistryRemoveCheck, &named, missing),
         Call::keys_of(Method::RegistryListInstances, &list, vec![need(Read, b"c/", b"c0")]),
         Call::new("RegistryListServices".into(), Method::RegistryListServices, &(), Requirement::AnyUser),
