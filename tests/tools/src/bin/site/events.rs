@@ -26,7 +26,7 @@ pub(crate) enum Event {
     HungDisk,
     /// The member crashes, and its next start waits for the peers.
     SlowStart,
-    /// As above, and the member has lost its store.
+    /// As above, and the member's store is damaged.
     SlowRepair,
     /// The first name server of all machines does not respond, while the member crashes and starts again.
     SilentNameServer,
@@ -70,7 +70,7 @@ impl Event {
                 // The other systems do not repair a store.
                 let repairing = servers.cluster().filter(|cluster| cluster.kind == Kind::Conclave);
                 if let (Self::SlowRepair, Some(cluster)) = (self, repairing) {
-                    fs::remove_dir_all(cluster.members[victim].data_dir.join("kv"))?;
+                    fs::remove_file(cluster.members[victim].data_dir.join("kv/CURRENT"))?;
                 }
                 servers.start(victim)?;
             }

@@ -119,7 +119,7 @@ async fn run_rounds(args: &Args, machines: &Machines) -> Result<()> {
 
     ensure!(failed.is_empty(), "these rounds failed:\n{}", failed.join("\n"));
     if args.system == System::Conclave {
-        println!("Losses of Conclave's clients: none. Locks with two holders: none.");
+        println!("Losses and overlaps of Conclave's clients: none");
     }
     println!("step passed: site");
     Ok(())
