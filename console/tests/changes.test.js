@@ -289,7 +289,9 @@ test("internal keys, and ordinary keys that block a lock, are pointed out", asyn
   await tab.visit("key?key=/consul/~state/meta/app");
   await tab.see("internal records");
   await cluster.put("blocked/config");
-  await cluster.hold("blocked/", ["lock", "blocked"]);
+  // Conclave's own clients are refused here. etcd's mutex writes this key, and waits.
+  const lease = await cluster.grant();
+  await cluster.put(`blocked/${BigInt(lease).toString(16)}`, "", lease);
   await tab.visit("lock?name=blocked");
   await tab.see("blocked/config has no lease");
 });
