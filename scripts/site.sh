@@ -26,5 +26,6 @@ python=$(python3 -c 'import sys; print(sys.executable)')
 kazoo=$(scripts/zookeeper.sh kazoo)
 consul=$(scripts/applications.sh consul)
 
+# The site stands for five machines with real timeouts, so other work on the host must not starve it.
 CONCLAVE_BIN=$programs/conclave CONCLAVECTL_BIN=$programs/conclavectl PYTHONPATH=$packages/python \
-  "$built/site" --go="$work/go" --python="$python" --kazoo="$kazoo" --consul="$consul" "$@"
+  nice -n -5 "$built/site" --go="$work/go" --python="$python" --kazoo="$kazoo" --consul="$consul" "$@"
