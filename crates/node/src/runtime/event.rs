@@ -38,7 +38,7 @@ pub(crate) enum Event {
     LeaseResponses(Vec<AddressedResponse>),
     /// Leases were revoked, and more have expired.
     MoreLeasesExpired,
-    /// The disk has room to delete the keys of these leases, which expired in that term.
+    /// The disk has space to delete the keys of these leases, which expired in that term.
     ExpiryAdmitted(Term, LeaseExpire),
     /// Requests a leadership transfer. The channel reports whether it started.
     TransferLeader(MemberId, oneshot::Sender<Result<(), Error>>),

@@ -262,7 +262,7 @@ pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
     // The ballast reserves disk space, which the member can free when the disk is full.
     let ballast = config.hold_ballast.then(|| Ballast::of(&config.data_dir));
     let space = SpaceMonitor::measured(config.data_dir, ballast, Arc::clone(&shared.space));
-    shared.measure_deletion_room(&engine);
+    shared.update_deletion_allowance(&engine);
     let monitor_space = {
         let shared = Arc::clone(&shared);
         let engine = engine.clone();

@@ -4,7 +4,7 @@
 //! refuse a committed entry, and reserving that much would halve the capacity of a disk. So the proposer measures each
 //! deletion first. A client's is rejected if it does not fit, and the expiry of a lease is postponed.
 //!
-//! Nothing is measured while there is room to delete the whole store, which is the usual case.
+//! Nothing is measured while there is space to delete the whole store, which is the usual case.
 
 use std::{
     sync::{
@@ -36,16 +36,16 @@ use crate::{
 
 /// Deleting every key writes at most this multiple of the store's size. Keys without values come closest.
 const MAX_GROWTH_FACTOR: u64 = 6;
-/// A deletion up to this size is *small*. There is always this much room, so that locks can still be released.
+/// A deletion up to this size is *small*. This much is always allowed, so that locks can still be released.
 const SMALL_BYTES: u64 = 64 << 10;
-/// The shortest period of [`Room::admitted`]. It leaves time for a commit.
+/// The shortest period of [`Allowance::admitted`]. It leaves time for a commit.
 const PERIOD_MS: u64 = 1_000;
 /// The lessor offers a dropped expiry again.
 const MAX_QUEUED_EXPIRIES: usize = 256;
 
 pub(crate) struct Deletions {
     needs_measuring: AtomicBool,
-    room: Mutex<Room>,
+    allowance: Mutex<Allowance>,
     /// Held while a client's large deletion is measured, which takes a thread.
     large_turn: tokio::sync::Mutex<()>,
     /// Expiries for the space monitor to measure, which could take too long for the Raft thread.
@@ -53,7 +53,7 @@ pub(crate) struct Deletions {
 }
 
 #[derive(Clone, Copy, Default)]
-struct Room {
+struct Allowance {
     small_bytes: u64,
     large_bytes: u64,
     store_bytes: u64,
@@ -63,7 +63,7 @@ struct Room {
     period_end: (u64, LogIndex),
 }
 
-impl Room {
+impl Allowance {
     fn try_take(&mut self, bytes: u64) -> bool {
         let limit = if bytes <= SMALL_BYTES { self.small_bytes } else { self.large_bytes };
         let fits = bytes == 0 || self.admitted.iter().sum::<u64>() + bytes <= limit;
@@ -78,7 +78,7 @@ impl Deletions {
     pub(crate) fn new() -> Self {
         Self {
             needs_measuring: AtomicBool::new(false),
-            room: Mutex::default(),
+            allowance: Mutex::default(),
             large_turn: tokio::sync::Mutex::default(),
             expiries: Queue::new(),
         }
@@ -95,8 +95,8 @@ impl Deletions {
 }
 
 impl Shared {
-    /// Derives the room for deletions from the latest free space.
-    pub(crate) fn measure_deletion_room(&self, engine: &Engine) {
+    /// Derives the allowance for deletions from the latest free space.
+    pub(crate) fn update_deletion_allowance(&self, engine: &Engine) {
         let space = self.space.read();
         // A file system that reports no size never fills.
         if space.total == 0 {
@@ -109,27 +109,28 @@ impl Shared {
         // The other voters apply the deletion too, however much space this member has.
         let free = if is_majority_low { space.free.min(floors.low) } else { space.free };
 
-        let mut room = lock(&self.deletions.room);
-        room.store_bytes = store_bytes;
-        room.large_bytes = floors.room_for_large_deletions(free);
+        let mut allowance = lock(&self.deletions.allowance);
+        allowance.store_bytes = store_bytes;
+        allowance.large_bytes = floors.large_deletion_limit(free);
         // Like puts, small deletions continue while a majority has space.
         let limits_small = is_majority_low || !space.is_low;
-        room.small_bytes = if limits_small { floors.room_for_small_deletions(free).max(SMALL_BYTES) } else { u64::MAX };
-        self.deletions.needs_measuring.store(store_bytes * MAX_GROWTH_FACTOR > room.large_bytes, Relaxed);
+        allowance.small_bytes =
+            if limits_small { floors.small_deletion_limit(free).max(SMALL_BYTES) } else { u64::MAX };
+        self.deletions.needs_measuring.store(store_bytes * MAX_GROWTH_FACTOR > allowance.large_bytes, Relaxed);
 
-        let (end_ms, end_index) = room.period_end;
+        let (end_ms, end_index) = allowance.period_end;
         if self.now_ms() >= end_ms && self.applied() >= end_index {
-            room.admitted.rotate_right(1);
-            room.admitted[0] = 0;
-            room.period_end = (self.now_ms() + PERIOD_MS, self.status().committed);
+            allowance.admitted.rotate_right(1);
+            allowance.admitted[0] = 0;
+            allowance.period_end = (self.now_ms() + PERIOD_MS, self.status().committed);
         }
     }
 
-    /// Takes the room for deleting `targets`, if there is enough. Reads all their keys.
+    /// Takes the allowance for deleting `targets`, if there is enough. Reads all their keys.
     fn try_admit_deletion(&self, targets: &[Target]) -> bool {
-        let Room { store_bytes, large_bytes, .. } = *lock(&self.deletions.room);
+        let Allowance { store_bytes, large_bytes, .. } = *lock(&self.deletions.allowance);
         let bytes = measure(&self.published.load_full().view, targets, store_bytes, large_bytes.max(SMALL_BYTES));
-        bytes.is_some_and(|bytes| lock(&self.deletions.room).try_take(bytes))
+        bytes.is_some_and(|bytes| lock(&self.deletions.allowance).try_take(bytes))
     }
 
     /// Has the Raft stage expire the leases whose keys fit. The lessor offers the others again after a few seconds.
@@ -156,7 +157,7 @@ impl Handle {
 
         let small = self.read_view().view.with_bounded_scans(|view| measure(&view, &targets, u64::MAX, SMALL_BYTES));
         let fits = match small.flatten() {
-            Some(bytes) => lock(&self.shared.deletions.room).try_take(bytes),
+            Some(bytes) => lock(&self.shared.deletions.allowance).try_take(bytes),
             None => self.try_admit_large_deletion(targets).await?,
         };
         if fits { Ok(()) } else { Err(Error::NoSpaceToDelete) }
@@ -182,9 +183,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deletions_share_the_room_and_large_ones_leave_some_for_small_ones() {
-        let mut room = Room { large_bytes: 10 * SMALL_BYTES, small_bytes: 11 * SMALL_BYTES, ..Room::default() };
-        let admitted = [6, 6, 4, 1, 1, 0].map(|size| room.try_take(size * SMALL_BYTES));
+    fn deletions_share_the_allowance_and_large_ones_leave_some_for_small_ones() {
+        let mut allowance =
+            Allowance { large_bytes: 10 * SMALL_BYTES, small_bytes: 11 * SMALL_BYTES, ..Allowance::default() };
+        let admitted = [6, 6, 4, 1, 1, 0].map(|size| allowance.try_take(size * SMALL_BYTES));
         assert_eq!(admitted, [true, false, true, true, false, true]);
     }
 }

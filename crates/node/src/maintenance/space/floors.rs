@@ -45,12 +45,12 @@ impl Floors {
     }
 
     /// Returns the bytes that a large deletion may write. It leaves space for the compaction that follows it.
-    pub(super) fn room_for_large_deletions(self, free: u64) -> u64 {
+    pub(super) fn large_deletion_limit(self, free: u64) -> u64 {
         free.saturating_sub((free / 2).clamp(self.release_ballast_below, self.low))
     }
 
     /// Returns the bytes that small deletions may write. They go on until the ballast is deleted, and then use its space.
-    pub(super) fn room_for_small_deletions(self, free: u64) -> u64 {
+    pub(super) fn small_deletion_limit(self, free: u64) -> u64 {
         free.saturating_sub(self.release_ballast_below / 4 * 3)
     }
 

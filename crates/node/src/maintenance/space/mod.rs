@@ -113,7 +113,7 @@ impl SpaceMonitor {
                 polled = Instant::now();
                 // `true` allows creating the ballast, which on this thread does not delay start-up.
                 self.poll(true);
-                shared.measure_deletion_room(engine);
+                shared.update_deletion_allowance(engine);
             }
             for (term, expired) in expiries.drain(..) {
                 shared.admit_expiry(term, expired);

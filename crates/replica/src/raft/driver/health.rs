@@ -13,9 +13,9 @@ use conclave_storage::{fs::LogIo, types::LogIndex};
 use super::{Driver, TICK_MS};
 use crate::raft::{message::MessageKind, request::RequestToken};
 
-const PATIENCE_ELECTIONS: u64 = 3;
+const LAG_LIMIT_ELECTIONS: u64 = 3;
 /// A short election timeout does not make disks faster.
-const MIN_PATIENCE_MS: u64 = 3_000;
+const MIN_LAG_LIMIT_MS: u64 = 3_000;
 /// How often the commit index is recorded within that time.
 const SAMPLES: u64 = 30;
 /// Every voter campaigns within two election timeouts of losing its leader.
@@ -38,7 +38,7 @@ pub struct Health {
 pub(super) struct HealthMonitor {
     pub(super) current: Health,
     election_ms: u64,
-    patience_ms: u64,
+    lag_limit_ms: u64,
     /// Times and the commit index at each, oldest first. The first is due.
     commits: VecDeque<(u64, LogIndex)>,
     /// The highest commit index that a ReadIndex round has returned.
@@ -53,7 +53,7 @@ impl HealthMonitor {
         Self {
             current: Health::default(),
             election_ms,
-            patience_ms: MIN_PATIENCE_MS.max(PATIENCE_ELECTIONS * election_ms),
+            lag_limit_ms: MIN_LAG_LIMIT_MS.max(LAG_LIMIT_ELECTIONS * election_ms),
             commits: VecDeque::new(),
             confirmed_commit: LogIndex(0),
             silence_ms: 0,
@@ -70,10 +70,10 @@ impl HealthMonitor {
     }
 
     fn record_commit(&mut self, now_ms: u64, commit: LogIndex) {
-        if self.commits.back().is_none_or(|(at_ms, _)| now_ms >= at_ms + self.patience_ms / SAMPLES) {
+        if self.commits.back().is_none_or(|(at_ms, _)| now_ms >= at_ms + self.lag_limit_ms / SAMPLES) {
             self.commits.push_back((now_ms, commit));
         }
-        while self.commits.get(1).is_some_and(|(at_ms, _)| now_ms >= at_ms + self.patience_ms) {
+        while self.commits.get(1).is_some_and(|(at_ms, _)| now_ms >= at_ms + self.lag_limit_ms) {
             self.commits.pop_front();
         }
         (_, self.current.due) = self.commits[0];
@@ -118,12 +118,12 @@ impl<Io: LogIo> Driver<Io> {
         if self.steps.is_syncing() {
             health.syncing_ms += TICK_MS;
         }
-        let is_overdue = health.syncing_ms >= health.patience_ms;
+        let is_overdue = health.syncing_ms >= health.lag_limit_ms;
         let is_left_behind = status.commit.max(health.confirmed_commit) > self.core.persisted_index();
         health.current.is_disk_stalled = is_overdue && is_left_behind;
 
         // Heartbeats reveal no commit beyond what this member has synced. A read does, and needs no disk.
-        let is_time_to_ask = is_overdue && (health.syncing_ms - health.patience_ms) % health.election_ms < TICK_MS;
+        let is_time_to_ask = is_overdue && (health.syncing_ms - health.lag_limit_ms) % health.election_ms < TICK_MS;
         if is_time_to_ask && !is_left_behind && !status.leading {
             self.reads.add(now_ms, vec![RequestToken::NONE]);
         }
