@@ -207,12 +207,15 @@ async fn many_services_are_followed() -> Result<()> {
     let leaving = (0..SERVICES).map(|service| Keys::one(format!("services/{service}/10.0.3.1:{}", service + 1)));
     let leaving: Vec<_> = leaving.collect();
     futures::future::try_join_all(leaving.iter().map(|key| client.delete(key))).await?;
-    eventually("change in every service", async || {
-        let behind = all.iter().filter(|(_, service)| count(service) != INSTANCES - 1).count();
-        ensure!(behind == 0, "{behind} clients have not seen it");
-        Ok(())
-    })
-    .await
+    // Counting all services takes longer than a poll's interval, and would keep the clients off this thread.
+    for (number, service) in &all {
+        eventually("change in a service", async || {
+            ensure!(count(service) == INSTANCES - 1, "client {number} has not seen it");
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
 }
 
 #[tokio::test]
