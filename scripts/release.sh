@@ -62,6 +62,8 @@ mv "$tree" "$package/usr"
 install -D -m 644 packaging/conclave.service "$package/usr/lib/systemd/system/conclave.service"
 install -D -m 644 packaging/conclave.sysusers "$package/usr/lib/sysusers.d/conclave.conf"
 install -D -m 644 packaging/conclave.default "$package/etc/default/conclave"
+install -D -m 644 packaging/conclave-backup.service "$package/usr/lib/systemd/system/conclave-backup.service"
+install -D -m 600 packaging/conclave-backup.default "$package/etc/default/conclave-backup"
 mv "$package"/usr/share/zsh/{site-functions,vendor-completions}
 # Debian has the text of the licence already, and a form of its own for changes.
 doc=$package/usr/share/doc/conclave
@@ -75,7 +77,7 @@ conclave ($version) stable; urgency=medium
 C
 install -m 644 packaging/copyright "$doc/copyright"
 install -D --target-directory="$package/DEBIAN" packaging/{postinst,prerm,postrm}
-echo /etc/default/conclave >"$package/DEBIAN/conffiles"
+find "$package/etc" -type f -printf '/etc/%P\n' | sort >"$package/DEBIAN/conffiles"
 (cd "$package" && find etc usr -type f -exec md5sum {} + | sort -k 2 >DEBIAN/md5sums)
 # Which libraries, and which versions of them, the programs were linked with.
 mkdir "$work/debian"

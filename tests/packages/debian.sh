@@ -3,7 +3,7 @@
 set -euo pipefail
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin
 systemctl start systemd-journald
-trap 'journalctl --no-pager --lines 40 --unit conclave --output cat' EXIT
+trap 'journalctl --no-pager --lines 40 --unit conclave --unit conclave-backup --output cat' EXIT
 fail() {
   echo "$*"
   exit 1
@@ -19,7 +19,7 @@ until_read() {
 }
 
 dpkg --install /mnt/dist/*.deb
-systemd-analyze verify conclave.service
+systemd-analyze verify conclave.service conclave-backup.service
 [ "$(property ActiveState)" = inactive ] || fail "the package founded a cluster without being asked"
 
 # Done when the member said that it is ready.
@@ -30,6 +30,11 @@ until_read "a start"
 systemctl kill --kill-who=main --signal=KILL conclave
 until_read "a kill"
 [ "$(property NRestarts)" = 1 ]
+
+systemctl enable --now conclave-backup
+timeout 60 sh -c 'until [ -e /var/lib/conclave-backup/status.prom ]; do sleep 0.2; done' || fail "the schedule wrote no status"
+conclavectl backup verify --from=/var/lib/conclave-backup
+[ "$(stat --format %U:%a /etc/default/conclave-backup)" = root:600 ] || fail "others may read the store's credentials"
 
 echo 'ETCD_LOG_LEVEL=warn' >>/etc/default/conclave
 dpkg --install /mnt/dist/*.deb
@@ -47,6 +52,7 @@ mv /srv/* /var/lib/conclave
 
 dpkg --remove conclave
 ! systemctl cat conclave 2>/dev/null || fail "the unit is still there"
+! systemctl is-active conclave-backup || fail "the schedule still runs"
 dpkg --purge conclave | grep "was kept, in /var/lib/conclave"
 [ -n "$(ls /var/lib/conclave)" ] || fail "the data is gone"
 [ ! -e /etc/default/conclave ] || fail "the settings are still there"
