@@ -19,7 +19,7 @@ until_read() {
 }
 
 dpkg --install /mnt/dist/*.deb
-systemd-analyze verify conclave.service conclave-backup.service
+systemd-analyze verify conclave.service conclave-backup.service conclave-consul-agent.service
 [ "$(property ActiveState)" = inactive ] || fail "the package founded a cluster without being asked"
 
 # Done when the member said that it is ready.
