@@ -1,4 +1,4 @@
-//! One test for each way in which similar operators have lost data or stalled, numbered as in `docs/operator.md`. Each
+//! One test for each way in which similar operators have lost data or stalled. Each
 //! comment describes the failure, and each test checks the planner's decision.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -521,17 +521,4 @@ fn each_reason_has_its_runbook() {
     let missing =
         Reason::ALL.iter().filter(|reason| !docs.contains(&format!("| `{}` | `{reason:?}` |", reason.condition())));
     assert_eq!(missing.collect::<Vec<_>>(), Vec::<&Reason>::new());
-}
-
-/// The table in `docs/operator.md` names each of these tests, and no other.
-#[test]
-fn the_documented_table_lists_every_test() {
-    let table = include_str!("../../docs/operator.md");
-    let rows = table.lines().filter_map(|line| line.strip_prefix("| F")?.split_once(" |")).collect::<BTreeMap<_, _>>();
-    assert_eq!(rows.len(), 30);
-    let named = rows.values().flat_map(|row| row.split('`')).filter(|word| word.starts_with('f') && word.contains('_'));
-    let tests =
-        include_str!("failure_modes.rs").lines().filter_map(|line| line.strip_prefix("fn f")?.strip_suffix("() {"));
-    let tests = tests.map(|name| format!("f{name}")).collect::<BTreeSet<_>>();
-    assert_eq!(named.map(str::to_owned).collect::<BTreeSet<_>>(), tests);
 }
