@@ -29,7 +29,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
 #[repr(u8)]
 pub(crate) enum Availability {
     Serving = b'+',
-    /// The member is drained or waits for an election. Others are preferable, but its connections may stay.
+    /// The member is drained or reaches no leader yet. Others are preferable, but its connections may stay.
     Reluctant = b'~',
     Unable = b'-',
     Starting = b'.',
@@ -41,7 +41,7 @@ impl Availability {
         let readiness = handle.readiness();
         if !readiness.is_open() || readiness.get().sheds_sessions() || !status.serves_clients() {
             Self::Unable
-        } else if handle.is_draining() || status.leader.is_none() {
+        } else if handle.is_draining() || !reaches_leader(handle) {
             Self::Reluctant
         } else {
             Self::Serving
@@ -51,6 +51,12 @@ impl Availability {
     pub(crate) fn from_byte(byte: u8) -> Option<Self> {
         [Self::Serving, Self::Reluctant, Self::Unable, Self::Starting].into_iter().find(|known| *known as u8 == byte)
     }
+}
+
+/// Returns whether this member leads, or can send to the leader. It may hear the leader long before that.
+pub(crate) fn reaches_leader(handle: &Handle) -> bool {
+    let status = handle.status();
+    status.leader.is_some_and(|leader| leader == status.member || handle.connected_for(leader).is_some())
 }
 
 /// Returns whether a new connection asks for reports.

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use conclave_client::{Options, Session, SessionOptions};
 use conclave_tests::{
     client::{Client, in_time},
-    cluster::{Cluster, eventually},
+    cluster::{Cluster, MemberAddresses, eventually},
     delay::delay,
     pki::{CertOptions, CertificateAuthority},
     process::{Kind, Tracer},
@@ -24,7 +24,11 @@ use conclave_wire::{
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use tokio::{net::TcpStream, task::JoinHandle};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    task::JoinHandle,
+};
 use tonic::{Code, Status, transport::Channel};
 
 use crate::lost_leader::watch;
@@ -112,6 +116,43 @@ async fn a_cut_off_member_makes_etcds_client_dial_again() -> Result<()> {
         in_time("end of the later connection", later).await???;
     }
     Ok(())
+}
+
+/// Returns what the member reports to a gateway.
+async fn availability(cluster: &Cluster, n: usize) -> Result<u8> {
+    let mut stream = TcpStream::connect(cluster.members[n].client).await?;
+    stream.write_all(b"GET /conclave/availability HTTP/1.0\r\n\r\n").await?;
+    Ok(in_time("a report", stream.read_u8()).await??)
+}
+
+#[tokio::test]
+async fn a_member_that_cannot_dial_the_leader_attracts_no_clients() -> Result<()> {
+    let mut cluster = Cluster::start(Kind::Conclave, 3, 1)?;
+    cluster.caught_up().await?;
+    let follower = (cluster.leader().await? + 1) % 3;
+    let others = [(follower + 1) % 3, (follower + 2) % 3];
+
+    // The others keep their open connections to each other, but accept no new one.
+    cluster.stop(follower).await?;
+    let unused = MemberAddresses::free()?;
+    others.iter().for_each(|&n| cluster.members[n].proxy.set_target(unused.peer));
+    cluster.spawn(follower)?;
+    eventually("a member that knows the leader and sends clients away", async || {
+        ensure!(cluster.status(follower).await?.leader != 0);
+        ensure!(availability(&cluster, follower).await? == b'-');
+        Ok(())
+    })
+    .await?;
+    delay(Duration::from_secs(1), "the member must not change its mind after replaying its log").await;
+    ensure!(availability(&cluster, follower).await? != b'+');
+
+    others.iter().for_each(|&n| cluster.members[n].proxy.set_target(cluster.members[n].peer));
+    eventually("a serving member", async || {
+        ensure!(availability(&cluster, follower).await? == b'+');
+        Ok(())
+    })
+    .await?;
+    put(cluster.client(follower).await?).await
 }
 
 async fn hung_disk_is_noticed(places_after_leader: usize) -> Result<()> {

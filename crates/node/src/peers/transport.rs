@@ -326,6 +326,12 @@ impl Transport {
         Arc::clone(outboxes.entry(member).or_insert_with(new_outbox))
     }
 
+    /// Returns whether control messages can be sent to the member now.
+    pub(crate) fn is_connected_to(&self, member: MemberId) -> bool {
+        let outboxes = self.0.outboxes.read().unwrap_or_else(PoisonError::into_inner);
+        outboxes.get(&member).is_some_and(|outbox| outbox.queue(Lane::Control).open)
+    }
+
     pub(crate) fn send(&self, messages: Vec<Message>) {
         if messages.is_empty() {
             return;

@@ -31,8 +31,8 @@ pub struct Readiness {
     pub is_stale: bool,
     /// See [`Health::is_disk_stalled`].
     pub is_disk_stalled: bool,
-    /// See [`Health::is_cut_off`]. This is no obstacle, because the whole cluster may have lost its quorum. Local reads
-    /// are then the best that any member can offer.
+    /// See [`Health::is_cut_off`]. A member that cannot answer the leader is cut off too. This is no obstacle, because
+    /// the whole cluster may have lost its quorum. Local reads are then the best that any member can offer.
     pub is_cut_off: bool,
 }
 

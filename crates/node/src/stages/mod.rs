@@ -9,6 +9,7 @@
 pub mod apply;
 pub(crate) mod apply_stats;
 pub(crate) mod catch_up;
+mod leader_link;
 pub(crate) mod log;
 mod log_retention;
 pub(crate) mod poison;

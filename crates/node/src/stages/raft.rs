@@ -24,7 +24,7 @@ use conclave_replica::{
     lease::lessor::Lessor,
     raft::{
         core::Fetch,
-        driver::{Driver, Effects, Input, Persist, Proposal, Replay},
+        driver::{Driver, Effects, Health, Input, Persist, Proposal, Replay},
         leader_clock,
         message::{Message, MessageKind},
         request::RequestToken,
@@ -41,7 +41,7 @@ use conclave_wire::conclave::raft::v1::command::Kind;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
-use super::{apply::ApplyItem, rest::Rest, tick_clock::TickClock};
+use super::{apply::ApplyItem, leader_link::LeaderLink, rest::Rest, tick_clock::TickClock};
 use crate::{
     handle::mailbox::Outcome,
     maintenance::compare::DigestComparison,
@@ -119,6 +119,7 @@ enum StepThread {
 pub(crate) struct Timers {
     ticks: TickClock,
     rest: Rest,
+    leader_link: LeaderLink,
     last_poll_ms: Option<u64>,
     next_sweep_ms: u64,
     next_rejected_log_ms: u64,
@@ -133,6 +134,7 @@ impl Timers {
         Self {
             ticks: TickClock::new(now, election_ms),
             rest: Rest::new(heartbeat_ms, election_ms),
+            leader_link: LeaderLink::new(election_ms),
             last_poll_ms: None,
             next_sweep_ms: 0,
             next_rejected_log_ms: 0,
@@ -202,6 +204,7 @@ impl<Io: LogIo> RaftStage<Io> {
     /// Timer work may read the store, and so runs only on the Raft thread itself.
     fn step(&mut self, events: &mut Vec<Event>, thread: StepThread) -> Option<Instant> {
         let now_ms = self.shared.now_ms();
+        let previous_health = self.health();
         let mut inputs = Vec::with_capacity(events.len() + SPARE_INPUTS);
         self.add_slept_ticks(now_ms, &mut inputs);
         events.iter().for_each(|event| self.timers.rest.observe(now_ms, event));
@@ -229,10 +232,12 @@ impl<Io: LogIo> RaftStage<Io> {
             inputs.push(Input::Applied(applied));
         }
 
-        let previous_health = self.driver.health();
         let mut effects = self.driver.drive(now_ms, inputs);
-        if self.driver.health() != previous_health {
-            self.shared.publish_health(self.driver.health());
+        if effects.raft_status.leading {
+            self.timers.leader_link.record_working();
+        }
+        if self.health() != previous_health {
+            self.shared.publish_health(self.health());
         }
         if let Some(simulator) = &self.shared.host.simulator {
             simulator.raft_stepped(&effects);
@@ -242,6 +247,20 @@ impl<Io: LogIo> RaftStage<Io> {
         self.execute_snapshot_actions(now_ms, &mut effects);
         self.execute(now_ms, effects);
         next_step_ms.map(|ms| self.shared.instant(ms))
+    }
+
+    /// Returns the driver's judgement, together with what only the transport knows.
+    fn health(&self) -> Health {
+        let health = self.driver.health();
+        Health { is_cut_off: health.is_cut_off || self.timers.leader_link.is_one_way(), ..health }
+    }
+
+    fn record_heartbeat(&mut self, now_ms: u64, leader: MemberId) {
+        if self.transport.is_connected_to(leader) {
+            self.timers.leader_link.record_working();
+        } else {
+            self.timers.leader_link.record_unanswered_heartbeat(now_ms);
+        }
     }
 
     /// Converts an event to driver input, if it has any.
@@ -258,6 +277,9 @@ impl<Io: LogIo> RaftStage<Io> {
             Event::Read(tokens) => Input::Read(tokens),
             Event::Persisted(persisted) => Input::Persisted(persisted),
             Event::Message(message) => {
+                if message.kind == MessageKind::Heartbeat {
+                    self.record_heartbeat(now_ms, message.from);
+                }
                 // Messages that compare digests are handled here, and never reach Raft.
                 let message = self.intercept_comparison(now_ms, message)?;
                 // Forwarded ZooKeeper commands take their time from the leader's clock.
