@@ -6,6 +6,7 @@ pub mod dns;
 pub mod initial_cluster;
 pub mod lookup;
 pub mod network;
+pub mod reload;
 pub mod tls;
 pub mod unary;
 pub mod url;

@@ -101,7 +101,7 @@ pub struct Options {
     /// The HTTP methods that probes may use besides GET and HEAD, in upper case.
     pub methods: Vec<String>,
     /// The CAs that probes trust instead of the system's.
-    pub trust: Option<rustls::ClientConfig>,
+    pub trust: Option<Arc<conclave_net::reload::Live<rustls::ClientConfig>>>,
     /// The ports on which this member listens.
     pub own_ports: Vec<u16>,
 }

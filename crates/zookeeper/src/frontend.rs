@@ -9,6 +9,7 @@ use std::{
     },
 };
 
+use conclave_net::reload::Live;
 use conclave_node::{
     handle::Handle,
     metrics::{Kind, Text},
@@ -32,7 +33,7 @@ pub struct Services {
     pub memory: Budget,
     /// Without a pool, scans run on the connection's thread.
     pub readers: Option<ReaderPool>,
-    pub users: Users,
+    pub users: Live<Users>,
     pub admission: Box<dyn Admission>,
     /// The Unix time at which the connections' clock reads zero.
     pub started_unix_ms: u64,
@@ -43,7 +44,7 @@ impl Default for Services {
         Self {
             memory: Budget::unlimited(),
             readers: None,
-            users: Users::default(),
+            users: Live::fixed(Users::default()),
             admission: Box::new(Unlimited),
             started_unix_ms: 0,
         }

@@ -14,6 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_api::{Shape, Status};
+use conclave_net::reload::Live;
 use conclave_state::error::Code;
 use futures::{StreamExt, stream::LocalBoxStream};
 use http::{HeaderMap, HeaderValue, Request, Response, Uri, header};
@@ -80,7 +81,7 @@ impl Body for UpstreamBody {
 /// The members of a cluster.
 pub struct Upstream {
     endpoints: Endpoints,
-    tls: Option<ClientConfig>,
+    tls: Option<Live<ClientConfig>>,
     pings: Option<Pings>,
 }
 
@@ -122,7 +123,7 @@ fn unavailable(reason: &str) -> Status {
 
 impl Upstream {
     #[must_use]
-    pub fn new(endpoints: Endpoints, tls: Option<ClientConfig>, pings: Option<Pings>) -> Self {
+    pub fn new(endpoints: Endpoints, tls: Option<Live<ClientConfig>>, pings: Option<Pings>) -> Self {
         Self { endpoints, tls, pings }
     }
 
@@ -140,7 +141,7 @@ impl Upstream {
         };
 
         let name = ServerName::try_from(url.host.clone()).map_err(|error| error.to_string())?;
-        let mut config = tls.clone();
+        let mut config = ClientConfig::clone(&tls.current().value);
         config.alpn_protocols = vec![protocol.into()];
         let handshake = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
         Ok(Box::new(handshake.map_err(|error| error.to_string())?))

@@ -10,7 +10,7 @@ use std::{
 
 use conclave_api::Gate;
 use conclave_dns::Responder;
-use conclave_net::{connection_limits::ConnectionLimits, tls, url::Endpoint};
+use conclave_net::{connection_limits::ConnectionLimits, reload::Live, tls, url::Endpoint};
 use conclave_node::{handle::Handle, startup::Node};
 use conclave_registry::{Options, Registry};
 use futures::FutureExt;
@@ -65,15 +65,13 @@ pub(super) fn registry(config: &Config, dialer: &Arc<tls::Dialer>) -> Result<Arc
 }
 
 fn registry_options(config: &Config) -> Result<Options, String> {
-    let ca_file = config
-        .registry
-        .probe_ca_file
-        .clone()
-        .map(|path| tls::File { flag: "--health-checks-ca-file".to_owned(), path });
-    let trust = ca_file.map(|file| tls::client_config(&tls::TlsFlags::default(), &tls::TrustPolicy::File(file), None));
+    let trust = config.registry.probe_ca_file.clone().map(|path| {
+        let policy = tls::TrustPolicy::File(tls::File::new("--health-checks-ca-file", &path));
+        Live::new("TLS", vec![path], move || tls::client_config(&tls::TlsFlags::default(), &policy, None))
+    });
     Ok(Options {
         methods: config.registry.probe_methods.clone(),
-        trust: trust.transpose()?,
+        trust: trust.transpose()?.map(Arc::new),
         preload: any_enabled(config),
         anonymous_user: config.registry.anonymous_user.clone(),
         max_instances: config.registry.max_instances,

@@ -9,6 +9,7 @@ use std::{
 use clap::Parser;
 use conclave_net::{
     dial, lookup,
+    reload::Live,
     tls::{self, TlsFlags, TlsVersions, TrustPolicy},
     url::{Endpoint, Url},
 };
@@ -247,7 +248,7 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
         // Without TLS flags, `https` endpoints are verified against the system's roots.
         let tls = match tls {
             None if member_urls.iter().any(|(_, url)| url.tls) => {
-                Some(tls::client_config(&TlsFlags::default(), &TrustPolicy::System, None)?)
+                Some(Live::fixed(load_member_tls(&TrustPolicy::System, None)?))
             }
             configured => configured,
         };
@@ -384,22 +385,13 @@ fn client_tls(flags: &ProxyFlags) -> Result<Option<Arc<tls::Server>>, String> {
 }
 
 /// Returns the TLS configuration for members. With `None`, only `https` endpoints use TLS.
-fn member_tls(flags: &ProxyFlags) -> Result<Option<ClientConfig>, String> {
+fn member_tls(flags: &ProxyFlags) -> Result<Option<Live<ClientConfig>>, String> {
     let member_flags = &flags.members;
     let has_cert = !member_flags.cert.as_os_str().is_empty() || !member_flags.key.as_os_str().is_empty();
     let cert = has_cert.then(|| tls::Pair {
         certificate: tls::File::new("--cert", &member_flags.cert),
         key: tls::File::new("--key", &member_flags.key),
     });
-    if let Some(pair) = &cert
-        && let Some(name) = pair.certificate.common_name()?
-    {
-        return Err(format!(
-            "--cert {}: cert has non empty Common Name ({name}): every client of the proxy would be that user",
-            member_flags.cert.display()
-        ));
-    }
-
     if cert.is_none() && member_flags.cacert.as_os_str().is_empty() && !member_flags.insecure_skip_tls_verify {
         return Ok(None);
     }
@@ -408,5 +400,22 @@ fn member_tls(flags: &ProxyFlags) -> Result<Option<ClientConfig>, String> {
     } else {
         trust_policy(&member_flags.cacert, "--cacert")
     };
-    Ok(Some(tls::client_config(&TlsFlags::default(), &policy, cert.as_ref())?))
+
+    let files = [&member_flags.cert, &member_flags.key, &member_flags.cacert];
+    let files = files.into_iter().filter(|file| !file.as_os_str().is_empty()).cloned().collect();
+    Live::new("TLS", files, move || load_member_tls(&policy, cert.as_ref())).map(Some)
+}
+
+fn load_member_tls(policy: &TrustPolicy, cert: Option<&tls::Pair>) -> Result<ClientConfig, String> {
+    let config = tls::client_config(&TlsFlags::default(), policy, cert);
+    // The name is read last, so that a certificate that is renewed meanwhile is not used unchecked.
+    if let Some(pair) = cert
+        && let Some(name) = pair.certificate.common_name()?
+    {
+        return Err(format!(
+            "--cert {}: cert has non empty Common Name ({name}): every client of the proxy would be that user",
+            pair.certificate.path.display()
+        ));
+    }
+    Ok(config?)
 }

@@ -15,6 +15,7 @@ use std::{
 };
 
 use conclave_api::Common;
+use conclave_net::reload::Live;
 use conclave_node::handle::Handle;
 use conclave_state::memory::Budget;
 use conclave_zookeeper::{BeforeAuth, Frontend, Peer, ReaderPool, Services, Users, Worker, certificate_subject};
@@ -113,12 +114,14 @@ fn reader_pool(common: &Common) -> ReaderPool {
     })
 }
 
-fn load_users(config: &ZooKeeperConfig) -> Result<Users, String> {
-    let Some(path) = &config.users_file else { return Ok(Users::default()) };
-    let users = fs::read_to_string(path)
-        .map_err(|error| error.to_string())
-        .and_then(|text| Users::parse(&text).map_err(|error| error.to_string()));
-    users.map_err(|reason| format!("--zookeeper-sasl-users-file={}: {reason}", path.display()))
+fn load_users(config: &ZooKeeperConfig) -> Result<Live<Users>, String> {
+    let Some(path) = config.users_file.clone() else { return Ok(Live::fixed(Users::default())) };
+    Live::new("SASL user", vec![path.clone()], move || {
+        let users = fs::read_to_string(&path)
+            .map_err(|error| error.to_string())
+            .and_then(|text| Users::parse(&text).map_err(|error| error.to_string()));
+        users.map_err(|reason| format!("--zookeeper-sasl-users-file={}: {reason}", path.display()))
+    })
 }
 
 /// Sends clients to other members while this one has no leader, is drained or sheds its sessions.

@@ -21,6 +21,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
+use conclave_net::reload::Live;
 use conclave_wire::conclave::raft::v1::Caller;
 use serde::{Deserialize, Serialize};
 
@@ -50,7 +51,7 @@ impl fmt::Display for JwtError {
 impl std::error::Error for JwtError {}
 
 pub struct Jwt {
-    keys: Keys,
+    keys: Live<Keys>,
     ttl: Duration,
 }
 
@@ -80,22 +81,25 @@ struct IssuedClaims<'a> {
 }
 
 impl Jwt {
-    /// Loads the keys.
+    /// Loads the keys, which then follow their files.
     ///
     /// # Errors
     /// Fails if a key file or the signing method is invalid.
     pub fn load(config: &JwtConfig) -> Result<Self, JwtError> {
-        let keys = Keys::load(config).map_err(JwtError)?;
+        let files = config.private_key.iter().chain(&config.public_key).cloned().collect();
+        let settings = config.clone();
+        let keys = Live::new("JWT key", files, move || Keys::load(&settings)).map_err(JwtError)?;
         Ok(Self { keys, ttl: config.ttl })
     }
 
     /// Issues a token for an authenticated user. Returns `None` if this member has no private key.
     pub(crate) fn sign(&self, user: &str, revision: u64) -> Option<String> {
+        let keys = &self.keys.current().value;
         let exp = seconds_now() as u64 + self.ttl.as_secs();
-        let header = format!("{{\"alg\":\"{}\",\"typ\":\"JWT\"}}", self.keys.method().name());
+        let header = format!("{{\"alg\":\"{}\",\"typ\":\"JWT\"}}", keys.method().name());
         let claims = serde_json::to_vec(&IssuedClaims { exp, revision, username: user }).ok()?;
         let signed = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
-        let signature = self.keys.sign(signed.as_bytes())?;
+        let signature = keys.sign(signed.as_bytes())?;
         Some(format!("{signed}.{}", BASE64.encode(signature)))
     }
 
@@ -105,11 +109,12 @@ impl Jwt {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
 
+        let keys = &self.keys.recent().value;
         let header: Header = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
-        if header.alg != self.keys.method().name() || header.crit.is_some() {
+        if header.alg != keys.method().name() || header.crit.is_some() {
             return None;
         }
-        if !self.keys.verify(signed.as_bytes(), &BASE64.decode(signature).ok()?) {
+        if !keys.verify(signed.as_bytes(), &BASE64.decode(signature).ok()?) {
             return None;
         }
 

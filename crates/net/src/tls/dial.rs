@@ -15,13 +15,12 @@ use super::{
     error::TlsError,
     files::{File, Pair},
     loaded::{self, BuiltConfig, Loaded},
-    reload::Live,
     server::client_identity,
     suites,
     trust::{Servers, Trust},
     verify::CertificateRules,
 };
-use crate::tls::TlsFlags;
+use crate::{reload::Live, tls::TlsFlags};
 
 /// Which servers are trusted.
 #[derive(Clone, Debug)]
@@ -171,7 +170,7 @@ impl DialConfig {
         let rules = CertificateRules::new(flags)?;
         let flags = flags.clone();
         // The closure runs again whenever one of the files changes.
-        let config = Live::new(files, move || {
+        let config = Live::new("TLS", files, move || -> Result<_, TlsError> {
             let config = Arc::new(client_config(&flags, &trust_policy, presented.as_ref())?);
             let mut certificates = Vec::new();
             if let Some(pair) = &presented {

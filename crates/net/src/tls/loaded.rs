@@ -5,7 +5,8 @@ use std::{path::PathBuf, sync::Arc};
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::CertificateDer;
 
-use super::{Dialer, Server, certificate::CertificateInfo, error::InvalidCertificate, reload::State};
+use super::{Dialer, Server, certificate::CertificateInfo, error::InvalidCertificate};
+use crate::reload::State;
 
 /// A certificate loaded from a file.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -16,7 +16,7 @@
 //!
 //! # Handshake steps
 //!
-//! 1. [`reload`] checks the files for changes. Its few system calls take a thousandth of the handshake's time.
+//! 1. [`crate::reload`] checks the files for changes. Its few system calls take a thousandth of the handshake's time.
 //! 2. rustls performs the handshake, and [`trust`] builds a chain to a currently valid CA.
 //! 3. The certificate is parsed ([`certificate`]) and checked, and the client's identity is attached to the connection
 //!    ([`PresentedCertificate`]).
@@ -40,7 +40,6 @@ pub mod fuzzing;
 mod leaf;
 mod loaded;
 mod options;
-mod reload;
 mod revoked;
 mod self_signed;
 mod server;

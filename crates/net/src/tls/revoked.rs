@@ -10,8 +10,8 @@ use super::{
     certificate::{CertificateInfo, trimmed},
     error::{InvalidCertificate, TlsError},
     files::File,
-    reload::Live,
 };
+use crate::reload::Live;
 
 /// The chain of an open connection, and the list that may revoke it later.
 #[derive(Clone)]

@@ -20,12 +20,11 @@ use super::{
     error::{InvalidCertificate, TlsError},
     files::{File, Pair},
     loaded::{self, BuiltConfig, Loaded},
-    reload::Live,
     suites,
     trust::{Clients, Trust},
     verify::{self, CertificateRules},
 };
-use crate::tls::TlsFlags;
+use crate::{reload::Live, tls::TlsFlags};
 
 /// ALPN protocols for clients and probes. Go clients require `h2`.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
@@ -89,7 +88,7 @@ impl Server {
         let provider = suites::provider(flags)?;
 
         // The closure runs again whenever one of the files changes.
-        let config = Live::new(files, move || {
+        let config = Live::new("TLS", files, move || -> Result<_, TlsError> {
             let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
                 .with_protocol_versions(&versions)
                 .map_err(TlsError::Versions)?;

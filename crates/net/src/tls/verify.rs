@@ -14,9 +14,9 @@ use super::{
     error::{InvalidCertificate, TlsError},
     files::File,
     leaf::Leaf,
-    reload::Live,
     revoked::{RevocationCheck, Revoked},
 };
+use crate::reload::Live;
 use crate::{
     lookup,
     tls::{AllowedNames, TlsFlags},
@@ -41,7 +41,7 @@ impl CertificateRules {
             path if path.as_os_str().is_empty() => None,
             path => {
                 let file = File::new(&format!("--{prefix}crl-file"), path);
-                Some(Live::new(vec![path.clone()], move || Revoked::load(&file))?)
+                Some(Live::new("TLS", vec![path.clone()], move || Revoked::load(&file))?)
             }
         };
         Ok(Self {

@@ -19,6 +19,7 @@ use std::{
 };
 
 use conclave_net::{
+    reload::Live,
     tls::{self, TlsError, TlsFlags, TrustPolicy},
     unary,
 };
@@ -267,7 +268,7 @@ impl Attempt<'_> {
             ("", host) => host,
             (configured, _) => configured,
         };
-        let mut config = tls_config(tls, self.guard.options.trust.as_ref()).map_err(ExchangeError::TlsConfig)?;
+        let mut config = tls_config(tls, self.guard.options.trust.as_deref()).map_err(ExchangeError::TlsConfig)?;
         config.alpn_protocols = alpn.into_iter().map(Vec::from).collect();
         self.in_time(start_tls(stream, name, config)).await
     }
@@ -279,11 +280,11 @@ fn split_grpc_target(target: &str) -> (&str, &str) {
 }
 
 /// A probe never presents the member's certificate.
-fn tls_config(tls: Tls, configured: Option<&ClientConfig>) -> Result<ClientConfig, Arc<TlsError>> {
+fn tls_config(tls: Tls, configured: Option<&Live<ClientConfig>>) -> Result<ClientConfig, Arc<TlsError>> {
     static VERIFYING: OnceLock<Result<ClientConfig, Arc<TlsError>>> = OnceLock::new();
     let build = |trust| tls::client_config(&TlsFlags::default(), &trust, None).map_err(Arc::new);
     match (tls, configured) {
-        (Tls::Verify, Some(config)) => Ok(config.clone()),
+        (Tls::Verify, Some(config)) => Ok(ClientConfig::clone(&config.recent().value)),
         (Tls::Verify, None) => VERIFYING.get_or_init(|| build(TrustPolicy::System)).clone(),
         (Tls::SkipVerify, _) => build(TrustPolicy::Any),
     }

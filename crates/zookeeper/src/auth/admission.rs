@@ -17,7 +17,8 @@ pub(crate) fn must_wait_for_auth(worker: &Worker, peer: &Peer) -> bool {
 
 /// Returns whether the client's certificate is rejected, and the member offers no other way to be served.
 pub(crate) fn is_locked_out(worker: &Worker, peer: &Peer) -> bool {
-    let has_passwords = !worker.frontend.services.users.is_empty() || worker.options().super_digest.is_some();
+    let has_passwords =
+        !worker.frontend.services.users.recent().value.is_empty() || worker.options().super_digest.is_some();
     !has_passwords && worker.requires_credentials() && CertificateCheck::default().rejects(worker, peer)
 }
 

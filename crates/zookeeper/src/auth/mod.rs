@@ -127,7 +127,7 @@ impl Credentials {
                 if is_super {
                     self.add_super_identity()?;
                 }
-                let is_valid = is_super || frontend.services.users.accept(secret);
+                let is_valid = is_super || frontend.services.users.current().value.accept(secret);
                 // The client gets the identity in any case. It is verified only if the password is valid, and the
                 // member's required schemes, if there are any, include `digest`.
                 self.add(digest, is_valid && frontend.options.accepts_scheme("digest"))
@@ -140,7 +140,8 @@ impl Credentials {
 
     /// Handles a `sasl` request, and returns the token for the client.
     pub(crate) fn continue_sasl(&mut self, frontend: &Frontend, token: &[u8]) -> Result<String, Code> {
-        let (response, user) = self.sasl.step(&frontend.services.users, token).ok_or(Code::AuthFailed)?;
+        let (response, user) =
+            self.sasl.step(&frontend.services.users.current().value, token).ok_or(Code::AuthFailed)?;
         if let Some(user) = user {
             if frontend.options.sasl_super_users.contains(&user) {
                 self.add_super_identity()?;

@@ -6,6 +6,7 @@ use base64::{
     Engine as _,
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD as BASE64},
 };
+use conclave_net::reload::Live;
 
 use super::{
     Jwt,
@@ -19,14 +20,14 @@ const PUBLIC: [&str; 3] = ["PUBLIC KEY", "RSA PUBLIC KEY", "CERTIFICATE"];
 pub fn tokens(input: &[u8]) {
     let Some((&description, rest)) = input.split_first() else { return };
     let keys = Keys::new(Method::Hs256, Some(b"a secret"), None).expect("any secret is a key");
-    let jwt = Jwt { keys, ttl: Duration::from_secs(300) };
+    let jwt = Jwt { keys: Live::fixed(keys), ttl: Duration::from_secs(300) };
     match usize::from(description) {
         0 => assert!(jwt.verify(rest).is_none(), "a forged signature was accepted"),
         1 => {
             // An arbitrary header and claims with a valid signature.
             let mut parts = rest.splitn(2, |byte| *byte == b'\n').map(|part| BASE64.encode(part));
             let signed = format!("{}.{}", parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-            let signature = jwt.keys.sign(signed.as_bytes()).expect("it has the secret");
+            let signature = jwt.keys.current().value.sign(signed.as_bytes()).expect("it has the secret");
             let _ = jwt.verify(format!("{signed}.{}", BASE64.encode(signature)).as_bytes());
         }
         key => {

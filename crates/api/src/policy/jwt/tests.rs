@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
+use conclave_net::reload::Live;
 
 use super::{
     Jwt,
@@ -28,7 +29,7 @@ fn files(method: Method) -> (&'static [u8], Option<&'static [u8]>) {
 }
 
 fn jwt(method: Method, private: Option<&[u8]>, public: Option<&[u8]>) -> Jwt {
-    Jwt { keys: Keys::new(method, private, public).unwrap(), ttl: Duration::from_secs(300) }
+    Jwt { keys: Live::fixed(Keys::new(method, private, public).unwrap()), ttl: Duration::from_secs(300) }
 }
 
 fn signer(method: Method) -> Jwt {
@@ -39,7 +40,7 @@ fn signer(method: Method) -> Jwt {
 /// Signs an arbitrary header and claims.
 fn forge(jwt: &Jwt, header: &str, claims: &str) -> String {
     let signed = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
-    format!("{signed}.{}", BASE64.encode(jwt.keys.sign(signed.as_bytes()).unwrap()))
+    format!("{signed}.{}", BASE64.encode(jwt.keys.current().value.sign(signed.as_bytes()).unwrap()))
 }
 
 #[test]
