@@ -207,7 +207,7 @@ Examples:
 pub(crate) struct Compaction {
     #[arg(value_name = "REVISION")]
     pub(crate) args: Vec<String>,
-    /// On etcd, wait until the history is deleted. Conclave always frees the space in the background
+    /// Wait until the member that receives the request has reclaimed the history's space
     #[arg(long)]
     pub(crate) physical: bool,
 }

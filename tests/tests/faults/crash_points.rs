@@ -56,7 +56,7 @@ async fn send(client: &mut Client, n: usize) -> Result<(), Status> {
         8 => {
             // The revision does not matter, because compaction leaves current values unchanged.
             let revision = i64::try_from(n / 2).expect("small");
-            client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.map(drop)
+            client.kv.compact(pb::CompactionRequest { revision, physical: false }).await.map(drop)
         }
         _ => client.kv.put(put(n)).await.map(drop),
     }

@@ -245,8 +245,8 @@ fn read_inline(api: &Api, view: &ReadView, request: &pb::TxnRequest) -> Result<O
 
 /// Responds once the compaction is applied. All reads and hashes reflect it from then on.
 ///
-/// While NOSPACE stops writes, a `physical` one also waits until the space is free, because its caller disarms the alarm
-/// next. That takes a rewrite of the store, which is too costly at other times, and does not fit on a full disk.
+/// A `physical` one also waits until the history is reclaimed. While NOSPACE stops writes, it rewrites the whole store,
+/// because its caller disarms the alarm next. That is too costly at other times, and does not fit on a full disk.
 pub(crate) async fn compact(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::CompactionRequest = codec::decode(message)?;
     let command = command::Kind::Compact(Compact { revision: request.revision, automatic: false });
@@ -255,6 +255,9 @@ pub(crate) async fn compact(api: &Api, message: Bytes, metadata: Metadata) -> Re
     let has_space_alarm = conclave_state::alarm::ActiveAlarms::read(&api.handle.read_view().view).no_space;
     if request.physical && has_space_alarm && !api.handle.space().is_low {
         api.handle.defragment().await?;
+    }
+    if request.physical {
+        api.handle.reclaim_history(Revision(request.revision)).await?;
     }
     Ok(encoded_response!(api, response, Compact))
 }

@@ -14,11 +14,35 @@
 
 use std::time::{Duration, Instant};
 
-use conclave_replica::throttle::{QUANTUM_BYTES, Throttle, WorkClass};
+use conclave_replica::{
+    raft::driver::TICK_MS,
+    throttle::{QUANTUM_BYTES, Throttle, WorkClass},
+};
+use conclave_state::error::Error;
 use conclave_storage::{
     engine::{CompactionRange, Engine, Family, Key, Read},
     types::Revision,
 };
+
+use crate::handle::Handle;
+
+impl Handle {
+    /// Returns once the history that the compaction at `revision` discarded is reclaimed. A snapshot that still reads
+    /// that history delays this.
+    ///
+    /// # Errors
+    /// `Stopped`.
+    pub async fn reclaim_history(&self, revision: Revision) -> Result<(), Error> {
+        self.shared.reclaim.await_compaction(revision);
+        while self.shared.reclaim.read().reclaimed < Some(revision) {
+            if self.shared.is_stopping() {
+                return Err(Error::Stopped);
+            }
+            tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
+        }
+        Ok(())
+    }
+}
 
 /// The two etcd flags that set the pause between chunks. They are independent of the shared [`Throttle`].
 #[derive(Clone, Copy, Debug)]
@@ -95,6 +119,10 @@ impl ReclaimWork {
     /// Discards the pending work, which a full compaction covers.
     pub(crate) fn cancel(&mut self) {
         self.ranges.clear();
+    }
+
+    pub(crate) fn has_chunks(&self) -> bool {
+        !self.ranges.is_empty()
     }
 
     /// Returns the delay before the next step, or `None` if no work is left.

@@ -1,6 +1,7 @@
 //! Lets the apply stage and the API send work to the reclaim thread, which frees disk space in the background.
 //!
 //! - Apply reports each *compaction* in etcd's sense, so that the thread can drop the history below that revision.
+//! - The API awaits a `physical` compaction, whose history the thread then drops without the usual delay.
 //! - The API requests a *full compaction*, in which the storage engine rewrites all its files, as for `Defragment`.
 //!   Requests are numbered from 1. One rewrite satisfies all requests made before it began, and a requester polls
 //!   [`ReclaimSignals::is_done`] with its number.
@@ -21,6 +22,10 @@ pub(crate) struct ReclaimSignals {
 pub(crate) struct ReclaimSignal {
     /// The newest compaction that was applied.
     pub(crate) compacted: Option<Revision>,
+    /// The newest compaction whose space a caller has waited for.
+    pub(crate) awaited: Option<Revision>,
+    /// The newest compaction whose space is free.
+    pub(crate) reclaimed: Option<Revision>,
     /// Number of full compactions requested. `done` counts the completed requests.
     pub(crate) requested: u64,
     pub(crate) done: u64,
@@ -39,6 +44,17 @@ impl ReclaimSignals {
     pub(crate) fn compacted(&self, revision: Revision) {
         self.lock().compacted = Some(revision);
         self.changed.notify_one();
+    }
+
+    pub(crate) fn await_compaction(&self, revision: Revision) {
+        let mut signal = self.lock();
+        signal.awaited = signal.awaited.max(Some(revision));
+        self.changed.notify_one();
+    }
+
+    /// Called by the reclaim thread.
+    pub(crate) fn set_reclaimed(&self, revision: Revision) {
+        self.lock().reclaimed = Some(revision);
     }
 
     /// Requests a full compaction. Returns a number for [`ReclaimSignals::is_done`].
@@ -74,16 +90,18 @@ impl ReclaimSignals {
         self.changed.notify_one();
     }
 
-    /// Blocks the reclaim thread until there is new work, a stop or the timeout. `compacted` and `requested` are the
+    /// Blocks the reclaim thread until there is new work, a stop or the timeout. The other arguments are the
     /// values that the thread saw last, so any other value means new work.
     pub(crate) fn wait(
         &self,
         timeout: std::time::Duration,
         compacted: Option<Revision>,
+        awaited: Option<Revision>,
         requested: u64,
     ) -> ReclaimSignal {
-        let idle =
-            |signal: &mut ReclaimSignal| !signal.stop && signal.compacted == compacted && signal.requested == requested;
+        let idle = |signal: &mut ReclaimSignal| {
+            !signal.stop && (signal.compacted, signal.awaited, signal.requested) == (compacted, awaited, requested)
+        };
         let waited = self.changed.wait_timeout_while(self.lock(), timeout, idle);
         *waited.unwrap_or_else(PoisonError::into_inner).0
     }

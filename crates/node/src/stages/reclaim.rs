@@ -68,6 +68,8 @@ pub(crate) struct Reclaim<Io: LogIo> {
     /// The revision of the latest compaction that was signalled to this thread. It may not be flushed yet, so it serves
     /// only to notice a new compaction, and never decides which history is dropped.
     compacted: Option<Revision>,
+    /// The latest compaction whose space a caller has waited for.
+    awaited: Option<Revision>,
     /// Since when a compaction, or progress of its release, has waited for a flush.
     flush_wanted_since: Option<Instant>,
     /// The unfinished release of large values, if there is one.
@@ -145,6 +147,7 @@ impl<Io: LogIo> Reclaim<Io> {
             truncate_below,
             keep,
             compacted: None,
+            awaited: None,
             flush_wanted_since: None,
             release: None,
             dropped: Revision::NEVER,
@@ -159,9 +162,15 @@ impl<Io: LogIo> Reclaim<Io> {
         self.resume();
         loop {
             let next_delay = self.history_rewrite.next_delay(self.shared.host.now()).unwrap_or(POLL_INTERVAL);
-            let wait = if self.rewrite.in_progress.is_some() { Duration::ZERO } else { next_delay.min(POLL_INTERVAL) };
+            let has_awaited_chunks =
+                self.history_rewrite.has_chunks() && self.awaited > self.shared.reclaim.read().reclaimed;
+            let wait = if self.rewrite.in_progress.is_some() || has_awaited_chunks {
+                Duration::ZERO
+            } else {
+                next_delay.min(POLL_INTERVAL)
+            };
             // The wait ends early for a compaction or a request other than the ones that this thread already knows.
-            if self.shared.reclaim.wait(wait, self.compacted, self.rewrite.requested).stop {
+            if self.shared.reclaim.wait(wait, self.compacted, self.awaited, self.rewrite.requested).stop {
                 return;
             }
             self.step();
@@ -178,6 +187,7 @@ impl<Io: LogIo> Reclaim<Io> {
         let signal = self.shared.reclaim.read();
         let now = self.shared.host.now();
         self.rewrite.requested = signal.requested;
+        self.awaited = signal.awaited;
         if signal.compacted != self.compacted {
             self.compacted = signal.compacted;
             self.rewrite.has_new_compaction = true;
@@ -193,7 +203,8 @@ impl<Io: LogIo> Reclaim<Io> {
             self.shared.stats.flushes.record(self.shared.host.now() - started);
         }
 
-        let hurry = self.is_low_on_space || self.shared.quota.is_tight();
+        // After a revision bump, the pauses for a billion revisions would keep a caller waiting for hours.
+        let hurry = self.awaited > signal.reclaimed || self.is_low_on_space || self.shared.quota.is_tight();
         self.history_rewrite.step(&self.engine, &self.shared.throttle, self.shared.host.now(), hurry);
         // The engine flushes by itself too, when its buffers are full.
         self.drop_flushed_data();
@@ -202,6 +213,12 @@ impl<Io: LogIo> Reclaim<Io> {
             self.step_rewrite();
         }
         self.shared.quota.set_measured(self.engine.logical_bytes());
+
+        // A full compaction takes over the chunks of `history_rewrite`.
+        let is_rewriting_all = self.rewrite.in_progress.as_ref().is_some_and(|running| running.request.is_some());
+        if !self.history_rewrite.has_chunks() && !is_rewriting_all {
+            self.shared.reclaim.set_reclaimed(self.dropped);
+        }
     }
 
     /// Updates `is_low_on_space` and `mass_expiry_is_due`.
@@ -217,8 +234,9 @@ impl<Io: LogIo> Reclaim<Io> {
     }
 
     fn is_flush_due(&self, now: Instant, new_conditions: NewConditions) -> bool {
+        let is_awaited = self.awaited > Some(self.dropped);
         let compaction_due = !self.is_releasing(now)
-            && self.flush_wanted_since.is_some_and(|since| now - since >= COMPACTION_FLUSH_DELAY);
+            && self.flush_wanted_since.is_some_and(|since| is_awaited || now - since >= COMPACTION_FLUSH_DELAY);
         // A flush allows log truncation, and reduces the space that a later flush needs.
         let space_became_low = new_conditions.low_space;
         let needs_empty_memtables = new_conditions.mass_expiry_due && !self.is_low_on_space;
