@@ -26,6 +26,7 @@ pub mod cluster;
 pub mod command_lines;
 pub mod conclavectl;
 pub mod consul;
+pub mod consul_agent;
 pub mod consul_keys;
 pub mod contenders;
 pub mod corruption;

@@ -203,16 +203,22 @@ impl Namespaces {
         Ok(created)
     }
 
+    /// Returns a command that runs this program in the hub.
+    ///
+    /// # Errors
+    /// Fails if the program's path is unknown.
+    pub fn command_inside(&self) -> Result<Command> {
+        let mut inside = command(&format!("ip netns exec {}hub", self.names));
+        inside.arg(env::current_exe()?).env(INSIDE, &self.names);
+        Ok(inside)
+    }
+
     /// Runs this program again, with the same arguments, in the hub.
     ///
     /// # Errors
     /// If it cannot be started.
     pub async fn run_inside(&self) -> Result<ExitStatus> {
-        let mut child = command(&format!("ip netns exec {}hub", self.names))
-            .arg(env::current_exe()?)
-            .args(env::args_os().skip(1))
-            .env(INSIDE, &self.names)
-            .spawn()?;
+        let mut child = self.command_inside()?.args(env::args_os().skip(1)).spawn()?;
         let pid = rustix::process::Pid::from_child(&child);
         let ended = tokio::task::spawn_blocking(move || child.wait());
         let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
