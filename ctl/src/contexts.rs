@@ -290,7 +290,13 @@ pub(crate) fn applied(globals: &Globals) -> Result<Globals, Failure> {
     // `--context=` disables contexts.
     let is_disabled = globals.sources.contains_key("context") && globals.context.is_empty();
     if !is_disabled && let Some(path) = path() {
-        File::parse(&path, &text(&path)?)?.fill(&mut globals)?;
+        // A process that has dropped root's rights often keeps root's `$HOME`, which it cannot search.
+        let is_requested = globals.sources.contains_key("context")
+            || env::var_os("CONCLAVECTL_CONFIG").is_some_and(|file| !file.is_empty());
+        if is_requested || path.exists() {
+            let text = text(&path).map_err(|failure| failure.hint("Pass --context= to run without contexts."))?;
+            File::parse(&path, &text)?.fill(&mut globals)?;
+        }
     }
     Ok(globals)
 }
