@@ -33,7 +33,7 @@ Other clients must not write under the destination prefix. Revisions and users a
 pub(crate) struct Mirror {
     #[command(flatten)]
     pub(crate) ends: Ends,
-    /// After clients have stopped writing: compare all keys, attach their leases, remove the checkpoint and exit
+    /// Compare all keys, attach their leases, remove the checkpoint and exit; fails if the source still changes
     #[arg(long)]
     pub(crate) finish: bool,
     /// Start even if the destination has keys under the prefix; keys that the source lacks are deleted
@@ -48,10 +48,10 @@ pub(crate) struct Mirror {
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct FinishOptions {
-    /// Maximum number of writes that --finish makes to keep fencing tokens, sequences and job IDs rising
+    /// Maximum number of writes that --finish makes to keep the revision and job IDs from going back
     #[arg(long, value_name = "COUNT", default_value = "10000")]
     pub(crate) max_extra_writes: u32,
-    /// Let --finish continue although a queue, numbered keys, a saga or a two-phase commit would break
+    /// Let --finish continue although the revision would go back, or a queue, saga or two-phase commit would break
     #[arg(long)]
     pub(crate) allow_broken_recipes: bool,
 }

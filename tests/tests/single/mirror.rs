@@ -1,6 +1,9 @@
 //! `conclavectl mirror` with limited access: through a gRPC proxy, for one prefix, with few rights, or under a quota.
 
-use std::{process::Command, time::Duration};
+use std::{
+    process::{Child, Command, Stdio},
+    time::Duration,
+};
 
 use anyhow::{Result, ensure};
 use conclave_tests::{
@@ -8,9 +11,10 @@ use conclave_tests::{
     cluster::eventually,
     consul_keys::KeyClient,
     etcdctl::Bare,
-    process::{Kind, Options, Server, conclavectl, free_ports, run_to_end},
+    process::{Kind, Options, Server, conclavectl, free_ports, run_to_end, wait_for_end},
 };
 use conclave_wire::v3lockpb::LockRequest;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::proxies;
 
@@ -310,7 +314,7 @@ async fn extra_writes_do_not_fill_the_destination() -> Result<()> {
         writer.put("k/a", "").await?;
     }
 
-    let (succeeded, stderr) = finish(&source, &destination, &[])?;
+    let (succeeded, stderr) = finish(&source, &destination, &["--allow-broken-recipes"])?;
     ensure!(succeeded && stderr.contains("fencing tokens go back"), "{stderr}");
     assert_eq!(keys(&destination)?, "k/a");
 
@@ -351,15 +355,77 @@ pub(crate) fn finish(source: &Server, destination: &Server, flags: &[&str]) -> R
 }
 
 #[test]
-fn the_last_copy_warns_only_if_fencing_tokens_go_back() -> Result<()> {
+fn the_last_copy_needs_a_flag_only_if_the_revision_would_go_back() -> Result<()> {
     let ahead = Server::start(Kind::Conclave, &Options::default())?;
     let behind = Server::start(Kind::Conclave, &Options::default())?;
     etcdctl(&ahead, &["put k/a 1"; 12])?;
 
-    let cases = [(&ahead, &behind, 1, true), (&behind, &ahead, 0, false), (&ahead, &behind, 100, false)];
-    for (source, destination, max_writes, warns) in cases {
+    let (succeeded, stderr) = finish(&ahead, &behind, &["--max-extra-writes=1"])?;
+    ensure!(!succeeded && stderr.contains("would fall from 13") && stderr.contains("--bump-revision"), "{stderr}");
+    assert_eq!(keys(&behind)?, "");
+
+    let (succeeded, stderr) = finish(&ahead, &behind, &["--max-extra-writes=1", "--allow-broken-recipes"])?;
+    ensure!(succeeded && stderr.contains("would fall from 13"), "{stderr}");
+
+    for (source, destination, max_writes) in [(&behind, &ahead, 0), (&ahead, &behind, 100)] {
         let (succeeded, stderr) = finish(source, destination, &[&format!("--max-extra-writes={max_writes}")])?;
-        ensure!(succeeded && stderr.contains("fencing tokens go back") == warns, "{stderr}");
+        ensure!(succeeded && stderr.is_empty(), "{stderr}");
+    }
+    Ok(())
+}
+
+/// Starts a copy of the keys under `k/` that a write quota stretches over minutes, and waits for its first key.
+async fn start_slow_copy(command: &[&str]) -> Result<(Server, Server, Child)> {
+    let source = Server::start(Kind::Conclave, &Options::default())?;
+    let destination = start_with_write_quota().await?;
+    let writer = conclave_client::Options::new([source.url()]).connect().await?;
+    for number in 0..100 {
+        writer.put(format!("k/{number}"), "").await?;
+    }
+    writer.grant_lease_with_id(1, Duration::from_secs(600)).await?;
+    etcdctl(&source, &["put k/leased 1 --lease=1"])?;
+
+    let flags = ["--endpoints", &source.url(), &destination.url(), "--prefix=k/", "--max-txn-ops=2"];
+    let copy = Command::new(conclavectl()?).args(command).args(flags).stderr(Stdio::piped()).spawn()?;
+    eventually("the first copied key", async || {
+        ensure!(keys(&destination)?.contains("k/0"));
+        Ok(())
+    })
+    .await?;
+    Ok((source, destination, copy))
+}
+
+#[tokio::test]
+async fn the_last_copy_fails_if_a_client_changes_a_mirrored_key() -> Result<()> {
+    for (changes, reported_key) in [
+        (["put elsewhere 1", "put k/new 1"], Some("k/new")),
+        (["lease revoke 1", "del k/7"], Some("k/7")),
+        (["lease revoke 1", "put elsewhere 1"], None),
+    ] {
+        let (source, destination, copy) = start_slow_copy(&["mirror", "--overwrite", "--finish"]).await?;
+        etcdctl(&source, &changes)?;
+        let raise_quota = ["quota", "set", "k/", "--writes=100000"];
+        ensure!(Bare::new(destination.client).by(conclavectl()?).run(&raise_quota, "")?.success);
+
+        let ended = copy.wait_with_output()?;
+        ensure!(ended.status.success() == reported_key.is_none(), "{ended:?}");
+        let Some(key) = reported_key else { continue };
+        ensure!(str::from_utf8(&ended.stderr)?.contains(&format!("{key:?} changed")), "{ended:?}");
+
+        // Without its checkpoint, this run would need --overwrite.
+        let again = ["mirror", &destination.url(), "--prefix=k/", "--finish"];
+        ensure!(Bare::new(source.client).by(conclavectl()?).run(&again, "")?.success);
+        assert_eq!(keys(&destination)?, keys(&source)?);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_mirror_that_is_stopped_during_its_first_copy_fails() -> Result<()> {
+    for command in [&["make-mirror"][..], &["mirror", "--overwrite"]] {
+        let (_source, _destination, mut copy) = start_slow_copy(command).await?;
+        kill_process(Pid::from_child(&copy), Signal::TERM)?;
+        assert_eq!(wait_for_end(&mut copy, TIMEOUT)?.code(), Some(5), "{command:?}");
     }
     Ok(())
 }

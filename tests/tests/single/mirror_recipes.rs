@@ -69,7 +69,12 @@ async fn counters_keep_their_totals() -> Result<()> {
 
         // The second run stands for one that follows an interruption.
         for _ in 0..2 {
-            migration.finish(&["--prefix=old/", "--dest-prefix=new/", "--max-extra-writes=0"])?;
+            migration.finish(&[
+                "--prefix=old/",
+                "--dest-prefix=new/",
+                "--max-extra-writes=0",
+                "--allow-broken-recipes",
+            ])?;
             for (name, amounts) in &additions {
                 let total = migration.new.namespace("new/").counter(*name).get().await?;
                 assert_eq!(total, amounts.iter().sum::<i64>(), "{name}");
@@ -91,7 +96,8 @@ async fn a_queue_keeps_its_order_and_job_ids() -> Result<()> {
 
         let error = migration.refusal(&["--max-extra-writes=3"]).await?;
         ensure!(error.contains(r#"the queue "q"; empty it, or pass --max-extra-writes=4"#), "{error}");
-        migration.finish(&["--max-extra-writes=4"])?;
+        let warnings = migration.finish(&["--max-extra-writes=4", "--allow-broken-recipes"])?;
+        ensure!(!warnings.contains("the queue"), "{warnings}");
 
         let new_queue = Queue::open(&migration.new, "q").await?;
         ids.extend(new_queue.put(&[Job::new("new")]).await?);

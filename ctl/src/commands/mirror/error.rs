@@ -17,7 +17,7 @@ pub(super) enum MirrorError {
     ReplacedSource(String),
     /// The destination has an unrelated lease with this ID, whose expiry would delete copied keys.
     LeaseIdTaken(i64),
-    /// `--finish` cannot carry some recipes over. Each text gives a consequence and its remedy.
+    /// `--finish` cannot carry the revision or some recipes over. Each text gives a consequence and its remedy.
     BrokenRecipes(Vec<String>),
     /// The counter under this prefix still has a wrong total after all corrections.
     WrongTotal(Bytes),
@@ -26,6 +26,8 @@ pub(super) enum MirrorError {
         max_bytes: usize,
     },
     CompactedDuringFinish,
+    /// This key of the source was written or deleted during `--finish`.
+    SourceChanged(Bytes),
 }
 
 impl From<MirrorError> for Failure {
@@ -52,6 +54,14 @@ impl From<MirrorError> for Failure {
                 Self::new(code::ERROR, format!("leased keys, registrations and recipes exceed {limit} together"))
                     .hint("Move the data with a snapshot instead.")
             }
+            MirrorError::SourceChanged(key) => Self::new(
+                code::ERROR,
+                format!("the source still changes: {} changed during the last copy", quote(&key)),
+            )
+            .hint(
+                "Stop the client that writes it, and run this command again. The checkpoint is kept, so the mirror \
+                     can also continue without --finish.",
+            ),
             MirrorError::CompactedDuringFinish => {
                 Self::new(code::ERROR, "the source was compacted during the last copy")
                     .hint("Check that its clients have stopped writing, and run this command again.")

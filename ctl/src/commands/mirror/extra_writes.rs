@@ -4,10 +4,10 @@
 //! writes made for this purpose.
 
 use bytes::Bytes;
-use conclave_client::{Error, status::is_rate_error};
+use conclave_client::Error;
 
 use super::{copy::Mirror, destination::within_rate_quota, survey::Survey};
-use crate::print::{quote, warn};
+use crate::print::quote;
 
 /// The space set aside for one write. It takes a few hundred bytes, so the writes leave most of the free space.
 const RESERVED_BYTES_PER_WRITE: i64 = 4 << 10;
@@ -19,11 +19,9 @@ const ASSUMED_QUOTA_BYTES: i64 = 2 << 30;
 pub(super) struct ExtraWrites {
     /// The `batches` keys of queues, with the versions that they must reach.
     queue_versions: Vec<(Bytes, i64)>,
-    /// The revision that keys named after revisions need, or 0.
-    required_revision: i64,
-    /// The source's revision, or 0 if it is too far ahead. The keys do not show whether anything depends on it.
-    optional_revision: i64,
-    /// One message for each kind of recipe whose writes do not fit.
+    /// The source's revision. If that is too far ahead, the revision that numbered keys need, or 0.
+    revision: i64,
+    /// One message for each consequence of the writes that do not fit.
     pub(super) problems: Vec<String>,
 }
 
@@ -91,16 +89,22 @@ impl ExtraWrites {
         let revision = mirror.destination_header().await?.revision;
         let reachable_revision = revision + limit;
         if source_revision <= reachable_revision {
-            plan.optional_revision = source_revision;
+            plan.revision = source_revision;
+            return Ok(plan);
         }
+
+        plan.problems.push(format!(
+            "the revision would fall from {source_revision} to about {revision}, so resumed watches (as in Kubernetes) \
+             miss events and fencing tokens go back; import a snapshot instead, or restore the destination with \
+             --bump-revision, {}",
+            advice(source_revision - revision)
+        ));
         match &survey.highest_numbered {
-            Some((number, key)) if *number > reachable_revision => plan.problems.push(format!(
-                "new keys would sort before {}, which is named after a revision; raise the destination's revision to \
-                 {source_revision} with a restore, {}",
-                quote(key),
-                advice(source_revision - revision)
-            )),
-            Some((number, _)) => plan.required_revision = *number,
+            Some((number, key)) if *number > reachable_revision => {
+                plan.problems
+                    .push(format!("new keys would sort before {}, which is named after a revision", quote(key)));
+            }
+            Some((number, _)) => plan.revision = *number,
             None => {}
         }
         Ok(plan)
@@ -115,15 +119,6 @@ impl ExtraWrites {
             })
             .await?;
         }
-        within_rate_quota(async || raise_revision(mirror, self.required_revision).await).await?;
-
-        match raise_revision(mirror, self.optional_revision).await {
-            // The clients are stopped, and a quota could stretch these writes over hours.
-            Err(Error::Refused { text, .. }) if is_rate_error(&text) => {
-                warn(format_args!("the revision is not raised, because a write rate quota covers the checkpoint"));
-                Ok(())
-            }
-            outcome => outcome,
-        }
+        within_rate_quota(async || raise_revision(mirror, self.revision).await).await
     }
 }

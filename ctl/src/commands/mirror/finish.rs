@@ -2,8 +2,9 @@
 //!
 //! Every step can be repeated, so the remedy for an interruption is to run the command again.
 
-use std::collections::btree_map::Entry;
+use std::collections::{BTreeSet, btree_map::Entry};
 
+use bytes::Bytes;
 use conclave_client::Error;
 use conclave_wire::etcdserverpb::RangeRequest;
 
@@ -37,6 +38,7 @@ pub(super) async fn run(mirror: &mut Mirror, options: &cli::FinishOptions) -> Re
         return Err(MirrorError::BrokenRecipes(problems));
     }
     let partial_data = partial::warnings(mirror).await.map_err(MirrorError::Source)?;
+    require_unchanged_source(mirror, revision).await?;
     let leases = Leases::grant(ttls, mirror.destination.client.clone()).await?;
 
     // Raise the revision first, so that the keys written below get high revisions too.
@@ -49,25 +51,62 @@ pub(super) async fn run(mirror: &mut Mirror, options: &cli::FinishOptions) -> Re
     }
     mirror.copy(revision, Selection::WithoutHeldBack).await?;
     survey.counters.correct(&mut mirror.destination).await?;
-
-    // The tokens of the copied locks follow this revision.
-    let reached_revision = mirror.destination_header().await.map_err(MirrorError::Destination)?.revision;
     survey.deferred.write(&mut mirror.destination, &leases).await.map_err(MirrorError::Destination)?;
+
+    mirror.require_same_source().await?;
     leases.require_alive().await.map_err(MirrorError::Destination)?;
+    require_unchanged_source(mirror, revision).await?;
     mirror.destination.release().await.map_err(MirrorError::Destination)?;
 
     // These come last, where other warnings cannot bury them.
     for problem in problems.iter().chain(&partial_data) {
         warn(format_args!("{problem}"));
     }
-    if reached_revision < revision {
-        warn(format_args!(
-            "fencing tokens go back, and so do sequence numbers and numbered keys: the destination reached revision \
-             {reached_revision}, and the source {revision}. If you use them, raise the revision as docs/migration.md \
-             describes, and repeat this command with --overwrite before any client starts"
-        ));
-    }
     Ok(revision)
+}
+
+async fn require_unchanged_source(mirror: &Mirror, revision: i64) -> Result<(), MirrorError> {
+    let changed_key = find_changed_key(mirror, revision).await.map_err(MirrorError::Source)?;
+    changed_key.map_or(Ok(()), |key| Err(MirrorError::SourceChanged(key)))
+}
+
+/// Returns a mirrored key that the source has written or deleted since `revision`.
+///
+/// The stopped clients do not renew their leases, so a key that has ended with its lease does not count.
+async fn find_changed_key(mirror: &Mirror, revision: i64) -> Result<Option<Bytes>, Error> {
+    if mirror.source_header().await?.revision == revision {
+        return Ok(None);
+    }
+
+    let mut range = first_page(&mirror.prefix);
+    let mut ended_leases = BTreeSet::new();
+    loop {
+        let copied = mirror.source.range(RangeRequest { revision, ..range.clone() }).await?;
+        let next = next_page_start(&copied);
+        // With room for one more key than the copied page has, the response includes a new key if there is any.
+        let same_span = RangeRequest {
+            range_end: next.clone().unwrap_or_else(|| range.range_end.clone()),
+            limit: range.limit + 1,
+            keys_only: true,
+            ..range.clone()
+        };
+        let current = mirror.source.range(same_span).await?.kvs;
+        if let Some(written) = current.iter().find(|kv| kv.mod_revision > revision) {
+            return Ok(Some(written.key.clone()));
+        }
+
+        for deleted in copied.kvs.iter().filter(|old| current.binary_search_by(|kv| kv.key.cmp(&old.key)).is_err()) {
+            let has_lease_ended = deleted.lease != 0
+                && (ended_leases.contains(&deleted.lease) || mirror.source.lease_times(deleted.lease).await?.is_none());
+            if !has_lease_ended {
+                return Ok(Some(deleted.key.clone()));
+            }
+            ended_leases.insert(deleted.lease);
+        }
+
+        let Some(next) = next else { return Ok(None) };
+        range.key = next;
+    }
 }
 
 /// Gives those warnings of `--finish` that need no survey, while there is time to act on them without a pause.
@@ -79,8 +118,8 @@ pub(super) async fn warn_in_advance(mirror: &Mirror, options: &cli::FinishOption
     let gap = mirror.source_header().await?.revision - mirror.destination_header().await?.revision;
     if gap > options.max_extra_writes.into() {
         warn(format_args!(
-            "the destination's revision is {gap} below the source's, which exceeds --max-extra-writes. If you use \
-             fencing tokens, sequences or numbered keys, raise it before --finish, as docs/migration.md describes"
+            "the destination's revision is {gap} below the source's, which exceeds --max-extra-writes. Raise it \
+             before --finish, as docs/migration.md describes"
         ));
     }
     Ok(())

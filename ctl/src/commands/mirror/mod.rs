@@ -100,11 +100,13 @@ async fn warn_of_znodes(source: &mut Client) {
 pub(super) async fn run_make_mirror(globals: &Globals, args: cli::MakeMirror) -> Result<(), Failure> {
     let mut mirror = connect(globals, "make-mirror", args.ends).await?;
     let mut stop = Stop::new()?;
+    let mut has_copied = args.rev > 0;
     let work = async {
         let from = if args.rev > 0 {
             args.rev
         } else {
             let copied_revision = mirror.copy(CURRENT_REVISION, Selection::All).await?;
+            has_copied = true;
             copied_revision + 1
         };
         // The closure formats a progress line, which here is only the number of changes copied.
@@ -112,7 +114,16 @@ pub(super) async fn run_make_mirror(globals: &Globals, args: cli::MakeMirror) ->
     };
     tokio::select! {
         Err(error) = work => Err(Failure::from(error)),
-        () = stop.requested() => Ok(()),
+        () = stop.requested() => stopped(has_copied),
+    }
+}
+
+/// A signal is the normal end of a mirror, unless the destination has only a part of the keys.
+fn stopped(has_copied: bool) -> Result<(), Failure> {
+    if has_copied {
+        Ok(())
+    } else {
+        Err(Failure::new(code::INTERRUPTED, "interrupted before the first copy was complete"))
     }
 }
 
@@ -136,7 +147,7 @@ pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Fail
     let mut stop = Stop::new()?;
     tokio::select! {
         Err(failure) = mirror_until_error(&mut mirror) => Err(failure),
-        () = stop.requested() => Ok(()),
+        () = stop.requested() => stopped(mirror.destination.revision() > 0),
     }
 }
 
