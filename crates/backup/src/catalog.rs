@@ -13,6 +13,7 @@ use super::{
     location::{ListEntry, Location},
     manifest::{MAX_BYTES, Manifest, ManifestError},
     name::{Name, Part},
+    store_error::Operation,
 };
 
 /// Maximum concurrent manifest reads.
@@ -30,7 +31,7 @@ pub struct Entry {
     pub(super) index: Option<u64>,
 }
 
-/// Why a backup cannot be restored, as far as its manifest and the listing show.
+/// Why a backup cannot be restored, as far as is known without downloading it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Defect {
     #[error(transparent)]
@@ -39,6 +40,16 @@ pub enum Defect {
     MissingSnapshot,
     #[error("its snapshot has {actual} bytes instead of {expected}")]
     WrongSize { actual: u64, expected: u64 },
+    /// The store refuses to read one of its objects, which may be archived or belong to another user.
+    #[error("{0}")]
+    Unreadable(String),
+}
+
+impl Defect {
+    /// Returns the defect that a failed read shows, or the error if the whole store has failed.
+    pub(super) fn of_failed_read(error: BackupError) -> Result<Self, BackupError> {
+        if error.is_refusal { Ok(Self::Unreadable(error.text().to_owned())) } else { Err(error) }
+    }
 }
 
 /// The backups in a location, oldest first.
@@ -91,7 +102,12 @@ pub async fn catalog(location: &Location) -> Result<Catalog, BackupError> {
             && let Some((name, snapshot_bytes)) = waiting.pop()
         {
             let location = location.clone();
-            tasks.spawn(async move { read_entry(&location, &name, snapshot_bytes).await });
+            tasks.spawn(async move {
+                let entry = read_entry(&location, &name, snapshot_bytes).await;
+                entry.or_else(|error| {
+                    Defect::of_failed_read(error).map(|defect| Some(Entry { name, state: Err(defect), index: None }))
+                })
+            });
         }
         if let Some(done) = tasks.join_next().await {
             catalog.backups.extend(done.expect("the task neither panics nor is aborted")?);
@@ -125,7 +141,7 @@ async fn read_entry(
         match location.read_chunk(&object, 0, object.bytes).await {
             // A concurrent prune has just deleted it.
             Err(object_store::Error::NotFound { .. }) => return Ok(None),
-            read => read.map_err(|error| location.failed(super::store_error::Operation::Reading, &error))?,
+            read => read.map_err(|error| location.failed_on(&object.path, Operation::Reading, &error))?,
         }
     };
     let manifest = match Manifest::decode(name, &bytes) {
@@ -143,6 +159,21 @@ async fn read_entry(
 }
 
 impl Catalog {
+    /// Returns the backups with a defect, oldest first.
+    pub fn damaged(&self) -> impl DoubleEndedIterator<Item = (&Name, &Defect)> {
+        self.backups.iter().filter_map(|entry| Some((&entry.name, entry.state.as_ref().err()?)))
+    }
+
+    /// Names the newest damaged backup and counts the others, because an archive tier can hold thousands.
+    pub fn describe_damage(&self) -> Option<String> {
+        let mut damaged = self.damaged();
+        let (name, defect) = damaged.next_back()?;
+        Some(match damaged.count() {
+            0 => format!("the damaged backup {name} ({defect})"),
+            older => format!("the damaged backup {name} ({defect}) and {older} more"),
+        })
+    }
+
     /// Returns the backups with no known defect, oldest first.
     pub fn good(&self) -> impl DoubleEndedIterator<Item = &Manifest> {
         self.backups.iter().filter_map(|entry| entry.state.as_ref().ok())

@@ -129,7 +129,7 @@ impl Increment {
         let stored = location
             .read_chunk(&object, 0, object.bytes)
             .await
-            .map_err(|error| location.failed(Operation::Reading, &error))?;
+            .map_err(|error| location.failed_on(&object.path, Operation::Reading, &error))?;
 
         let bytes = location.keys.opener().open_whole(stored).map_err(|reason| damaged(&reason))?;
         let entries = decode_increment(&mut &bytes[..]).map_err(|reason| damaged(&reason))?.entries;

@@ -7,13 +7,19 @@ use std::{ffi::OsString, sync::Arc, time::Duration};
 use conclave_storage::mutants::{self, Mutant};
 use object_store::{
     BackoffConfig, Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig,
-    aws::{AmazonS3Builder, AmazonS3ConfigKey},
+    aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum},
     azure::MicrosoftAzureBuilder,
     gcp::GoogleCloudStorageBuilder,
 };
 use url::Url;
 
-use super::{BackupError, transport::Connector};
+use super::{
+    BackupError,
+    location::Kind,
+    store_error::{self, Operation},
+    transport::Connector,
+    variables::Variables,
+};
 
 /// Enough to transfer an 8 MiB part at 70 kB/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -34,40 +40,97 @@ pub struct Access {
     pub skip_tls_verify: bool,
 }
 
+/// The settings from which a bucket's client is built.
+#[derive(Clone, Debug)]
+pub(super) struct Bucket {
+    pub(super) cloud: Cloud,
+    pub(super) name: String,
+    pub(super) access: Access,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cloud {
+    S3,
+    Gcs,
+    Azure,
+}
+
 type StoreResult = object_store::Result<Arc<dyn ObjectStore>>;
 
-impl Access {
-    /// HTTP settings from the variables that start with `prefix`, and from the flags.
-    pub(super) fn options(
+impl Bucket {
+    /// Reads the CA and credential files, and builds a client. Sends no request.
+    pub(super) fn client(
         &self,
-        prefix: &str,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
-    ) -> Result<ClientOptions, BackupError> {
+    ) -> Result<Arc<dyn ObjectStore>, BackupError> {
+        // Two dependencies need a default crypto provider when several are compiled in.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+
+        let prefix = match self.cloud {
+            Cloud::S3 => "AWS_",
+            Cloud::Gcs => "GOOGLE_",
+            Cloud::Azure => "AZURE_",
+        };
+        let variables = Variables::new(prefix, environment);
+        let options = self.access.options(&variables)?;
+
+        let built = match self.cloud {
+            Cloud::S3 => {
+                let builder = variables.configure(s3_defaults(&variables), AmazonS3Builder::with_config)?;
+                self.access.s3(builder.with_bucket_name(&self.name), options)
+            }
+            Cloud::Gcs => {
+                let builder =
+                    variables.configure(GoogleCloudStorageBuilder::new(), GoogleCloudStorageBuilder::with_config)?;
+                self.access.gcs(builder.with_bucket_name(&self.name), options)
+            }
+            Cloud::Azure => {
+                let builder = variables.configure(MicrosoftAzureBuilder::new(), MicrosoftAzureBuilder::with_config)?;
+                self.access.azure(builder.with_container_name(&self.name), options)
+            }
+        };
+        let bucket = format!("the bucket {}", self.name);
+        built.map_err(|error| store_error::failed(Kind::Bucket(self.cloud), &bucket, Operation::Opening, &error))
+    }
+}
+
+/// Object Lock needs a checksum on each upload. A few other stores reject it, so Amazon's variable turns it off.
+fn s3_defaults(variables: &Variables) -> AmazonS3Builder {
+    match variables.get("AWS_REQUEST_CHECKSUM_CALCULATION") {
+        Some(value) if value.eq_ignore_ascii_case("when_required") => AmazonS3Builder::new(),
+        _ => AmazonS3Builder::new().with_checksum_algorithm(Checksum::SHA256),
+    }
+}
+
+/// Returns whether `endpoint`, the value of the flag or variable `setting`, disables TLS.
+fn is_plain_http(setting: &str, endpoint: &str) -> Result<bool, BackupError> {
+    // `Url` would strip or encode spaces and other such characters, but the store gets the raw text.
+    let is_sendable = endpoint.is_ascii() && endpoint.parse::<hyper::Uri>().is_ok();
+    match Url::parse(endpoint).as_ref().map(Url::scheme) {
+        Ok(scheme @ ("http" | "https")) if is_sendable => Ok(scheme == "http"),
+        _ => Err(BackupError::invalid_option(format!("{setting} {endpoint:?} is not an http or https URL"))),
+    }
+}
+
+impl Access {
+    /// HTTP settings from the variables and the flags.
+    pub(super) fn options(&self, variables: &Variables) -> Result<ClientOptions, BackupError> {
         let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT).with_connect_timeout(CONNECT_TIMEOUT);
-        for (name, value) in environment {
-            let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else {
-                // Skip a variable that is not UTF-8. Only the planted defect panics.
-                assert!(!mutants::is(Mutant::NonUtf8EnvironmentPanics), "a variable is not UTF-8");
-                continue;
-            };
-            if let Some(Ok(key)) = name.strip_prefix(prefix).map(|key| key.to_lowercase().parse::<ClientConfigKey>()) {
+        // This comes before the variables, so that `AWS_ALLOW_HTTP=false` can forbid it.
+        if self.endpoint().is_none()
+            && let Some((name, endpoint)) = variables.endpoint()
+        {
+            options = options.with_allow_http(is_plain_http(name, endpoint)?);
+        }
+        for (name, value) in variables.unprefixed() {
+            if let Ok(key) = name.parse::<ClientConfigKey>() {
                 options = options.with_config(key, value);
             }
         }
-
-        if let Some(endpoint) = self.endpoint() {
-            // The parser would strip or encode spaces and other such characters, but the store gets the raw text.
-            let is_printable_ascii = endpoint.bytes().all(|byte| byte.is_ascii_graphic());
-            let url = if is_printable_ascii { Url::parse(endpoint).ok() } else { None };
-            match url.as_ref().map(Url::scheme) {
-                Some("http") => options = options.with_allow_http(true),
-                Some("https") => {}
-                _ => {
-                    return Err(BackupError::invalid_option(format!(
-                        "--store-endpoint {endpoint:?} is not an http or https URL"
-                    )));
-                }
-            }
+        if let Some(endpoint) = self.endpoint()
+            && is_plain_http("--store-endpoint", endpoint)?
+        {
+            options = options.with_allow_http(true);
         }
 
         if !self.cacert.is_empty() {
@@ -91,7 +154,7 @@ impl Access {
         (!self.endpoint.is_empty()).then(|| self.endpoint.trim_end_matches('/'))
     }
 
-    pub(super) fn s3(&self, mut builder: AmazonS3Builder, options: ClientOptions) -> StoreResult {
+    fn s3(&self, mut builder: AmazonS3Builder, options: ClientOptions) -> StoreResult {
         if let Some(endpoint) = self.endpoint() {
             // `object_store` prefers `S3Endpoint`, which is AWS_ENDPOINT_URL_S3, to the generic endpoint.
             let has_planted_defect = mutants::is(Mutant::EnvironmentEndpointWins);
@@ -101,14 +164,14 @@ impl Access {
         Ok(Arc::new(builder.with_client_options(options).with_retry(retry()).with_http_connector(Connector).build()?))
     }
 
-    pub(super) fn gcs(&self, mut builder: GoogleCloudStorageBuilder, options: ClientOptions) -> StoreResult {
+    fn gcs(&self, mut builder: GoogleCloudStorageBuilder, options: ClientOptions) -> StoreResult {
         if let Some(endpoint) = self.endpoint() {
             builder = builder.with_base_url(endpoint);
         }
         Ok(Arc::new(builder.with_client_options(options).with_retry(retry()).with_http_connector(Connector).build()?))
     }
 
-    pub(super) fn azure(&self, mut builder: MicrosoftAzureBuilder, options: ClientOptions) -> StoreResult {
+    fn azure(&self, mut builder: MicrosoftAzureBuilder, options: ClientOptions) -> StoreResult {
         if let Some(endpoint) = self.endpoint() {
             // With AZURE_STORAGE_USE_EMULATOR `object_store` ignores the endpoint.
             builder = builder.with_use_emulator(false).with_endpoint(endpoint.to_owned());

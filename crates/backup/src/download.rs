@@ -10,7 +10,7 @@ use super::{
     create::hex,
     location::{Location, Object},
     manifest::Manifest,
-    name::Part,
+    name::{Name, Part},
     store_error::Operation,
 };
 
@@ -49,7 +49,7 @@ pub async fn read<E: From<BackupError>>(
     let mut offset = 0;
     while offset < object.bytes {
         let chunk = prefetch.await.expect("the task neither panics nor is aborted");
-        let chunk = chunk.map_err(|error| location.failed(Operation::Reading, &error))?;
+        let chunk = chunk.map_err(|error| location.failed_on(&object.path, Operation::Reading, &error))?;
         offset += chunk.len() as u64;
         prefetch = fetch(location, &object, offset);
 
@@ -89,11 +89,21 @@ pub async fn check_key(location: &Location, manifest: &Manifest) -> Result<(), B
     let object = location.head(&name.object(Part::Snapshot)).await?;
     let object = object.ok_or_else(|| unreadable(Defect::MissingSnapshot.to_string()))?;
     let end = object.bytes.min(START_BYTES);
-    let start =
-        location.read_chunk(&object, 0, end).await.map_err(|error| location.failed(Operation::Reading, &error))?;
+    let start = location
+        .read_chunk(&object, 0, end)
+        .await
+        .map_err(|error| location.failed_on(&object.path, Operation::Reading, &error))?;
 
     let is_last = end == object.bytes;
     location.keys.opener().open(start, is_last).map(drop).map_err(|error| unreadable(error.to_string()))
+}
+
+/// Reads the first byte of a snapshot. A store lists an archived object, and describes it, but refuses to read it.
+pub(super) async fn check_access(location: &Location, name: &Name) -> Result<(), BackupError> {
+    // A concurrent prune may have deleted it.
+    let Some(object) = location.head(&name.object(Part::Snapshot)).await? else { return Ok(()) };
+    let first_byte = location.read_chunk(&object, 0, 1).await;
+    first_byte.map(drop).map_err(|error| location.failed_on(&object.path, Operation::Reading, &error))
 }
 
 /// Starts fetching the chunk at `from`. It is empty at the end of the object.

@@ -8,6 +8,8 @@ pub struct BackupError {
     pub kind: ErrorKind,
     text: String,
     pub hints: Vec<String>,
+    /// The store responded and refused the request, so it may still serve requests for other objects.
+    pub(crate) is_refusal: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +29,7 @@ impl fmt::Display for BackupError {
 
 impl BackupError {
     pub(crate) fn new(text: impl Into<String>) -> Self {
-        Self { kind: ErrorKind::Failed, text: text.into(), hints: Vec::new() }
+        Self { kind: ErrorKind::Failed, text: text.into(), hints: Vec::new(), is_refusal: false }
     }
 
     pub(crate) fn invalid_option(text: impl Into<String>) -> Self {

@@ -26,7 +26,10 @@ use std::{
 use chrono::{DateTime, TimeDelta, Utc};
 use conclave_storage::mutants::{self, Mutant};
 
-use super::{BackupError, Catalog, Chains, Increment, Location, Manifest, catalog, unversioned::Unversioned};
+use super::{
+    BackupError, Catalog, Chains, Defect, Increment, Location, Manifest, Scope, catalog, download::check_access,
+    unversioned::Unversioned,
+};
 
 /// Allowance for clock skew and request latency between a schedule and a manual backup.
 const CLOCK_TOLERANCE: TimeDelta = TimeDelta::minutes(1);
@@ -162,6 +165,31 @@ impl Inventory {
         Ok(Self::new(catalog, Chains::list(location).await?))
     }
 
+    /// Like [`Self::read`], and also checks that the store serves the snapshots with the latest state of each history
+    /// in `scope`. A refused one counts as damaged, so an older backup takes its place.
+    ///
+    /// Other snapshots are not read. If only they are archived, and not their manifests, they can still be pruned.
+    pub async fn read_checked(location: &Location, scope: Scope<'_>) -> Result<Self, BackupError> {
+        let mut inventory = Self::read(location).await?;
+        let mut checked = BTreeSet::new();
+        loop {
+            let unchecked = inventory
+                .histories
+                .iter()
+                .filter(|history| scope.includes(&inventory, history))
+                .flat_map(|history| [history.newest().parsed_name(), history.furthest().backup.parsed_name()])
+                .find(|name| !checked.contains(name));
+            let Some(name) = unchecked else { return Ok(inventory) };
+
+            if let Err(error) = check_access(location, &name).await {
+                let entry = inventory.catalog.backups.iter_mut().find(|entry| entry.name == name);
+                entry.expect("histories are built from the catalog").state = Err(Defect::of_failed_read(error)?);
+                inventory = Self::new(inventory.catalog, inventory.chains);
+            }
+            checked.insert(name);
+        }
+    }
+
     pub(super) fn new(catalog: Catalog, chains: Chains) -> Self {
         let mut backups: Vec<_> = catalog.good().cloned().collect();
         backups.sort_by_key(|backup| (backup.created, backup.index));
@@ -207,7 +235,7 @@ impl Inventory {
     }
 
     /// The history that began after all others had ended, as after a restore. `None` if clusters write here side by side.
-    pub(super) fn current(&self) -> Option<&History> {
+    pub fn current(&self) -> Option<&History> {
         let (latest, others) = self.histories.split_last()?;
         let started = latest.started();
         let ended_before = |other: &History| {

@@ -5,8 +5,9 @@
 //!
 //! Invariants:
 //! - A backup exists once its manifest does. The manifest is written last, after the stream's checksums and any requested
-//!   verification have passed ([`BackupUpload`]). It is deleted first ([`sweep`]).
-//! - Nothing is overwritten. Names contain 64 random bits, and writes are conditional where the store supports it.
+//!   verification have passed ([`BackupUpload`]). It is deleted first ([`sweep()`]).
+//! - Names contain 64 random bits, so no backup overwrites another.
+//! - An object that the store refuses to read or delete is named, and does not stop the work on other backups.
 //! - Pruning counts the backups of each history separately ([`Inventory`]). It never lowers the latest restorable point
 //!   of a history, and leaves damaged backups and other programs' objects alone ([`plan`]).
 //! - A restore reaches the requested point exactly or fails, and reports stored data that it leaves out (`selection`).
@@ -25,6 +26,7 @@ mod manifest;
 mod name;
 mod store_error;
 mod transport;
+mod variables;
 
 mod create;
 mod upload;
@@ -36,6 +38,7 @@ mod inventory;
 mod origin;
 mod retention;
 mod selection;
+mod sweep;
 mod unversioned;
 
 mod progress;
@@ -57,6 +60,7 @@ pub use location::Location;
 pub use manifest::{Manifest, ManifestError, SnapshotInfo};
 pub use name::Name;
 pub use progress::Progress;
-pub use retention::{KeepReason, Plan, Rules, Scope, plan, sweep};
+pub use retention::{KeepReason, Plan, Rules, Scope, plan};
 pub use schedule::{BackupMetrics, due, pause};
 pub use selection::{LIST_HINT, Selection};
+pub use sweep::sweep;

@@ -1,18 +1,24 @@
 //! A backup location: a directory, or a prefix in an S3, GCS or Azure bucket.
 
-use std::{io, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    io,
+    path::PathBuf,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use object_store::{
-    GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload, aws::AmazonS3Builder,
-    azure::MicrosoftAzureBuilder, gcp::GoogleCloudStorageBuilder, local::LocalFileSystem, path::Path,
+    GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload, local::LocalFileSystem, path::Path,
 };
 use url::Url;
 
 use super::{
     Access, BackupError, Keys, Manifest,
+    cloud::{Bucket, Cloud},
     store_error::{self, Operation},
+    variables::fits_in_host_name,
 };
 
 /// Limits a check or clean-up after a failed write, which has usually spent its own retry budget already.
@@ -29,15 +35,15 @@ pub(super) struct ListEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Directory,
-    S3,
-    Gcs,
-    Azure,
+    Bucket(Cloud),
 }
 
 /// A backup location: a prefix in an object store.
 #[derive(Clone, Debug)]
 pub struct Location {
-    pub(super) store: Arc<dyn ObjectStore>,
+    /// [`Self::reload`] replaces the client for all clones.
+    store: Arc<Mutex<Arc<dyn ObjectStore>>>,
+    bucket: Option<Bucket>,
     prefix: Path,
     pub(super) kind: Kind,
     display: String,
@@ -70,33 +76,41 @@ impl Location {
             return Self::directory(url, path);
         }
 
-        // Two dependencies need a default crypto provider when several are compiled in.
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         let prefix = Path::from_url_path(prefix).map_err(|error| invalid_location(url).hint(error.to_string()))?;
-        if bucket.is_empty() || bucket.contains(['@', '?', '#']) {
+        if !fits_in_host_name(bucket) || bucket.contains('@') {
             return Err(invalid_location(url).hint("Use the form s3://bucket/prefix, without credentials."));
         }
 
-        let options = |variable_prefix| access.options(variable_prefix, std::env::vars_os());
-        let (kind, built) = match scheme {
-            "s3" | "s3a" => {
-                (Kind::S3, access.s3(AmazonS3Builder::from_env().with_bucket_name(bucket), options("AWS_")?))
-            }
-            "gs" | "gcs" => (
-                Kind::Gcs,
-                access.gcs(GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket), options("GOOGLE_")?),
-            ),
-            "az" | "azure" => (
-                Kind::Azure,
-                access.azure(MicrosoftAzureBuilder::from_env().with_container_name(bucket), options("AZURE_")?),
-            ),
+        let cloud = match scheme {
+            "s3" | "s3a" => Cloud::S3,
+            "gs" | "gcs" => Cloud::Gcs,
+            "az" | "azure" => Cloud::Azure,
             _ => return Err(invalid_location(url).hint("The supported schemes are file, s3, gs and az.")),
         };
 
-        let display = url.trim_end_matches('/').to_owned();
-        let failed = |error| store_error::failed(kind, &display, Operation::Opening, &error);
-        Ok(Self { store: built.map_err(failed)?, prefix, kind, display, dir: None, keys: Keys::default() })
+        let bucket = Bucket { cloud, name: bucket.to_owned(), access: access.clone() };
+        Ok(Self {
+            store: Arc::new(Mutex::new(bucket.client(std::env::vars_os())?)),
+            bucket: Some(bucket),
+            prefix,
+            kind: Kind::Bucket(cloud),
+            display: url.trim_end_matches('/').to_owned(),
+            dir: None,
+            keys: Keys::default(),
+        })
+    }
+
+    /// Reads the store's CA and credential files again. After an error, their earlier contents stay in use.
+    pub fn reload(&self) -> Result<(), BackupError> {
+        let Some(bucket) = &self.bucket else { return Ok(()) };
+        let client = bucket.client(std::env::vars_os())?;
+        *self.store.lock().unwrap_or_else(PoisonError::into_inner) = client;
+        Ok(())
+    }
+
+    pub(super) fn store(&self) -> Arc<dyn ObjectStore> {
+        Arc::clone(&self.store.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn directory(url: &str, path: PathBuf) -> Result<Self, BackupError> {
@@ -109,7 +123,8 @@ impl Location {
         let store = LocalFileSystem::new_with_prefix(&path).map_err(failed)?.with_fsync(true);
         let display = path.display().to_string();
         Ok(Self {
-            store: Arc::new(store),
+            store: Arc::new(Mutex::new(Arc::new(store))),
+            bucket: None,
             prefix: Path::default(),
             kind: Kind::Directory,
             display,
@@ -121,9 +136,10 @@ impl Location {
     #[cfg(test)]
     pub(super) fn of(store: Arc<dyn ObjectStore>) -> Self {
         Self {
-            store,
+            store: Arc::new(Mutex::new(store)),
+            bucket: None,
             prefix: Path::from("pre/fix"),
-            kind: Kind::S3,
+            kind: Kind::Bucket(Cloud::S3),
             display: "memory".to_owned(),
             dir: None,
             keys: Keys::default(),
@@ -166,12 +182,18 @@ impl Location {
         store_error::failed(self.kind, &self.display, operation, error)
     }
 
+    /// Converts a store error into a message that names one object.
+    pub(super) fn failed_on(&self, path: &Path, operation: Operation, error: &object_store::Error) -> BackupError {
+        let object = format!("{}/{}", self.display, path.filename().unwrap_or_default());
+        store_error::failed(self.kind, &object, operation, error)
+    }
+
     /// Lists the objects directly in this location whose names `parse` accepts.
     pub(super) async fn list<T>(&self, parse: fn(&str) -> Option<T>) -> Result<Vec<(T, ListEntry)>, BackupError> {
         let listed = match &self.dir {
             Some(dir) => list_dir(dir, |name| parse(name).is_some())
                 .map_err(|error| object_store::Error::Generic { store: "directory", source: error.into() }),
-            None => self.store.list_with_delimiter(Some(&self.prefix)).await.map(|listed| {
+            None => self.store().list_with_delimiter(Some(&self.prefix)).await.map(|listed| {
                 let entry = |ObjectMeta { location, size, last_modified, .. }| {
                     Some(ListEntry { name: location.filename()?.to_owned(), size, last_modified })
                 };
@@ -194,10 +216,10 @@ impl Location {
     /// Returns an object's metadata, or `None` if it does not exist.
     pub(super) async fn head(&self, name: &str) -> Result<Option<Object>, BackupError> {
         let path = self.path(name);
-        match self.store.head(&path).await {
+        match self.store().head(&path).await {
             Ok(meta) => Ok(Some(Object { path, bytes: meta.size, e_tag: meta.e_tag })),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.failed(Operation::Reading, &error)),
+            Err(error) => Err(self.failed_on(&path, Operation::Reading, &error)),
         }
     }
 
@@ -205,7 +227,7 @@ impl Location {
     pub(super) async fn read_chunk(&self, object: &Object, from: u64, to: u64) -> object_store::Result<Bytes> {
         let options =
             GetOptions { range: Some((from..to).into()), if_match: object.e_tag.clone(), ..GetOptions::default() };
-        let bytes = self.store.get_opts(&object.path, options).await?.bytes().await?;
+        let bytes = self.store().get_opts(&object.path, options).await?.bytes().await?;
         if bytes.len() as u64 == to - from {
             return Ok(bytes);
         }
@@ -213,27 +235,11 @@ impl Location {
         Err(object_store::Error::Generic { store: "object", source })
     }
 
-    /// Creates a small object unless it exists. On error, compares contents to distinguish a lost response from a name
-    /// collision.
+    /// Writes a small object. The write is unconditional, because in a directory a conditional one needs hard links.
     pub(super) async fn create(&self, name: &str, payload: PutPayload) -> Result<(), BackupError> {
-        let path = self.path(name);
-        let put = async |mode| {
-            let options = PutOptions { mode, ..PutOptions::default() };
-            self.store.put_opts(&path, payload.clone(), options).await
-        };
-        let result = match put(PutMode::Create).await {
-            // Some stores lack conditional writes. Names are practically unique, so an existence check suffices.
-            Err(error) if store_error::is_unsupported(&error) => match self.head(name).await? {
-                None => put(PutMode::Overwrite).await,
-                Some(_) => Err(object_store::Error::AlreadyExists {
-                    path: path.to_string(),
-                    source: "the name is taken".into(),
-                }),
-            },
-            result => result,
-        };
+        let Err(error) = self.store().put(&self.path(name), payload.clone()).await else { return Ok(()) };
 
-        let Err(error) = result else { return Ok(()) };
+        // If only the response was lost, a store that forbids overwriting has rejected the retry.
         let is_stored = match self.find_after_error(name).await {
             Some(object) if object.bytes == payload.content_length() as u64 => {
                 self.read_chunk(&object, 0, object.bytes).await.is_ok_and(|bytes| bytes == contiguous(&payload))
@@ -245,10 +251,10 @@ impl Location {
 
     /// Deletes an object and returns whether it existed.
     pub(super) async fn delete(&self, name: &str) -> Result<bool, BackupError> {
-        match self.store.delete(&self.path(name)).await {
+        match self.store().delete(&self.path(name)).await {
             Ok(()) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
-            Err(error) => Err(self.failed(Operation::Deleting, &error)),
+            Err(error) => Err(self.failed_on(&self.path(name), Operation::Deleting, &error)),
         }
     }
 }
@@ -278,7 +284,10 @@ fn list_dir(dir: &std::path::Path, is_ours: impl Fn(&str) -> bool) -> io::Result
             Ok(file) if file.is_file() => {
                 listed.push(ListEntry { name, size: file.len(), last_modified: file.modified()?.into() })
             }
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            // List the file as empty and new, so that it counts as damaged and nothing is deleted for its absence.
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                listed.push(ListEntry { name, size: 0, last_modified: Utc::now() })
+            }
             // Not a regular file, or deleted since the listing.
             _ => {}
         }

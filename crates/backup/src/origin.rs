@@ -37,8 +37,10 @@ impl Location {
         let mut from = 0;
         while from < object.bytes {
             let to = object.bytes.min(from + CHUNK_BYTES);
-            let bytes =
-                self.read_chunk(&object, from, to).await.map_err(|error| self.failed(Operation::Reading, &error))?;
+            let bytes = self
+                .read_chunk(&object, from, to)
+                .await
+                .map_err(|error| self.failed_on(&object.path, Operation::Reading, &error))?;
             out.write_all(&bytes).map_err(cannot_write)?;
             from = to;
         }

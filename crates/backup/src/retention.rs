@@ -1,4 +1,4 @@
-//! Decides which backups and increments to delete, and deletes them.
+//! Decides which backups and increments to delete.
 //!
 //! An *increment* holds a run of Raft log entries, and consecutive increments form a *chain*. A chain can be
 //! restored only on top of a full backup, its *base*, whose manifest *names* the chain. A *schedule* is the process
@@ -7,6 +7,9 @@
 //! The rules apply to each *history* (the backups of one Raft log) separately. `History::bases` lists all its undamaged
 //! backups, with or without a chain. The newest backup that names a live chain always stays
 //! ([`KeepReason::ChainBase`]).
+//!
+//! A damaged backup may become readable again. Only its time and revision are known, from its name, so it may belong to
+//! any history and name any chain. It protects the increments that the rules would keep for it in any of those cases.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,17 +17,17 @@ use chrono::{DateTime, TimeDelta, Utc};
 use conclave_storage::mutants::{self, Mutant};
 
 use super::{
-    BackupError, Increment, Inventory, Manifest,
-    chain::INCREMENTS_DIR,
+    Increment, Inventory, Manifest,
     inventory::{Base, History},
-    location::Location,
-    name::{Name, Part},
+    name::Name,
 };
 
 /// An unfinished upload, or a chain that no kept backup names, is abandoned once it has not changed for this long.
-const ABANDONED_AFTER: TimeDelta = TimeDelta::days(1);
+pub(super) const ABANDONED_AFTER: TimeDelta = TimeDelta::days(1);
 /// A chain that was extended this recently may still catch up with a newer full backup.
 const CHAIN_ACTIVE: TimeDelta = TimeDelta::hours(1);
+/// A generous limit on the time between the start of a snapshot and the time in its name.
+const NAMING_DELAY: TimeDelta = TimeDelta::hours(1);
 
 /// For each chain, identified by its last increment, the lowest Raft index that must stay.
 type FirstNeeded = BTreeMap<Increment, u64>;
@@ -54,7 +57,7 @@ pub enum Scope<'s> {
 }
 
 impl Scope<'_> {
-    fn includes(self, inventory: &Inventory, history: &History) -> bool {
+    pub(super) fn includes(self, inventory: &Inventory, history: &History) -> bool {
         match self {
             Self::All => true,
             Self::Current => inventory.current().is_some_and(|current| std::ptr::eq(current, history)),
@@ -74,6 +77,8 @@ pub enum KeepReason {
     /// The first backup after the cluster went back to an earlier state. Without it, the later backups could seem to
     /// continue the earlier history.
     Boundary,
+    /// A later, damaged backup has a lower revision, so it may be such a boundary.
+    BeforeDamagedBoundary,
     OutOfScope,
     Damaged,
 }
@@ -86,6 +91,7 @@ impl KeepReason {
             Self::Last => "within --keep-last",
             Self::Recent => "within --keep-days",
             Self::Boundary => "it marks where the cluster went back to an earlier state",
+            Self::BeforeDamagedBoundary => "a later, damaged backup may mark where the cluster went back",
             Self::OutOfScope => "its cluster is not selected",
             Self::Damaged => "damaged; inspect it and delete it manually",
         }
@@ -109,19 +115,23 @@ pub struct Plan {
 ///
 /// - If kept backups name the chain, the increments that end before the oldest of those backups are deleted.
 /// - If no kept backup names it, the whole chain is deleted once it has not grown for a day.
-/// - A chain of a history outside `scope` stays whole, and so does every chain while any backup is damaged.
+/// - A chain of a history outside `scope` stays whole.
+/// - While any backup is damaged, so does a chain that no undamaged backup names.
 pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime<Utc>) -> Plan {
     let mut plan = Plan::default();
     let mut first_needed_by_chain = FirstNeeded::new();
+    let damaged: Vec<_> = inventory.catalog.damaged().map(|(name, _)| name.time_and_revision()).collect();
     for history in &inventory.histories {
         let is_in_scope = scope.includes(inventory, history);
         let mut seen_chains = BTreeSet::new();
-        for (newer_backups, Base { backup, chain_end }) in history.bases.iter().rev().enumerate() {
+        for (newer_backups, base @ Base { backup, chain_end }) in history.bases.iter().rev().enumerate() {
             let is_newest_of_chain = seen_chains.insert(&backup.chain);
             let is_chain_base = is_newest_of_chain && chain_end.is_some_and(|end| is_live(end, history, now));
             let candidate = Candidate { backup, newer_backups, is_chain_base };
             let reason =
                 if is_in_scope { candidate.keep_reason(history, rules, now) } else { Some(KeepReason::OutOfScope) };
+            let reason =
+                reason.or_else(|| may_precede_rollback(base, &damaged).then_some(KeepReason::BeforeDamagedBoundary));
             let Some(reason) = reason else {
                 plan.delete.push(backup.parsed_name());
                 continue;
@@ -137,19 +147,56 @@ pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime
         }
     }
 
-    let damaged = inventory.catalog.backups.iter().filter(|entry| entry.state.is_err());
-    plan.keep.extend(damaged.map(|entry| (entry.name.clone(), KeepReason::Damaged)));
-    // Delete no increment while a backup is damaged: it may be repaired, and its chain is unknown.
-    let any_damaged = plan.keep.iter().any(|(_, reason)| *reason == KeepReason::Damaged);
-    if !any_damaged {
-        plan.increments = unneeded_increments(inventory, &first_needed_by_chain, now);
-    }
+    plan.keep.extend(inventory.catalog.damaged().map(|(name, _)| (name.clone(), KeepReason::Damaged)));
+    let first_needed_by_damaged = needed_by_damaged(inventory, &damaged, rules, now);
+    plan.increments = unneeded_increments(inventory, &first_needed_by_chain, &first_needed_by_damaged, now);
 
     plan.keep.sort_by(|a, b| a.0.cmp(&b.0));
     plan.delete.sort();
     let abandoned = inventory.catalog.unfinished.iter().filter(|(_, changed)| now - changed >= ABANDONED_AFTER);
     plan.unfinished = abandoned.map(|(name, _)| name.clone()).collect();
     plan
+}
+
+/// Whether one of the `damaged` backups was taken after `base` had ended, but has a lower revision.
+fn may_precede_rollback(base: &Base, damaged: &[(DateTime<Utc>, i64)]) -> bool {
+    let end = base.end();
+    damaged.iter().any(|&(time, revision)| time > end.time && revision < end.revision)
+}
+
+/// Returns the increments to keep for the `damaged` backups, whose times and revisions are given oldest first.
+fn needed_by_damaged(
+    inventory: &Inventory,
+    damaged: &[(DateTime<Utc>, i64)],
+    rules: Rules,
+    now: DateTime<Utc>,
+) -> FirstNeeded {
+    if damaged.is_empty() {
+        return FirstNeeded::new();
+    }
+
+    // A chain that no history names may hold the latest state of a history whose backups are all damaged.
+    let mut needed: FirstNeeded = inventory.chains.ends().map(|end| (end, KEEP_ALL)).collect();
+    for history in &inventory.histories {
+        let last_counted = history.bases.iter().rev().nth(rules.last.saturating_sub(1));
+        let oldest_kept = damaged.iter().map(|&(time, _)| time).find(|&time| {
+            let is_among_last = last_counted.is_none_or(|base| time >= base.backup.created);
+            is_among_last || now - time < TimeDelta::days(rules.days.into())
+        });
+        for base in &history.bases {
+            let Some(end) = base.chain_end else { continue };
+            let chain = inventory.chains.of(&base.backup);
+            needed.insert(end, oldest_kept.map_or(KEEP_NONE, |time| index_before(chain, time - NAMING_DELAY)));
+        }
+    }
+    needed
+}
+
+/// Returns an index that the cluster had reached before `time`, as far as `chain` shows.
+fn index_before(chain: &[Increment], time: DateTime<Utc>) -> u64 {
+    let earlier = &chain[..chain.partition_point(|increment| increment.time < time)];
+    // The parts of a backlog repeat the time of the increment before them, although their entries are later.
+    earlier.chunk_by(|a, b| a.time == b.time).next_back().map_or(KEEP_ALL, |same_time| same_time[0].last)
 }
 
 /// Whether a schedule may still be extending the chain whose last increment is `end`.
@@ -191,6 +238,7 @@ impl Candidate<'_> {
 fn unneeded_increments(
     inventory: &Inventory,
     first_needed_by_chain: &FirstNeeded,
+    first_needed_by_damaged: &FirstNeeded,
     now: DateTime<Utc>,
 ) -> Vec<Increment> {
     let mut unneeded: Vec<Increment> = Vec::new();
@@ -198,67 +246,10 @@ fn unneeded_increments(
         // A recent chain without a backup stays, because a chain starts before its first backup is stored.
         let without_backup = if now - end.time >= ABANDONED_AFTER { KEEP_NONE } else { KEEP_ALL };
         let first_needed = first_needed_by_chain.get(&end).copied().unwrap_or(without_backup);
+        let first_needed = first_needed.min(first_needed_by_damaged.get(&end).copied().unwrap_or(KEEP_NONE));
         unneeded.extend(chain.iter().take_while(|increment| increment.last < first_needed));
     }
     unneeded
-}
-
-/// Carries out a plan, and removes stale temporary files. Calls `on_deleted` for each backup or upload, and once for
-/// all increments. Manifests are deleted first, so that every backup that is listed after an interruption is complete.
-///
-/// # Errors
-/// At the first deletion that fails.
-pub async fn sweep<E: From<BackupError>>(
-    location: &Location,
-    plan: &Plan,
-    mut on_deleted: impl FnMut(String) -> Result<(), E>,
-) -> Result<(), E> {
-    for name in &plan.delete {
-        location.delete(&name.object(Part::Manifest)).await?;
-        location.delete(&name.object(Part::Snapshot)).await?;
-        on_deleted(name.to_string())?;
-    }
-    for name in &plan.unfinished {
-        // Its manifest may have arrived since the listing.
-        if location.head(&name.object(Part::Manifest)).await?.is_some() {
-            continue;
-        }
-        let existed = location.delete(&name.object(Part::Snapshot)).await?;
-        if existed {
-            on_deleted(name.to_string())?;
-        }
-    }
-    location.remove_stale_temporary_files(|object| Name::of_object(object).is_some());
-    location.subdirectory(INCREMENTS_DIR).remove_stale_temporary_files(|object| Increment::parse(object).is_some());
-
-    let mut count = 0;
-    for increment in &plan.increments {
-        let existed = increment.delete(location).await?;
-        count += usize::from(existed);
-    }
-    if count == 0 { Ok(()) } else { on_deleted(format!("{count} increments")) }
-}
-
-impl Location {
-    /// Removes the files that interrupted uploads left in a local directory. Failures are retried on the next prune.
-    ///
-    /// `object_store` writes an object to `NAME#NUMBER` first, and does not list those files. A file is removed only if
-    /// `is_our_object` accepts its `NAME` and it has not changed for [`ABANDONED_AFTER`].
-    fn remove_stale_temporary_files(&self, is_our_object: fn(&str) -> bool) {
-        let Some(dir) = &self.dir else { return };
-        let Ok(entries) = std::fs::read_dir(dir) else { return };
-        for entry in entries.flatten() {
-            let file = entry.file_name();
-            let Some((object, number)) = file.to_str().and_then(|file| file.split_once('#')) else { continue };
-            let is_numbered = !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit());
-            let is_ours = is_numbered && is_our_object(object);
-
-            let changed = entry.metadata().and_then(|meta| meta.modified());
-            if is_ours && changed.is_ok_and(|changed| Utc::now() - DateTime::<Utc>::from(changed) >= ABANDONED_AFTER) {
-                let _ = std::fs::remove_file(entry.path());
-            }
-        }
-    }
 }
 
 #[cfg(test)]
@@ -271,7 +262,9 @@ mod tests {
     use rand_chacha::ChaCha8Rng;
 
     use super::*;
-    use crate::{Catalog, Chains, catalog::Entry, manifest::sample};
+    use crate::{
+        BackupError, Catalog, Chains, Location, catalog::Entry, chain::INCREMENTS_DIR, manifest::sample, sweep,
+    };
 
     const NOW: i64 = 1_795_304_760;
     const DAY: i64 = 86_400;
@@ -291,6 +284,7 @@ mod tests {
             let created = time(NOW - age);
             let name = Name::new(created, 5, number as u64);
             let mut manifest = sample().1;
+            manifest.revision = 5;
             (manifest.name, manifest.cluster, manifest.created) = (name.to_string(), cluster.to_string(), created);
             let state = if *good { Ok(manifest) } else { Err(crate::catalog::Defect::MissingSnapshot) };
             catalog.backups.push(Entry { name, state, index: None });

@@ -35,6 +35,10 @@ pub struct BackupMetrics {
     pub elapsed: Duration,
     /// Scheduled backups that failed since the last success.
     pub missed: u32,
+    /// Consecutive prunes that failed, or that a failed test restore prevented.
+    pub failed_prunes: u32,
+    /// Damaged or unreadable backups that the last prune found.
+    pub damaged: usize,
     /// Time up to which increments hold all writes.
     pub shipped: Option<DateTime<Utc>>,
     pub last_test_restore: Option<DateTime<Utc>>,
@@ -76,6 +80,12 @@ impl BackupMetrics {
             format!("{:.3}", self.elapsed.as_secs_f64()),
         );
         gauge("missed", "Number of consecutive scheduled backups that failed.", self.missed.to_string());
+        gauge(
+            "failed_prunes",
+            "Number of consecutive prunes that failed, or that a failed test restore prevented.",
+            self.failed_prunes.to_string(),
+        );
+        gauge("damaged", "Number of damaged or unreadable backups at the last prune.", self.damaged.to_string());
         text
     }
 }

@@ -26,7 +26,7 @@ pub struct Selection<'i> {
     pub base: &'i Base,
     /// Stored data that the user may expect, but would not get.
     pub omissions: Vec<String>,
-    /// Other histories in the location, which the user should know about.
+    /// Other histories and damaged backups in the location, which the user should know about.
     pub warnings: Vec<String>,
 }
 
@@ -77,6 +77,9 @@ impl Inventory {
                 None => warnings.push(describe(other, other.furthest(), Until::End)),
             }
         }
+        if omissions.is_empty() {
+            warnings.extend(self.catalog.describe_damage());
+        }
         Ok(Selection { history, base, omissions, warnings })
     }
 
@@ -104,7 +107,9 @@ impl Inventory {
         let Some(mut failure) = failure else {
             let which =
                 if self.histories.is_empty() { "can be used" } else { "is early enough for the requested point" };
-            return BackupError::new(format!("the location holds no backup that {which}")).hint(LIST_HINT);
+            let damage =
+                self.catalog.describe_damage().map(|damage| format!("; it holds {damage}")).unwrap_or_default();
+            return BackupError::new(format!("the location holds no backup that {which}{damage}")).hint(LIST_HINT);
         };
 
         // That error advises a restore by name, which does not warn about other histories. So list them here.

@@ -2,7 +2,9 @@
 
 use std::error::Error as _;
 
-use super::{BackupError, location::Kind};
+use object_store::client::HttpError;
+
+use super::{BackupError, cloud::Cloud, location::Kind};
 
 /// The operation that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,13 +23,27 @@ pub(super) fn failed(kind: Kind, location: &str, operation: Operation, error: &o
     let description = match operation {
         Operation::Opening => "use",
         Operation::Listing => "list",
-        Operation::Reading => "read from",
+        Operation::Reading => "read",
         Operation::Writing => "write to",
-        Operation::Deleting => "delete from",
+        Operation::Deleting => "delete",
     };
     let message = text(error);
-    let failure = BackupError::new(format!("cannot {description} {location}: {message}"));
+    let mut failure = BackupError::new(format!("cannot {description} {location}: {message}"));
+    failure.is_refusal = !is_outage(error);
+
     let hint = match operation {
+        Operation::Opening
+            if ["external_account", "impersonated_service_account"].iter().any(|name| message.contains(name)) =>
+        {
+            Some(
+                "Google's keyless credential files are not supported. Set GOOGLE_APPLICATION_CREDENTIALS to a service \
+             account's key file, or use the service account of the machine or Pod."
+                    .to_owned(),
+            )
+        }
+        Operation::Reading | Operation::Deleting if kind == Kind::Directory => {
+            Some("Check the owner and permissions of the file and its directory.".to_owned())
+        }
         Operation::Opening => Some(credentials_hint(kind)),
         _ => hint(kind, error, &message),
     };
@@ -37,15 +53,13 @@ pub(super) fn failed(kind: Kind, location: &str, operation: Operation, error: &o
     }
 }
 
-/// Returns whether the store does not support the request.
-pub(super) fn is_unsupported(error: &object_store::Error) -> bool {
-    match error {
-        object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. } => true,
-        other => {
-            let message = text(other);
-            message.contains("501 Not Implemented") || message.contains("NotImplemented")
-        }
-    }
+/// Returns whether the store was unreachable, overloaded or failing, which says nothing about the requested object.
+fn is_outage(error: &object_store::Error) -> bool {
+    // `object_store` does not export the error type that holds the status.
+    const STATUSES: [&str; 4] = ["status code: 5", "status code: 401", "status code: 408", "status code: 429"];
+
+    std::iter::successors(error.source(), |cause| (*cause).source())
+        .any(|cause| cause.is::<HttpError>() || STATUSES.iter().any(|status| cause.to_string().contains(status)))
 }
 
 /// Formats the error chain on one line, without repetition or request signatures.
@@ -94,6 +108,25 @@ fn without_signature(word: &str) -> String {
     word
 }
 
+/// Words in a store's error, and their hint. The status of these errors would suggest wrong credentials.
+const HINTS: [(&[&str], &str); 5] = [
+    (
+        &["InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"],
+        "The object is in an archive tier. Move it to an online tier with the tools of the store.",
+    ),
+    (&["KMS", "KeyVault"], "Check that the store's encryption key is enabled, and that these credentials may use it."),
+    (
+        &["x-amz-checksum", "501 Not Implemented"],
+        "AWS_REQUEST_CHECKSUM_CALCULATION=when_required omits the checksums of S3 uploads. Some stores need that, \
+         but Object Lock does not work with it.",
+    ),
+    (
+        &["BlobImmutable", "RetentionPolicyNotMet", "WORM", "object lock"],
+        "The store has locked the object. Set --keep-days above its retention period.",
+    ),
+    (&["builder error"], "Check the store's URL. If AWS_ALLOW_HTTP or its equivalent is false, it must use https."),
+];
+
 fn hint(kind: Kind, error: &object_store::Error, message: &str) -> Option<String> {
     use object_store::Error as E;
     let contains = |words: &[&str]| words.iter().any(|word| message.contains(word));
@@ -118,12 +151,10 @@ fn hint(kind: Kind, error: &object_store::Error, message: &str) -> Option<String
     let connect_errors = ["error sending request", "onnection refused", "dns error", "timed out", "tcp connect error"];
 
     if kind == Kind::Directory {
-        return match error {
-            E::AlreadyExists { .. } => {
-                Some("Existing objects are never overwritten. Retry to get a new backup name.".to_owned())
-            }
-            _ => Some("Check that the directory exists, is writable and has free space.".to_owned()),
-        };
+        return Some("Check that the directory exists, is writable and has free space.".to_owned());
+    }
+    if let Some((_, hint)) = HINTS.into_iter().find(|(words, _)| contains(words)) {
+        return Some(hint.to_owned());
     }
     if contains(&no_bucket) {
         return Some(
@@ -131,9 +162,7 @@ fn hint(kind: Kind, error: &object_store::Error, message: &str) -> Option<String
         );
     }
     match error {
-        E::AlreadyExists { .. } | E::Precondition { .. } => {
-            Some("Existing objects are never overwritten. Retry to get a new backup name.".to_owned())
-        }
+        E::Precondition { .. } => Some("The object changed while it was read. Run the command again.".to_owned()),
         E::PermissionDenied { .. } | E::Unauthenticated { .. } => Some(credentials_hint(kind)),
         _ if contains(&auth_errors) => Some(credentials_hint(kind)),
         _ if contains(&connect_errors) => Some(
@@ -149,15 +178,15 @@ fn hint(kind: Kind, error: &object_store::Error, message: &str) -> Option<String
 fn credentials_hint(kind: Kind) -> String {
     let sources = match kind {
         Kind::Directory => return "Check the permissions of the directory.".to_owned(),
-        Kind::S3 => {
+        Kind::Bucket(Cloud::S3) => {
             "AWS_ACCESS_KEY_ID with AWS_SECRET_ACCESS_KEY (and AWS_SESSION_TOKEN), AWS_WEB_IDENTITY_TOKEN_FILE, or the \
              role of the machine or pod; AWS_REGION sets the bucket's region"
         }
-        Kind::Gcs => {
-            "GOOGLE_APPLICATION_CREDENTIALS (a file), `gcloud auth application-default login`, or the machine's service \
-             account"
+        Kind::Bucket(Cloud::Gcs) => {
+            "GOOGLE_APPLICATION_CREDENTIALS (a key file), `gcloud auth application-default login`, or the machine's \
+             service account"
         }
-        Kind::Azure => {
+        Kind::Bucket(Cloud::Azure) => {
             "AZURE_STORAGE_ACCOUNT_NAME with AZURE_STORAGE_ACCOUNT_KEY or AZURE_STORAGE_SAS_KEY, AZURE_TENANT_ID with \
              AZURE_CLIENT_ID and AZURE_CLIENT_SECRET, or a managed identity"
         }
@@ -171,7 +200,7 @@ mod tests {
 
     fn rejected(message: &'static str) -> String {
         let error = object_store::Error::Generic { store: "S3", source: message.into() };
-        failed(Kind::S3, "s3://b/p", Operation::Writing, &error).to_string()
+        failed(Kind::Bucket(Cloud::S3), "s3://b/p", Operation::Writing, &error).to_string()
     }
 
     #[test]

@@ -13,7 +13,7 @@ use conclave_storage::{
 };
 use object_store::{ObjectStore, ObjectStoreExt, memory::InMemory, path::Path};
 
-use super::{name::Part, *};
+use super::*;
 
 const CLUSTER: u64 = 0xc1;
 const REVISION: i64 = 90;
@@ -145,23 +145,6 @@ async fn a_broken_stream_leaves_no_objects() {
     other.push(whole.into()).await.unwrap();
     assert!(other.finish(false).await.unwrap_err().text().contains("announced"));
     assert_eq!(objects(&store).await, Vec::<String>::new());
-}
-
-#[tokio::test]
-async fn a_name_that_exists_is_refused() {
-    let (store, location) = memory();
-    let (first, second) = (streamed(3, 10), streamed(4, 10));
-    let manifest = take(&location, &first, 1).await.unwrap();
-    let rejected = take(&location, &second, 1).await.unwrap_err();
-    assert!(rejected.to_string().contains("already exists") && rejected.to_string().contains("never overwritten"));
-    assert_eq!(bytes_of(&location, &manifest).await.unwrap(), first);
-    // The manifest cannot be overwritten either.
-    let name = Name::parse(&manifest.name).unwrap();
-    assert!(location.create(&name.object(Part::Manifest), b"{}".as_slice().into()).await.is_err());
-    assert_eq!(newest(&location).await.unwrap(), Some(manifest.clone()));
-    // Identical contents count as a retry after a lost response.
-    location.create(&name.object(Part::Manifest), manifest.encode().into()).await.unwrap();
-    assert_eq!(objects(&store).await.len(), 2);
 }
 
 #[tokio::test]

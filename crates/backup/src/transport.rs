@@ -2,8 +2,7 @@
 //!
 //! It works around four behaviours:
 //!
-//! - Every request of ours is safe to repeat, but `object_store` does not repeat a conditional PUT after a broken
-//!   connection.
+//! - Every request of ours is safe to repeat, but `object_store` repeats only some after a broken connection.
 //! - Its retry budget counts from the first attempt, so it never repeats a request that hung for longer than the budget.
 //! - It spends the whole budget on some permanent errors: status 501 and an untrusted certificate.
 //! - It fails a whole listing if one foreign key (an object that is not part of a backup) is not a valid `Path`.

@@ -14,7 +14,7 @@ use conclave_wire::conclave::{
     raft::v1::{ZkCommand, command::Kind, zk_command::Action},
 };
 
-use super::{BackupError, Inventory, Location, Manifest, read, read_increments};
+use super::{BackupError, Inventory, Location, Manifest, Scope, read, read_increments};
 
 /// The kinds of such data that a history may hold.
 #[derive(Clone, Copy, Debug, Default)]
@@ -40,9 +40,9 @@ impl Unversioned {
 }
 
 impl Inventory {
-    /// Like [`Self::read`], and also examines the histories that a later one with the same cluster ID would displace.
+    /// Like [`Self::read_checked`], and also examines the histories that a later one with the same cluster ID displaces.
     pub async fn read_for_restore(location: &Location) -> Result<Self, BackupError> {
-        let mut inventory = Self::read(location).await?;
+        let mut inventory = Self::read_checked(location, Scope::Current).await?;
         for position in 0..inventory.histories.len() {
             let history = &inventory.histories[position];
             // The full backup that, with its increments, reaches the latest point of this history.

@@ -28,7 +28,7 @@ pub(super) struct Upload {
     name: Name,
     part_bytes: usize,
     buffer: PutPayloadMut,
-    /// Set once the first part is full. Smaller objects use a single conditional request.
+    /// Set once the first part is full. Smaller objects use a single request.
     parts: Option<Parts>,
     parts_sent: u64,
 }
@@ -67,7 +67,7 @@ impl Upload {
         let failed = |error: object_store::Error| location.failed(Operation::Writing, &error);
         if self.parts.is_none() {
             let path = location.path(&self.name.object(Part::Snapshot));
-            let upload = location.store.put_multipart(&path).await.map_err(failed)?;
+            let upload = location.store().put_multipart(&path).await.map_err(failed)?;
             self.parts = Some(Parts { upload, tasks: JoinSet::new() });
         }
 

@@ -115,7 +115,7 @@ A backup is kept if either rule keeps it. Pruning always keeps a cluster's newes
 latest increments need, damaged backups, and objects that conclavectl did not write.
 
 If one cluster replaced another in the location, only the later one is pruned. If clusters write there side by
-side, no backup is deleted without --cluster-id (or $CONCLAVE_PRUNE_CLUSTER_ID) or --all-clusters.")]
+side, pruning fails without --cluster-id (or $CONCLAVE_PRUNE_CLUSTER_ID) or --all-clusters.")]
     Prune {
         #[arg(hide = true)]
         args: Vec<String>,

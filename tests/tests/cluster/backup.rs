@@ -3,6 +3,7 @@
 
 use std::{
     io::{BufRead, BufReader},
+    path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
@@ -57,6 +58,14 @@ impl Setup {
     fn list(&self) -> Result<serde_json::Value> {
         let listed = ok(self.store.run(&["list", &self.from(), "--write-out=json"])?)?;
         Ok(serde_json::from_str(&listed)?)
+    }
+
+    /// Takes a backup of a new revision into a directory, and returns its manifest's path.
+    fn write_and_create(&self) -> Result<PathBuf> {
+        ensure!(Bare::new(self.server.client).run(&["put", "greeting", "again"], "")?.success);
+        let report = ok(self.create()?)?;
+        let name = report.split(' ').nth(1).context("no backup name")?;
+        Ok(self.store.objects().join(format!("bucket/prod/{name}.json")).canonicalize()?)
     }
 
     /// Returns the numbers of good, damaged and unfinished backups.
@@ -269,5 +278,92 @@ fn a_schedule_runs_until_stopped() -> Result<()> {
     ensure!(log.next().context("no log line about existing backups")??.contains("the newest backup in"));
     rustix::process::kill_process(rustix::process::Pid::from_child(&run), rustix::process::Signal::TERM)?;
     ensure!(wait_for_end(&mut run, std::time::Duration::from_secs(60))?.success());
+    Ok(())
+}
+
+/// Returns a `backup` command whose system `calls` are denied, for `file` or for all files. Permissions would not
+/// restrict a test that runs as root.
+fn denied(calls: &str, file: Option<&Path>, args: &[&str]) -> Result<Command> {
+    let mut strace = Command::new("strace");
+    // With -D, the child process is conclavectl itself.
+    strace.args(["-D", "-f", "-o/dev/null", &format!("--trace={calls}"), &format!("--inject={calls}:error=EACCES")]);
+    if let Some(file) = file {
+        strace.arg("-P").arg(file);
+    }
+    strace.arg(conclavectl()?).arg("backup").args(args).env_remove("CONCLAVECTL_BIN");
+    Ok(strace)
+}
+
+#[test]
+fn a_backup_needs_neither_hard_links_nor_a_home_directory() -> Result<()> {
+    let setup = Setup::new(Cloud::Directory, 0)?.context("no directory")?;
+    let mut create = denied("?link,linkat", None, &["create", &setup.to(), &setup.endpoint, "--verify"])?;
+    create.env("HOME", "/dev/null").env_remove("XDG_CONFIG_HOME").env_remove("CONCLAVECTL_CONFIG");
+    ok(run_to_end(create)?)?;
+    assert_eq!(setup.counts()?, (1, 0, 0));
+    Ok(())
+}
+
+#[test]
+fn an_unreadable_old_backup_is_named_and_blocks_nothing() -> Result<()> {
+    let setup = Setup::new(Cloud::Directory, 0)?.context("no directory")?;
+    let unreadable = setup.write_and_create()?;
+    let expired = setup.write_and_create()?;
+    let newest = setup.write_and_create()?;
+    let file_name = unreadable.file_name().context("no file name")?.to_string_lossy();
+    let data_dir = format!("--data-dir={}", setup.store.objects().join("member").display());
+
+    for (command, flag, succeeds) in [
+        ("list", "--write-out=json", true),
+        ("restore", &*data_dir, true),
+        ("prune", "--keep-last=1", true),
+        ("verify", "--all", false),
+    ] {
+        let ended = run_to_end(denied("openat", Some(&unreadable), &[command, &setup.from(), flag])?)?;
+        ensure!(ended.status.success() == succeeds && format!("{ended:?}").contains(&*file_name), "{ended:?}");
+    }
+    ensure!(unreadable.exists() && !expired.exists() && newest.exists());
+    Ok(())
+}
+
+#[test]
+fn an_unreadable_snapshot_does_not_displace_the_last_readable_backup() -> Result<()> {
+    let setup = Setup::new(Cloud::Directory, 0)?.context("no directory")?;
+    setup.write_and_create()?;
+    let unreadable = setup.write_and_create()?.with_extension("archive");
+    let run = |args: &[&str]| run_to_end(denied("openat", Some(&unreadable), args)?);
+
+    ok(run(&["prune", &setup.from(), "--keep-last=1"])?)?;
+    assert_eq!(setup.counts()?, (2, 0, 0));
+
+    let data_dir = format!("--data-dir={}", setup.store.objects().join("member").display());
+    assert_rejected(run(&["restore", &setup.from(), &data_dir])?, "--allow-incomplete")?;
+    ok(run(&["restore", &setup.from(), &data_dir, "--allow-incomplete"])?)?;
+    Ok(())
+}
+
+#[test]
+fn a_refused_deletion_is_reported_and_does_not_stop_the_others() -> Result<()> {
+    let setup = Setup::new(Cloud::Directory, 0)?.context("no directory")?;
+    let locked = setup.write_and_create()?;
+    let expired = setup.write_and_create()?;
+    setup.write_and_create()?;
+    let command = |args: &[&str]| denied("?unlink,unlinkat", Some(&locked), args);
+
+    let pruned = run_to_end(command(&["prune", &setup.from(), "--keep-last=1"])?)?;
+    assert_rejected(pruned, &locked.file_name().context("no file name")?.to_string_lossy())?;
+    ensure!(locked.with_extension("archive").exists() && !expired.exists());
+
+    let status = setup.store.objects().join("status.prom");
+    let mut schedule = command(&["run", &setup.to(), &setup.endpoint, "--every=1s", "--keep-last=1", "--status-file"])?;
+    let mut schedule = schedule.arg(&status).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+    // The first prune precedes the second backup.
+    BufReader::new(schedule.stdout.take().context("piped")?).lines().nth(1).context("the schedule ended early")??;
+    schedule.kill()?;
+    schedule.wait()?;
+
+    let metrics = std::fs::read_to_string(&status)?;
+    let failed_prunes = metrics.lines().find_map(|line| line.strip_prefix("conclave_backup_failed_prunes "));
+    ensure!(failed_prunes.is_some_and(|count| count != "0"), "{metrics}");
     Ok(())
 }

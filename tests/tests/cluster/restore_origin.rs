@@ -1,9 +1,10 @@
 //! The operator's restores and prunes never guess which cluster is meant. Its restores accept etcd's snapshots.
 
-use std::process::Command;
+use std::{process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
+    delay::delay,
     etcdctl::Bare,
     process::{CommandOutput, Kind, Options, Server, conclavectl, run_to_end},
 };
@@ -44,18 +45,22 @@ fn an_unattended_restore_needs_a_cluster_id_in_a_shared_location() -> Result<()>
     Ok(())
 }
 
-#[test]
-fn the_operators_prune_spares_other_clusters() -> Result<()> {
+#[tokio::test]
+async fn the_operators_prune_spares_other_clusters() -> Result<()> {
     let (location, manifest) = (tempfile::tempdir()?, tempfile::NamedTempFile::new()?);
     let (to, from) = (format!("--to={}", location.path().display()), format!("--from={}", location.path().display()));
     let own = Server::start(Kind::Conclave, &Options::default())?;
     let other = Server::start(Kind::Conclave, &Options::default())?;
-    for server in [&own, &other, &other, &other, &own] {
+    for (server, pause_s) in [(&own, 0), (&other, 0), (&other, 0), (&other, 0), (&own, 1)] {
+        delay(Duration::from_secs(pause_s), "histories overlap only if their whole seconds do").await;
         let endpoint = format!("--endpoints={}", server.client);
         let created = backup(&["create", &to, &endpoint, &format!("--manifest={}", manifest.path().display())])?;
         ensure!(created.status.success(), "{created:?}");
     }
     let stored: serde_json::Value = serde_json::from_slice(&std::fs::read(manifest.path())?)?;
+    let undecided = backup(&["prune", &from, "--keep-last=1"])?;
+    ensure!(!undecided.status.success() && undecided.stderr.contains("--all-clusters"), "{undecided:?}");
+
     let mut command = Command::new(conclavectl()?);
     command.args(["backup", "prune", from.as_str(), "--keep-last=1"]);
     command.env("CONCLAVE_PRUNE_CLUSTER_ID", stored["cluster"].as_str().context("no cluster ID")?);

@@ -52,6 +52,11 @@ impl Location {
         Inventory::new(catalog, Chains::new(self.increments.clone()))
     }
 
+    fn damage(&mut self, position: usize) {
+        self.damaged.push(self.backups.remove(position).parsed_name());
+        self.damaged.sort();
+    }
+
     /// Returns the revisions of the remaining backups.
     fn prune(&mut self, last: usize, scope: Scope<'_>) -> Vec<i64> {
         let plan = plan(&self.inventory(), Rules { last, days: 0 }, scope, at(self.now));
@@ -296,6 +301,64 @@ fn pruning_never_lowers_the_latest_point_of_any_history() {
             let latest =
                 histories.iter().map(|history| (history.newest().lineage.concat(), history.furthest().end().revision));
             assert_eq!(latest.collect::<Vec<_>>(), Vec::from_iter(expected.clone()), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn an_old_damaged_backup_does_not_keep_all_increments() {
+    let mut location = Location::default();
+    for revision in [10, 20, 30, 40] {
+        location.backup("a", revision, Some(1));
+        location.increment(1, revision + 5);
+    }
+    location.damage(0);
+
+    assert_eq!(location.prune(2, Scope::All), [30, 40]);
+    assert_eq!(Vec::from_iter(location.increments.iter().map(|increment| increment.last)), [35, 45]);
+}
+
+#[test]
+fn a_damaged_backup_does_not_hide_a_rollback() {
+    let mut location = Location::default();
+    for revision in [100, 200, 150, 300] {
+        location.backup("a", revision, None);
+    }
+    location.damage(2);
+
+    assert_eq!(location.prune(1, Scope::All), [200, 300]);
+}
+
+#[test]
+fn damage_never_deletes_data_that_a_kept_backup_needs() {
+    for seed in 0..1_000 {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let mut location = Location::default();
+        let mut chains = [100, 200];
+        for revision in 1..40 {
+            let cluster = rng.random_range(0..2_usize);
+            match rng.random_range(0..8) {
+                0 => chains[cluster] += 1,
+                1 => location.now += 24 * HOUR,
+                2..=4 => {
+                    location.backup(["a", "b"][cluster], revision, rng.random_bool(0.8).then_some(chains[cluster]));
+                }
+                _ => location.increment(chains[cluster], revision),
+            }
+        }
+        let rules = Rules { last: rng.random_range(0..4), days: rng.random_range(0..4) };
+        let intact = location.inventory();
+        let intended = plan(&intact, rules, Scope::All, at(location.now));
+
+        for position in (0..location.backups.len()).rev().filter(|_| rng.random_bool(0.4)) {
+            location.damage(position);
+        }
+        let actual = plan(&location.inventory(), rules, Scope::All, at(location.now));
+
+        for kept in intact.catalog.good().filter(|backup| !intended.delete.contains(&backup.parsed_name())) {
+            let needed = intact.chains.increments_to_reach(kept, Until::End).unwrap();
+            assert!(!actual.delete.contains(&kept.parsed_name()), "seed {seed}");
+            assert!(needed.iter().all(|increment| !actual.increments.contains(increment)), "seed {seed}");
         }
     }
 }

@@ -8,22 +8,23 @@ use std::{
     sync::mpsc::{self, Receiver},
 };
 
-use object_store::{
-    ClientConfigKey,
-    aws::{AmazonS3Builder, AmazonS3ConfigKey},
-    azure::MicrosoftAzureBuilder,
-    gcp::{GoogleCloudStorageBuilder, GoogleConfigKey},
-};
+use object_store::ClientConfigKey;
 
 use super::{at, source, streamed};
-use crate::{upload::Upload, *};
+use crate::{
+    cloud::{Bucket, Cloud},
+    manifest::sample,
+    upload::Upload,
+    variables::Variables,
+    *,
+};
 
 /// As a status: keep the connection open and never respond.
 const HANG: u16 = 0;
 /// As a status: close the connection without a response.
 const CLOSE: u16 = 1;
 
-/// Responds to one request per connection, in order. Returns the flags that reach it, and the request lines.
+/// Responds to one request per connection, in order. Returns the flags that reach it, and the request heads.
 fn serve(script: Vec<(u16, Vec<u8>)>) -> (Access, Receiver<String>) {
     let (listener, (seen, requests)) = (TcpListener::bind("127.0.0.1:0").unwrap(), mpsc::channel());
     let access = Access { endpoint: format!("http://{}", listener.local_addr().unwrap()), ..Access::default() };
@@ -35,7 +36,7 @@ fn serve(script: Vec<(u16, Vec<u8>)>) -> (Access, Receiver<String>) {
                 socket.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
             let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
             socket.read_exact(&mut vec![0; length.unwrap_or(0)]).unwrap();
-            let _ = seen.send(head[0].clone());
+            let _ = seen.send(head.join("\n"));
             let (length, last) = (body.len(), body.len().saturating_sub(1));
             let response = format!(
                 "HTTP/1.1 {status} X\r\nconnection: close\r\netag: \"1\"\r\nlast-modified: Tue, 15 Nov 1994 08:12:31 GMT\r\n\
@@ -56,30 +57,110 @@ fn statuses(script: &[u16]) -> (Access, Receiver<String>) {
     serve(script.iter().map(|status| (*status, Vec::new())).collect())
 }
 
-/// S3, GCS and Azure with static credentials. Each builder starts with `preset` as if the environment had named it.
-fn clouds(access: &Access, preset: &str) -> [Location; 3] {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+/// Opens a bucket with static credentials and `more` variables. The environment names `endpoint` as the store.
+///
+/// Each value ends with a line break, as in a Secret that was made from a file.
+fn open(cloud: Cloud, access: &Access, endpoint: &str, more: &[(&str, &str)]) -> Result<Location, BackupError> {
+    let (prefix, account) = match cloud {
+        Cloud::S3 => {
+            ("AWS", vec![("ENDPOINT_URL_S3", endpoint), ("ACCESS_KEY_ID", "id"), ("SECRET_ACCESS_KEY", "secret")])
+        }
+        Cloud::Gcs => ("GOOGLE", vec![("BASE_URL", endpoint), ("BEARER_TOKEN", "token")]),
+        Cloud::Azure => {
+            ("AZURE", vec![("ENDPOINT", endpoint), ("STORAGE_ACCOUNT_NAME", "a"), ("STORAGE_ACCOUNT_KEY", "a2V5")])
+        }
+    };
     // An explicit proxy that excludes loopback disables the proxy of the environment.
-    let settings = [
+    let http = [
         ("TIMEOUT", "5s"),
-        ("PROXY_URL", &access.endpoint),
+        ("PROXY_URL", endpoint),
         ("PROXY_EXCLUDES", "127.0.0.1"),
         ("DISABLE_SYSTEM_CERTIFICATES", "true"),
     ];
-    let options = || access.options("", settings.map(|(name, value)| (name.into(), value.into()))).unwrap();
-    let s3 = AmazonS3Builder::new().with_bucket_name("b").with_access_key_id("id").with_secret_access_key("secret");
-    let gcs = GoogleCloudStorageBuilder::new().with_bucket_name("b").with_config(GoogleConfigKey::BearerToken, "token");
-    let azure = MicrosoftAzureBuilder::new().with_container_name("b").with_account("a").with_access_key("a2V5");
-    [
-        access.s3(s3.with_config(AmazonS3ConfigKey::S3Endpoint, preset), options()),
-        access.gcs(gcs.with_base_url(preset), options()),
-        access.azure(azure.with_endpoint(preset.to_owned()), options()),
-    ]
-    .map(|store| Location::of(store.unwrap()))
+    let variables = account.iter().chain(&http).chain(more);
+    let environment = variables.map(|(name, value)| (format!("{prefix}_{name}").into(), format!("{value}\r\n").into()));
+    Bucket { cloud, name: "b".to_owned(), access: access.clone() }.client(environment).map(Location::of)
+}
+
+fn clouds(access: &Access, endpoint: &str) -> [Location; 3] {
+    [Cloud::S3, Cloud::Gcs, Cloud::Azure].map(|cloud| open(cloud, access, endpoint, &[]).unwrap())
 }
 
 fn s3(access: &Access) -> Location {
-    clouds(access, &access.endpoint)[0].clone()
+    open(Cloud::S3, access, &access.endpoint, &[]).unwrap()
+}
+
+#[tokio::test]
+async fn a_variable_may_name_an_http_endpoint() {
+    let (store, _) = statuses(&[404; 3]);
+    for location in clouds(&Access::default(), &store.endpoint) {
+        assert!(location.head("x").await.unwrap().is_none());
+    }
+}
+
+#[test]
+fn an_invalid_variable_is_named_without_its_value() {
+    let (access, _) = statuses(&[]);
+    for (cloud, name, value) in [
+        (Cloud::S3, "ACCESS_KEY_ID", "hidden\nline"),
+        (Cloud::S3, "SESSION_TOKEN", "hidden\u{a0}space"),
+        (Cloud::S3, "REGION", "\"hidden\""),
+        (Cloud::Gcs, "BEARER_TOKEN", "hidden\nline"),
+        (Cloud::Azure, "STORAGE_ACCOUNT_NAME", "hidden space"),
+    ] {
+        let error = open(cloud, &access, &access.endpoint, &[(name, value)]).unwrap_err().to_string();
+        assert!(error.contains(name) && !error.contains("hidden"), "{error}");
+    }
+}
+
+#[test]
+fn googles_keyless_credential_files_are_refused() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let bucket = Bucket { cloud: Cloud::Gcs, name: "b".to_owned(), access: statuses(&[]).0 };
+    for kind in ["external_account", "impersonated_service_account"] {
+        std::fs::write(&file, format!(r#"{{"type":"{kind}"}}"#)).unwrap();
+        let error = bucket.client([("GOOGLE_APPLICATION_CREDENTIALS".into(), file.path().into())]).unwrap_err();
+        assert!(error.to_string().contains("are not supported"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn objects_and_parts_carry_the_checksum_that_object_lock_needs() {
+    for (setting, expected) in [("", 2), ("WHEN_REQUIRED", 0)] {
+        let responses = ["", "<R><UploadId>1</UploadId></R>", "", "<R><ETag>1</ETag></R>"];
+        let (access, requests) = serve(responses.map(|body| (200, body.into())).into());
+        let location =
+            open(Cloud::S3, &access, &access.endpoint, &[("REQUEST_CHECKSUM_CALCULATION", setting)]).unwrap();
+
+        location.create("x", "data".into()).await.unwrap();
+        let mut upload = Upload::new(location, Name::new(at(0), 1, 1), 4);
+        upload.write("data".into()).await.unwrap();
+        upload.finish().await.unwrap();
+
+        let puts = requests.try_iter().filter(|head| head.starts_with("PUT"));
+        assert_eq!(puts.filter(|head| head.contains("x-amz-checksum-sha256: ")).count(), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_refused_manifest_is_a_defect_but_a_failing_store_is_an_error() {
+    let name = sample().0;
+    let listing = format!(
+        "<R><Contents><Key>pre/fix/{name}.json</Key><Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents></R>"
+    );
+    let read_with = async |status: u16, code: &str| {
+        let error = format!("<Error><Code>{code}</Code><Message>no</Message></Error>");
+        let (access, _) = serve(vec![(200, listing.clone().into()), (200, "x".into()), (status, error.into())]);
+        catalog(&s3(&access)).await
+    };
+
+    for (status, code) in [(403, "InvalidObjectState"), (409, "BlobArchived"), (400, "KMS.DisabledException")] {
+        let damage = read_with(status, code).await.unwrap().describe_damage().unwrap();
+        assert!(damage.contains(&format!("{name}.json: {code}")), "{damage}");
+    }
+    for status in [401, 501] {
+        assert!(read_with(status, "Any").await.is_err(), "{status}");
+    }
 }
 
 #[tokio::test]
@@ -94,7 +175,9 @@ async fn the_endpoint_flag_overrides_the_environment() {
 #[test]
 fn an_invalid_endpoint_is_rejected() {
     for endpoint in ["localhost:9000", "ftp://localhost", "http://", "http://localhost/a b", "/"] {
-        let rejected = Access { endpoint: endpoint.to_owned(), ..Access::default() }.options("", []).unwrap_err();
+        let rejected = Access { endpoint: endpoint.to_owned(), ..Access::default() }
+            .options(&Variables::new("AWS_", []))
+            .unwrap_err();
         assert!(rejected.text().contains("--store-endpoint"), "{endpoint}");
     }
 }
@@ -103,7 +186,7 @@ fn an_invalid_endpoint_is_rejected() {
 fn non_utf8_variables_are_ignored() {
     let latin1 = || OsString::from_vec(b"caf\xe9".to_vec());
     let environment = [(latin1(), "x".into()), ("OTHER".into(), latin1()), ("AWS_TIMEOUT".into(), "7s".into())];
-    let options = Access::default().options("AWS_", environment).unwrap();
+    let options = Access::default().options(&Variables::new("AWS_", environment)).unwrap();
     assert_eq!(options.get_config_value(&ClientConfigKey::Timeout).as_deref(), Some("7s"));
 }
 
@@ -114,17 +197,18 @@ async fn retries_outlast_throttling() {
 }
 
 #[tokio::test]
-async fn a_conditional_write_that_hangs_is_repeated() {
+async fn a_write_that_hangs_is_repeated() {
     let (access, requests) = statuses(&[HANG, 200]);
     s3(&access).create("x", "data".into()).await.unwrap();
     assert_eq!(requests.try_iter().filter(|line| line.starts_with("PUT")).count(), 2);
 }
 
 #[tokio::test]
-async fn a_store_without_conditional_writes_gets_a_plain_one_at_once() {
-    let (access, requests) = statuses(&[501, 404, 200]);
-    s3(&access).create("x", "data".into()).await.unwrap();
-    assert_eq!(requests.try_iter().map(|line| line[..4].to_owned()).collect::<Vec<_>>(), ["PUT ", "HEAD", "PUT "]);
+async fn a_refused_retry_succeeds_only_if_the_first_attempt_stored_the_data() {
+    for stored in ["data", "else"] {
+        let (access, _) = serve([CLOSE, 409, 200, 206].map(|status| (status, stored.into())).into());
+        assert_eq!(s3(&access).create("x", "data".into()).await.is_ok(), stored == "data");
+    }
 }
 
 #[tokio::test]

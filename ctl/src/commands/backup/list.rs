@@ -55,9 +55,8 @@ fn span_text(base: &Base) -> String {
 
 fn json(inventory: &Inventory) -> String {
     let catalog = &inventory.catalog;
-    let damaged = catalog.backups.iter().filter_map(|entry| {
-        Some(json!({ "name": entry.name.to_string(), "why": entry.state.as_ref().err()?.to_string() }))
-    });
+    let damaged =
+        catalog.damaged().map(|(name, defect)| json!({ "name": name.to_string(), "why": defect.to_string() }));
     let unfinished = catalog.unfinished.iter().map(|(name, _)| name.to_string());
     let spans = inventory.spans().into_iter().map(|base| {
         let end = base.end();

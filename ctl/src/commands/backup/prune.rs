@@ -10,7 +10,7 @@ use conclave_backup::{Inventory, KeepReason, LIST_HINT, Location, Name, Plan, Ru
 use super::verify::verify_one;
 use crate::{
     failure::{Failure, code},
-    print::emit,
+    print::{emit, warn},
 };
 
 /// The environment variable with the default of `backup prune --cluster-id`. The Kubernetes operator sets the variable
@@ -37,11 +37,15 @@ pub(super) async fn prune(
         (Some(_), true) => return Err(Failure::bad_args("--cluster-id cannot be combined with --all-clusters")),
         (Some(id), false) => Scope::Cluster(id),
         (None, true) => Scope::All,
-        // Only the cluster that still writes to the location. If several do, no backup is deleted.
+        // Only the cluster that still writes to the location. If several do, the user must choose.
         (None, false) => Scope::Current,
     };
 
-    let plan = plan_prune(location, rules, scope, verify).await?;
+    let inventory = Inventory::read_checked(location, scope).await?;
+    if let Some(damage) = inventory.catalog.describe_damage() {
+        warn(format_args!("keeping {damage}"));
+    }
+    let plan = plan_prune(location, &inventory, rules, scope, verify).await?;
     let skipped = plan.keep.iter().filter(|(_, reason)| *reason == KeepReason::OutOfScope).count();
     if skipped > 0 && matches!(scope, Scope::Current) {
         eprintln!(
@@ -70,19 +74,14 @@ pub(super) async fn prune(
 /// latest increments build on, and all their increments. If those are damaged, the older backups must stay.
 pub(super) async fn plan_prune(
     location: &Location,
+    inventory: &Inventory,
     rules: Rules,
     scope: Scope<'_>,
     verify: bool,
 ) -> Result<Plan, Failure> {
-    let inventory = Inventory::read(location).await?;
-    if let Scope::Cluster(id) = scope
-        && inventory.bases().all(|base| base.backup.cluster != id)
-    {
-        return Err(Failure::new(code::ERROR, format!("{} holds no backup of cluster {id}", location.display()))
-            .hint(LIST_HINT));
-    }
+    check_scope(location, inventory, rules, scope)?;
 
-    let plan = plan(&inventory, rules, scope, Utc::now());
+    let plan = plan(inventory, rules, scope, Utc::now());
     if verify && !plan.delete.is_empty() {
         let essential =
             plan.keep.iter().filter(|(_, reason)| matches!(reason, KeepReason::Newest | KeepReason::ChainBase));
@@ -94,4 +93,25 @@ pub(super) async fn plan_prune(
         }
     }
     Ok(plan)
+}
+
+/// Fails if `scope` selects no history, because the prune would report success without applying the rules.
+fn check_scope(location: &Location, inventory: &Inventory, rules: Rules, scope: Scope<'_>) -> Result<(), Failure> {
+    let has_expired_backups = || !plan(inventory, rules, Scope::All, Utc::now()).delete.is_empty();
+    let contents = match scope {
+        _ if inventory.histories.is_empty() && !inventory.catalog.backups.is_empty() => {
+            "only damaged backups".to_owned()
+        }
+        Scope::Cluster(id) if inventory.bases().all(|base| base.backup.cluster != id) => {
+            format!("no backup of cluster {id}")
+        }
+        Scope::HistoryOf(name) if inventory.bases().all(|base| base.backup.name != name) => {
+            format!("no usable backup {name}")
+        }
+        Scope::Current if inventory.current().is_none() && has_expired_backups() => {
+            "backups of several clusters; choose with --cluster-id or --all-clusters".to_owned()
+        }
+        _ => return Ok(()),
+    };
+    Err(Failure::new(code::ERROR, format!("{} holds {contents}", location.display())).hint(LIST_HINT))
 }

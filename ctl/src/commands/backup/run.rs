@@ -152,6 +152,7 @@ pub(super) async fn run(
             tokio::time::sleep(every).await;
             if let Err(failure) = runner.ship(&mut shipper).await {
                 log(&format!("increment failed: {}", one_line(&failure)));
+                runner.reload_store_files();
             }
         }
     };
@@ -186,6 +187,13 @@ impl Runner<'_> {
     fn update_status(&self, change: impl FnOnce(&mut BackupMetrics)) {
         change(&mut self.metrics.borrow_mut());
         write_status(&self.schedule.status_file, &self.metrics.borrow());
+    }
+
+    /// Picks up a renewed CA or credential file of the store.
+    fn reload_store_files(&self) {
+        if let Err(error) = self.location.reload() {
+            log(&format!("keeping the store's earlier CA and credentials: {}", one_line(&error.into())));
+        }
     }
 
     /// Makes `backup` the base of new increments, and reports it in the status file.
@@ -287,7 +295,7 @@ impl Runner<'_> {
                     self.test_and_prune(to_test, Scope::HistoryOf(&created.manifest.name)).await;
                     self.publish_oldest_base(&created.manifest).await;
                 }
-                Err(failure) if failure.code == code::INTERRUPTED && stop.was_requested() => {
+                Err(failure) if stop.was_requested() => {
                     log(&one_line(&failure));
                     return Err(Failure::silent(code::INTERRUPTED));
                 }
@@ -332,6 +340,7 @@ impl Runner<'_> {
     async fn create_with_retries(&self, stop: &mut Stop) -> Result<CompletedBackup, Failure> {
         let mut failures = 0;
         loop {
+            self.reload_store_files();
             let chain = self.chain.borrow().clone();
             let failure = match create(self.session, self.location, self.snapshot_args, chain, stop).await {
                 Ok(created) => return Ok(created),
@@ -359,6 +368,7 @@ impl Runner<'_> {
             match test_restore(self.location, backup, dir).await {
                 Ok(text) => log(&text),
                 Err(failure) => {
+                    self.update_status(|metrics| metrics.failed_prunes += u32::from(self.rules.is_some()));
                     return log(&format!("test restore failed; skipping pruning: {}", one_line(&failure)));
                 }
             }
@@ -367,17 +377,28 @@ impl Runner<'_> {
 
         // Without retention rules, nothing is pruned.
         let Some(rules) = self.rules else { return };
+        match self.prune(rules, scope).await {
+            Ok(()) => self.update_status(|metrics| metrics.failed_prunes = 0),
+            Err(failure) => {
+                self.update_status(|metrics| metrics.failed_prunes += 1);
+                log(&format!("pruning failed: {}", one_line(&failure)));
+            }
+        }
+    }
+
+    async fn prune(&self, rules: Rules, scope: Scope<'_>) -> Result<(), Failure> {
+        let inventory = Inventory::read_checked(self.location, scope).await?;
+        self.update_status(|metrics| metrics.damaged = inventory.catalog.damaged().count());
+        if let Some(damage) = inventory.catalog.describe_damage() {
+            log(&format!("keeping {damage}"));
+        }
+
+        let plan = plan_prune(self.location, &inventory, rules, scope, self.snapshot_args.verify).await?;
         let log_deletion = |description| {
             log(&format!("deleted {description}"));
-            Ok::<_, Failure>(())
+            Ok(())
         };
-        let pruned = async {
-            let plan = plan_prune(self.location, rules, scope, self.snapshot_args.verify).await?;
-            sweep(self.location, &plan, log_deletion).await
-        };
-        if let Err(failure) = pruned.await {
-            log(&format!("pruning failed: {}", one_line(&failure)));
-        }
+        sweep(self.location, &plan, log_deletion).await
     }
 }
 

@@ -166,7 +166,9 @@ pub(crate) async fn histories(cluster: &mut Cluster) -> Result<()> {
     succeed(cluster.conclavectl(0, "backup create --to=histories")?).await?;
     cluster.voters().zip(data_dirs).try_for_each(|(n, data_dir)| mount(cluster, n, data_dir))?;
 
-    succeed(cluster.conclavectl(0, "backup prune --from=histories --keep-last=1")?).await?;
+    // If both histories began within one second, the command cannot choose one, and refuses.
+    let plain = run_async(cluster.conclavectl(0, "backup prune --from=histories --keep-last=1")?).await?;
+    ensure!(plain.status.success() || plain.stderr.contains("several clusters"), "{plain:?}");
     ensure!(older.exists() && newer.exists(), "a plain prune deleted a backup of the lost cluster");
     let report = succeed(cluster.conclavectl(0, "backup prune --from=histories --keep-last=1 --all-clusters")?).await?;
     ensure!(!older.exists() && newer.exists(), "the lost cluster must keep exactly its newest backup: {report}");
