@@ -138,7 +138,8 @@ impl Call {
     }
 
     /// Gives a Registry method a change that is already validated, so that it does not parse one from its message.
-    pub(crate) fn set_registry_write(&mut self, write: conclave_registry::Write) {
+    pub(crate) fn set_registry_write(&mut self, write: conclave_registry::Write, node: Option<Box<str>>) {
+        self.metadata.registry_node = node;
         self.metadata.registry_write = Some(Box::new(write));
     }
 

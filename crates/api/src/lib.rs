@@ -71,6 +71,7 @@ pub use pipeline::method::{Method, Shape};
 pub use pipeline::status::{Status, ok_trailers};
 pub use pipeline::streams::{Part, Responses, SmallMessage};
 pub use policy::audit::{Audit, AuditOptions, ForeignCall, Origin};
+pub use policy::consul_rules::{ConsulRules, NameRules};
 pub use policy::fairness::ConnectionState;
 pub use policy::jwt::{Jwt, JwtConfig, JwtError};
 pub use policy::passwords::Passwords;

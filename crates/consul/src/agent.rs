@@ -1,7 +1,7 @@
 //! Reads about the caller's own node.
 //!
-//! In Consul, the agent on the caller's machine answers these. Conclave has no agents, so it selects the catalog's
-//! instances on the node that it derives from the source address ([`Caller`]).
+//! In Consul, the agent on the caller's machine answers these. Here a member selects the catalog's instances on the
+//! node of the [`Caller`].
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ use crate::{
     catalog::Query,
     json::{AgentHealth, Array, Check, Object, Service},
     params::Params,
-    reply::{self, Reply},
+    reply::{self, Error, Reply},
     reply_filter::ReplyFilter,
 };
 
@@ -54,8 +54,33 @@ impl AgentRoute {
             Self::Checks => found.extend(catalog.node_record(&caller.node_name)),
             Self::Services | Self::Service | Self::HealthById => {}
         }
-        found.retain(|instance| principal.may_read(&instance.service));
+        // Unlike the catalog, an agent shows its services without a right to its node.
+        found.retain(
+            |one| if one.is_node() { principal.may_read_node(&one.node) } else { principal.may_read(&one.service) },
+        );
         found
+    }
+
+    /// Fails if the route names one service, and the caller's Consul rules do not let it read that.
+    fn check_rules(
+        self,
+        catalog: &Catalog,
+        caller: &Caller,
+        argument: &str,
+        principal: &Principal,
+    ) -> Result<(), Error> {
+        let is_readable = match self {
+            Self::Services | Self::Checks => true,
+            Self::HealthByName => principal.may_read(argument),
+            Self::Service | Self::HealthById => {
+                let found = catalog.find_instances(caller.node(), argument);
+                found.is_empty() || found.iter().any(|instance| principal.may_read(&instance.service))
+            }
+        };
+        if is_readable || principal.rules().is_none() {
+            return Ok(());
+        }
+        Err(Error::denied("this needs read permission on the service"))
     }
 }
 
@@ -79,12 +104,15 @@ impl Consul {
                 Some(catalog) => catalog,
                 None => self.access.catalog()?,
             };
-            let found = route.select(catalog, &caller.identify(Some(catalog)), argument, &principal);
+            let caller = caller.identify(Some(catalog));
+            route.check_rules(catalog, &caller, argument, &principal)?;
+            let found = route.select(catalog, &caller, argument, &principal);
             return self.agent_health(route, self.with_latest_outputs(&found), params).await;
         }
 
         let query = self.start_catalog_query(params).await?;
         let caller = caller.identify(Some(query.catalog));
+        route.check_rules(query.catalog, &caller, argument, &principal)?;
         if route == AgentRoute::Service {
             return self.agent_service(&query, argument, &params.hash, &caller, principal).await;
         }

@@ -9,13 +9,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conclave_api::Principal;
-use conclave_registry::{Catalog, MEMBERS_INTERVAL, MEMBERS_SERVICE, Service, service_prefix};
-use http::StatusCode;
+use conclave_registry::{Catalog, MEMBERS_INTERVAL, MEMBERS_SERVICE, Service, consul_records::Topic, service_prefix};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
     Consul,
-    listing::{List, Listing, ServiceView},
+    listing::ServiceView,
     params::Params,
     reply::{Error, Reply},
     reply_filter::ReplyFilter,
@@ -27,7 +26,7 @@ pub(crate) struct Query<'a> {
     params: &'a Params,
     pub(crate) catalog: &'a Catalog,
     /// The index that the client has seen. 0 if it sent none, or one that is not from this cluster's history.
-    seen_index: i64,
+    pub(crate) seen_index: i64,
     deadline: Instant,
 }
 
@@ -51,18 +50,23 @@ impl Consul {
         let query = self.start_catalog_query(params).await?;
 
         // Block if the client already has the current data.
-        let (index, _) = readable_service(query.catalog, name, &principal)?;
-        if members_service(query.catalog, name).is_some() {
+        let catalog = query.catalog;
+        let (index, _) = readable_service(catalog, view, name, &principal);
+        if members_service(catalog, name).is_some() {
             // A checksum has no order, and may exceed every revision. Compare it with the index as the client sent it.
             if index == params.index {
-                principal = Box::pin(query.block(members_changed(query.catalog, index), &principal)).await?;
+                principal = Box::pin(query.block(members_changed(catalog, index), &principal)).await?;
             }
         } else if index <= query.seen_index {
-            principal = query.block(query.catalog.service_changed(name, query.seen_index), &principal).await?;
+            principal = match topic(view, name) {
+                Some(topic) => query.block(catalog.topic_changed(topic, query.seen_index), &principal).await?,
+                None => query.block(catalog.service_changed(name, query.seen_index), &principal).await?,
+            };
         }
 
         // Look again: the service and the caller's permissions may have changed during the wait.
-        let (index, service) = readable_service(query.catalog, name, &principal)?;
+        let (index, service) = readable_service(catalog, view, name, &principal);
+        let service = service.and_then(|service| principal.visible_part(service));
         let datacenter = &self.options.datacenter;
         let body = match service {
             None => Bytes::from_static(b"[]"),
@@ -79,47 +83,6 @@ impl Consul {
                 .await?
             }
         };
-        Ok(self.indexed(body, index))
-    }
-
-    /// Answers a query across all services. `argument` is the node or the check state, if the route has one.
-    pub(crate) async fn query_list(
-        &self,
-        list: List,
-        argument: String,
-        params: &Params,
-        mut principal: Principal,
-    ) -> Reply {
-        let filter = ReplyFilter::parse(&params.expression)?;
-        let query = self.start_catalog_query(params).await?;
-
-        // The list of service names shows no health, so its index ignores changes of health.
-        let index_of: fn(&Catalog) -> i64 =
-            if list == List::Services { Catalog::registration_index } else { Catalog::index };
-        if index_of(query.catalog) <= query.seen_index {
-            principal = query.block(query.catalog.changed(index_of, query.seen_index), &principal).await?;
-        }
-
-        // Read the index before the data. After a change in between, the client gets new data with the old index, and
-        // its next query returns at once. In the other order, it would get old data with the new index, and block
-        // without having seen the change.
-        let index = index_of(query.catalog);
-        let mut services = query.catalog.services();
-        services.extend(query.catalog.members());
-        if list != List::Services {
-            // Nodes are stored as the instances of a hidden service.
-            services.extend(query.catalog.node_records());
-        }
-        services.retain(|service| principal.may_read(service.name()));
-        services.sort_by(|a, b| a.name().cmp(b.name()));
-
-        let listing = Listing {
-            services,
-            argument,
-            criteria: params.criteria.clone(),
-            datacenter: self.options.datacenter.clone(),
-        };
-        let body = self.encode_filtered(filter, move |out, filter| listing.write(list, out, filter)).await?;
         Ok(self.indexed(body, index))
     }
 
@@ -189,27 +152,42 @@ async fn members_changed(catalog: &Catalog, seen_index: i64) {
     }
 }
 
-/// Returns a service's index, and the service if it exists. Fails if the caller may not read it.
+/// The part of a service that a view shows, or `None` if it shows everything.
+fn topic(view: ServiceView, name: &str) -> Option<Topic<'_>> {
+    match view {
+        ServiceView::Health => None,
+        ServiceView::Catalog => Some(Topic::Service(name)),
+        ServiceView::Checks => Some(Topic::ServiceChecks(name)),
+    }
+}
+
+/// Returns the view's index, and the service if it exists and the caller may read it.
 ///
 /// As in Consul, case does not matter. Permissions do depend on case, so the result merges the readable spellings.
 fn readable_service(
     catalog: &Catalog,
+    view: ServiceView,
     name: &str,
     principal: &Principal,
-) -> Result<(i64, Option<Arc<Service>>), Error> {
-    if let Some(members) = members_service(catalog, name).filter(|members| principal.may_read(members.name())) {
-        return Ok((members.index(), Some(members)));
+) -> (i64, Option<Arc<Service>>) {
+    if let Some(members) = members_service(catalog, name) {
+        return (members.index(), principal.may_read(MEMBERS_SERVICE).then_some(members));
     }
+    // The index must not be newer than the data, so it is read first.
+    let topic_index = topic(view, name).map(|topic| catalog.topic_index(topic));
     let (index, service) = catalog.lookup(name, &|spelling| principal.may_read(spelling));
-    if service.is_some() || principal.may_read(name) { Ok((index, service)) } else { Err(denied("read", name)) }
+    (topic_index.unwrap_or(index), service)
 }
 
 /// The error for a missing permission on a service. `access` is `read` or `write`.
 pub(crate) fn denied(access: &str, service: &str) -> Error {
     let prefix = service_prefix(service);
-    let text = format!(
-        "Permission denied: this needs {access} permission on the key prefix \"{}\" or \"*/\"",
+    Error::denied(&format!(
+        "this needs {access} permission on the service {service:?}, or on the key prefix \"{}\" or \"*/\"",
         prefix.escape_ascii()
-    );
-    Error::new(StatusCode::FORBIDDEN, text)
+    ))
+}
+
+pub(crate) fn node_denied(access: &str, node: &str) -> Error {
+    Error::denied(&format!("this needs {access} permission on the node {node:?}, or on the key prefix \"_nodes/\""))
 }

@@ -2,24 +2,34 @@
 //! are authorized and validated before the first is made.
 //!
 //! A node's *record* holds its address, metadata and checks. It is stored as an [`Instance`] of the hidden service
-//! [`NODES`]. A check's *owner* is the instance or node record that holds it.
+//! `_nodes`. A check's *owner* is the instance or node record that holds it.
 
 use std::sync::Arc;
 
 use conclave_api::Status;
-use conclave_registry::{Catalog, Change, Check, CheckKind, Instance, NODES, NODES_LEVEL, Write, truncated};
-use conclave_state::error::Code;
+use conclave_registry::{Catalog, Change, Check, CheckKind, Instance, NODES_LEVEL, Write, truncated};
+use conclave_state::{auth::Access, error::Code};
 
 use crate::{
-    catalog::denied,
+    catalog::node_denied,
     catalog_entry::{Deregistration, Registration},
     json::{NODE_MAINTENANCE, SERVICE_MAINTENANCE},
     reply::Error,
     write::{Writer, register},
+    write_rights::{change_denied, check_may_take_id, check_node_is_unchanged, is_kept_from_node},
 };
 
 /// One write: an instance or a node's record, and the change to it.
 type Step = (Arc<Instance>, Change);
+
+/// The rights that permit a step.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Right {
+    /// The right to the record that it changes.
+    Own,
+    /// That right, or a Consul rule for the record's node. Such a rule lets a caller move and remove instances.
+    OwnOrNode,
+}
 
 impl Writer<'_> {
     /// Registers a node, an instance and checks. A request may leave out some of these.
@@ -32,6 +42,15 @@ impl Writer<'_> {
         if node.is_none() && instance.is_none() && !request.skip_node_update {
             return Err(Error::internal("Must provide address if SkipNodeUpdate is not set"));
         }
+
+        if is_kept_from_node(&self.principal, catalog, &request.node_name) {
+            let given = node.take().filter(|_| !request.skip_node_update);
+            check_node_is_unchanged(catalog, &request.node_name, given.as_ref())?;
+            if request.checks.iter().any(|(service_id, _)| service_id.is_empty()) {
+                return Err(node_denied("write", &request.node_name));
+            }
+        }
+        instance.iter().try_for_each(|instance| check_may_take_id(&self.principal, catalog, instance))?;
 
         let check_removals = self.removals_from_former_owners(catalog, &request);
 
@@ -53,7 +72,7 @@ impl Writer<'_> {
 
         // Clients send the node's address along with an instance, but the instance works without a node record. If the
         // record cannot be written and has only that address, omit it instead of failing the request.
-        if instance.is_some() && !self.can_write_nodes().await {
+        if instance.is_some() && !self.can_write_node(&request.node_name).await {
             node.take_if(|node| is_only_an_address(node));
         }
 
@@ -62,12 +81,13 @@ impl Writer<'_> {
         // 2. The request's instance, the checks of stored owners, and the removal of checks from their former owners.
         // 3. If the node was renamed, the removal of everything under its former name.
         let moved = node.iter().flat_map(|node| instances_at_new_address(catalog, node));
-        let registered = node.iter().cloned().chain(moved).chain(instance.clone());
-        let keep_other_checks = true;
-        let registrations = registered.map(|one| (Arc::new(one.clone()), register(one, keep_other_checks)));
+        let registration = |one: Instance| (Arc::new(one.clone()), register(one, /* keep_other_checks */ true));
+        let of_node = node.iter().cloned().chain(moved).map(|one| (registration(one), Right::OwnOrNode));
+        let requested =
+            instance.clone().map(registration).into_iter().chain(check_steps).map(|step| (step, Right::Own));
         let former_records: Vec<_> = node.iter().flat_map(|node| under_former_name(catalog, node)).collect();
-        let removals = former_records.iter().map(|one| (Arc::clone(one), Change::Deregister));
-        self.apply_all(registrations.chain(check_steps).chain(removals).collect()).await?;
+        let removals = former_records.iter().map(|one| ((Arc::clone(one), Change::Deregister), Right::OwnOrNode));
+        self.apply_all(of_node.chain(requested).chain(removals).collect()).await?;
         for former in former_records.iter().filter(|one| one.is_node()) {
             self.consul.end_sessions_of_node(former.node.to_string(), &self.principal).await?;
         }
@@ -91,7 +111,7 @@ impl Writer<'_> {
                 let stays_owner = request.checks.iter().any(|(id, given)| id == owner_id && given.id == check.id);
                 let is_from_catalog_register =
                     owner.checks.iter().any(|own| own.id == check.id && matches!(own.kind, CheckKind::Reported { .. }));
-                if !stays_owner && is_from_catalog_register && self.principal.may_write(&owner.service) {
+                if !stays_owner && is_from_catalog_register && self.principal.may_change(&owner) {
                     steps.push((owner, Change::RemoveCheck(check.id.clone())));
                 }
             }
@@ -99,18 +119,23 @@ impl Writer<'_> {
         steps
     }
 
-    /// Whether the caller may write node records, and the cluster's feature level supports them.
-    async fn can_write_nodes(&self) -> bool {
-        self.principal.may_write(NODES) && self.consul.access.handle().has_level(NODES_LEVEL).await
+    /// Whether the caller may write the node's record, and the cluster's feature level supports it.
+    async fn can_write_node(&self, name: &str) -> bool {
+        self.principal.may_write_node(name) && self.consul.access.handle().has_level(NODES_LEVEL).await
     }
 
     /// Removes the named instance, or else the named check, or else the whole node with its instances and sessions.
     pub(crate) async fn catalog_deregister(&self, catalog: &Catalog, request: Deregistration) -> Result<(), Error> {
-        let on_node = in_removal_order(catalog, &request.node);
-        let steps = on_node.iter().filter_map(|instance| removal_step(&request, instance)).collect();
-        self.apply_all(steps).await?;
+        let is_whole_node = request.service_id.is_empty() && request.check_id.is_empty();
+        if is_whole_node && is_kept_from_node(&self.principal, catalog, &request.node) {
+            return Err(node_denied("write", &request.node));
+        }
 
-        if request.service_id.is_empty() && request.check_id.is_empty() {
+        let on_node = in_removal_order(catalog, &request.node);
+        let steps = on_node.iter().filter_map(|instance| removal_step(&request, instance));
+        self.apply_all(steps.map(|step| (step, Right::OwnOrNode)).collect()).await?;
+
+        if is_whole_node {
             self.consul.end_sessions_of_node(request.node, &self.principal).await?;
         }
         Ok(())
@@ -120,7 +145,7 @@ impl Writer<'_> {
     ///
     /// This is not atomic. A trial does not see the effects of earlier steps, and if a write fails despite its trial,
     /// the writes before it remain.
-    async fn apply_all(&self, steps: Vec<Step>) -> Result<(), Error> {
+    async fn apply_all(&self, steps: Vec<(Step, Right)>) -> Result<(), Error> {
         let access = &self.consul.access;
         let ignore_not_found = |result: Result<(), Status>| {
             result.or_else(|status| if status.code == Code::NotFound { Ok(()) } else { Err(status) })
@@ -128,17 +153,23 @@ impl Writer<'_> {
 
         // A single write needs no trial, because its failure leaves nothing half done.
         let trials = if steps.len() > 1 { &steps[..] } else { &[] };
-        for (instance, change) in trials {
-            if !self.principal.may_write(&instance.service) {
-                return Err(denied("write", &instance.service));
+        for ((instance, change), right) in trials {
+            let has_node_rule =
+                self.principal.rules().is_some_and(|rules| rules.nodes.allow(Access::Write, &instance.node_name()));
+            let is_allowed = self.principal.may_change(instance) || (*right == Right::OwnOrNode && has_node_rule);
+            if !is_allowed {
+                return Err(change_denied(instance));
             }
             let write = Write { key: instance.key(), change: change.clone() };
             let planned = access.registry().plan(access.handle(), &access.handle().read_view(), &write).await;
             ignore_not_found(planned.map(drop).map_err(Status::from))?;
         }
 
-        for (instance, change) in steps {
-            ignore_not_found(access.write(&self.principal, &instance, change).await)?;
+        for ((instance, change), right) in steps {
+            ignore_not_found(match right {
+                Right::Own => access.write(&self.principal, &instance, change).await,
+                Right::OwnOrNode => access.write_for_node(&self.principal, &instance, change).await,
+            })?;
         }
         Ok(())
     }

@@ -11,6 +11,8 @@ use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 use twox_hash::XxHash3_128;
 
+use crate::caller::has_agent;
+
 /// The ID of the extra check that shows a node to be in maintenance.
 pub(crate) const NODE_MAINTENANCE: &str = "_node_maintenance";
 /// Followed by an instance's ID, the ID of the extra check that shows the instance to be in maintenance.
@@ -59,6 +61,13 @@ fn address(instance: &Instance) -> String {
     registered.map_or_else(|| instance.host.to_string(), ToString::to_string)
 }
 
+/// As in Consul, an address that was omitted in a registration with an agent stays empty.
+fn service_address(instance: &Instance) -> String {
+    let is_omitted =
+        instance.consul.as_ref().is_some_and(|fields| fields.uses_node_address && fields.address.is_empty());
+    if is_omitted && instance.node_record.as_deref().is_some_and(has_agent) { String::new() } else { address(instance) }
+}
+
 /// Derives a UUID from a node's name. Traefik tells instances apart by node ID and service ID.
 pub(crate) fn node_id(name: &str) -> String {
     let hex = format!("{:032x}", XxHash3_128::oneshot(name.as_bytes()));
@@ -102,6 +111,14 @@ pub(crate) struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
+    /// Whether both have the same ID, addresses and metadata.
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
+        let Location { id, address, tagged_addresses, .. } = &other.location;
+        self.has_id(id)
+            && (&self.location.address, &self.location.tagged_addresses, self.meta.0)
+                == (address, tagged_addresses, other.meta.0)
+    }
+
     pub(crate) fn has_id(&self, id: &str) -> bool {
         self.location.id.eq_ignore_ascii_case(id)
     }
@@ -232,7 +249,7 @@ impl<'a> Service<'a> {
             id: &instance.id,
             name: &instance.service,
             tags: &instance.tags,
-            address: address(instance),
+            address: service_address(instance),
             tagged_addresses: tagged_endpoints(instance),
             content_hash: None,
             imported: false,

@@ -8,7 +8,8 @@
 //!
 //! - Services are read from the catalog, and written by calls of the `Registry` service.
 //! - A route, field or parameter that would change the result but is not implemented is rejected by name.
-//! - A failure is an error status, never an empty list, so clients keep their last targets.
+//! - A failure is an error status, never an empty list, so clients keep their last targets. As in Consul, a missing
+//!   permission is no failure: lists omit what the caller may not read.
 
 mod agent;
 mod cache;
@@ -23,6 +24,7 @@ mod freshness;
 pub mod fuzzing;
 mod json;
 mod kv;
+mod list_query;
 mod listing;
 mod members;
 mod metrics;
@@ -39,6 +41,7 @@ mod store_routes;
 #[allow(clippy::unwrap_used)]
 mod tests;
 mod write;
+mod write_rights;
 
 use std::{pin::pin, rc::Rc, sync::Arc, time::Duration};
 
@@ -53,8 +56,9 @@ use http_body::Body;
 use http_body_util::BodyExt;
 
 use cache::ReplyCache;
-use caller::Caller;
+use caller::{OwnAddresses, Source};
 use kv::changes::Changes;
+use list_query::PendingLists;
 use params::Params;
 use reply::{Error, Reply};
 use route::Route;
@@ -82,8 +86,10 @@ pub struct Options {
 pub struct Frontend {
     /// Authenticates and admits requests.
     gate: Gate,
+    own_addresses: OwnAddresses,
     options: Rc<Options>,
     cache: Rc<ReplyCache>,
+    pending_lists: Rc<PendingLists>,
     /// Wakes the queries that wait for a key to change.
     changes: Rc<Changes>,
     metrics: Arc<Metrics>,
@@ -95,6 +101,7 @@ struct Consul {
     access: Admitted,
     options: Rc<Options>,
     cache: Rc<ReplyCache>,
+    pending_lists: Rc<PendingLists>,
     changes: Rc<Changes>,
     metrics: Arc<Metrics>,
 }
@@ -104,8 +111,10 @@ impl Frontend {
     pub fn new(gate: Gate, options: Options, metrics: Arc<Metrics>) -> Self {
         Self {
             cache: Rc::new(ReplyCache::new(gate.memory().clone())),
+            pending_lists: Rc::default(),
             changes: Rc::default(),
             gate,
+            own_addresses: OwnAddresses::default(),
             options: Rc::new(options),
             metrics,
         }
@@ -144,8 +153,10 @@ impl Frontend {
         body: impl Body<Data = Bytes> + Unpin,
         backlog: &Backlog,
     ) -> Reply {
-        let params = Params::parse(parts.uri.query().unwrap_or_default(), &self.options.datacenter)?;
+        let mut params = Params::parse(parts.uri.query().unwrap_or_default(), &self.options.datacenter)?;
         let credentials = credentials(parts, &params);
+        let ip = credentials.origin.map(|origin| origin.ip());
+        let source = self.own_addresses.source(ip, &parts.headers, &self.options).await;
         // With `?index=N`, a query waits until its result has changed after that index.
         let may_block = params.index > 0;
         if may_block {
@@ -158,17 +169,23 @@ impl Frontend {
             access: self.gate.admit(&credentials, operation).await?,
             options: Rc::clone(&self.options),
             cache: Rc::clone(&self.cache),
+            pending_lists: Rc::clone(&self.pending_lists),
             changes: Rc::clone(&self.changes),
             metrics: Arc::clone(&self.metrics),
         };
 
+        if consul.access.principal().is_nobody() {
+            // Its lists are empty, and compiling a filter can be expensive.
+            params.expression.clear();
+        }
+
         // Only the routes that take a body read it.
         let read_body = || Box::pin(consul.read_body(body, parts.version, backlog));
-        let handler = pin!(consul.dispatch(found, &parts.uri, &params, &credentials, read_body));
+        let handler = pin!(consul.dispatch(found, &parts.uri, &params, &source, read_body));
         let reply = consul.access.serve(handler).await;
 
         consul.access.sent(reply.as_ref().map_or(0, |response| response.body().len()));
-        consul.access.end(reply.as_ref().map_or_else(|error| code_of(error.status), |_| Code::Ok));
+        consul.access.end(reply.as_ref().map_or_else(Error::code, |_| Code::Ok));
         reply
     }
 }
@@ -179,16 +196,12 @@ impl Consul {
         route::Match { route, argument, .. }: route::Match,
         uri: &Uri,
         params: &Params,
-        credentials: &Credentials,
+        source: &Source<'_>,
         read_body: impl FnOnce() -> B,
     ) -> Reply {
-        // The principal holds the request's permissions. The caller is the machine that sent the request, which stands
-        // in for the node of a local Consul agent.
+        // The principal holds the request's permissions. The caller is the machine that sent the request.
         let principal = self.access.principal().clone();
-        let caller = || {
-            Caller::new(credentials.origin.map(|origin| origin.ip()), &self.options)
-                .identify(self.access.catalog().ok())
-        };
+        let caller = || source.caller(&self.options).identify(self.access.catalog().ok());
         match route {
             Route::Status(route) => Ok(self.status(route)),
             Route::Service(view) => Box::pin(self.query_service(view, &argument, params, principal)).await,
@@ -249,18 +262,6 @@ fn release_head(parts: &mut Parts) {
     parts.extensions = http::Extensions::new();
     if let Some(copy) = parts.uri.path_and_query().and_then(|target| target.as_str().parse::<Uri>().ok()) {
         parts.uri = copy;
-    }
-}
-
-/// Names a failure for the member's logs.
-fn code_of(status: StatusCode) -> Code {
-    match status {
-        StatusCode::FORBIDDEN => Code::PermissionDenied,
-        StatusCode::NOT_FOUND => Code::NotFound,
-        StatusCode::CONFLICT => Code::Aborted,
-        StatusCode::TOO_MANY_REQUESTS => Code::ResourceExhausted,
-        _ if status.is_client_error() => Code::InvalidArgument,
-        _ => Code::Unknown,
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use conclave_api::JsonReply;
+use conclave_api::{JsonReply, Principal};
 use conclave_registry::{Health, Instance, Service, UUID_BYTES};
 
 use crate::{
@@ -68,7 +68,7 @@ impl ServiceView {
 }
 
 /// A query about all services.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum List {
     Services,
     Nodes,
@@ -80,8 +80,12 @@ pub(crate) enum List {
 
 /// The input of a [`List`].
 pub(crate) struct Listing {
-    /// The services that the caller may read. The records of nodes are the instances of one special service.
+    /// The services to search. The records of nodes are the instances of one special service.
     pub(crate) services: Vec<Arc<Service>>,
+    /// For a query about one node, its record and instances. `services` then omits the registered services.
+    pub(crate) on_node: Vec<Arc<Instance>>,
+    /// The caller, unless it may see everything.
+    pub(crate) limited_reader: Option<Principal>,
     /// The node's name or UUID, for a query about one node. For [`List::ChecksInState`], a check status or `any`.
     pub(crate) argument: String,
     pub(crate) criteria: Criteria,
@@ -89,8 +93,37 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
+    /// The records and instances from which the caller may learn about a node.
     fn instances(&self) -> impl Iterator<Item = &Instance> + Clone {
-        self.services.iter().flat_map(|service| service.instances()).map(Arc::as_ref)
+        let all = self.services.iter().flat_map(|service| service.instances()).chain(&self.on_node).map(Arc::as_ref);
+        all.filter(|instance| self.may_see_node_of(instance))
+    }
+
+    fn may_see_node_of(&self, instance: &Instance) -> bool {
+        self.limited_reader.as_ref().is_none_or(|reader| reader.may_see_node_of(instance))
+    }
+
+    fn may_read(&self, service: &str) -> bool {
+        self.limited_reader.as_ref().is_none_or(|reader| reader.may_read(service))
+    }
+
+    /// Maps the names of services to their tags. With a filter, only the tags of the matching instances count.
+    fn write_services(&self, out: &mut JsonReply, filter: &ReplyFilter) {
+        let services = self.services.iter().filter(|service| self.may_read(service.name()));
+        if filter.keeps_all() && self.criteria.node_meta.is_empty() {
+            return out.encode(&Object(services.map(|service| (service.name(), service.tags()))));
+        }
+
+        let mut tags = BTreeMap::<&str, BTreeSet<&str>>::new();
+        for instance in services.flat_map(|service| service.instances()) {
+            // An expression could reveal the fields of a hidden node.
+            let is_match = filter.keeps_all()
+                || (self.may_see_node_of(instance) && filter.keeps(&CatalogEntry::of(instance, &self.datacenter)));
+            if is_match && self.criteria.selects_node(instance) {
+                tags.entry(&instance.service).or_default().extend(instance.tags.iter().map(|tag| &**tag));
+            }
+        }
+        out.encode(&tags);
     }
 
     /// Returns the name of the node whose UUID is the argument, or `None` if the argument is to be used as a name. Only
@@ -107,31 +140,20 @@ impl Listing {
     }
 
     pub(crate) fn write(&self, list: List, out: &mut JsonReply, filter: &ReplyFilter) {
-        let Self { services, argument, criteria, datacenter } = self;
+        let Self { argument, criteria, datacenter, .. } = self;
         let node_name = self.node_named_by_id(list).unwrap_or_else(|| argument.clone());
+
+        let is_listed = |instance: &&Instance| !instance.is_node() && self.may_read(&instance.service);
 
         // These are lazy, and each list uses only some of them.
         let selected = self.instances().filter(|instance| criteria.selects_node(instance));
         let on_node = self.instances().filter(|instance| instance.node_name().eq_ignore_ascii_case(&node_name));
         let node = || nodes(on_node.clone()).first().map(|instance| Node::of(instance, datacenter));
-        let node_services = on_node
-            .clone()
-            .filter(|instance| !instance.is_node())
-            .map(json::Service::on_node)
-            .filter(|service| filter.keeps(service));
+        let node_services =
+            on_node.clone().filter(is_listed).map(json::Service::on_node).filter(|service| filter.keeps(service));
 
         match list {
-            // Both arms map service names to tags. With a filter, only the tags of the matching instances count.
-            List::Services if filter.keeps_all() && criteria.node_meta.is_empty() => {
-                out.encode(&Object(services.iter().map(|service| (service.name(), service.tags()))));
-            }
-            List::Services => {
-                let mut tags = BTreeMap::<&str, BTreeSet<&str>>::new();
-                for instance in selected.filter(|instance| filter.keeps(&CatalogEntry::of(instance, datacenter))) {
-                    tags.entry(&instance.service).or_default().extend(instance.tags.iter().map(|tag| &**tag));
-                }
-                out.encode(&tags);
-            }
+            List::Services => self.write_services(out, filter),
             List::Nodes => {
                 out.encode(&Array(
                     nodes(selected)
@@ -146,15 +168,14 @@ impl Listing {
             }
             List::NodeServiceArray => out.encode(&NodeServices { node: node(), services: Array(node_services) }),
             List::NodeChecks => {
-                let service_checks = on_node.clone().filter(|instance| !instance.is_node()).flat_map(Check::all);
+                let service_checks = on_node.clone().filter(is_listed).flat_map(Check::all);
                 out.encode(&Array(
                     node_checks(on_node.clone()).chain(service_checks).filter(|check| filter.keeps(check)),
                 ));
             }
             List::ChecksInState => {
                 // Traefik reloads only when this list changes, so an instance without checks must appear too.
-                let service_checks =
-                    selected.clone().filter(|instance| !instance.is_node()).flat_map(Check::all_or_placeholder);
+                let service_checks = selected.clone().filter(is_listed).flat_map(Check::all_or_placeholder);
                 let checks = node_checks(selected)
                     .chain(service_checks)
                     .filter(|check| argument == "any" || check.status == argument);

@@ -1,16 +1,16 @@
 //! Describes the caller's node and the cluster's members as Consul describes its agents and servers.
 
 use conclave_api::Principal;
-use conclave_registry::{MEMBERS_SERVICE, NODES, Voter};
+use conclave_registry::{MEMBERS_SERVICE, Voter};
 use conclave_state::members;
 use serde_json::{Value, json};
 
 use crate::{
     Consul,
-    caller::Caller,
+    caller::{Caller, IdScope, liveness},
     catalog::denied,
     json::{Node, node_id},
-    reply::{self, Reply},
+    reply::{self, Error, Reply},
     status::address,
 };
 
@@ -26,15 +26,46 @@ pub(crate) enum MembersRoute {
 
 impl Consul {
     pub(crate) fn members(&self, route: MembersRoute, caller: &Caller, principal: &Principal) -> Reply {
+        let voters = Voter::all(self.access.handle());
+        let is_visible = |voter: &Voter| match principal.rules() {
+            Some(_) => principal.may_read_node(&voter.node),
+            None => principal.may_read(MEMBERS_SERVICE),
+        };
         let value = match route {
+            MembersRoute::Identity if principal.is_nobody() => return Err(Error::denied("this needs a token")),
             MembersRoute::Identity => self.identity(caller, principal),
-            _ if !principal.may_read(MEMBERS_SERVICE) => return Err(denied("read", MEMBERS_SERVICE)),
             MembersRoute::List => {
-                Voter::all(self.access.handle()).iter().map(|voter| self.gossip_member(voter, "consul")).collect()
+                let servers = voters.iter().filter(|voter| is_visible(voter));
+                servers
+                    .map(|voter| self.gossip_member(voter, "consul"))
+                    .chain(self.machines(&voters, principal)?)
+                    .collect()
+            }
+            MembersRoute::Raft if !principal.may_read(MEMBERS_SERVICE) => return Err(denied("read", MEMBERS_SERVICE)),
+            MembersRoute::Raft if !voters.iter().all(is_visible) => {
+                return Err(Error::denied("this needs read permission on the nodes of the members"));
             }
             MembersRoute::Raft => self.raft_configuration(),
         };
         Ok(reply::json(value.to_string()))
+    }
+
+    /// Describes the machines that report whether they are alive, except for those of `voters`.
+    fn machines(&self, voters: &[Voter], principal: &Principal) -> Result<Vec<Value>, Error> {
+        let Some(nodes) = self.access.catalog()?.node_records() else { return Ok(Vec::new()) };
+        let is_listed = |name: &str| principal.may_read_node(name) && voters.iter().all(|voter| voter.node != name);
+        let described = nodes.instances().iter().filter(|node| is_listed(&node.node)).filter_map(|node| {
+            let is_connected = liveness(node)?.status.is_healthy();
+            let machine = Voter {
+                name: String::new(),
+                node: node.node.to_string(),
+                host: node.host.to_string(),
+                port: 0,
+                is_connected,
+            };
+            Some(self.gossip_member(&machine, "node"))
+        });
+        Ok(described.collect())
     }
 
     /// Describes a machine as a member of Consul's gossip pool.
@@ -94,7 +125,7 @@ impl Consul {
         let datacenter = &self.options.datacenter;
         let record = self.access.catalog().ok().and_then(|catalog| catalog.node_record(&caller.node_name));
         let mut node = match record {
-            Some(record) if principal.may_read(NODES) => json!(Node::of(&record, datacenter)),
+            Some(record) if principal.may_read_node(&record.node) => json!(Node::of(&record, datacenter)),
             _ => json!({ "ID": node_id(&caller.node_name) }),
         };
         node["Meta"]["conclave-version"] = env!("CARGO_PKG_VERSION").into();
@@ -108,7 +139,7 @@ impl Consul {
             is_connected: true,
         };
         let servers = Voter::all(self.access.handle()).len();
-        json!({
+        let mut identity = json!({
             "Config": {
                 "Datacenter": datacenter,
                 "PrimaryDatacenter": datacenter,
@@ -130,6 +161,11 @@ impl Consul {
             "Member": self.gossip_member(&agent, "node"),
             "Meta": node["Meta"],
             "Stats": { "consul": { "known_servers": servers.to_string(), "server": "false" } },
-        })
+        });
+        if self.options.id_scope == IdScope::Cluster {
+            // For `conclavectl consul register`.
+            identity["DebugConfig"]["SharedIDs"] = true.into();
+        }
+        identity
     }
 }

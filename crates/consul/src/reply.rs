@@ -10,16 +10,20 @@ pub(crate) type Reply = Result<Response<Bytes>, Error>;
 /// How a request fails when no leader answers it.
 const LEADERLESS: [StoreError; 3] = [StoreError::NoLeader, StoreError::Timeout, StoreError::ContextDeadlineExceeded];
 
+/// The limits on stored data. Unlike overload, they last until data is deleted or an administrator acts.
+const FULL_STORE: [StoreError; 3] = [StoreError::NoSpace, StoreError::NoSpaceToDelete, StoreError::PrefixFull];
+
 /// A failed request. Consul's clients show the body as plain text.
 #[derive(Debug)]
 pub(crate) struct Error {
     pub(crate) status: StatusCode,
     pub(crate) text: String,
+    is_overload: bool,
 }
 
 impl Error {
     pub(crate) fn new(status: StatusCode, text: impl Into<String>) -> Self {
-        Self { status, text: text.into() }
+        Self { status, text: text.into(), is_overload: false }
     }
 
     pub(crate) fn invalid(text: impl Into<String>) -> Self {
@@ -29,6 +33,11 @@ impl Error {
     /// Consul reports every error of its servers in this way, including invalid input.
     pub(crate) fn internal(text: impl Into<String>) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, text)
+    }
+
+    /// Consul's clients retry only after status 500. After 429, `consul lock` would stop its job.
+    pub(crate) fn overloaded(text: impl Into<String>) -> Self {
+        Self { is_overload: true, ..Self::internal(text) }
     }
 
     /// Clients recognize this status and phrase for both missing permissions and invalid credentials.
@@ -42,6 +51,18 @@ impl Error {
             StatusCode::PAYLOAD_TOO_LARGE,
             format!("Request body({bytes} bytes) too large, max size: {max_bytes} bytes."),
         )
+    }
+
+    /// Names the failure for the member's logs and metrics.
+    pub(crate) fn code(&self) -> Code {
+        match self.status {
+            StatusCode::FORBIDDEN => Code::PermissionDenied,
+            StatusCode::NOT_FOUND => Code::NotFound,
+            StatusCode::CONFLICT => Code::Aborted,
+            status if self.is_overload || status == StatusCode::TOO_MANY_REQUESTS => Code::ResourceExhausted,
+            status if status.is_client_error() => Code::InvalidArgument,
+            _ => Code::Unknown,
+        }
     }
 
     pub(crate) fn into_response(self) -> Response<Bytes> {
@@ -59,9 +80,10 @@ impl From<Status> for Error {
             Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
             Code::NotFound => StatusCode::NOT_FOUND,
             Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
-            Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+            _ if FULL_STORE.iter().any(|error| text.starts_with(error.text())) => StatusCode::TOO_MANY_REQUESTS,
+            Code::ResourceExhausted => return Self::overloaded(text),
             // etcd's code for this error is `Unknown`.
-            _ if text == StoreError::RequestTooManyRequests.text() => StatusCode::TOO_MANY_REQUESTS,
+            _ if text == StoreError::RequestTooManyRequests.text() => return Self::overloaded(text),
             // After a timeout the outcome is unknown, so the cause stays in the text.
             _ if LEADERLESS.iter().any(|error| text.starts_with(error.text())) => {
                 return Self::internal(format!("No cluster leader answered: {text}"));
@@ -75,7 +97,6 @@ impl From<Status> for Error {
 impl From<StoreError> for Error {
     fn from(error: StoreError) -> Self {
         match error {
-            StoreError::RequestTooManyRequests => Self::new(StatusCode::TOO_MANY_REQUESTS, error.text()),
             StoreError::RequestTooLarge => {
                 Self::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too large for --max-request-bytes")
             }

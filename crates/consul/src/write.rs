@@ -1,7 +1,7 @@
 //! The routes that change the registry. Consul names an instance by ID alone, so most look up its service first.
 //!
-//! The routes under `agent/` act on the caller's *node*, which is derived from its source address ([`Caller`]). A
-//! node's own checks and maintenance are stored in its *record*, an [`Instance`] of the hidden service [`NODES`].
+//! The routes under `agent/` act on the caller's *node* ([`Caller`]). A
+//! node's own checks and maintenance are stored in its *record*, an [`Instance`] of the hidden service `_nodes`.
 //! Lookups use the *catalog*, this member's in-memory copy of all services. A *heartbeat* updates a TTL check.
 //!
 //! `Writer::caller` says where a request comes from, and `Writer::principal` what its user may read and write.
@@ -9,20 +9,19 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use conclave_api::{Principal, Status};
-use conclave_registry::{
-    Catalog, Change, Check, CheckKind, HEARTBEAT_VIEW_TIMEOUT, Health, Instance, NODES, truncated,
-};
+use conclave_registry::{Catalog, Change, Check, CheckKind, HEARTBEAT_VIEW_TIMEOUT, Health, Instance, truncated};
 use http::{Response, StatusCode};
 
 use crate::{
     Consul,
     caller::Caller,
-    catalog::denied,
+    catalog::node_denied,
     catalog_entry::{Deregistration, Registration},
     json::{NODE_MAINTENANCE, SERVICE_MAINTENANCE},
     params::Params,
     registration,
     reply::{self, Error, Reply},
+    write_rights::{check_may_take_id, is_kept_from_node},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,6 +111,7 @@ impl<'a> Writer<'a> {
 
     async fn register_instance(&self, catalog: &Catalog, params: &Params, body: &[u8]) -> Result<(), Error> {
         let mut instance = registration::agent_service(body, &self.caller)?;
+        check_may_take_id(&self.principal, catalog, &instance)?;
         instance.checks.iter_mut().try_for_each(|check| self.authorize_alias(catalog, check))?;
         let same_id = catalog.find_instances(&instance.node, &instance.id);
 
@@ -197,11 +197,16 @@ impl<'a> Writer<'a> {
         }
         if alias.instance_id.is_empty() {
             // The target is a node.
-            return if self.principal.may_read(NODES) { Ok(()) } else { Err(denied("read", NODES)) };
+            let node = catalog.node_spelling(&alias.node).unwrap_or_else(|| alias.node.to_string());
+            return if self.principal.may_read_node(&node) { Ok(()) } else { Err(node_denied("read", &node)) };
         }
 
-        let Some(target) = alias.find(catalog).into_iter().find(|target| self.principal.may_read(&target.service))
-        else {
+        // An agent shows the instances of its own node without a right to that node.
+        let is_readable = |target: &Arc<Instance>| {
+            self.principal.may_see(target)
+                || (*target.node == *self.caller.node() && self.principal.may_read(&target.service))
+        };
+        let Some(target) = alias.find(catalog).into_iter().find(is_readable) else {
             let id = &alias.instance_id;
             let text = format!(
                 "Permission denied: AliasService {id:?} must be registered first, and be readable by the caller"
@@ -226,6 +231,9 @@ impl<'a> Writer<'a> {
 
     /// Changes the caller's node, which gets a record when it first needs one.
     async fn change_node(&self, catalog: &Catalog, change: Change) -> Result<(), Error> {
+        if is_kept_from_node(&self.principal, catalog, &self.caller.node_name) {
+            return Err(node_denied("write", &self.caller.node_name));
+        }
         if let Some(record) = catalog.node_record(&self.caller.node_name) {
             return self.commit_change(&record, change).await;
         }
@@ -250,8 +258,8 @@ impl<'a> Writer<'a> {
     /// Different users may choose the same ID, so instances that the caller may not write are skipped. If that would
     /// leave none, all are returned, so that the write fails with a denial.
     fn write_targets(&self, mut found: Vec<Arc<Instance>>) -> Option<Vec<Arc<Instance>>> {
-        if found.len() > 1 && found.iter().any(|instance| self.principal.may_write(&instance.service)) {
-            found.retain(|instance| self.principal.may_write(&instance.service));
+        if found.len() > 1 && found.iter().any(|instance| self.principal.may_change(instance)) {
+            found.retain(|instance| self.principal.may_change(instance));
         }
         (!found.is_empty()).then_some(found)
     }

@@ -74,6 +74,8 @@ pub(crate) fn respond(request: &[u8], transport: Transport) -> Option<Vec<u8>> {
         catalog: &CATALOG,
         external: &|_| Vec::new(),
         may_read: &|name| name != "secret.v2",
+        may_see_node_of: &|instance| &*instance.service != "secret.v2",
+        visible_part: &Some,
         server: Ipv4Addr::LOCALHOST.into(),
     };
     Some(

@@ -194,7 +194,14 @@ impl Responder {
                 Vec::new()
             })
         };
-        let view = View { catalog, may_read, external, server: arrival.destination.to_canonical() };
+        let view = View {
+            catalog,
+            may_read,
+            may_see_node_of: &|instance| access.principal().may_see_node_of(instance),
+            visible_part: &|service| access.principal().visible_part(service),
+            external,
+            server: arrival.destination.to_canonical(),
+        };
 
         let answer = access.measure(|| self.zone.answer(&view, query, capacity));
         access.end(if answer.code == ResponseCode::NoError { Code::Ok } else { Code::NotFound });

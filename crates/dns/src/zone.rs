@@ -12,7 +12,7 @@ use std::{
     sync::Arc,
 };
 
-use conclave_registry::{Catalog, Host, Instance, MEMBERS_SERVICE, NODES, Service};
+use conclave_registry::{Catalog, Host, Instance, MEMBERS_SERVICE, Service};
 use hickory_proto::{
     op::{Query, ResponseCode},
     rr::{
@@ -36,6 +36,10 @@ pub(crate) struct View<'a> {
     pub(crate) catalog: &'a Catalog,
     /// Returns whether the client may read the service with this name.
     pub(crate) may_read: &'a dyn Fn(&str) -> bool,
+    /// Returns whether the client may learn about a node from this instance or record.
+    pub(crate) may_see_node_of: &'a dyn Fn(&Instance) -> bool,
+    /// Removes the instances on nodes that are hidden from the client.
+    pub(crate) visible_part: &'a dyn Fn(Arc<Service>) -> Option<Arc<Service>>,
     /// The address that received the query.
     pub(crate) server: IpAddr,
     /// Returns the known addresses of a host outside the zone.
@@ -48,26 +52,21 @@ impl View<'_> {
         let (_index, registered) = self.catalog.lookup(service, self.may_read);
         let service = match registered {
             Some(registered) => registered,
-            None if service == MEMBERS_SERVICE => self.members()?,
+            None if service == MEMBERS_SERVICE && (self.may_read)(service) => self.catalog.members()?,
             None => return None,
         };
-        Some(Selection { service, tag })
-    }
-
-    fn members(&self) -> Option<Arc<Service>> {
-        let members = self.catalog.members()?;
-        (self.may_read)(MEMBERS_SERVICE).then_some(members)
+        Some(Selection { service: (self.visible_part)(service)?, tag })
     }
 
     /// Finds an instance that gives the address of the node `name`. The first readable one of these is returned:
     ///
-    /// 1. The node's own record, which the catalog keeps as an instance of [`NODES`].
+    /// 1. The node's own record, which the catalog keeps as an instance of a hidden service.
     /// 2. Any instance on that node.
     /// 3. A voter of this cluster with that node name or `--name`.
     /// 4. Anything on the node whose ID is `name`.
     fn node(&self, name: &str) -> Option<Arc<Instance>> {
         if let Some(record) = self.catalog.node_record(name)
-            && (self.may_read)(NODES)
+            && (self.may_see_node_of)(&record)
         {
             return Some(record);
         }
@@ -75,10 +74,10 @@ impl View<'_> {
         let is_named = |member: &&Arc<Instance>| {
             // A member's only metadata is its `--name`.
             let mut names = member.meta.iter().map(|(_, value)| value).chain([&member.node]);
-            names.any(|candidate| candidate.eq_ignore_ascii_case(name))
+            names.any(|candidate| candidate.eq_ignore_ascii_case(name)) && (self.may_see_node_of)(member)
         };
         self.readable_on_node(name)
-            .or_else(|| self.members()?.instances().iter().find(is_named).cloned())
+            .or_else(|| self.catalog.members()?.instances().iter().find(is_named).cloned())
             .or_else(|| self.node_by_id(name))
     }
 
@@ -88,10 +87,10 @@ impl View<'_> {
     }
 
     fn readable_on_node(&self, node: &str) -> Option<Arc<Instance>> {
-        self.catalog.on_node(node).into_iter().find(|instance| (self.may_read)(&instance.service))
+        self.catalog.on_node(node).into_iter().find(|instance| (self.may_see_node_of)(instance))
     }
 
-    /// The readable nodes and instances at an address. Those that share the address with their node come first.
+    /// The visible nodes at an address, and their instances there. Those with their node's address come first.
     fn at_address(&self, address: &Host) -> Vec<Arc<Instance>> {
         let mut found = self.catalog.nodes_at(address);
         found.extend(self.catalog.instances_at(address));
@@ -99,7 +98,7 @@ impl View<'_> {
             found.extend_from_slice(members.instances());
         }
 
-        found.retain(|one| one.host == *address && (self.may_read)(&one.service));
+        found.retain(|one| one.host == *address && (self.may_see_node_of)(one));
         found.sort_by_key(|one| !has_address_of_node(one));
         found
     }
@@ -141,9 +140,8 @@ struct Suffixes(HashMap<Parent, SuffixTable>);
 struct SuffixTable {
     /// The catalog's registration index when the table was built. The table is rebuilt once that differs.
     registration_index: i64,
-    /// For each suffix, the services that give rise to it. The suffix exists only for a client that may read one of
-    /// them.
-    services: HashMap<String, BTreeSet<String>>,
+    /// For each suffix, instances that give rise to it. The suffix exists only for a client that may see one of them.
+    sources: HashMap<String, Vec<Arc<Instance>>>,
 }
 
 impl SuffixTable {
@@ -153,18 +151,18 @@ impl SuffixTable {
         let mut table = Self { registration_index: catalog.registration_index(), ..Self::default() };
         for service in catalog.services().into_iter().chain(catalog.node_records()) {
             match parent {
-                Parent::Service => table.add(service.name(), &service),
+                Parent::Service => table.add(service.name(), &service.instances()[0]),
                 Parent::Node => {
-                    service.instances().iter().for_each(|instance| table.add(&instance.node_name(), &service))
+                    service.instances().iter().for_each(|instance| table.add(&instance.node_name(), instance))
                 }
             }
         }
         table
     }
 
-    fn add(&mut self, name: &str, service: &Service) {
+    fn add(&mut self, name: &str, source: &Arc<Instance>) {
         for (_, suffix) in splits(name) {
-            self.services.entry(suffix.to_ascii_lowercase()).or_default().insert(service.name().to_owned());
+            self.sources.entry(suffix.to_ascii_lowercase()).or_default().push(Arc::clone(source));
         }
     }
 }
@@ -176,7 +174,10 @@ impl Suffixes {
         if table.registration_index != view.catalog.registration_index() {
             *table = SuffixTable::build(view.catalog, parent);
         }
-        table.services.get(name).is_some_and(|services| services.iter().any(|service| (view.may_read)(service)))
+        table.sources.get(name).into_iter().flatten().any(|source| match parent {
+            Parent::Service => (view.may_read)(&source.service),
+            Parent::Node => (view.may_see_node_of)(source),
+        })
     }
 }
 
@@ -228,6 +229,7 @@ impl Zone {
                 Some(node) if has_address_of_node(instance) => Some(node),
                 // The node's name is not valid in DNS, and its record has no service to name instead.
                 _ if instance.is_node() => None,
+                _ if !(view.may_read)(&instance.service) => None,
                 _ => domain.host_name(&instance.service, "service", datacenter),
             }
         })?;

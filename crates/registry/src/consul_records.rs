@@ -11,6 +11,8 @@ use conclave_state::{
 use conclave_wire::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+pub use crate::{catalog::Topic, keys::service_with_prefix};
+
 pub const ROOT: &[u8] = b"/consul/";
 /// Sorts after the values, so that a copy in key order creates each key before its records.
 pub const RECORDS: &[u8] = b"/consul/~state/";

@@ -13,8 +13,10 @@
 //! A *managed* instance was registered through the registry, and its suffix is `ID` or `ID@NODE`, percent-encoded. A
 //! *plain* record was written by a client, which chose the suffix. A key under `conclave/services/` *exposes* a prefix.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
-use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_decode_str, utf8_percent_encode};
 
 use crate::record;
 
@@ -73,6 +75,12 @@ pub(crate) fn is_plain_record_name(name: &str) -> bool {
 #[must_use]
 pub fn service_prefix(service: &str) -> Bytes {
     format!("{}/", utf8_percent_encode(service, ESCAPED)).into()
+}
+
+/// The inverse of [`service_prefix`].
+#[must_use]
+pub fn service_with_prefix(prefix: &[u8]) -> Option<Cow<'_, str>> {
+    percent_decode(prefix.strip_suffix(b"/")?).decode_utf8().ok()
 }
 
 /// Identifies an instance.

@@ -193,10 +193,11 @@ impl Instance {
         }
     }
 
-    /// Whether two states of an instance have the same address, zone, `weight`, tags, metadata and Consul fields. The
+    /// Whether two states of an instance have the same node, address, zone, weights, tags, metadata and Consul fields. The
     /// catalog treats any other difference as a change of health.
     pub(crate) fn is_registered_like(&self, other: &Self) -> bool {
         (&self.host, self.port, &self.zone, self.weight) == (&other.host, other.port, &other.zone, other.weight)
+            && (&self.node, self.warning_weight) == (&other.node, other.warning_weight)
             && (&self.tags, &self.meta, &self.consul) == (&other.tags, &other.meta, &other.consul)
     }
 

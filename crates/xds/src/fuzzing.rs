@@ -13,10 +13,10 @@ pub fn requests(input: &[u8]) {
         if request.len() > crate::MAX_REQUEST_BYTES || subscriptions.handle(request.clone()).is_err() {
             return;
         }
-        if let Some(chunks) = subscriptions.next_response(&catalog, &|_| true) {
+        if let Some(chunks) = subscriptions.next_response(&catalog, &|_| true, &Some) {
             assert!(DiscoveryResponse::decode(&chunks.concat()[..]).is_ok());
         }
         assert_eq!(subscriptions.handle(request), Ok(()));
-        assert_eq!(subscriptions.next_response(&catalog, &|_| true), None);
+        assert_eq!(subscriptions.next_response(&catalog, &|_| true, &Some), None);
     }
 }

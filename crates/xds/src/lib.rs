@@ -144,8 +144,17 @@ impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
     async fn wait_for_response(&mut self) -> Result<Option<Vec<Bytes>>, Status> {
         loop {
             let catalog = self.access.catalog()?;
-            self.principal = self.access.refresh(&self.principal)?;
-            let next = || self.subscriptions.next_response(catalog, &|name| self.principal.may_read(name));
+            let current = self.access.refresh(&self.principal)?;
+            // A caller includes the revision of its permissions.
+            if current.caller() != self.principal.caller() {
+                self.subscriptions.recheck_endpoints();
+            }
+            self.principal = current;
+
+            let may_read = |name: &str| self.principal.may_read(name);
+            let next = || {
+                self.subscriptions.next_response(catalog, &may_read, &|service| self.principal.visible_part(service))
+            };
             if let Some(response) = self.access.measure(next) {
                 return Ok(Some(response));
             }

@@ -11,12 +11,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     future::poll_fn,
+    sync::Arc,
     task::Poll,
 };
 
 use bytes::Bytes;
 use conclave_api::Status;
-use conclave_registry::Catalog;
+use conclave_registry::{Catalog, Service, consul_records::Topic};
 use conclave_state::error::Code;
 use prost::Message;
 
@@ -29,6 +30,9 @@ const MAX_NAMES: usize = 2_048;
 const MAX_LOGGED_BYTES: usize = 512;
 /// Further endpoints go into the next response, because clients limit a message to 4 MiB.
 const RESPONSE_BYTES: usize = 1 << 20;
+
+/// Removes the instances on nodes that are hidden from the client.
+type VisiblePart<'a> = &'a dyn Fn(Arc<Service>) -> Option<Arc<Service>>;
 
 /// A subscription to listeners or clusters. Each is built from its name alone, so only the set of names can change.
 #[derive(Default)]
@@ -54,8 +58,6 @@ impl NameSubscription {
 struct Sent {
     /// The service's index in the catalog.
     index: i64,
-    /// The number of instances that the client may read. New permissions can change it without changing `index`.
-    readable: usize,
     resource: Bytes,
 }
 
@@ -143,8 +145,18 @@ impl Subscriptions {
         self.clusters.names = names;
     }
 
+    /// Makes the next response compare all endpoints again. New permissions can change them without changing an index.
+    pub(crate) fn recheck_endpoints(&mut self) {
+        self.endpoints.values_mut().for_each(|sent| sent.index = 0);
+    }
+
     /// Returns the chunks of a response, if one is due. A service that the client may not read looks unknown.
-    pub(crate) fn next_response(&mut self, catalog: &Catalog, may_read: &dyn Fn(&str) -> bool) -> Option<Vec<Bytes>> {
+    pub(crate) fn next_response(
+        &mut self,
+        catalog: &Catalog,
+        may_read: &dyn Fn(&str) -> bool,
+        visible_part: VisiblePart<'_>,
+    ) -> Option<Vec<Bytes>> {
         if self.wants_all_clusters {
             self.list_all_clusters(catalog, may_read);
         }
@@ -153,7 +165,7 @@ impl Subscriptions {
         } else if let Some(clusters) = self.clusters.take_due(resources::cluster) {
             (CLUSTER, clusters)
         } else {
-            (ENDPOINTS, self.take_changed_endpoints(catalog, may_read)?)
+            (ENDPOINTS, self.take_changed_endpoints(catalog, may_read, visible_part)?)
         };
 
         self.nonce += 1;
@@ -169,23 +181,26 @@ impl Subscriptions {
     ///
     /// A service's index is recorded even if its resource is the same, or `changed` would keep completing at once. A
     /// service that does not fit this response keeps its old record, so the next call finds it again.
-    fn take_changed_endpoints(&mut self, catalog: &Catalog, may_read: &dyn Fn(&str) -> bool) -> Option<Vec<Bytes>> {
+    fn take_changed_endpoints(
+        &mut self,
+        catalog: &Catalog,
+        may_read: &dyn Fn(&str) -> bool,
+        visible_part: VisiblePart<'_>,
+    ) -> Option<Vec<Bytes>> {
         let mut changed = Vec::new();
         let mut bytes = 0;
         for (name, sent) in &mut self.endpoints {
             let (index, service) = catalog.lookup(name, may_read);
-            let readable = service.as_ref().map_or(0, |service| service.instances().len());
-            let is_unchanged = index == sent.index && readable == sent.readable;
-            if is_unchanged || bytes >= RESPONSE_BYTES {
+            if index == sent.index || bytes >= RESPONSE_BYTES {
                 continue;
             }
 
-            let resource = resources::endpoints(name, service.as_deref());
+            let resource = resources::endpoints(name, service.and_then(visible_part).as_deref());
             if resource != sent.resource {
                 bytes += resource.len();
                 changed.push(resource.clone());
             }
-            *sent = Sent { index, readable, resource };
+            *sent = Sent { index, resource };
         }
         (!changed.is_empty()).then_some(changed)
     }
@@ -199,7 +214,7 @@ impl Subscriptions {
         });
         tokio::select! {
             () = endpoints => {}
-            () = catalog.changed(Catalog::registration_index, self.listed_at), if self.wants_all_clusters => {}
+            () = catalog.topic_changed(Topic::Registrations, self.listed_at), if self.wants_all_clusters => {}
         }
     }
 }

@@ -41,7 +41,7 @@ fn only_new_names_cause_a_response() {
         let resource_names = names.iter().map(ToString::to_string).collect();
         let request = DiscoveryRequest { type_url: type_url.into(), resource_names, error_detail: None };
         subscriptions.handle(request.encode_to_vec().into()).ok()?;
-        let chunks = subscriptions.next_response(&catalog, &|_| true).unwrap_or_default();
+        let chunks = subscriptions.next_response(&catalog, &|_| true, &Some).unwrap_or_default();
         Some(DiscoveryResponse::decode(&chunks.concat()[..]).unwrap().resources.len())
     };
     for (type_url, expected) in [(LISTENER, [1, 0, 2, 0, 1]), (CLUSTER, [1, 0, 2, 0, 1]), (ENDPOINTS, [1, 0, 1, 0, 1])]
@@ -50,6 +50,29 @@ fn only_new_names_cause_a_response() {
         assert_eq!(requests.map(|names| exchange(type_url, names).unwrap()), expected, "{type_url}");
     }
     assert_eq!([exchange("other", &["a"]), exchange("", &[]), exchange(CLUSTER, &["a"; 2_049])], [Some(0), None, None]);
+}
+
+#[test]
+fn new_permissions_replace_the_visible_endpoints() {
+    let instances = ["127.0.1.1", "127.0.1.2"].map(|host| ServiceInstance {
+        service: "web".into(),
+        host: host.into(),
+        port: 80,
+        ..Default::default()
+    });
+    let catalog = Catalog::from_instances(1, instances.map(|instance| instance.try_into().unwrap()));
+    let mut subscriptions = Subscriptions::default();
+    let request =
+        DiscoveryRequest { type_url: ENDPOINTS.into(), resource_names: vec!["web".into()], error_detail: None };
+    subscriptions.handle(request.encode_to_vec().into()).unwrap();
+
+    for (visible, hidden) in [("127.0.1.1", "127.0.1.2"), ("127.0.1.2", "127.0.1.1")] {
+        subscriptions.recheck_endpoints();
+        let chunks = subscriptions
+            .next_response(&catalog, &|_| true, &|service| service.filtered(|one| one.node_name() == visible));
+        let sent = chunks.unwrap().concat().escape_ascii().to_string();
+        assert!(sent.contains(visible) && !sent.contains(hidden), "{sent}");
+    }
 }
 
 #[test]
@@ -65,7 +88,7 @@ fn a_request_without_names_follows_all_readable_clusters() {
         });
         let catalog = Catalog::from_instances(1, instances.map(|instance| instance.try_into().unwrap()));
         subscriptions.handle(request.encode_to_vec().into()).unwrap();
-        let chunks = subscriptions.next_response(&catalog, &|name| name != "secret")?;
+        let chunks = subscriptions.next_response(&catalog, &|name| name != "secret", &Some)?;
         Some(DiscoveryResponse::decode(&chunks.concat()[..]).unwrap().resources.len())
     });
     assert_eq!(sent, [Some(0), Some(2), None, Some(1)]);

@@ -1,9 +1,8 @@
-//! Translates the rules of Consul's ACL policies into permissions. A rule without an equivalent is left out, and reported.
-//! Access widens in one case: a permission on all services also covers the nodes.
+//! Translates the rules of Consul's ACL policies into permissions. A rule without an equivalent is left out, and
+//! reported. That never widens a right.
 //!
 //! A permission grants access to a range of keys, and cannot deny any. Consul's keys are stored under `KEY_PREFIX`.
-//! Access to a service is a permission on the prefix `NAME/`, where two reserved names stand for all services and all
-//! nodes.
+//! Members check the names of services, nodes and sessions against ranges below `RULES_ROOT`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +14,7 @@ use serde_json::Value;
 use super::{hcl, json};
 
 const KEY_PREFIX: &str = "/consul/kv/";
+const RULES_ROOT: &str = "/consul/~state/acl/";
 const ALL_SERVICES: &str = "*";
 const ALL_NODES: &str = "_nodes";
 
@@ -28,8 +28,9 @@ enum Policy {
 }
 
 impl Policy {
-    fn allows_more_than(self, other: Self) -> bool {
-        matches!((self, other), (Self::Write, Self::Read | Self::Deny) | (Self::Read, Self::Deny))
+    /// The access that both policies allow.
+    fn intersect(self, other: Self) -> Self {
+        if self == Self::Deny || other == Self::Deny { Self::Deny } else { self.min(other) }
     }
 
     fn permission(self, key: Bytes, range_end: Bytes) -> Option<Permission> {
@@ -42,15 +43,48 @@ impl Policy {
     }
 }
 
+/// The rules for one kind of resource.
+#[derive(Debug, Default)]
+struct Resource {
+    names: BTreeMap<String, Policy>,
+    prefixes: BTreeMap<String, Policy>,
+}
+
+impl Resource {
+    /// Splits the names into ranges in which one rule applies: that for the exact name, or else for the longest prefix.
+    ///
+    /// For example, `write` on the prefix `a` with `deny` on the prefix `am` has the bounds `a`, `am`, `an` and `b`. It
+    /// gives write permissions on `a..am` and `an..b`, and none on `am..an`.
+    fn permissions(&self, root: &str) -> Vec<Permission> {
+        let stored = |name: &str| Bytes::from(format!("{root}{name}"));
+        let prefixes = self.prefixes.iter().map(|(name, policy)| (stored(name)..prefix_end(&stored(name)), *policy));
+        // `NAME\0` is the first key after `NAME`.
+        let names = self.names.iter().map(|(name, policy)| (stored(name)..stored(&format!("{name}\0")), *policy));
+        // A prefix sorts before its extensions, and exact names follow. So the last rule that covers a name decides.
+        let rules: Vec<_> = prefixes.chain(names).collect();
+
+        // No rule starts or ends between two neighbouring bounds, so the first key decides for that whole range.
+        let bounds: BTreeSet<&Bytes> = rules.iter().flat_map(|(range, _)| [&range.start, &range.end]).collect();
+        let permission = |(&from, &to): (&&Bytes, &&Bytes)| {
+            let (_, policy) = rules.iter().rfind(|(range, _)| range.contains(from))?;
+            policy.permission(from.clone(), to.clone())
+        };
+        bounds.iter().zip(bounds.iter().skip(1)).filter_map(permission).collect()
+    }
+
+    fn access_to_every_name(&self) -> Policy {
+        let default = self.prefixes.get("").copied().unwrap_or(Policy::Deny);
+        self.names.values().chain(self.prefixes.values()).copied().fold(default, Policy::intersect)
+    }
+}
+
 /// The merged rules of a token's policies.
 #[derive(Debug, Default)]
 pub(crate) struct Rules {
-    keys: BTreeMap<String, Policy>,
-    key_prefixes: BTreeMap<String, Policy>,
-    services: BTreeMap<String, Policy>,
-    service_prefixes: BTreeMap<String, Policy>,
-    nodes: BTreeMap<String, Policy>,
-    node_prefixes: BTreeMap<String, Policy>,
+    keys: Resource,
+    services: Resource,
+    nodes: Resource,
+    sessions: Resource,
     /// Describes the rules that have no equivalent.
     pub(crate) left_out: BTreeSet<String>,
 }
@@ -65,14 +99,18 @@ impl Rules {
 
         for (resource, blocks) in document.as_object().into_iter().flatten() {
             let rules = match resource.to_ascii_lowercase().as_str() {
-                "key" => &mut self.keys,
-                "key_prefix" => &mut self.key_prefixes,
-                "service" => &mut self.services,
-                "service_prefix" => &mut self.service_prefixes,
-                "node" => &mut self.nodes,
-                "node_prefix" => &mut self.node_prefixes,
-                // The right to use sessions follows from the right to write keys.
-                "session" | "session_prefix" => continue,
+                "key" => &mut self.keys.names,
+                "key_prefix" => &mut self.keys.prefixes,
+                "service" => &mut self.services.names,
+                "service_prefix" => &mut self.services.prefixes,
+                "node" => &mut self.nodes.names,
+                "node_prefix" => &mut self.nodes.prefixes,
+                "session" => &mut self.sessions.names,
+                "session_prefix" => &mut self.sessions.prefixes,
+                // Leaving out such a block could drop a `deny`.
+                "namespace" | "namespace_prefix" | "partition" | "partition_prefix" => {
+                    return Err(format!("{resource} blocks are not supported; move their rules to the top level"));
+                }
                 _ => {
                     self.left_out.insert(format!("the rules for {resource:?}"));
                     continue;
@@ -81,8 +119,15 @@ impl Rules {
             for block in hcl::as_list(blocks.clone()) {
                 let named = block.as_object().ok_or_else(|| format!("{resource} must be a block with a name"))?;
                 for (name, settings) in named {
-                    let policy = policy_of(settings)
+                    let mut policy = policy_of(settings)
                         .ok_or_else(|| format!("{resource} {name:?} needs a policy of read, list, write or deny"))?;
+                    if has_field(settings, "intentions") {
+                        self.left_out.insert(format!("the intentions of {resource} {name:?}"));
+                    }
+                    if policy == Policy::Write && has_field(settings, "sentinel") {
+                        self.left_out.insert(format!("write access to {resource} {name:?}, which depends on Sentinel"));
+                        policy = Policy::Read;
+                    }
                     rules.entry(name.clone()).and_modify(|earlier| *earlier = policy.max(*earlier)).or_insert(policy);
                 }
             }
@@ -90,91 +135,41 @@ impl Rules {
         Ok(())
     }
 
-    /// Returns the permissions for the rules so far, and adds the rules that they cannot express to `left_out`.
-    pub(crate) fn permissions(&mut self) -> Vec<Permission> {
-        [self.key_permissions(), self.catalog_permissions()].concat()
+    /// Returns the permissions in the order in which to grant them.
+    pub(crate) fn permissions(&self) -> Vec<Permission> {
+        let mut permissions = self.keys.permissions(KEY_PREFIX);
+        for (name, resource) in [("service", &self.services), ("node", &self.nodes), ("session", &self.sessions)] {
+            permissions.extend(resource.permissions(&format!("{RULES_ROOT}{name}/")));
+        }
+        permissions.extend(self.service_prefix_permissions());
+        // This one tells members to apply the rules. It comes last, so that a token in use never has only some of them.
+        permissions.extend(Policy::Read.permission(RULES_ROOT.into(), Bytes::new()));
+        permissions
     }
 
-    /// Splits the keys into ranges in which one rule applies: that for the exact key, or else for the longest prefix.
-    ///
-    /// For example, `write` on the prefix `a` with `deny` on the prefix `am` has the bounds `a`, `am`, `an` and `b`. It
-    /// gives write permissions on `a..am` and `an..b`, and none on `am..an`.
-    fn key_permissions(&self) -> Vec<Permission> {
-        let stored = |name: &str| Bytes::from(format!("{KEY_PREFIX}{name}"));
-        let prefixes =
-            self.key_prefixes.iter().map(|(name, policy)| (stored(name)..prefix_end(&stored(name)), *policy));
-        // `NAME\0` is the first key after `NAME`.
-        let keys = self.keys.iter().map(|(name, policy)| (stored(name)..stored(&format!("{name}\0")), *policy));
-        // A prefix sorts before its extensions, and exact keys follow. So the last rule that covers a key decides.
-        let rules: Vec<_> = prefixes.chain(keys).collect();
+    /// Repeats rules as permissions on `NAME/`, `*/` and `_nodes/`, as far as those allow no more. Members of release
+    /// 0.2.0 know only these, and client libraries read the keys below `NAME/` themselves.
+    fn service_prefix_permissions(&self) -> impl Iterator<Item = Permission> {
+        let on_all_nodes = self.nodes.access_to_every_name();
+        // The permission on all services includes the nodes.
+        let on_all_services = self.services.access_to_every_name().intersect(on_all_nodes);
 
-        // No rule starts or ends between two neighbouring bounds, so the first key decides for that whole range.
-        let bounds: BTreeSet<&Bytes> = rules.iter().flat_map(|(range, _)| [&range.start, &range.end]).collect();
-        let permission = |(&from, &to): (&&Bytes, &&Bytes)| {
-            let (_, policy) = rules.iter().rfind(|(range, _)| range.contains(from))?;
-            policy.permission(from.clone(), to.clone())
-        };
-        bounds.iter().zip(bounds.iter().skip(1)).filter_map(permission).collect()
-    }
-
-    /// Returns the permissions on services and nodes, and adds the rules that they cannot express to `left_out`.
-    ///
-    /// A permission can cover all services, all nodes or one named service. A rule for a prefix or for one node
-    /// therefore takes effect only as far as `common_policy` grants the same access to every name.
-    fn catalog_permissions(&mut self) -> Vec<Permission> {
-        let on_all_services = common_policy(&self.services, &self.service_prefixes);
-        let on_all_nodes = common_policy(&self.nodes, &self.node_prefixes);
-
-        for (resource, rules, common, reason) in [
-            ("service_prefix", &self.service_prefixes, on_all_services, "a permission covers one service or all"),
-            ("node_prefix", &self.node_prefixes, on_all_nodes, "a permission covers all nodes"),
-            ("node", &self.nodes, on_all_nodes, "a permission covers all nodes"),
-        ] {
-            let unmet = rules.iter().filter(|(_, policy)| policy.allows_more_than(common));
-            self.left_out.extend(unmet.map(|(name, _)| format!("{resource} {name:?}: {reason}")));
-        }
-
-        // The permission on all services also covers the nodes, so it can override a stricter rule for a node. That
-        // rule is then the one that is left out.
-        let mut node_rules = self.nodes.values().chain(self.node_prefixes.values());
-        if node_rules.any(|policy| on_all_services.allows_more_than(*policy)) {
-            self.left_out.insert("the limits on nodes: the permission on all services includes them".to_owned());
-        }
-
-        let mut granted = vec![(ALL_SERVICES, on_all_services), (ALL_NODES, on_all_nodes)];
-        for (name, policy) in self.services.iter().filter(|(_, policy)| **policy != Policy::Deny) {
-            // For some names, `NAME/` could cover more than the service. For example, `*/` means all services, and the
-            // registry keeps its own records under `conclave/`.
-            let is_safe_name = name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        // For other names, `NAME/` could cover more than the service, such as the registry's records in `conclave/`.
+        let named = self.services.names.iter().map(|(name, policy)| (name.as_str(), *policy)).filter(|(name, _)| {
+            name.starts_with(|first: char| first.is_ascii_alphanumeric())
                 && !name.contains(['/', '%'])
-                && name != "conclave";
-            if is_safe_name {
-                granted.push((name.as_str(), *policy));
-            } else {
-                self.left_out.insert(format!("service {name:?}"));
-            }
-        }
-
-        let permission = |(name, policy): (&str, Policy)| {
+                && *name != "conclave"
+        });
+        named.chain([(ALL_SERVICES, on_all_services), (ALL_NODES, on_all_nodes)]).filter_map(|(name, policy)| {
             let prefix = Bytes::from(format!("{name}/"));
             policy.permission(prefix.clone(), prefix_end(&prefix))
-        };
-        granted.into_iter().filter_map(permission).collect()
+        })
     }
 }
 
-/// Returns the access that the rules allow for every name, or `Deny` if some name gets none.
-///
-/// Only a rule for the empty prefix covers every name, and the strictest rule then limits it.
-fn common_policy(names: &BTreeMap<String, Policy>, prefixes: &BTreeMap<String, Policy>) -> Policy {
-    let occurs = |policy: Policy| names.values().chain(prefixes.values()).any(|other| *other == policy);
-    if !prefixes.contains_key("") || occurs(Policy::Deny) {
-        Policy::Deny
-    } else if occurs(Policy::Read) {
-        Policy::Read
-    } else {
-        Policy::Write
-    }
+fn has_field(settings: &Value, name: &str) -> bool {
+    let blocks = hcl::as_list(settings.clone());
+    blocks.iter().filter_map(Value::as_object).flatten().any(|(field, _)| field.eq_ignore_ascii_case(name))
 }
 
 /// Returns a rule's policy, or `None` if it is missing or invalid. If the rule is repeated, precedence decides.
@@ -195,7 +190,7 @@ fn policy_of(settings: &Value) -> Option<Policy> {
 mod tests {
     use super::*;
 
-    fn access(rules: &mut Rules, key: &str) -> Option<Type> {
+    fn access(rules: &Rules, key: &str) -> Option<Type> {
         let covers =
             |permission: &Permission| (&permission.key[..]..&permission.range_end[..]).contains(&key.as_bytes());
         rules.permissions().into_iter().find(covers).map(|permission| permission.perm_type())
@@ -212,22 +207,20 @@ mod tests {
         for (key, expected) in
             [("", read), ("a", read), ("a/", write), ("a/s", read), ("a/s1", None), ("a/t", write), ("b", read)]
         {
-            assert_eq!(access(&mut rules, &format!("{KEY_PREFIX}{key}")), expected, "{key}");
+            assert_eq!(access(&rules, &format!("{KEY_PREFIX}{key}")), expected, "{key}");
         }
-        assert_eq!(access(&mut rules, "/consul/~state/"), None);
+        assert_eq!(access(&rules, "/consul/~state/"), None);
         assert_eq!(Vec::from_iter(rules.left_out), [r#"the rules for "operator""#]);
         Ok(())
     }
 
     #[test]
-    fn a_rule_for_all_services_is_left_out_if_it_has_an_exception() -> Result<(), String> {
+    fn a_condition_without_an_equivalent_is_reported_and_gives_no_right() -> Result<(), String> {
         let mut rules = Rules::default();
-        rules.add(r#"service_prefix "" { policy = "read" } service "web" { policy = "write" }"#)?;
-        assert_eq!(["*/", "web/"].map(|key| access(&mut rules, key)), [Some(Type::Read), Some(Type::Readwrite)]);
-
-        rules.add(r#"service "vault" { policy = "deny" } service "" { policy = "write" }"#)?;
-        assert_eq!(["*/", "/registry"].map(|key| access(&mut rules, key)), [None, None]);
-        assert_eq!(rules.left_out.len(), 2);
+        rules.add(r#"key "a" { policy = "write" sentinel { code = "main = false" } }"#)?;
+        rules.add(r#"service "web" { policy = "read" intentions = "write" }"#)?;
+        assert_eq!((access(&rules, "/consul/kv/a"), rules.left_out.len()), (Some(Type::Read), 2));
+        assert!(rules.add(r#"namespace "default" { key "a" { policy = "deny" } }"#).is_err());
         Ok(())
     }
 
@@ -239,27 +232,25 @@ mod tests {
         ] {
             let mut rules = Rules::default();
             rules.add(source)?;
-            let found = ["/consul/kv/a", "/consul/kv/b"].map(|key| access(&mut rules, key));
+            let found = ["/consul/kv/a", "/consul/kv/b"].map(|key| access(&rules, key));
             assert_eq!(found, [None, Some(Type::Readwrite)], "{source}");
         }
         Ok(())
     }
 
     #[test]
-    fn all_nodes_get_the_access_that_every_rule_allows() -> Result<(), String> {
+    fn the_permissions_for_older_members_allow_no_more_than_the_rules() -> Result<(), String> {
+        let [read, write] = [Type::Read, Type::Readwrite].map(Some);
         let mut rules = Rules::default();
-        // Each row adds to the rules of the rows above. It gives the access to all nodes, and how many rules are left
-        // out.
-        for (source, expected, left_out) in [
-            (r#"node "a" { policy = "write" }"#, None, 1),
-            (r#"node_prefix "" { policy = "Write" }"#, Some(Type::Readwrite), 0),
-            (r#"node "b" { policy = "read" }"#, Some(Type::Read), 2),
-            (r#"node_prefix "c" { policy = "deny" }"#, None, 3),
-            (r#"service_prefix "" { policy = "read" }"#, None, 4),
+        // Each row adds to the rules of the rows above.
+        for (source, expected) in [
+            (r#"service_prefix "" { policy = "write" } service "*" { policy = "write" }"#, [None, None, None]),
+            (r#"node_prefix "" { policy = "Write" }"#, [write, write, None]),
+            (r#"service "web" { policy = "read" }"#, [read, write, read]),
+            (r#"node_prefix "c" { policy = "deny" }"#, [None, None, read]),
         ] {
-            rules.left_out.clear();
             rules.add(source)?;
-            assert_eq!((access(&mut rules, "_nodes/"), rules.left_out.len()), (expected, left_out), "{source}");
+            assert_eq!(["*/", "_nodes/", "web/"].map(|key| access(&rules, key)), expected, "{source}");
         }
         Ok(())
     }

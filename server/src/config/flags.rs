@@ -445,6 +445,6 @@ flags! {
         "registry-max-instances" Number, "200000", Works,
             "Maximum number of service instances. Their tags, metadata and checks may average 2 KiB.";
         "registry-max-probes" Number, "10000", Works, "Maximum number of probing and alias checks of registered instances.";
-        "registry-max-watchers" Number, "10000", Works, "Maximum number of blocking queries and xDS streams on this member.";
+        "registry-max-watchers" Number, "100000", Works, "Maximum number of blocking queries and xDS streams on this member.";
     }
 }

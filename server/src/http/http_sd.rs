@@ -84,11 +84,12 @@ impl HttpSd {
             return Err(Status::with(Code::PermissionDenied, text));
         }
         let catalog = admitted.catalog()?;
-        let services = if filter.services.is_empty() {
+        let readable: Vec<_> = if filter.services.is_empty() {
             catalog.services().into_iter().filter(|service| principal.may_read(service.name())).collect()
         } else {
             filter.services.iter().filter_map(|name| catalog.service(name)).collect()
         };
+        let services = readable.into_iter().filter_map(|service| principal.visible_part(service)).collect();
         let groups = Groups { services, filter };
         admitted.json_reply(move |out| out.encode(&groups)).await
     }

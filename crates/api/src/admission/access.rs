@@ -114,6 +114,35 @@ impl Admitted {
     /// # Errors
     /// Returns the status of the call.
     pub async fn write(&self, principal: &Principal, instance: &Instance, change: Change) -> Result<(), Status> {
+        if instance.is_node() {
+            return self.write_for_node(principal, instance, change).await;
+        }
+        self.write_with(principal, instance, change, None).await
+    }
+
+    /// Like [`Self::write`], for a change that a Consul rule for the instance's node permits too.
+    ///
+    /// # Errors
+    /// Returns the status of the call.
+    pub async fn write_for_node(
+        &self,
+        principal: &Principal,
+        instance: &Instance,
+        change: Change,
+    ) -> Result<(), Status> {
+        // Rules depend on case, and nodes do not. The stored spelling decides, so that no other one evades a rule.
+        let name = instance.node_name();
+        let node = self.catalog()?.node_spelling(&name).unwrap_or_else(|| name.into_owned());
+        self.write_with(principal, instance, change, Some(node.into())).await
+    }
+
+    async fn write_with(
+        &self,
+        principal: &Principal,
+        instance: &Instance,
+        change: Change,
+        for_node: Option<Box<str>>,
+    ) -> Result<(), Status> {
         let method = match change {
             Change::Register { .. } => Method::RegistryRegister,
             Change::Deregister => Method::RegistryDeregister,
@@ -135,7 +164,8 @@ impl Admitted {
             codec::encode(&pb::DeregisterRequest { service, id, node })
         };
 
-        let result = self.call_registry(principal, method, message, Write { key: instance.key(), change }).await;
+        let result =
+            self.call_registry(principal, method, message, Write { key: instance.key(), change }, for_node).await;
         // Remember the outcome that the call has logged, so that the front end's request does not log it again.
         self.audited.set(Some(result.as_ref().map_or_else(Outcome::of_status, |()| Outcome::Ok)));
         result
@@ -147,12 +177,13 @@ impl Admitted {
         method: Method,
         message: Bytes,
         write: Write,
+        for_node: Option<Box<str>>,
     ) -> Result<(), Status> {
         // A sign of life is a request that keeps a lease, session or check alive, such as the update of a TTL check.
         let is_sign_of_life = self.kind == OperationKind::SignOfLife;
         let mut call =
             Call::nested(Rc::clone(&self.api), method, &self.ticket, principal.caller().cloned(), is_sign_of_life)?;
-        call.set_registry_write(write);
+        call.set_registry_write(write, for_node);
         match call.unary(message).await {
             // etcd's code for this error is `Unknown`, from which a front end could not tell that a limit was reached.
             Err(status) if status == Error::RequestTooManyRequests.into() => {

@@ -40,7 +40,7 @@ impl Gate {
         let request = Admitted::begin(&self.api, &self.identities, credentials, operation);
         let principal = match operation.kind {
             OperationKind::Public => Ok(Principal::nobody()),
-            _ => request.serve(std::pin::pin!(self.identities.authenticate(credentials, operation.kind))).await,
+            _ => request.serve(std::pin::pin!(self.identities.authenticate(credentials, operation))).await,
         };
         request.decide(principal)
     }

@@ -19,7 +19,7 @@ use ring::digest::{SHA256, digest};
 use super::{
     credentials::Credentials,
     principal::{MAX_CACHED, Principal, PrincipalCache},
-    request::OperationKind,
+    request::{Operation, OperationKind, Protocol},
 };
 use crate::{
     Api, Method, Status,
@@ -57,14 +57,17 @@ impl Identities {
         if !self.api.is_auth_enabled() {
             return self.without_auth(None);
         }
-        let user = self.api.registry.options().anonymous_user.as_deref();
-        user.and_then(|user| self.principal(user, None)).ok_or(NO_CREDENTIALS)
+        self.anonymous_user().ok_or(NO_CREDENTIALS)
+    }
+
+    fn anonymous_user(&self) -> Option<Principal> {
+        self.principal(self.api.registry.options().anonymous_user.as_deref()?, None)
     }
 
     pub(super) async fn authenticate(
         &self,
         credentials: &Credentials,
-        kind: OperationKind,
+        Operation { protocol, kind, .. }: Operation<'_>,
     ) -> Result<Principal, Status> {
         self.api.check_ready()?;
         let Credentials { token, presented, origin } = credentials;
@@ -72,12 +75,20 @@ impl Identities {
             return self.without_auth(presented.as_ref());
         }
 
-        match (token, presented.as_ref().and_then(PresentedCertificate::user)) {
+        // An agent sends Consul's anonymous token for a program without one, which must not act as the agent's certificate.
+        let is_anonymous = protocol == Protocol::Consul && token.as_deref() == Some("anonymous");
+        let certified = presented.as_ref().and_then(PresentedCertificate::user);
+        let given = if is_anonymous { (None, None) } else { (token.as_ref(), certified) };
+        match given {
             (Some(token), _) => match token.split_once(':') {
                 Some((user, password)) => Box::pin(self.by_password(user, password, *origin, kind)).await,
                 None => Box::pin(self.by_token(token)).await.ok_or(BAD_CREDENTIALS),
             },
             (None, Some(user)) => self.principal(user, None).ok_or(BAD_CREDENTIALS),
+            // Consul filters its lists instead of rejecting the caller, and clients' health checks rely on that.
+            (None, None) if protocol == Protocol::Consul && kind == OperationKind::Read => {
+                Ok(self.anonymous_user().unwrap_or_else(Principal::nobody))
+            }
             (None, None) => self.anonymous(),
         }
     }
@@ -96,6 +107,9 @@ impl Identities {
             return Ok(Principal::UNRESTRICTED);
         }
 
+        if principal.is_nobody() {
+            return Ok(principal.clone());
+        }
         let caller = principal.caller().ok_or(BAD_CREDENTIALS)?;
         let current = match principal.fixed_token() {
             Some(token) if token.is_valid(&self.handle().read_view().view) => self.by_fixed_token(token.clone()),

@@ -1,8 +1,11 @@
-//! An authenticated caller and the services that it may read and change.
+//! An authenticated caller and the services and nodes that it may read and change.
+//!
+//! Rights come from key permissions and from [`ConsulRules`]. For a caller without rules, reading an instance includes
+//! its node. A caller with rules needs both rights, as in Consul.
 
 use std::{collections::HashMap, sync::Arc};
 
-use conclave_registry::service_prefix;
+use conclave_registry::{Instance, NODES, Service, service_prefix};
 use conclave_state::{
     auth::{self, Access, Account, FixedToken},
     mvcc::ReadView,
@@ -10,7 +13,7 @@ use conclave_state::{
 use conclave_storage::types::LogIndex;
 use conclave_wire::conclave::raft::v1::Caller;
 
-use crate::policy::all_services::WideGrants;
+use crate::policy::{all_services::WideGrants, consul_rules::ConsulRules};
 
 /// The most users and passwords that one thread remembers.
 pub(super) const MAX_CACHED: usize = 4_096;
@@ -26,13 +29,25 @@ pub(super) struct Grants {
     /// The permissions on all services and on the nodes, as opposed to those on one service.
     wide_reads: WideGrants,
     wide_writes: WideGrants,
+    rules: Option<Arc<ConsulRules>>,
 }
 
 impl Grants {
     fn allow(&self, access: Access, service: &str) -> bool {
         let Some(account) = &self.account else { return false };
         let wide = if access == Access::Read { self.wide_reads } else { self.wide_writes };
-        account.is_root || wide.cover(account.permitted(access), &service_prefix(service))
+        account.is_root
+            || wide.cover(account.permitted(access), &service_prefix(service))
+            || (service != NODES && self.rules.as_ref().is_some_and(|rules| rules.services.allow(access, service)))
+    }
+
+    fn allow_node(&self, access: Access, node: &str) -> bool {
+        self.rules.as_ref().is_some_and(|rules| rules.nodes.allow(access, node)) || self.allow(access, NODES)
+    }
+
+    /// Whether an instance of a readable service can be hidden because of its node.
+    fn hide_nodes(&self) -> bool {
+        !self.wide_reads.nodes && self.rules.as_ref().is_some_and(|rules| !rules.nodes.allow_reading_all())
     }
 }
 
@@ -48,8 +63,15 @@ impl Principal {
     pub(crate) const UNRESTRICTED: Self = Self { grants: None, fixed_token: None };
 
     /// A caller without any permission.
-    pub(super) fn nobody() -> Self {
-        Self { grants: Some(Arc::default()), fixed_token: None }
+    pub(crate) fn nobody() -> Self {
+        let grants = Grants { rules: Some(Arc::default()), ..Grants::default() };
+        Self { grants: Some(Arc::new(grants)), fixed_token: None }
+    }
+
+    /// Whether the request has no user although authentication is enabled.
+    #[must_use]
+    pub fn is_nobody(&self) -> bool {
+        self.grants.as_ref().is_some_and(|grants| grants.account.is_none())
     }
 
     /// Returns `None` if the user does not exist or has changed its password since the caller was authenticated.
@@ -63,6 +85,7 @@ impl Principal {
             account: Some(Arc::clone(&account)),
             wide_reads: wide(Access::Read),
             wide_writes: wide(Access::Write),
+            rules: ConsulRules::of(view, &account).map(Arc::new),
         };
         Some(Self { grants: Some(Arc::new(grants)), fixed_token: None })
     }
@@ -75,6 +98,69 @@ impl Principal {
     #[must_use]
     pub fn may_write(&self, service: &str) -> bool {
         self.grants.as_ref().is_none_or(|grants| grants.allow(Access::Write, service))
+    }
+
+    #[must_use]
+    pub fn may_read_node(&self, node: &str) -> bool {
+        self.grants.as_ref().is_none_or(|grants| grants.allow_node(Access::Read, node))
+    }
+
+    #[must_use]
+    pub fn may_write_node(&self, node: &str) -> bool {
+        self.grants.as_ref().is_none_or(|grants| grants.allow_node(Access::Write, node))
+    }
+
+    /// Whether the caller may change an instance, or the record of a node.
+    #[must_use]
+    pub fn may_change(&self, instance: &Instance) -> bool {
+        if instance.is_node() { self.may_write_node(&instance.node) } else { self.may_write(&instance.service) }
+    }
+
+    /// Whether lookups show the caller an instance, or the record of a node.
+    #[must_use]
+    pub fn may_see(&self, instance: &Instance) -> bool {
+        self.may_see_node_of(instance) && (instance.is_node() || self.may_read(&instance.service))
+    }
+
+    /// Whether lookups may use this instance to describe its node, and that node's own checks.
+    #[must_use]
+    pub fn may_see_node_of(&self, instance: &Instance) -> bool {
+        if self.rules().is_none() {
+            return self.may_read(&instance.service);
+        }
+        self.may_read_node(&instance.described_node().unwrap_or(instance).node_name())
+    }
+
+    /// Whether lookups hide nothing from the caller.
+    #[must_use]
+    pub fn may_see_all(&self) -> bool {
+        let Some(grants) = &self.grants else { return true };
+        grants.account.as_ref().is_some_and(|account| account.is_root)
+            || grants.wide_reads.all_services
+            || (!grants.hide_nodes() && self.rules().is_some_and(|rules| rules.services.allow_reading_all()))
+    }
+
+    /// Removes the instances on hidden nodes from a service that the caller may read. Returns `None` if none is left.
+    #[must_use]
+    pub fn visible_part(&self, service: Arc<Service>) -> Option<Arc<Service>> {
+        if self.grants.as_ref().is_some_and(|grants| grants.hide_nodes()) {
+            return service.filtered(|instance| self.may_see_node_of(instance));
+        }
+        Some(service)
+    }
+
+    /// `None` if the caller's rights follow from key permissions alone.
+    #[must_use]
+    pub fn rules(&self) -> Option<&ConsulRules> {
+        self.grants.as_ref()?.rules.as_deref()
+    }
+
+    /// Like [`Self::rules`], in a `view` in which the caller has `account`.
+    #[must_use]
+    pub fn rules_in(&self, view: &ReadView, account: &Account) -> Option<Arc<ConsulRules>> {
+        let grants = self.grants.as_ref()?;
+        let is_current = grants.account.as_ref().is_none_or(|own| own.status.revision == account.status.revision);
+        if is_current { grants.rules.clone() } else { ConsulRules::of(view, account).map(Arc::new) }
     }
 
     /// Returns the caller's name and record, if its credentials are valid in `view`.

@@ -69,6 +69,8 @@ pub(crate) struct Metadata {
     /// A change to the service registry that another front end has already validated. If this is set, the call's
     /// message only names the service instance.
     pub(crate) registry_write: Option<Box<conclave_registry::Write>>,
+    /// The node for which `registry_write` is made. A Consul rule that allows writing this node permits the change.
+    pub(crate) registry_node: Option<Box<str>>,
     /// The call concerns the service registry, so a user's permission on all registered services applies to it.
     pub(crate) is_for_services: bool,
     /// For a Watch call, the connection's watcher count.

@@ -9,7 +9,7 @@
 //!
 //! A role must name exactly `*/` or `_nodes/`, because a range such as `!` to `a` contains both by accident.
 
-use conclave_registry::{NODES, service_prefix};
+use conclave_registry::{NODES, consul_records::service_with_prefix, service_prefix};
 use conclave_state::{
     auth::{self, Access, PermittedRanges, User},
     error::Error,
@@ -17,6 +17,8 @@ use conclave_state::{
     state::{self, Decision, Request, prefix_end},
 };
 use conclave_wire::{authpb::permission::Type, conclave::raft::v1::Caller};
+
+use super::consul_rules::ConsulRules;
 
 const PREFIX: &[u8] = b"*/";
 /// No service's prefix sorts before this key. `service_prefix` percent-encodes non-ASCII letters (`é` becomes
@@ -26,8 +28,8 @@ const FIRST_SERVICE: &[u8] = b"%";
 /// A user's wide grants for either reading or writing. Permissions on individual services are in [`PermittedRanges`].
 #[derive(Clone, Copy, Default)]
 pub(crate) struct WideGrants {
-    all_services: bool,
-    nodes: bool,
+    pub(crate) all_services: bool,
+    pub(crate) nodes: bool,
 }
 
 impl WideGrants {
@@ -61,8 +63,13 @@ fn is_of_nodes(prefix: &[u8]) -> bool {
     prefix.strip_suffix(b"/") == Some(NODES.as_bytes())
 }
 
-/// Authorizes a registry method's access to a service's prefix.
-pub(super) fn authorize(view: &ReadView, caller: Option<&Caller>, request: &Request<'_>) -> Decision {
+/// Authorizes a registry method's access to a service's prefix. A Consul rule for `node` allows it too.
+pub(super) fn authorize(
+    view: &ReadView,
+    caller: Option<&Caller>,
+    request: &Request<'_>,
+    node: Option<&str>,
+) -> Decision {
     let by_keys = state::authorize(&view.view, caller, request);
     let (prefix, access) = match *request {
         Request::Range { key, .. } => (key, Access::Read),
@@ -85,5 +92,12 @@ pub(super) fn authorize(view: &ReadView, caller: Option<&Caller>, request: &Requ
     let account = auth::account(&view.view, &caller.user);
     let user = account.user.as_ref().ok_or(Error::PermissionDenied)?;
     let ranges = account.permitted(access);
-    WideGrants::of(view, user, access, ranges).cover(ranges, prefix).then_some(()).ok_or(Error::PermissionDenied)
+    let is_allowed_by = |rules: ConsulRules| {
+        let service = service_with_prefix(prefix).filter(|service| service != NODES);
+        service.is_some_and(|service| rules.services.allow(access, &service))
+            || node.is_some_and(|node| rules.nodes.allow(access, node))
+    };
+    let is_allowed = WideGrants::of(view, user, access, ranges).cover(ranges, prefix)
+        || ConsulRules::of(view, &account).is_some_and(is_allowed_by);
+    is_allowed.then_some(()).ok_or(Error::PermissionDenied)
 }

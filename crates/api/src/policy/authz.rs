@@ -311,7 +311,7 @@ impl Api {
 
         // The registry's methods also honour a user's permission on all services.
         if metadata.is_for_services {
-            all_services::authorize(view, caller.as_ref(), request)?;
+            all_services::authorize(view, caller.as_ref(), request, metadata.registry_node.as_deref())?;
         } else {
             state::authorize(&view.view, caller.as_ref(), request)?;
         }

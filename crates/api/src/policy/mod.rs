@@ -8,6 +8,7 @@ pub(crate) mod all_services;
 pub(crate) mod audit;
 pub(crate) mod authz;
 pub(crate) mod budget;
+pub(crate) mod consul_rules;
 mod fair_queue;
 pub(crate) mod fairness;
 pub(crate) mod health_checks;

@@ -67,22 +67,27 @@ fn page_size(limit: u32) -> usize {
     usize::try_from(limit).ok().filter(|limit| (1..MAX_PAGE_ITEMS).contains(limit)).unwrap_or(MAX_PAGE_ITEMS)
 }
 
+fn reader(api: &Api, view: &ReadView, metadata: &Metadata) -> Result<Principal, Status> {
+    Ok(match api.authorize_in_view(view, metadata, &Request::AnyUser)? {
+        // Nothing is listed if the user was deleted or has a new password.
+        Some(caller) => Principal::load(view, caller).unwrap_or_else(Principal::nobody),
+        // Authentication is disabled.
+        None => Principal::UNRESTRICTED,
+    })
+}
+
 async fn list_services(api: &Api, request: pb::ListServicesRequest, metadata: &Metadata) -> Result<Bytes, Status> {
     let view = api.permit_read(metadata, Consistency::serializable_if(request.serializable), &Request::AnyUser).await?;
-    let reader = match api.authorize_in_view(&view, metadata, &Request::AnyUser)? {
-        // `None` if the user was deleted or has a new password. No service is listed then.
-        Some(caller) => Principal::load(&view, caller),
-        // Authentication is disabled.
-        None => Some(Principal::UNRESTRICTED),
-    };
-    let may_read = |name: &str| reader.as_ref().is_some_and(|reader| reader.may_read(name));
+    let reader = reader(api, &view, metadata)?;
 
     let catalog = api.registry.catalog_at(view.position.revision).await?;
     let header = Some(api.header(Revision(catalog.revision()), api.handle.status().term));
 
     // A page token is the name of the page's first service.
     let all = catalog.services();
-    let mut rest = all.iter().filter(|service| *service.name() >= *request.page_token && may_read(service.name()));
+    let readable =
+        all.into_iter().filter(|service| *service.name() >= *request.page_token && reader.may_read(service.name()));
+    let mut rest = readable.filter_map(|service| reader.visible_part(service));
     let services = rest.by_ref().take(page_size(request.limit)).map(|service| pb::ServiceSummary {
         name: service.name().to_owned(),
         passing: service.count(Health::Passing),
@@ -108,12 +113,13 @@ async fn list_instances(
     let key = service_prefix(&request.service);
     let permission = Request::Range { key: &key, range_end: &prefix_end(&key) };
     let consistency = Consistency::serializable_if(request.serializable);
-    let revision = api.permit_read(metadata, consistency, &permission).await?.position.revision;
-    let catalog = api.registry.catalog_at(revision).await?;
+    let view = api.permit_read(metadata, consistency, &permission).await?;
+    let reader = reader(api, &view, metadata)?;
+    let catalog = api.registry.catalog_at(view.position.revision).await?;
     let header = Some(api.header(Revision(catalog.revision()), api.handle.status().term));
 
     // Instances are sorted by the suffix of their key, and a page token is the suffix of the page's first instance.
-    let service = catalog.service(&request.service);
+    let service = catalog.service(&request.service).and_then(|service| reader.visible_part(service));
     let all = service.as_ref().map_or(&[][..], |service| service.instances());
     let rest = all[all.partition_point(|instance| *instance.suffix < *request.page_token)..].iter();
     let rest = rest.filter(|instance| !request.healthy_only || instance.health().is_healthy());

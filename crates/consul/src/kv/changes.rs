@@ -1,7 +1,7 @@
 //! Wakes Consul's blocking queries, the reads that wait for a key to change. All queries of a thread share one
 //! watcher, which stops soon after the last query has stopped waiting.
 //!
-//! A query subscribes to a key or a prefix, its *subject*. Queries with the same subject share one [`NextChange`]. When
+//! A query subscribes to a [`Subject`], such as a key. Queries with the same subject share one [`NextChange`]. When
 //! the watcher's task sees a matching key change, it forgets the subject and wakes those queries. A subscription thus
 //! reports one change, and a query that wants to wait longer subscribes again.
 
@@ -14,7 +14,10 @@ use std::{
 
 use bytes::Bytes;
 use conclave_api::{Admitted, KeyChange};
-use conclave_registry::consul_records::ROOT;
+use conclave_node::handle::Handle;
+use conclave_registry::consul_records::{ROOT, Session, Table, decode};
+use conclave_state::mvcc::{self, Needs, ReadView};
+use conclave_storage::types::Revision;
 use tokio::sync::{Notify, OnceCell};
 
 use super::selection::{Answer, Selection};
@@ -27,6 +30,8 @@ const UNKNOWN_REVISION: i64 = 0;
 pub(super) enum Subject {
     Key(Bytes),
     Prefix(Bytes),
+    /// The sessions of the node with this name in lower case.
+    NodeSessions(Bytes),
 }
 
 /// What a query reads, and the name of its user, if any. Queries with equal questions can share an [`Answer`].
@@ -57,6 +62,7 @@ struct Awaited {
     keys: ByKey,
     /// By length, so that a change costs one lookup for each length in use.
     prefixes: BTreeMap<usize, ByKey>,
+    nodes: ByKey,
 }
 
 impl Awaited {
@@ -65,10 +71,11 @@ impl Awaited {
         match subject {
             Subject::Key(key) => (&mut self.keys, key),
             Subject::Prefix(prefix) => (self.prefixes.entry(prefix.len()).or_default(), prefix),
+            Subject::NodeSessions(node) => (&mut self.nodes, node),
         }
     }
 
-    fn wake(&mut self, change: KeyChange<'_>) {
+    fn wake(&mut self, change: KeyChange<'_>, handle: &Handle) {
         match change {
             KeyChange::Key { key, revision } => {
                 // For each length in use, only the key's own prefix of that length can match.
@@ -80,13 +87,24 @@ impl Awaited {
                 if let Some(next) = self.keys.remove(key) {
                     next.announce(revision);
                 }
+                if !self.nodes.is_empty() && key.starts_with(Table::Sessions.prefix()) {
+                    self.wake_node(node_of_session(&handle.read_view(), key, revision), revision);
+                }
             }
             KeyChange::Unknown => {
-                let Self { keys, prefixes } = std::mem::take(self);
-                for (_, next) in prefixes.into_values().flatten().chain(keys) {
+                let Self { keys, prefixes, nodes } = std::mem::take(self);
+                for (_, next) in prefixes.into_values().flatten().chain(keys).chain(nodes) {
                     next.announce(UNKNOWN_REVISION);
                 }
             }
+        }
+    }
+
+    /// Wakes the watchers of a node's sessions, or those of all nodes if the node is unknown.
+    fn wake_node(&mut self, node: Option<String>, revision: i64) {
+        let Some(node) = node else { return self.nodes.drain().for_each(|(_, next)| next.announce(revision)) };
+        if let Some(next) = self.nodes.remove(node.to_ascii_lowercase().as_bytes()) {
+            next.announce(revision);
         }
     }
 
@@ -95,8 +113,20 @@ impl Awaited {
     }
 
     fn is_empty(&self) -> bool {
-        self.keys.is_empty() && self.prefixes.values().all(HashMap::is_empty)
+        self.keys.is_empty() && self.nodes.is_empty() && self.prefixes.values().all(HashMap::is_empty)
     }
+}
+
+/// Finds the node of the session that was stored or deleted under `key` at `revision`, if the history still has it.
+fn node_of_session(view: &ReadView, key: &[u8], revision: i64) -> Option<String> {
+    const MAX_REVISION_BYTES: usize = 1 << 20;
+
+    let needs = |changed: &[u8]| if changed == key { Needs::BothValues } else { Needs::Nothing };
+    // A limit of 0 bytes reads one revision.
+    let chunk =
+        mvcc::feed_matching(&view.view, view.position, Revision(revision), 0, MAX_REVISION_BYTES, &needs).ok()?;
+    let change = chunk.changes.iter().flat_map(|(_, changes)| changes).next()?;
+    decode::<Session>(&change.prev.as_ref().unwrap_or(&change.kv).value).map(|session| session.node)
 }
 
 #[derive(Default)]
@@ -122,6 +152,7 @@ impl Changes {
     /// Spawns the task that watches all of Consul's stored keys. It ends when a periodic check finds no query waiting.
     fn start_watching(self: &Rc<Self>, access: &Admitted) {
         let feed = access.key_feed(ROOT);
+        let handle = access.handle().clone();
         let changes = Rc::clone(self);
         tokio::task::spawn_local(async move {
             let idle = async {
@@ -136,7 +167,7 @@ impl Changes {
             tokio::select! {
                 biased;
                 () = idle => {}
-                () = feed.follow(|change| changes.awaited.borrow_mut().wake(change)) => {}
+                () = feed.follow(|change| changes.awaited.borrow_mut().wake(change, &handle)) => {}
             }
             changes.is_watching.set(false);
         });

@@ -274,7 +274,9 @@ impl<'a> Planner<'a> {
         if session.is_empty() {
             return Err(Failure::Invalid("missing session".to_owned()));
         }
+        // Under Consul's rules, a lock needs only the right to write its key.
         let is_foreign = self.permissions.limited_user().is_some()
+            && self.permissions.rules().is_none()
             && Session::read(self.view, session).is_some_and(|session| !self.permissions.allow_session(&session));
         if is_foreign { Err(Failure::Denied) } else { Ok(()) }
     }

@@ -51,7 +51,8 @@ impl Selection {
             Self::Key { key, .. } => Subject::Key(Table::Values.key(key)),
             Self::Tree { prefix } | Self::Names { prefix, .. } => Subject::Prefix(Table::Values.key(prefix)),
             Self::Session { id } => Subject::Key(Table::Sessions.key(id)),
-            Self::Sessions { .. } => Subject::Prefix(Table::Sessions.key("")),
+            Self::Sessions { node: Some(node) } => Subject::NodeSessions(node.to_ascii_lowercase().into()),
+            Self::Sessions { node: None } => Subject::Prefix(Table::Sessions.key("")),
         }
     }
 
@@ -95,6 +96,7 @@ impl Selection {
         permissions: &Permissions,
         meter: &mut ReadMeter,
     ) -> Result<Answer, Exhausted> {
+        let is_readable = |session: &&Session| permissions.allow_sessions(Access::Read, &session.node);
         // `None` becomes a 404. Sessions, and the names under the empty prefix, are an empty list instead.
         let body = match self {
             Self::Key { key, raw } => {
@@ -112,13 +114,12 @@ impl Selection {
                 let names = read_names(view, prefix.as_bytes(), separator.as_bytes(), permissions, meter);
                 (!names.is_empty() || prefix.is_empty()).then(|| meter.json(&names))
             }
-            Self::Session { .. } | Self::Sessions { .. } if !permissions.allow_sessions(Access::Read) => {
-                Some(Ok(Bytes::from_static(b"[]")))
+            Self::Session { id } => {
+                Some(meter.json(&Array(Session::read(view, id).iter().filter(is_readable).map(SessionJson::of))))
             }
-            Self::Session { id } => Some(meter.json(&Array(Session::read(view, id).iter().map(SessionJson::of)))),
             Self::Sessions { node } => {
                 let sessions = read_sessions(view, node.as_deref(), meter);
-                Some(meter.json(&Array(sessions.iter().map(SessionJson::of))))
+                Some(meter.json(&Array(sessions.iter().filter(is_readable).map(SessionJson::of))))
             }
         };
         Ok(Answer { body: body.transpose()?, index: self.index(view, meter) })

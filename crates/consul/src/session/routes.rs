@@ -50,7 +50,7 @@ impl Consul {
         session.owner = principal.caller().map(|caller| caller.user.clone()).unwrap_or_default();
 
         for _ in 0..MAX_ATTEMPTS {
-            let view = self.view_for_new_session(principal).await?;
+            let view = self.view_for_new_session(&session.node, principal).await?;
             let is_checked = self.resolve_checks(&mut session, caller).await?;
             session.id = id::random();
             if self.store_session(&view, &session, ttl, is_checked).await? {
@@ -62,12 +62,10 @@ impl Consul {
 
     /// Returns a view in which the caller may create a session. This member may lag, so a denial is checked again on a
     /// linearizable view.
-    async fn view_for_new_session(&self, principal: &Principal) -> Result<Arc<ReadView>, Error> {
+    async fn view_for_new_session(&self, node: &str, principal: &Principal) -> Result<Arc<ReadView>, Error> {
         let authorized = |view: Arc<ReadView>| -> Result<Arc<ReadView>, Error> {
-            if Permissions::load(&view, principal)?.allow_sessions(Access::Write) {
-                return Ok(view);
-            }
-            Err(Error::denied("a session needs write permission on a key below /consul/kv/"))
+            let permissions = Permissions::load(&view, principal)?;
+            if permissions.allow_sessions(Access::Write, node) { Ok(view) } else { Err(denied(&permissions, node)) }
         };
         let handle = self.access.handle();
         match authorized(handle.read_view()) {
@@ -87,7 +85,8 @@ impl Consul {
             let has_checks = checks::need_registration(session)
                 || self.access.catalog().is_ok_and(|local| checks::can_fail(local, session));
             if !has_checks {
-                return Ok(false);
+                // An agent's check may be about to appear, as after a restore.
+                return Ok(caller.is_named);
             }
         }
 
@@ -118,10 +117,7 @@ impl Consul {
             (id::lease(&session.id).0, handle.stats().leases.load(Relaxed))
         };
         if in_use >= self.access.registry().options().max_leases {
-            return Err(Error::new(
-                StatusCode::TOO_MANY_REQUESTS,
-                "too many sessions and leases; end some or raise --max-leases",
-            ));
+            return Err(Error::overloaded("too many sessions and leases; end some or raise --max-leases"));
         }
 
         let mut batch = Batch::default();
@@ -184,7 +180,7 @@ impl Consul {
         Ok(reply::json("true"))
     }
 
-    /// Ends those sessions of a deregistered node that the caller may destroy.
+    /// Ends the sessions of a deregistered node. Without a rule for the node, only those that the caller may destroy.
     pub(crate) async fn end_sessions_of_node(&self, node: String, principal: &Principal) -> Result<(), Error> {
         let handle = self.access.handle();
         let view = handle.read_view();
@@ -193,7 +189,11 @@ impl Consul {
         let (sessions, _charge) = self.access.read_store(&view, read).await?;
         drop(view);
 
-        for session in sessions.iter().filter(|session| permissions.allow_session(session)) {
+        let may_write_node =
+            |node: &str| permissions.rules().is_some_and(|rules| rules.nodes.allow(Access::Write, node));
+        for session in
+            sessions.iter().filter(|session| may_write_node(&session.node) || permissions.allow_session(session))
+        {
             ending::end(handle, session).await?;
         }
         Ok(())
@@ -212,13 +212,20 @@ fn listed_node_name(catalog: &Catalog, name: &str) -> Option<String> {
     voters.instances().iter().find(|voter| voter.node.eq_ignore_ascii_case(name)).map(|voter| voter.node.to_string())
 }
 
+fn denied(permissions: &Permissions, node: &str) -> Error {
+    match permissions.rules() {
+        Some(_) => Error::denied(&format!("this needs a session rule with write access to the node {node:?}")),
+        None => {
+            Error::denied("only its own user may use a session, and needs write permission on a key below /consul/kv/")
+        }
+    }
+}
+
 /// Reads a session. Fails if it exists and the caller may not use it.
 fn permitted_session(view: &ReadView, id: &str, principal: &Principal) -> Result<Option<Session>, Error> {
     let permissions = Permissions::load(view, principal)?;
     match Session::read(view, id) {
-        Some(session) if !permissions.allow_session(&session) => {
-            Err(Error::denied("the session belongs to another user, or its user may write no key below /consul/kv/"))
-        }
+        Some(session) if !permissions.allow_session(&session) => Err(denied(&permissions, &session.node)),
         session => Ok(session),
     }
 }

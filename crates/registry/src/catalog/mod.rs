@@ -1,8 +1,8 @@
 //! The in-memory copy of all services. One task updates it, and any thread reads it.
 //!
-//! An *index* is the version that a watcher waits on. The catalog has one, and so does each service name. Lookups
-//! ignore case: services whose names differ only in case are *spellings* of one name, and are returned merged. The
-//! records of nodes are kept as the hidden service [`NODES`].
+//! An *index* is the version that a watcher waits on. The catalog has one, and so does each service name and each
+//! [`Topic`]. Lookups ignore case: services whose names differ only in case are *spellings* of one name, and are
+//! returned merged. The records of nodes are kept as the hidden service [`NODES`].
 //!
 //! An instance's *suffix* is the end of its keys, and is unique within its service. A [`Service`] is an immutable
 //! snapshot: a change builds a new one, and wakes the watchers through the old one's `replaced`.
@@ -16,6 +16,7 @@
 mod index;
 mod nodes;
 mod service;
+mod topics;
 
 use std::{
     collections::BTreeMap,
@@ -26,8 +27,10 @@ use tokio::sync::{Notify, watch};
 
 use crate::{Instance, InstanceKey, MEMBERS_SERVICE, NODES};
 use index::NodeIndex;
+use topics::{TopicIndexes, Watchers};
 
 pub use service::Service;
+pub use topics::Topic;
 
 /// The sums that the registry's limits apply to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -65,15 +68,15 @@ pub(crate) struct Updates(BTreeMap<Box<str>, ServiceUpdate>);
 #[derive(Default)]
 struct ServiceUpdate {
     revision: i64,
-    /// By suffix. `None` removes the instance.
-    instances: BTreeMap<Box<str>, Option<Arc<Instance>>>,
+    /// By suffix, with the revision of the change. `None` removes the instance.
+    instances: BTreeMap<Box<str>, (i64, Option<Arc<Instance>>)>,
 }
 
 impl Updates {
     pub(crate) fn insert(&mut self, key: InstanceKey, revision: i64, instance: Option<Arc<Instance>>) {
         let service = self.0.entry(key.service).or_default();
         service.revision = service.revision.max(revision);
-        service.instances.insert(key.suffix, instance);
+        service.instances.insert(key.suffix, (revision, instance));
     }
 
     pub(crate) fn contains(&self, key: &InstanceKey) -> bool {
@@ -97,7 +100,7 @@ struct Contents {
     by_node: NodeIndex,
     totals: Totals,
     index: i64,
-    registration_index: i64,
+    topics: TopicIndexes,
     /// The index of every unknown service: the highest index at which a name was removed, or else the revision of the
     /// first load. It keeps a removed name's index from decreasing, without an entry for each such name.
     removal_index: i64,
@@ -112,8 +115,7 @@ pub struct Catalog {
     /// changes.
     revision: watch::Sender<i64>,
     changed: Notify,
-    /// Notified when a service is created or removed.
-    names_changed: Notify,
+    watchers: Watchers,
 }
 
 impl Catalog {
@@ -174,7 +176,25 @@ impl Catalog {
     /// The revision of the last change other than one of health.
     #[must_use]
     pub fn registration_index(&self) -> i64 {
-        self.read().registration_index
+        self.topic_index(Topic::Registrations)
+    }
+
+    /// The revision of the last change to a topic. For an unknown name, that of the last removal of any name.
+    #[must_use]
+    pub fn topic_index(&self, topic: Topic<'_>) -> i64 {
+        self.read().topics.get(topic)
+    }
+
+    /// Completes at once if the topic's index exceeds `after`, and otherwise when a change to the topic makes it so.
+    pub async fn topic_changed(&self, topic: Topic<'_>, after: i64) {
+        let subscription = self.watchers.subscribe(topic);
+        loop {
+            let notified = subscription.changed.notified();
+            if self.topic_index(topic) > after {
+                return;
+            }
+            notified.await;
+        }
     }
 
     /// The revision of the last change to any service.
@@ -200,14 +220,21 @@ impl Catalog {
         }
     }
 
-    /// Completes when the index that [`Catalog::lookup`] gives for `name` exceeds `after`.
+    /// Like [`Catalog::topic_changed`], for the index that [`Catalog::lookup`] gives for `name`.
     pub async fn service_changed(&self, name: &str, after: i64) {
         loop {
             let (index, service) = self.lookup(name, &|_| true);
             if index > after {
                 return;
             }
-            let notified = service.as_ref().map_or(&self.names_changed, |service| &service.replaced).notified();
+            let creation;
+            let notified = match &service {
+                Some(service) => service.replaced.notified(),
+                None => {
+                    creation = self.watchers.subscribe(Topic::Service(name));
+                    creation.changed.notified()
+                }
+            };
             // A change before `notified` was created would not complete it.
             let (latest_index, _) = self.lookup(name, &|_| true);
             if latest_index == index {
@@ -248,29 +275,26 @@ impl Catalog {
         // On the first load, nothing is known about earlier changes.
         if former_index == 0 {
             contents.index = revision;
-            contents.registration_index = revision;
+            contents.topics.loaded_at = revision;
             contents.removal_index = revision;
         }
 
         let mut replaced = Vec::new();
-        let mut names_changed = false;
         for (name, update) in updates.0 {
             let former = contents.services.get(&name).cloned();
             let index = update.revision;
             let current = former.as_ref().map_or(&[][..], |service| service.instances());
             if let Some(instances) = contents.apply_to_instances(current, update) {
-                names_changed |= former.is_none() || instances.is_empty();
                 replaced.extend(contents.set_service(name, index, instances));
             }
         }
         let changed = contents.index != former_index;
+        let changed_topics = std::mem::take(&mut contents.topics.changed);
         drop(contents);
 
         self.revision.send_replace(revision);
         replaced.iter().for_each(|service| service.replaced.notify_waiters());
-        if names_changed {
-            self.names_changed.notify_waiters();
-        }
+        self.watchers.wake(&changed_topics);
         if changed {
             self.changed.notify_waiters();
         }
@@ -279,12 +303,12 @@ impl Catalog {
 
 impl Contents {
     /// Returns a service's instances after `update`, or `None` if it changes nothing. Also updates `totals`, `by_node`
-    /// and `registration_index`.
+    /// and `topics`.
     fn apply_to_instances(&mut self, current: &[Arc<Instance>], update: ServiceUpdate) -> Option<Vec<Arc<Instance>>> {
         let mut updated = Vec::with_capacity(current.len() + update.instances.len());
         let mut rest = current;
         let mut changed = false;
-        for (suffix, new) in update.instances {
+        for (suffix, (revision, new)) in update.instances {
             // Both lists are sorted by suffix. Copy the untouched instances up to this one.
             let (before, from) = rest.split_at(rest.partition_point(|instance| instance.suffix < suffix));
             updated.extend_from_slice(before);
@@ -296,14 +320,11 @@ impl Contents {
             }
 
             changed = true;
-            let only_health_changed = old.zip(new.as_ref()).is_some_and(|(old, new)| old.is_registered_like(new));
-            if !only_health_changed {
-                self.registration_index = self.registration_index.max(update.revision);
-            }
             if let Some(old) = old {
                 self.totals.remove(old);
                 self.by_node.remove(old);
             }
+            self.topics.record(old.map(Arc::as_ref), new.as_deref(), &self.by_node, revision);
             if let Some(new) = new {
                 self.totals.add(&new);
                 self.by_node.add(&new);
@@ -343,6 +364,7 @@ impl Contents {
             self.by_lowercase_name.insert(lower, Spellings { each, merged });
         } else {
             self.removal_index = self.removal_index.max(index);
+            self.topics.forget([Topic::Service(&name), Topic::ServiceChecks(&name)]);
         }
         former
     }

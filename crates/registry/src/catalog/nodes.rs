@@ -72,6 +72,13 @@ impl Catalog {
             .find(&Term::Node(name.to_ascii_lowercase()), |instance| instance.node_name().eq_ignore_ascii_case(name))
     }
 
+    /// The name of a node as its record has it, or else its first instance.
+    #[must_use]
+    pub fn node_spelling(&self, name: &str) -> Option<String> {
+        let known = self.node_record(name).or_else(|| self.on_node(name).into_iter().next())?;
+        Some(known.node_name().into_owned())
+    }
+
     /// Whether anything was registered under exactly this node name.
     #[must_use]
     pub fn has_node_exact_case(&self, name: &str) -> bool {

@@ -58,6 +58,16 @@ impl Service {
         }
     }
 
+    /// Returns the snapshot with only the instances to `keep`, or `None` if there are none.
+    #[must_use]
+    pub fn filtered(self: Arc<Self>, keep: impl Fn(&Instance) -> bool) -> Option<Arc<Self>> {
+        let kept: Vec<_> = self.instances.iter().filter(|instance| keep(instance)).cloned().collect();
+        if kept.len() == self.instances.len() {
+            return Some(self);
+        }
+        (!kept.is_empty()).then(|| Arc::new(Self::new(self.name.clone(), self.index, kept)))
+    }
+
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name

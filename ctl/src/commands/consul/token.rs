@@ -89,7 +89,7 @@ fn read_rules(paths: &[PathBuf]) -> Result<Option<Rules>, Failure> {
     Ok((!paths.is_empty()).then_some(rules))
 }
 
-/// Reads a token from Consul. Adds the rules of its policies, roles and service identities, and returns its secret.
+/// Reads a token from Consul. Adds the rules of its policies, roles and identities, and returns its secret.
 async fn fetch(consul: &Api, accessor: &str, rules: &mut Rules) -> Result<String, Failure> {
     let read = async |kind: &str, id: &str| -> Result<Value, Failure> {
         let found: Value = consul.get(&format!("acl/{kind}/{}", encoded(id))).await?;
@@ -119,7 +119,13 @@ async fn fetch(consul: &Api, accessor: &str, rules: &mut Rules) -> Result<String
     for role in list(&token, "Roles") {
         holders.push(read("role", text(&role, "ID")).await?);
     }
-    let datacenter = consul.get::<Value>("agent/self").await?["Config"]["Datacenter"].clone();
+    let agent: Value = consul.get("agent/self").await?;
+    // Newer versions of Consul nest this setting.
+    let settings = [&agent["DebugConfig"], &agent["DebugConfig"]["ACLResolverSettings"]];
+    if settings.iter().any(|settings| settings["ACLDefaultPolicy"] == "allow") {
+        rules.left_out.insert("default_policy = \"allow\": everything without a rule is denied".to_owned());
+    }
+    let datacenter = agent["Config"]["Datacenter"].clone();
     let applies_to_datacenter =
         |item: &Value| list(item, "Datacenters").is_empty() || list(item, "Datacenters").contains(&datacenter);
 
@@ -132,13 +138,22 @@ async fn fetch(consul: &Api, accessor: &str, rules: &mut Rules) -> Result<String
         }
         for identity in list(holder, "ServiceIdentities").iter().filter(|identity| applies_to_datacenter(identity)) {
             let name = text(identity, "ServiceName");
-            let policy =
-                json!({ "service": { name: { "policy": "write" } }, "service_prefix": { "": { "policy": "read" } } });
+            let policy = json!({
+                "service": { name: { "policy": "write" }, format!("{name}-sidecar-proxy"): { "policy": "write" } },
+                "service_prefix": { "": { "policy": "read" } },
+                "node_prefix": { "": { "policy": "read" } },
+            });
             rules.add(&policy.to_string()).map_err(|reason| refused(&reason))?;
         }
-        let unsupported =
-            ["NodeIdentities", "TemplatedPolicies"].into_iter().filter(|field| !list(holder, field).is_empty());
-        rules.left_out.extend(unsupported.map(str::to_owned));
+        for identity in list(holder, "NodeIdentities").iter().filter(|identity| identity["Datacenter"] == datacenter) {
+            let name = text(identity, "NodeName");
+            let policy =
+                json!({ "node": { name: { "policy": "write" } }, "service_prefix": { "": { "policy": "read" } } });
+            rules.add(&policy.to_string()).map_err(|reason| refused(&reason))?;
+        }
+        if !list(holder, "TemplatedPolicies").is_empty() {
+            rules.left_out.insert("TemplatedPolicies".to_owned());
+        }
     }
     Ok(secret)
 }
@@ -223,7 +238,7 @@ impl Tokens {
     }
 
     /// Creates the user if necessary, and gives it exactly the permissions of the rules. `roles` are its current roles.
-    async fn set_rules(&mut self, user: &str, roles: &[String], mut rules: Rules) -> Result<(), Failure> {
+    async fn set_rules(&mut self, user: &str, roles: &[String], rules: Rules) -> Result<(), Failure> {
         let role = format!("consul-rules:{user}");
         if let Some(other) = roles.iter().find(|other| **other != role && FixedToken::from_role(other).is_none()) {
             let text = format!("the user {user:?} has the role {other:?}, so the token would exceed its rules");

@@ -4,6 +4,7 @@ mod keys;
 mod lock_history;
 mod sessions;
 mod tokens;
+mod wake_ups;
 
 use anyhow::{Result, ensure};
 use conclave_tests::{

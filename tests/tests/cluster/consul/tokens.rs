@@ -12,6 +12,7 @@ const RULES: &str = r#"
 key_prefix "app/" { policy = "write" }
 key_prefix "app/secret" { policy = "deny" }
 key "shared" { policy = "read" }
+session_prefix "" { policy = "write" }
 operator = "read"
 "#;
 
@@ -34,7 +35,17 @@ async fn as_root(member: &Member, line: &str) -> Result<String> {
 async fn a_token_allows_what_its_rules_allow() -> Result<()> {
     let member = start().await?;
     let app = member.consul.with_token(&as_root(&member, "consul token create app --rules=rules.hcl").await?);
-    let rival = member.consul.with_token(&as_root(&member, "consul token create rival --rules=rules.hcl").await?);
+    // This user has only key permissions, like a token of release 0.2.0.
+    for line in [
+        "user add rival:pw",
+        "role add rival",
+        "role grant-permission rival readwrite /consul/ --prefix",
+        "user grant-role rival rival",
+    ] {
+        as_root(&member, line).await?;
+    }
+    let rival = member.consul.with_token(&as_root(&member, "consul token create rival").await?);
+    rival.destroy(&rival.create_session("")?)?;
     let root = member.consul.with_token("root:pw");
     let session = app.create_session("")?;
     assert!(app.acquire("app/a", &session)?);
@@ -45,6 +56,7 @@ async fn a_token_allows_what_its_rules_allow() -> Result<()> {
         (&app, "GET", "kv/other"),
         (&app, "PUT", "kv/shared"),
         (&app, "DELETE", "kv/app/?recurse"),
+        (&rival, "PUT", "agent/maintenance?enable=true"),
         (&rival, "PUT", &format!("kv/app/a?release={session}")),
         (&rival, "PUT", &format!("session/renew/{session}")),
         (&rival, "PUT", &format!("session/destroy/{session}")),
@@ -67,6 +79,20 @@ async fn a_token_allows_what_its_rules_allow() -> Result<()> {
     as_root(&member, "consul token create app --rules=rules.hcl").await?;
     assert_eq!(app.json("GET", "kv/?keys", "")?, json!(["other"]));
     assert_eq!(app.call("PUT", "session/create", "")?.status, 403);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_key_range_that_contains_the_rules_adds_no_rule() -> Result<()> {
+    let member = start().await?;
+    let app = member.consul.with_token(&as_root(&member, "consul token create app --rules=rules.hcl").await?);
+    let register = || anyhow::Ok(app.call("PUT", "agent/service/register", r#"{"Name":"web"}"#)?.status);
+
+    for (prefix, status) in [("/", 403), ("/consul/~state/acl/", 403), ("/consul/~state/acl/service/", 200)] {
+        as_root(&member, &format!("role grant-permission consul-rules:app readwrite {prefix} --prefix")).await?;
+        assert_eq!(register()?, status, "{prefix}");
+        assert_eq!(app.call("PUT", "agent/maintenance?enable=true", "")?.status, 403, "{prefix}");
+    }
     Ok(())
 }
 

@@ -41,12 +41,14 @@ fn callers_see_and_change_only_their_services() -> Result<()> {
     for (address, path, unauthenticated) in lists.into_iter().chain([(client, "/sd/prometheus", 401)]) {
         let (_, body) = get(address, path, &[basic])?;
         assert!(body.contains("127.0.0.2") && !body.contains("127.0.0.3"), "{path}: {body}");
-        assert_eq!(get(address, path, &[])?.0, unauthenticated, "{path}");
+        let (status, body) = get(address, path, &[])?;
+        assert_eq!(status, if address == client { unauthenticated } else { 200 }, "{path}");
+        assert!(!body.contains("127.0.0"), "{path}: {body}");
         assert_eq!(get(address, path, &[("Authorization", "Bearer app:wrong")])?.0, unauthenticated, "{path}");
     }
     assert_eq!(get(client, "/sd/prometheus?service=db", &[basic])?.0, 403);
+    assert_eq!(ports.get("health/service/db?token=app:pw")?, json!([]));
     for (method, path, body, status) in [
-        ("GET", "health/service/db", "", 403),
         ("GET", "agent/service/127.0.0.3", "", 404),
         ("PUT", "agent/service/deregister/127.0.0.3", "", 403),
         ("PUT", "catalog/deregister", r#"{"Node":"127.0.0.1","ServiceID":"127.0.0.3"}"#, 403),
@@ -81,16 +83,18 @@ fn the_anonymous_user_loses_access_when_its_role_is_revoked() -> Result<()> {
     let mut watcher = member.block(&format!("health/service/web?index={index}"))?;
     ctl(&member, "--user=root:pw user revoke-role app app")?;
     ports.put("agent/service/register?token=root:pw", r#"{"Name":"web"}"#)?;
-    assert_eq!(watcher.receive()?.status, 403);
+    assert_eq!(watcher.receive()?.ok()?.body, "[]");
     expect_dig(ports.dns, "web.service.conclave", "status: NXDOMAIN")
 }
 
 #[test]
 fn the_rate_limit_of_a_user_applies() -> Result<()> {
     let member = with_users(&["--registry-anonymous-user=app", "--max-requests-per-user=1"], "read")?;
-    for (address, path) in [(member.ports.http, "/v1/health/service/web"), (member.server.client, "/sd/prometheus")] {
+    for (address, path, status) in
+        [(member.ports.http, "/v1/health/service/web", 500), (member.server.client, "/sd/prometheus", 429)]
+    {
         retry_until_ok(|| {
-            ensure!(get(address, path, &[])?.0 == 429, "{path} is not limited");
+            ensure!(get(address, path, &[])?.0 == status, "{path} is not limited");
             Ok(())
         })?;
     }

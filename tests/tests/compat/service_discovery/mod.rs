@@ -7,6 +7,7 @@ mod differential;
 mod dns;
 mod http_sd;
 mod moving_in;
+mod policies;
 mod programs;
 
 use std::{net::SocketAddr, process::Command};

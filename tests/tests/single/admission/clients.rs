@@ -178,6 +178,7 @@ impl Http {
         match head.status.as_u16() {
             200 => Ok(Answer::Served),
             401 | 403 => Ok(Answer::Denied),
+            500 if String::from_utf8_lossy(&body).contains("--max-requests-per-user") => Ok(Answer::Limited),
             status if status == 429 || String::from_utf8_lossy(&body).contains("too many") => Ok(Answer::Limited),
             status => bail!("{path}: {status} {body:?}"),
         }
