@@ -1,18 +1,73 @@
-//! Stands in for the agent that a Consul client expects on its own machine.
+//! Finds the *node*, Consul's term for a machine, that a request comes from. The node scopes service and check IDs.
 //!
-//! In Consul, every machine is a *node* that runs an agent. Programs register with their local agent, which scopes their
-//! service and check IDs and runs their checks. Conclave has no agents, so it derives the node from a request's source
-//! address, and the leader runs the checks.
+//! An agent names its node in a header. For a program that calls a member directly, the node follows from the source
+//! address. Neither grants a right: `catalog/register` and `session/create` let a caller name any node too.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
     ops::Range,
+    time::Duration,
 };
 
-use conclave_registry::{Catalog, Host};
-use http::StatusCode;
+use conclave_net::lookup;
+use conclave_registry::{Catalog, Check, CheckKind, Host, Instance};
+use http::{HeaderMap, StatusCode};
+use percent_encoding::percent_decode;
+use tokio::{sync::OnceCell, time::timeout};
 
 use crate::{Options, reply::Error};
+
+const NODE_HEADER: &str = "x-conclave-node";
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The check with which `conclavectl consul agent` or `register` shows that a node is alive.
+pub(crate) fn liveness(node: &Instance) -> Option<&Check> {
+    node.checks.iter().find(|check| &*check.id == "serfHealth" && matches!(check.kind, CheckKind::Ttl { .. }))
+}
+
+/// `conclavectl consul register` gives its check another name.
+pub(crate) fn has_agent(node: &Instance) -> bool {
+    liveness(node).is_some_and(|check| &*check.name == "Serf Health Status")
+}
+
+/// What a request shows about its machine.
+pub(crate) struct Source<'a> {
+    ip: Option<IpAddr>,
+    node: Option<String>,
+    /// For a caller on this member's machine, the addresses of the advertised host.
+    aliases: &'a [IpAddr],
+}
+
+/// The addresses of this member's advertised host, looked up once.
+#[derive(Default)]
+pub(crate) struct OwnAddresses(OnceCell<Vec<IpAddr>>);
+
+impl OwnAddresses {
+    /// `ip` is `None` on a Unix socket.
+    pub(crate) async fn source(&self, ip: Option<IpAddr>, headers: &HeaderMap, options: &Options) -> Source<'_> {
+        let node = headers.get(NODE_HEADER).filter(|name| !name.is_empty());
+        let node = node.map(|name| percent_decode(name.as_bytes()).decode_utf8_lossy().into_owned());
+        let Some(host) = options.advertised_host.as_deref().filter(|_| ip.is_none_or(|ip| ip.is_loopback())) else {
+            return Source { ip, node, aliases: &[] };
+        };
+
+        let look_up = || async move {
+            let found = timeout(LOOKUP_TIMEOUT, lookup::resolve(host, 0)).await.ok().and_then(Result::ok);
+            found.into_iter().flatten().map(|address| address.ip()).collect::<Vec<_>>()
+        };
+        Source { ip, node, aliases: Box::pin(self.0.get_or_init(look_up)).await.as_slice() }
+    }
+}
+
+impl Source<'_> {
+    pub(crate) fn caller(&self, options: &Options) -> Caller {
+        let caller = Caller { aliases: self.aliases.to_vec(), ..Caller::new(self.ip, options) };
+        match &self.node {
+            Some(name) => Caller { node_name: name.clone(), is_named: true, scope: IdScope::Address, ..caller },
+            None => caller,
+        }
+    }
+}
 
 /// The scope in which service and check IDs are unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,10 +80,13 @@ pub enum IdScope {
 
 /// The machine that sent a request.
 pub(crate) struct Caller {
-    /// The name of its node: `address`, unless [`Caller::identify`] finds an imported node there.
+    /// The name of its node: `address`, unless the request or [`Caller::identify`] gives another.
     pub(crate) node_name: String,
     /// The source IP address, or this member's advertised host for a caller on the same machine.
     pub(crate) address: String,
+    /// Whether the request named its node. `address` is then that of the node, once it has a record.
+    pub(crate) is_named: bool,
+    aliases: Vec<IpAddr>,
     scope: IdScope,
 }
 
@@ -45,32 +103,49 @@ impl Caller {
             Some(advertised) if source.is_loopback() => advertised.clone(),
             _ => source.to_string(),
         };
-        Self { node_name: address.clone(), address, scope: options.id_scope }
+        Self { node_name: address.clone(), address, is_named: false, aliases: Vec::new(), scope: options.id_scope }
     }
 
-    /// Sets the node name. If a node was imported from a Consul agent at this address, the caller takes its name, so
-    /// that a program that registers again replaces its imported instances. `catalog` is `None` if it is unavailable.
+    /// Looks up the caller's node. `catalog` is `None` if it is unavailable.
     pub(crate) fn identify(mut self, catalog: Option<&Catalog>) -> Self {
-        // Discard the result of an earlier call, which may have used an older catalog.
-        self.node_name.clone_from(&self.address);
-        if self.scope == IdScope::Cluster {
-            return self;
-        }
-        let Some(catalog) = catalog else { return self };
-        if catalog.has_node_exact_case(&self.address) {
-            // The caller already has registrations under its address, and would lose them under another name.
-            return self;
-        }
-
-        if let Some(address) = Host::parse(&self.address) {
-            // Only an agent's node has an ID. If several share the address, none is chosen.
-            let mut nodes = catalog.nodes_at(&address);
-            nodes.retain(|node| node.consul.as_ref().is_some_and(|fields| !fields.node_id.is_empty()));
-            if let [only] = &nodes[..] {
-                self.node_name = only.node.to_string();
-            }
+        if !self.is_named {
+            let found =
+                catalog.filter(|_| self.scope == IdScope::Address).and_then(|catalog| self.node_at_address(catalog));
+            self.node_name = found.unwrap_or_else(|| self.address.clone());
+        } else if let Some(record) = catalog.and_then(|catalog| catalog.node_record(&self.node_name)) {
+            self.node_name = record.node.to_string();
+            self.address = record.host.to_string();
         }
         self
+    }
+
+    /// Returns the name of the node that `consul register` or an import has put at the caller's address.
+    fn node_at_address(&self, catalog: &Catalog) -> Option<String> {
+        let has_liveness = || catalog.node_record(&self.address).is_some_and(|node| liveness(&node).is_some());
+        if catalog.has_node_exact_case(&self.address) && !has_liveness() {
+            // The caller already has registrations under its address, and would lose them under another name.
+            return None;
+        }
+
+        let mut hosts: Vec<_> = Host::parse(&self.address).into_iter().collect();
+        hosts.extend(self.aliases.iter().copied().map(Host::Ip));
+        hosts.dedup();
+        let mut nodes: Vec<_> = hosts.iter().flat_map(|host| catalog.nodes_at(host)).collect();
+
+        // Addresses are reused. A running machine comes before a dead one, and then the later before the earlier.
+        let ranked =
+            nodes.iter().filter_map(|node| Some(((liveness(node)?.status.is_healthy(), node.create_revision), node)));
+        if let Some((_, node)) = ranked.max_by_key(|(rank, _)| *rank) {
+            // An agent removes from its node what it has not registered itself.
+            return (!has_agent(node)).then(|| node.node.to_string());
+        }
+
+        // Only a machine's node has an ID, unlike that of an external service. Of several, none is chosen.
+        nodes.retain(|node| node.consul.as_ref().is_some_and(|fields| !fields.node_id.is_empty()));
+        match &nodes[..] {
+            [only] => Some(only.node.to_string()),
+            _ => None,
+        }
     }
 
     /// The node under which the registry stores this caller's instances. It is empty if all callers share their IDs.
@@ -107,10 +182,10 @@ impl Caller {
     /// The error for a `kind` of ID, `service` or `check`, that this caller has not registered.
     pub(crate) fn unknown_id_error(&self, kind: &str, id: &str) -> Error {
         let scope = match self.scope {
-            IdScope::Address => {
+            IdScope::Address if !self.is_named => {
                 format!(" It must be registered from the address {} (see --consul-id-scope).", self.address)
             }
-            IdScope::Cluster => String::new(),
+            _ => String::new(),
         };
         Error::new(
             StatusCode::NOT_FOUND,

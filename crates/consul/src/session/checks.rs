@@ -2,8 +2,8 @@
 
 use conclave_registry::{Catalog, Health, consul_records::Session};
 
-/// Consul's check that a node's agent is running, which sessions have by default. Conclave has no agents, so this check
-/// may be missing. It counts only if a client has registered it as a check of the node itself.
+/// Consul's check that a node's agent is running, which sessions have by default. Agents are optional, so this check
+/// may be missing. It counts only as a check of the node itself.
 pub(super) const AGENT_CHECK: &str = "serfHealth";
 
 fn ids(session: &Session) -> impl Iterator<Item = &str> {
