@@ -15,13 +15,17 @@ use tokio::time::sleep;
 use super::{Leadership, isolation::Origin, prober::Prober, slots::Slots, thresholds::Streak};
 use crate::{
     Alias, Catalog, Change, Check, CheckKind, Health, Instance, InstanceKey, Opinion, ProbeSpec, Question, Write,
-    probe::Guard, second_opinion::Priority,
+    probe::{Guard, Outcome},
+    second_opinion::Priority,
 };
 
 /// The time that instances get to find a new leader, in addition to their TTL.
 const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const ALIAS_INTERVAL: Duration = Duration::from_millis(250);
+/// How long an instance stays registered while its machine does not respond at all. Consul keeps a failed node as long.
+const MAX_SILENCE: Duration = Duration::from_secs(72 * 3_600);
+const MIN_SILENCE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Describes a task of the leader. The monitor derives the jobs from the catalog after each change, and aborts a task
 /// once no equal job is derived. That is how the endless loops in this file end.
@@ -106,6 +110,9 @@ impl Job {
         };
 
         sleep(delay).await;
+        if matches!(self.work, Work::Reap { .. }) {
+            Box::pin(self.wait_while_silent(&leader, &slots, delay.max(MIN_SILENCE_PROBE_INTERVAL))).await;
+        }
         let write = Write { key: self.key.clone(), change };
         // Once the change has taken effect, the catalog no longer yields this job, and the monitor aborts it. Until
         // then the write may be repeated. `Change::apply` tests the condition of an `Expire` or `Reap` again on the
@@ -119,6 +126,26 @@ impl Job {
                 leader.write(write.clone()).await;
             }
             sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Delays a removal while the instance's machine does not respond at all. The network may be at fault, and a
+    /// program that stayed healthy would not register again.
+    async fn wait_while_silent(&self, leader: &Leadership, slots: &Slots, interval: Duration) {
+        let Some(instance) = leader.registry.catalog.instance(&self.key) else { return };
+        let Some(spec) = instance.check(&self.check).and_then(Check::probe) else { return };
+        let guard = Guard::strict(&leader.registry.options, &leader.handle.read_view());
+        if guard.admit(&spec.probe, &spec.options).is_err() {
+            return;
+        }
+
+        let probe = || spec.probe.run(&spec.options, &guard, Duration::from_millis(spec.timeout_ms));
+        let started = Instant::now();
+        let mut is_slow = false;
+        while started.elapsed() < MAX_SILENCE
+            && matches!(slots.run(&mut is_slow, &probe).await, Outcome::Unreachable(_))
+        {
+            sleep(interval).await;
         }
     }
 
