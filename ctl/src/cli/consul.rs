@@ -1,6 +1,10 @@
 //! Moving from Consul.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    time::Duration,
+};
 
 use clap::{Args, Subcommand};
 
@@ -9,6 +13,15 @@ use super::value;
 /// `consul`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Consul {
+    /// Take the place of Consul's agent on this machine
+    #[command(after_help = "\
+Examples:
+  conclavectl consul agent /etc/consul.d --to=m1:8500,m2:8500,m3:8500
+  conclavectl consul agent /etc/consul.d --to=https://m1:8501 --cacert=ca.pem --token-file=agent.token
+
+It serves Consul's HTTP API through a working member, runs this machine's checks, and keeps its node and services
+registered. Flags override the files' settings. SIGHUP reloads the files.")]
+    Agent(Box<ConsulAgent>),
     /// Copy the keys, nodes and services of a running Consul
     #[command(after_help = "\
 Examples:
@@ -105,6 +118,43 @@ pub(crate) struct ConsulImport {
     #[arg(long)]
     pub(crate) prune: bool,
     /// Compare the two sides and change nothing
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct ConsulAgent {
+    /// Consul's configuration: files, or directories with .json and .hcl files
+    #[arg(value_name = "PATH")]
+    pub(crate) paths: Vec<PathBuf>,
+    /// The members' --listen-consul-urls
+    #[arg(long, value_name = "URLS", value_delimiter = ',')]
+    pub(crate) to: Vec<String>,
+    /// Addresses for programs; by default client_addr and ports.http, or 127.0.0.1:8500
+    #[arg(long, value_name = "IP:PORT", value_delimiter = ',')]
+    pub(crate) listen: Vec<SocketAddr>,
+    /// The node's name; by default node_name, or the host name
+    #[arg(long, value_name = "NAME")]
+    pub(crate) node: Option<String>,
+    /// The node's address; by default advertise_addr, bind_addr, or the address that the members see
+    #[arg(long, value_name = "IP")]
+    pub(crate) advertise: Option<IpAddr>,
+    /// Directory for the registrations of programs; by default data_dir, or one below ~/.local/state/conclave
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data_dir: Option<PathBuf>,
+    /// File with the agent's own token, which needs write permission on the node; replaces acl.tokens.agent
+    #[arg(long, value_name = "FILE")]
+    pub(crate) token_file: Option<PathBuf>,
+    /// File with the token for requests that have none; replaces acl.tokens.default
+    #[arg(long, value_name = "FILE")]
+    pub(crate) default_token_file: Option<PathBuf>,
+    /// Time between searches for lost registrations
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = value::duration)]
+    pub(crate) interval: Duration,
+    /// Run the files' script checks, even if the files do not set enable_local_script_checks
+    #[arg(long, alias = "enable-local-script-checks")]
+    pub(crate) enable_script_checks: bool,
+    /// Print the node and the definitions as JSON without contacting the cluster
     #[arg(long)]
     pub(crate) dry_run: bool,
 }

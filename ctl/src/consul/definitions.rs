@@ -1,4 +1,4 @@
-//! Reads the services and checks of a Consul agent's configuration, as bodies for the `agent/*` routes.
+//! Reads the services and checks of a Consul agent's configuration or of a request, as bodies for the `agent/*` routes.
 //!
 //! Field names lose their case and underscores, which neither Consul nor Conclave distinguishes. The Conclave member
 //! that receives a body validates its values.
@@ -10,10 +10,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::{
     hcl::{self, as_list},
+    machine::Mode,
+    settings::Settings,
     text,
 };
 use crate::failure::{Failure, code};
@@ -21,7 +24,8 @@ use crate::failure::{Failure, code};
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// Services come first, because checks refer to them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum Kind {
     Service,
     Check,
@@ -36,21 +40,48 @@ impl Kind {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Definition {
     pub(crate) kind: Kind,
     pub(crate) id: String,
-    pub(crate) file: PathBuf,
+    /// `None` if a program sent the definition.
+    pub(crate) file: Option<PathBuf>,
+    pub(crate) token: Option<String>,
     pub(crate) body: Value,
 }
 
 impl Definition {
-    /// Returns a service's checks, or the check itself. Each is an object with an `id`.
-    pub(crate) fn checks_mut(&mut self) -> Vec<&mut Value> {
-        match self.kind {
-            Kind::Service => self.body["checks"].as_array_mut().into_iter().flatten().collect(),
-            Kind::Check => vec![&mut self.body],
+    fn new(kind: Kind, file: Option<&Path>, mut body: Value) -> Result<Self, String> {
+        let id = id_of(&body, kind)?;
+        body["id"] = id.as_str().into();
+        let token = remove(&mut body, "token").as_str().filter(|token| !token.is_empty()).map(str::to_owned);
+        Ok(Self { kind, id, file: file.map(Path::to_owned), token, body })
+    }
+
+    /// Reads the body of a program's registration.
+    pub(super) fn from_request(kind: Kind, given: Value) -> Result<Self, String> {
+        let undecodable = |reason: String| format!("Request decode failed: {reason}");
+        let mut body = normalized_fields(given, "the body").map_err(undecodable)?;
+        if is_blank(&body["name"]) {
+            return Err(format!("Missing {} name", kind.name()));
         }
+        if kind == Kind::Service {
+            gather_checks(&mut body, ["check", "checks"]).map_err(undecodable)?;
+        }
+        Self::new(kind, None, body).map_err(undecodable)
+    }
+
+    /// Returns a service's checks, or the check itself. Each is an object with an `id`.
+    pub(super) fn checks(&self) -> &[Value] {
+        match self.kind {
+            Kind::Service => self.body["checks"].as_array().map(Vec::as_slice).unwrap_or_default(),
+            Kind::Check => std::slice::from_ref(&self.body),
+        }
+    }
+
+    pub(super) fn label(&self) -> String {
+        let source = self.file.as_ref().map(|file| format!("{}: ", file.display()));
+        format!("{}{} {:?}", source.unwrap_or_default(), self.kind.name(), self.id)
     }
 }
 
@@ -61,18 +92,20 @@ pub(crate) struct Definitions {
     pub(crate) node_name: Option<String>,
     pub(crate) node_meta: Map<String, Value>,
     pub(crate) allows_scripts: bool,
+    /// Read only for an agent.
+    pub(crate) settings: Settings,
     /// Describes the parts of the files that have no effect.
     pub(crate) warnings: Vec<String>,
 }
 
 impl Definitions {
     /// Reads files in the given order, and those of a directory in the order of their names.
-    pub(crate) fn read(paths: &[PathBuf]) -> Result<Self, Failure> {
+    pub(crate) fn read(paths: &[PathBuf], mode: Mode) -> Result<Self, Failure> {
         let invalid = |path: &Path, reason| Failure::new(code::INVALID_INPUT, format!("{}: {reason}", path.display()));
         let mut definitions = Self::default();
         for path in paths {
             for file in files(path).map_err(|error| invalid(path, error.to_string()))? {
-                let added = parse(&file).and_then(|settings| definitions.add_file(&file, settings));
+                let added = parse(&file).and_then(|settings| definitions.add_file(&file, settings, mode));
                 added.map_err(|reason| invalid(&file, reason))?;
             }
         }
@@ -80,7 +113,7 @@ impl Definitions {
         Ok(definitions)
     }
 
-    fn add_file(&mut self, file: &Path, settings: Value) -> Result<(), String> {
+    fn add_file(&mut self, file: &Path, settings: Value, mode: Mode) -> Result<(), String> {
         let mut ignored = Vec::new();
         for (name, value) in object(settings, "the file")? {
             match normalized_name(&name).as_str() {
@@ -94,9 +127,13 @@ impl Definitions {
                         self.add(Kind::Check, file, normalized_fields(check, "a check")?)?;
                     }
                 }
-                "nodename" => self.node_name = Some(value.as_str().ok_or("node_name must be a string")?.to_owned()),
+                "nodename" => {
+                    self.node_name = Some(value.as_str().ok_or("node_name must be a string")?.to_owned())
+                        .filter(|name| !name.is_empty())
+                }
                 "nodemeta" => self.node_meta.extend(object(simplified(value), "node_meta")?),
                 "enablescriptchecks" | "enablelocalscriptchecks" => self.allows_scripts |= value == true,
+                _ if mode == Mode::Agent => self.settings.add(&name, value, &mut ignored)?,
                 _ => ignored.push(name),
             }
         }
@@ -117,32 +154,19 @@ impl Definitions {
             self.warn(file, &format!("ignoring connect in service {id:?}: there is no service mesh"));
         }
 
-        // A check without an ID is named after its service. If there are several, Consul numbers them in this order.
-        let mut given = ["checks", "check"].map(|field| as_list(remove(&mut service, field))).concat();
-        given.retain(|check| !check.as_object().is_some_and(Map::is_empty));
-        let is_numbered = given.len() > 1;
-        let mut checks = Vec::new();
-        for (number, check) in (1..).zip(given) {
-            let mut check = normalized_fields(check, "a check")?;
-            if check["id"].is_null() || check["id"] == "" {
-                check["id"] =
-                    if is_numbered { format!("service:{id}:{number}") } else { format!("service:{id}") }.into();
-            }
-            checks.push(check);
-        }
-        service["checks"] = checks.into();
+        gather_checks(&mut service, ["checks", "check"])?;
         self.add(Kind::Service, file, service)
     }
 
-    fn add(&mut self, kind: Kind, file: &Path, mut body: Value) -> Result<(), String> {
-        let id = id_of(&body, kind)?;
-        body["id"] = id.as_str().into();
-        if kind == Kind::Check && body["name"].is_null() {
-            body["name"] = id.as_str().into();
+    fn add(&mut self, kind: Kind, file: &Path, body: Value) -> Result<(), String> {
+        let mut definition = Definition::new(kind, Some(file), body)?;
+        if kind == Kind::Check && definition.body["name"].is_null() {
+            definition.body["name"] = definition.id.as_str().into();
         }
-        let definition = Definition { kind, id: id.clone(), file: file.to_owned(), body };
-        if let Some(earlier) = self.entries.insert((kind, id), definition) {
-            self.warn(file, &format!("{} {:?} replaces that of {}", kind.name(), earlier.id, earlier.file.display()));
+        if let Some(Definition { id, file: Some(earlier), .. }) =
+            self.entries.insert((kind, definition.id.clone()), definition)
+        {
+            self.warn(file, &format!("{} {id:?} replaces that of {}", kind.name(), earlier.display()));
         }
         Ok(())
     }
@@ -162,6 +186,42 @@ impl Definitions {
 
     fn warn(&mut self, file: &Path, warning: &str) {
         self.warnings.push(format!("{}: {warning}", file.display()));
+    }
+}
+
+/// Moves all of a service's checks to its field `checks`, and gives each an ID.
+///
+/// A check without an ID is named after its service. If there are several, they are numbered in the order of `fields`,
+/// which in Consul differs between files and requests.
+fn gather_checks(service: &mut Value, fields: [&str; 2]) -> Result<(), String> {
+    let id = id_of(service, Kind::Service)?;
+    let mut given = fields.map(|field| as_list(remove(service, field))).concat();
+    given.retain(|check| !is_blank(check));
+    let is_numbered = given.len() > 1;
+
+    let mut checks: Vec<Value> = Vec::new();
+    for (number, check) in (1..).zip(given) {
+        let mut check = normalized_fields(check, "a check")?;
+        remove(&mut check, "token");
+        if check["id"].is_null() || check["id"] == "" {
+            check["id"] = if is_numbered { format!("service:{id}:{number}") } else { format!("service:{id}") }.into();
+        }
+        checks.retain(|earlier| earlier["id"] != check["id"]);
+        checks.push(check);
+    }
+    service["checks"] = checks.into();
+    Ok(())
+}
+
+/// Whether this is a zero value, which clients send for a field that is not set.
+pub(super) fn is_blank(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(is_set) => !is_set,
+        Value::Number(number) => number.as_u64() == Some(0),
+        Value::String(text) => text.is_empty() || text == "0s",
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.values().all(is_blank),
     }
 }
 
@@ -199,20 +259,22 @@ fn id_of(body: &Value, kind: Kind) -> Result<String, String> {
 }
 
 /// Returns the object of a service or check with uniform field names.
-fn normalized_fields(given: Value, description: &str) -> Result<Value, String> {
+pub(super) fn normalized_fields(given: Value, description: &str) -> Result<Value, String> {
     let mut fields = Map::new();
     for (given_name, value) in object(given, description)? {
         let name = normalized_name(&given_name);
-        let repeated = match name.as_str() {
-            // The file's token is dropped, because requests carry the credentials that conclavectl was given.
-            "token" => None,
+        let (name, value) = match name.as_str() {
             // Not `simplified`, which would merge several checks into one.
-            "check" | "checks" => fields.insert(name, value),
-            "checkid" => fields.insert("id".to_owned(), value),
-            "scriptargs" => fields.insert("args".to_owned(), value),
-            _ => fields.insert(name, simplified(value)),
+            "check" | "checks" => (name, value),
+            "checkid" => ("id".to_owned(), value),
+            "scriptargs" => ("args".to_owned(), value),
+            _ => (name, simplified(value)),
         };
-        if repeated.is_some() {
+        // Some clients send both spellings of a field.
+        let field = fields.entry(name).or_insert(Value::Null);
+        if is_blank(field) {
+            *field = value;
+        } else if !is_blank(&value) && *field != value {
             return Err(format!("{description} has {given_name} more than once"));
         }
     }
@@ -241,7 +303,7 @@ pub(super) fn remove(object: &mut Value, field: &str) -> Value {
     object.as_object_mut().and_then(|fields| fields.remove(field)).unwrap_or_default()
 }
 
-fn normalized_name(name: &str) -> String {
+pub(super) fn normalized_name(name: &str) -> String {
     name.replace('_', "").to_ascii_lowercase()
 }
 
@@ -254,7 +316,7 @@ mod tests {
     fn read(files: &[(&str, &str)]) -> Result<Definitions, Failure> {
         let dir = tempfile::tempdir()?;
         files.iter().try_for_each(|(name, source)| fs::write(dir.path().join(name), source))?;
-        Definitions::read(&[dir.path().to_owned()])
+        Definitions::read(&[dir.path().to_owned()], Mode::Register)
     }
 
     #[test]

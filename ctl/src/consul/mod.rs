@@ -1,16 +1,18 @@
-//! Consul's side of a move: its HTTP API, its configuration files, and the checks that its agent runs.
+//! Consul's side of a move: its HTTP API, its configuration files, and the work of its agent.
 
 mod acl_rules;
+pub(crate) mod agent;
 mod api;
 mod definitions;
 pub(crate) mod hcl;
 mod json;
 mod local_check;
+pub(crate) mod machine;
+mod settings;
 
 pub(crate) use acl_rules::Rules;
 pub(crate) use api::{Api, ApiError, encoded};
 pub(crate) use definitions::{Definition, Definitions, Kind};
-pub(crate) use local_check::LocalCheck;
 use serde_json::Value;
 
 /// Returns a field's string, or an empty one if the field is absent.

@@ -1,5 +1,6 @@
 //! `consul`: the commands for users who move from Consul.
 
+mod agent;
 mod import;
 mod register;
 mod token;
@@ -17,6 +18,7 @@ pub(super) async fn run(globals: &Globals, command: Consul) -> Result<(), Failur
         return Err(session.printer.format.not_supported());
     }
     match command {
+        Consul::Agent(args) => Box::pin(agent::run(globals, &session, &args)).await,
         Consul::Import(args) => import::run(&session, &args).await,
         Consul::Token(command) => token::run(&session, command).await,
         Consul::Register(args) => register::run(&session, &args).await,

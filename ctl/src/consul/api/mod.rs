@@ -1,6 +1,13 @@
 //! A client for Consul's HTTP API, as Consul or a member serves it.
 
-use std::{cell::Cell, env, fs, path::Path, time::Duration};
+mod forward;
+
+use std::{
+    cell::Cell,
+    env, fs,
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use conclave_net::{
@@ -8,10 +15,12 @@ use conclave_net::{
     tls::{self, File, Pair, TlsFlags, TrustPolicy},
     value::boolean,
 };
+use http::Response;
 use percent_encoding::{NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 use reqwest::{ClientBuilder, Method, Url, dns, redirect::Policy};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::{sync::watch, time::timeout};
 
 use crate::{
     client::{Config, http_builder, innermost},
@@ -23,11 +32,31 @@ const RETRY_PAUSES_MS: [u64; 7] = [50, 100, 250, 500, 1000, 2000, 3000];
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Enough for the names of several million keys.
 const MAX_REPLY_BYTES: usize = 512 << 20;
+/// Shorter than a member keeps an idle connection, so that no write meets one that is closing.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
+const MAX_IDLE_CONNECTIONS: usize = 32;
+/// The start of the error with which a member reports that it reaches no leader.
+pub(super) const NO_LEADER: &str = "No cluster leader";
+
+fn says_no_leader(body: &[u8]) -> bool {
+    body.starts_with(NO_LEADER.as_bytes())
+}
+
+#[derive(Clone)]
+pub(crate) struct Request {
+    pub(crate) method: Method,
+    /// The path below `/v1/`, with any query.
+    pub(crate) path: String,
+    pub(crate) token: Option<String>,
+    /// The node that the request comes from. Without one, a member goes by the source address.
+    pub(crate) node: Option<String>,
+    pub(crate) body: Bytes,
+}
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
     #[error("cannot reach {url}: {reason}")]
-    Unreachable { url: String, reason: String },
+    Unreachable { url: String, reason: String, was_sent: bool },
     #[error("{url} returned status {status}: {body:.500}")]
     Refused { url: String, status: u16, body: String },
     #[error("{url} did not reply as Consul's API does: {reason}")]
@@ -38,6 +67,15 @@ impl ApiError {
     /// Whether the request may succeed later or on another member. Consul reports a missing leader with status 500.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Refused { status: 408 | 429 | 500 | 502..=504, .. })
+    }
+
+    /// Whether other requests to the same member would fail too.
+    pub(super) fn is_members_fault(&self) -> bool {
+        match self {
+            Self::Unreachable { .. } => true,
+            Self::Refused { body, .. } => says_no_leader(body.as_bytes()),
+            Self::Malformed { .. } => false,
+        }
     }
 }
 
@@ -65,7 +103,10 @@ pub(crate) struct Api {
     http: reqwest::Client,
     origins: Vec<String>,
     /// The index of the origin that the next request goes to.
-    current: Cell<usize>,
+    current: watch::Sender<usize>,
+    /// When a member last passed [`Self::test_contact`].
+    last_contact: Cell<Instant>,
+    read_timeout: Duration,
     token: Option<String>,
     has_hidden_results: Cell<bool>,
 }
@@ -75,7 +116,11 @@ impl Api {
     pub(crate) fn cluster(addresses: &[String], config: &Config) -> Result<Self, Failure> {
         let tls = config.tls().cloned();
         let scheme = if tls.is_some() { "https" } else { "http" };
-        Self::new(addresses, scheme, http_builder(tls), config.consul_token(), config.command_timeout)
+        let builder = http_builder(tls).pool_idle_timeout(IDLE_TIMEOUT).pool_max_idle_per_host(MAX_IDLE_CONNECTIONS);
+        // The kernel must not deliver a request long after it was given up.
+        #[cfg(target_os = "linux")]
+        let builder = builder.tcp_user_timeout(Duration::from_secs(5)).tcp_keepalive_interval(Duration::from_secs(2));
+        Self::new(addresses, scheme, builder, config.consul_token(), config.command_timeout)
     }
 
     /// Creates a client for Consul, with the environment variables of Consul's own commands.
@@ -127,10 +172,18 @@ impl Api {
         let origins =
             addresses.iter().map(|address| origin(address.trim(), default_scheme)).collect::<Result<_, _>>()?;
         // A redirect would take the token to another server.
-        let builder = builder.redirect(Policy::none()).connect_timeout(CONNECT_TIMEOUT).read_timeout(timeout);
+        let builder = builder.redirect(Policy::none()).connect_timeout(CONNECT_TIMEOUT);
         let http =
             builder.dns_resolver(Resolver).build().map_err(|error| Failure::new(code::ERROR, innermost(&error)))?;
-        Ok(Self { http, origins, current: Cell::new(0), token, has_hidden_results: Cell::new(false) })
+        Ok(Self {
+            http,
+            origins,
+            current: watch::Sender::new(0),
+            last_contact: Cell::new(Instant::now()),
+            read_timeout: timeout,
+            token,
+            has_hidden_results: Cell::new(false),
+        })
     }
 
     pub(crate) fn has_token(&self) -> bool {
@@ -151,20 +204,27 @@ impl Api {
         self.send::<Value>(Method::PUT, path, body.to_string().into()).await.map(drop)
     }
 
-    /// Sends a request that is safe to repeat, and tries the addresses in turn.
+    /// Like [`Self::call`], with this client's token.
     pub(crate) async fn send<T: DeserializeOwned + Default>(
         &self,
         method: Method,
         path: &str,
         body: Bytes,
     ) -> Result<T, ApiError> {
+        self.call(&Request { method, path: path.to_owned(), token: self.token.clone(), node: None, body }).await
+    }
+
+    /// Sends a request that is safe to repeat, and tries the addresses in turn.
+    pub(super) async fn call<T: DeserializeOwned + Default>(&self, request: &Request) -> Result<T, ApiError> {
         let mut pauses = RETRY_PAUSES_MS.into_iter();
+        let mut member = *self.current.borrow();
         loop {
-            let current = self.current.get();
-            let url = format!("{}/v1/{path}", self.origins[current]);
-            match (self.attempt(method.clone(), url, body.clone()).await, pauses.next()) {
+            match (self.attempt(member, request, self.read_timeout).await, pauses.next()) {
                 (Err(error), Some(pause)) if error.is_transient() => {
-                    self.current.set((current + 1) % self.origins.len());
+                    if error.is_members_fault() {
+                        self.give_up(member);
+                    }
+                    member = (member + 1) % self.origins.len();
                     tokio::time::sleep(Duration::from_millis(pause)).await;
                 }
                 (outcome, _) => return outcome,
@@ -172,42 +232,81 @@ impl Api {
         }
     }
 
+    /// Moves all requests to the next member, unless they have left this one already.
+    fn give_up(&self, member: usize) {
+        let current = *self.current.borrow();
+        if current == member {
+            self.current.send_replace((member + 1) % self.origins.len());
+        }
+    }
+
+    fn url(&self, member: usize, request: &Request) -> String {
+        format!("{}/v1/{}", self.origins[member], request.path)
+    }
+
+    /// Sends a request once. `max_silence` limits the wait for each part of the response.
+    async fn exchange(
+        &self,
+        member: usize,
+        request: &Request,
+        max_silence: Duration,
+    ) -> Result<Response<Bytes>, ApiError> {
+        let url = self.url(member, request);
+        let failed = |error: reqwest::Error| ApiError::Unreachable {
+            url: url.clone(),
+            reason: innermost(&error),
+            was_sent: !error.is_connect(),
+        };
+        let silent =
+            |_| ApiError::Unreachable { url: url.clone(), reason: "operation timed out".to_owned(), was_sent: true };
+
+        let mut builder = self.http.request(request.method.clone(), &url).body(request.body.clone());
+        if let Some(token) = &request.token {
+            builder = builder.header("X-Consul-Token", token);
+        }
+        if let Some(node) = &request.node {
+            builder = builder.header("X-Conclave-Node", encoded(node).to_string());
+        }
+        let mut incoming = timeout(max_silence, builder.send()).await.map_err(silent)?.map_err(failed)?;
+
+        let mut body = Vec::new();
+        while let Some(chunk) = timeout(max_silence, incoming.chunk()).await.map_err(silent)?.map_err(failed)? {
+            if body.len() + chunk.len() > MAX_REPLY_BYTES {
+                return Err(ApiError::Malformed { url, reason: format!("more than {MAX_REPLY_BYTES} bytes") });
+            }
+            body.extend_from_slice(&chunk);
+        }
+        let mut response = Response::new(Bytes::from(body));
+        *response.status_mut() = incoming.status();
+        *response.headers_mut() = std::mem::take(incoming.headers_mut());
+        Ok(response)
+    }
+
     async fn attempt<T: DeserializeOwned + Default>(
         &self,
-        method: Method,
-        url: String,
-        body: Bytes,
+        member: usize,
+        request: &Request,
+        max_silence: Duration,
     ) -> Result<T, ApiError> {
-        let unreachable = |error: reqwest::Error| ApiError::Unreachable { url: url.clone(), reason: innermost(&error) };
-        let is_read = method == Method::GET;
-        let mut request = self.http.request(method, &url).body(body);
-        if let Some(token) = &self.token {
-            request = request.header("X-Consul-Token", token);
-        }
-        let mut response = request.send().await.map_err(unreachable)?;
+        let response = self.exchange(member, request, max_silence).await?;
         if response.headers().get("X-Consul-Results-Filtered-By-ACLs").is_some_and(|value| value == "true") {
             self.has_hidden_results.set(true);
         }
 
-        let mut reply = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(unreachable)? {
-            if reply.len() + chunk.len() > MAX_REPLY_BYTES {
-                return Err(ApiError::Malformed { url, reason: format!("more than {MAX_REPLY_BYTES} bytes") });
-            }
-            reply.extend_from_slice(&chunk);
-        }
-
+        let url = self.url(member, request);
+        let is_read = request.method == Method::GET;
+        let reply = response.body();
         match response.status().as_u16() {
             // Both a prefix without keys and an unknown route give 404, but only the prefix has this header.
             404 if is_read && response.headers().contains_key("X-Consul-Index") => Ok(T::default()),
             200 if !is_read && reply.is_empty() => Ok(T::default()),
             // A failed transaction describes its errors in JSON.
             status if status == 200 || (status == 409 && reply.starts_with(b"{")) => {
-                serde_json::from_slice::<Option<T>>(&reply)
+                serde_json::from_slice::<Option<T>>(reply)
                     .map(Option::unwrap_or_default)
                     .map_err(|error| ApiError::Malformed { url, reason: error.to_string() })
             }
-            status => Err(ApiError::Refused { url, status, body: String::from_utf8_lossy(&reply).trim().to_owned() }),
+            status => Err(ApiError::Refused { url, status, body: String::from_utf8_lossy(reply).trim().to_owned() }),
         }
     }
 }
@@ -216,9 +315,11 @@ impl Api {
 /// returns `origin` with `name` as its host, and a builder that resolves `name` to the addresses of `origin`.
 fn with_server_name(builder: ClientBuilder, origin: &str, name: &str) -> Result<(ClientBuilder, String), Failure> {
     let dialled = Url::parse(origin).map_err(|error| Failure::bad_args(error.to_string()))?;
-    let sockets = dialled
-        .socket_addrs(|| None)
-        .map_err(|error| ApiError::Unreachable { url: origin.to_owned(), reason: error.to_string() })?;
+    let sockets = dialled.socket_addrs(|| None).map_err(|error| ApiError::Unreachable {
+        url: origin.to_owned(),
+        reason: error.to_string(),
+        was_sent: false,
+    })?;
 
     let mut named = dialled.clone();
     match (named.set_host(Some(name)), named.domain()) {

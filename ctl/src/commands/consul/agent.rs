@@ -1,0 +1,68 @@
+//! `consul agent`: takes the place of Consul's agent on one machine.
+
+use std::{net::SocketAddr, rc::Rc};
+
+use serde_json::json;
+use tokio::net::TcpListener;
+
+use super::{Session, register::print_definitions};
+use crate::{
+    cli::{Globals, consul::ConsulAgent},
+    consul::{
+        Definitions, agent,
+        machine::{Link, Machine, Mode, Options, default_data_dir, host_name},
+    },
+    failure::{Failure, code},
+    print::{emit, escaped, escaped_json},
+};
+
+pub(super) async fn run(globals: &Globals, session: &Session, args: &ConsulAgent) -> Result<(), Failure> {
+    let invalid = |reason: String| Failure::new(code::INVALID_INPUT, reason);
+    let files = Definitions::read(&args.paths, Mode::Agent)?;
+    let node = args.node.clone().or_else(|| files.node_name.clone()).unwrap_or_else(host_name);
+    if node.trim().is_empty() {
+        return Err(Failure::bad_args("the node has no name; set --node"));
+    }
+    let addresses =
+        if args.listen.is_empty() { files.settings.listen_addresses().map_err(invalid)? } else { args.listen.clone() };
+    let data_dir = args.data_dir.clone().or_else(|| files.settings.data_dir());
+    let data_dir = data_dir.or_else(|| default_data_dir(&format!("agent {node}"), &args.paths));
+    let options = Options {
+        mode: Mode::Agent,
+        paths: args.paths.clone(),
+        allows_scripts: args.enable_script_checks,
+        interval: args.interval,
+        data_dir: Some(data_dir.ok_or_else(|| Failure::bad_args("this user has no home directory; set --data-dir"))?),
+        address: if args.advertise.is_some() {
+            args.advertise
+        } else {
+            files.settings.advertised().map_err(invalid)?
+        },
+    };
+    if args.dry_run {
+        let line = json!({ "node": { "name": node, "address": options.address, "meta": files.node_meta, "listen": addresses } });
+        emit((escaped_json(&line.to_string()) + "\n").as_bytes())?;
+        return print_definitions(&options, &files);
+    }
+
+    let link = Link::for_agent(args, &session.config, node.clone(), !globals.cert.is_empty())?;
+    // Bind first, so that a second agent fails before it touches the saved registrations.
+    let mut listeners = Vec::new();
+    for address in &addresses {
+        listeners.push(bind(*address).await?);
+    }
+    let machine = Rc::new(Machine::start(link, options, files).await?);
+    for listener in &listeners {
+        emit(format!("serving the node {} on {}\n", escaped(&node), listener.local_addr()?).as_bytes())?;
+    }
+    agent::serve(listeners, &machine);
+    machine.run().await
+}
+
+async fn bind(address: SocketAddr) -> Result<TcpListener, Failure> {
+    TcpListener::bind(address).await.map_err(|error| {
+        Failure::new(code::ERROR, format!("cannot listen on {address}: {error}")).hint(
+            "Stop Consul's agent, or set --listen. On a member's machine, give the member another address or port.",
+        )
+    })
+}

@@ -1,0 +1,233 @@
+//! The routes whose effect the agent must remember, or whose reply it completes.
+//!
+//! A member decides about each request first. If none can, a deregistration or a report still counts when it has the
+//! token of the registration, and reaches the cluster in a later round.
+
+use std::{
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use conclave_net::value::boolean;
+use http::{Method, Response, StatusCode};
+use percent_encoding::percent_decode_str;
+use serde_json::{Map, Value};
+use tokio::{task::spawn_local, time::timeout};
+
+use super::{Refusal, Reply};
+use crate::consul::{
+    Definition, Kind,
+    api::Request,
+    definitions::normalized_fields,
+    local_check::{CRITICAL, PASSING, Runnable, WARNING, is_script},
+    machine::{Entry, Key, LIVENESS_CHECK, Machine, Maintenance, NODE_MAINTENANCE, Report, Token, maintenance_id},
+    text,
+};
+
+/// How long a change waits for earlier ones, and for a round.
+const TURN_TIMEOUT: Duration = Duration::from_secs(60);
+
+enum Change {
+    Register(Kind),
+    Deregister(Key),
+    /// Holds the ID of the check that shows the maintenance.
+    Maintenance(String),
+}
+
+struct Call {
+    machine: Rc<Machine>,
+    request: Request,
+    token: Token,
+}
+
+pub(super) async fn dispatch(machine: Rc<Machine>, request: Request, token: Token) -> Reply {
+    let route = request.route().to_owned();
+    let call = Call { machine, request, token };
+    if call.request.method == Method::GET && route == "agent/checks" {
+        return call.list_checks().await;
+    }
+    if call.request.method != Method::PUT {
+        return call.forward().await;
+    }
+    if call.machine.is_name_taken() && (route.starts_with("agent/") || route == "session/create") {
+        return Err(Refusal::internal("another running machine has this agent's node name; set node_name or --node"));
+    }
+
+    let decoded = |id: &str| percent_decode_str(id).decode_utf8_lossy().into_owned();
+    let segments: Vec<_> = route.splitn(4, '/').collect();
+    let change = match segments[..] {
+        ["agent", "service", "register"] => Change::Register(Kind::Service),
+        ["agent", "check", "register"] => Change::Register(Kind::Check),
+        ["agent", "service", "deregister", id] => Change::Deregister((Kind::Service, decoded(id))),
+        ["agent", "check", "deregister", LIVENESS_CHECK] => {
+            return Err(Refusal::invalid(format!("{LIVENESS_CHECK} is the agent's own check")));
+        }
+        ["agent", "check", "deregister", id] => Change::Deregister((Kind::Check, decoded(id))),
+        ["agent", "service", "maintenance", id] => Change::Maintenance(maintenance_id(&decoded(id))),
+        ["agent", "maintenance"] => Change::Maintenance(NODE_MAINTENANCE.to_owned()),
+        ["agent", "check", verb, id] => return to_the_end(call.report(verb.to_owned(), decoded(id))).await,
+        ["agent", "reload"] => return to_the_end(call.reload()).await,
+        _ => return call.forward().await,
+    };
+    to_the_end(call.change(change)).await
+}
+
+/// Continues even if the client disconnects, because the agent must learn what the member did.
+async fn to_the_end(work: impl Future<Output = Reply> + 'static) -> Reply {
+    spawn_local(work).await.map_err(|error| Refusal::internal(error.to_string()))?
+}
+
+fn is_accepted(reply: &Reply) -> bool {
+    reply.as_ref().is_ok_and(|response| response.status() == StatusCode::OK)
+}
+
+/// Whether the cluster is unavailable, or has lost the registration.
+fn is_undecided(reply: &Reply) -> bool {
+    reply.as_ref().ok().is_none_or(|response| matches!(response.status().as_u16(), 404 | 500))
+}
+
+impl Call {
+    async fn forward(&self) -> Reply {
+        self.send(self.request.clone()).await
+    }
+
+    async fn send(&self, request: Request) -> Reply {
+        Ok(self.machine.link.api.forward(request).await?)
+    }
+
+    fn json_body(&self) -> Result<Value, Refusal> {
+        let body = &self.request.body[..];
+        serde_json::from_slice(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body))
+            .map_err(|error| Refusal::invalid(format!("Request decode failed: {error}")))
+    }
+
+    async fn change(self, change: Change) -> Reply {
+        let turn = timeout(TURN_TIMEOUT, self.machine.turn.lock()).await;
+        let _turn = turn.map_err(|_| Refusal::internal("earlier registrations are still waiting for the cluster"))?;
+        let reply = match change {
+            Change::Register(kind) => self.register(kind).await,
+            Change::Deregister(key) => self.deregister(&key).await,
+            Change::Maintenance(id) => self.set_maintenance(id).await,
+        };
+        if is_accepted(&reply) {
+            self.machine.save().await.map_err(Refusal::internal)?;
+        }
+        reply
+    }
+
+    async fn register(&self, kind: Kind) -> Reply {
+        let definition = Definition::from_request(kind, self.json_body()?).map_err(Refusal::invalid)?;
+        if definition.checks().iter().any(is_script) {
+            return Err(Refusal::internal(
+                "Scripts are disabled on this agent from remote calls; define the check in a file",
+            ));
+        }
+        if definition.checks().iter().any(|check| check["id"] == LIVENESS_CHECK) {
+            return Err(Refusal::invalid(format!("Invalid check: {LIVENESS_CHECK} is the agent's own check")));
+        }
+        let entry = Entry::new(definition, self.token.clone(), Runnable::FOR_PROGRAMS)
+            .map_err(|reason| Refusal::invalid(format!("Invalid check: {reason}")))?;
+        let reply = self.send(Request { body: entry.first_body().to_string().into(), ..self.request.clone() }).await;
+        if !is_accepted(&reply) {
+            return reply;
+        }
+
+        // Without this listing, the next round only registers the entry once more.
+        let listing =
+            self.send(self.machine.link.request(Method::GET, "agent/services", &self.token, Bytes::new())).await;
+        let services: Option<Value> = listing.ok().and_then(|response| serde_json::from_slice(response.body()).ok());
+        let replaces_checks =
+            self.request.parameter("replace-existing-checks").is_some_and(|value| boolean(&value) != Some(false));
+        self.machine.adopt(entry, replaces_checks, &services.unwrap_or_default());
+        reply
+    }
+
+    async fn deregister(&self, key: &Key) -> Reply {
+        let reply = self.forward().await;
+        let is_owner = self.machine.entry(key).is_some_and(|entry| *entry.token.borrow() == self.token);
+        if is_accepted(&reply) {
+            self.machine.mark_deregistered(key);
+        } else if !is_owner || !is_undecided(&reply) {
+            return reply;
+        }
+        self.machine.remove(key);
+        Ok(Response::default())
+    }
+
+    async fn set_maintenance(&self, id: String) -> Reply {
+        let reply = self.forward().await;
+        if is_accepted(&reply) {
+            let mut all = self.machine.maintenance.borrow_mut();
+            if self.request.parameter("enable").and_then(|value| boolean(&value)) == Some(true) {
+                all.insert(id, Maintenance { path: self.request.path.clone(), token: self.token.clone() });
+            } else {
+                all.remove(&id);
+            }
+        }
+        reply
+    }
+
+    /// The status and output of a report, or `None` if it is invalid.
+    fn reported(&self, verb: &str) -> Option<(&'static str, String)> {
+        let status = match verb {
+            "pass" => PASSING,
+            "warn" => WARNING,
+            "fail" => CRITICAL,
+            "update" => {
+                let fields = normalized_fields(self.json_body().ok()?, "a report").ok()?;
+                let status = [PASSING, WARNING, CRITICAL].into_iter().find(|status| fields["status"] == *status)?;
+                return Some((status, text(&fields, "output").to_owned()));
+            }
+            _ => return None,
+        };
+        Some((status, self.request.parameter("note").unwrap_or_default()))
+    }
+
+    async fn report(self, verb: String, id: String) -> Reply {
+        let mut checks = self.machine.checks_named(&id);
+        if id == LIVENESS_CHECK || checks.iter().any(|check| check.local.is_some()) {
+            return Err(Refusal::internal(format!("CheckID {id:?} does not have associated TTL")));
+        }
+        let at = Instant::now();
+        let reply = self.forward().await;
+
+        // If several services have the check, the member may have applied the report to only some of them.
+        if !is_accepted(&reply) || checks.len() > 1 {
+            checks.retain(|check| *check.token.borrow() == self.token);
+        }
+        let counts = !checks.is_empty() && (is_accepted(&reply) || is_undecided(&reply));
+        let Some((status, output)) = self.reported(&verb).filter(|_| counts) else { return reply };
+        for check in checks {
+            check.record(Report { status: status.to_owned(), output: output.clone(), at });
+        }
+        if !is_accepted(&reply) {
+            self.machine.round_due.notify_one();
+        }
+        Ok(Response::default())
+    }
+
+    async fn reload(self) -> Reply {
+        // A heartbeat changes nothing, and tells whether the caller may write the node.
+        let reply = self.send(self.machine.heartbeat(&self.token)).await;
+        if is_accepted(&reply) {
+            self.machine.reload().await.map_err(|failure| Refusal::internal(failure.text()))?;
+            self.machine.synchronize().await?;
+        }
+        reply
+    }
+
+    /// The members know every check that runs here as a TTL check.
+    async fn list_checks(&self) -> Reply {
+        let response = self.forward().await?;
+        let Ok(mut listed) = serde_json::from_slice::<Map<String, Value>>(response.body()) else { return Ok(response) };
+        listed.remove(LIVENESS_CHECK);
+        for (id, fields) in &mut listed {
+            let kind = self.machine.checks_named(id).iter().find_map(|check| Some(check.local.as_ref()?.kind));
+            if let Some((field, kind)) = fields.get_mut("Type").zip(kind) {
+                *field = kind.into();
+            }
+        }
+        Ok(response.map(|_| Value::Object(listed).to_string().into()))
+    }
+}

@@ -1,0 +1,133 @@
+//! A machine's connection to the cluster, and its tokens.
+
+use std::{cell::RefCell, fs, path::Path};
+
+use bytes::Bytes;
+use conclave_net::reload::Live;
+use http::Method;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::{
+    cli::consul::ConsulAgent,
+    client::Config,
+    consul::{Api, ApiError, api::Request, settings::Settings},
+    failure::Failure,
+};
+
+/// Makes a member ignore the user of the connection's certificate.
+const ANONYMOUS: &str = "anonymous";
+
+/// Whose rights a request has.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Token {
+    /// Those of this command. No request of a program ever has them.
+    Own,
+    /// Those of a program that sent no token.
+    Default,
+    Given(String),
+}
+
+#[derive(Default)]
+struct TokenSource {
+    file: Option<Live<String>>,
+    /// The token in Consul's configuration, or empty.
+    configured: RefCell<String>,
+}
+
+impl TokenSource {
+    fn new(flag: &'static str, file: Option<&Path>) -> Result<Self, Failure> {
+        let Some(path) = file.map(Path::to_owned) else { return Ok(Self::default()) };
+        let live = Live::new("token", vec![path.clone()], move || {
+            read_token(&path).map_err(|reason| format!("cannot read {flag} {}: {reason}", path.display()))
+        });
+        Ok(Self { file: Some(live.map_err(Failure::bad_args)?), ..Self::default() })
+    }
+
+    fn in_file(&self) -> Option<String> {
+        Some(String::clone(&self.file.as_ref()?.recent().value))
+    }
+
+    fn configured(&self) -> Option<String> {
+        Some(self.configured.borrow().clone()).filter(|token| !token.is_empty())
+    }
+}
+
+fn read_token(path: &Path) -> Result<String, String> {
+    let content = fs::read_to_string(path).map_err(|error| error.to_string())?;
+    let token = content.trim_start_matches('\u{feff}').trim();
+    if token.is_empty() || token.contains(char::is_control) {
+        return Err("expected one line with a token".to_owned());
+    }
+    Ok(token.to_owned())
+}
+
+pub(crate) struct Link {
+    pub(crate) api: Api,
+    config: Config,
+    /// The node that every request names. Without one, the members go by the source address.
+    pub(super) node: Option<String>,
+    own: TokenSource,
+    default: TokenSource,
+    has_certificate: bool,
+}
+
+impl Link {
+    pub(crate) fn new(members: &[String], config: &Config) -> Result<Self, Failure> {
+        Ok(Self {
+            api: Api::cluster(members, config)?,
+            config: config.clone(),
+            node: None,
+            own: TokenSource::default(),
+            default: TokenSource::default(),
+            has_certificate: false,
+        })
+    }
+
+    pub(crate) fn for_agent(
+        args: &ConsulAgent,
+        config: &Config,
+        node: String,
+        has_certificate: bool,
+    ) -> Result<Self, Failure> {
+        let link = Self {
+            node: Some(node),
+            own: TokenSource::new("--token-file", args.token_file.as_deref())?,
+            default: TokenSource::new("--default-token-file", args.default_token_file.as_deref())?,
+            has_certificate,
+            ..Self::new(&args.to, config)?
+        };
+        link.api.start_at_random_member();
+        Ok(link)
+    }
+
+    pub(super) fn use_tokens_of(&self, settings: &Settings) {
+        self.own.configured.replace(settings.agent_token.clone());
+        self.default.configured.replace(settings.default_token.clone());
+    }
+
+    fn secret(&self, token: &Token) -> Option<String> {
+        let default = || self.default.in_file().or_else(|| self.default.configured());
+        match token {
+            Token::Given(secret) => Some(secret.clone()),
+            Token::Default => default().or_else(|| self.has_certificate.then(|| ANONYMOUS.to_owned())),
+            Token::Own => {
+                let from_flags = self.own.in_file().or_else(|| self.config.consul_token());
+                from_flags.or_else(|| self.own.configured()).or_else(default)
+            }
+        }
+    }
+
+    pub(crate) fn request(&self, method: Method, path: &str, token: &Token, body: Bytes) -> Request {
+        Request { method, path: path.to_owned(), token: self.secret(token), node: self.node.clone(), body }
+    }
+
+    pub(super) async fn get(&self, path: &str, token: &Token) -> Result<Value, ApiError> {
+        self.api.call(&self.request(Method::GET, path, token, Bytes::new())).await
+    }
+
+    pub(super) async fn put(&self, path: &str, token: &Token, body: &Value) -> Result<(), ApiError> {
+        self.api.call::<Value>(&self.request(Method::PUT, path, token, body.to_string().into())).await.map(drop)
+    }
+}
