@@ -8,7 +8,10 @@
 use std::time::Duration;
 
 use conclave_node::{
-    peers::{admission::HandshakeStatus, bootstrap::GRACE_PERIOD},
+    peers::{
+        admission::HandshakeStatus,
+        bootstrap::{GRACE_PERIOD, Objection},
+    },
     startup::{Prepared, bootstrap::StartRole},
 };
 use conclave_storage::failure::Failure;
@@ -68,6 +71,7 @@ async fn wait_for_admission(role: StartRole, peers: &Peers, stop_signals: &mut S
     let mut handshake = peers.handshake_status();
     let started = tokio::time::Instant::now();
     let mut next_log = WAITING_LOG_INTERVAL;
+    let mut has_logged_objection = false;
     loop {
         let absent: Vec<_> = match &*handshake.borrow_and_update() {
             HandshakeStatus::All => Vec::new(),
@@ -75,10 +79,15 @@ async fn wait_for_admission(role: StartRole, peers: &Peers, stop_signals: &mut S
             HandshakeStatus::Removed { by } => return Err(causes::removed(peers.member(), *by)),
             HandshakeStatus::Waiting(members) => members.iter().map(|member| format!("{:x}", member.0)).collect(),
         };
-        if role == StartRole::Initial
-            && let Some(objection) = peers.gate().objection()
-        {
-            return Err(causes::cluster_exists(&objection));
+        let objection = peers.gate().objection().filter(|_| role == StartRole::Initial);
+        if let Some(objection) = &objection {
+            if objection.peer.cluster == peers.gate().identity().cluster {
+                return Err(causes::cluster_exists(objection));
+            }
+            if !has_logged_objection {
+                has_logged_objection = true;
+                next_log = Duration::ZERO;
+            }
         }
 
         let members = absent.join(",");
@@ -97,12 +106,9 @@ async fn wait_for_admission(role: StartRole, peers: &Peers, stop_signals: &mut S
 
         if waited >= next_log {
             next_log = waited + WAITING_LOG_INTERVAL;
-            let hint = "start them; if they were removed, start this member with --initial-cluster-state=existing";
-            tracing::info!(members, hint, "first start is waiting for more initial members");
-            for member in peers.gate().unidentified() {
-                let member = format_args!("{:x}", member.0);
-                let hint = "it may hold the cluster's data; correct the connection error, or stop that member";
-                tracing::warn!(%member, hint, "first start is waiting for a member that answers but fails the handshake");
+            match &objection {
+                Some(objection) => log_other_cluster(objection, &members),
+                None => log_absent(peers, &members),
             }
         }
 
@@ -114,5 +120,24 @@ async fn wait_for_admission(role: StartRole, peers: &Peers, stop_signals: &mut S
             }
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
+    }
+}
+
+fn log_other_cluster(Objection { peer, peer_urls, .. }: &Objection, absent: &str) {
+    let urls = peer_urls.join(",");
+    let reason = format!("member {:x} of cluster {:x} at {urls} has data", peer.member.0, peer.cluster.0);
+    let hint = "this member's data directory is empty. If it belongs to that cluster, whose IDs change in a restore or \
+                recovery, mount its data directory or replace the member. A new cluster starts once that cluster has \
+                stopped and all initial members run";
+    tracing::warn!(reason, absent, hint, "first start is waiting because it met another cluster");
+}
+
+fn log_absent(peers: &Peers, members: &str) {
+    let hint = "start them; if they were removed, start this member with --initial-cluster-state=existing";
+    tracing::info!(members, hint, "first start is waiting for more initial members");
+    for member in peers.gate().unidentified() {
+        let member = format_args!("{:x}", member.0);
+        let hint = "it may hold the cluster's data; correct the connection error, or stop that member";
+        tracing::warn!(%member, hint, "first start is waiting for a member that answers but fails the handshake");
     }
 }

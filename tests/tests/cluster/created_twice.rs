@@ -3,8 +3,10 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
+use conclave_node::peers::bootstrap::GRACE_PERIOD;
 use conclave_tests::{
     cluster::{Cluster, eventually},
+    delay::delay,
     etcdctl::Bare,
     pki::{CertOptions, CertificateAuthority},
     process::{Kind, conclavectl},
@@ -44,17 +46,27 @@ async fn recover_survivor(cluster: &mut Cluster) -> Result<()> {
 }
 
 #[tokio::test]
-async fn empty_members_exit_beside_a_member_with_new_ids() -> Result<()> {
+async fn empty_members_wait_while_a_member_with_new_ids_has_data() -> Result<()> {
     let mut cluster = lose_two_directories().await?;
     recover_survivor(&mut cluster).await?;
 
     (0..2).try_for_each(|n| cluster.spawn(n))?;
     let cause = format!("{} has data", cluster.members[SURVIVOR].peer_url());
     for n in 0..2 {
-        let (status, log) = cluster.ended(n).await?;
-        ensure!(status.code() == Some(78) && log.contains(&cause), "{log}");
+        cluster.wait_for_log(n, &cause).await?;
     }
-    assert_value(&cluster, SURVIVOR, "key", "first").await
+    assert_value(&cluster, SURVIVOR, "key", "first").await?;
+    cluster.kill(SURVIVOR)?;
+    delay(GRACE_PERIOD + GRACE_PERIOD / 3, "a majority must not start when the survivor falls silent").await;
+    ensure!(!cluster.logs().contains("starting without some initial members"), "{}", cluster.logs());
+
+    // With the last directory emptied too, the cluster has been created again machine by machine.
+    fs::remove_dir_all(&cluster.members[SURVIVOR].data_dir)?;
+    cluster.spawn(SURVIVOR)?;
+    for n in 0..3 {
+        assert_value(&cluster, n, "key", "").await?;
+    }
+    Ok(())
 }
 
 #[tokio::test]

@@ -80,13 +80,27 @@ struct GateState<Io: LogIo> {
     known: KnownPeers<Io>,
     /// The peers that accepted a hello of this process, with their incarnations.
     accepted: BTreeMap<MemberId, u64>,
-    /// The first refused handshake with a peer that has data. Unlike `unidentified`, no later handshake clears it.
+    /// A refused handshake with a peer that has data: the first within this cluster, or else the latest. Unlike
+    /// `unidentified`, no later handshake clears it.
     objection: Option<Objection>,
+    /// How long the first start had waited when it noticed `objection`.
+    objection_noticed: Option<Duration>,
     /// Members that answered the last attempt to connect, without showing whether they have data.
     unidentified: BTreeSet<MemberId>,
 }
 
 impl<Io: LogIo> GateState<Io> {
+    /// Returns whether an objection still holds back a first start.
+    ///
+    /// One from another cluster lapses once that cluster has fallen silent and *all* initial members have accepted this
+    /// directory. That is how a cluster is created again on the same machines, one at a time.
+    fn objection_stands(&mut self, local: &LocalIdentity, waited: Duration) -> bool {
+        let Some(objection) = &self.objection else { return false };
+        let is_silent = waited.saturating_sub(*self.objection_noticed.get_or_insert(waited)) >= bootstrap::GRACE_PERIOD;
+        let has_accepted = |member: &MemberId| *member == local.member || self.accepted.contains_key(member);
+        objection.peer.cluster == local.cluster || !is_silent || !self.member_list.members.keys().all(has_accepted)
+    }
+
     /// Classifies a peer as a current, removed or unknown member. With `may_be_guest`, an unlisted peer counts as
     /// current while there is room for guests. The reply tells the peer the result.
     ///
@@ -185,6 +199,7 @@ impl<Io: LogIo> Gate<Io> {
                 known,
                 accepted: BTreeMap::new(),
                 objection: None,
+                objection_noticed: None,
                 unidentified: BTreeSet::new(),
             }),
         }
@@ -315,13 +330,16 @@ impl<Io: LogIo> Gate<Io> {
         let heeds_objections = self.role != StartRole::Restored && !bootstrap::is_late(&self.identity, &state.known);
         let peer_has_data = peer.last > LogIndex(0);
         if heeds_objections && peer_has_data && !mutants::is(Mutant::RefusalCountsAsAbsence) {
-            state.objection.get_or_insert(Objection { peer, peer_urls, rejection });
+            if state.objection.as_ref().is_none_or(|earlier| earlier.peer.cluster != self.identity.cluster) {
+                state.objection = Some(Objection { peer, peer_urls, rejection });
+                state.objection_noticed = None;
+            }
             self.record_cluster_seen(&mut state)?;
         }
         Ok(())
     }
 
-    /// Returns the first sign that the cluster which this member would create exists already.
+    /// Returns a sign that the cluster which this member would create exists already.
     #[must_use]
     pub fn objection(&self) -> Option<Objection> {
         self.lock().objection.clone()
@@ -368,8 +386,9 @@ impl<Io: LogIo> Gate<Io> {
     /// # Errors
     /// Fails if the decision cannot be stored.
     pub fn try_start(&self, waited: Duration) -> io::Result<bool> {
-        let GateState { member_list, known, accepted, objection, unidentified, .. } = &mut *self.lock();
-        let cluster_may_exist = objection.is_some() || !unidentified.is_empty();
+        let mut state = self.lock();
+        let cluster_may_exist = state.objection_stands(&self.identity, waited) || !state.unidentified.is_empty();
+        let GateState { member_list, known, accepted, .. } = &mut *state;
         if cluster_may_exist && self.role == StartRole::Initial && !bootstrap::is_late(&self.identity, known) {
             return Ok(false);
         }

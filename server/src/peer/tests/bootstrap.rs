@@ -201,6 +201,27 @@ fn any_refusal_by_a_member_with_data_stops_a_first_start() {
 }
 
 #[test]
+fn only_another_clusters_objection_lapses_and_only_once_all_members_accept() {
+    for (cluster_id, lapses) in [(0xd, true), (0xc, false)] {
+        let [a, b, c] = cluster();
+        let object = |cluster_id| {
+            let survivor = with_other_ids(cluster_id, StartRole::Established);
+            let hello = survivor.gate.hello(MemberId(8), Purpose::Control, LogIndex(5));
+            a.gate.validate_hello(&hello, LogIndex(0)).unwrap().admitted.unwrap_err();
+        };
+        assert!(b.starts_with(&[&a]));
+        object(cluster_id);
+        assert!(!a.starts_with(&[&b]));
+        assert!(!a.gate.try_start(5 * GRACE_PERIOD).unwrap(), "the absent member may be the one with data");
+
+        a.dial(&c).unwrap();
+        object(0xd);
+        assert!(!a.gate.try_start(6 * GRACE_PERIOD).unwrap(), "the other cluster still runs");
+        assert_eq!(a.gate.try_start(7 * GRACE_PERIOD).unwrap(), lapses);
+    }
+}
+
+#[test]
 fn a_member_that_may_have_data_delays_a_first_start_while_it_answers() {
     let [a, b, _] = cluster();
     let recovering = with_other_ids(0xd, StartRole::Established);

@@ -7,6 +7,7 @@ use conclave_sim::situation::{Access, Condition};
 use conclave_tests::{
     client::{Client, in_time},
     cluster::{APP, Cluster, eventually},
+    drop_in::retry_until_ok,
     process::succeed,
     release::Release,
 };
@@ -172,9 +173,16 @@ async fn start_emptied(cluster: &mut Cluster, which: &[usize]) -> Result<()> {
     }
     for (&n, data_dir) in which.iter().zip(data_dirs) {
         let mut server = cluster.members[n].server.take().context("the member is not running")?;
-        ensure!(server.wait_until_ready().is_err(), "{} serves an empty store", cluster.members[n].name);
-        let code = server.ended()?.and_then(|status| status.code());
-        ensure!(code == Some(EXIT_IDENTITY), "exit code {code:?}: {}", server.log());
+        // Beside a cluster whose IDs a restore or recovery has changed, the member waits instead of exiting.
+        retry_until_ok(|| {
+            let code = server.ended()?.and_then(|status| status.code());
+            let log = server.log();
+            let is_waiting = code.is_none() && log.contains("because it met another cluster");
+            ensure!(code == Some(EXIT_IDENTITY) || is_waiting, "exit code {code:?}: {log}");
+            Ok(())
+        })?;
+        ensure!(!server.log().contains("ready to serve"), "{} serves an empty store", cluster.members[n].name);
+        server.kill()?;
         mount(cluster, n, data_dir)?;
     }
     Ok(())
