@@ -1,9 +1,12 @@
 //! `conversion`: checks, undoes or cleans up after the conversion of an etcd member's directory.
 
+use conclave_net::{dial, url::Endpoint};
 use conclave_offline::{
     conversion::{ConversionError, DryRun, DryRunReport, EtcdPaths},
     restore::Stage,
 };
+use conclave_state::members::Member;
+use futures::future::join_all;
 
 use crate::{
     cli::{Conversion, EtcdDirs, Globals},
@@ -11,11 +14,11 @@ use crate::{
     print::{Format, Progress, emit, humanize},
 };
 
-pub(super) fn run(globals: &Globals, command: Conversion) -> Result<(), Failure> {
+pub(super) async fn run(globals: &Globals, command: Conversion) -> Result<(), Failure> {
     match command {
         Conversion::Check { dirs, snapshot, scratch_dir, v2_deprecation } => {
             let dry_run = DryRun { paths: paths(dirs), snapshot, scratch_dir, drop_v2_keys: v2_deprecation.is_some() };
-            check(&dry_run, Format::parse(&globals.write_out)?)
+            check(&dry_run, Format::parse(&globals.write_out)?).await
         }
         // `abandon` undoes an unfinished conversion. It is a rollback that may never discard a write.
         Conversion::Abandon { dirs } => {
@@ -43,7 +46,7 @@ fn return_to_etcd(dirs: EtcdDirs, discard_writes: bool) -> Result<(), Failure> {
     emit(format!("Discarded {discarded}. etcd can start in this directory.\n").as_bytes())
 }
 
-fn check(dry_run: &DryRun, format: Format) -> Result<(), Failure> {
+async fn check(dry_run: &DryRun, format: Format) -> Result<(), Failure> {
     let render = match format {
         Format::Simple => as_text,
         Format::Json => as_json,
@@ -56,7 +59,7 @@ fn check(dry_run: &DryRun, format: Format) -> Result<(), Failure> {
         progress.report(|| format!("{verb} {}", humanize(bytes)));
     });
     progress.end();
-    let report = report.map_err(|error| match error {
+    let mut report = report.map_err(|error| match error {
         ConversionError::EtcdRunning(_) => failure(&error).hint(format!(
             "Run `conclavectl snapshot save check.db` against this member, and then `conclavectl conversion check {} \
              --snapshot=check.db`.",
@@ -69,8 +72,29 @@ fn check(dry_run: &DryRun, format: Format) -> Result<(), Failure> {
         _ => failure(&error),
     })?;
 
+    if report.is_etcd_running && report.members.len() > 1 {
+        let dialled = join_all(report.members.iter().map(dial_peer)).await;
+        report.blockers.extend(dialled.into_iter().filter_map(Result::err));
+    }
+
     emit(render(&report).as_bytes())?;
     if report.blockers.is_empty() { Ok(()) } else { Err(Failure::silent(code::ERROR)) }
+}
+
+/// etcd also works with a member that only dials the others, so a closed peer port may have gone unnoticed.
+async fn dial_peer(member: &Member) -> Result<(), ConversionError> {
+    let mut attempts = Vec::new();
+    for text in &member.peer_urls {
+        let connected = match Endpoint::parse(text) {
+            Ok(Endpoint::Network(url)) => dial::connect(None, &url.host, url.port).await.map(drop),
+            // A socket's path may be relative to etcd's working directory, which is unknown here.
+            Ok(Endpoint::Socket { .. }) => Ok(()),
+            Err(error) => Err(std::io::Error::other(error.to_string())),
+        };
+        let Err(error) = connected else { return Ok(()) };
+        attempts.push(format!("{text} ({error})"));
+    }
+    Err(ConversionError::UnreachablePeer { member: member.id.0, attempts: attempts.join(", ") })
 }
 
 fn as_text(report: &DryRunReport) -> String {
@@ -89,6 +113,10 @@ fn as_text(report: &DryRunReport) -> String {
         lines.push(format!("Member:   {:x}, {role}, {}", member.id.0, member.peer_urls.join(",")));
     }
     lines.extend(report.has_alarm.then(|| "Warning:  an alarm is active, and the conversion keeps it".to_owned()));
+    if !report.is_etcd_running && report.members.len() > 1 {
+        lines.push("Warning:  etcd is stopped, so the peer URLs were not tried".to_owned());
+    }
+    lines.push("Skipped:  etcd's flags and certificates, which this command cannot see".to_owned());
     lines.extend(report.blockers.iter().map(|blocker| format!("Blocker:  {blocker}")));
     lines.extend(report.blockers.is_empty().then(|| "Blockers: none".to_owned()));
     lines.join("\n") + "\n"

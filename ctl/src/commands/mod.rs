@@ -130,7 +130,7 @@ pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
         Command::Upgrade(command) => upgrade::run(globals, command).await,
         Command::Downgrade(command) => downgrade::run(globals, command).await,
         Command::Snapshot(command) => snapshot::run(globals, command).await,
-        Command::Conversion(command) => conversion::run(globals, command),
+        Command::Conversion(command) => conversion::run(globals, command).await,
         Command::Import(command) => import_export::import(globals, command),
         Command::Export(command) => import_export::export(&command),
         Command::Recover(args) => recover::run(globals, &args).await,

@@ -1,7 +1,7 @@
 //! Converts etcd's data into a scratch directory, to measure the conversion and find what would stop it.
 
 use std::{
-    fs::{self, DirBuilder},
+    fs::{self, DirBuilder, File},
     io,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
@@ -17,7 +17,7 @@ use conclave_state::{
 use conclave_storage::engine::EngineOptions;
 
 use super::{ConversionError, EtcdPaths, Phase, cleanup::delete, io_error};
-use crate::restore::{EtcdDir, Stage};
+use crate::restore::{EtcdDir, LockedFile, Stage};
 
 /// The name is fixed, so that the next run deletes what an interrupted one left.
 const SCRATCH: &str = "conversion-check";
@@ -41,6 +41,7 @@ pub struct DryRunReport {
     pub keys: u64,
     pub leases: u64,
     pub has_alarm: bool,
+    pub is_etcd_running: bool,
     pub members: Vec<Member>,
     /// The time to read, check and convert the data.
     pub duration: Duration,
@@ -91,7 +92,17 @@ impl DryRun {
         if members.iter().any(|member| members::is_url_in_use(&members, member.id, &member.peer_urls)) {
             blockers.push(ConversionError::InvalidMembers);
         }
-        Ok(DryRunReport { members, duration, needed_bytes, free_bytes: free_bytes(dir)?, blockers, ..measured })
+        let is_etcd_running =
+            File::open(self.paths.database()).is_ok_and(|file| LockedFile::try_shared(file).is_none());
+        Ok(DryRunReport {
+            is_etcd_running,
+            members,
+            duration,
+            needed_bytes,
+            free_bytes: free_bytes(dir)?,
+            blockers,
+            ..measured
+        })
     }
 }
 

@@ -87,6 +87,11 @@ pub enum ConversionError {
     #[error("etcd's member list is invalid")]
     InvalidMembers,
     #[error(
+        "member {member:x} does not answer at {attempts}. Unlike etcd, Conclave needs connections in both directions. \
+         Start the member, open its port, or correct its peer URLs"
+    )]
+    UnreachablePeer { member: u64, attempts: String },
+    #[error(
         "etcd's v2 store holds keys, or held some recently, and Conclave has no v2 store. Copy those that you need \
          to v3, then add `--v2-deprecation=write-only-drop-data` to convert without them"
     )]

@@ -16,7 +16,7 @@ pub(crate) struct LockedFile(File);
 impl LockedFile {
     /// Returns `None` if the file is locked exclusively. Other errors are ignored, so that a file system without locks
     /// can still be read.
-    pub(super) fn try_shared(file: File) -> Option<Self> {
+    pub(crate) fn try_shared(file: File) -> Option<Self> {
         Self::try_lock(file, FlockOperation::NonBlockingLockShared)
     }
 

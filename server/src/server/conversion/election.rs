@@ -20,7 +20,7 @@
 //!
 //! Each member publishes its state as a [`Ballot`] on its peer port, and polls the ballots of the others.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, io::ErrorKind, time::Duration};
 
 use conclave_net::tls::Dialer;
 use conclave_node::{
@@ -247,6 +247,16 @@ async fn poll(dialer: &Dialer, cluster: u64, member: &Member) -> Result<Option<A
             Ok(Some(_)) => errors.push(format!("{url}: it has another member or cluster ID")),
             Ok(None) if has_leader(dialer, cluster, member, url).await => return Ok(None),
             Ok(None) => errors.push(format!("{url}: it is not waiting to convert")),
+            // A peer checks the source address after the TLS handshake, and then closes without a reason.
+            Err(error)
+                if url.starts_with("https:")
+                    && matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) =>
+            {
+                errors.push(format!(
+                    "{url}: it closed the connection; check that this member's peer certificate names the address \
+                     that it connects from"
+                ));
+            }
             Err(error) => errors.push(format!("{url}: {error}")),
         }
     }

@@ -326,3 +326,22 @@ pub(super) fn assert_is_starting(address: std::net::SocketAddr, phase: &str) -> 
     }
     Ok(())
 }
+
+#[test]
+fn the_check_names_a_member_that_cannot_be_dialled() -> Result<()> {
+    let mut cluster = Cluster::unproxied(Kind::Etcd, 3, Vec::new())?;
+    ctl(&cluster, 0, "put key 1")?;
+    ensure!(shell(&cluster, 0, "conclavectl snapshot save check.db")?.status.success());
+    succeeds(&cluster, 0, "check --snapshot=check.db")?;
+
+    let (elsewhere, _) = free_ports()?;
+    cluster.kill(2)?;
+    cluster.members[2].flags.push(format!("--listen-peer-urls=http://{elsewhere}"));
+    cluster.spawn(2)?;
+    let blocker = format!("does not answer at {}", cluster.members[2].peer_url());
+    refuses(&cluster, 0, "check --snapshot=check.db", &blocker)?;
+
+    cluster.kill(0)?;
+    assert!(succeeds(&cluster, 0, "check")?.contains("the peer URLs were not tried"));
+    Ok(())
+}
