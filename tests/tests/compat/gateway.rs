@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    io::{BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpStream},
     process::Command,
 };
@@ -9,6 +10,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use conclave_tests::{
+    client::TIMEOUT,
     drop_in::retry_until_ok,
     json::{HttpResponse, post, send_request},
     pki::{self, CertOptions, CertificateAuthority},
@@ -356,6 +358,75 @@ fn streams_match_etcd() -> Result<()> {
         all.push(lines.into_iter().map(|line| plain(line, VOLATILE_FIELDS)).collect::<Vec<_>>());
     }
     assert_eq!(all[0], all[1]);
+    Ok(())
+}
+
+/// A streamed HTTP/1.1 response.
+struct Chunks(BufReader<TcpStream>);
+
+impl Chunks {
+    fn post(server: &Server, path: &str, body: &Value) -> Result<Self> {
+        let body = body.to_string();
+        let mut stream = TcpStream::connect(server.client)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        let request =
+            format!("POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        stream.write_all(request.as_bytes())?;
+
+        let mut reader = BufReader::new(stream);
+        let head: Vec<_> = (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+        ensure!(head.iter().any(|line| line.ends_with("chunked")), "{head:?}");
+        Ok(Self(reader))
+    }
+
+    /// Parses the next chunk as exactly one message. etcd may send a message's line break in a chunk of its own.
+    fn message(&mut self) -> Result<Option<Value>> {
+        loop {
+            let mut line = String::new();
+            self.0.read_line(&mut line)?;
+            let length = usize::from_str_radix(line.trim(), 16)?;
+            if length == 0 {
+                return Ok(None);
+            }
+            let mut chunk = vec![0; length + "\r\n".len()];
+            self.0.read_exact(&mut chunk)?;
+            if !chunk.trim_ascii().is_empty() {
+                let message = serde_json::from_slice(&chunk).with_context(|| format!("a chunk of {length} bytes"))?;
+                return Ok(Some(plain(message, VOLATILE_FIELDS)));
+            }
+        }
+    }
+}
+
+#[test]
+fn chunks_match_etcd() -> Result<()> {
+    let pair = Pair::start(&[])?;
+    let large = base64(&"v".repeat(100_000));
+    pair.assert_same("/v3/lease/grant", r#"{"ID": 77, "TTL": 600}"#)?;
+    pair.assert_same("/v3/election/campaign", &json!({ "name": "ZQ==", "lease": 77, "value": large }).to_string())?;
+    pair.assert_same("/v3/kv/put", &json!({ "key": "YQ==", "value": large }).to_string())?;
+
+    for (path, body, count) in [
+        ("/v3/watch", json!({ "create_request": { "key": "YQ==", "start_revision": 1 } }), 2),
+        ("/v3/election/observe", json!({ "name": "ZQ==" }), 1),
+        ("/v3/lease/keepalive", json!({ "ID": 77 }), 1),
+    ] {
+        let [etcd, conclave] = pair.0.each_ref().map(|server| -> Result<Vec<Value>> {
+            let mut chunks = Chunks::post(server, path, &body)?;
+            (0..count).map(|_| chunks.message()?.context("the stream ended")).collect()
+        });
+        ensure!(etcd.context("etcd")? == conclave.context("conclave")?, "the chunks of {path} differ");
+    }
+
+    // The two snapshots differ in size, so only their framing is compared.
+    for server in &pair.0 {
+        let mut chunks = Chunks::post(server, "/v3/maintenance/snapshot", &json!({}))?;
+        let mut bytes = 0;
+        while let Some(message) = chunks.message()? {
+            bytes += message["result"]["blob"].as_str().context("no blob")?.len();
+        }
+        ensure!(bytes > large.len(), "{} sent {bytes} bytes", server.kind.name());
+    }
     Ok(())
 }
 

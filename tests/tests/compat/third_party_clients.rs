@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use conclave_tests::{
     etcdctl::{Bare, Printed, without_numbers},
-    process::{Kind, Server, peers, root, run_to_end, skip},
+    process::{Kind, Options, Server, peers, root, run_to_end, skip},
     secured::{Ctl, TestCerts, secure},
 };
 
@@ -83,6 +83,22 @@ fn the_go_client_sees_no_difference() -> Result<()> {
 #[test]
 fn the_python_client_sees_no_difference() -> Result<()> {
     foreign("python")?.map_or(Ok(()), |program| assert_same_results(&program))
+}
+
+#[test]
+fn etcd3gw_receives_large_watch_responses() -> Result<()> {
+    let Some(program) = foreign("python")? else { return Ok(()) };
+    for kind in [Kind::Etcd, Kind::Conclave] {
+        let server = Server::start(kind, &Options::default())?;
+        let mut command = Command::new(program.with_file_name("python").join("bin/python"));
+        command.arg(root().join("tests/foreign/python/gateway.py")).env("no_proxy", "*");
+        command.args([server.client.ip().to_string(), server.client.port().to_string()]);
+
+        let ended = run_to_end(command)?;
+        let expected = "replay PUT 8000\nlarge PUT 1000000\nprefix DELETE 0\n";
+        ensure!(ended.status.success() && ended.stdout == expected, "{}: {ended:#?}", kind.name());
+    }
+    Ok(())
 }
 
 #[test]
