@@ -164,6 +164,10 @@ const HINTS: &[(&str, &str)] = &[
         "etcdserver: unhealthy cluster",
         "Voters must have been connected for five seconds. Check them with `conclavectl status`, then try again.",
     ),
+    (
+        "read replicas need feature level",
+        "A new cluster reaches that level once all its initial members run. Start or remove any that is down.",
+    ),
     ("too many learner members", "Promote or remove the existing learner, or raise --max-learners."),
     ("Peer URLs already exists", "A member with this URL is listed by `conclavectl member list`."),
     ("etcdserver: member not found", "`conclavectl member list` shows the members and their ids (hexadecimal)."),

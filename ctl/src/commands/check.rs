@@ -118,15 +118,17 @@ async fn perf(session: &Session, run: &CheckRun, prefix: &str) -> Result<(), Fai
 
     let writers = Writer::all(clients, prefix, PERF_KEY_BYTES, PERF_VALUE_BYTES);
     let load = load::run(Pacer::new(Some(rate), Some(PERF_DURATION), None), writers, &mut stop).await;
-    match load::delete_prefix(&mut client, prefix.as_bytes()).await {
+    let deleted = load::delete_prefix(&mut client, prefix.as_bytes()).await;
+    let is_cleaned_up = deleted.is_ok();
+    match deleted {
         Ok(revision) => compact_and_defragment(session, &mut client, run, revision).await?,
         Err(fault) => emit(format!("FAIL: Cleanup failed during key deletion: ERROR({})\n", fault.text()).as_bytes())?,
     }
     if load.stopped {
-        return Err(interrupted());
+        return Err(if is_cleaned_up { interrupted() } else { Failure::silent(code::INTERRUPTED) });
     }
 
-    let (text, passed) = evaluate(&load, rate);
+    let (text, passed) = evaluate(&load, rate, is_cleaned_up);
     emit(text.as_bytes())?;
     if passed { Ok(()) } else { Err(Failure::silent(code::ERROR)) }
 }
@@ -135,11 +137,11 @@ fn interrupted() -> Failure {
     Failure::new(code::INTERRUPTED, "the check was interrupted; its keys were deleted")
 }
 
-/// Returns the report, and whether all thresholds were met.
-fn evaluate(load: &Load, rate: f64) -> (String, bool) {
+/// Returns the report, and whether the check passed.
+fn evaluate(load: &Load, rate: f64, is_cleaned_up: bool) -> (String, bool) {
     let mut text = errors(load);
     let per_second = load.per_second();
-    let mut passed = text.is_empty();
+    let mut passed = text.is_empty() && is_cleaned_up;
     let mut report_check = |good: bool, pass: String, fail: String| {
         passed &= good;
         text += if good { &pass } else { &fail };
@@ -268,17 +270,23 @@ mod tests {
 
     #[test]
     fn results_match_etcdctl() {
-        let (text, passed) = evaluate(&load(1_500, Duration::from_millis(2)), 150.0);
+        let (text, passed) = evaluate(&load(1_500, Duration::from_millis(2)), 150.0, true);
         let expected = "PASS: Throughput is 151 writes/s\nPASS: Slowest request took 0.002000s\nPASS: Stddev is \
                         0.000000s\nPASS\n";
         assert_eq!((text.as_str(), passed), (expected, true));
         let mut bad = load(100, Duration::from_secs(9));
         bad.errors.insert("etcdserver: too many requests".to_owned(), 3);
-        let (text, passed) = evaluate(&bad, 150.0);
+        let (text, passed) = evaluate(&bad, 150.0, true);
         let lines: Vec<_> = text.lines().collect();
         assert_eq!(lines[..2], ["FAIL: too many errors", "FAIL: ERROR(etcdserver: too many requests) -> 3"]);
         assert_eq!(lines[2..4], ["FAIL: Throughput too low: 11 writes/s", "Slowest request took too long: 9.000000s"]);
         assert!(lines[4].starts_with("Stddev too high: 0.89") && lines[5] == "FAIL" && !passed, "{text}");
+    }
+
+    #[test]
+    fn a_check_that_leaves_its_keys_behind_fails() {
+        let (text, passed) = evaluate(&load(1_500, Duration::from_millis(2)), 150.0, false);
+        assert!(!passed && text.ends_with("\nFAIL\n"), "{text}");
     }
 
     #[test]

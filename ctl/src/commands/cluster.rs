@@ -6,14 +6,14 @@ use conclave_wire::{
     conclave::admin::v1::{self as admin, admin_client::AdminClient},
     etcdserverpb::{self as pb, cluster_client::ClusterClient},
 };
-use futures::{StreamExt, stream::FuturesUnordered};
+use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 
 use super::{Session, endpoint, member, rpc};
 use crate::{
     cli::{Cluster, Globals},
-    client::{Client, Fault, Repeat},
+    client::{Client, Endpoint, Fault, Repeat},
     failure::{Failure, code},
-    print::{Format, draw, emit, escaped},
+    print::{Format, draw, emit, escaped, warn},
 };
 
 pub(super) async fn run(globals: &Globals, command: Cluster) -> Result<(), Failure> {
@@ -33,7 +33,13 @@ pub(super) async fn run(globals: &Globals, command: Cluster) -> Result<(), Failu
             let id = member::parse_id(&args)?;
             let session = session(globals)?;
             let mut leader = connect_to_leader(&session).await?;
-            require_safe(rpc!(leader, Repeat::Yes, AdminClient.can_stop, admin::CanStopRequest { id })?, id, "stopped")
+            let expiry = find_expired_certificate(&session, &mut leader, id).await?;
+            // The quorum changes faster than certificates, so it is checked last.
+            let mut verdict = rpc!(leader, Repeat::Yes, AdminClient.can_stop, admin::CanStopRequest { id })?;
+            if let Some(reason) = expiry.filter(|_| verdict.allowed) {
+                verdict = admin::Verdict { allowed: false, reason, ..verdict };
+            }
+            require_safe(verdict, id, "stopped")
         }
         Cluster::Replace { args } => match args.as_slice() {
             [name] => replace_in_place(&session(globals)?, name).await,
@@ -108,6 +114,43 @@ async fn progress(session: &Session) -> Result<(), Failure> {
     emit(draw(&["ID", "ROLE", "LEADER", "MATCH INDEX", "LAG", "ACTIVITY", "PROMOTION"], &rows).as_bytes())
 }
 
+/// Describes a certificate that would keep the running member `id` from coming back: any of its own, or the peer
+/// certificate of a voter. The leader knows only its own, and open connections outlast their certificates.
+async fn find_expired_certificate(session: &Session, leader: &mut Client, id: u64) -> Result<Option<String>, Failure> {
+    let progress = rpc!(*leader, Repeat::Yes, AdminClient.progress, admin::ProgressRequest {})?;
+    let is_alive = |id: u64| progress.members.iter().any(|member| member.id == id && member.alive);
+    if !is_alive(id) {
+        return Ok(None);
+    }
+
+    let deadline = leader.deadline();
+    let mut members = member::list(leader, deadline, /* linearizable */ false).await?.members;
+    members.retain(|member| is_alive(member.id) && (member.id == id || !member.is_learner));
+    let expired = join_all(members.iter().map(|member| ports_with_expired_certificates(session, member))).await;
+    Ok(members.iter().zip(expired).find_map(|(member, ports)| {
+        let port = ports.into_iter().find(|port| member.id == id || matches!(port.as_str(), "peer" | "members"))?;
+        Some(format!(
+            "it could not rejoin, because the {port} certificate of {:?} has expired; renew it first",
+            member.name
+        ))
+    }))
+}
+
+async fn ports_with_expired_certificates(session: &Session, member: &pb::Member) -> Vec<String> {
+    let targets: Vec<_> = member.client_ur_ls.iter().filter_map(|url| Endpoint::parse(url).ok()).collect();
+    if targets.is_empty() {
+        return Vec::new();
+    }
+    let mut client = Client::new(session.config.with_targets(targets));
+    match rpc!(client, Repeat::Yes, AdminClient.info, admin::InfoRequest {}) {
+        Ok(info) => info.expired_certificates,
+        Err(fault) => {
+            warn(format_args!("cannot check the certificates of {:?}: {}", member.name, fault.text()));
+            Vec::new()
+        }
+    }
+}
+
 fn require_safe(response: admin::Verdict, id: u64, action: &str) -> Result<(), Failure> {
     let voters = format!("{} voters would be healthy, {} are needed", response.healthy, response.needed);
     if response.allowed {
@@ -179,6 +222,15 @@ async fn drain(session: &Session, undo: bool) -> Result<(), Failure> {
     let response = rpc!(client, Repeat::No, AdminClient.drain, admin::DrainRequest { undo })?;
 
     let id = response.header.unwrap_or_default().member_id;
+    let has_other_leader = response.leader != 0 && response.leader != id;
+    if !undo && !has_other_leader && has_other_voters(&mut client, id).await? {
+        return Err(Failure::new(
+            code::ERROR,
+            format!("member {id:x} is drained, but no other member leads the cluster"),
+        )
+        .hint("Check the other voters before you stop it. Then repeat this command, or end the drain with --undo."));
+    }
+
     let leader_text = if response.leader == 0 {
         "the leader is unknown".to_owned()
     } else {
@@ -186,6 +238,12 @@ async fn drain(session: &Session, undo: bool) -> Result<(), Failure> {
     };
     let state = if undo { "serves clients again" } else { "is ready to be stopped" };
     emit(format!("Member {id:16x} {state}; {leader_text}\n").as_bytes())
+}
+
+async fn has_other_voters(client: &mut Client, id: u64) -> Result<bool, Fault> {
+    let deadline = client.deadline();
+    let members = member::list(client, deadline, /* linearizable */ false).await?.members;
+    Ok(members.iter().any(|member| member.id != id && !member.is_learner))
 }
 
 async fn certificates(session: &Session) -> Result<(), Failure> {

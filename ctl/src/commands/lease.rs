@@ -112,12 +112,13 @@ async fn renew_until_expired(
     id: i64,
     on_renewal: &mut dyn FnMut(pb::LeaseKeepAliveResponse) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    // Every wait ends at this time, so a missed deadline counts as the lease's expiry.
+    // Every wait ends at this time, so a missed deadline counts as the lease's expiry once its TTL is known.
     let mut expiry = client.look_up(Deadline::after(FIRST_TTL)).await;
+    let mut was_renewed = false;
     loop {
         let mut renewals = match Renewals::open(client, expiry).await {
             Ok(renewals) => renewals,
-            Err(Fault::Deadline { .. }) => return Ok(()),
+            Err(Fault::Deadline { .. }) if was_renewed => return Ok(()),
             Err(fault) => return Err(fault.failure(code::BAD_CONNECTION)),
         };
 
@@ -130,10 +131,12 @@ async fn renew_until_expired(
                 Ok(response) => {
                     let ttl = Duration::from_secs(response.ttl.unsigned_abs());
                     expiry = Deadline::after(ttl);
+                    was_renewed = true;
                     on_renewal(response)?;
                     tokio::time::sleep((ttl / 3).max(MIN_RENEWAL_INTERVAL)).await;
                 }
-                Err(Fault::Deadline { .. }) => return Ok(()),
+                Err(Fault::Deadline { .. }) if was_renewed => return Ok(()),
+                Err(fault @ Fault::Deadline { .. }) => return Err(fault.failure(code::BAD_CONNECTION)),
                 // Only connection, election and stale token errors are retried.
                 Err(fault) if fault.is_unavailable() || client.can_reauthenticate(&fault.text()) => break fault,
                 Err(fault) => return Err(fault.failure(code::BAD_CONNECTION)),

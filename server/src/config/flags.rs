@@ -393,7 +393,7 @@ flags! {
         "zookeeper-reap-interval" Duration, "1m", Works, "Interval between deletions of empty containers and expired TTL znodes.";
         "zookeeper-enforce-quotas" Bool, "false", Works, "Reject znode writes that exceed a hard limit under /zookeeper/quota.";
         "zookeeper-sasl-users-file" Text, "", Works,
-            "File with a user:password line for each ZooKeeper user of SASL DIGEST-MD5. It is read at start.";
+            "File with a user:password line for each ZooKeeper user of SASL DIGEST-MD5. Reloaded when the file changes.";
         "zookeeper-super-digest" Text, "", Works,
             "The digest identity that bypasses znode ACLs, as USER:HASH, where HASH is the base64 SHA-1 of USER:PASSWORD.";
         "zookeeper-sasl-super-users" Text, "", Works, "SASL users that bypass znode ACLs, separated by commas.";

@@ -97,6 +97,9 @@ pub(crate) async fn defragment(api: &Api, message: Bytes) -> Result<Bytes, Statu
     let _: pb::DefragmentRequest = codec::decode(message)?;
     // If so configured, the gRPC health service reports `NOT_SERVING` while this guard lives. Calls still succeed.
     let _not_serving = api.busy.begin();
+    let compacted = api.handle.read_view().position.compacted;
     api.handle.defragment().await?;
+    // The rewrite keeps the history that a running snapshot or backup reads.
+    api.handle.reclaim_history(compacted).await?;
     Ok(codec::encode(&pb::DefragmentResponse::default()))
 }

@@ -108,3 +108,19 @@ async fn a_new_url_keeps_the_status_until_the_first_result() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn probes_follow_their_ca_file() -> Result<()> {
+    let trusted = TestCerts::new()?;
+    let renewed = TestCerts::new()?;
+    let target = secure(Kind::Conclave, renewed.flags("", &renewed.good, false))?;
+    let ca_flag = format!("--health-checks-ca-file={}", trusted.ca.file.display());
+    let (_cluster, client, ports) = start_with_consul(1, &[ALLOW_PROBES, &ca_flag]).await?;
+    let check =
+        json!({ "HTTP": format!("https://{}/version", target.client), "Interval": "200ms", "Status": "passing" });
+    ports[0].put(REGISTER, &json!({ "Name": "web", "Check": check }).to_string())?;
+    wait_for_health(&client, &[Critical]).await?;
+
+    std::fs::copy(&renewed.ca.file, &trusted.ca.file)?;
+    wait_for_health(&client, &[Passing]).await
+}

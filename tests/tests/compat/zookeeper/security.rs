@@ -74,6 +74,23 @@ async fn cluster_authentication_excludes_unverified_clients() -> Result<()> {
 }
 
 #[tokio::test]
+async fn logins_follow_the_users_file() -> Result<()> {
+    let (file, users) = users_file()?;
+    let (server, address) = start_member(&[&users]).await?;
+    enable_authentication(&server).await?;
+
+    for contents in ["ann:renewed\n", "an invalid file changes nothing"] {
+        fs::write(&file, contents)?;
+        for (login, expected) in [("ann:renewed", 0), ("ann:secret", Code::AuthRequired as i32)] {
+            let mut session = Session::open(address).await?;
+            session.succeed(&request::auth("digest", login)).await?;
+            assert_eq!(session.call(&request::read(Opcode::Exists, "/", false)).await?.code, expected, "{login}");
+        }
+    }
+    server.wait_for_log("failed to reload SASL user files").await
+}
+
+#[tokio::test]
 async fn unverified_clients_cannot_use_up_the_sessions() -> Result<()> {
     let ((_file, users), log_in) = (users_file()?, request::auth("digest", "ann:secret"));
     let flags = [users.as_str(), "--zookeeper-max-sessions=3", LONG_SESSIONS];
