@@ -1,6 +1,8 @@
-//! `conclavectl consul import` and `conclavectl consul register`.
+//! `conclavectl consul import`, `register` and `agent`.
 
-use std::{fs, net::TcpListener, process::Command};
+mod agent;
+
+use std::{fs, net::TcpListener, path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
@@ -18,6 +20,12 @@ use crate::applications::install;
 fn consul_command(to: Ports, line: &str) -> Result<Command> {
     let mut command = Command::new(conclavectl()?);
     command.arg("consul").args(line.split_whitespace()).arg(format!("--to={}", to.http));
+    Ok(command)
+}
+
+fn register_command(to: Ports, dir: &Path, flags: &str) -> Result<Command> {
+    let mut command = consul_command(to, &format!("register {} {flags}", dir.display()))?;
+    command.env("STATE_DIRECTORY", dir);
     Ok(command)
 }
 
@@ -234,6 +242,29 @@ fn an_import_from_consul_names_what_it_leaves_out() -> Result<()> {
 }
 
 #[test]
+fn a_restart_removes_what_the_files_have_lost_and_a_new_name_is_a_new_node() -> Result<()> {
+    let member = Member::start(&[])?;
+    let dir = tempfile::tempdir()?;
+    let start = |node: &str, rest: &str| {
+        fs::write(dir.path().join("a.hcl"), format!("node_name = {node:?}\nservice {{ name = \"web\" }}\n{rest}"))?;
+        Started::new(register_command(member.ports, dir.path(), "")?)
+    };
+
+    start("old", r#"check { name = "disk", ttl = "1h" }"#)?.until("check \"disk\" registered")?;
+    member.ports.put("agent/service/register", r#"{"Name":"direct"}"#)?;
+    assert_eq!(member.ports.get("health/service/web?passing")?, json!([]));
+    let restarted = start("old", "")?;
+    await_value(member.ports, "health/service/direct?passing", "/0/Checks/0/CheckID", &json!("serfHealth"))?;
+
+    member.ports.put("agent/maintenance?enable=true", "")?;
+    drop(restarted);
+    let _replacement = start("new", "")?;
+    await_value(member.ports, "health/service/web?passing", "/0/Node/Node", &json!("new"))?;
+    assert_eq!(member.ports.get("health/service/direct?passing")?, json!([]));
+    Ok(())
+}
+
+#[test]
 fn services_from_files_are_checked_reloaded_and_registered_after_a_loss() -> Result<()> {
     let member = Member::start(&[])?;
     let dir = tempfile::tempdir()?;
@@ -248,7 +279,7 @@ fn services_from_files_are_checked_reloaded_and_registered_after_a_loss() -> Res
     let db = json!({ "service": { "name": "db", "check": { "tcp": database.local_addr()?, "interval": "1s" } } });
     fs::write(dir.path().join("web.hcl"), web.replace("URL", &member.server.url()))?;
     fs::write(dir.path().join("db.json"), db.to_string())?;
-    let register = |flags: &str| consul_command(member.ports, &format!("register {} {flags}", dir.path().display()));
+    let register = |flags: &str| register_command(member.ports, dir.path(), flags);
     let await_check = |pointer: &str, expected: Value| await_value(member.ports, "agent/checks", pointer, &expected);
 
     assert!(run_to_end(register("")?)?.stderr.contains("needs --enable-script-checks"));
