@@ -280,6 +280,11 @@ impl Rocks {
         self.usage().logical_bytes()
     }
 
+    /// Includes flushed memtables that a cursor still reads.
+    pub(crate) fn memtable_memory(&self) -> u64 {
+        Family::STORED.into_iter().map(|family| self.property(family, "rocksdb.size-all-mem-tables")).sum()
+    }
+
     pub(crate) fn size(&self) -> Size {
         let usage = self.usage();
         let files = usage.file_bytes();

@@ -24,7 +24,7 @@ use arc_swap::{ArcSwap, Guard};
 use bytes::Bytes;
 use conclave_storage::{
     engine::{
-        Batch, CompactionRange, EngineOptions, Family, MARKER_FILES, MetaKey, OpenError, Size,
+        Batch, CompactionRange, EngineOptions, Family, MARKER_FILES, MemoryUse, MetaKey, OpenError, Size,
         backend::{Backend, RawReplacement, RawView, Scrub},
     },
     mutants::{self, Mutant},
@@ -151,6 +151,11 @@ impl Backend for Stores {
 
     fn size(&self) -> Size {
         self.current().size()
+    }
+
+    fn memory_use(&self) -> MemoryUse {
+        let memtables = self.current().memtable_memory();
+        MemoryUse { block_cache: self.cache.get_usage() as u64, memtables, ..MemoryUse::default() }
     }
 }
 

@@ -93,8 +93,9 @@ pub(crate) fn store(options: &EngineOptions, cache: &Cache) -> Options {
 
     // Unlink large files on a RocksDB thread, not in the reader that releases them.
     store.set_avoid_unnecessary_blocking_io(true);
-    // Without a WAL, every flush is recorded in the manifest. The default of 1 GB would slow start-up.
-    store.set_max_manifest_file_size(16 << 20);
+    // Without a WAL, every flush is recorded in the manifest. It must not outgrow a small store, or slow start-up.
+    // For a store with many tables, RocksDB raises this limit to six times the size of a fresh manifest.
+    store.set_max_manifest_file_size(1 << 20);
     store.set_manifest_preallocation_size(64 << 10);
 
     store.set_log_level(LogLevel::Warn);
@@ -121,8 +122,9 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
         _ => "",
     };
     // Evict the blocks of deleted tables, or rewrites of a small store would fill the whole cache.
-    // The higher the number, the longer RocksDB keeps looking for such blocks when few of them are cached.
-    let option_string = format!("uncache_aggressiveness=300;{option_string}");
+    // This number makes RocksDB look up every block, which costs little beside the rewrite. With 300, it gives up on a
+    // table whose first two dozen blocks are not cached.
+    let option_string = format!("uncache_aggressiveness=10000;{option_string}");
     let mut settings = Options::default().get_options_from_string(option_string).expect("RocksDB knows the options");
 
     // All levels compress alike, so that a file which overlaps no other moves down without being rewritten.

@@ -35,6 +35,7 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     shared.admission.write_metrics(&mut text);
     peers(&mut text, handle);
     store(&mut text, handle, shared);
+    store_memory(&mut text, handle);
     watchers(&mut text, handle);
     health(&mut text, &shared.health);
     certificates(&mut text, &shared.certificates);
@@ -324,6 +325,14 @@ fn store(text: &mut Text, handle: &Handle, shared: &Shared) {
         "The revision of the last compaction in store.",
         position.compacted.0,
     );
+}
+
+fn store_memory(text: &mut Text, handle: &Handle) {
+    let memory = handle.store_memory();
+    let mut gauge = |name, help, value: u64| text.single(name, Kind::Gauge, help, value);
+    gauge("conclave_store_block_cache_bytes", "Memory in the block cache, including memtables.", memory.block_cache);
+    gauge("conclave_store_memtable_bytes", "Memory in memtables, which hold unflushed writes.", memory.memtables);
+    gauge("conclave_store_value_cache_bytes", "Memory in the cache of recently written values.", memory.value_cache);
 }
 
 fn contents(text: &mut Text, handle: &Handle) {

@@ -1,4 +1,4 @@
-//! A steady turnover of a few keys does not keep rewriting the others.
+//! A steady turnover of a few keys does not keep rewriting the others, or fill the cache.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -48,4 +48,24 @@ fn updates_and_deletes_leave_most_tables_of_unchanged_keys_alone() {
     }
     // With all keys in the first level, and a compaction after each flush, it is eight times the unchanged data.
     assert!(written_mb < 2 * UNCHANGED_MB, "8 MB of updates wrote {written_mb} MB");
+}
+
+/// RocksDB looks for the cached blocks of a deleted table from its start, so only the end is read here.
+#[test]
+fn the_blocks_of_deleted_tables_leave_the_cache() {
+    const KEYS: u32 = 2048;
+    const HALF_BYTES: usize = 1 << 20;
+    let dir = tempfile::tempdir().unwrap();
+    let options = EngineOptions::default();
+    let cache = tuning::cache(&options);
+    let mut settings = tuning::family(Family::Cur, &options, &cache, &Arc::default());
+    settings.create_if_missing(true);
+    let db = DB::open(&settings, dir.path()).unwrap();
+
+    for round in 0..8 {
+        (0..KEYS).for_each(|key| db.put(key.to_be_bytes(), [round; 1024]).unwrap());
+        db.compact_range::<&[u8], &[u8]>(None, None);
+        (KEYS / 2..KEYS).for_each(|key| assert!(db.get(key.to_be_bytes()).unwrap().is_some()));
+    }
+    assert!((HALF_BYTES..3 * HALF_BYTES).contains(&cache.get_usage()), "{} bytes are cached", cache.get_usage());
 }

@@ -59,7 +59,7 @@ use conclave_state::{
     watch::Inbox,
 };
 use conclave_storage::{
-    engine::{Engine, Size},
+    engine::{Engine, MemoryUse, Size},
     types::{LogIndex, MemberId},
 };
 use conclave_wire::conclave::raft::v1::{Caller, command};
@@ -505,6 +505,12 @@ impl Handle {
     #[inline]
     pub fn size(&self) -> Size {
         self.engine.size()
+    }
+
+    /// The memory that the store holds.
+    #[must_use]
+    pub fn store_memory(&self) -> MemoryUse {
+        self.engine.memory_use()
     }
 
     /// The size as the quota counts it. etcd's status fields and metrics report this one, because tools compare them with the quota.

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Batch, CompactionRange, Engine, EngineOptions, Family, MetaKey, OpenError, Size};
+use super::{Batch, CompactionRange, Engine, EngineOptions, Family, MemoryUse, MetaKey, OpenError, Size};
 use crate::types::Revision;
 
 /// Opens stores that live in a directory.
@@ -61,6 +61,10 @@ pub trait Backend: Send + Sync {
     fn logical_bytes(&self) -> u64;
     /// The bytes that the store occupies, and an estimate of how many are live data.
     fn size(&self) -> Size;
+    /// The memory of the block cache and the memtables, if the backend has them.
+    fn memory_use(&self) -> MemoryUse {
+        MemoryUse::default()
+    }
 }
 
 /// The store after one batch.

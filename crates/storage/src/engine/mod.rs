@@ -255,6 +255,16 @@ pub struct Size {
     pub in_use: u64,
 }
 
+/// The memory that a store holds, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MemoryUse {
+    /// Cached blocks, indexes and filters, and the space that is reserved for `memtables`.
+    pub block_cache: u64,
+    pub memtables: u64,
+    /// The cache of recently written values.
+    pub value_cache: u64,
+}
+
 impl Engine {
     #[must_use]
     pub fn new(backend: Arc<dyn Backend>, options: &EngineOptions) -> Self {
@@ -393,6 +403,11 @@ impl Engine {
     #[must_use]
     pub fn size(&self) -> Size {
         self.backend.size()
+    }
+
+    #[must_use]
+    pub fn memory_use(&self) -> MemoryUse {
+        MemoryUse { value_cache: self.caches.recent.bytes() as u64, ..self.backend.memory_use() }
     }
 }
 

@@ -83,7 +83,6 @@ impl SeekCache {
         *self = Self::new(self.max_bytes);
     }
 
-    #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
         self.entries.iter().map(|(key, entry)| entry.bytes(key)).sum()
     }

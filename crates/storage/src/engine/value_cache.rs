@@ -168,9 +168,9 @@ impl ValueCache {
         }
     }
 
-    #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        self.values(Family::Cur).weight() as usize + self.seeks().families.iter().map(SeekCache::bytes).sum::<usize>()
+        let values: u64 = CACHED.into_iter().map(|family| self.values(family).weight()).sum();
+        values as usize + self.seeks().families.iter().map(SeekCache::bytes).sum::<usize>()
     }
 
     /// Clears the cache and runs `replace`, which swaps the store's contents. This counts as a batch, which earlier
