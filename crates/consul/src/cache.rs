@@ -6,7 +6,7 @@
 //! Each reply that is being sent holds a *charge*: a reservation from the member's memory budget, released on drop.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     sync::{Arc, Weak},
 };
 
@@ -23,6 +23,8 @@ use crate::{
 
 const CAPACITY_BYTES: u64 = 16 << 20;
 const EXPECTED_ENTRIES: usize = 1024;
+/// Fewer entries than this are not searched for outdated ones.
+const MIN_SWEPT_ENTRIES: usize = 64;
 
 /// An allowance for an entry's service name and bookkeeping.
 const OVERHEAD_BYTES: usize = 512;
@@ -56,12 +58,21 @@ impl Weighter<Key, Entry> for BySize {
 
 pub(crate) struct ReplyCache {
     entries: RefCell<Cache<Key, Entry, BySize>>,
+    /// Outdated entries are removed at this length: twice the length after the previous removal. Otherwise the replies
+    /// about services that are gone would fill the cache.
+    sweep_at: Cell<usize>,
     memory: Budget,
 }
 
 impl ReplyCache {
     pub(crate) fn new(memory: Budget) -> Self {
-        Self { entries: Cache::with_weighter(EXPECTED_ENTRIES, CAPACITY_BYTES, BySize).into(), memory }
+        let entries = Cache::with_weighter(EXPECTED_ENTRIES, CAPACITY_BYTES, BySize).into();
+        Self { entries, sweep_at: MIN_SWEPT_ENTRIES.into(), memory }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn entry_count(&self) -> usize {
+        self.entries.borrow().len()
     }
 
     /// Returns the reply, charged to the memory budget until it is dropped.
@@ -83,6 +94,11 @@ impl ReplyCache {
             };
             entry.charge.replace(Arc::downgrade(&charge));
             return Ok(attach(entry.body.clone(), charge));
+        }
+
+        if entries.len() >= self.sweep_at.get() {
+            entries.retain(|_, entry| entry.snapshot.strong_count() > 0);
+            self.sweep_at.set(MIN_SWEPT_ENTRIES.max(2 * entries.len()));
         }
 
         let (body, charge) = JsonReply::build(&self.memory, |out| {

@@ -200,3 +200,19 @@ fn a_reply_beyond_the_memory_budget_is_an_error_and_is_not_cached() {
     drop(held);
     assert!(get().unwrap().ends_with(b"}]"));
 }
+
+#[test]
+fn the_cache_drops_replies_about_services_that_are_gone() {
+    let cache = ReplyCache::new(Budget::unlimited());
+    let get = |service: &Arc<Service>| cache.get(service, ServiceView::Health, &Criteria::default(), "dc1").unwrap();
+    let lasting = snapshot(FULL);
+    let reply = get(&lasting);
+
+    for number in 0..1_000 {
+        let name = format!("job-{number}");
+        let instance = agent_service(format!(r#"{{"Name":"{name}"}}"#).as_bytes(), &remote()).unwrap();
+        get(&Catalog::from_instances(1, [instance]).service(&name).unwrap());
+    }
+    assert!(cache.entry_count() < 100);
+    assert_eq!(get(&lasting).as_ptr(), reply.as_ptr());
+}

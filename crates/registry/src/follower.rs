@@ -97,6 +97,8 @@ async fn follow(registry: &Registry, handle: &Handle) {
         // The catalog's index changes only if an instance does. A request that waits for the catalog ends the pause.
         if catalog.index() == index_before {
             let _ = timeout(BATCH_PAUSE, registry.demand.notified()).await;
+        } else {
+            registry.deferred_outputs.forget_ended(catalog);
         }
         yield_now().await;
     }

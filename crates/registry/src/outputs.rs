@@ -13,7 +13,7 @@ use std::{
 
 use conclave_storage::sync::lock;
 
-use crate::{Change, Check, Instance, InstanceKey, Registry};
+use crate::{Catalog, Change, Check, Instance, InstanceKey, Registry};
 
 /// The least time between two stored outputs of a check whose status is unchanged.
 const STORE_AFTER: Duration = Duration::from_secs(180);
@@ -37,6 +37,15 @@ impl Period {
             transitions: check.transitions,
         }
     }
+
+    /// A catalog that lags the store may not show the period yet, which must not count as its end.
+    fn has_ended(&self, catalog: &Catalog) -> bool {
+        let continues = |instance: Arc<Instance>| {
+            instance.create_revision == self.create_revision
+                && instance.checks.iter().any(|check| check.id == self.check && check.transitions <= self.transitions)
+        };
+        catalog.revision() >= self.create_revision && !catalog.instance(&self.instance).is_some_and(continues)
+    }
 }
 
 struct Output {
@@ -51,6 +60,8 @@ struct Output {
 struct Table {
     outputs: HashMap<Period, Output>,
     cleared_at: Option<Instant>,
+    /// The number of outputs that [`DeferredOutputs::forget_ended`] last kept.
+    kept: usize,
 }
 
 fn is_due(last: Option<Instant>, now: Instant) -> bool {
@@ -65,9 +76,9 @@ impl Table {
         if is_stored && self.outputs.is_empty() {
             return None;
         }
-        // Nothing else removes the entries of periods that have ended.
+        // A table that is more than half full never doubles, so `forget_ended` would not make room.
         if self.outputs.len() >= MAX_OUTPUTS && is_due(self.cleared_at, now) {
-            *self = Self { outputs: HashMap::new(), cleared_at: Some(now) };
+            *self = Self { cleared_at: Some(now), ..Self::default() };
         }
 
         let period = Period::of(instance, check);
@@ -89,6 +100,15 @@ impl Table {
 pub(crate) struct DeferredOutputs(Mutex<Table>);
 
 impl DeferredOutputs {
+    /// Removes the outputs of periods that have ended, if the table has doubled since the last removal.
+    pub(crate) fn forget_ended(&self, catalog: &Catalog) {
+        let mut table = lock(&self.0);
+        if table.outputs.len() > 2 * table.kept {
+            table.outputs.retain(|period, _| !period.has_ended(catalog));
+            table.kept = table.outputs.len();
+        }
+    }
+
     pub(crate) fn remember(&self, instance: &Instance, check: &Check, latest: &str, now: Instant) {
         lock(&self.0).update(instance, check, latest, now);
     }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::{instance, pb, tcp, ttl};
 use crate::{
-    Change, CheckKind,
+    Catalog, Change, CheckKind,
     Health::{Critical, Maintenance, Passing, Warning},
     Instance, Opinion, Options, Registry,
     monitor::{
@@ -151,6 +151,24 @@ fn a_changing_output_is_stored_every_few_minutes_or_with_a_new_status() {
         },
     );
     assert_eq!(stored, ["0", "1", "1", "181", "181", "183"]);
+}
+
+#[test]
+fn a_deferred_output_is_forgotten_with_its_instance_or_status() {
+    let current = Instance { create_revision: 5, ..instance([ttl()]) };
+    let is_kept = |catalog: Catalog| {
+        let registry = Registry::new(Options::default());
+        registry.deferred_outputs.remember(&current, &current.checks[0], "latest", Instant::now());
+        registry.deferred_outputs.forget_ended(&catalog);
+        &*registry.with_latest_outputs(&current.clone().into()).checks[0].output == "latest"
+    };
+    let mut with_new_status = current.clone();
+    with_new_status.checks[0].transitions += 1;
+
+    assert!(is_kept(Catalog::from_instances(6, [current.clone()])));
+    assert!(is_kept(Catalog::from_instances(4, [])), "the catalog lags");
+    assert!(!is_kept(Catalog::from_instances(6, [])));
+    assert!(!is_kept(Catalog::from_instances(6, [with_new_status])));
 }
 
 #[test]
