@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 
 test=(quick unit)
 verify=(cluster single compat faults tools situation_sample console site_sample other_tests doc_tests charts dependencies lint)
-soak=(long_tests situations site schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages semver fuzz sanitize)
+soak=(long_tests situations site ageing schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages semver fuzz sanitize)
 # These use the CPU while the other suites wait for their servers.
 busy=(unit other_tests doc_tests charts dependencies lint)
 
@@ -153,6 +153,18 @@ prove_semver() {
   for release in 191e86dd a9a5c95f; do
     "$checker" semver-checks --baseline-rev "$release" --release-type minor -p conclave-client -p conclave-proto
   done
+}
+
+# A short run must notice a planted leak. Then nothing may grow in an hour without it.
+prove_ageing() {
+  local ageing=(cargo run --quiet --locked --bin ageing --)
+  "${ageing[@]}" --minutes=15 --plant-leak >"$results/leak" 2>&1 || true
+  if ! grep -E '^\| member memory .* GREW' "$results/leak"; then
+    cat "$results/leak"
+    echo "the ageing test missed the planted leak"
+    return 1
+  fi
+  "${ageing[@]}"
 }
 
 # Tests marked `#[ignore = "long: …"]`.

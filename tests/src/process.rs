@@ -44,6 +44,20 @@ pub fn peak_memory_mb(pid: u32) -> Result<u64> {
     Ok(kb / 1024)
 }
 
+/// CPU time of another process with all threads that it ever had, in seconds.
+///
+/// # Errors
+/// If there is no such process.
+pub fn cpu_seconds(pid: u32) -> Result<f64> {
+    /// Ticks per second in Linux's user-space interface.
+    const USER_HZ: f64 = 100.0;
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    // The name may contain any character. Eleven fields follow it, then user and system time.
+    let (_, fields) = stat.rsplit_once(')').context("a name in brackets")?;
+    let ticks = fields.split_whitespace().skip(11).take(2).map(str::parse::<f64>).sum::<Result<f64, _>>()?;
+    Ok(ticks / USER_HZ)
+}
+
 /// A build of Conclave that runs wherever etcd would, so that a benchmark compares two builds.
 pub static ETCD_STAND_IN: OnceLock<PathBuf> = OnceLock::new();
 

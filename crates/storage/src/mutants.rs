@@ -375,3 +375,17 @@ pub fn is(mutant: Mutant) -> bool {
 pub const fn is(_mutant: Mutant) -> bool {
     false
 }
+
+/// The value of [`CHOICE`] that activates [`leak_for_lease`].
+pub const LEASE_LEAK: &str = "LeaseLeak";
+
+/// Leaks 100 bytes if [`LEASE_LEAK`] is chosen, which the ageing test must notice.
+///
+/// It needs debug assertions instead of the `mutants` feature, so that the test measures the same program with and
+/// without the leak. Releases have neither.
+pub fn leak_for_lease() {
+    static IS_CHOSEN: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
+    if cfg!(debug_assertions) && *IS_CHOSEN.get_or_init(|| std::env::var(CHOICE).is_ok_and(|name| name == LEASE_LEAK)) {
+        std::hint::black_box(Box::leak(Box::new([1_u8; 100])));
+    }
+}

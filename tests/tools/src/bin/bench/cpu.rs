@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+pub(crate) use conclave_tests::process::cpu_seconds as seconds_of;
 
 /// Returns this thread's CPU time in microseconds.
 ///
@@ -24,20 +25,6 @@ pub(crate) fn thread_us() -> Result<f64> {
 pub(crate) fn process_us() -> Result<f64> {
     let tasks = fs::read_dir("/proc/self/task")?;
     tasks.map(|task| read(&task?.path().join("schedstat"))).sum()
-}
-
-/// CPU time of another process with all threads that it ever had, in seconds.
-///
-/// # Errors
-/// If there is no such process.
-pub(crate) fn seconds_of(pid: u32) -> Result<f64> {
-    /// Ticks per second in Linux's user-space interface.
-    const USER_HZ: f64 = 100.0;
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The name may contain any character. Eleven fields follow it, then user and system time.
-    let (_, fields) = stat.rsplit_once(')').context("a name in brackets")?;
-    let ticks = fields.split_whitespace().skip(11).take(2).map(str::parse::<f64>).sum::<Result<f64, _>>()?;
-    Ok(ticks / USER_HZ)
 }
 
 /// Returns the CPU time of the threads whose names start with `prefix`. It is more precise than [`seconds_of`].
