@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use crate::situations::{NOW_S, settled};
+use crate::situations::{NOW_S, member, settled};
 
 const UID: &str = "00112233-4455-6677-8899-aabbccddeeff";
 const STAMP: Stamp = Stamp { uid: 0x0011_2233_4455_6677_8899_aabb_ccdd_eeff, version: 77 };
@@ -353,5 +353,20 @@ fn operation_status_reports_progress() {
         operation.status = Some(reported);
         let has_outlived_ttl = |after_s| observe::has_outlived_ttl(&operation, NOW_S + after_s);
         assert_eq!([has_outlived_ttl(59), has_outlived_ttl(60)], [false, phase.is_finished()]);
+    }
+}
+
+#[test]
+fn a_restart_succeeds_only_if_its_members_rejoin() {
+    let mut observed = settled(3);
+    member(&mut observed, 2).silent_since_s = Some(NOW_S);
+    for (restart, created, phase) in [
+        (json!({ "member": "orders-1" }), "1970-01-12T13:46:00Z", Phase::Succeeded),
+        (json!({ "member": "orders-2" }), "1970-01-12T13:46:00Z", Phase::Running),
+        (json!({}), "1970-01-12T12:00:00Z", Phase::Rejected),
+    ] {
+        let objects = with_operation(&json!({ "restart": restart }), created, &json!({ "phase": "Running" }));
+        let reported = observe::progress_of(&objects.operations[0], &objects, &observed).unwrap();
+        assert_eq!(reported.phase, phase, "{restart}: {}", reported.message);
     }
 }

@@ -13,7 +13,7 @@ use kube::ResourceExt;
 use super::Objects;
 use crate::{
     manifest::{Names, serial_of},
-    plan::{Observed, Recovery, Request, RequestStatus, Stage, request_status},
+    plan::{Observed, Recovery, Request, RequestStatus, Serial, Stage, request_status},
     resource::{
         ConclaveCluster, ConclaveOperation, OperationStatus, Phase, RecoverQuorum, Task, Unreadable, read_uid, seconds,
     },
@@ -116,7 +116,7 @@ pub fn progress_of(
     let request = request(operation, objects, newest_revision);
     let (phase, message) = match &operation.spec.task {
         Task::RecoverQuorum(requested) => recovery_phase(operation, requested, &objects.cluster, observed)?,
-        _ => request_phase(operation, request.as_ref(), observed),
+        _ => request_phase(operation, request.as_ref(), &objects.cluster, observed),
     };
 
     // Record a compaction's revision when it starts, so that its target does not move with later writes.
@@ -160,7 +160,12 @@ fn recovery_phase(
     })
 }
 
-fn request_phase(operation: &ConclaveOperation, request: Option<&Request>, observed: &Observed) -> (Phase, String) {
+fn request_phase(
+    operation: &ConclaveOperation,
+    request: Option<&Request>,
+    cluster: &ConclaveCluster,
+    observed: &Observed,
+) -> (Phase, String) {
     let Some(request) = request else {
         let message = "no such member in this cluster; use the name of its Pod";
         return (Phase::Rejected, message.to_owned());
@@ -173,6 +178,25 @@ fn request_phase(operation: &ConclaveOperation, request: Option<&Request>, obser
         RequestStatus::Waits(description) => (Phase::Pending, format!("waiting for {description}")),
         RequestStatus::Rejected(reason) => (Phase::Rejected, reason),
         RequestStatus::Runs => (Phase::Running, request.to_string()),
-        RequestStatus::Done => (Phase::Succeeded, "done".to_owned()),
+        RequestStatus::Done => match absent_after_restart(operation, cluster, observed) {
+            None => (Phase::Succeeded, "done".to_owned()),
+            Some(serial) if is_expired(&operation.metadata, observed.now_s) => {
+                (Phase::Rejected, format!("{serial} was restarted, but has not rejoined"))
+            }
+            Some(serial) => (Phase::Running, format!("waiting for {serial} to rejoin")),
+        },
     }
+}
+
+/// Returns a member that the operation restarted, and that is unreachable. The planner stops waiting for such a member
+/// so that it can repair the cluster, but the restart has not succeeded.
+fn absent_after_restart(
+    operation: &ConclaveOperation,
+    cluster: &ConclaveCluster,
+    observed: &Observed,
+) -> Option<Serial> {
+    let Task::Restart(requested) = &operation.spec.task else { return None };
+    let selected = requested.member.as_ref().and_then(|name| Names::of(cluster).member_called(name));
+    let absent = observed.member_list()?.members.values().filter(|member| member.started && !member.is_reachable());
+    absent.filter_map(|member| member.serial).find(|serial| selected.is_none_or(|selected| selected == *serial))
 }

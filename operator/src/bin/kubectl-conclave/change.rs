@@ -3,7 +3,10 @@
 use std::time::{Duration, Instant};
 
 use conclave_operator::resource::ConclaveCluster;
-use kube::api::{Patch, PatchParams};
+use kube::{
+    ResourceExt,
+    api::{Patch, PatchParams},
+};
 use serde_json::json;
 
 use crate::{Done, target::TargetCluster};
@@ -19,8 +22,22 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) async fn change(target: &TargetCluster, field: &str, value: bool, waits: bool) -> Done {
     let clusters = target.api::<ConclaveCluster>();
     let patch = Patch::Merge(json!({ "spec": { field: value } }));
-    let generation = clusters.patch(&target.name, &PatchParams::default(), &patch).await?.metadata.generation;
-    if waits { settled(target, generation).await } else { Ok(()) }
+    let cluster = clusters.patch(&target.name, &PatchParams::default(), &patch).await?;
+    if !waits {
+        return Ok(());
+    }
+    require_effect(&cluster, field)?;
+    settled(target, cluster.metadata.generation).await
+}
+
+/// Fails if the operator will not act on a change of `field`.
+pub(crate) fn require_effect(cluster: &ConclaveCluster, field: &str) -> Done {
+    if !cluster.spec.paused || field == "paused" {
+        return Ok(());
+    }
+    let name = cluster.name_any();
+    Err(format!("the cluster is paused; the change is saved, and takes effect after `kubectl conclave resume {name}`")
+        .into())
 }
 
 /// Waits until the cluster matches this generation of its resource.

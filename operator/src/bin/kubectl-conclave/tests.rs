@@ -27,7 +27,7 @@ use kube::api::{ListParams, ObjectList};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use crate::{Cli, backup, report, status};
+use crate::{Cli, backup, change, report, status};
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
 
@@ -218,4 +218,14 @@ fn a_restored_copy_has_its_own_address_and_certificate() {
 fn restore_accepts_an_earlier_cluster_id() {
     let line = "kubectl-conclave restore orders orders-new --cluster-id=c1 --to-index=7";
     Cli::command().try_get_matches_from(line.split(' ')).unwrap();
+}
+
+#[test]
+fn a_paused_cluster_is_not_reported_as_hibernated_or_woken() {
+    let mut cluster = cluster();
+    change::require_effect(&cluster, "hibernate").unwrap();
+
+    cluster.spec.paused = true;
+    change::require_effect(&cluster, "paused").unwrap();
+    assert!(change::require_effect(&cluster, "hibernate").unwrap_err().to_string().contains("resume orders"));
 }
