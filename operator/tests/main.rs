@@ -10,6 +10,7 @@ mod certificates;
 mod ended_pods;
 mod failure_modes;
 mod front_ends;
+mod full_nodes;
 mod lease;
 mod manifests;
 mod model;

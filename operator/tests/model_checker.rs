@@ -244,6 +244,13 @@ fn a_drain_costs_the_spread_if_placement_is_ignored() {
     assert!(found.starts_with("fewer failures") && found.contains("Drain"), "{found}");
 }
 
+#[test]
+fn scaling_up_costs_the_spread_unless_voters_join_in_pairs() {
+    let scenario = Scenario { desired_states: vec![desired(3), desired(5)], settled: true, faults: NO_FAULTS };
+    let found = explore_on(Some(Nodes::in_zones("abc")), &scenario, Some(Defect::PromotedAlone)).err();
+    assert!(found.as_ref().is_some_and(|found| found.starts_with("fewer failures")), "{found:?}");
+}
+
 /// Covers the seed, the only member, and all members of three.
 #[test]
 fn evicted_pods_cause_a_permanent_outage_only_if_ignored() {

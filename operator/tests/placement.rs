@@ -185,10 +185,22 @@ fn exclusions_narrow_each_term_of_the_users_affinity() {
     for (affinity, required, expected) in [(&Value::Null, true, "cd"), (&pools, true, "c"), (&pools, false, "abc")] {
         let cluster = cluster(&json!({ "version": "0.4.1", "pod": { "affinity": affinity } }));
         let mut pod = manifest::pod(&cluster, Serial(4), &Start::Join { through: Vec::new() });
-        manifest::exclude(
-            &mut pod,
-            &Exclusions { zones: ["a".to_owned()].into(), nodes: ["b".to_owned()].into(), required },
-        );
+        let exclusions = Exclusions { zones: ["a".to_owned()].into(), nodes: ["b".to_owned()].into(), required };
+        manifest::exclude(&mut pod, &exclusions);
+        assert_eq!(manifest::exclusions_of(&pod), required.then_some(exclusions));
         assert_eq!(eligible(&json!({ "affinity": pod.spec.unwrap().affinity }), &nodes), expected);
+    }
+}
+
+#[test]
+fn servers_admit_two_learners_unless_the_user_sets_a_limit() {
+    for (arguments, variables, expected) in [
+        (json!([]), json!([]), 2),
+        (json!(["--max-learners=3"]), json!([]), 3),
+        (json!([]), json!([{ "name": "ETCD_MAX_LEARNERS", "value": "1" }]), 1),
+    ] {
+        let spec = json!({ "version": "0.4.1", "server": { "extraArgs": arguments }, "pod": { "env": variables } });
+        let pod = manifest::pod(&cluster(&spec), Serial(4), &Start::Join { through: Vec::new() });
+        assert_eq!(manifest::max_learners_of(&pod), expected, "{spec}");
     }
 }

@@ -75,7 +75,9 @@ fn extra_settings_are_passed_on_unless_the_operator_owns_them() {
         args(arg).validate_cel().unwrap();
         assert_arg(&json!(seed(&args(arg)).spec)["containers"][0], arg);
     }
-    let own = seed(&with("replicas", &json!(3))).spec.unwrap().containers.remove(0).args.unwrap();
+    let mut own = seed(&with("replicas", &json!(3))).spec.unwrap().containers.remove(0).args.unwrap();
+    // This one is only a default, which gives way to the user's value.
+    own.retain(|arg| arg != "--max-learners=2");
     for arg in own.iter().map(String::as_str).chain(["--force-new-cluster", "--resume=false", "--config-file=a"]) {
         assert!(args(arg).validate_cel().unwrap_err().to_string().contains("the operator sets"), "{arg}");
     }

@@ -191,7 +191,7 @@ fn statuses() -> Vec<Status> {
     ];
     let status = |stage| Status { next_serial: Serial(8), stage, ..Status::new(77) };
     let mut all: Vec<_> = stages.into_iter().map(status).collect();
-    all.push(Status { suspected_s: Some(1), recovered: Some(2), ..status(Stage::New) });
+    all.push(Status { suspected_s: Some(1), failed_join_s: Some(3), recovered: Some(2), ..status(Stage::New) });
     let moved =
         Moved { to: Revision { template: u64::MAX, resources_hash: 1 }, members: [Serial(2), Serial(7)].into() };
     all.push(Status { moved: Some(moved), ..status(Stage::New) });

@@ -2224,6 +2224,11 @@ spec:
                 description: The operator's internal record. Do not edit it.
                 nullable: true
                 properties:
+                  failedJoin:
+                    description: When a new member last failed to join, in Unix seconds.
+                    minimum: 0.0
+                    nullable: true
+                    type: integer
                   form:
                     description: Format version of this record.
                     format: int32
@@ -2385,7 +2390,7 @@ spec:
                         type: object
                     type: object
                   suspected:
-                    description: When an unreachable or slow member was last replaced, in Unix seconds.
+                    description: When an unreachable member was last replaced, in Unix seconds.
                     minimum: 0.0
                     nullable: true
                     type: integer

@@ -26,8 +26,8 @@ pub use backup::{BACKUP, SCHEDULE, attempt_of, backup, backup_for_schedule, cont
 pub(crate) use backup::{MAX_DURATION_S, PRUNE, RESTORE, STORE};
 pub use labels::{CLUSTER, Names, READ_REPLICA, cluster_of, serial_of};
 pub(crate) use labels::{INSTANCE, owned_by};
-pub use placement::exclude;
 pub(crate) use placement::{HOSTNAME, ZONE};
+pub use placement::{exclude, exclusions_of, max_learners_of};
 pub use pod::{Start, mode_of, pod, read_replica_pod, template, template_of};
 pub(crate) use pod::{is_terminal, last_end};
 pub use pod_resources::{pod_resources_hash, resources_hash};

@@ -3,14 +3,18 @@
 use k8s_openapi::api::core::v1::{
     NodeSelectorRequirement, NodeSelectorTerm, Pod, PreferredSchedulingTerm, TopologySpreadConstraint,
 };
+use kube::ResourceExt;
+use serde_json::json;
 
 use super::labels::{Names, matching};
-use crate::plan::Exclusions;
+use crate::{plan::Exclusions, resource::ConclaveCluster};
 
 /// The node labels over which members are spread.
 pub(crate) const ZONE: &str = "topology.kubernetes.io/zone";
 pub(crate) const HOSTNAME: &str = "kubernetes.io/hostname";
 const HIGHEST_WEIGHT: i32 = 100;
+/// Annotation: the zones and nodes that the operator, and not the user, has ruled out in the Pod's affinity.
+const EXCLUDED: &str = "conclave.dev/excluded";
 
 /// Spreads members over zones and nodes on a best-effort basis: a cluster on one node is better than none.
 pub(super) fn spread(names: Names<'_>, role: &str) -> Vec<TopologySpreadConstraint> {
@@ -31,6 +35,10 @@ pub(super) fn spread(names: Names<'_>, role: &str) -> Vec<TopologySpreadConstrai
 pub fn exclude(pod: &mut Pod, exclusions: &Exclusions) {
     if exclusions.zones.is_empty() && exclusions.nodes.is_empty() {
         return;
+    }
+
+    if exclusions.required {
+        pod.annotations_mut().insert(EXCLUDED.to_owned(), json!([exclusions.zones, exclusions.nodes]).to_string());
     }
 
     // A rule on a field can have only one value.
@@ -61,4 +69,26 @@ pub fn exclude(pod: &mut Pod, exclusions: &Exclusions) {
         let preferred = affinity.preferred_during_scheduling_ignored_during_execution.get_or_insert_default();
         preferred.push(PreferredSchedulingTerm { preference, weight: HIGHEST_WEIGHT });
     }
+}
+
+/// Returns the required exclusions that [`exclude`] added to the Pod.
+#[must_use]
+pub fn exclusions_of(pod: &Pod) -> Option<Exclusions> {
+    let (zones, nodes) = serde_json::from_str(pod.annotations().get(EXCLUDED)?).ok()?;
+    Some(Exclusions { zones, nodes, required: true })
+}
+
+/// Lets voters join in pairs, unless the user has set a limit.
+pub(super) fn max_learners_argument(cluster: &ConclaveCluster) -> Option<String> {
+    let is_set = cluster.spec.server.extra_args.iter().any(|argument| argument.contains("max-learners"))
+        || cluster.spec.pod.env.iter().any(|variable| variable.name.ends_with("MAX_LEARNERS"));
+    (!is_set).then(|| "--max-learners=2".to_owned())
+}
+
+/// Reads the limit on learners from a Pod's arguments. Pods of earlier releases have the server's default.
+#[must_use]
+pub fn max_learners_of(pod: &Pod) -> u32 {
+    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    let mut arguments = containers.flat_map(|container| container.args.iter().flatten()).rev();
+    arguments.find_map(|argument| argument.strip_prefix("--max-learners=")?.parse().ok()).unwrap_or(1)
 }

@@ -20,7 +20,7 @@ use super::{
     backup::add_restore_container,
     front_ends, hash,
     labels::{Names, READ_REPLICA, SERVES, set_serial},
-    placement::spread,
+    placement::{max_learners_argument, spread},
     pod_resources::{resources, set_resources_hash},
     ports::{CLIENT, METRICS, PEER, Port},
     secret::{CERTIFICATE, KEY, TRUSTED},
@@ -304,6 +304,7 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
         format!("--initial-advertise-peer-urls={}", names.peer_url(serial)),
         format!("--listen-metrics-urls=http://{wildcard}:{METRICS_PORT}"),
     ];
+    arguments.extend(max_learners_argument(cluster));
     if names.has_tls() {
         arguments.extend(tls_arguments(names));
     }

@@ -10,7 +10,8 @@ use kube::ResourceExt;
 use super::{nodes::location, stamp};
 use crate::{
     manifest::{
-        RESTORE, has_needless_auth_guard, is_terminal, last_end, mode_of, pod_resources_hash, serial_of, template_of,
+        RESTORE, exclusions_of, has_needless_auth_guard, is_terminal, last_end, max_learners_of, mode_of,
+        pod_resources_hash, serial_of, template_of,
     },
     plan::{Mode, Pod, PodState, Serial},
     report::problem,
@@ -77,6 +78,8 @@ fn convert(cluster: &ConclaveCluster, pod: &KubePod, nodes: &BTreeMap<String, No
         // An unscheduled Pod has not lost its node.
         node_gone: node_name.is_some() && node.is_none_or(is_out_of_service),
         location: node_name.zip(node).map(|(name, node)| location(name, node)),
+        exclusions: exclusions_of(pod).map(Box::new),
+        max_learners: max_learners_of(pod),
     })
 }
 

@@ -2,6 +2,9 @@
 //!
 //! The status does not record why the operation began. Each pass works out the [`Need`] again, so the operation stops
 //! when its cause ends, for example when an unreachable member returns.
+//!
+//! Three or five voters on three nodes survive the failure of any node, but four do not. So the fourth stays a learner,
+//! the *partner*, while a second operation adds the fifth. Then both are promoted, one right after the other.
 
 use super::{
     maintenance,
@@ -12,7 +15,7 @@ use super::{
     step::{Guard, Plan, Step},
 };
 
-/// How long an optional replacement may wait for a node. No other operation runs meanwhile.
+/// How long a learner may wait for a node if it is optional, or holds up a repair. No other operation runs meanwhile.
 const SCHEDULING_TIMEOUT_S: u64 = 120;
 
 #[derive(Clone, Copy)]
@@ -20,6 +23,13 @@ pub(super) struct Addition {
     pub(super) serial: Serial,
     pub(super) replaces: Option<MemberId>,
     pub(super) since_s: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Learner<'a> {
+    serial: Serial,
+    id: MemberId,
+    member: &'a ListedMember,
 }
 
 /// The terms on which the cluster needs a new voter.
@@ -30,11 +40,12 @@ struct Need {
 }
 
 /// Returns `None` if the new voter is no longer needed.
-fn need(context: &Context<'_>, replaces: Option<MemberId>) -> Option<Need> {
+fn need(context: &Context<'_>, serial: Serial, replaces: Option<MemberId>) -> Option<Need> {
     let observed = context.observed;
     let Some((id, old)) = old_voter(context, replaces) else {
         let lacks_voters = context.member_list.voters().count() < context.desired_voters();
-        return lacks_voters.then(|| Need { exclusions: observed.exclusions_to_grow(), is_optional: false });
+        let exclusions = observed.exclusions_to_grow(partner(context, serial).map(|partner| partner.serial));
+        return lacks_voters.then_some(Need { exclusions, is_optional: false });
     };
 
     let exclusions = observed.exclusions_to_keep_spread(id, old);
@@ -52,6 +63,14 @@ fn need(context: &Context<'_>, replaces: Option<MemberId>) -> Option<Need> {
 
 fn old_voter<'a>(context: &Context<'a>, replaces: Option<MemberId>) -> Option<(MemberId, &'a ListedMember)> {
     replaces.and_then(|id| Some((id, context.member_list.members.get(&id)?)))
+}
+
+/// Returns the learner that waits to be promoted together with `joining`.
+fn partner<'a>(context: &Context<'a>, joining: Serial) -> Option<Learner<'a>> {
+    context.member_list.members.iter().find_map(|(&id, member)| {
+        let serial = member.serial.filter(|serial| *serial < joining)?;
+        (member.started && !member.voter && !member.read_replica).then_some(Learner { serial, id, member })
+    })
 }
 
 fn is_requested(observed: &Observed, old: &ListedMember) -> bool {
@@ -75,7 +94,7 @@ impl Observed {
         let OperationKind::Add { serial, replaces } = operation.kind else { return None };
         let context = Context { observed: self, member_list: self.member_list()?, operation: Some(operation) };
         let is_joining = serial == member && !context.member_list.find(serial)?.1.voter;
-        if is_joining { need(&context, replaces).map(|need| need.exclusions) } else { None }
+        if is_joining { need(&context, serial, replaces).map(|need| need.exclusions) } else { None }
     }
 }
 
@@ -83,7 +102,7 @@ impl Observed {
 /// disk or Pod without a member is a *leftover*, which the planner may delete.
 pub(super) fn advance(context: &Context<'_>, addition: Addition) -> Plan {
     let observed = context.observed;
-    let Addition { serial, replaces, since_s } = addition;
+    let Addition { serial, replaces, .. } = addition;
     if let Some(plan) = free_node(context, replaces) {
         return plan;
     }
@@ -105,12 +124,24 @@ pub(super) fn advance(context: &Context<'_>, addition: Addition) -> Plan {
 
     // Give up on a learner that cannot or need not become a voter.
     let removal = OperationKind::Remove { member: id };
-    if has_lost_disk(observed, serial, member) {
-        return context.begin_operation(removal, format!("{serial} lost its disk before it was promoted"));
+    let learner = Learner { serial, id, member };
+    let mut learners = partner(context, serial).into_iter().chain([learner]);
+    if let Some(lost) = learners.find(|learner| has_lost_disk(observed, learner.serial, learner.member)) {
+        return context.begin_operation(removal, format!("{} lost its disk before it was promoted", lost.serial));
     }
-    let Some(need) = need(context, replaces) else {
+    let Some(need) = need(context, serial, replaces) else {
         return context.begin_operation(removal, format!("{serial} is no longer needed"));
     };
+    bring_up(context, addition, learner, &need)
+}
+
+/// Gets a needed learner running on a suitable node, and promotes it.
+fn bring_up(context: &Context<'_>, addition: Addition, learner: Learner<'_>, need: &Need) -> Plan {
+    let observed = context.observed;
+    let Addition { serial, replaces, since_s } = addition;
+    let Learner { id, member, .. } = learner;
+    let partner = partner(context, serial);
+
     let location = observed.location_of(serial);
     let is_misplaced = location.is_some_and(|location| !need.exclusions.allow(location));
     let has_no_node = location.is_none() && !member.started;
@@ -118,26 +149,46 @@ pub(super) fn advance(context: &Context<'_>, addition: Addition) -> Plan {
     if need.is_optional && is_unplaceable {
         return repair::remove_learner(context, id, format!("{serial} found no node that keeps the voters spread"));
     }
+    if is_unplaceable && repair::next_to_replace(context).is_some_and(|(lost, _)| Some(lost) != replaces) {
+        let reason = format!("{serial} found no suitable node, and a lost voter must be replaced first");
+        return context.begin_operation(OperationKind::Remove { member: id }, reason);
+    }
 
     if !observed.disks.contains_key(&serial) {
         let step = Step::CreateDisk { serial, bytes: maintenance::new_disk_bytes(observed), read_replica: false };
         return Plan::act(step, format!("creating the disk of {serial}"));
     }
-    if let Some(plan) = maintenance::ensure_pod(observed, serial) {
+    let pod_step = maintenance::ensure_pod(observed, serial)
+        .or_else(|| update_exclusions(observed, serial, need))
+        .or_else(|| maintenance::ensure_pod(observed, partner?.serial));
+    if let Some(plan) = pod_step {
         return plan;
     }
-    if !is_misplaced && let Some(plan) = promote(context, addition, id, member) {
+    if !is_misplaced && let Some(plan) = promote(context, addition, learner) {
         return plan;
     }
 
     let is_unschedulable = has_no_node && context.pod_of(member).is_some_and(|pod| pod.failing);
+    if is_unschedulable && partner.is_some() {
+        // Another attempt would only discard the partner's copy of the data.
+        return await_node(context, addition, need);
+    }
     repair::remove_stalled_learner(context, serial, id, since_s).unwrap_or_else(|| {
         if is_misplaced || is_unschedulable {
-            await_node(context, addition, &need)
+            await_node(context, addition, need)
         } else {
             Plan::wait(format!("{serial} to catch up"))
         }
     })
+}
+
+/// Deletes an unscheduled Pod whose exclusions are outdated, because a Pod's affinity cannot be changed.
+fn update_exclusions(observed: &Observed, serial: Serial, need: &Need) -> Option<Plan> {
+    let pod = observed.pods.get(&serial).filter(|pod| pod.location.is_none())?;
+    if *pod.exclusions.as_deref()? == need.exclusions {
+        return None;
+    }
+    observed.delete_pod(serial, format!("the nodes that suit {serial} have changed"))
 }
 
 /// Deletes the stopped Pod of a lost voter, which would keep the scheduler from choosing its node for the new one.
@@ -174,25 +225,44 @@ fn has_lost_disk(observed: &Observed, serial: Serial, learner: &ListedMember) ->
         }
 }
 
-/// Returns `None` until the learner is fit to vote.
-fn promote(context: &Context<'_>, addition: Addition, id: MemberId, learner: &ListedMember) -> Option<Plan> {
-    let serial = addition.serial;
-    let old = old_voter(context, addition.replaces);
-    // Do not replace a voter that serves clients with a member that will be unable to. A learner's Pod is never ready,
-    // so readiness cannot predict that. A failing container can: it would keep the Pod unready after the promotion.
-    let would_lose_serving_pod =
-        old.is_some_and(|(_, old)| context.is_serving(old)) && context.pod_of(learner)?.failing;
+fn is_fit_to_vote(context: &Context<'_>, learner: Learner<'_>) -> bool {
     // `maintenance::label_disks` labels the disk once the member has run on it. From then on, new Pods resume instead
     // of joining, and reject an empty disk. That must hold before the member votes, as a wiped disk has lost its votes.
-    let is_disk_labelled = context.observed.disks.get(&serial)?.member == Some(id);
+    let disk = context.observed.disks.get(&learner.serial);
+    let is_disk_labelled = disk.is_some_and(|disk| disk.member == Some(learner.id));
+    learner.member.ready && context.is_steadily_running(learner.member) && is_disk_labelled
+}
 
-    let is_fit = learner.ready && context.is_steadily_running(learner) && is_disk_labelled && !would_lose_serving_pod;
-    is_fit.then(|| match old {
-        Some((old, _)) => {
-            Plan::act(Step::Replace { old, new: id }, format!("{serial} has caught up and replaces the old member"))
+/// Returns `None` until the learner and its partner are fit to vote.
+fn promote(context: &Context<'_>, addition: Addition, learner: Learner<'_>) -> Option<Plan> {
+    let serial = learner.serial;
+    if !is_fit_to_vote(context, learner) {
+        return None;
+    }
+
+    if let Some((old, old_member)) = old_voter(context, addition.replaces) {
+        // Do not replace a voter that serves clients with a member that will be unable to. A learner's Pod is never
+        // ready, so readiness cannot predict that. A failing container can: it would keep the promoted Pod unready.
+        let would_lose_serving_pod = context.is_serving(old_member) && context.pod_of(learner.member)?.failing;
+        let reason = format!("{serial} has caught up and replaces the old member");
+        return (!would_lose_serving_pod).then(|| Plan::act(Step::Replace { old, new: learner.id }, reason));
+    }
+
+    let next = match partner(context, serial) {
+        Some(partner) => is_fit_to_vote(context, partner).then_some(partner)?,
+        None if must_join_in_pair(context, serial) => {
+            return Some(context.begin_adding(None, format!("{serial} has caught up and waits for the next member")));
         }
-        None => Plan::act(Step::Promote { member: id }, format!("{serial} has caught up and becomes a voter")),
-    })
+        None => learner,
+    };
+    Some(Plan::act(Step::Promote { member: next.id }, format!("{} has caught up and becomes a voter", next.serial)))
+}
+
+fn must_join_in_pair(context: &Context<'_>, learner: Serial) -> bool {
+    let voters = context.member_list.voters().count();
+    let is_first_of_two = !voters.is_multiple_of(2) && voters + 2 <= context.desired_voters();
+    let admits_two = context.observed.pods.values().all(|pod| pod.max_learners >= 2);
+    is_first_of_two && admits_two && context.observed.is_weakened_by(learner)
 }
 
 fn await_node(context: &Context<'_>, addition: Addition, need: &Need) -> Plan {

@@ -6,6 +6,8 @@ use std::{
     fmt,
 };
 
+use super::placement::Exclusions;
+
 /// A member's sequence number, which names its Pod, disk and host. It is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Serial(pub u32);
@@ -176,8 +178,10 @@ pub struct Status {
     pub version: u64,
     pub next_serial: Serial,
     pub stage: Stage,
-    /// When a member was last replaced only because it was unreachable or slow. Such replacements are rate-limited.
+    /// When a member was last replaced only because it was unreachable. Such replacements are rate-limited.
     pub suspected_s: Option<u64>,
+    /// When a learner was last removed because it was slow or found no node. Further attempts are rate-limited.
+    pub failed_join_s: Option<u64>,
     /// The UID of the last completed recovery.
     pub recovered: Option<u128>,
     /// The last revision on which all voters were ready.
@@ -196,6 +200,7 @@ impl Status {
             next_serial: Serial(0),
             stage: Stage::New,
             suspected_s: None,
+            failed_join_s: None,
             recovered: None,
             working: None,
             moved: None,
@@ -291,6 +296,10 @@ pub struct Pod {
     pub node_gone: bool,
     /// `None` if the Pod is not scheduled, or its node was deleted.
     pub location: Option<Location>,
+    /// The required exclusions with which the Pod was created.
+    pub exclusions: Option<Box<Exclusions>>,
+    /// How many learners the server admits while it leads.
+    pub max_learners: u32,
 }
 
 impl Pod {

@@ -15,7 +15,7 @@
 
 use super::{
     addition::{self, Addition},
-    observed::{MemberId, OperationKind, PodState, Serial, Stamp},
+    observed::{ListedMember, MemberId, Observed, OperationKind, PodState, Retention, Serial, Stamp},
     running::Context,
     step::{Guard, Plan, Step},
 };
@@ -47,6 +47,10 @@ fn remove(context: &Context<'_>, id: MemberId, overdue: bool) -> Plan {
         return abandon(context, &format!("member {:x} is needed as a voter", id.0));
     }
 
+    if let Some(plan) = delete_unused_disk(context.observed, member) {
+        return plan;
+    }
+
     // A leader first hands over its leadership, and a later pass removes it.
     match context.member_list.may_remove(id) {
         Ok(()) => context.transfer_leadership(id).unwrap_or_else(|| {
@@ -56,6 +60,17 @@ fn remove(context: &Context<'_>, id: MemberId, overdue: bool) -> Plan {
         Err(risk) if overdue => abandon(context, &risk.to_string()),
         Err(risk) => Plan::wait(format!("a quorum without member {:x}: {risk}", id.0)),
     }
+}
+
+/// Deletes the empty disk of a learner that never started, which `Retain` would keep after each failed attempt. Once the
+/// learner is removed, nothing shows any more that its disk is empty.
+fn delete_unused_disk(observed: &Observed, member: &ListedMember) -> Option<Plan> {
+    let serial = member.serial?;
+    let is_unused = !member.voter && !member.started && observed.disks.get(&serial)?.member.is_none();
+    if !is_unused || observed.desired.when_scaled != Retention::Retain {
+        return None;
+    }
+    observed.release_disk(serial, Retention::Delete, format!("{serial} never used its disk"))
 }
 
 /// Deletes the member's Pod and waits for it to rejoin; another rule creates the new Pod. Only the

@@ -158,9 +158,25 @@ impl Observed {
         best > failures_survived(counts.into_values().collect(), size)
     }
 
+    /// Returns the spread of the voters and this learner.
+    fn spread_with(&self, learner: Option<Serial>) -> Spread<'_> {
+        let mut spread = self.spread(None);
+        spread.0.extend(learner.and_then(|serial| self.location_of(serial)));
+        spread
+    }
+
+    /// Returns whether the cluster would survive fewer zone or node failures if this learner voted too.
+    pub(super) fn is_weakened_by(&self, learner: Serial) -> bool {
+        let survived = |spread: Spread<'_>| spread.failures_survived_at(spread.0.len());
+        let before = survived(self.spread(None));
+        let after = survived(self.spread_with(Some(learner)));
+        after.into_iter().zip(before).any(|(after, before)| after < before)
+    }
+
     /// Returns the exclusions that keep an additional voter from giving a domain a majority at the next odd size.
-    pub(super) fn exclusions_to_grow(&self) -> Exclusions {
-        let spread = self.spread(None);
+    /// `partner` is a learner that will be promoted just before it.
+    pub(super) fn exclusions_to_grow(&self, partner: Option<Serial>) -> Exclusions {
+        let spread = self.spread_with(partner);
         let largest_minority = spread.0.len().div_ceil(2);
         let limit = |domain| {
             let can_survive = spread.voters_by(domain).len() >= DOMAINS_TO_SURVIVE_A_FAILURE;

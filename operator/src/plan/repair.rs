@@ -12,9 +12,9 @@ use super::{
     step::{Plan, Reason},
 };
 
-/// Minimum interval between replacements for a suspected loss. The cause of one member's slowness may affect the next,
-/// and each replacement copies all data.
-const SUSPECTED_LOSS_INTERVAL_S: u64 = 3_600;
+/// Minimum interval between replacements for a suspected loss, and between attempts after a learner has failed to join.
+/// The cause of one member's slowness may affect the next, and each attempt copies all data.
+const RETRY_INTERVAL_S: u64 = 3_600;
 
 /// The copy rate assumed for a learner's deadline: a tenth of a slow network's throughput.
 const SLOWEST_COPY_BYTES_PER_S: u64 = 1 << 20;
@@ -57,12 +57,8 @@ pub(super) fn loss(context: &Context<'_>, member: &ListedMember) -> Option<Loss>
     Some(Loss::Suspected(format!("{serial} has been unreachable for more than {} s", observed.desired.lost_after_s)))
 }
 
-fn may_replace_suspect(context: &Context<'_>) -> bool {
-    let has_interval_passed = context
-        .observed
-        .status
-        .suspected_s
-        .is_none_or(|last_s| context.observed.has_passed(last_s, SUSPECTED_LOSS_INTERVAL_S));
+fn may_retry(context: &Context<'_>, last_s: Option<u64>) -> bool {
+    let has_interval_passed = last_s.is_none_or(|last_s| context.observed.has_passed(last_s, RETRY_INTERVAL_S));
     has_interval_passed && template_works(context)
 }
 
@@ -82,6 +78,14 @@ fn has_unproven_revision(context: &Context<'_>, member: &ListedMember) -> bool {
 
 /// Replaces lost voters, one at a time.
 pub(super) fn replace_lost(context: &Context<'_>) -> Option<Plan> {
+    Some(match next_to_replace(context)? {
+        (id, Loss::Proven(reason)) => context.begin_adding(Some(id), format!("{reason}; replacing the member")),
+        (id, Loss::Suspected(reason)) => context.begin_replacing_suspect(id, format!("{reason}; replacing the member")),
+    })
+}
+
+/// Returns the lost voter whose replacement is due first.
+pub(super) fn next_to_replace(context: &Context<'_>) -> Option<(MemberId, Loss)> {
     if !context.observed.desired.repair {
         return None;
     }
@@ -89,14 +93,12 @@ pub(super) fn replace_lost(context: &Context<'_>) -> Option<Plan> {
     let mut lost: Vec<_> =
         context.member_list.voters().filter_map(|(id, member)| Some((id, member, loss(context, member)?))).collect();
     lost.sort_by_key(|(_, member, _)| member.is_reachable());
-    lost.into_iter().find_map(|(id, member, loss)| match loss {
-        Loss::Proven(reason) => Some(context.begin_adding(Some(id), format!("{reason}; replacing the member"))),
-        Loss::Suspected(reason) => {
-            let is_due = may_replace_suspect(context)
+    lost.into_iter().find_map(|(id, member, loss)| {
+        let is_due = matches!(loss, Loss::Proven(_))
+            || (may_retry(context, context.observed.status.suspected_s)
                 && !has_unproven_revision(context, member)
-                && may_find_node(context, id, member);
-            is_due.then(|| context.begin_replacing_suspect(id, format!("{reason}; replacing the member")))
-        }
+                && may_find_node(context, id, member));
+        is_due.then_some((id, loss))
     })
 }
 
@@ -118,7 +120,7 @@ pub(super) fn voter_to_move(context: &Context<'_>) -> Option<MemberId> {
     let voters = context.member_list.voters();
     let movable = voters.filter(|(id, voter)| context.observed.exclusions_to_improve_spread(*id, voter).is_some());
     let (id, _) = movable.max_by_key(|(id, voter)| (*id != context.member_list.leader, voter.serial))?;
-    (context.observed.desired.repair && may_replace_suspect(context)).then_some(id)
+    (context.observed.desired.repair && may_retry(context, context.observed.status.failed_join_s)).then_some(id)
 }
 
 /// Explains why a lost voter is not being replaced.
@@ -151,7 +153,7 @@ pub(super) fn pending(context: &Context<'_>) -> Option<Plan> {
 }
 
 /// Removes a learner that misses its catch-up deadline, which grows with the database size. The deadline counts from
-/// `since_s`. A slow learner is a suspected loss, so its removal shares the hourly limit, through `suspected_s`.
+/// `since_s`. A slow learner is a suspected loss, so both hourly limits apply to its removal.
 pub(super) fn remove_stalled_learner(
     context: &Context<'_>,
     serial: Serial,
@@ -159,13 +161,14 @@ pub(super) fn remove_stalled_learner(
     since_s: u64,
 ) -> Option<Plan> {
     let limit_s = context.observed.desired.lost_after_s + context.member_list.db_bytes / SLOWEST_COPY_BYTES_PER_S;
-    (context.observed.has_passed(since_s, limit_s) && may_replace_suspect(context)).then(|| {
+    let last_attempt_s = context.observed.status.suspected_s.max(context.observed.status.failed_join_s);
+    (context.observed.has_passed(since_s, limit_s) && may_retry(context, last_attempt_s)).then(|| {
         remove_learner(context, id, format!("{serial} has not caught up in {limit_s} s; retrying with a new member"))
     })
 }
 
 /// Gives up on a learner, and records the time for the hourly limit.
 pub(super) fn remove_learner(context: &Context<'_>, id: MemberId, reason: String) -> Plan {
-    let status = Status { suspected_s: Some(context.observed.now_s), ..context.observed.status.clone() };
+    let status = Status { failed_join_s: Some(context.observed.now_s), ..context.observed.status.clone() };
     context.record_operation(Some(OperationKind::Remove { member: id }), status, reason)
 }

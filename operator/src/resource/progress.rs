@@ -26,9 +26,12 @@ pub struct Progress {
     /// Lifecycle stage. Unset until the cluster is bootstrapped or adopted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stage: Option<StageRecord>,
-    /// When an unreachable or slow member was last replaced, in Unix seconds.
+    /// When an unreachable member was last replaced, in Unix seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspected: Option<u64>,
+    /// When a new member last failed to join, in Unix seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_join: Option<u64>,
     /// UID of the last completed recovery operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovered: Option<String>,
@@ -172,6 +175,7 @@ impl Progress {
             next_serial: status.next_serial.0,
             stage,
             suspected: status.suspected_s,
+            failed_join: status.failed_join_s,
             recovered: status.recovered.map(write_uid),
             rollout: status.moved.as_ref().map(RolloutRecord::of),
             lost_voter: status.lost_voter.map(|serial| serial.0),
@@ -205,6 +209,7 @@ impl Progress {
             next_serial: Serial(self.next_serial),
             stage,
             suspected_s: self.suspected,
+            failed_join_s: self.failed_join,
             recovered: self.recovered.as_deref().map(read_uid).transpose()?,
             working: None,
             lost_voter: self.lost_voter.map(Serial),

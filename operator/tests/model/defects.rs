@@ -35,6 +35,8 @@ pub(crate) enum Defect {
     NewestTemplateForAll,
     /// Placement is left to the scheduler.
     PlacementIgnored,
+    /// The fourth voter is promoted before the fifth has its data.
+    PromotedAlone,
 }
 
 impl Defect {
@@ -72,6 +74,7 @@ impl Defect {
                 view.pods.values_mut().for_each(|pod| pod.location = None);
                 view.disks.values_mut().for_each(|disk| disk.location = None);
             }
+            Self::PromotedAlone => view.pods.values_mut().for_each(|pod| pod.max_learners = 1),
             Self::DiskNotKept => view.desired.when_scaled = Retention::Delete,
             Self::NoQuorumAsked => {
                 if let Cluster::HasLeader(member_list) = &mut view.cluster {

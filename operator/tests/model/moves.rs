@@ -292,7 +292,7 @@ impl World {
                 if let Some(raft) = self.raft.as_mut().filter(|raft| raft.leader.is_some()) {
                     raft.change(&call.act.step);
                 }
-                self.check_tolerance(before)?;
+                self.check_tolerance(before, call.excused)?;
             }
             Step::CreateDisk { .. } | Step::CreatePod { .. } | Step::Compact { .. } | Step::FinalizeUpgrade => {}
         }
@@ -344,12 +344,11 @@ impl World {
             failing: call.template == NEVER_READY,
             needless_auth_guard: false,
             node_gone: false,
+            exclusions: call.exclusions.clone().filter(|exclusions| exclusions.required).map(Box::new),
+            max_learners: 2,
             location: None,
         };
         self.pods.insert(serial, pod);
-        if let (Some(nodes), Some(exclusions)) = (&mut self.nodes, &call.exclusions) {
-            nodes.exclusions.insert(serial, exclusions.clone());
-        }
 
         // The new Pod postdates the restart request, which therefore no longer applies to it.
         if self.desired.requests.iter().any(|request| matches!(request, Request::Restart(_))) {
@@ -403,6 +402,7 @@ impl World {
         self.status.stage = Stage::New;
         self.status.next_serial = Serial(1);
         self.status.suspected_s = None;
+        self.status.failed_join_s = None;
         self.status.working = None;
         self.status.moved = None;
         self.status.lost_voter = None;
@@ -456,6 +456,7 @@ impl World {
             operation.since_s = LONG_AGO_S;
         }
         self.status.suspected_s = self.status.suspected_s.map(|_| LONG_AGO_S);
+        self.status.failed_join_s = self.status.failed_join_s.map(|_| LONG_AGO_S);
         for member in self.raft.iter_mut().flat_map(|raft| raft.members.values_mut()) {
             member.long_silent = !member.alive;
         }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_operator::plan::{DiskState, Exclusions, Location, Node, Serial};
+use conclave_operator::plan::{DiskState, Location, Node, Serial};
 
 use super::{moves::Move, world::World};
 
@@ -16,8 +16,8 @@ pub(crate) struct Nodes {
     pub(crate) claim_deletions_left: u8,
     /// The index of the node that holds each disk.
     pub(crate) volumes: BTreeMap<Serial, usize>,
-    /// The node affinity of each Pod that is not scheduled yet.
-    pub(crate) exclusions: BTreeMap<Serial, Exclusions>,
+    /// The indexes of nodes without room for a new member, which only the scheduler knows.
+    pub(crate) full: BTreeSet<usize>,
 }
 
 impl Nodes {
@@ -33,7 +33,7 @@ impl Nodes {
             drains_left: 0,
             claim_deletions_left: 0,
             volumes: BTreeMap::new(),
-            exclusions: BTreeMap::new(),
+            full: BTreeSet::new(),
         }
     }
 }
@@ -43,6 +43,8 @@ impl Nodes {
 pub(crate) struct Tolerance {
     voters: usize,
     failures: [usize; 2],
+    /// The same for the best odd cluster that an even one contains.
+    failures_at_odd_size: [usize; 2],
 }
 
 impl World {
@@ -50,13 +52,13 @@ impl World {
     pub(crate) fn scheduling(&self) -> Vec<Move> {
         let Some(nodes) = &self.nodes else { return Vec::new() };
         let mut choices = Vec::new();
-        for (serial, _) in self.pods.iter().filter(|(_, pod)| pod.location.is_none()) {
+        for (serial, pending) in self.pods.iter().filter(|(_, pod)| pod.location.is_none()) {
             for (index, node) in nodes.all.iter().enumerate() {
                 let load = self.pods.values().filter(|pod| pod.location.as_ref() == Some(&node.location)).count();
                 let fits = node.open
                     && (load == 0 || !nodes.anti_affinity)
-                    && nodes.volumes.get(serial).is_none_or(|pinned| *pinned == index)
-                    && nodes.exclusions.get(serial).is_none_or(|exclusions| exclusions.allow(&node.location));
+                    && nodes.volumes.get(serial).map_or(!nodes.full.contains(&index), |pinned| *pinned == index)
+                    && pending.exclusions.as_ref().is_none_or(|exclusions| exclusions.allow(&node.location));
                 choices.extend(fits.then_some((load, *serial, index)));
             }
         }
@@ -81,8 +83,10 @@ impl World {
     pub(crate) fn schedule(&mut self, serial: Serial, index: usize) -> Option<()> {
         let nodes = self.nodes.as_mut()?;
         nodes.volumes.insert(serial, index);
-        nodes.exclusions.remove(&serial);
-        self.pods.get_mut(&serial)?.location = Some(nodes.all[index].location.clone());
+        let pod = self.pods.get_mut(&serial)?;
+        // They no longer matter, and would tell equivalent states apart.
+        pod.exclusions = None;
+        pod.location = Some(nodes.all[index].location.clone());
         Some(())
     }
 
@@ -112,14 +116,25 @@ impl World {
             by_node.push(location.map(|location| location.node.as_str()));
             by_zone.push(location.and_then(|location| location.zone.as_deref()));
         }
-        Some(Tolerance { voters: by_node.len(), failures: [failures_survived(&by_node), failures_survived(&by_zone)] })
+        Some(Tolerance {
+            voters: by_node.len(),
+            failures: [failures_survived(&by_node), failures_survived(&by_zone)],
+            failures_at_odd_size: [failures_survived_at_odd_size(&by_node), failures_survived_at_odd_size(&by_zone)],
+        })
     }
 
     /// Checks that a step has lowered the tolerance no more than a smaller number of voters must.
-    pub(crate) fn check_tolerance(&self, before: Option<Tolerance>) -> Result<(), String> {
+    ///
+    /// Voters change one at a time, and an even number on three domains cannot survive a failure. That is allowed only
+    /// if the next step can end it: by a removal, or by the promotion of a learner that has already caught up.
+    pub(crate) fn check_tolerance(&self, before: Option<Tolerance>, excused: bool) -> Result<(), String> {
         let (Some(before), Some(after)) = (before, self.tolerance()) else { return Ok(()) };
         let possible = (self.desired.replicas as usize - 1) / 2;
-        let is_kept = (0..2).all(|kind| after.failures[kind] >= before.failures[kind].min(possible));
+        let mut members = self.raft.iter().flat_map(|raft| raft.members.values());
+        let is_passing =
+            excused || after.voters <= before.voters || members.any(|member| !member.voter && member.intact);
+        let survived = if is_passing { after.failures_at_odd_size } else { after.failures };
+        let is_kept = (0..2).all(|kind| survived[kind] >= before.failures_at_odd_size[kind].min(possible));
         if is_kept { Ok(()) } else { Err(format!("fewer failures are survived: {before:?} became {after:?}")) }
     }
 
@@ -132,13 +147,15 @@ impl World {
     }
 }
 
-/// Scaling passes through an even size, at which three domains cannot survive a failure. Such a cluster is judged by
-/// the best odd one that it contains.
-fn failures_survived(domains: &[Option<&str>]) -> usize {
+fn failures_survived_at_odd_size(domains: &[Option<&str>]) -> usize {
     if domains.len().is_multiple_of(2) {
         let without = |index: usize| failures_survived(&[&domains[..index], &domains[index + 1..]].concat());
         return (0..domains.len()).map(without).max().unwrap_or(0);
     }
+    failures_survived(domains)
+}
+
+fn failures_survived(domains: &[Option<&str>]) -> usize {
     let working: Vec<_> = domains.iter().copied().flatten().collect();
     failures_to_stop(&working, domains.len() / 2 + 1).saturating_sub(1)
 }

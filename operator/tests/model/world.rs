@@ -169,7 +169,6 @@ impl World {
         self.tokens.retain(|serial, _| pods.contains_key(serial));
         if let Some(nodes) = &mut self.nodes {
             nodes.volumes.retain(|serial, _| disks.contains_key(serial));
-            nodes.exclusions.retain(|serial, _| pods.contains_key(serial));
         }
         if let Some(raft) = &mut self.raft {
             for (id, member) in &mut raft.members {

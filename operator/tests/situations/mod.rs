@@ -47,6 +47,8 @@ pub(crate) fn pod(serial: u32) -> Pod {
         failing: false,
         needless_auth_guard: false,
         node_gone: false,
+        exclusions: None,
+        max_learners: 2,
         location: None,
     }
 }
