@@ -15,7 +15,7 @@ class Rendering(Site):
         dependencies = [{"name": "conclave", "version": "*", "alias": alias} for alias in ["conclave", "locks"]]
         chart = {"apiVersion": "v2", "name": "parent", "version": "1.0.0", "dependencies": dependencies}
         (parent / "Chart.yaml").write_text(json.dumps(chart))
-        settings = 'kind: ConfigMap\ndata: {endpoints: "{{ include "conclave.endpoints" .Subcharts.locks }}"}'
+        settings = 'kind: Settings\ndata: {endpoints: "{{ include "conclave.endpoints" .Subcharts.locks }}"}'
         (self.directory("parent/templates") / "settings.yaml").write_text(settings)
 
         shared = {"imageRegistry": "mirror:5000", "imagePullSecrets": ["pull"], "storageClass": "fast", "other": 1}
@@ -30,7 +30,7 @@ class Rendering(Site):
         self.assertEqual(pod["containers"][0]["image"], "mirror:5000/conclave-dev/conclave:20270101")
         self.assertEqual(pod["imagePullSecrets"], [{"name": "pull"}])
         self.assertEqual(locks["volumeClaimTemplates"][0]["spec"]["storageClassName"], "fast")
-        endpoints = first(manifests, "ConfigMap")["data"]["endpoints"]
+        endpoints = first(manifests, "Settings")["data"]["endpoints"]
         self.assertEqual(endpoints, "http://shop-locks-0.shop-locks-headless.shop.svc:2379")
 
     def test_the_members_names_resolve_and_match_the_certificate(self) -> None:
