@@ -49,14 +49,16 @@ clean() {
 trap clean EXIT
 mkdir -p "$LAB_STATE/images"
 tests/lab/pause.sh "$LAB_STATE/images/pause.tar"
+tests/lab/example.sh "$LAB_STATE/images/example.tar" "$programs/conclavectl"
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 scripts/image.sh "$LAB_STATE/images/conclave.tar" "ghcr.io/conclave-dev/conclave:$version" "$programs"
-for start in upgrade=d9c8979 finalize=191e86dd; do
+for start in upgrade=d9c8979 finalize=191e86dd previous=a9a5c95f; do
   scenario=${start%=*} commit=${start#*=}
   if [[ "$*" == *"$scenario"* || ("$*" == *production* && "$*" != *--scenarios*) || ($1 = lab && "$*" != *--only*) ]]; then
     released=${LAB_RELEASED:-}
     if [ -z "$released" ] || [ "$scenario" != upgrade ]; then released=$(scripts/released.sh "$commit"); fi
-    scripts/image.sh "$LAB_STATE/images/$commit.tar" "localhost/released-$commit:0.1.0" "$released"
+    tag=$(git show "$commit:charts/conclave-cluster/Chart.yaml" | sed -n 's/^appVersion: //p' | tr -d '"')
+    scripts/image.sh "$LAB_STATE/images/$commit.tar" "localhost/released-$commit:$tag" "$released"
   fi
 done
 

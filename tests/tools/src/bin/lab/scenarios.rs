@@ -223,7 +223,7 @@ pub(crate) async fn lose_node(subject: &TestCluster) -> Result<()> {
     Ok(())
 }
 
-fn connect_node(node: &str, state: &str) -> Result<()> {
+pub(super) fn connect_node(node: &str, state: &str) -> Result<()> {
     let status = Command::new("ip").args(["link", "set", &format!("lab-{node}"), state]).status()?;
     ensure!(status.success(), "the link of {node} cannot be set {state}");
     Ok(())

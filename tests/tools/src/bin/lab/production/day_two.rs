@@ -18,14 +18,13 @@ use super::{
 };
 use crate::{backups, test_cluster::BOUND};
 
-const PREVIOUS_RELEASE: &str = "191e86dd";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const ROLL_BACK: &str = "rollback --wait --timeout=10m";
 
-pub(super) async fn finalize(release: &Release, state: &Path) -> Result<()> {
-    let old_chart = install_released_operator(PREVIOUS_RELEASE, state)?;
+pub(super) async fn finalize(release: &Release, state: &Path, commit: &str, old_version: &str) -> Result<()> {
+    let old_chart = install_released_operator(commit, state)?;
     let mut values = with_application(release)?;
-    values["image"] = json!({ "repository": released_image(PREVIOUS_RELEASE) });
+    values["image"] = json!({ "repository": released_image(commit) });
     values["zookeeper"] = json!({ "enabled": true });
     release.install_chart(&old_chart, &values, &["--wait", "--timeout=10m"])?;
     let mut writer = Writer::start(as_application(release)).await?;
@@ -33,7 +32,10 @@ pub(super) async fn finalize(release: &Release, state: &Path) -> Result<()> {
     let disks = release.disks()?;
 
     install_operator("conclave-operator", &[])?;
-    release.kubectl("wait ccl/orders --for=jsonpath={.status.workingTemplate.version}=0.1.0 --timeout=3m")?;
+    release.kubectl(&format!(
+        "wait ccl/orders --for=jsonpath={{.status.workingTemplate.version}}={old_version} --timeout=3m"
+    ))?;
+    release.kubectl(r"wait pvc --all --for=jsonpath={.metadata.annotations.conclave\.dev/last-node} --timeout=3m")?;
     ensure!(release.pod_uids().await? == pods, "the new operator restarted a member");
 
     values["image"] = json!({});
@@ -42,7 +44,7 @@ pub(super) async fn finalize(release: &Release, state: &Path) -> Result<()> {
     writer.progress().await?;
 
     release.helm(ROLL_BACK)?;
-    ensure_version(release, "0.1.0", "False").await?;
+    ensure_version(release, old_version, "False").await?;
     writer.progress().await?;
 
     values["finalizeVersion"] = VERSION.into();

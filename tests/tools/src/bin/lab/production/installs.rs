@@ -6,12 +6,12 @@ use anyhow::{Result, ensure};
 use conclave_tests::process::root;
 use serde_json::json;
 
-use super::{Release, install_operator, run, writer::Writer};
+use super::{Release, install_operator, release::ADMIN, run, writer::Writer};
 use crate::{backups, process, test_cluster::BOUND};
 
 const FIRST_RELEASE: &str = "d9c8979";
 
-/// `scripts/lab.sh` loads this image, with the tag 0.1.0.
+/// `scripts/lab.sh` loads this image, with its version as the tag.
 pub(super) fn released_image(commit: &str) -> String {
     format!("localhost/released-{commit}")
 }
@@ -71,6 +71,22 @@ pub(super) fn deploy(release: &Release, state: &Path) -> Result<()> {
     let outputs = commands.map(as_user).collect::<Result<Vec<_>>>()?;
     ensure!(outputs == ["OK", "greeting\nhello", "greeting\nhello"], "{outputs:?}");
     Ok(())
+}
+
+/// Follows "Install with permissions in one namespace" of the manual.
+pub(super) async fn confined(release: &Release) -> Result<()> {
+    let namespace = &release.namespace;
+    let files = "charts/conclave-operator/files";
+    run(&format!("kubectl apply --server-side -f {files}/crds.yaml -f {files}/admin-role.yaml"))?;
+    release.appoint_admin().await?;
+    release.await_output(&format!("auth can-i create conclaveclusters --as={ADMIN}"), |answer| answer == "yes").await?;
+
+    let values = format!("namespace={namespace},crds.enabled=false,rbac.aggregate=false,rbac.nodes=false");
+    release.helm_as_admin(&format!("install conclave charts/conclave-operator --set={values}"))?;
+    release.helm_as_admin("install orders charts/conclave-cluster --set=replicas=1")?;
+    release.helm("test")?;
+    ensure!(release.kubectl("events --for=ccl/orders")?.contains("CreatePod"), "the operator recorded no event");
+    run(&format!("kubectl delete -f {files}/admin-role.yaml")).map(drop)
 }
 
 /// Uses IDs as OpenShift assigns them: an unknown user in the root group.

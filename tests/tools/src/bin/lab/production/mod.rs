@@ -4,19 +4,30 @@
 mod control_loop;
 mod day_two;
 mod disruptions;
+mod examples;
 mod features;
 mod installs;
+mod node_failures;
 mod release;
 mod restores;
+mod subchart;
 mod writer;
 
-use std::{path::Path, time::Instant};
+use std::{
+    path::Path,
+    sync::atomic::{AtomicUsize, Ordering},
+    thread,
+    time::Instant,
+};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 
 use super::charts::{OPERATOR, helm, restricted};
 use release::{Release, run};
+
+/// Scenarios mostly wait, so this many fit on two cores.
+const SIDE_BY_SIDE: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Scenario {
@@ -24,6 +35,8 @@ pub(crate) enum Scenario {
     Upgrade,
     /// A release of 191e86dd is upgraded, rolled back, upgraded again and finalized.
     Finalize,
+    /// The same for a9a5c95f.
+    Previous,
     /// A broken upgrade stops at one Pod, even if another is deleted, and `helm rollback` undoes it.
     Rollback,
     /// The application logs in to clusters that are restored beside the original.
@@ -36,6 +49,14 @@ pub(crate) enum Scenario {
     Eviction,
     /// The leader's node is drained.
     Drain,
+    /// After a long drain, a lost volume and scaling, each node is cut off in turn, and no other node loses a lock.
+    NodeFailures,
+    /// A namespace's `admin` runs the chart without the operator as a subchart, from installation to reinstallation.
+    Subchart,
+    /// A namespace's `admin` installs the operator and a cluster.
+    Confined,
+    /// The production values and the two example Deployments.
+    Examples,
     /// The release is uninstalled and installed again on its kept disks.
     Reinstall,
     /// A cluster starts from the snapshot of an etcd with authentication.
@@ -56,46 +77,106 @@ pub(crate) enum Scenario {
     Ipv6,
 }
 
-/// Runs the scenarios in order, then removes the operator and the CRDs. `state` is the lab's directory.
+impl Scenario {
+    fn starts_without_operator(self) -> bool {
+        matches!(self, Self::Upgrade | Self::Finalize | Self::Previous | Self::Deploy | Self::Subchart | Self::Confined)
+    }
+
+    /// Returns whether the scenario changes the operator or the nodes.
+    fn runs_alone(self) -> bool {
+        self.starts_without_operator() || matches!(self, Self::Drain | Self::NodeFailures | Self::RandomUid)
+    }
+}
+
+/// Runs the scenarios, then removes the operator and the CRDs. `state` is the lab's directory.
 ///
 /// # Errors
-/// Returns the first failure.
+/// Names the scenarios that failed.
 pub(crate) async fn run_all(client: &kube::Client, state: &Path, scenarios: &[Scenario], seed: u64) -> Result<()> {
     restricted(client, OPERATOR).await?;
-    for scenario in scenarios {
-        let started = Instant::now();
-        let namespace = scenario.to_possible_value().context("a hidden scenario")?.get_name().to_owned();
-        restricted(client, &namespace).await?;
-        let release = Release::new(client, &namespace, "orders");
-        match scenario {
-            Scenario::Upgrade | Scenario::Finalize | Scenario::Deploy => uninstall_operator()?,
-            _ => install_operator("conclave-operator", &[])?,
+    let (alone, together): (Vec<Scenario>, Vec<_>) = scenarios.iter().partition(|scenario| scenario.runs_alone());
+    let mut failed = Vec::new();
+    for group in alone.chunks(1).chain([together.as_slice()]) {
+        match group.first() {
+            Some(first) if first.starts_without_operator() => uninstall_operator()?,
+            Some(_) => install_operator("conclave-operator", &[])?,
+            None => {}
         }
-        let result = match scenario {
-            Scenario::Upgrade => installs::upgrade(&release, state).await,
-            Scenario::Finalize => day_two::finalize(&release, state).await,
-            Scenario::Rollback => day_two::rollback(&release).await,
-            Scenario::RestoreUsers => day_two::restore_users(&release).await,
-            Scenario::RecoverQuorum => day_two::recover_quorum(&release).await,
-            Scenario::Deploy => installs::deploy(&release, state),
-            Scenario::Eviction => disruptions::evict_two(&release, state).await,
-            Scenario::Drain => disruptions::drain(&release).await,
-            Scenario::Reinstall => disruptions::reinstall(&release).await,
-            Scenario::EtcdSnapshot => restores::etcd_snapshot(&release, state).await,
-            Scenario::PointInTime => restores::point_in_time(&release).await,
-            Scenario::RandomUid => installs::random_uid(&release, seed).await,
-            Scenario::ReadReplicas => features::read_replicas(&release).await,
-            Scenario::FrontEnds => features::front_ends(&release, state).await,
-            Scenario::Passwords => control_loop::passwords(&release).await,
-            Scenario::Conflicts => control_loop::conflicts(&release).await,
-            Scenario::Ipv6 => installs::ipv6(&release).await,
-        };
-        let objects = || release.kubectl("get conclave,pods,pvc --output=wide").unwrap_or_default();
-        result.with_context(|| format!("scenario {namespace}\n{}", objects()))?;
-        println!("{:>6.1} s  {namespace}", started.elapsed().as_secs_f32());
-        run(&format!("kubectl delete namespace {namespace} --wait=false"))?;
+        failed.extend(run_side_by_side(group, state, seed));
     }
+    ensure!(failed.is_empty(), "these scenarios failed: {failed:?}");
     uninstall_operator()
+}
+
+/// Returns the scenarios that failed. Each needs a thread, because commands such as `helm` block.
+fn run_side_by_side(scenarios: &[Scenario], state: &Path, seed: u64) -> Vec<Scenario> {
+    let next = AtomicUsize::new(0);
+    let work = || {
+        let mut failed = Vec::new();
+        while let Some(&scenario) = scenarios.get(next.fetch_add(1, Ordering::Relaxed)) {
+            if let Err(error) = run_one(scenario, state, seed) {
+                println!("  FAILED  {error:?}");
+                failed.push(scenario);
+            }
+        }
+        failed
+    };
+    thread::scope(|scope| {
+        let workers = [(); SIDE_BY_SIDE].map(|()| scope.spawn(work));
+        workers.into_iter().flat_map(|worker| worker.join().expect("a scenario panicked")).collect()
+    })
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn run_one(scenario: Scenario, state: &Path, seed: u64) -> Result<()> {
+    let started = Instant::now();
+    let client = kube::Client::try_default().await?;
+    let namespace = scenario.to_possible_value().context("a hidden scenario")?.get_name().to_owned();
+    restricted(&client, &namespace).await?;
+    let release = Release::new(&client, &namespace, "orders");
+
+    let result = match scenario {
+        Scenario::Upgrade => installs::upgrade(&release, state).await,
+        Scenario::Finalize => day_two::finalize(&release, state, "191e86dd", "0.1.0").await,
+        Scenario::Previous => day_two::finalize(&release, state, "a9a5c95f", "0.2.0").await,
+        Scenario::NodeFailures => node_failures::after_maintenance(&release, state).await,
+        Scenario::Subchart => subchart::lifecycle(&release, state).await,
+        Scenario::Confined => installs::confined(&release).await,
+        Scenario::Examples => examples::deploy(&release, state).await,
+        Scenario::Rollback => day_two::rollback(&release).await,
+        Scenario::RestoreUsers => day_two::restore_users(&release).await,
+        Scenario::RecoverQuorum => day_two::recover_quorum(&release).await,
+        Scenario::Deploy => installs::deploy(&release, state),
+        Scenario::Eviction => disruptions::evict_two(&release, state).await,
+        Scenario::Drain => disruptions::drain(&release).await,
+        Scenario::Reinstall => disruptions::reinstall(&release).await,
+        Scenario::EtcdSnapshot => restores::etcd_snapshot(&release, state).await,
+        Scenario::PointInTime => restores::point_in_time(&release).await,
+        Scenario::RandomUid => installs::random_uid(&release, seed).await,
+        Scenario::ReadReplicas => features::read_replicas(&release).await,
+        Scenario::FrontEnds => features::front_ends(&release, state).await,
+        Scenario::Passwords => control_loop::passwords(&release).await,
+        Scenario::Conflicts => control_loop::conflicts(&release).await,
+        Scenario::Ipv6 => installs::ipv6(&release).await,
+    };
+
+    let objects = || {
+        ["conclave", "pods,pvc"]
+            .map(|kinds| release.kubectl(&format!("get {kinds} --output=wide")).unwrap_or_default())
+            .join("\n")
+    };
+    let result = result.with_context(|| format!("scenario {namespace}\n{}", objects()));
+    if result.is_ok() {
+        println!("{:>6.1} s  {namespace}", started.elapsed().as_secs_f32());
+    } else {
+        // The Pods' logs are deleted with the namespace.
+        let dump =
+            format!("--namespaces={namespace},{OPERATOR} --output-directory={}/logs/{namespace}", state.display());
+        if let Err(error) = run(&format!("kubectl cluster-info dump {dump}")) {
+            println!("{error}");
+        }
+    }
+    result.and(run(&format!("kubectl delete namespace {namespace} --wait=false")).map(drop))
 }
 
 fn install_operator(chart: &str, flags: &[&str]) -> Result<()> {

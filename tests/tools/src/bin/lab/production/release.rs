@@ -1,6 +1,12 @@
 //! One Helm release of the cluster chart, and the commands that its user runs.
 
-use std::{collections::BTreeSet, fs, process::Command};
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::Path,
+    process::Command,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, ensure};
 use conclave_operator::resource::ConclaveCluster;
@@ -11,6 +17,11 @@ use serde_json::{Value, json};
 
 use super::writer::Target;
 use crate::{TestCluster, charts::helm, test_cluster::BOUND};
+
+/// A user who has only the built-in role `admin` in the release's namespace.
+pub(super) const ADMIN: &str = "developer";
+/// `tests/lab/example.sh` builds it.
+pub(super) const EXAMPLE_IMAGE: &str = "docker.io/lab/example:1";
 
 pub(super) struct Release {
     pub(super) client: Client,
@@ -63,13 +74,64 @@ impl Release {
         run(&format!("kubectl --namespace={} {arguments}", self.namespace))
     }
 
+    /// Repeats a `kubectl` command until it succeeds with the expected output, and returns that.
+    pub(super) async fn await_output(&self, arguments: &str, is_expected: impl Fn(&str) -> bool) -> Result<String> {
+        let started = Instant::now();
+        let mut ticker = tokio::time::interval(Duration::from_secs(1));
+        loop {
+            ticker.tick().await;
+            match self.kubectl(arguments) {
+                Ok(output) if is_expected(&output) => return Ok(output),
+                last => ensure!(started.elapsed() < BOUND, "kubectl {arguments} still gives {last:?}"),
+            }
+        }
+    }
+
+    pub(super) async fn appoint_admin(&self) -> Result<()> {
+        self.kubectl(&format!("create rolebinding admin --clusterrole=admin --user={ADMIN}"))?;
+        self.await_output(&format!("auth can-i create secrets --as={ADMIN}"), |answer| answer == "yes").await.map(drop)
+    }
+
+    pub(super) fn helm_as_admin(&self, command: &str) -> Result<()> {
+        run(&format!("helm {command} --namespace={} --kube-as-user={ADMIN} --wait --timeout=6m", self.namespace))
+            .map(drop)
+    }
+
+    /// Creates a claim that Pods on all nodes can mount.
+    pub(super) fn shared_claim(&self, name: &str, directory: &Path) -> Result<()> {
+        fs::create_dir_all(directory)?;
+        let modes = json!(["ReadWriteMany"]);
+        let size = json!({ "storage": "1Gi" });
+        let any_node = json!([{ "matchExpressions": [{ "key": "kubernetes.io/hostname", "operator": "Exists" }] }]);
+        let volume = json!({
+            "accessModes": modes, "capacity": size, "local": { "path": directory },
+            "nodeAffinity": { "required": { "nodeSelectorTerms": any_node } },
+        });
+        self.apply("PersistentVolume", &format!("{}-{name}", self.namespace), json!({ "spec": volume }))?;
+
+        let claim = json!({ "accessModes": modes, "resources": { "requests": size }, "storageClassName": "" });
+        self.apply("PersistentVolumeClaim", name, json!({ "spec": claim }))
+    }
+
+    /// Swaps a claim's directory for an empty one, which the next Pod mounts.
+    pub(super) fn empty_volume(&self, claim: &str, state: &Path) -> Result<()> {
+        let volume = self.kubectl(&format!("get pvc {claim} --output=jsonpath={{.spec.volumeName}}"))?;
+        let directory = state.join("volumes").join(volume);
+        fs::rename(&directory, directory.with_extension("lost"))?;
+        Ok(fs::create_dir(directory)?)
+    }
+
     /// Creates or updates an object of the core API group.
     pub(super) fn apply(&self, kind: &str, name: &str, mut object: Value) -> Result<()> {
         object["apiVersion"] = "v1".into();
         object["kind"] = kind.into();
         object["metadata"]["name"] = name.into();
+        self.apply_manifest(&object.to_string())
+    }
+
+    pub(super) fn apply_manifest(&self, manifest: &str) -> Result<()> {
         let file = tempfile::NamedTempFile::new()?;
-        fs::write(&file, object.to_string())?;
+        fs::write(&file, manifest)?;
         self.kubectl(&format!("apply --server-side --filename={}", file.path().display())).map(drop)
     }
 

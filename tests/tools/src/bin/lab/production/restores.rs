@@ -31,15 +31,7 @@ pub(super) async fn etcd_snapshot(release: &Release, state: &Path) -> Result<()>
     let writes = writer.acknowledged();
     drop((writer, etcd));
 
-    let (modes, size) = (json!(["ReadWriteOnce"]), json!({ "storage": "1Gi" }));
-    let any_node = json!([{ "matchExpressions": [{ "key": "kubernetes.io/hostname", "operator": "Exists" }] }]);
-    let volume = json!({
-        "accessModes": modes, "capacity": size, "local": { "path": dir },
-        "nodeAffinity": { "required": { "nodeSelectorTerms": any_node } },
-    });
-    release.apply("PersistentVolume", "etcd", json!({ "spec": volume }))?;
-    let claim = json!({ "accessModes": modes, "resources": { "requests": size }, "storageClassName": "" });
-    release.apply("PersistentVolumeClaim", "old", json!({ "spec": claim }))?;
+    release.shared_claim("old", &dir)?;
     let restore = json!({ "place": { "claim": "old" }, "snapshot": "snapshot.db" });
     release
         .install(&json!({ "restore": restore, "auth": "Enabled", "tls": { "clientCertificates": "Optional" } }))

@@ -1,0 +1,142 @@
+//! The chart without the operator, as the dependency of an application's chart. Kubernetes has none of our CRDs.
+
+use std::{fs, path::Path};
+
+use anyhow::{Context, Result, ensure};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use serde_json::json;
+
+use super::{
+    Release,
+    node_failures::{NODES, cut_each_node},
+    release::ADMIN,
+    run,
+    writer::Writer,
+};
+
+const IMAGE: &str = "ghcr.io/conclave-dev/conclave";
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+const TLS_SECRET: &str = "shop-conclave-members";
+const CONCLAVECTL: &str = "exec service/shop-conclave -- conclavectl";
+const AWAIT_PODS: &str = "wait pods --all --for=condition=Ready --timeout=3m";
+
+pub(super) async fn lifecycle(scenario: &Release, state: &Path) -> Result<()> {
+    let release = &Release::new(&scenario.client, &scenario.namespace, "shop-conclave");
+    release.appoint_admin().await?;
+    release.shared_claim("backups", &state.join("volumes/subchart"))?;
+    issue_certificate(release)?;
+    let chart = write_parent_chart(state)?;
+
+    release.helm_as_admin(&format!("install shop {chart}"))?;
+    let mut writer = Writer::start(release.target()).await?;
+    refuse_scaling(release, &chart)?;
+    upgrade(release, &chart, state).context("upgrade")?;
+
+    release.kubectl("drain n3 --timeout=3m")?;
+    writer.progress().await?;
+    ensure_refused(release.kubectl("drain n2 --timeout=10s").map(drop), "disruption budget")?;
+    release.kubectl("uncordon n2 n3")?;
+    release.kubectl(AWAIT_PODS)?;
+
+    lose_volume(release, state).await.context("lost volume")?;
+    cut_each_node(release, TLS_SECRET).await?;
+    let writes = writer.progress().await?;
+    drop(writer);
+
+    restore(release, &chart).context("restore")?;
+    release.target().verify(&writes).await?;
+
+    // This install no longer names the backup, so the data can come only from the kept volumes.
+    release.helm_as_admin("uninstall shop")?;
+    release.helm_as_admin(&format!("install shop {chart}"))?;
+    release.target().verify(&writes).await.context("reinstall").map(drop)
+}
+
+fn as_admin(release: &Release, arguments: &str) -> Result<String> {
+    release.kubectl(&format!("--as={ADMIN} {arguments}"))
+}
+
+fn ensure_refused(result: Result<()>, reason: &str) -> Result<()> {
+    ensure!(result.as_ref().is_err_and(|error| error.to_string().contains(reason)), "expected {reason:?}: {result:?}");
+    Ok(())
+}
+
+/// The certificate has the names that the manual asks for. The scenario's clients use it too, as `root`.
+fn issue_certificate(release: &Release) -> Result<()> {
+    let mut authority = CertificateParams::default();
+    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate()?)?;
+
+    let hosts = ["shop-conclave", "shop-conclave-headless", "*.shop-conclave-headless"];
+    let mut params = CertificateParams::new(hosts.map(|host| format!("{host}.{}.svc", release.namespace)))?;
+    params.distinguished_name.push(DnType::CommonName, "root");
+    let key = KeyPair::generate()?;
+    let certificate = params.signed_by(&key, &authority)?;
+    let files = json!({ "ca.crt": authority.pem(), "tls.crt": certificate.pem(), "tls.key": key.serialize_pem() });
+    release.apply("Secret", TLS_SECRET, json!({ "stringData": files }))
+}
+
+fn write_parent_chart(state: &Path) -> Result<String> {
+    let directory = state.join("shop");
+    fs::create_dir_all(directory.join("charts"))?;
+    run(&format!("helm package charts/conclave --destination={}/charts", directory.display()))?;
+
+    let dependencies = json!([{ "name": "conclave", "version": VERSION }]);
+    let chart = json!({ "apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": dependencies });
+    let values = json!({
+        "global": { "storageClass": "standard" },
+        "conclave": {
+            "auth": { "rootPassword": "of-root" },
+            "tls": { "existingSecret": TLS_SECRET, "requireClientCertificates": true },
+            "backup": { "schedule": "0 0 29 2 *", "place": { "claim": "backups" } },
+        },
+    });
+    fs::write(directory.join("Chart.yaml"), chart.to_string())?;
+    fs::write(directory.join("values.yaml"), values.to_string())?;
+    Ok(directory.display().to_string())
+}
+
+fn refuse_scaling(release: &Release, chart: &str) -> Result<()> {
+    let larger = format!("shop {chart} --set=conclave.replicas=5 --namespace={}", release.namespace);
+    ensure_refused(release.helm_as_admin(&format!("upgrade {larger}")), "conclave-operator")?;
+
+    let rendered = format!("{chart}.yaml");
+    fs::write(&rendered, run(&format!("helm template {larger}"))?)?;
+    let apply = format!("apply --server-side --force-conflicts --dry-run=server --filename={rendered}");
+    ensure_refused(as_admin(release, &apply).map(drop), "use-conclave-operator-to-scale")
+}
+
+/// No earlier release can run in this chart, so the new image is the same one under another tag.
+fn upgrade(release: &Release, chart: &str, state: &Path) -> Result<()> {
+    for number in 1..=NODES.len() {
+        let node = fs::read_to_string(state.join(format!("pids/node{number}")))?;
+        run(&format!(
+            "nsenter --target {node} --mount ctr --namespace=k8s.io images tag {IMAGE}:{VERSION} {IMAGE}:next"
+        ))?;
+    }
+    release.helm_as_admin(&format!("upgrade shop {chart} --set=conclave.image.tag=next"))?;
+
+    let images = release.kubectl("get pods --output=jsonpath={.items[*].spec.containers[0].image}")?;
+    ensure!(images.matches(":next").count() == 3, "the members run {images}");
+    Ok(())
+}
+
+async fn lose_volume(release: &Release, state: &Path) -> Result<()> {
+    release.empty_volume("data-shop-conclave-0", state)?;
+    as_admin(release, "delete pod shop-conclave-0")?;
+    release.await_output("get pod shop-conclave-0 --output=json", |pod| pod.contains("disk-emptied")).await?;
+
+    as_admin(release, &format!("{CONCLAVECTL} cluster replace shop-conclave-0"))?;
+    release.kubectl(AWAIT_PODS).map(drop)
+}
+
+fn restore(release: &Release, chart: &str) -> Result<()> {
+    as_admin(release, "create job first --from=cronjob/shop-conclave-backup")?;
+    as_admin(release, "wait job/first --for=condition=Complete --timeout=3m")?;
+    let log = as_admin(release, "logs job/first --container=create")?;
+    let backup = log.split_whitespace().skip_while(|word| *word != "Backup").nth(1).context("no backup in the log")?;
+    as_admin(release, &format!("{CONCLAVECTL} del written/ --prefix"))?;
+
+    as_admin(release, "delete statefulset,pvc,configmap --selector=conclave.dev/member-of=shop-conclave")?;
+    release.helm_as_admin(&format!("upgrade shop {chart} --reuse-values --set=conclave.restore.backup={backup}"))
+}
