@@ -69,13 +69,13 @@ const READS: &[&str] = &[
     "health/checks/web",
     "health/state/any",
     "health/state/critical",
-    "health/node/127.0.0.1",
+    "health/node/$NODE",
     "catalog/services",
     "catalog/service/web",
     "catalog/nodes",
-    "catalog/node/127.0.0.1",
+    "catalog/node/$NODE",
     "catalog/node/none",
-    "catalog/node-services/127.0.0.1",
+    "catalog/node-services/$NODE",
     "catalog/datacenters",
     "agent/services",
     "agent/service/a",
@@ -94,7 +94,7 @@ const READS: &[&str] = &[
     "catalog/nodes?node-meta=a:b",
     "catalog/nodes?filter=Meta.a!=b",
     "catalog/service/web?filter=blue+not+in+ServiceTags+and+ServiceMeta.k+matches+`[vw]`",
-    "catalog/node/127.0.0.1?filter=Port==80",
+    "catalog/node/$NODE?filter=Port==80",
     "health/service/web?filter=Checks.Status!=passing",
     "health/service/web?filter=Service.Kind==``+and+not+(Service.Tags+is+empty+or+Service.Port==81)",
     "health/service/web?filter=Service.Nothing==1",
@@ -104,34 +104,33 @@ const READS: &[&str] = &[
     "agent/checks?filter=Status==passing",
 ];
 
-const QUERIES: [&str; 5] = [
+const QUERIES: [&str; 6] = [
     "web.service.conclave",
     "blue.web.service.dc1.conclave",
     "_web._tcp.service.conclave SRV",
     "consul.service.conclave",
     "ext.node.conclave",
+    "$NODE.node.conclave",
 ];
 
 fn records(ports: Ports, query: &str) -> Result<Value> {
     Ok(json!(dig(ports.dns, &format!("{query} +short"))?.replace(".dc1", "").lines().collect::<BTreeSet<_>>()))
 }
 
-#[test]
-#[ignore = "long: downloads Consul"]
-fn replies_equal_those_of_consul() -> Result<()> {
-    let pair = Pair::start()?;
-    let [ours, theirs] = pair.sides();
-    let mut differences = Differences::default();
+/// Compares all reads after each write. `node` is the name of the caller's node.
+pub(super) fn compare_catalogs(differences: &mut Differences, [ours, theirs]: [Ports; 2], node: &str) -> Result<()> {
     for write @ (path, body) in WRITES.iter().chain(INVALID_WRITES) {
         let expected = theirs.call("PUT", path, body)?;
         assert_eq!(expected.status == 200, WRITES.contains(write), "{path}: {expected:?}");
         // An agent updates the catalog before it replies.
         differences.compare_replies(path, &ours.call("PUT", path, body)?, &expected);
         for read in READS {
+            let read = &read.replace("$NODE", node);
             let place = format!("after {path}: {read}");
             differences.compare_replies(&place, &ours.call("GET", read, "")?, &theirs.call("GET", read, "")?);
         }
         for query in QUERIES {
+            let query = &query.replace("$NODE", node);
             differences.compare(
                 &format!("after {path}: {query}"),
                 &records(ours, query)?,
@@ -140,6 +139,17 @@ fn replies_equal_those_of_consul() -> Result<()> {
             );
         }
     }
+    Ok(())
+}
+
+#[test]
+#[ignore = "long: downloads Consul"]
+fn replies_equal_those_of_consul() -> Result<()> {
+    let pair = Pair::start()?;
+    let [ours, theirs] = pair.sides();
+    let mut differences = Differences::default();
+    compare_catalogs(&mut differences, [ours, theirs], "127.0.0.1")?;
+
     // These describe the server's own process.
     for read in ["agent/self", "status/leader", "status/peers"] {
         differences.compare(read, &ours.get(read)?, &theirs.get(read)?, true);

@@ -8,7 +8,7 @@ use super::{Differences, Pair, lines_of};
 const UNKNOWN_SESSION: &str = "00000000-1111-2222-3333-444444444444";
 
 /// A server, and the values that it has given to the script's variables.
-struct Side {
+pub(super) struct Side {
     ports: Ports,
     /// `$0` is unknown, `$1` is the first that was created, and so on.
     sessions: Vec<String>,
@@ -17,7 +17,11 @@ struct Side {
 }
 
 impl Side {
-    fn send(&mut self, line: &str) -> Result<Reply> {
+    pub(super) fn new(ports: Ports) -> Self {
+        Self { ports, sessions: vec![UNKNOWN_SESSION.to_owned()], index: 0 }
+    }
+
+    pub(super) fn send(&mut self, line: &str) -> Result<Reply> {
         let line = line.replace("$INDEX", &self.index.to_string());
         let line = self.sessions.iter().enumerate().fold(line, |line, (n, id)| line.replace(&format!("${n}"), id));
         let mut words = line.splitn(3, ' ');
@@ -37,15 +41,19 @@ impl Side {
     }
 }
 
+pub(super) fn compare_keys(differences: &mut Differences, sides: [Ports; 2]) -> Result<()> {
+    let [mut ours, mut theirs] = sides.map(Side::new);
+    for line in &lines_of("keys.txt")? {
+        differences.compare_replies(line, &ours.send(line)?, &theirs.send(line)?);
+    }
+    Ok(())
+}
+
 #[test]
 #[ignore = "long: downloads Consul"]
 fn keys_sessions_and_transactions_equal_those_of_consul() -> Result<()> {
     let pair = Pair::start()?;
-    let [mut ours, mut theirs] =
-        pair.sides().map(|ports| Side { ports, sessions: vec![UNKNOWN_SESSION.to_owned()], index: 0 });
     let mut differences = Differences::default();
-    for line in &lines_of("keys.txt")? {
-        differences.compare_replies(line, &ours.send(line)?, &theirs.send(line)?);
-    }
+    compare_keys(&mut differences, pair.sides())?;
     differences.finish()
 }

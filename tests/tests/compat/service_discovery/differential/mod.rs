@@ -1,5 +1,6 @@
 //! Sends the same requests to a member and to a real Consul, and compares statuses, error texts and every field.
 
+mod agent;
 mod catalog;
 mod keys;
 
@@ -99,7 +100,7 @@ impl Differences {
 /// Whether a field of Consul's `object` is an index, a hash, a random ID, or describes the server's own process.
 fn must_differ(object: &Value, field: &str) -> bool {
     let is_server =
-        object["Service"] == "consul" || object.get("ProtocolCur").is_some() || object.get("Voter").is_some();
+        object["Service"] == "consul" || object["Tags"]["role"] == "consul" || object.get("Voter").is_some();
     match field {
         "CreateIndex" | "ModifyIndex" | "Index" | "ContentHash" => true,
         "ID" => object.get("Node").is_some() && object.get("Address").is_some(),
@@ -108,8 +109,8 @@ fn must_differ(object: &Value, field: &str) -> bool {
     }
 }
 
-/// Names the fields of an object or the items of a list. Catalog entries and sessions have no defined order, so they
-/// are named by their IDs. Other items are named by their position.
+/// Names the fields of an object or the items of a list. Catalog entries, members and sessions have no defined order,
+/// so they are named by their IDs. Other items are named by their position.
 fn parts(value: &Value) -> BTreeMap<String, &Value> {
     if let Value::Object(fields) = value {
         return fields.iter().map(|(name, field)| (name.clone(), field)).collect();
@@ -117,7 +118,9 @@ fn parts(value: &Value) -> BTreeMap<String, &Value> {
     let mut parts = BTreeMap::new();
     for (position, item) in value.as_array().into_iter().flatten().enumerate() {
         let own_id = (!must_differ(item, "ID")).then_some("/ID");
-        let pointers = ["/Node/Node", "/Node", "/Service/ID", "/ServiceID", "/CheckID"].into_iter().chain(own_id);
+        let member_name = item.get("ProtocolCur").map(|_| "/Name");
+        let pointers =
+            ["/Node/Node", "/Node", "/Service/ID", "/ServiceID", "/CheckID"].into_iter().chain(member_name.or(own_id));
         let id = pointers.filter_map(|pointer| item.pointer(pointer)?.as_str()).collect::<Vec<_>>().join("/");
         parts.insert(if id.is_empty() || parts.contains_key(&id) { position.to_string() } else { id }, item);
     }
