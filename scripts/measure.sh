@@ -17,7 +17,7 @@ esac
 case $program in
   console) exec scripts/console.sh scale "$@" ;;
   # Their load comes from the generator in Go, or is light, so the build that the tests have will do.
-  bench | publish | profile | changes | discovery | leases | size) exec cargo run --locked --bin bench -- "$program" "$@" ;;
+  bench | publish | agents | profile | changes | discovery | leases | size) exec cargo run --locked --bin bench -- "$program" "$@" ;;
 esac
 # The program that measures is linked with these and never calls them while it does; they are half of its build.
 idle=()

@@ -7,6 +7,7 @@
 //! renders. The other benchmarks are subcommands, each with its own options. [`results`] measures and renders the
 //! figures in the docs.
 
+mod agents;
 mod apiserver;
 mod availability;
 mod background;

@@ -7,8 +7,8 @@ use clap::{Parser, builder::PossibleValuesParser};
 use conclave_tests::{holder, process::ETCD_STAND_IN};
 
 use super::{
-    PAGES, Plan, apiserver, availability, catch_up, changes, discovery, fan_out, leases, locks, profile, queues,
-    report, results, scale, size, stacks,
+    PAGES, Plan, agents, apiserver, availability, catch_up, changes, discovery, fan_out, leases, locks, profile,
+    queues, report, results, scale, size, stacks,
 };
 
 /// The pages in which there is no etcd for another build to stand in for.
@@ -30,6 +30,8 @@ enum Command {
     Compare(Comparison),
     /// Measure all figures of docs/benchmarks.md, and update it
     Publish(results::Selection),
+    /// Failure detection, log entries, memory and node watchers of `conclavectl consul agent`, beside Consul
+    Agents(agents::Plan),
     /// Conclave and etcd as the store of a real Kubernetes
     Apiserver(apiserver::Plan),
     /// Latency while members are killed, partitioned, slow or overloaded
@@ -95,6 +97,7 @@ pub(crate) fn run() -> Result<()> {
     match command {
         Command::Compare(comparison) => compare(comparison),
         Command::Publish(selection) => results::publish(&selection),
+        Command::Agents(plan) => runtime.block_on(agents::report(&plan)),
         Command::Apiserver(plan) => runtime.block_on(apiserver::report(&plan)),
         Command::Availability(plan) => availability::report(&plan),
         Command::CatchUp(plan) => catch_up::report(&plan),
