@@ -2,7 +2,7 @@
 # Installs a program that the compatibility tests run, once, into the user's cache, and prints its path.
 #
 #   scripts/applications.sh coredns | traefik | patroni | go-client-3.5.0 | etcd-3.4 | etcd-3.5 | etcd-3.6 | etcdctl-3.4
-#   scripts/applications.sh consul | consul-go | consul-java | consul-python | consul-template
+#   scripts/applications.sh consul | consul-go | consul-java | consul-python | consul-spring | consul-template
 #   scripts/applications.sh haproxy | prometheus | terraform | vault
 #
 # Consul, CoreDNS, Prometheus, Terraform, Traefik, Vault and PostgreSQL come from conda-forge and need micromamba.
@@ -55,7 +55,7 @@ if ! [ -e "$out/complete" ]; then
       { echo "#!$out/bin/python" && cat "tests/foreign/$name/main.py"; } >"$out/bin/$name"
       chmod +x "$out/bin/$name"
       ;;
-    consul-java)
+    consul-java | consul-spring)
       scripts/setup.sh java
       mkdir -p "$out/bin"
       cp "tests/foreign/$name/pom.xml" "$out"

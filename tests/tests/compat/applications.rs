@@ -15,6 +15,10 @@ use conclave_tests::{
     process::{Kind, Options, Server, free_ports, root, run_to_end},
 };
 
+/// Flags of `unshare`. PostgreSQL refuses to run as root. The PID namespace ends its processes together with Patroni.
+pub(super) const POSTGRES_NAMESPACES: [&str; 5] =
+    ["--map-user=nobody", "--map-group=65534", "--pid", "--mount-proc", "--kill-child"];
+
 /// Installs a program and returns its path.
 pub(super) fn install(name: &str) -> Result<PathBuf> {
     let output = Command::new(root().join("scripts/applications.sh")).arg(name).output()?;
@@ -123,12 +127,8 @@ pub(super) fn start_patroni(
         },
     });
     fs::write(&file, config.to_string())?;
-    // PostgreSQL refuses to run as root. The PID namespace ends its processes together with Patroni.
     let mut command = Command::new("unshare");
-    command
-        .args(["--map-user=nobody", "--map-group=65534", "--pid", "--mount-proc", "--kill-child"])
-        .arg(program)
-        .arg(file);
+    command.args(POSTGRES_NAMESPACES).arg(program).arg(file);
     Ok((Started::new(command)?, api))
 }
 

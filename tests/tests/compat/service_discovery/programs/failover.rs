@@ -57,6 +57,24 @@ async fn two_patroni_nodes_fail_over() -> Result<()> {
     Ok(())
 }
 
+/// Libraries in Vault may otherwise probe for a cloud, and start a D-Bus daemon.
+pub(super) const VAULT_ENVIRONMENT: [(&str, &str); 3] = [
+    ("SNOWFLAKE_DISABLE_PLATFORM_DETECTION", "true"),
+    ("AWS_EC2_METADATA_DISABLED", "true"),
+    ("DBUS_SESSION_BUS_ADDRESS", "/dev/null"),
+];
+
+pub(super) fn call_vault(api: SocketAddr, method: &str, path: &str, token: &str, body: &Value) -> Result<Value> {
+    let stream = std::net::TcpStream::connect(api)?;
+    let response =
+        send_request(stream, method, &format!("/v1/{path}"), &[("X-Vault-Token", token)], &body.to_string())?;
+    match response.status {
+        200 => Ok(serde_json::from_str(&response.text()?)?),
+        204 => Ok(Value::Null),
+        status => anyhow::bail!("{path}: {status} {}", response.text()?),
+    }
+}
+
 struct Vault {
     process: Started,
     api: SocketAddr,
@@ -75,23 +93,14 @@ impl Vault {
         let file = site.path(name).with_extension("json");
         fs::write(&file, config.to_string())?;
         let mut command = site.command("vault")?;
-        // Libraries in Vault may otherwise probe for a cloud, and start a D-Bus daemon.
-        command.env("SNOWFLAKE_DISABLE_PLATFORM_DETECTION", "true").env("AWS_EC2_METADATA_DISABLED", "true");
-        command.env("DBUS_SESSION_BUS_ADDRESS", "/dev/null").args(["server", "-config"]).arg(file);
+        command.envs(VAULT_ENVIRONMENT).args(["server", "-config"]).arg(file);
         let mut process = Started::new(command)?;
         process.until("Vault server started")?;
         Ok(Self { process, api })
     }
 
     fn call(&self, method: &str, path: &str, token: &str, body: &Value) -> Result<Value> {
-        let stream = std::net::TcpStream::connect(self.api)?;
-        let response =
-            send_request(stream, method, &format!("/v1/{path}"), &[("X-Vault-Token", token)], &body.to_string())?;
-        match response.status {
-            200 => Ok(serde_json::from_str(&response.text()?)?),
-            204 => Ok(Value::Null),
-            status => anyhow::bail!("{path}: {status} {}", response.text()?),
-        }
+        call_vault(self.api, method, path, token, body)
     }
 
     fn await_active(&mut self, site: &Site) -> Result<()> {

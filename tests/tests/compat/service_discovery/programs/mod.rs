@@ -3,6 +3,7 @@
 mod failover;
 mod locks;
 mod readers;
+mod through_agents;
 
 use std::{path::PathBuf, process::Command};
 
@@ -11,7 +12,7 @@ use conclave_tests::{cluster::Cluster, consul::Ports, drop_in::retry_until_ok, p
 
 use crate::applications::install;
 
-/// Three members. Programs use one that stays up, as they would their local agent.
+/// Three members. Programs call one that stays up, without an agent.
 struct Site {
     cluster: Cluster,
     ports: Ports,

@@ -1,0 +1,2 @@
+node "$NODE" { policy = "write" }
+service_prefix "" { policy = "read" }

@@ -1,0 +1,3 @@
+key_prefix "config/shop/" { policy = "read" }
+node_prefix "" { policy = "read" }
+service_prefix "" { policy = "read" }
