@@ -25,6 +25,11 @@ pub(crate) fn liveness(node: &Instance) -> Option<&Check> {
     node.checks.iter().find(|check| &*check.id == "serfHealth" && matches!(check.kind, CheckKind::Ttl { .. }))
 }
 
+/// Like [`liveness`], but also finds the check that `conclavectl consul register` leaves behind when it is stopped.
+fn presence(node: &Instance) -> Option<&Check> {
+    liveness(node).or_else(|| node.checks.iter().find(|check| check.name.starts_with("Registration from ")))
+}
+
 /// `conclavectl consul register` gives its check another name.
 pub(crate) fn has_agent(node: &Instance) -> bool {
     liveness(node).is_some_and(|check| &*check.name == "Serf Health Status")
@@ -121,8 +126,8 @@ impl Caller {
 
     /// Returns the name of the node that `consul register` or an import has put at the caller's address.
     fn node_at_address(&self, catalog: &Catalog) -> Option<String> {
-        let has_liveness = || catalog.node_record(&self.address).is_some_and(|node| liveness(&node).is_some());
-        if catalog.has_node_exact_case(&self.address) && !has_liveness() {
+        let has_presence = || catalog.node_record(&self.address).is_some_and(|node| presence(&node).is_some());
+        if catalog.has_node_exact_case(&self.address) && !has_presence() {
             // The caller already has registrations under its address, and would lose them under another name.
             return None;
         }
@@ -134,7 +139,7 @@ impl Caller {
 
         // Addresses are reused. A running machine comes before a dead one, and then the later before the earlier.
         let ranked =
-            nodes.iter().filter_map(|node| Some(((liveness(node)?.status.is_healthy(), node.create_revision), node)));
+            nodes.iter().filter_map(|node| Some(((presence(node)?.status.is_healthy(), node.create_revision), node)));
         if let Some((_, node)) = ranked.max_by_key(|(rank, _)| *rank) {
             // An agent removes from its node what it has not registered itself.
             return (!has_agent(node)).then(|| node.node.to_string());

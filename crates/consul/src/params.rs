@@ -31,6 +31,8 @@ pub(crate) struct Params {
     /// The output of a check, or the reason for maintenance.
     pub(crate) note: String,
     pub(crate) replace_checks: bool,
+    /// Report a service's check with the right to its node.
+    pub(crate) as_node: bool,
     pub(crate) as_text: bool,
 }
 
@@ -48,6 +50,7 @@ impl Params {
                     params.stale = true;
                     stale_name = "cached";
                 }
+                "as-node" => params.as_node = true,
                 "consistent" => consistent = true,
                 "passing" => params.criteria.passing = text.is_empty() || boolean()?,
                 "replace-existing-checks" => params.replace_checks = text.is_empty() || boolean()?,

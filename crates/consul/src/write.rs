@@ -69,6 +69,7 @@ impl<'a> Writer<'a> {
             WriteRoute::AddCheck => self.add_check(catalog, body).await?,
             WriteRoute::RemoveCheck => self.remove_check(catalog, id).await?,
             WriteRoute::SetCheck(status) => self.change_by_id(catalog, id, heartbeat(status, &params.note)).await?,
+            WriteRoute::UpdateCheck if params.as_node => self.report_as_node(catalog, id, body).await?,
             WriteRoute::UpdateCheck => {
                 let (status, output) = registration::check_update(body)?;
                 self.change_by_id(catalog, id, heartbeat(status, &output)).await?;
@@ -158,6 +159,24 @@ impl<'a> Writer<'a> {
         let targets = self.write_targets(found).ok_or_else(|| self.caller.unknown_id_error(kind, id))?;
         for instance in targets {
             self.commit_change(&instance, change.clone()).await?;
+        }
+        Ok(())
+    }
+
+    /// Lets an agent continue a check whose token was revoked. The right to a node includes the removal of its instances,
+    /// so it may keep or worsen their health, but not improve it.
+    async fn report_as_node(&self, catalog: &Catalog, id: &str, body: &[u8]) -> Result<(), Error> {
+        let (reported, _) = registration::check_update(body)?;
+        let found = self.find_by_check(catalog, id);
+        if found.is_empty() {
+            return Err(self.caller.unknown_id_error("check", id));
+        }
+        for instance in &found {
+            let Some(check) = instance.checks.iter().find(|check| *check.id == *id) else { continue };
+            let status = reported.max(check.status);
+            let output = if status == check.status { check.output.clone() } else { "reported by the node".into() };
+            let change = Change::Heartbeat { check: id.into(), status, output };
+            Box::pin(self.consul.access.write_for_node(&self.principal, instance, change)).await?;
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ use std::{
 use serde_json::Value;
 
 use super::{definitions::normalized_name, hcl::as_list};
+use crate::print::warn;
 
 const DEFAULT_PORT: u16 = 8500;
 
@@ -69,6 +70,11 @@ impl Settings {
         let Some((name, text)) = given.into_iter().find(|(_, text)| !text.is_empty()) else { return Ok(None) };
         // The usual template asks for the machine's address on the site's network, which is the default.
         if text.trim_matches(['{', '}', ' ']) == "GetPrivateIP" {
+            return Ok(None);
+        }
+        // Consul's agent reaches its servers from `bind_addr`, so the members most likely see that address.
+        if name == "bind_addr" && text.starts_with("{{") {
+            warn("ignoring the template in bind_addr; the node has the address that the members see, or --advertise");
             return Ok(None);
         }
         let ip = parse_ip(text).ok_or_else(|| format!("{name} {text:?} is not an IP address; set --advertise"))?;

@@ -138,20 +138,31 @@ async fn answer(machine: Rc<Machine>, request: http::Request<Incoming>) -> Reply
         ));
     };
     // The HTTP client would resolve dots and read a backslash as a slash, and so name another key or route.
+    let path = path.replace('\\', "%5C");
     if parts
         .uri
         .path()
         .split('/')
         .any(|segment| matches!(&*percent_decode_str(segment).decode_utf8_lossy(), "." | ".."))
     {
-        return Err(Refusal::invalid("a segment of the path is . or .."));
+        return redirect_to_plain(&path);
     }
-    let mut request = machine.link.request(parts.method.clone(), &path.replace('\\', "%5C"), &Token::Default, body);
+    let mut request = machine.link.request(parts.method.clone(), &path, &Token::Default, body);
     let token = take_token(&mut request, &parts.headers)?;
 
     let mut has_tried_node = machine.has_tried_node.subscribe();
     let _ = timeout(START_TIMEOUT, has_tried_node.wait_for(|has_tried| *has_tried)).await;
     routes::dispatch(machine, request, token).await
+}
+
+/// Redirects to the path without its `.` and `..` segments, as Consul does.
+fn redirect_to_plain(path: &str) -> Reply {
+    let url = reqwest::Url::parse(&format!("http://localhost/v1/{path}"));
+    let url = url.map_err(|error| Refusal::invalid(error.to_string()))?;
+    let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
+    let location = format!("/{}{query}", url.path().trim_start_matches('/'));
+    let redirect = Response::builder().status(StatusCode::MOVED_PERMANENTLY).header(header::LOCATION, location);
+    redirect.body(Bytes::new()).map_err(|error| Refusal::invalid(error.to_string()))
 }
 
 async fn read_body(body: Incoming) -> Result<Bytes, Refusal> {

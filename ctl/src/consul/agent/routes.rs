@@ -12,7 +12,7 @@ use bytes::Bytes;
 use conclave_net::value::boolean;
 use http::{Method, Response, StatusCode};
 use percent_encoding::percent_decode_str;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use tokio::{task::spawn_local, time::timeout};
 
 use super::{Refusal, Reply};
@@ -27,6 +27,8 @@ use crate::consul::{
 
 /// How long a change waits for earlier ones, and for a round.
 const TURN_TIMEOUT: Duration = Duration::from_secs(60);
+/// A member without a leader answers `agent/health` after one second.
+const HEALTH_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 enum Change {
     Register(Kind),
@@ -47,6 +49,12 @@ pub(super) async fn dispatch(machine: Rc<Machine>, request: Request, token: Toke
     if call.request.method == Method::GET && route == "agent/checks" {
         return call.list_checks().await;
     }
+    if call.request.method == Method::GET
+        && let Some((field @ ("id" | "name"), value)) =
+            route.strip_prefix("agent/health/service/").and_then(|rest| rest.split_once('/'))
+    {
+        return call.health(field, &decoded(value)).await;
+    }
     if call.request.method != Method::PUT {
         return call.forward().await;
     }
@@ -54,7 +62,6 @@ pub(super) async fn dispatch(machine: Rc<Machine>, request: Request, token: Toke
         return Err(Refusal::internal("another running machine has this agent's node name; set node_name or --node"));
     }
 
-    let decoded = |id: &str| percent_decode_str(id).decode_utf8_lossy().into_owned();
     let segments: Vec<_> = route.splitn(4, '/').collect();
     let change = match segments[..] {
         ["agent", "service", "register"] => Change::Register(Kind::Service),
@@ -67,10 +74,15 @@ pub(super) async fn dispatch(machine: Rc<Machine>, request: Request, token: Toke
         ["agent", "service", "maintenance", id] => Change::Maintenance(maintenance_id(&decoded(id))),
         ["agent", "maintenance"] => Change::Maintenance(NODE_MAINTENANCE.to_owned()),
         ["agent", "check", verb, id] => return to_the_end(call.report(verb.to_owned(), decoded(id))).await,
+        ["agent", "leave"] => return to_the_end(call.leave()).await,
         ["agent", "reload"] => return to_the_end(call.reload()).await,
         _ => return call.forward().await,
     };
     to_the_end(call.change(change)).await
+}
+
+fn decoded(segment: &str) -> String {
+    percent_decode_str(segment).decode_utf8_lossy().into_owned()
 }
 
 /// Continues even if the client disconnects, because the agent must learn what the member did.
@@ -123,32 +135,58 @@ impl Call {
                 "Scripts are disabled on this agent from remote calls; define the check in a file",
             ));
         }
-        if definition.checks().iter().any(|check| check["id"] == LIVENESS_CHECK) {
-            return Err(Refusal::invalid(format!("Invalid check: {LIVENESS_CHECK} is the agent's own check")));
+        let is_reserved =
+            |id: &&str| [LIVENESS_CHECK, NODE_MAINTENANCE].contains(id) || id.starts_with(&maintenance_id(""));
+        if let Some(id) = definition.checks().iter().map(|check| text(check, "id")).find(is_reserved) {
+            return Err(Refusal::invalid(format!("Invalid check: the ID {id:?} is reserved")));
         }
         let entry = Entry::new(definition, self.token.clone(), Runnable::FOR_PROGRAMS)
             .map_err(|reason| Refusal::invalid(format!("Invalid check: {reason}")))?;
+        if let Some(id) = self.machine.contested_id(&entry) {
+            let reason = format!("Permission denied: another token has registered the ID {id:?}; deregister it first");
+            return Err(Refusal(StatusCode::FORBIDDEN, reason));
+        }
         let reply = self.send(Request { body: entry.first_body().to_string().into(), ..self.request.clone() }).await;
         if !is_accepted(&reply) {
             return reply;
         }
 
         // Without this listing, the next round only registers the entry once more.
-        let listing =
-            self.send(self.machine.link.request(Method::GET, "agent/services", &self.token, Bytes::new())).await;
-        let services: Option<Value> = listing.ok().and_then(|response| serde_json::from_slice(response.body()).ok());
+        let services = self.list(Kind::Service, &self.token).await.ok();
         let replaces_checks =
             self.request.parameter("replace-existing-checks").is_some_and(|value| boolean(&value) != Some(false));
         self.machine.adopt(entry, replaces_checks, &services.unwrap_or_default());
         reply
     }
 
+    /// The node's services or checks by ID, or null if the token is no longer valid.
+    async fn list(&self, kind: Kind, token: &Token) -> Result<Value, Refusal> {
+        let path = format!("agent/{}s", kind.name());
+        let response = self.send(self.machine.link.request(Method::GET, &path, token, Bytes::new())).await?;
+        if response.status().is_server_error() {
+            return Err(Refusal::internal(String::from_utf8_lossy(response.body())));
+        }
+        Ok(serde_json::from_slice(response.body()).unwrap_or_default())
+    }
+
+    fn has_token(&self, token: &Token) -> bool {
+        self.machine.link.is_same(token, &self.token)
+    }
+
     async fn deregister(&self, key: &Key) -> Reply {
         let reply = self.forward().await;
-        let is_owner = self.machine.entry(key).is_some_and(|entry| *entry.token.borrow() == self.token);
+        let (kind, id) = key;
+        let (own, others): (Vec<_>, Vec<_>) =
+            self.machine.holders(key).into_iter().partition(|token| self.has_token(token));
         if is_accepted(&reply) {
+            // Of several entries with one ID, the member has removed only those that the caller may write.
+            for token in &others {
+                if self.list(*kind, token).await?.get(id).is_some() {
+                    return reply;
+                }
+            }
             self.machine.mark_deregistered(key);
-        } else if !is_owner || !is_undecided(&reply) {
+        } else if own.is_empty() || !others.is_empty() || !is_undecided(&reply) {
             return reply;
         }
         self.machine.remove(key);
@@ -185,7 +223,7 @@ impl Call {
     }
 
     async fn report(self, verb: String, id: String) -> Reply {
-        let mut checks = self.machine.checks_named(&id);
+        let checks = self.machine.checks_named(&id);
         if id == LIVENESS_CHECK || checks.iter().any(|check| check.local.is_some()) {
             return Err(Refusal::internal(format!("CheckID {id:?} does not have associated TTL")));
         }
@@ -193,8 +231,10 @@ impl Call {
         let reply = self.forward().await;
 
         // If several services have the check, the member may have applied the report to only some of them.
-        if !is_accepted(&reply) || checks.len() > 1 {
-            checks.retain(|check| *check.token.borrow() == self.token);
+        let (checks, others): (Vec<_>, Vec<_>) =
+            checks.into_iter().partition(|check| self.has_token(&check.token.borrow()));
+        if is_accepted(&reply) {
+            others.iter().for_each(|check| check.forget_status());
         }
         let counts = !checks.is_empty() && (is_accepted(&reply) || is_undecided(&reply));
         let Some((status, output)) = self.reported(&verb).filter(|_| counts) else { return reply };
@@ -215,6 +255,38 @@ impl Call {
             self.machine.synchronize().await?;
         }
         reply
+    }
+
+    async fn leave(self) -> Reply {
+        let _turn = self.machine.turn.lock().await;
+        let reply = self.send(self.machine.departure(&self.token)).await;
+        if is_accepted(&reply) {
+            self.machine.has_left.notify_one();
+        }
+        reply
+    }
+
+    /// Load balancers poll this route, and would take the loss of all members for the failure of every instance.
+    async fn health(&self, field: &str, value: &str) -> Reply {
+        let Some(status) = self.machine.local_health(field, value, &self.token) else { return self.forward().await };
+        let reply = timeout(HEALTH_TIMEOUT, self.forward()).await;
+        if let Some(reply) = reply.ok().filter(|reply| !is_undecided(reply)) {
+            return reply;
+        }
+
+        let summary = json!({ "AggregatedStatus": status });
+        let body = match self.request.parameter("format").as_deref() {
+            Some("text") => status.to_owned(),
+            _ if field == "id" => summary.to_string(),
+            _ => json!([summary]).to_string(),
+        };
+        let mut response = Response::new(Bytes::from(body));
+        *response.status_mut() = match status {
+            PASSING => StatusCode::OK,
+            WARNING => StatusCode::TOO_MANY_REQUESTS,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Ok(response)
     }
 
     /// The members know every check that runs here as a TTL check.

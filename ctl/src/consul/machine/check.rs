@@ -21,6 +21,8 @@ use crate::{
 
 /// The members raise a shorter `DeregisterCriticalServiceAfter` to this, as Consul does.
 const MIN_DEREGISTER_AFTER: Duration = Duration::from_secs(60);
+/// The leader writes a log entry for a lease that goes without renewal for half its TTL, or for five minutes.
+const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(120);
 
 pub(crate) struct Report {
     pub(crate) status: String,
@@ -69,6 +71,12 @@ impl Check {
         self.latest.replace(Some(report));
     }
 
+    /// Leaves the status to the cluster, after a report that may or may not have applied to this check.
+    pub(crate) fn forget_status(&self) {
+        self.latest.take();
+        self.critical_from.set(Instant::now() + self.time("ttl").unwrap_or_default());
+    }
+
     /// `None` if there is no report, or it has expired.
     pub(super) fn status(&self) -> Option<String> {
         let status = self.latest.borrow().as_ref()?.status.clone();
@@ -84,15 +92,23 @@ impl Check {
     pub(super) async fn send_latest(&self, link: &Link) -> Result<(), ApiError> {
         let body =
             self.latest.borrow().as_ref().map(|latest| json!({ "Status": latest.status, "Output": latest.output }));
-        let Some(body) = body else { return Ok(()) };
+        let Some(body) = body.filter(|_| link.may_report.get()) else { return Ok(()) };
         let token = self.token.borrow().clone();
-        link.put(&format!("agent/check/update/{}", encoded(self.id())), &token, &body).await
+        let path = format!("agent/check/update/{}", encoded(self.id()));
+        match link.put(&path, &token, &body).await {
+            // As in Consul, a healthy service stays healthy when the token of its registration is revoked.
+            Err(ApiError::Refused { status: 403, .. }) if self.local.is_some() && link.node.is_some() => {
+                link.put(&format!("{path}?as-node"), &Token::Own, &body).await
+            }
+            outcome => outcome,
+        }
     }
 
     /// Starts to run a local check and to report its results, until the check is dropped.
     pub(super) fn start(self: &Rc<Self>, link: &Rc<Link>) {
         if let Some(local) = &self.local {
-            let task = run_and_report(Rc::clone(link), Rc::downgrade(self), Rc::clone(&self.wake), local.interval);
+            let pause = (self.time("ttl").unwrap_or_default() * 2 / 5).min(MAX_REPORT_INTERVAL).min(local.interval);
+            let task = run_and_report(Rc::clone(link), Rc::downgrade(self), Rc::clone(&self.wake), pause);
             tokio::task::spawn_local(task);
         }
     }
@@ -105,23 +121,34 @@ impl Drop for Check {
     }
 }
 
-async fn run_and_report(link: Rc<Link>, check: Weak<Check>, wake: Rc<Notify>, interval: Duration) {
+/// Between the runs of a check with a long interval, repeats the latest report after each `pause`.
+async fn run_and_report(link: Rc<Link>, check: Weak<Check>, wake: Rc<Notify>, pause: Duration) {
     let mut has_warned = false;
+    let mut next_run = Instant::now() + pause;
     loop {
-        let _ = timeout(interval, wake.notified()).await;
+        let wait = next_run.saturating_duration_since(Instant::now()).min(pause);
+        let is_woken = timeout(wait, wake.notified()).await.is_ok();
         let Some(check) = check.upgrade() else { return };
         let Some(local) = &check.local else { return };
-        let Some((status, output)) = local.run().await else { continue };
+        if is_woken || Instant::now() >= next_run {
+            if let Some((status, output)) = local.run().await {
+                check.record(Report { status: status.to_owned(), output, at: Instant::now() });
+            }
+            next_run = Instant::now() + local.interval;
+        }
 
         // The entry holds another reference, unless it was dropped during the run.
         if Rc::strong_count(&check) == 1 {
             return;
         }
-        check.record(Report { status: status.to_owned(), output, at: Instant::now() });
-        let outcome = check.send_latest(&link).await;
-        if !has_warned && let Err(error) = &outcome {
-            warn(format_args!("cannot report check {:?}: {error}", check.id()));
+        match check.send_latest(&link).await {
+            // The next round registers a missing check.
+            Ok(()) | Err(ApiError::Refused { status: 404, .. }) => has_warned = false,
+            Err(_) if has_warned => {}
+            Err(error) => {
+                warn(format_args!("cannot report check {:?}: {error}", check.id()));
+                has_warned = true;
+            }
         }
-        has_warned = outcome.is_err();
     }
 }

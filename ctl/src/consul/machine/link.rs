@@ -1,6 +1,10 @@
 //! A machine's connection to the cluster, and its tokens.
 
-use std::{cell::RefCell, fs, path::Path};
+use std::{
+    cell::{Cell, RefCell},
+    fs,
+    path::Path,
+};
 
 use bytes::Bytes;
 use conclave_net::reload::Live;
@@ -68,6 +72,8 @@ pub(crate) struct Link {
     config: Config,
     /// The node that every request names. Without one, the members go by the source address.
     pub(super) node: Option<String>,
+    /// False while the node's name may be another machine's, whose checks the reports would change.
+    pub(super) may_report: Cell<bool>,
     own: TokenSource,
     default: TokenSource,
     has_certificate: bool,
@@ -79,6 +85,7 @@ impl Link {
             api: Api::cluster(members, config)?,
             config: config.clone(),
             node: None,
+            may_report: Cell::new(false),
             own: TokenSource::default(),
             default: TokenSource::default(),
             has_certificate: false,
@@ -117,6 +124,10 @@ impl Link {
                 from_flags.or_else(|| self.own.configured()).or_else(default)
             }
         }
+    }
+
+    pub(crate) fn is_same(&self, one: &Token, other: &Token) -> bool {
+        self.secret(one) == self.secret(other)
     }
 
     pub(crate) fn request(&self, method: Method, path: &str, token: &Token, body: Bytes) -> Request {

@@ -5,13 +5,14 @@
 //!
 //! # Invariants
 //!
-//! - A program's entry is adopted only after a member has accepted it, and is always sent with that program's token.
+//! - A program's entry is adopted only after a member has accepted it, and is always registered with that program's token.
 //! - Entries are added and removed only by the holder of [`Machine::turn`], so a round never undoes a program's change.
 
 mod check;
 mod entry;
 mod link;
 mod node;
+mod queries;
 mod round;
 mod saved;
 
@@ -104,6 +105,8 @@ pub(crate) struct Machine {
     pub(crate) maintenance: RefCell<BTreeMap<String, Maintenance>>,
     pub(crate) turn: Mutex<()>,
     pub(crate) round_due: Notify,
+    /// Ends [`Self::run`].
+    pub(crate) has_left: Notify,
     /// Whether the first attempt to register the node has ended.
     pub(crate) has_tried_node: watch::Sender<bool>,
 }
@@ -120,6 +123,7 @@ impl Machine {
             maintenance: RefCell::default(),
             turn: Mutex::default(),
             round_due: Notify::new(),
+            has_left: Notify::new(),
             has_tried_node: watch::Sender::new(false),
         };
         machine.node.address.replace(machine.options.address.map(|ip| ip.to_canonical().to_string()));
@@ -154,6 +158,11 @@ impl Machine {
             () = reloads => {}
             () = self.repeat_rounds() => {}
             () = self.stay_alive() => {}
+            // The pause lets the reply to `consul leave` go out.
+            () = self.has_left.notified() => tokio::time::sleep(MIN_INTERVAL).await,
+        }
+        if self.options.mode == Mode::Register {
+            self.suspend_liveness().await;
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use http::Method;
 use serde_json::{Map, Value, json};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{Machine, Mode, Token};
 use crate::{
@@ -29,6 +29,7 @@ const REGISTER_CHECK_NAME: &str = "Registration from ";
 const LIVENESS_TTL: &str = "11s";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 const HEARTBEAT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Node {
@@ -166,6 +167,14 @@ impl Machine {
         }
         if keeps_alive {
             self.claim(name, &format!("{REGISTER_CHECK_NAME}{host}"), &listing).await?;
+            if name != current && former_host.is_some() && listed.is_null() {
+                // Until its check expired, the former machine's instances would pass the leader's probes of this one.
+                let path = format!("agent/check/fail/{LIVENESS_CHECK}?note=Another+machine+has+this+address");
+                self.link
+                    .api
+                    .call::<Value>(&self.node_request(Some(current), Method::PUT, &path, Bytes::new()))
+                    .await?;
+            }
         }
         Ok(())
     }
@@ -204,6 +213,31 @@ impl Machine {
         self.link.api.call::<Value>(&request).await?;
         self.node.claimed.replace(Some(name.to_owned()));
         self.link.api.call::<Value>(&self.heartbeat(&Token::Own)).await.map(drop)
+    }
+
+    /// Replaces the node's check with one that does not expire. Programs that share the node keep working without
+    /// `consul register`, and the check's name still tells this machine from the next one at its address.
+    pub(super) async fn suspend_liveness(&self) {
+        let Some(name) = self.node.claimed.take() else { return };
+        let check_name = format!("{REGISTER_CHECK_NAME}{}", host_name());
+        let check = json!({ "CheckID": LIVENESS_CHECK, "Name": check_name, "Status": "passing" });
+        let body = json!({ "Node": name, "SkipNodeUpdate": true, "Check": check });
+        let outcome = timeout(STOP_TIMEOUT, self.link.put("catalog/register", &Token::Own, &body)).await;
+        if !matches!(outcome, Ok(Ok(()))) {
+            warn(format_args!(
+                "cannot suspend {LIVENESS_CHECK}; the node {name:?} fails until this command runs again"
+            ));
+        }
+    }
+
+    /// The request that removes an agent's node with its instances and sessions.
+    pub(crate) fn departure(&self, token: &Token) -> Request {
+        self.link.request(
+            Method::PUT,
+            "catalog/deregister",
+            token,
+            json!({ "Node": self.link.node }).to_string().into(),
+        )
     }
 
     /// The request that shows the machine to be alive. It needs write permission on the node.

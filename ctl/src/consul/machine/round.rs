@@ -1,4 +1,4 @@
-//! A *round* compares a machine's entries with what the cluster lists for it, and corrects the cluster.
+//! A *round* compares a machine's entries with the cluster's listing, and corrects the cluster.
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -13,7 +13,7 @@ use crate::{
     print::{emit, escaped, warn},
 };
 
-/// The replies to `agent/services` and `agent/checks`. They show only what their token may read.
+/// The replies to `agent/services` and `agent/checks`. They show only the entries that their token may read.
 struct Listing {
     services: Value,
     checks: Value,
@@ -37,6 +37,7 @@ impl Machine {
             }
             outcome => outcome?,
         };
+        self.link.may_report.set(!self.node.is_taken.get());
         if self.node.is_taken.get() {
             return Ok(1);
         }
@@ -71,7 +72,7 @@ impl Machine {
         true
     }
 
-    /// Deregisters what the machine no longer has.
+    /// Deregisters the entries that the machine no longer has.
     async fn remove_dropped(&self, node: &NodeListing) -> Result<(), ApiError> {
         let mut dropped = self.known.borrow().clone();
         dropped.extend(owned_by_agent(node));
@@ -142,10 +143,10 @@ impl Machine {
 
     async fn register(&self, entry: &Entry, checks: &[Rc<Check>], listing: &Listing) -> Result<(), ApiError> {
         // After a reload or restart, the initial status must not replace the current one.
-        let starts_anew = |check: &Check| entry.is_new.get() && !is_active(&listing.checks[check.id()]);
+        let uses_initial_status = |check: &Check| entry.is_new.get() && !is_active(&listing.checks[check.id()]);
         let bodies = checks.iter().map(|check| {
             let mut body = check.body.clone();
-            if !starts_anew(check) {
+            if !uses_initial_status(check) {
                 body["status"] = Value::Null;
             }
             body
@@ -162,7 +163,7 @@ impl Machine {
 
         for check in checks {
             // Only an agent sees the later reports of programs.
-            if self.options.mode == Mode::Agent && starts_anew(check) {
+            if self.options.mode == Mode::Agent && uses_initial_status(check) {
                 record_initial_status(check);
             }
             check.wake.notify_one();

@@ -106,7 +106,10 @@ fn registrations_of_programs_outlast_a_loss_and_a_restart() -> Result<()> {
     assert_eq!(member.ports.get("catalog/service/direct")?[0]["Node"], "127.0.0.1");
 
     drop(database);
-    machine.await_status("service:db", "critical")
+    machine.await_status("service:db", "critical")?;
+    drop(member);
+    assert_eq!(machine.ports.call("GET", "agent/health/service/name/db", "")?.status, 503);
+    Ok(())
 }
 
 #[test]
@@ -124,7 +127,13 @@ fn scripts_come_only_from_files_which_a_request_reloads() -> Result<()> {
     assert!(machine.ports.call("PUT", "agent/reload", "")?.body.contains("consul.hcl"));
     machine.write_files("enable_script_checks = true\ncheck { name = \"c\", args = [\"true\"], interval = \"1h\" }")?;
     machine.ports.put("agent/reload", "")?;
-    machine.await_status("c", "passing")
+    machine.await_status("c", "passing")?;
+
+    let takeover = r#"{"Name":"web","Check":{"CheckID":"c","TTL":"1h"}}"#;
+    assert_eq!(machine.ports.call("PUT", "agent/service/register?token=other", takeover)?.status, 403);
+    machine.ports.put("agent/leave", "")?;
+    assert_eq!(member.ports.get("catalog/node/a")?, Value::Null);
+    Ok(())
 }
 
 #[test]
@@ -253,17 +262,19 @@ async fn a_healthy_machine_writes_nothing_and_survives_silent_members() -> Resul
     cluster.wait_for_feature_level(4).await?;
     let machine = Machine::new(format!("--to={}", members.join(",")), "")?;
     let agent = machine.start()?;
-    machine.register(&json!({ "Name": "web", "Check": { "TCP": machine.ports.http, "Interval": "1s" } }))?;
+    machine.register(
+        &json!({ "Name": "web", "Check": { "TCP": machine.ports.http, "Interval": "30s", "Timeout": "5s" } }),
+    )?;
     machine.await_status("service:web", "passing")?;
     lock(machine.ports, "lock", "release")?;
     let health = machine.ports.get("health/service/web")?;
 
     cluster.caught_up().await?;
     let entries = cluster.status(0).await?.raft_index;
+    delay(2 * BEYOND_TTL, "heartbeats and reports must write nothing").await;
+    assert_eq!(cluster.status(0).await?.raft_index, entries);
     drop(agent);
     let _agent = machine.start()?;
-    delay(BEYOND_TTL, "a restart and heartbeats must write nothing").await;
-    assert_eq!(cluster.status(0).await?.raft_index, entries);
 
     let index = machine.ports.call("GET", "kv/lock", "")?.index;
     let mut watcher = Connection::open(machine.ports.http)?;

@@ -260,7 +260,7 @@ fn a_restart_removes_what_the_files_have_lost_and_a_new_name_is_a_new_node() -> 
     drop(restarted);
     let _replacement = start("new", "")?;
     await_value(member.ports, "health/service/web?passing", "/0/Node/Node", &json!("new"))?;
-    assert_eq!(member.ports.get("health/service/direct?passing")?, json!([]));
+    assert_eq!(member.ports.get("health/node/old?filter=CheckID==serfHealth")?[0]["Status"], "critical");
     Ok(())
 }
 
@@ -311,5 +311,6 @@ fn services_from_files_are_checked_reloaded_and_registered_after_a_loss() -> Res
     await_value(member.ports, "agent/services", "/new/ID", &json!("new"))?;
     await_check("/service:app/Status", json!("critical"))?;
     assert!(registrar.stop()?.success());
+    await_check("/serfHealth/Type", json!(""))?;
     await_check("/service:web/Status", json!("passing"))
 }
