@@ -30,6 +30,8 @@ const RETRY_BUDGET: Duration = Duration::from_secs(60);
 const MIN_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
+pub(super) const CHECKSUM_VARIABLE: &str = "AWS_REQUEST_CHECKSUM_CALCULATION";
+
 /// The `--store-*` flags. An empty string means that the flag is not set.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
@@ -96,7 +98,7 @@ impl Bucket {
 
 /// Object Lock needs a checksum on each upload. A few other stores reject it, so Amazon's variable turns it off.
 fn s3_defaults(variables: &Variables) -> AmazonS3Builder {
-    match variables.get("AWS_REQUEST_CHECKSUM_CALCULATION") {
+    match variables.get(CHECKSUM_VARIABLE) {
         Some(value) if value.eq_ignore_ascii_case("when_required") => AmazonS3Builder::new(),
         _ => AmazonS3Builder::new().with_checksum_algorithm(Checksum::SHA256),
     }

@@ -34,6 +34,9 @@ use super::{
 /// Allowance for clock skew and request latency between a schedule and a manual backup.
 const CLOCK_TOLERANCE: TimeDelta = TimeDelta::minutes(1);
 
+/// After this many snapshots, only those with a history's latest state are checked. Each check takes two requests.
+const MAX_ACCESS_CHECKS: usize = 200;
+
 /// Everything that a location holds.
 pub struct Inventory {
     pub catalog: Catalog,
@@ -166,18 +169,29 @@ impl Inventory {
     }
 
     /// Like [`Self::read`], and also checks that the store serves the snapshots with the latest state of each history
-    /// in `scope`. A refused one counts as damaged, so an older backup takes its place.
+    /// in `scope`, and its `keep_last` newest ones. A refused one counts as damaged, so an older backup takes its place.
     ///
     /// Other snapshots are not read. If only they are archived, and not their manifests, they can still be pruned.
-    pub async fn read_checked(location: &Location, scope: Scope<'_>) -> Result<Self, BackupError> {
-        let mut inventory = Self::read(location).await?;
+    pub async fn read_checked(location: &Location, scope: Scope<'_>, keep_last: usize) -> Result<Self, BackupError> {
+        Self::read(location).await?.check(location, scope, keep_last).await
+    }
+
+    pub(super) async fn check(
+        self,
+        location: &Location,
+        scope: Scope<'_>,
+        keep_last: usize,
+    ) -> Result<Self, BackupError> {
+        let mut inventory = self;
         let mut checked = BTreeSet::new();
         loop {
+            let count = if checked.len() < MAX_ACCESS_CHECKS { keep_last.max(1) } else { 1 };
             let unchecked = inventory
                 .histories
                 .iter()
                 .filter(|history| scope.includes(&inventory, history))
-                .flat_map(|history| [history.newest().parsed_name(), history.furthest().backup.parsed_name()])
+                .flat_map(|history| history.bases.iter().rev().take(count).chain([history.furthest()]))
+                .map(|base| base.backup.parsed_name())
                 .find(|name| !checked.contains(name));
             let Some(name) = unchecked else { return Ok(inventory) };
 

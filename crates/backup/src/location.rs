@@ -1,6 +1,7 @@
 //! A backup location: a directory, or a prefix in an S3, GCS or Azure bucket.
 
 use std::{
+    ffi::OsString,
     io,
     path::PathBuf,
     sync::{Arc, Mutex, PoisonError},
@@ -16,13 +17,16 @@ use url::Url;
 
 use super::{
     Access, BackupError, Keys, Manifest,
-    cloud::{Bucket, Cloud},
+    cloud::{Bucket, CHECKSUM_VARIABLE, Cloud},
     store_error::{self, Operation},
     variables::fits_in_host_name,
 };
 
 /// Limits a check or clean-up after a failed write, which has usually spent its own retry budget already.
 pub(super) const FOLLOW_UP_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Returns the environment variables.
+type Environment = fn() -> Vec<(OsString, OsString)>;
 
 /// An entry of a listing.
 #[derive(Debug)]
@@ -43,7 +47,7 @@ pub(super) enum Kind {
 pub struct Location {
     /// [`Self::reload`] replaces the client for all clones.
     store: Arc<Mutex<Arc<dyn ObjectStore>>>,
-    bucket: Option<Bucket>,
+    bucket: Option<(Bucket, Environment)>,
     prefix: Path,
     pub(super) kind: Kind,
     display: String,
@@ -68,6 +72,10 @@ impl Location {
     /// # Errors
     /// Fails if the URL is unsupported or its environment settings are invalid.
     pub fn open(url: &str, access: &Access) -> Result<Self, BackupError> {
+        Self::open_in(url, access, || std::env::vars_os().collect())
+    }
+
+    pub(super) fn open_in(url: &str, access: &Access, environment: Environment) -> Result<Self, BackupError> {
         let Some((scheme, rest)) = url.split_once("://") else { return Self::directory(url, PathBuf::from(url)) };
         if scheme == "file" {
             let path = Url::parse(url).ok().and_then(|url| url.to_file_path().ok());
@@ -91,8 +99,8 @@ impl Location {
 
         let bucket = Bucket { cloud, name: bucket.to_owned(), access: access.clone() };
         Ok(Self {
-            store: Arc::new(Mutex::new(bucket.client(std::env::vars_os())?)),
-            bucket: Some(bucket),
+            store: Arc::new(Mutex::new(bucket.client(environment())?)),
+            bucket: Some((bucket, environment)),
             prefix,
             kind: Kind::Bucket(cloud),
             display: url.trim_end_matches('/').to_owned(),
@@ -103,10 +111,28 @@ impl Location {
 
     /// Reads the store's CA and credential files again. After an error, their earlier contents stay in use.
     pub fn reload(&self) -> Result<(), BackupError> {
-        let Some(bucket) = &self.bucket else { return Ok(()) };
-        let client = bucket.client(std::env::vars_os())?;
-        *self.store.lock().unwrap_or_else(PoisonError::into_inner) = client;
+        let Some((bucket, environment)) = &self.bucket else { return Ok(()) };
+        self.set_store(bucket.client(environment())?);
         Ok(())
+    }
+
+    /// Returns a client that sends no upload checksums, if they may have caused `error`.
+    ///
+    /// Object Lock needs them, so adopt this client only after it has succeeded. [`Self::reload`] turns them on again.
+    pub(super) fn fallback_store(&self, error: &object_store::Error) -> Option<Arc<dyn ObjectStore>> {
+        let (bucket, environment) = self.bucket.as_ref()?;
+        if bucket.cloud != Cloud::S3 || !store_error::may_reject_checksum(error) {
+            return None;
+        }
+
+        let mut variables = environment();
+        variables.retain(|(name, _)| name != CHECKSUM_VARIABLE);
+        variables.push((CHECKSUM_VARIABLE.into(), "when_required".into()));
+        bucket.client(variables).ok()
+    }
+
+    pub(super) fn set_store(&self, store: Arc<dyn ObjectStore>) {
+        *self.store.lock().unwrap_or_else(PoisonError::into_inner) = store;
     }
 
     pub(super) fn store(&self) -> Arc<dyn ObjectStore> {
@@ -238,6 +264,12 @@ impl Location {
     /// Writes a small object. The write is unconditional, because in a directory a conditional one needs hard links.
     pub(super) async fn create(&self, name: &str, payload: PutPayload) -> Result<(), BackupError> {
         let Err(error) = self.store().put(&self.path(name), payload.clone()).await else { return Ok(()) };
+        if let Some(store) = self.fallback_store(&error)
+            && store.put(&self.path(name), payload.clone()).await.is_ok()
+        {
+            self.set_store(store);
+            return Ok(());
+        }
 
         // If only the response was lost, a store that forbids overwriting has rejected the retry.
         let is_stored = match self.find_after_error(name).await {

@@ -10,9 +10,13 @@ impl Inventory {
     pub fn check_origin(&self, cluster: Option<&str>, unattended: bool) -> Result<(), BackupError> {
         let newest: BTreeMap<_, _> =
             self.bases().map(|base| (base.backup.cluster.as_str(), &base.backup.name)).collect();
+        let predecessors = self.histories.last().map(|history| self.damaged_predecessors(history)).unwrap_or_default();
         let problem = match cluster {
             Some(id) if !newest.contains_key(id) => format!("no backup of cluster {id}"),
             None if unattended && newest.len() > 1 => "backups of more than one cluster".to_owned(),
+            None if unattended && !predecessors.is_empty() => {
+                format!("{}, which may be of another cluster", predecessors[0])
+            }
             _ => return Ok(()),
         };
         let found: Vec<_> = newest.iter().map(|(id, name)| format!("{id} (newest: {name})")).collect();

@@ -107,6 +107,8 @@ pub struct Plan {
     pub unfinished: Vec<Name>,
     /// Increments that no kept backup needs.
     pub increments: Vec<Increment>,
+    /// The chain and Raft index from which each backup in `delete` needs increments, in case its deletion is refused.
+    pub(super) chain_positions: BTreeMap<Name, (String, u64)>,
 }
 
 /// Decides from names and manifests alone. A backup dated in the future counts as young.
@@ -134,6 +136,9 @@ pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime
                 reason.or_else(|| may_precede_rollback(base, &damaged).then_some(KeepReason::BeforeDamagedBoundary));
             let Some(reason) = reason else {
                 plan.delete.push(backup.parsed_name());
+                if let Some(chain) = &backup.chain {
+                    plan.chain_positions.insert(backup.parsed_name(), (chain.clone(), backup.index));
+                }
                 continue;
             };
 

@@ -15,10 +15,14 @@ use conclave_storage::types::Revision;
 
 use super::{
     BackupError, Inventory,
+    catalog::Entry,
     inventory::{Base, History},
 };
 
 pub const LIST_HINT: &str = "`conclavectl backup list --from=LOCATION` shows the stored backups and restorable ranges.";
+
+/// An archive tier can hold thousands of damaged backups, so a message names only the newest ones.
+const MAX_NAMED_DAMAGED: usize = 5;
 
 /// The backup to start from.
 pub struct Selection<'i> {
@@ -61,7 +65,8 @@ impl Inventory {
             self.histories_of(cluster).filter_map(|history| Some((history, self.base_for(history, until)?)));
         let Some((history, base)) = candidates.next() else { return Err(self.explain_unreachable(cluster, until)) };
 
-        let mut omissions = if until == Until::End { self.unusable_after(history) } else { Vec::new() };
+        let mut omissions =
+            if until == Until::End { self.unusable_after(history) } else { self.damaged_predecessors(history) };
 
         // Every other history is reported. It is an omission if it has the same cluster ID and the user may have meant
         // it: it also contains the requested point or, in a restore to the end, it may hold more data.
@@ -124,22 +129,39 @@ impl Inventory {
         self.histories.iter().rev().filter(move |history| cluster.is_none_or(|id| history.newest().cluster == id))
     }
 
+    /// Damaged backups that precede `history` but have a higher revision than its start, so they are from another one.
+    pub(super) fn damaged_predecessors(&self, history: &History) -> Vec<String> {
+        let first = &history.bases[0].backup;
+        self.describe_damaged(|entry| {
+            let (time, revision) = entry.name.time_and_revision();
+            time <= first.created && revision > first.revision
+        })
+    }
+
+    fn describe_damaged(&self, is_relevant: impl Fn(&Entry) -> bool) -> Vec<String> {
+        let descriptions = self.catalog.backups.iter().rev().filter_map(|entry| {
+            let reason = entry.state.as_ref().err()?;
+            let (_, revision) = entry.name.time_and_revision();
+            is_relevant(entry).then(|| format!("the damaged backup {} at revision {revision} ({reason})", entry.name))
+        });
+        descriptions.take(MAX_NAMED_DAMAGED).collect()
+    }
+
     /// Damaged backups, and chains without a backup, that may hold later data than `history`.
     fn unusable_after(&self, history: &History) -> Vec<String> {
         let start = history.bases[0].backup.created;
         let end = history.furthest().end();
         // Unusable data may belong to any history. It counts if it was written after this history's end, or if it has a
-        // higher revision or index. The latter means nothing for data from before this history's first backup.
+        // higher revision or index. The latter applies from this history's first backup on.
         let is_later = |index: Option<u64>, revision: i64, time: DateTime<Utc>| {
             let is_further = revision > end.revision || index.is_some_and(|index| index > end.index);
             time > end.time || (time >= start && is_further)
         };
 
-        let damaged = self.catalog.backups.iter().filter_map(|entry| {
-            let reason = entry.state.as_ref().err()?;
+        // A full backup with a higher revision counts at any age, because the cluster may have been wiped since.
+        let damaged = self.describe_damaged(|entry| {
             let (time, revision) = entry.name.time_and_revision();
-            is_later(entry.index, revision, time)
-                .then(|| format!("the damaged backup {} at revision {revision} ({reason})", entry.name))
+            revision > end.revision || is_later(entry.index, revision, time)
         });
 
         let ends_with_backup: BTreeSet<_> = self.bases().filter_map(|base| base.chain_end).collect();
@@ -157,7 +179,7 @@ impl Inventory {
                 chain_end.chain()
             )
         });
-        damaged.chain(orphans).collect()
+        damaged.into_iter().chain(orphans).collect()
     }
 }
 

@@ -62,6 +62,14 @@ fn is_outage(error: &object_store::Error) -> bool {
         .any(|cause| cause.is::<HttpError>() || STATUSES.iter().any(|status| cause.to_string().contains(status)))
 }
 
+/// Returns whether an upload may have failed because of its checksum. Not every store names the header that it rejects.
+pub(super) fn may_reject_checksum(error: &object_store::Error) -> bool {
+    const SIGNS: [&str; 3] = ["checksum", "status code: 400", "501 not implemented"];
+
+    std::iter::successors(error.source(), |cause| (*cause).source())
+        .any(|cause| SIGNS.iter().any(|sign| cause.to_string().to_lowercase().contains(sign)))
+}
+
 /// Formats the error chain on one line, without repetition or request signatures.
 fn text(error: &object_store::Error) -> String {
     let mut output = error.to_string();
@@ -116,7 +124,7 @@ const HINTS: [(&[&str], &str); 5] = [
     ),
     (&["KMS", "KeyVault"], "Check that the store's encryption key is enabled, and that these credentials may use it."),
     (
-        &["x-amz-checksum", "501 Not Implemented"],
+        &["checksum", "Checksum", "501 Not Implemented"],
         "AWS_REQUEST_CHECKSUM_CALCULATION=when_required omits the checksums of S3 uploads. Some stores need that, \
          but Object Lock does not work with it.",
     ),

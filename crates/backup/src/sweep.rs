@@ -16,16 +16,20 @@ const MAX_REFUSALS: usize = 1_000;
 /// all increments.
 ///
 /// # Errors
-/// If any deletion fails. After an object that the store refuses to delete, the others are still deleted.
+/// If any deletion fails. After an object that the store refuses to delete, the others are still deleted, except
+/// for the increments that follow a refused backup.
 pub async fn sweep<E: From<BackupError>>(
     location: &Location,
     plan: &Plan,
     mut on_deleted: impl FnMut(String) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut refusals = Refusals::default();
+    let mut still_needed = Vec::new();
     for name in &plan.delete {
         if refusals.tolerate(delete_backup(location, name).await)?.is_some() {
             on_deleted(name.to_string())?;
+        } else if let Some(position) = plan.chain_positions.get(name) {
+            still_needed.push(position);
         }
     }
     for name in &plan.unfinished {
@@ -38,6 +42,10 @@ pub async fn sweep<E: From<BackupError>>(
 
     let mut count = 0;
     for increment in &plan.increments {
+        let chain = increment.chain();
+        if still_needed.iter().any(|(needed_chain, index)| *needed_chain == chain && increment.last >= *index) {
+            continue;
+        }
         let existed = refusals.tolerate(increment.delete(location).await)?;
         count += usize::from(existed == Some(true));
     }

@@ -241,3 +241,21 @@ fn invalid_locations_are_rejected_with_a_hint() {
         assert!(rejected.to_string().contains("\nHint: "), "{url}: {rejected}");
     }
 }
+
+#[tokio::test]
+async fn unreadable_snapshots_do_not_count_towards_keep_last() {
+    let (store, location) = memory();
+    for day in 0..6 {
+        take_at(&location, &streamed(3, 10), day * 86_400).await;
+    }
+    let inventory = Inventory::read(&location).await.unwrap();
+    let names: Vec<_> = inventory.catalog.good().map(Manifest::parsed_name).collect();
+
+    // The store refuses to read the first byte of an empty object.
+    for position in [0, 3, 4] {
+        store.put(&location.path(&format!("{}.archive", names[position])), "".into()).await.unwrap();
+    }
+    let inventory = inventory.check(&location, Scope::All, 3).await.unwrap();
+
+    assert_eq!(plan(&inventory, Rules { last: 3, days: 0 }, Scope::All, at(6 * 86_400)).delete, names[..1]);
+}

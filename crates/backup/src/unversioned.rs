@@ -42,7 +42,7 @@ impl Unversioned {
 impl Inventory {
     /// Like [`Self::read_checked`], and also examines the histories that a later one with the same cluster ID displaces.
     pub async fn read_for_restore(location: &Location) -> Result<Self, BackupError> {
-        let mut inventory = Self::read_checked(location, Scope::Current).await?;
+        let mut inventory = Self::read_checked(location, Scope::Current, 1).await?;
         for position in 0..inventory.histories.len() {
             let history = &inventory.histories[position];
             // The full backup that, with its increments, reaches the latest point of this history.

@@ -1,7 +1,9 @@
 //! Streams an upload to one object, which appears only when complete.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use object_store::{MultipartUpload, ObjectStoreExt, PutPayloadMut};
+use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt, PutPayload, PutPayloadMut};
 use tokio::task::JoinSet;
 
 use super::{
@@ -61,17 +63,12 @@ impl Upload {
         Ok(())
     }
 
-    /// Uploads the buffer as the next part, in the background. The first call starts the multipart upload.
+    /// Uploads the buffer as the next part. All but the first are sent in the background.
     async fn send_part(&mut self) -> Result<(), BackupError> {
         let location = self.location.clone();
         let failed = |error: object_store::Error| location.failed(Operation::Writing, &error);
-        if self.parts.is_none() {
-            let path = location.path(&self.name.object(Part::Snapshot));
-            let upload = location.store().put_multipart(&path).await.map_err(failed)?;
-            self.parts = Some(Parts { upload, tasks: JoinSet::new() });
-        }
+        let Some(parts) = &mut self.parts else { return self.send_first_part().await.map_err(failed) };
 
-        let parts = self.parts.as_mut().expect("it was just made");
         if self.parts_sent == MAX_PARTS {
             let text = format!("the snapshot is longer than {MAX_PARTS} parts of {} bytes", self.part_bytes);
             return Err(BackupError::new(text)
@@ -84,6 +81,25 @@ impl Upload {
         parts.tasks.spawn(parts.upload.put_part(part));
         self.parts_sent += 1;
         Ok(())
+    }
+
+    /// Waits for the response, so that the upload can start again if the store rejects checksums.
+    async fn send_first_part(&mut self) -> object_store::Result<()> {
+        let part = std::mem::take(&mut self.buffer).freeze();
+        let Err(error) = self.start_parts(self.location.store(), part.clone()).await else { return Ok(()) };
+        let Some(store) = self.location.fallback_store(&error) else { return Err(error) };
+
+        self.abort_parts().await;
+        self.start_parts(Arc::clone(&store), part).await.or(Err(error))?;
+        self.location.set_store(store);
+        Ok(())
+    }
+
+    async fn start_parts(&mut self, store: Arc<dyn ObjectStore>, first: PutPayload) -> object_store::Result<()> {
+        let path = self.location.path(&self.name.object(Part::Snapshot));
+        let upload = store.put_multipart(&path).await?;
+        self.parts_sent = 1;
+        self.parts.insert(Parts { upload, tasks: JoinSet::new() }).upload.put_part(first).await
     }
 
     /// Completes the upload.
@@ -117,7 +133,11 @@ impl Upload {
 
     /// Aborts the upload. If the store does not respond, its lifecycle rules must remove the parts.
     pub(super) async fn abort(mut self) {
-        if let Some(parts) = &mut self.parts {
+        self.abort_parts().await;
+    }
+
+    async fn abort_parts(&mut self) {
+        if let Some(mut parts) = self.parts.take() {
             parts.tasks.shutdown().await;
             let _ = tokio::time::timeout(FOLLOW_UP_TIMEOUT, parts.upload.abort()).await;
         }

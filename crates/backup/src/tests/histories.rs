@@ -362,3 +362,43 @@ fn damage_never_deletes_data_that_a_kept_backup_needs() {
         }
     }
 }
+
+#[test]
+fn an_old_damaged_backup_blocks_a_restore_only_if_the_cluster_went_back() {
+    for (old_revision, allows_end, allows_point) in
+        [(5, true, true), (10, true, true), (15, true, false), (21, false, false)]
+    {
+        let mut location = Location::default();
+        for revision in [old_revision, 10, 20] {
+            location.backup("a", revision, None);
+        }
+        location.damage(0);
+
+        assert_eq!(location.select(Until::End), (20, 20, allows_end), "{old_revision}");
+        assert_eq!(location.select(revision(10)), (10, 10, allows_point), "{old_revision}");
+        assert_eq!(location.inventory().check_origin(None, true).is_ok(), allows_point, "{old_revision}");
+    }
+}
+
+#[tokio::test]
+async fn a_backup_that_cannot_be_deleted_keeps_its_increments() {
+    let mut location = Location::default();
+    for revision in [10, 20, 30] {
+        location.backup("a", revision, Some(1));
+        location.increment(1, revision + 5);
+    }
+    let plan = plan(&location.inventory(), Rules { last: 1, days: 0 }, Scope::All, at(location.now));
+
+    let dir = tempfile::tempdir().unwrap();
+    let store = crate::Location::open(dir.path().to_str().unwrap(), &Access::default()).unwrap();
+    let increments = store.subdirectory(chain::INCREMENTS_DIR);
+    for increment in &location.increments {
+        increments.create(&increment.to_string(), "data".into()).await.unwrap();
+    }
+    // Even root cannot delete a directory as a file.
+    std::fs::create_dir(dir.path().join(format!("{}.json", location.backups[1].name))).unwrap();
+
+    sweep(&store, &plan, |_| Ok::<_, BackupError>(())).await.unwrap_err();
+    let chains = Chains::list(&store).await.unwrap();
+    assert_eq!(Vec::from_iter(chains.of(&location.backups[1]).iter().map(|increment| increment.last)), [25, 35]);
+}

@@ -261,3 +261,47 @@ async fn listings_ignore_foreign_keys() {
         assert_eq!(catalog(&location).await.unwrap().unfinished.len(), 1);
     }
 }
+
+/// Opens an S3 location that can rebuild its client, on a server that responds with `script`.
+fn reloadable_s3(script: &[u16]) -> (Location, Receiver<String>) {
+    let body = "<R><UploadId>1</UploadId><ETag>1</ETag></R>";
+    let (access, requests) = serve(script.iter().map(|status| (*status, body.into())).collect());
+    let location = Location::open_in("s3://b/p", &access, || {
+        let variables = [
+            ("AWS_ACCESS_KEY_ID", "id"),
+            ("AWS_SECRET_ACCESS_KEY", "secret"),
+            ("AWS_PROXY_URL", "http://127.0.0.1"),
+            ("AWS_PROXY_EXCLUDES", "127.0.0.1"),
+            ("AWS_DISABLE_SYSTEM_CERTIFICATES", "true"),
+        ];
+        variables.into_iter().map(|(name, value)| (name.into(), value.into())).collect()
+    });
+    (location.unwrap(), requests)
+}
+
+fn checksum_use(requests: &Receiver<String>) -> Vec<bool> {
+    requests.try_iter().filter(|head| head.starts_with("PUT")).map(|head| head.contains("x-amz-checksum")).collect()
+}
+
+#[tokio::test]
+async fn checksums_are_dropped_only_if_that_helps() {
+    for refusal in [400, 501] {
+        let (location, requests) = reloadable_s3(&[refusal, 400, 404, refusal, 200, 200]);
+        for succeeds in [false, true, true] {
+            assert_eq!(location.create("x", "data".into()).await.is_ok(), succeeds);
+        }
+        assert_eq!(checksum_use(&requests), [true, false, true, false, false]);
+    }
+}
+
+#[tokio::test]
+async fn a_multipart_upload_starts_again_without_checksums() {
+    // The store refuses either the start, or the first part. In that case the first upload is aborted.
+    for (refused, expected) in [(vec![501], vec![false, false]), (vec![200, 400, 200], vec![true, false, false])] {
+        let (location, requests) = reloadable_s3(&[refused, vec![200; 4]].concat());
+        let mut upload = Upload::new(location, Name::new(at(0), 1, 1), 4);
+        upload.write("datadata".into()).await.unwrap();
+        upload.finish().await.unwrap();
+        assert_eq!(checksum_use(&requests), expected);
+    }
+}

@@ -41,7 +41,7 @@ pub(super) async fn prune(
         (None, false) => Scope::Current,
     };
 
-    let inventory = Inventory::read_checked(location, scope).await?;
+    let inventory = Inventory::read_checked(location, scope, rules.last).await?;
     if let Some(damage) = inventory.catalog.describe_damage() {
         warn(format_args!("keeping {damage}"));
     }

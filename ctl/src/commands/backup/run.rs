@@ -387,7 +387,7 @@ impl Runner<'_> {
     }
 
     async fn prune(&self, rules: Rules, scope: Scope<'_>) -> Result<(), Failure> {
-        let inventory = Inventory::read_checked(self.location, scope).await?;
+        let inventory = Inventory::read_checked(self.location, scope, rules.last).await?;
         self.update_status(|metrics| metrics.damaged = inventory.catalog.damaged().count());
         if let Some(damage) = inventory.catalog.describe_damage() {
             log(&format!("keeping {damage}"));
