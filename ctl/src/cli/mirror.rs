@@ -1,6 +1,6 @@
 //! `mirror` and `make-mirror`
 
-use std::ffi::OsString;
+use std::{ffi::OsString, time::Duration};
 
 use clap::{ArgAction, Args};
 
@@ -54,6 +54,9 @@ pub(crate) struct FinishOptions {
     /// Let --finish continue although the revision would go back, or a queue, saga or two-phase commit would break
     #[arg(long)]
     pub(crate) allow_broken_recipes: bool,
+    /// Minimum time for which --finish checks that the source does not change; the copy counts towards it
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = value::duration)]
+    pub(crate) quiet_period: Duration,
 }
 
 #[derive(Clone, Debug, Args)]

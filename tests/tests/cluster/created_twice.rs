@@ -120,7 +120,18 @@ async fn the_keys_of_both_histories_can_be_kept() -> Result<()> {
     assert_value(&cluster, 0, "key", "second").await?;
 
     let destination = cluster.members[SURVIVOR].url();
-    ctl(&cluster, 0, &["mirror", &destination, "--dest-prefix=/discarded/", "--finish", "--allow-broken-recipes"])?;
+    ctl(
+        &cluster,
+        0,
+        &[
+            "mirror",
+            &destination,
+            "--dest-prefix=/discarded/",
+            "--finish",
+            "--quiet-period=0",
+            "--allow-broken-recipes",
+        ],
+    )?;
     assert_value(&cluster, SURVIVOR, "key", "first").await?;
     assert_value(&cluster, SURVIVOR, "/discarded/key", "second").await
 }

@@ -1,11 +1,12 @@
 //! `conclavectl mirror` with limited access: through a gRPC proxy, for one prefix, with few rights, or under a quota.
 
 use std::{
+    io::{BufRead, BufReader},
     process::{Child, Command, Stdio},
     time::Duration,
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::{Client, TIMEOUT, in_time},
     cluster::eventually,
@@ -93,7 +94,7 @@ fn a_user_that_cannot_read_the_checkpoint_does_not_mirror_a_cluster_onto_itself(
     )?;
 
     let line = format!(
-        "--user=reader:pw mirror {} --dest-user=root:pw --prefix=k/ --dest-prefix=k/copy/ --finish",
+        "--user=reader:pw mirror {} --dest-user=root:pw --prefix=k/ --dest-prefix=k/copy/ --finish --quiet-period=0",
         server.url()
     );
     let proxy = proxies::start(Kind::Etcd, "grpc-proxy", &server.client.to_string(), &[])?;
@@ -155,8 +156,10 @@ async fn a_mirror_slows_down_for_a_write_quota_that_covers_its_checkpoint() -> R
     let destination = start_with_write_quota().await?;
 
     // Each transaction has the checkpoint and two keys, which is more than the quota of one second.
-    let line =
-        format!("mirror {} --max-txn-ops=3 --checkpoint-key=k/checkpoint --overwrite --finish", destination.url());
+    let line = format!(
+        "mirror {} --max-txn-ops=3 --checkpoint-key=k/checkpoint --overwrite --finish --quiet-period=0",
+        destination.url()
+    );
     let printed = Bare::new(source.client).by(conclavectl()?).run(&line.split(' ').collect::<Vec<_>>(), "")?;
     ensure!(printed.success, "{printed:?}");
     assert_eq!(keys(&destination)?, "k/a k/b k/c k/d");
@@ -183,7 +186,8 @@ async fn leased_keys_outlive_a_last_copy_that_takes_longer_than_their_ttl() -> R
     }
 
     let ctl = Bare::new(source.client).by(conclavectl()?);
-    let printed = ctl.run(&["mirror", &destination.url(), "--max-txn-ops=2", "--overwrite", "--finish"], "")?;
+    let printed =
+        ctl.run(&["mirror", &destination.url(), "--max-txn-ops=2", "--overwrite", "--finish", "--quiet-period=0"], "")?;
     ensure!(printed.success, "{printed:?}");
     for (lease, key) in leased_keys {
         assert_eq!(reader.lease_keys(lease).await?, [key]);
@@ -206,7 +210,7 @@ async fn a_lock_keeps_its_holder_and_the_order_of_its_waiters() -> Result<()> {
 
         let ctl = Bare::new(source.client).by(conclavectl()?);
         ctl.follow(&["mirror", &destination.url()])?.until("following from revision 5")?;
-        let printed = ctl.run(&["mirror", &destination.url(), "--finish"], "")?;
+        let printed = ctl.run(&["mirror", &destination.url(), "--finish", "--quiet-period=0"], "")?;
         ensure!(printed.success, "{printed:?}");
 
         let reader = conclave_client::Options::new([destination.url()]).connect().await?;
@@ -347,7 +351,17 @@ async fn the_destination_does_not_end_consul_sessions_during_a_slow_last_copy() 
 /// Runs `mirror --finish`, and returns whether it succeeded and its standard error.
 pub(crate) fn finish(source: &Server, destination: &Server, flags: &[&str]) -> Result<(bool, String)> {
     let mut command = Command::new(conclavectl()?);
-    command.args(["--endpoints", &source.url(), "mirror", &destination.url(), "--overwrite", "--finish"]).args(flags);
+    command
+        .args([
+            "--endpoints",
+            &source.url(),
+            "mirror",
+            &destination.url(),
+            "--overwrite",
+            "--finish",
+            "--quiet-period=0",
+        ])
+        .args(flags);
     // The program would warn that it does not know this variable of the tests.
     command.env_remove("CONCLAVECTL_BIN");
     let ended = run_to_end(command)?;
@@ -402,7 +416,8 @@ async fn the_last_copy_fails_if_a_client_changes_a_mirrored_key() -> Result<()> 
         (["lease revoke 1", "del k/7"], Some("k/7")),
         (["lease revoke 1", "put elsewhere 1"], None),
     ] {
-        let (source, destination, copy) = start_slow_copy(&["mirror", "--overwrite", "--finish"]).await?;
+        let (source, destination, copy) =
+            start_slow_copy(&["mirror", "--overwrite", "--finish", "--quiet-period=0"]).await?;
         etcdctl(&source, &changes)?;
         let raise_quota = ["quota", "set", "k/", "--writes=100000"];
         ensure!(Bare::new(destination.client).by(conclavectl()?).run(&raise_quota, "")?.success);
@@ -413,10 +428,32 @@ async fn the_last_copy_fails_if_a_client_changes_a_mirrored_key() -> Result<()> 
         ensure!(str::from_utf8(&ended.stderr)?.contains(&format!("{key:?} changed")), "{ended:?}");
 
         // Without its checkpoint, this run would need --overwrite.
-        let again = ["mirror", &destination.url(), "--prefix=k/", "--finish"];
+        let again = ["mirror", &destination.url(), "--prefix=k/", "--finish", "--quiet-period=0"];
         ensure!(Bare::new(source.client).by(conclavectl()?).run(&again, "")?.success);
         assert_eq!(keys(&destination)?, keys(&source)?);
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_last_copy_waits_for_a_client_that_writes_rarely() -> Result<()> {
+    let source = Server::start(Kind::Conclave, &Options::default())?;
+    let destination = Server::start(Kind::Conclave, &Options::default())?;
+    let writer = conclave_client::Options::new([source.url()]).connect().await?;
+    writer.grant_lease_with_id(1, Duration::from_secs(9)).await?;
+    etcdctl(&source, &["put k/a 1 --lease=1"])?;
+
+    let mut command = Command::new(conclavectl()?);
+    command.args(["--endpoints", &source.url(), "mirror", &destination.url(), "--finish"]);
+    let mut copy = command.stderr(Stdio::piped()).spawn()?;
+    let mut lines = BufReader::new(copy.stderr.take().context("no pipe")?).lines().map_while(Result::ok);
+    ensure!(lines.any(|line| line.contains("--quiet-period")), "the command did not wait");
+    etcdctl(&source, &["put k/late 1"])?;
+
+    let rest: String = lines.collect();
+    ensure!(!copy.wait()?.success() && rest.contains("k/late"), "{rest}");
+    assert_eq!(keys(&source)?, "k/a k/late", "the lease must outlast the wait");
+    assert_eq!(keys(&destination)?, "k/a");
     Ok(())
 }
 
@@ -464,7 +501,10 @@ fn errors_of_the_destination_name_its_flags() -> Result<()> {
         ("mirror", "--dest-user"),
         ("mirror --dest-user=app:wrong", "--dest-user"),
         ("mirror --dest-user=app:pw", "--checkpoint-key"),
-        ("mirror --finish --dest-user=app:pw --checkpoint-key=k/checkpoint", "the destination has the keys"),
+        (
+            "mirror --finish --quiet-period=0 --dest-user=app:pw --checkpoint-key=k/checkpoint",
+            "the destination has the keys",
+        ),
     ] {
         let line = format!("{words} {} --prefix=k/", destination.url());
         let mut command = Command::new(conclavectl()?);

@@ -2,7 +2,10 @@
 //!
 //! Every step can be repeated, so the remedy for an interruption is to run the command again.
 
-use std::collections::{BTreeSet, btree_map::Entry};
+use std::{
+    collections::{BTreeSet, btree_map::Entry},
+    time::Instant,
+};
 
 use bytes::Bytes;
 use conclave_client::Error;
@@ -29,6 +32,7 @@ const MAX_SURVEY_BYTES: usize = 2 << 30;
 pub(super) async fn run(mirror: &mut Mirror, options: &cli::FinishOptions) -> Result<i64, MirrorError> {
     // Decide before any key changes, so that a refusal leaves a usable mirror.
     let revision = mirror.source_header().await.map_err(MirrorError::Source)?.revision;
+    let started = Instant::now();
     let (survey, ttls) = survey_source(mirror, revision).await?;
     let max_writes = options.max_extra_writes.into();
     let extra_writes =
@@ -39,7 +43,7 @@ pub(super) async fn run(mirror: &mut Mirror, options: &cli::FinishOptions) -> Re
     }
     let partial_data = partial::warnings(mirror).await.map_err(MirrorError::Source)?;
     require_unchanged_source(mirror, revision).await?;
-    let leases = Leases::grant(ttls, mirror.destination.client.clone()).await?;
+    let mut leases = Leases::grant(ttls, mirror.destination.client.clone()).await?;
 
     // Raise the revision first, so that the keys written below get high revisions too.
     extra_writes.run(mirror).await.map_err(MirrorError::Destination)?;
@@ -52,6 +56,16 @@ pub(super) async fn run(mirror: &mut Mirror, options: &cli::FinishOptions) -> Re
     mirror.copy(revision, Selection::WithoutHeldBack).await?;
     survey.counters.correct(&mut mirror.destination).await?;
     survey.deferred.write(&mut mirror.destination, &leases).await.map_err(MirrorError::Destination)?;
+
+    // A small copy can fit between two writes of a forgotten client. Wait only now, while the leases are being renewed.
+    if let Some(remaining) = options.quiet_period.checked_sub(started.elapsed()) {
+        eprintln!(
+            "waiting {:.1} s to check that the source no longer changes (--quiet-period)",
+            remaining.as_secs_f64()
+        );
+        leases.renew_at_source(&mirror.source);
+        tokio::time::sleep(remaining).await;
+    }
 
     mirror.require_same_source().await?;
     leases.require_alive().await.map_err(MirrorError::Destination)?;

@@ -3,11 +3,7 @@
 //! The clients are stopped, so nobody renews a lease at either cluster, and the copy can take longer than its TTL. The
 //! mirror therefore reads all TTLs before it writes, and renews each lease at the destination until it exits.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use conclave_client::{Client, Error};
 use tokio::{sync::Semaphore, task::JoinSet};
@@ -23,8 +19,9 @@ pub(super) type LeaseTtls = BTreeMap<i64, Option<Duration>>;
 
 pub(super) struct Leases {
     destination: Client,
-    granted: BTreeSet<i64>,
-    /// One task for each granted lease. Dropping the set ends them.
+    /// TTLs by lease ID.
+    granted: BTreeMap<i64, Duration>,
+    /// The tasks that renew the leases. Dropping the set ends them.
     renewers: JoinSet<()>,
     renewal_slots: Arc<Semaphore>,
 }
@@ -34,7 +31,7 @@ impl Leases {
     pub(super) async fn grant(ttls: LeaseTtls, destination: Client) -> Result<Self, MirrorError> {
         let mut leases = Self {
             destination,
-            granted: BTreeSet::new(),
+            granted: BTreeMap::new(),
             renewers: JoinSet::new(),
             renewal_slots: Arc::new(Semaphore::new(MAX_CONCURRENT_RENEWALS)),
         };
@@ -58,18 +55,29 @@ impl Leases {
             }
         }
 
-        self.granted.insert(id);
+        self.granted.insert(id, ttl);
         self.renewers.spawn(keep_alive(self.destination.clone(), id, ttl, Arc::clone(&self.renewal_slots)));
         Ok(())
     }
 
+    /// Renews the leases at the source too, as far as it allows, so that waiting does not end them there.
+    ///
+    /// The end of a Consul session or heartbeat would change other keys, and a repeated run would lack the leased ones.
+    pub(super) fn renew_at_source(&mut self, source: &Client) {
+        // With slots of its own, a slow source cannot delay the destination's renewals.
+        let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_RENEWALS));
+        for (id, ttl) in &self.granted {
+            self.renewers.spawn(keep_alive(source.clone(), *id, *ttl, Arc::clone(&slots)));
+        }
+    }
+
     pub(super) fn contains(&self, id: i64) -> bool {
-        self.granted.contains(&id)
+        self.granted.contains_key(&id)
     }
 
     /// Fails if a lease has ended at the destination despite the renewals, because its keys are then missing.
     pub(super) async fn require_alive(&self) -> Result<(), Error> {
-        for id in &self.granted {
+        for id in self.granted.keys() {
             self.destination.lease_time_to_live(*id).await?.ok_or(Error::SessionLost)?;
         }
         Ok(())
@@ -79,10 +87,10 @@ impl Leases {
 /// Renews a lease until it ends. Errors matter only if it does, which [`Leases::require_alive`] reports.
 ///
 /// The first renewal is immediate, because a lease that an interrupted run left behind may be about to expire.
-async fn keep_alive(destination: Client, id: i64, ttl: Duration, slots: Arc<Semaphore>) {
+async fn keep_alive(cluster: Client, id: i64, ttl: Duration, slots: Arc<Semaphore>) {
     loop {
         let slot = slots.acquire().await;
-        if matches!(destination.renew_lease(id).await, Err(Error::SessionLost)) {
+        if matches!(cluster.renew_lease(id).await, Err(Error::SessionLost)) {
             return;
         }
         drop(slot);

@@ -75,7 +75,7 @@ async fn across_breaks(from: Kind, to: Kind) -> Result<()> {
     ensure!(message[0] == format!("following from revision {last}"), "{message:?}");
     assert_same(&clients, false).await?;
 
-    done(dir.path(), &format!("conclavectl {line} --finish"))?;
+    done(dir.path(), &format!("conclavectl {line} --finish --quiet-period=0"))?;
     assert_same(&clients, true).await?;
     // The superseded mirror stops writing and exits.
     put(&clients[0], "a/late", 1, 0).await?;

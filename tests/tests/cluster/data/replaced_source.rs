@@ -99,7 +99,8 @@ async fn a_mirror_stops_when_a_longer_history_has_the_same_cluster_id() -> Resul
         let destination = Server::start(Kind::Conclave, &Options::default())?;
         let copy = Client::connect(&destination.url()).await?;
         let ctl = Bare::new(source.addresses.0).by(conclavectl()?);
-        let finish = format!("conclavectl --endpoints={} mirror {} --finish", source.url(), destination.url());
+        let finish =
+            format!("conclavectl --endpoints={} mirror {} --finish --quiet-period=0", source.url(), destination.url());
 
         let mirror = ctl.follow(&["mirror", &destination.url()])?;
         mirror.until("following from revision 3")?;
@@ -218,7 +219,8 @@ async fn a_failed_copy_keeps_the_checkpoint() -> Result<()> {
     drop(mirror);
 
     put(&Client::connect(&source.url()).await?, "large", "x".repeat(30_000), 0).await?;
-    let finish = format!("conclavectl --endpoints={} mirror {} --finish", source.url(), destination.url());
+    let finish =
+        format!("conclavectl --endpoints={} mirror {} --finish --quiet-period=0", source.url(), destination.url());
     assert_rejected(source.dir.path(), &finish, "too large")?;
     source.serve("empty")?;
     assert_rejected(source.dir.path(), &finish, "--overwrite")?;

@@ -46,8 +46,10 @@ async fn every_report_counts_every_kind_of_data() -> Result<()> {
     ensure!(tested.contains("4 keys, 1 leases, 5 znodes") && tested.contains("2 services, 1 users"), "{tested}");
     ensure!(run("backup list --from=. -w table")?.contains("ZNODES"));
 
-    let mirror =
-        typed(dir.path(), &line(&format!("mirror --finish --prefix=db/ --dest-prefix=copy/ {}", server.url())))?;
+    let mirror = typed(
+        dir.path(),
+        &line(&format!("mirror --finish --quiet-period=0 --prefix=db/ --dest-prefix=copy/ {}", server.url())),
+    )?;
     ensure!(mirror.status.success() && mirror.stderr.contains("6 znodes are not mirrored"), "{mirror:?}");
     Ok(())
 }

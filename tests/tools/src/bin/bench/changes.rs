@@ -320,7 +320,14 @@ async fn work(cluster: &mut Cluster, plan: &Plan, name: &str, to: &Path) -> Resu
                 Kind::Conclave,
                 &Options { data_dir: Some(to.to_owned()), under, flags, ..Options::default() },
             )?;
-            command.args(["mirror", "--prefix=state", "--finish", "--allow-broken-recipes", &destination.url()])
+            command.args([
+                "mirror",
+                "--prefix=state",
+                "--finish",
+                "--quiet-period=0",
+                "--allow-broken-recipes",
+                &destination.url(),
+            ])
         }
         _ => command.args(["snapshot", "save"]).args((name == "backup").then_some("--archive")).arg(to),
     };
