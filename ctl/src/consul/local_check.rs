@@ -44,7 +44,7 @@ const SCRIPT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_OUTPUT_BYTES: u64 = 4096;
 
 /// Added to the TTL, so that a report can move on from a member that does not respond.
-const REPORT_ALLOWANCE: Duration = Duration::from_secs(15);
+pub(super) const REPORT_ALLOWANCE: Duration = Duration::from_secs(15);
 
 /// The fields that say what a check runs. Only the first that is set counts.
 const TARGETS: [&str; 6] = ["args", "http", "tcp", "udp", "grpc", "h2ping"];

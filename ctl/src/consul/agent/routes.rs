@@ -227,12 +227,14 @@ impl Call {
         if id == LIVENESS_CHECK || checks.iter().any(|check| check.local.is_some()) {
             return Err(Refusal::internal(format!("CheckID {id:?} does not have associated TTL")));
         }
+
+        let (checks, others): (Vec<_>, Vec<_>) =
+            checks.into_iter().partition(|check| self.has_token(&check.token.borrow()));
+        let _suspensions: Vec<_> = checks.iter().map(|check| check.suspend_expiry()).collect();
         let at = Instant::now();
         let reply = self.forward().await;
 
         // If several services have the check, the member may have applied the report to only some of them.
-        let (checks, others): (Vec<_>, Vec<_>) =
-            checks.into_iter().partition(|check| self.has_token(&check.token.borrow()));
         if is_accepted(&reply) {
             others.iter().for_each(|check| check.forget_status());
         }

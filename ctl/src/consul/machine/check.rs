@@ -13,7 +13,7 @@ use super::{Link, Token};
 use crate::{
     consul::{
         ApiError, encoded,
-        local_check::{CRITICAL, LocalCheck, Runnable, duration},
+        local_check::{CRITICAL, LocalCheck, REPORT_ALLOWANCE, Runnable, duration},
         text,
     },
     print::warn,
@@ -23,6 +23,9 @@ use crate::{
 const MIN_DEREGISTER_AFTER: Duration = Duration::from_secs(60);
 /// The leader writes a log entry for a lease that goes without renewal for half its TTL, or for five minutes.
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(120);
+/// An agent times a program's TTL itself if it is shorter than this. A longer one is left to the leader.
+const LONG_TTL: Duration = Duration::from_secs(3600);
+const MIN_EXPIRY_WAIT: Duration = Duration::from_millis(100);
 
 pub(crate) struct Report {
     pub(crate) status: String,
@@ -35,6 +38,11 @@ pub(crate) struct Check {
     /// The definition for the members. It is a TTL check if the check runs here.
     pub(super) body: Value,
     pub(crate) local: Option<LocalCheck>,
+    /// The TTL within which a program must report to this agent. The members get a longer one, because a report that
+    /// is in time here is late there if its member has died.
+    program_ttl: Option<Duration>,
+    /// Has another reference for each report whose program is waiting for the reply.
+    pending_reports: Rc<()>,
     /// Shared with the check's entry.
     pub(crate) token: Rc<RefCell<Token>>,
     latest: RefCell<Option<Report>>,
@@ -48,8 +56,28 @@ impl Check {
     pub(super) fn new(given: Value, token: Rc<RefCell<Token>>, runnable: Runnable) -> Result<Self, String> {
         let mut body = given.clone();
         let local = LocalCheck::extract(&mut body, runnable)?;
-        let critical_from = Cell::new(Instant::now());
-        Ok(Self { given, body, local, token, latest: RefCell::default(), critical_from, wake: Rc::default() })
+        let is_timed_here = local.is_none() && matches!(runnable, Runnable::All { .. });
+        let program_ttl = duration(&given["ttl"]).filter(|ttl| is_timed_here && !ttl.is_zero() && *ttl < LONG_TTL);
+        if let Some(ttl) = program_ttl {
+            body["ttl"] = format!("{}s", (ttl + REPORT_ALLOWANCE).as_secs()).into();
+        }
+
+        Ok(Self {
+            given,
+            body,
+            local,
+            program_ttl,
+            pending_reports: Rc::default(),
+            token,
+            latest: RefCell::default(),
+            critical_from: Cell::new(Instant::now()),
+            wake: Rc::default(),
+        })
+    }
+
+    /// Keeps the TTL from expiring here until the result is dropped. A program that waits for a reply cannot report.
+    pub(crate) fn suspend_expiry(&self) -> Rc<()> {
+        Rc::clone(&self.pending_reports)
     }
 
     pub(crate) fn id(&self) -> &str {
@@ -62,12 +90,12 @@ impl Check {
 
     /// Ignores a report that a later one has overtaken, and any for a check that the leader evaluates.
     pub(crate) fn record(&self, report: Report) {
-        let Some(ttl) = self.time("ttl") else { return };
+        let Some(ttl) = self.program_ttl.or_else(|| self.time("ttl")) else { return };
         if self.latest.borrow().as_ref().is_some_and(|latest| latest.at > report.at) {
             return;
         }
         let is_critical = report.status == CRITICAL;
-        self.critical_from.update(|from| if is_critical { from.min(report.at) } else { report.at + ttl });
+        self.critical_from.update(|from| if is_critical { from.min(report.at) } else { Instant::now() + ttl });
         self.latest.replace(Some(report));
     }
 
@@ -104,8 +132,11 @@ impl Check {
         }
     }
 
-    /// Starts to run a local check and to report its results, until the check is dropped.
+    /// Starts to run a local check or to time a program's TTL, until the check is dropped.
     pub(super) fn start(self: &Rc<Self>, link: &Rc<Link>) {
+        if let Some(ttl) = self.program_ttl {
+            tokio::task::spawn_local(report_expiry(Rc::clone(link), Rc::downgrade(self), Rc::clone(&self.wake), ttl));
+        }
         if let Some(local) = &self.local {
             let pause = (self.time("ttl").unwrap_or_default() * 2 / 5).min(MAX_REPORT_INTERVAL).min(local.interval);
             let task = run_and_report(Rc::clone(link), Rc::downgrade(self), Rc::clone(&self.wake), pause);
@@ -118,6 +149,23 @@ impl Drop for Check {
     fn drop(&mut self) {
         // The task would otherwise stay for the rest of its interval.
         self.wake.notify_one();
+    }
+}
+
+/// Fails a check whenever its program's latest report expires.
+async fn report_expiry(link: Rc<Link>, check: Weak<Check>, wake: Rc<Notify>, ttl: Duration) {
+    let mut wait = ttl;
+    loop {
+        let _ = timeout(wait.max(MIN_EXPIRY_WAIT), wake.notified()).await;
+        let Some(check) = check.upgrade() else { return };
+        let can_expire = check.latest.borrow().as_ref().is_some_and(|latest| latest.status != CRITICAL);
+        wait = if can_expire { check.critical_from.get().saturating_duration_since(Instant::now()) } else { ttl };
+
+        if wait.is_zero() && Rc::strong_count(&check.pending_reports) == 1 {
+            check.record(Report { status: CRITICAL.to_owned(), output: "TTL expired".to_owned(), at: Instant::now() });
+            // After a failure, the next round sends the status.
+            let _ = check.send_latest(&link).await;
+        }
     }
 }
 
