@@ -3,9 +3,12 @@
 //! A member sends only on connections that it has dialed. Slow DNS, a firewall or a rejected certificate can prevent
 //! those, while the leader's connections work. Raft then sees a live leader, but no renewal, read or write reaches it.
 
+/// Longer than the 5 s that a silent name server costs. etcd's client would need as long to dial again, so sending it
+/// away sooner would lose its leases. Proxies avoid the member from the start.
+const TOLERANCE_ELECTIONS: u64 = 8;
+
 #[derive(Debug)]
 pub(super) struct LeaderLink {
-    /// Long enough to replace a broken connection.
     tolerance_ms: u64,
     first_unanswered_ms: Option<u64>,
     is_one_way: bool,
@@ -13,7 +16,7 @@ pub(super) struct LeaderLink {
 
 impl LeaderLink {
     pub(super) fn new(election_ms: u64) -> Self {
-        Self { tolerance_ms: election_ms / 2, first_unanswered_ms: None, is_one_way: false }
+        Self { tolerance_ms: TOLERANCE_ELECTIONS * election_ms, first_unanswered_ms: None, is_one_way: false }
     }
 
     /// Only heartbeats advance the judgement, so the closed connection to a dead leader counts for nothing.
@@ -43,10 +46,10 @@ mod tests {
         link.record_unanswered_heartbeat(0);
         link.record_working();
         link.record_unanswered_heartbeat(600);
-        link.record_unanswered_heartbeat(1_000);
+        link.record_unanswered_heartbeat(8_500);
         assert!(!link.is_one_way());
 
-        link.record_unanswered_heartbeat(1_100);
+        link.record_unanswered_heartbeat(8_600);
         assert!(link.is_one_way());
         link.record_working();
         assert!(!link.is_one_way());
