@@ -23,7 +23,7 @@ const REPORT_TIMEOUT: Duration = REPORT_INTERVAL.saturating_mul(3);
 /// A single timeout may mean that this process was suspended.
 const TIMEOUTS_TO_ABANDON: u64 = 2;
 /// When a quorum returns, the members do not all report that at the same moment.
-const REFUSALS_TO_ABANDON: u64 = 3;
+const WORSE_REPORTS_TO_ABANDON: u64 = 3;
 /// A server that sends no reports is asked rarely, because it may log each request as a failed TLS handshake.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 
@@ -52,7 +52,7 @@ async fn read_reports(mut stream: TcpStream, member: &Member, endpoints: &Endpoi
     let is_running = |other: Condition| other.rank() < Condition::Silent.rank();
     let mut has_reported = false;
     let mut timeouts = 0;
-    let mut refusals = 0;
+    let mut worse_reports = 0;
     loop {
         let Ok(byte) = timeout(REPORT_TIMEOUT, stream.read_u8()).await else {
             member.set_condition(Condition::Silent);
@@ -71,8 +71,10 @@ async fn read_reports(mut stream: TcpStream, member: &Member, endpoints: &Endpoi
         has_reported = true;
         timeouts = 0;
         let refuses_clients = matches!(availability, Availability::Unable | Availability::Starting);
-        refusals = if refuses_clients && endpoints.any(is_serving) { refusals + 1 } else { 0 };
-        if refusals >= REFUSALS_TO_ABANDON {
+        // A member that is cut off first reports that it has no leader. That time counts as confirmation too.
+        let is_worse_than_another = availability != Availability::Serving && endpoints.any(is_serving);
+        worse_reports = if is_worse_than_another { worse_reports + 1 } else { 0 };
+        if refuses_clients && worse_reports >= WORSE_REPORTS_TO_ABANDON {
             member.abandon();
         }
     }
