@@ -458,6 +458,22 @@ async fn the_last_copy_waits_for_a_client_that_writes_rarely() -> Result<()> {
 }
 
 #[tokio::test]
+async fn the_last_copy_does_not_outwait_leases_that_it_cannot_renew() -> Result<()> {
+    let source = Server::start(Kind::Conclave, &Options::default())?;
+    let destination = Server::start(Kind::Conclave, &Options::default())?;
+    let writer = conclave_client::Options::new([source.url()]).connect().await?;
+    writer.grant_lease_with_id(1, Duration::from_secs(300)).await?;
+    etcdctl(&source, &["put k/a 1 --lease=1", "role add reader", "role grant-permission reader read k/ --prefix"])?;
+    etcdctl(&source, &["user add app:pw", "user grant-role app reader", "user add root:pw", "auth enable"])?;
+
+    let finish = ["--user=app:pw", "mirror", &destination.url(), "--prefix=k/", "--finish", "--quiet-period=600"];
+    let printed = Bare::new(source.client).by(conclavectl()?).run(&finish, "")?;
+    ensure!(printed.success, "{printed:?}");
+    assert_eq!(keys(&destination)?, "k/a");
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_mirror_that_is_stopped_during_its_first_copy_fails() -> Result<()> {
     for command in [&["make-mirror"][..], &["mirror", "--overwrite"]] {
         let (_source, _destination, mut copy) = start_slow_copy(command).await?;

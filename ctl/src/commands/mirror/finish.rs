@@ -16,7 +16,7 @@ use super::{
     deferred::DEPENDENT,
     error::MirrorError,
     extra_writes::ExtraWrites,
-    leases::{LeaseTtls, Leases},
+    leases::{LeaseTtls, Leases, safe_quiet_period},
     partial,
     survey::Survey,
 };
@@ -43,6 +43,7 @@ pub(super) async fn run(mirror: &mut Mirror, options: &cli::FinishOptions) -> Re
     }
     let partial_data = partial::warnings(mirror).await.map_err(MirrorError::Source)?;
     require_unchanged_source(mirror, revision).await?;
+    let quiet_period = safe_quiet_period(&mirror.source, &ttls, options.quiet_period).await;
     let mut leases = Leases::grant(ttls, mirror.destination.client.clone()).await?;
 
     // Raise the revision first, so that the keys written below get high revisions too.
@@ -58,7 +59,7 @@ pub(super) async fn run(mirror: &mut Mirror, options: &cli::FinishOptions) -> Re
     survey.deferred.write(&mut mirror.destination, &leases).await.map_err(MirrorError::Destination)?;
 
     // A small copy can fit between two writes of a forgotten client. Wait only now, while the leases are being renewed.
-    if let Some(remaining) = options.quiet_period.checked_sub(started.elapsed()) {
+    if let Some(remaining) = quiet_period.checked_sub(started.elapsed()) {
         eprintln!(
             "waiting {:.1} s to check that the source no longer changes (--quiet-period)",
             remaining.as_secs_f64()

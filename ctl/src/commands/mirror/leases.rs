@@ -17,6 +17,19 @@ const MAX_CONCURRENT_RENEWALS: usize = 64;
 /// The granted TTLs of the source's leases, by ID. `None` if the lease ended before the mirror asked.
 pub(super) type LeaseTtls = BTreeMap<i64, Option<Duration>>;
 
+/// Returns `wanted`, or zero if a lease of the source could end during that wait, which would lose its keys.
+pub(super) async fn safe_quiet_period(source: &Client, ttls: &LeaseTtls, wanted: Duration) -> Duration {
+    let shortest = ttls.iter().filter_map(|(id, ttl)| Some(((*ttl)?, *id))).min();
+    // Part of the TTL has already passed.
+    if let Some((_, id)) = shortest.filter(|(ttl, _)| *ttl / RENEWALS_PER_TTL < wanted)
+        && let Err(Error::Refused { code: tonic::Code::PermissionDenied, .. }) = source.renew_lease(id).await
+    {
+        warn(format_args!("skipping --quiet-period, because --user may not renew the source's leases"));
+        return Duration::ZERO;
+    }
+    wanted
+}
+
 pub(super) struct Leases {
     destination: Client,
     /// TTLs by lease ID.
