@@ -44,7 +44,8 @@ pub(crate) async fn check_last_backup(deployment: &mut Deployment) -> Result<()>
     let status = deployment.backups.stop()?;
     let cluster = &deployment.cluster;
     fs::write(cluster.dir().join("backups.log"), deployment.backups.log())?;
-    ensure!(status.success(), "the backup schedule ended with {status}");
+    // Code 5 means that the stop interrupted a backup.
+    ensure!(matches!(status.code(), Some(0 | 5)), "the backup schedule ended with {status}");
     let expected = expected?;
     let last = *deployment.backup_reports().last().context("no backup")?;
     ensure!(last.contains(&format!("revision {},", expected.revision)), "the last backup is outdated: {last}");
