@@ -127,7 +127,10 @@ impl Running {
     pub(crate) fn forward(&mut self, signal: Signal) {
         let mut recipients = self.tree.top_processes();
         let report = self.tree.report();
-        if let Some(Report::Running(program)) = report {
+        // The watchdog reports the program's exit only after it has reaped the program.
+        if let Some(Report::Running(program)) = report
+            && recipients.iter().any(|process| process.pid == program)
+        {
             recipients.retain(|process| process.pid == program);
         }
 
