@@ -293,6 +293,10 @@ impl<Io: LogIo> Reclaim<Io> {
                 self.rewrite.done = request;
                 self.shared.quota.finish_full_compaction();
                 self.shared.reclaim.finish_full_compaction(request);
+                // The next full compaction may begin in this step, which would hide the result from `step`.
+                if !self.history_rewrite.has_chunks() {
+                    self.shared.reclaim.set_reclaimed(self.dropped);
+                }
                 tracing::info!(target: "conclave", bytes = size, "compacted the whole store");
             }
         }
