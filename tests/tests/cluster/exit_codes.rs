@@ -38,6 +38,15 @@ async fn a_physical_compaction_returns_when_the_space_is_free() -> Result<()> {
 }
 
 #[tokio::test]
+async fn freeing_space_returns_although_the_store_stays_above_its_quota() -> Result<()> {
+    let cluster = Cluster::bootstrap(Kind::Conclave, 1, &["--quota-backend-bytes=1"]).await?;
+    fails(&cluster, 0, "put key value", "space exceeded").await?;
+
+    succeed(cluster.conclavectl(0, "compaction 1 --physical")?).await?;
+    succeed(cluster.conclavectl(0, "defrag")?).await.map(drop)
+}
+
+#[tokio::test]
 async fn a_drain_fails_if_no_other_member_takes_over() -> Result<()> {
     let mut cluster = Cluster::bootstrap(Kind::Conclave, 2, &[]).await?;
     let leader = cluster.leader().await?;
