@@ -41,6 +41,7 @@ mod selection;
 mod sweep;
 mod unversioned;
 
+mod part_buffer;
 mod progress;
 mod schedule;
 

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt, PutPayload, PutPayloadMut};
+use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt, PutPayload};
 use tokio::task::JoinSet;
 
 use super::{
     BackupError,
     location::{FOLLOW_UP_TIMEOUT, Location},
     name::{Name, Part},
+    part_buffer::PartBuffer,
     store_error::Operation,
 };
 
@@ -28,8 +29,7 @@ const MAX_IN_FLIGHT: usize = 2;
 pub(super) struct Upload {
     location: Location,
     name: Name,
-    part_bytes: usize,
-    buffer: PutPayloadMut,
+    buffer: PartBuffer,
     /// Set once the first part is full. Smaller objects use a single request.
     parts: Option<Parts>,
     parts_sent: u64,
@@ -48,15 +48,16 @@ pub(super) fn part_bytes_for(estimate: u64) -> u64 {
 impl Upload {
     pub(super) fn new(location: Location, name: Name, part_bytes: u64) -> Self {
         let part_bytes = usize::try_from(part_bytes).expect("below the largest part");
-        Self { location, name, part_bytes, buffer: PutPayloadMut::new(), parts: None, parts_sent: 0 }
+        Self { location, name, buffer: PartBuffer::new(part_bytes), parts: None, parts_sent: 0 }
     }
 
     /// Appends bytes, waiting if too many parts are in flight.
     pub(super) async fn write(&mut self, mut bytes: Bytes) -> Result<(), BackupError> {
         while !bytes.is_empty() {
-            let capacity = self.part_bytes - self.buffer.content_length();
-            self.buffer.push(bytes.split_to(capacity.min(bytes.len())));
-            if self.buffer.content_length() == self.part_bytes {
+            self.buffer
+                .fill_from(&mut bytes)
+                .map_err(|error| BackupError::new(format!("no memory for the upload: {error}")))?;
+            if self.buffer.is_full() {
                 self.send_part().await?;
             }
         }
@@ -70,14 +71,14 @@ impl Upload {
         let Some(parts) = &mut self.parts else { return self.send_first_part().await.map_err(failed) };
 
         if self.parts_sent == MAX_PARTS {
-            let text = format!("the snapshot is longer than {MAX_PARTS} parts of {} bytes", self.part_bytes);
+            let text = format!("the snapshot is longer than {MAX_PARTS} parts of {} bytes", self.buffer.capacity());
             return Err(BackupError::new(text)
                 .hint("The snapshot is much larger than the member's estimate. Retry the backup."));
         }
         while parts.tasks.len() >= MAX_IN_FLIGHT {
             parts.join_next().await.map_err(failed)?;
         }
-        let part = std::mem::take(&mut self.buffer).freeze();
+        let part = PutPayload::from(self.buffer.take());
         parts.tasks.spawn(parts.upload.put_part(part));
         self.parts_sent += 1;
         Ok(())
@@ -85,7 +86,7 @@ impl Upload {
 
     /// Waits for the response, so that the upload can start again if the store rejects checksums.
     async fn send_first_part(&mut self) -> object_store::Result<()> {
-        let part = std::mem::take(&mut self.buffer).freeze();
+        let part = PutPayload::from(self.buffer.take());
         let Err(error) = self.start_parts(self.location.store(), part.clone()).await else { return Ok(()) };
         let Some(store) = self.location.fallback_store(&error) else { return Err(error) };
 
@@ -105,7 +106,7 @@ impl Upload {
     /// Completes the upload.
     pub(super) async fn finish(mut self) -> Result<(), BackupError> {
         if self.parts.is_none() {
-            let payload = std::mem::take(&mut self.buffer).freeze();
+            let payload = PutPayload::from(self.buffer.take());
             return self.location.create(&self.name.object(Part::Snapshot), payload).await;
         }
         let done = self.complete_parts().await;
@@ -116,7 +117,7 @@ impl Upload {
     }
 
     async fn complete_parts(&mut self) -> Result<(), BackupError> {
-        if self.buffer.content_length() > 0 {
+        if !self.buffer.is_empty() {
             self.send_part().await?;
         }
         let failed = |error: object_store::Error| self.location.failed(Operation::Writing, &error);
