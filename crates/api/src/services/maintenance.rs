@@ -96,10 +96,12 @@ pub(crate) async fn hash(api: &Api, message: Bytes) -> Result<Bytes, Status> {
 pub(crate) async fn defragment(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let _: pb::DefragmentRequest = codec::decode(message)?;
     // If so configured, the gRPC health service reports `NOT_SERVING` while this guard lives. Calls still succeed.
-    let _not_serving = api.busy.begin();
+    let not_serving = api.busy.begin();
     let compacted = api.handle.read_view().position.compacted;
     api.handle.defragment().await?;
-    // The rewrite keeps the history that a running snapshot or backup reads.
+    drop(not_serving);
+
+    // The rewrite keeps the history that a running snapshot or backup reads. That can take as long as its client likes.
     api.handle.reclaim_history(compacted).await?;
     Ok(codec::encode(&pb::DefragmentResponse::default()))
 }
