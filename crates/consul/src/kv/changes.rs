@@ -27,6 +27,7 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const UNKNOWN_REVISION: i64 = 0;
 
 /// The stored keys that a query waits for.
+#[derive(Clone, PartialEq, Eq)]
 pub(super) enum Subject {
     Key(Bytes),
     Prefix(Bytes),

@@ -11,7 +11,7 @@ use http::{HeaderValue, StatusCode, header};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    changes::Subscription,
+    changes::{Subject, Subscription},
     permissions::Permissions,
     selection::{Answer, Selection},
 };
@@ -83,12 +83,12 @@ impl Query<'_> {
         }
     }
 
-    async fn index(&self) -> Result<i64, Error> {
+    async fn index_and_subject(&self) -> Result<(i64, Subject), Error> {
         let (view, _) = self.authorized_view()?;
         let selection = Arc::clone(&self.selection);
-        let read = move |view: &ReadView, meter: &mut ReadMeter| Ok(selection.index(view, meter));
-        let (index, _) = self.consul.access.read_store(&view, read).await?;
-        Ok(index)
+        let read = move |view: &ReadView, meter: &mut ReadMeter| Ok(selection.index_and_subject(view, meter));
+        let (found, _) = self.consul.access.read_store(&view, read).await?;
+        Ok(found)
     }
 
     async fn answer(&self) -> Result<Answer, Error> {
@@ -109,12 +109,17 @@ impl Query<'_> {
         // The jitter spreads out the next requests of clients that woke up together.
         let max_jitter = params.wait / 16;
         let mut deadline = Instant::now() + params.wait + max_jitter.mul_f64(rand::random());
+        let mut subject = self.selection.subject();
         loop {
             // Subscribe before reading, so that no change falls in between.
-            let subscription = consul.changes.subscribe(&consul.access, self.selection.subject());
-            let index = self.index().await?;
+            let subscription = consul.changes.subscribe(&consul.access, subject.clone());
+            let (index, current_subject) = self.index_and_subject().await?;
             if index > params.index {
                 return Ok(None);
+            }
+            if current_subject != subject {
+                subject = current_subject;
+                continue;
             }
             if index < params.index && !may_lag {
                 deadline = deadline.min(Instant::now() + FOREIGN_INDEX_WAIT);

@@ -22,6 +22,8 @@ use crate::{json::Array, session::json::SessionJson};
 const MAX_DELETED_KEYS: usize = 1_024;
 /// The index if nothing has changed. A client sends the index back to wait for a change, and 0 would not block.
 const MIN_INDEX: i64 = 1;
+/// An empty tree follows its parent only if that has at most this many rows, because each query scans them.
+const MAX_PARENT_ROWS: usize = 1_024;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Selection {
@@ -56,6 +58,26 @@ impl Selection {
         }
     }
 
+    /// Returns the index, and the stored keys whose changes raise it.
+    pub(super) fn index_and_subject(&self, view: &ReadView, meter: &mut ReadMeter) -> (i64, Subject) {
+        let index = self.own_index(view, meter);
+        match self.followed_parent(view, meter) {
+            Some(parent) => (index.max(parent.own_index(view, meter)), parent.subject()),
+            None => (index, self.subject()),
+        }
+    }
+
+    /// Returns the enclosing directory of a tree that has neither keys nor tombstones.
+    ///
+    /// In Consul, a write near such a tree ends its queries. Spring Cloud relies on that: it blocks on each of its
+    /// prefixes in turn, most of which are empty, and would otherwise notice a changed setting minutes late.
+    fn followed_parent(&self, view: &ReadView, meter: &mut ReadMeter) -> Option<Self> {
+        let Self::Tree { prefix } = self else { return None };
+        let parent = &prefix[..=prefix.trim_end_matches('/').rfind('/')?];
+        let follows = has_at_most(view, prefix, 0, meter) && has_at_most(view, parent, MAX_PARENT_ROWS, meter);
+        follows.then(|| Self::Tree { prefix: parent.to_owned() })
+    }
+
     /// Returns the revision of the last change, and at least [`MIN_INDEX`].
     ///
     /// For a key or session that exists, that is its own revision. For a missing key or a prefix, it is the latest of:
@@ -65,7 +87,7 @@ impl Selection {
     /// - the recursive deletions that enclose the selection, such as that of `a/` for `a/b/`.
     ///
     /// Sessions have no tombstones. Instead, the single row of [`Table::SessionEnded`] is written whenever one ends.
-    pub(super) fn index(&self, view: &ReadView, meter: &mut ReadMeter) -> i64 {
+    fn own_index(&self, view: &ReadView, meter: &mut ReadMeter) -> i64 {
         let revision_of = |table: Table, name: &str| table.get(view, name).map(|row| row.mod_revision);
         let last_deletion_in = |range: KeyRange| {
             mvcc::last_deletion(&view.view, view.position, &range, MAX_DELETED_KEYS)
@@ -78,12 +100,9 @@ impl Selection {
                     .max(revision_of(Table::DeletedKeys, key).unwrap_or(0))
                     .max(last_enclosing_deletion(view, key, meter))
             }),
-            Self::Tree { prefix } | Self::Names { prefix, .. } => {
-                let ranges = [Table::Values, Table::DeletedKeys, Table::DeletedTrees].map(|table| table.range(prefix));
-                last_deletion_in(Table::Values.range(prefix))
-                    .max(last_put(view, &ranges, meter))
-                    .max(last_enclosing_deletion(view, prefix, meter))
-            }
+            Self::Tree { prefix } | Self::Names { prefix, .. } => last_deletion_in(Table::Values.range(prefix))
+                .max(last_put(view, &keys_and_tombstones(prefix), meter))
+                .max(last_enclosing_deletion(view, prefix, meter)),
             Self::Session { id } => revision_of(Table::Sessions, id).unwrap_or_else(last_session_end),
             Self::Sessions { .. } => last_put(view, &[Table::Sessions.range("")], meter).max(last_session_end()),
         }
@@ -122,7 +141,9 @@ impl Selection {
                 Some(meter.json(&Array(sessions.iter().filter(is_readable).map(SessionJson::of))))
             }
         };
-        Ok(Answer { body: body.transpose()?, index: self.index(view, meter) })
+        let body = body.transpose()?;
+        let (index, _) = self.index_and_subject(view, meter);
+        Ok(Answer { index, body })
     }
 }
 
@@ -134,6 +155,20 @@ fn browse(
     mut visit: impl FnMut(KeyInfo<'_>, &mut ReadMeter) -> Browse,
 ) {
     mvcc::browse(&view.view, ranges, &mut |row| if meter.count_key() { visit(row, meter) } else { Browse::Stop });
+}
+
+fn keys_and_tombstones(prefix: &str) -> [KeyRange; 3] {
+    [Table::Values, Table::DeletedKeys, Table::DeletedTrees].map(|table| table.range(prefix))
+}
+
+/// Returns whether a prefix has no more than `limit` keys and tombstones.
+fn has_at_most(view: &ReadView, prefix: &str, limit: usize, meter: &mut ReadMeter) -> bool {
+    let mut rows = 0;
+    browse(view, &keys_and_tombstones(prefix), meter, |_, _| {
+        rows += 1;
+        if rows > limit { Browse::Stop } else { Browse::Next }
+    });
+    rows <= limit
 }
 
 /// Returns the highest revision among the rows in `ranges`, or 0 if there are none.

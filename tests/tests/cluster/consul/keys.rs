@@ -145,6 +145,40 @@ async fn a_query_wakes_for_each_change_of_its_keys_and_for_no_other() -> Result<
     Ok(())
 }
 
+/// Spring Cloud blocks on its prefixes in turn, and keeps the first index of those that are empty.
+#[tokio::test]
+async fn a_query_of_an_empty_tree_follows_a_small_parent_directory() -> Result<()> {
+    let member = Member::start().await?;
+    let consul = &member.consul;
+    let tree = "kv/config/application/?recurse";
+    let index = |path| consul.call("GET", path, "").map(|reply| reply.index);
+    consul.put("config/shop/colour", "red")?;
+    let first = index(tree)?;
+
+    let mut query = member.block(consul, tree)?;
+    consul.put("elsewhere", "")?;
+    assert_eq!(index(tree)?, first);
+    consul.put("config/shop/colour", "blue")?;
+    let changed = index("kv/config/shop/colour")?;
+    for reply in [query.receive()?, consul.call("GET", &format!("{tree}&index={first}"), "")?] {
+        assert_eq!((reply.status, reply.index), (404, changed));
+    }
+
+    // A tree with keys follows only those.
+    consul.put("config/billing/colour", "green")?;
+    assert_eq!(index("kv/config/shop/?recurse")?, changed);
+
+    for batch in 0..16 {
+        let sets = (0..64).map(|n| json!({ "Verb": "set", "Key": format!("config/many/{batch}-{n}") }));
+        consul.txn(&sets.collect::<Vec<_>>())?.context("rolled back")?;
+    }
+    let mut query = member.block(consul, tree)?;
+    consul.put("config/shop/colour", "black")?;
+    consul.put("config/application/colour", "white")?;
+    assert_eq!(query.receive()?.status, 200);
+    Ok(())
+}
+
 #[tokio::test]
 async fn a_blocked_connection_keeps_its_order_and_ends_with_either_side() -> Result<()> {
     let mut member = Member::start().await?;
