@@ -23,10 +23,14 @@ mod print;
 mod supervisor;
 mod zookeeper;
 
-use std::{ffi::OsString, process::ExitCode};
+use std::{ffi::OsString, process::ExitCode, time::Duration};
 
 use cli::Read;
 use failure::{Failure, code};
+
+/// Tokio gives work to its idle threads in turn. With its default of 10 s, a command that writes files every few seconds
+/// would keep each thread that it ever started, and that thread's memory.
+const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(500);
 
 fn main() -> ExitCode {
     let outcome = run();
@@ -57,6 +61,7 @@ fn run() -> Result<(), Failure> {
 fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
+        .thread_keep_alive(IDLE_THREAD_LIFETIME)
         .build()
         .map_err(|error| Failure::new(code::ERROR, format!("cannot start: {error}")))?;
     let done = tokio::task::LocalSet::new().block_on(&runtime, Box::pin(command));
