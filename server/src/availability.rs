@@ -11,6 +11,7 @@
 
 use std::{io, time::Duration};
 
+use conclave_api::reaches_leader;
 use conclave_node::handle::Handle;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -51,12 +52,6 @@ impl Availability {
     pub(crate) fn from_byte(byte: u8) -> Option<Self> {
         [Self::Serving, Self::Reluctant, Self::Unable, Self::Starting].into_iter().find(|known| *known as u8 == byte)
     }
-}
-
-/// Returns whether this member leads, or can send to the leader. It may hear the leader long before that.
-pub(crate) fn reaches_leader(handle: &Handle) -> bool {
-    let status = handle.status();
-    status.leader.is_some_and(|leader| leader == status.member || handle.connected_for(leader).is_some())
 }
 
 /// Returns whether a new connection asks for reports.

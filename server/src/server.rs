@@ -669,7 +669,7 @@ async fn log_when_ready(handle: Handle, config: Config) {
         let status = handle.status();
         tracing::warn!(reason, applied = status.applied.0, commit = status.committed.0, "not serving clients yet");
     }
-    while !crate::availability::reaches_leader(&handle) {
+    while !conclave_api::reaches_leader(&handle) {
         tokio::time::sleep(READY_POLL_INTERVAL).await;
     }
 

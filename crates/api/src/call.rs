@@ -40,7 +40,7 @@ use crate::{
         codec::{self, Encoded},
         metadata::{self, Metadata},
         method, metrics,
-        readiness::is_shed,
+        readiness::{is_shed, reaches_leader},
         status::Status,
         streams::{Outgoing, Requests, Responses},
         tally::Tally,
@@ -349,7 +349,13 @@ impl Api {
         if self.handle.is_draining() && !is_about_this_member && metadata.moves_on_drain() {
             return Err(Error::Stopped.into());
         }
-        if metadata.require_leader && status.leader.is_none() {
+        // Clients choose their member with a health check, so for that the leader must also be within reach. Other
+        // calls wait for the connection, because etcd's client gives up its leases on this error.
+        let has_leader = match method {
+            Method::HealthCheck => reaches_leader(&self.handle),
+            _ => status.leader.is_some(),
+        };
+        if metadata.require_leader && !has_leader {
             return Err(Error::NoLeader.into());
         }
         Ok(metadata)

@@ -68,6 +68,7 @@ pub use inspect::{
 pub use pipeline::codec::{decode, decode_streamed, no_decompressor};
 pub use pipeline::metadata::is_from_etcd_go_client;
 pub use pipeline::method::{Method, Shape};
+pub use pipeline::readiness::reaches_leader;
 pub use pipeline::status::{Status, ok_trailers};
 pub use pipeline::streams::{Part, Responses, SmallMessage};
 pub use policy::audit::{Audit, AuditOptions, ForeignCall, Origin};

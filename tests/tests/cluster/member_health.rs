@@ -1,6 +1,7 @@
 //! A member that cannot serve sends its clients away, and `status` and `can-stop` know of it.
 
 use std::{
+    cell::Cell,
     sync::atomic::Ordering::SeqCst,
     time::{Duration, SystemTime},
 };
@@ -47,6 +48,15 @@ async fn has_health(cluster: &Cluster, n: usize, expected: ServingStatus) -> Res
     let status = HealthClient::new(channel).check(HealthCheckRequest::default()).await?.into_inner().status();
     ensure!(status == expected, "{status:?}");
     Ok(())
+}
+
+/// Probes a member as the client libraries do before they choose it.
+async fn passes_probe(cluster: &Cluster, n: usize) -> Result<bool> {
+    let channel = Channel::from_shared(cluster.members[n].url())?.connect().await?;
+    let mut request = tonic::Request::new(HealthCheckRequest::default());
+    request.metadata_mut().insert("hasleader", "true".parse()?);
+    let response = HealthClient::new(channel).check(request).await;
+    Ok(response.is_ok_and(|response| response.get_ref().status() == ServingStatus::Serving))
 }
 
 async fn can_stop(cluster: &Cluster, leader: usize, n: usize) -> Result<Verdict> {
@@ -137,18 +147,21 @@ async fn a_member_that_cannot_dial_the_leader_attracts_no_clients() -> Result<()
     let unused = MemberAddresses::free()?;
     others.iter().for_each(|&n| cluster.members[n].proxy.set_target(unused.peer));
     cluster.spawn(follower)?;
+    let has_passed_probe = Cell::new(false);
     eventually("a member that knows the leader and sends clients away", async || {
+        has_passed_probe.set(passes_probe(&cluster, follower).await? || has_passed_probe.get());
         ensure!(cluster.status(follower).await?.leader != 0);
         ensure!(availability(&cluster, follower).await? == b'-');
         Ok(())
     })
     .await?;
     delay(Duration::from_secs(1), "the member must not change its mind after replaying its log").await;
+    ensure!(!has_passed_probe.get() && !passes_probe(&cluster, follower).await?, "the member attracted clients");
     ensure!(availability(&cluster, follower).await? != b'+');
 
     others.iter().for_each(|&n| cluster.members[n].proxy.set_target(cluster.members[n].peer));
     eventually("a serving member", async || {
-        ensure!(availability(&cluster, follower).await? == b'+');
+        ensure!(availability(&cluster, follower).await? == b'+' && passes_probe(&cluster, follower).await?);
         Ok(())
     })
     .await?;

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use conclave_node::runtime::readiness::Readiness;
+use conclave_node::{handle::Handle, runtime::readiness::Readiness};
 use conclave_replica::raft::driver::Replay;
 use conclave_state::error::{Code, Error};
 use tokio::{sync::Mutex, time::sleep};
@@ -46,6 +46,13 @@ pub(crate) fn is_shed(method: Method, metadata: &Metadata) -> bool {
         Method::Lock | Method::Campaign => metadata.require_leader || metadata.moves_on_drain(),
         _ => false,
     }
+}
+
+/// Returns whether this member leads, or can send to the leader. It may hear the leader long before that.
+#[must_use]
+pub fn reaches_leader(handle: &Handle) -> bool {
+    let status = handle.status();
+    status.leader.is_some_and(|leader| leader == status.member || handle.connected_for(leader).is_some())
 }
 
 /// Returns the reason why `method` cannot be served now, if there is one.
