@@ -472,7 +472,10 @@ pub fn peers() -> Result<PathBuf> {
 /// A control plane version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Kubernetes {
-    /// The version used by the lab.
+    /// The version of the lab. It needs no build, but checks its caches only every five minutes.
+    #[value(skip)]
+    V34,
+    /// Lists with `Range`.
     #[value(name = "1.36")]
     V36,
     /// Lists with `RangeStream`.
@@ -485,10 +488,11 @@ pub enum Kubernetes {
 /// # Errors
 /// Fails if the build fails.
 pub fn kubernetes(version: Kubernetes) -> Result<PathBuf> {
-    static BUILT: [OnceLock<Result<PathBuf, String>>; 2] = [OnceLock::new(), OnceLock::new()];
+    static BUILT: [OnceLock<Result<PathBuf, String>>; 3] = [const { OnceLock::new() }; 3];
     let (built, module): (_, &[_]) = match version {
-        Kubernetes::V36 => (&BUILT[0], &[]),
-        Kubernetes::V37 => (&BUILT[1], &["control-plane"]),
+        Kubernetes::V34 => (&BUILT[0], &["lab"]),
+        Kubernetes::V36 => (&BUILT[1], &[]),
+        Kubernetes::V37 => (&BUILT[2], &["control-plane"]),
     };
     let built = built.get_or_init(|| script("scripts/kubernetes.sh", module).map_err(|e| format!("{e:#}")));
     built.clone().map_err(anyhow::Error::msg)

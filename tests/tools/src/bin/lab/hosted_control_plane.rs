@@ -1,6 +1,9 @@
 //! Runs a Kubernetes control plane on a cluster that the operator manages.
 
-use std::{collections::BTreeSet, time::Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{cluster::eventually, process::Kubernetes};
@@ -15,6 +18,10 @@ use super::{TestCluster, scenarios::kill_server};
 use crate::control_plane::{ControlPlane, consistency_checks};
 
 const OBJECTS: usize = 200;
+/// The API server first compares its cache with the store five minutes after it starts.
+const CACHE_CHECK_TIMEOUT: Duration = Duration::from_secs(8 * 60);
+/// Its metrics are expensive to render.
+const METRICS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Crashes the leader of the settled `store` while the API server writes. Deleting the Pod instead would stall the API
 /// server for 40 s: it knows only the service address and waits that long on a silent connection.
@@ -23,7 +30,7 @@ const OBJECTS: usize = 200;
 /// Fails if an object is lost or the API server's cache differs from the store.
 pub(crate) async fn close(store: &TestCluster) -> Result<()> {
     let started = Instant::now();
-    let (mut plane, client) = ControlPlane::start(Kubernetes::V36, &[store.url().await?]).await?;
+    let (mut plane, client) = ControlPlane::start(Kubernetes::V34, &[store.url().await?]).await?;
     let maps: Api<ConfigMap> = Api::default_namespaced(client.clone());
     let leader = store.leader().await?;
     let mut expected = BTreeSet::new();
@@ -39,7 +46,14 @@ pub(crate) async fn close(store: &TestCluster) -> Result<()> {
         seen.with_context(|| format!("{name}; last API server log lines:\n{}", plane.log("kube-apiserver")))?;
         expected.insert(name);
     }
-    eventually("cache consistency check", async || consistency_checks(&client).await).await?;
+
+    let mut ticker = tokio::time::interval(METRICS_INTERVAL);
+    while let Err(error) = consistency_checks(&client).await {
+        plane.check_running()?;
+        ensure!(started.elapsed() < CACHE_CHECK_TIMEOUT, "no successful cache consistency check: {error}");
+        ticker.tick().await;
+    }
+
     let listed = maps.list(&ListParams::default()).await?.items;
     let names: BTreeSet<_> =
         listed.iter().map(ResourceExt::name_any).filter(|name| name.starts_with("object-")).collect();
