@@ -61,6 +61,17 @@ fn stall_apply(cluster: &Cluster) -> Result<Tracer> {
     Tracer::attach(cluster.server(0)?, "apply", "futex", "delay_exit=600s")
 }
 
+/// Until apply has work, a slow commit would give further writes their turn.
+async fn wait_until_apply_is_busy(cluster: &Cluster) -> Result<()> {
+    eventually("an unapplied entry", async || {
+        let committed = metric(cluster.members[0].client, "etcd_server_proposals_committed_total")?;
+        let applied = metric(cluster.members[0].client, "etcd_server_proposals_applied_total")?;
+        ensure!(committed > applied, "all {applied} entries are applied");
+        Ok(())
+    })
+    .await
+}
+
 async fn read(client: &Client, key: &str) -> Result<(i64, Option<i64>)> {
     let request = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };
     let response = client.kv.clone().range(request).await?.into_inner();
@@ -81,7 +92,10 @@ async fn light_requests_wait_for_one_write_of_a_burst() -> Result<()> {
         let key = format!("{heavy:?}");
         let (before, _) = read(&busy, &key).await?;
         let stall = stall_apply(&cluster)?;
-        let mut writes: JoinSet<_> = (first..first + BURST).map(|number| send(busy.clone(), heavy, number)).collect();
+        let mut writes = JoinSet::new();
+        writes.spawn(send(busy.clone(), heavy, first));
+        wait_until_apply_is_busy(&cluster).await?;
+        writes.extend((first + 1..first + BURST).map(|number| send(busy.clone(), heavy, number)));
         wait_for_queue(&cluster, BURST - 1).await?;
 
         let mut kv = cluster.client(0).await?.kv;
@@ -106,10 +120,8 @@ async fn light_requests_wait_for_one_write_of_a_burst() -> Result<()> {
 
 #[tokio::test]
 async fn a_zookeeper_session_keeps_its_order_while_others_pass_it() -> Result<()> {
-    const MIN_WAITING: f64 = 5.0;
-    const MAX_MULTIS: i32 = 40;
+    const MULTIS: i32 = 6;
     const OPERATIONS: i32 = 2_000;
-    const ESTIMATED_SECONDS_PER_MULTI: f64 = 0.02;
     let (cluster, addresses) = zookeeper::start_cluster(2, &[]).await?;
     let mut light = Session::open(addresses[1]).await?;
     let mut busy = Session::open(addresses[0]).await?;
@@ -117,58 +129,35 @@ async fn a_zookeeper_session_keeps_its_order_while_others_pass_it() -> Result<()
 
     let stall = stall_apply(&cluster)?;
     let multi = request::multi(Opcode::Multi, &vec![request::set_data("/busy", b"", -1); OPERATIONS as usize]);
-    let waiting = || metric(cluster.members[0].client, "conclave_writes_waiting");
-    let mut send_after = async |earlier_writes: i32, write| {
-        busy.send(&[write]).await?;
-        eventually("proposal", async || {
-            ensure!(metric(cluster.members[0].client, "etcd_server_proposals_pending")? > f64::from(earlier_writes));
-            Ok(())
-        })
-        .await
-    };
-
-    // How many writes get a turn at once depends on the measured round trip between the members.
-    let mut multis = 0;
-    while waiting()? < MIN_WAITING {
-        ensure!(multis < MAX_MULTIS, "expensive writes do not wait");
-        send_after(multis, multi.clone()).await?;
-        multis += 1;
-    }
-    send_after(multis, request::set_data("/busy", b"", multis * OPERATIONS)).await?;
+    busy.send(std::slice::from_ref(&multi)).await?;
+    wait_until_apply_is_busy(&cluster).await?;
+    busy.send(&vec![multi; MULTIS as usize - 1]).await?;
+    busy.send(&[request::set_data("/busy", b"", MULTIS * OPERATIONS)]).await?;
+    wait_for_queue(&cluster, MULTIS.into()).await?;
     let passed = light.call(&request::create("/light", b"", request::PERSISTENT)).await?;
-    let still_waiting = waiting()?;
     drop(stall);
 
-    let mut later = 0;
-    for _ in 0..=multis {
+    let mut earlier = 0;
+    for _ in 0..=MULTIS {
         let reply = busy.receive().await?.context("the connection closed")?;
         assert_eq!(reply.code, 0);
-        later += i32::from(reply.zxid > passed.zxid);
+        earlier += i32::from(reply.zxid < passed.zxid);
     }
-    assert_eq!(passed.code, 0);
-    ensure!(later >= 3 && f64::from(later) >= still_waiting, "it passed {later} of {still_waiting} waiting writes");
-
-    // The mean round trip changes, but was never above the sum.
-    let peer = cluster.status(1).await?.header.context("no header")?.member_id;
-    let sum = format!("etcd_network_peer_round_trip_time_seconds_sum{{To=\"{peer:x}\"}}");
-    let extra_turns = metric(cluster.members[0].client, &sum)? / ESTIMATED_SECONDS_PER_MULTI;
-    let earlier = multis + 1 - later;
-    ensure!(f64::from(earlier) <= 2.0 + extra_turns, "{earlier} writes came first");
+    assert_eq!((passed.code, earlier), (0, 1));
     Ok(())
 }
 
 #[tokio::test]
 async fn a_zookeeper_write_that_gets_no_turn_keeps_its_connection_and_order() -> Result<()> {
     const OPERATIONS: i32 = 2_000;
-    // With peers, a slow round trip could give all these writes their turn at once.
-    let (server, address) = zookeeper::start_member(&[]).await?;
-    let mut busy = Session::open(address).await?;
-    let mut patient = Session::open(address).await?;
+    let (cluster, addresses) = zookeeper::start_cluster(2, &[]).await?;
+    let mut busy = Session::open(addresses[0]).await?;
+    let mut patient = Session::open(addresses[0]).await?;
     patient.succeed(&request::create("/patient", b"", request::PERSISTENT)).await?;
     let multi = |path| request::multi(Opcode::Multi, &vec![request::set_data(path, b"", -1); OPERATIONS as usize]);
     let at_least = async |name: &str, least: f64| {
         eventually(name, async || {
-            let value = metric(server.client, name)?;
+            let value = metric(cluster.members[0].client, name)?;
             ensure!(value >= least, "{value}");
             Ok(value)
         })
@@ -176,8 +165,10 @@ async fn a_zookeeper_write_that_gets_no_turn_keeps_its_connection_and_order() ->
     };
     let failed = at_least("etcd_server_proposals_failed_total", 0.0).await?;
 
-    let stall = Tracer::attach(&server, "log", "fdatasync,fsync", "delay_exit=600s")?;
-    busy.send(&vec![multi("/busy"); 3]).await?;
+    let stall = stall_apply(&cluster)?;
+    busy.send(&[multi("/busy")]).await?;
+    wait_until_apply_is_busy(&cluster).await?;
+    busy.send(&vec![multi("/busy"); 2]).await?;
     at_least("conclave_writes_waiting", 2.0).await?;
     patient.send(&[multi("/patient"), request::set_data("/patient", b"", OPERATIONS)]).await?;
     let waiting = at_least("conclave_writes_waiting", 4.0).await?;

@@ -44,10 +44,9 @@ const SCAN_WEIGHT: u32 = 256;
 /// Returns the demand of a command whose entry has `bytes`, or `None` if it never has to wait.
 ///
 /// A *demand* names the client whose turn the command waits for, and gives the cost. That is a time if all keys could
-/// be counted. Otherwise it is a signature, which is equal for commands that do the same to the same ranges.
+/// be counted.
 pub(super) fn demand(command: &Kind, bytes: usize, published: &Published) -> Option<Demand> {
-    let mut estimator =
-        Estimator { published, counting_budget_us: Some(COUNTING_BUDGET_US), signature: DefaultHasher::new() };
+    let mut estimator = Estimator { published, counting_budget_us: Some(COUNTING_BUDGET_US) };
     // Only a ZooKeeper command has an `order`: its session, and its position among that session's writes.
     let (work_us, order) = match command {
         Kind::DeleteRange(delete) => (estimator.delete(delete), None),
@@ -61,7 +60,7 @@ pub(super) fn demand(command: &Kind, bytes: usize, published: &Published) -> Opt
     };
     let cost = match estimator.counting_budget_us {
         Some(_) => Cost::Micros(work_us + (bytes / BYTES_PER_US) as u64),
-        None => Cost::Scan { signature: estimator.signature.finish() },
+        None => Cost::Scan,
     };
 
     // Even a cheap ZooKeeper write has a demand, because it must not pass a waiting write of its session.
@@ -109,10 +108,8 @@ fn connection_id() -> u64 {
 struct Estimator<'a> {
     published: &'a Published,
     /// The time left for counting, or `None` once that has given up. From then on the methods return too little, and
-    /// `demand` ignores their sum. The remaining operations are still walked, to complete `signature`.
+    /// `demand` ignores their sum.
     counting_budget_us: Option<u64>,
-    /// Hashes the ranges and what is done to them. If counting gives up, this identifies commands that cost the same.
-    signature: DefaultHasher,
 }
 
 impl Estimator<'_> {
@@ -134,12 +131,9 @@ impl Estimator<'_> {
     }
 
     fn read(&mut self, range: &pb::RangeRequest) -> u64 {
-        if !range.range_end.is_empty() {
-            (range.limit, range.revision, range.sort_target, range.count_only).hash(&mut self.signature);
-            // The current keys say nothing about a past revision.
-            if range.revision > 0 {
-                self.counting_budget_us = None;
-            }
+        // The current keys say nothing about a past revision.
+        if !range.range_end.is_empty() && range.revision > 0 {
+            self.counting_budget_us = None;
         }
         self.range(&range.key, &range.range_end, STEP_US)
     }
@@ -156,7 +150,6 @@ impl Estimator<'_> {
             end if end <= from => return per_key_us.max(LOOKUP_US),
             end => Some(end),
         };
-        (from, to, per_key_us).hash(&mut self.signature);
 
         self.count(per_key_us, |view, visit| {
             let mut cursor = view.scan(Family::Cur, from, to);
@@ -169,7 +162,6 @@ impl Estimator<'_> {
     }
 
     fn revoke(&mut self, id: LeaseId) -> u64 {
-        id.0.hash(&mut self.signature);
         WRITE_US + self.count(WRITE_US, |view, visit| lease::visit_keys(view, id, &mut |key: &[u8]| visit(key.len())))
     }
 

@@ -31,10 +31,6 @@ impl Histogram {
         self.sum_us.fetch_add(us, Relaxed);
     }
 
-    pub(crate) fn total_us(&self) -> u64 {
-        self.sum_us.load(Relaxed)
-    }
-
     /// Counts by bucket (the last above all bounds), not cumulative, and the sum in microseconds.
     #[must_use]
     pub fn read(&self) -> ([u64; BOUNDS + 1], u64) {
@@ -152,16 +148,6 @@ impl Stats {
     /// Returns the statistics for one peer.
     pub(crate) fn traffic_with(&self, member: MemberId) -> Arc<Traffic> {
         Arc::clone(self.traffic.write().unwrap_or_else(PoisonError::into_inner).entry(member).or_default())
-    }
-
-    /// Returns the mean round trip to the nearest connected peer, or 0 if there is none.
-    pub(crate) fn nearest_peer_us(&self) -> u64 {
-        let mean = |(_, peer): (MemberId, Arc<Traffic>)| {
-            let (counts, total_us) = peer.round_trips();
-            let is_connected = peer.connected_for().is_some();
-            if is_connected { total_us.checked_div(counts.iter().sum()) } else { None }
-        };
-        self.traffic().into_iter().filter_map(mean).min().unwrap_or(0)
     }
 
     /// Returns the statistics for each peer.

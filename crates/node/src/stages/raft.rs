@@ -225,7 +225,7 @@ impl<Io: LogIo> RaftStage<Io> {
             self.run_timers(now_ms, &mut inputs);
         }
         // Propose the expensive writes whose client's turn has come.
-        inputs.extend(self.release_writes());
+        inputs.extend(self.release_writes(now_ms));
         let applied = self.shared.applied();
         if applied > self.reported_applied {
             self.reported_applied = applied;
@@ -271,7 +271,7 @@ impl<Io: LogIo> RaftStage<Io> {
                 Input::Propose(proposals)
             }
             Event::TurnsEnded(tokens) => {
-                self.turns.finish(&tokens, self.shared.stats.applies.total_us());
+                self.turns.finish(&tokens);
                 return None;
             }
             Event::Read(tokens) => Input::Read(tokens),
@@ -345,7 +345,6 @@ impl<Io: LogIo> RaftStage<Io> {
 
         if now_ms >= self.timers.next_sweep_ms {
             self.timers.next_sweep_ms = now_ms + SWEEP_MS;
-            self.turns.set_round_trip_us(self.shared.stats.nearest_peer_us());
             self.expire_writes(now_ms);
             self.shared.time_out_overdue_requests();
         }

@@ -19,12 +19,15 @@ const MAX_WAIT_MS: u64 = 5_000;
 
 impl<Io: LogIo> RaftStage<Io> {
     /// Returns the writes whose turn has come.
-    pub(super) fn release_writes(&mut self) -> Option<Input> {
+    pub(super) fn release_writes(&mut self, now_ms: u64) -> Option<Input> {
         if self.turns.waiting() == 0 {
             return None;
         }
 
-        let released = self.turns.release(self.shared.stats.applies.total_us());
+        // Without a leader, released writes would only pile up and reach the log together.
+        let status = self.driver.raft_status();
+        let is_apply_idle = status.leader.is_some() && self.shared.applied() >= status.commit;
+        let released = self.turns.release(now_ms, is_apply_idle);
         Stats::add(&self.shared.stats.write_turns, released.len() as u64);
         self.shared.stats.writes_waiting.store(self.turns.waiting() as u64, Relaxed);
         (!released.is_empty()).then_some(Input::Propose(released))

@@ -6,7 +6,7 @@ use super::*;
 use crate::raft::call::{CallState, Interest};
 
 const PUT: Cost = Cost::Micros(10);
-const SORT: Cost = Cost::Scan { signature: 1 };
+const SORT: Cost = Cost::Scan;
 
 #[derive(Default)]
 struct Member {
@@ -16,7 +16,6 @@ struct Member {
     calls: Vec<(RequestToken, CallState)>,
     is_ordered: bool,
     now_ms: u64,
-    busy_us: u64,
 }
 
 impl Member {
@@ -30,23 +29,22 @@ impl Member {
             let mut proposals = vec![Proposal::for_call(token, Bytes::new(), call)];
             proposals[0].demand = Some(Demand { client, cost, is_ordered: self.is_ordered });
             self.turns.hold_expensive(self.now_ms, &mut proposals);
-            self.log.extend(proposals.into_iter().chain(self.turns.release(self.busy_us)));
+            self.log.extend(proposals.into_iter().chain(self.turns.release(self.now_ms, false)));
         }
     }
 
-    fn apply_next(&mut self, elapsed_us: u64) -> Demand {
+    fn apply_next(&mut self) -> Demand {
         let proposal = self.log.pop_front().expect("a write is in the log");
-        self.busy_us += elapsed_us;
-        self.turns.finish(&[proposal.token], self.busy_us);
-        self.log.extend(self.turns.release(self.busy_us).into_iter().filter(Proposal::is_wanted));
+        self.turns.finish(&[proposal.token]);
+        self.log.extend(self.turns.release(self.now_ms, false).into_iter().filter(Proposal::is_wanted));
         proposal.demand.expect("every write here has one")
     }
 
     /// Applies all writes, and checks that they leave nothing behind.
-    fn drain(&mut self, each_us: u64) -> Vec<Demand> {
-        let applied = std::iter::from_fn(|| (!self.log.is_empty()).then(|| self.apply_next(each_us))).collect();
-        let Turns { accounts, order, running, scans, window_used_us, waiting, .. } = &self.turns;
-        assert_eq!([accounts.len(), order.len(), running.len(), scans.len(), *waiting], [0; 5]);
+    fn drain(&mut self) -> Vec<Demand> {
+        let applied = std::iter::from_fn(|| (!self.log.is_empty()).then(|| self.apply_next())).collect();
+        let Turns { accounts, order, in_window, in_allowance, window_used_us, waiting, .. } = &self.turns;
+        assert_eq!([accounts.len(), order.len(), in_window.len(), in_allowance.len(), *waiting], [0; 5]);
         assert_eq!(*window_used_us, 0);
         applied
     }
@@ -54,28 +52,35 @@ impl Member {
 
 #[test]
 fn another_clients_write_waits_for_one_of_sixty_scans() {
-    for (connections, cost) in [(1, PUT), (60, Cost::Micros(500)), (1, Cost::Micros(5_000)), (1, SORT)] {
+    for cost in [PUT, Cost::Micros(500), Cost::Micros(5_000), SORT] {
         let mut member = Member::default();
-        (0..connections).for_each(|client| member.send(60 / connections as usize, client, SORT));
-        member.apply_next(30_000);
+        member.send(60, 1, SORT);
+        member.apply_next();
         member.send(1, 99, cost);
-        assert_eq!(member.drain(30_000).iter().position(|write| write.client == 99), Some(1), "{cost:?}");
+        assert_eq!(member.drain().iter().position(|write| write.client == 99), Some(1), "{cost:?}");
     }
 }
 
 #[test]
-fn scans_that_prove_cheap_fill_the_window() {
-    for (round_trip_us, in_flight) in [(0, 10), (40_000, 50)] {
-        let mut member = Member::default();
-        member.turns.set_round_trip_us(round_trip_us);
-        member.send(60, 1, SORT);
-        assert_eq!(member.log.len(), 1);
-        member.apply_next(1_000);
-        assert_eq!(member.log.len(), in_flight);
+fn a_write_waits_for_four_scans_of_sixty_connections() {
+    let mut member = Member::default();
+    (0..60).for_each(|client| member.send(1, client, SORT));
+    member.apply_next();
+    member.send(1, 99, Cost::Micros(500));
+    assert_eq!(member.drain().iter().position(|write| write.client == 99), Some(4));
+}
 
-        member.drain(1_000);
-        member.send(60, 1, SORT);
-        assert_eq!(member.log.len(), 1, "the range may have grown since");
+#[test]
+fn writes_wait_for_a_slow_commit_only_while_apply_is_busy() {
+    for (cost, is_apply_idle, expected) in [(SORT, false, 1), (SORT, true, 17), (Cost::Micros(5_000), true, 34)] {
+        let mut member = Member::default();
+        member.send(60, 1, cost);
+        for now_ms in 0..=160 {
+            member.log.extend(member.turns.release(now_ms, is_apply_idle));
+        }
+
+        assert_eq!(member.log.len(), expected, "{cost:?}");
+        assert_eq!(member.drain().len(), 60);
     }
 }
 
@@ -89,7 +94,7 @@ fn clients_get_equal_time_even_if_they_send_one_write_at_a_time() {
 
     let mut used_us = [0; 4];
     for _ in 0..2_000 {
-        let Demand { client, cost, .. } = member.apply_next(0);
+        let Demand { client, cost, .. } = member.apply_next();
         used_us[client as usize] += costs_us[client as usize];
         member.send(1, client, cost);
     }
@@ -102,7 +107,7 @@ fn only_ordered_writes_wait_for_their_own_client() {
         let mut member = Member { is_ordered, ..Member::default() };
         member.send(3, 1, Cost::Micros(20_000));
         member.send(1, 1, PUT);
-        assert_eq!(member.drain(0).iter().position(|write| write.cost == PUT), Some(position));
+        assert_eq!(member.drain().iter().position(|write| write.cost == PUT), Some(position));
     }
 }
 
@@ -119,8 +124,8 @@ fn overdue_and_abandoned_writes_give_up_their_turns() {
     assert_eq!(expired, [2, 3, 6]);
 
     end(&member.calls[3]);
-    member.turns.finish(&[member.calls[3].0], 0);
-    assert_eq!(member.drain(30_000).len(), 2);
+    member.turns.finish(&[member.calls[3].0]);
+    assert_eq!(member.drain().len(), 2);
 }
 
 #[test]
@@ -130,10 +135,10 @@ fn time_that_a_light_client_left_unused_is_no_debt() {
     member.send(10, 1, HEAVY);
     member.send(1, 2, Cost::Micros(100));
     for _ in 0..1_000 {
-        let Demand { client, cost, .. } = member.apply_next(0);
+        let Demand { client, cost, .. } = member.apply_next();
         member.send(1, client, cost);
     }
 
     member.send(100, 3, HEAVY);
-    assert!(member.drain(0)[..20].iter().filter(|write| write.client == 1).count() >= 7);
+    assert!(member.drain()[..20].iter().filter(|write| write.client == 1).count() >= 7);
 }
