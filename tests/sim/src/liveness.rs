@@ -106,7 +106,7 @@ impl World {
         let batches = entries.div_ceil(self.feed_config().batch_entries);
 
         // A batch takes a read and a sync, a message each way, and a Raft step on each side. Each delay is at most
-        // twice its option, and two batches are in flight.
+        // twice its option, and at least two batches are in flight.
         let Options { sync_us, network_us, step_delay_us, .. } = self.options;
         batches * 2 * (sync_us + network_us + step_delay_us)
     }

@@ -4,7 +4,7 @@
 //!
 //! - A stage's `step` never waits for input, and reads time and randomness only through `Host`.
 //! - Acknowledged writes are readable: apply publishes its view before it responds.
-//! - The Raft stage never reads the disk for a follower. `catch_up` does, with two batches in flight per follower.
+//! - The Raft stage never reads the disk for a follower. `catch_up` does.
 
 pub mod apply;
 pub(crate) mod apply_stats;

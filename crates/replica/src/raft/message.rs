@@ -56,7 +56,7 @@ pub struct Message {
     pub from: MemberId,
     /// 0 for `ReadIndex`, which any leader may answer.
     pub term: Term,
-    /// Term of the entry at `index`.
+    /// Term of the entry at `index`. In `ReadIndex`, the sender's term.
     pub log_term: Term,
     pub index: LogIndex,
     /// The entries of `Append`. Also holds, without index and term, the proposals of `Propose` and `ProposeRejected`,

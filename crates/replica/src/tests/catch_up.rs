@@ -48,8 +48,8 @@ fn appends(group: &Group, to: u64) -> Vec<&Message> {
 }
 
 #[test]
-fn catch_up_keeps_at_most_two_batches_in_flight() {
-    let mut group = third_is_behind(9_000);
+fn catch_up_keeps_sixteen_batches_in_flight() {
+    let mut group = third_is_behind(12_000);
     group.start(3);
     let (mut chunks, mut largest, mut max) = (0, 0, 0);
     for _ in 0..1_000 {
@@ -70,37 +70,39 @@ fn catch_up_keeps_at_most_two_batches_in_flight() {
         if !group.network.is_empty() {
             group.deliver(0);
         }
-        if group.member(3).applied.len() >= 9_000 {
+        if group.member(3).applied.len() >= 12_000 {
             break;
         }
     }
     group.settle();
     let keys = group.keys();
     let lines: Vec<_> = keys.lines().map(|line| line.split_once(": ").unwrap().1).collect();
-    assert_eq!(lines[0].split(' ').count(), 9_000);
+    assert_eq!(lines[0].split(' ').count(), 12_000);
     assert_eq!(lines[0], lines[2], "the same in the same order");
-    assert!((17..=20).contains(&chunks), "{chunks} batches: none should be read twice");
-    assert!(largest == 500 && max == 2, "{max} messages in flight, of {largest} entries");
+    assert!((23..=26).contains(&chunks), "{chunks} batches: none should be read twice");
+    assert!(largest == 500 && max == 16, "{max} messages in flight, of {largest} entries");
 }
 
 #[test]
 fn lost_batches_are_resent() {
-    let mut group = third_is_behind(5_000);
+    let mut group = third_is_behind(12_000);
     group.start(3);
     let in_progress = |group: &Group| appends(group, 3).iter().filter(|message| message.entries.len() > 1).count();
     for _ in 0..200 {
         group.now_ms += 10;
         group.tick(1, 1);
-        while !group.network.is_empty() && in_progress(&group) < 2 {
+        while !group.network.is_empty() && in_progress(&group) < 16 {
             group.deliver(0);
             (1..=3).for_each(|id| drop(group.persist(id, usize::MAX)));
-            group.feed(1);
+            while !group.running(1).to_fetch.is_empty() {
+                group.feed(1);
+            }
         }
-        if in_progress(&group) == 2 {
+        if in_progress(&group) == 16 {
             break;
         }
     }
-    assert_eq!(in_progress(&group), 2, "the third member receives one batch at a time");
+    assert_eq!(in_progress(&group), 16, "no further batch may be sent");
     // Lose them silently, as with a closed connection or a full Raft queue.
     group.network.clear();
     group.wait(5_000);

@@ -20,6 +20,7 @@ mod leases;
 #[cfg(test)]
 mod random;
 #[cfg(test)]
+mod reads;
 mod reconcile;
 #[cfg(test)]
 mod recovery;

@@ -12,22 +12,19 @@
 //!
 //! # Flow control
 //!
-//! The next batch is read once the follower has acknowledged all but the last one sent. Two batches in flight cover a
-//! round trip without overrunning a slow follower.
+//! At most [`MAX_BATCHES`] are in flight to a follower. Raft's own limit does not suffice: every heartbeat response
+//! makes room for one more message, and linearizable reads cause thousands of those per second.
 //!
-//! # Lost batches
-//!
-//! raft-rs detects loss when the follower rejects a later append, but flow control sends none if both batches are
-//! silently lost (a closed connection or a full queue). The follower is therefore probed after an election timeout
-//! without an acknowledgement.
+//! raft-rs detects loss when the follower rejects a later append. In case all batches were lost, one more may therefore
+//! be sent after each election timeout.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use conclave_storage::{
     fs::LogIo,
-    types::{LogIndex, MemberId, Term},
+    types::{LogIndex, Term},
 };
-use raft::{Progress, ProgressState, StateRole};
+use raft::{Progress, StateRole};
 
 use super::{Core, convert::entry_in};
 use crate::log::{LogEntry, LogReader, ReadError};
@@ -35,6 +32,8 @@ use crate::log::{LogEntry, LogReader, ReadError};
 /// Maximum bytes per batch, unless a single entry is larger. Half the maximum message size, so that Raft, which also
 /// counts entry headers, never splits a batch. A follower syncs this much in a few milliseconds.
 const BATCH_BYTES: u64 = 512 << 10;
+/// Maximum batches in flight. A follower that applies slowly can defer these and the leader's recent entries.
+const MAX_BATCHES: usize = 16;
 
 /// Limits on catching up followers from memory and from disk.
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +48,7 @@ impl Default for FeedConfig {
     /// `keep_bytes` holds eight full append messages.
     ///
     /// A follower applies 500 entries in a few milliseconds, so catching up barely delays other members that share its
-    /// CPUs. The two batches in flight also stay far below the 5,000 unapplied entries at which it defers appends.
+    /// CPUs.
     fn default() -> Self {
         Self { keep_bytes: 8 << 20, batch_entries: 500 }
     }
@@ -86,52 +85,37 @@ pub(super) struct Feed {
     /// First indexes of the batches being read, so that none is read twice at once. Only `fetched` removes an index,
     /// even after a change of leader, so the caller must answer every `Fetch`.
     reading: BTreeSet<u64>,
-    /// For each follower, the first index of the last batch sent.
-    last_sent: BTreeMap<u64, u64>,
-    /// The followers that must acknowledge a batch before they get another, by member ID.
-    stalls: BTreeMap<u64, Stall>,
-}
-
-/// How long a follower has acknowledged nothing new.
-#[derive(Debug)]
-struct Stall {
-    matched: u64,
-    /// Ticks since `matched` last changed.
-    ticks: usize,
+    /// For each follower, the first indexes of the latest [`MAX_BATCHES`] batches, in ascending order.
+    sent: BTreeMap<u64, VecDeque<u64>>,
 }
 
 impl Feed {
     pub(super) fn new(batch_entries: u64) -> Self {
-        Self { batch_entries, reading: BTreeSet::new(), last_sent: BTreeMap::new(), stalls: BTreeMap::new() }
+        Self { batch_entries, reading: BTreeSet::new(), sent: BTreeMap::new() }
     }
 
     /// Returns whether another batch may be sent.
     fn has_capacity(&self, id: u64, progress: &Progress) -> bool {
-        // While probing, Raft itself sends one message at a time.
-        if progress.state != ProgressState::Replicate {
-            return true;
-        }
-        let Some(&last_batch_from) = self.last_sent.get(&id) else { return true };
-
-        let will_resend_last_batch = last_batch_from >= progress.next_idx;
-        let only_last_batch_in_flight = progress.matched + 1 >= last_batch_from;
-        will_resend_last_batch || only_last_batch_in_flight
+        let unacknowledged = progress.matched + 1..progress.next_idx;
+        let sent = self.sent.get(&id).into_iter().flatten();
+        sent.filter(|from| unacknowledged.contains(from)).count() < MAX_BATCHES
     }
 
-    /// Counts a tick. Returns whether the follower has had no room for another batch, and has acknowledged nothing, for
-    /// `timeout` ticks.
-    fn tick_stalled(&mut self, id: u64, progress: &Progress, timeout: usize) -> bool {
-        if self.has_capacity(id, progress) {
-            self.stalls.remove(&id);
-            return false;
+    fn record_sent(&mut self, id: u64, from: u64) {
+        let sent = self.sent.entry(id).or_default();
+        // After a loss, Raft starts again at an earlier entry.
+        sent.retain(|earlier| *earlier < from);
+        if sent.len() == MAX_BATCHES {
+            sent.pop_front();
         }
-        let Stall { matched, ticks } = self.stalls.entry(id).or_insert(Stall { matched: progress.matched, ticks: 0 });
-        if *matched != progress.matched {
-            *matched = progress.matched;
-            *ticks = 0;
+        sent.push_back(from);
+    }
+
+    /// Makes room for one more batch to each follower.
+    pub(super) fn forget_oldest_batches(&mut self) {
+        for sent in self.sent.values_mut() {
+            sent.pop_front();
         }
-        *ticks += 1;
-        *ticks >= timeout
     }
 }
 
@@ -141,8 +125,7 @@ impl<Io: LogIo> Core<Io> {
         let requested = self.raw.mut_store().take_requested();
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader {
-            self.feed.last_sent.clear();
-            self.feed.stalls.clear();
+            self.feed.sent.clear();
             // Only a leader sends entries, so discard all batches that were read.
             self.raw.mut_store().keep_fetched(|_| false);
             return Vec::new();
@@ -174,32 +157,11 @@ impl<Io: LogIo> Core<Io> {
         // Forget removed members, and batches that no follower needs any more.
         let waited_for: BTreeSet<_> = followers.iter().map(|(_, progress)| progress.next_idx).collect();
         let members: BTreeSet<_> = followers.iter().map(|(id, _)| **id).collect();
-        self.feed.last_sent.retain(|id, _| members.contains(id));
-        self.feed.stalls.retain(|id, _| members.contains(id));
+        self.feed.sent.retain(|id, _| members.contains(id));
         let store = self.raw.mut_store();
         store.keep_fetched(|from| waited_for.contains(&from));
         postponed.into_iter().for_each(|from| store.request_entries(from));
         fetches
-    }
-
-    /// Probes stalled followers. See "Lost batches" in the module documentation.
-    pub(super) fn probe_stalled_followers(&mut self) {
-        let raft = &self.raw.raft;
-        if raft.state != StateRole::Leader || self.feed.last_sent.is_empty() {
-            return;
-        }
-
-        let timeout = raft.election_timeout();
-        let mut stalled = Vec::new();
-        for (&id, progress) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
-            let is_stalled = self.feed.tick_stalled(id, progress, timeout);
-            if is_stalled {
-                stalled.push(id);
-            }
-        }
-
-        // Raft probes a follower that is reported as unreachable.
-        stalled.into_iter().for_each(|id| self.unreachable(MemberId(id)));
     }
 
     /// Sends a fetched batch to a follower that waits for it. The storage hands out each batch once. If several
@@ -230,7 +192,7 @@ impl<Io: LogIo> Core<Io> {
             let next = raft.prs().get(id).map_or(0, |progress| progress.next_idx);
             // Raft advances `next_idx` when it sends, unless it is probing.
             if next > from {
-                self.feed.last_sent.insert(id, from);
+                self.feed.record_sent(id, from);
                 if next <= raft.raft_log.last_index() {
                     // Not a duplicate: this requests the next batch, or sends it from memory.
                     raft.send_append(id);

@@ -19,6 +19,7 @@ mod convert;
 mod error;
 mod feed;
 mod membership;
+mod read_index;
 mod storage;
 
 use std::collections::BTreeSet;
@@ -226,7 +227,11 @@ impl<Io: LogIo> Core<Io> {
         }
         self.clear_silent_leader();
         self.reseed_election_timeout();
-        self.probe_stalled_followers();
+
+        // A leader restarts this count after each election timeout.
+        if self.raw.raft.election_elapsed == 0 {
+            self.feed.forget_oldest_batches();
+        }
     }
 
     /// Forgets which member leads once it has been silent for the base timeout. raft-rs does that only when a member
@@ -312,16 +317,31 @@ impl<Io: LogIo> Core<Io> {
             self.set_installing(message.from, message.extension.as_deref() == Some(&Extension::Installing));
         }
 
-        let round_start = self.raw.raft.msgs.len();
-        let is_read = message.kind == MessageKind::ReadIndex;
+        match message.kind {
+            MessageKind::ReadIndex => self.step_read_index(message),
+            MessageKind::Append if message.entries.is_empty() => self.step_empty_append(message),
+            _ => self.step_raft(message),
+        }
+        self.reseed_election_timeout();
+    }
+
+    fn step_raft(&mut self, message: Message) {
         if let Some(message) = convert::message_in(message) {
             // The error is ignored: Raft rejects messages from former members, which need no response.
             let _ = self.raw.step(message);
         }
-        if is_read {
-            self.drop_learner_heartbeats(round_start);
+    }
+
+    /// The leader announces each commit with an empty append, whose response would only repeat an acknowledgement. If
+    /// the leader lacks that, it asks again after the next heartbeat, and then has no new commit to announce.
+    fn step_empty_append(&mut self, message: Message) {
+        let committed = self.raw.raft.raft_log.committed;
+        let earlier_messages = self.raw.raft.msgs.len();
+        self.step_raft(message);
+
+        if self.raw.raft.raft_log.committed > committed {
+            self.raw.raft.msgs.truncate(earlier_messages);
         }
-        self.reseed_election_timeout();
     }
 
     /// Handles a peer's report of its last index. If this leader expected more, the peer's disk lost the rest.
@@ -423,28 +443,6 @@ impl<Io: LogIo> Core<Io> {
         let is_accepted = self.raw.raft.step(message).is_ok();
         self.reseed_election_timeout();
         is_accepted
-    }
-
-    /// Starts a ReadIndex round. Its result appears in [`StepOutput::reads`] with the same `context`.
-    pub(crate) fn read_index(&mut self, context: Vec<u8>) {
-        let round_start = self.raw.raft.msgs.len();
-        self.raw.read_index(context);
-        self.drop_learner_heartbeats(round_start);
-    }
-
-    /// Drops a ReadIndex round's heartbeats to learners, whose responses do not count. The round's messages start at
-    /// position `round_start`.
-    fn drop_learner_heartbeats(&mut self, round_start: usize) {
-        let raft = &mut self.raw.raft;
-        if raft.prs().conf().learners().is_empty() {
-            return;
-        }
-        let mut round = raft.msgs.split_off(round_start);
-        let learners = raft.prs().conf().learners();
-        round.retain(|message| {
-            message.get_msg_type() != eraftpb::MessageType::MsgHeartbeat || !learners.contains(&message.to)
-        });
-        raft.msgs.append(&mut round);
     }
 
     /// Starts a leadership transfer. Raft aborts it after an election timeout.
