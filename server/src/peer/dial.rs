@@ -9,7 +9,7 @@
 //! 3. Write messages and pings, and read pongs, until the connection fails. Then back off.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::RefCell,
     io::ErrorKind,
     rc::Rc,
     sync::Arc,
@@ -190,11 +190,10 @@ async fn connect_and_send(
     logged_error.clear();
 
     outbox.open(lane);
-    let open = OpenLane { context, peer, outbox, lane };
-    let last_ping = Cell::new(SentPing { number: NO_PING, at: Instant::now() });
+    let open = OpenLane { context, peer, outbox, lane, opened: Instant::now() };
     tokio::select! {
-        outcome = write_messages(&open, &mut write, &last_ping) => outcome?,
-        outcome = read_pongs(&open, &mut reader, &last_ping) => outcome?,
+        outcome = write_messages(&open, &mut write) => outcome?,
+        outcome = read_pongs(&open, &mut reader) => outcome?,
     }
     Ok(())
 }
@@ -213,13 +212,6 @@ pub(super) async fn connect_and_handshake(
     Ok((peer, reader, write))
 }
 
-/// The latest ping on a connection. Its pong gives the round-trip time.
-#[derive(Clone, Copy)]
-struct SentPing {
-    number: u64,
-    at: Instant,
-}
-
 /// A guard that closes an open lane on drop, which discards its queued messages and reports the loss to Raft. The lane
 /// must close even if the dialing future is dropped, because opening a lane that is still open panics.
 struct OpenLane<'a> {
@@ -227,6 +219,8 @@ struct OpenLane<'a> {
     peer: Admitted,
     outbox: &'a Arc<Outbox>,
     lane: Lane,
+    /// A ping's number is the microseconds since then. Its pong thus gives the round trip, even after further pings.
+    opened: Instant,
 }
 
 impl Drop for OpenLane<'_> {
@@ -298,15 +292,11 @@ async fn handshake(
 ///
 /// A handshake becomes outdated only around a first start, when this member changes its record of which data
 /// directories created the cluster (`Gate::is_current`).
-async fn write_messages(
-    open: &OpenLane<'_>,
-    write: &mut WriteEnd,
-    last_ping: &Cell<SentPing>,
-) -> Result<(), WireError> {
+async fn write_messages(open: &OpenLane<'_>, write: &mut WriteEnd) -> Result<(), WireError> {
     let mut ticker = poll_ticker();
     let mut messages = Vec::new();
     let mut out = BytesMut::with_capacity(BATCH_BYTES);
-    let is_ping_due = || last_ping.get().at.elapsed() >= POLL_INTERVAL;
+    let mut last_ping = Duration::ZERO;
     loop {
         tokio::select! {
             () = open.outbox.arrived(open.lane) => {}
@@ -314,16 +304,18 @@ async fn write_messages(
         }
         loop {
             let has_messages = open.outbox.take(open.lane, BATCH_BYTES, &mut messages);
-            if !has_messages && !is_ping_due() {
+            let age = open.opened.elapsed();
+            let is_ping_due = age >= last_ping + POLL_INTERVAL;
+            if !has_messages && !is_ping_due {
                 break;
             }
             if !open.context.gate.is_current(open.peer) {
                 return Ok(());
             }
 
-            if is_ping_due() {
-                let number = last_ping.get().number + 1;
-                last_ping.set(SentPing { number, at: Instant::now() });
+            if is_ping_due {
+                last_ping = age;
+                let number = age.as_micros() as u64;
                 wire::put_kind(&mut out, frame::Kind::Ping(pb::Ping { number }));
             }
             wire::put_messages(&mut out, &mut messages);
@@ -339,24 +331,18 @@ async fn write_messages(
 }
 
 /// Reads pongs and records the round-trip time. Fails if no byte arrives within the lane's idle timeout.
-async fn read_pongs(
-    open: &OpenLane<'_>,
-    reader: &mut Reader<ReadEnd>,
-    last_ping: &Cell<SentPing>,
-) -> Result<(), WireError> {
+async fn read_pongs(open: &OpenLane<'_>, reader: &mut Reader<ReadEnd>) -> Result<(), WireError> {
     let idle_timeout = open.context.timing.send_idle_timeout(open.lane);
     let mut ticker = poll_ticker();
     let mut last_received = Instant::now();
     loop {
         tokio::select! {
             frame = reader.frame() => match frame? {
-                frame::Kind::Pong(pong) => {
-                    let SentPing { number, at } = last_ping.get();
-                    // Only the latest ping's time is known. Older pongs, and those with `NO_PING` that the peer sends
-                    // for any data, show only that the connection is alive.
-                    if pong.number != NO_PING && pong.number == number {
-                        open.outbox.traffic.round_trip(at.elapsed());
-                    }
+                // The peer sends this for any data. It shows only that the connection is alive.
+                frame::Kind::Pong(pb::Pong { number: NO_PING }) => {}
+                frame::Kind::Pong(pb::Pong { number }) => {
+                    let elapsed = open.opened.elapsed().saturating_sub(Duration::from_micros(number));
+                    open.outbox.traffic.round_trip(elapsed);
                 }
                 _ => return Err(WireError::Unexpected("expected a pong frame")),
             },

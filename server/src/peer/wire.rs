@@ -22,7 +22,7 @@ use super::{convert, count};
 
 /// The first bytes of a peer connection. No HTTP request starts with the same byte.
 pub(super) const MAGIC: [u8; 8] = *b"\xc5CNCLVP\n";
-/// The number in a pong that answers no particular ping. Pings are numbered from 1.
+/// The number in a pong that answers no particular ping. No ping has this number.
 pub(super) const NO_PING: u64 = 0;
 /// A frame's length and CRC.
 const HEADER_BYTES: usize = 8;

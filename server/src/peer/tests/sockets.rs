@@ -330,6 +330,29 @@ fn an_unresponsive_connection_is_closed() {
 }
 
 #[test]
+fn a_round_trip_may_outlast_the_next_ping() {
+    let (scripted, address) = listener();
+    let peer = TestPeer::start(1, listener(), &[(2, address)]);
+    let (mut connection, _) = accept_scripted(&scripted);
+    connection.begin(&reply(&identity(2), LogIndex(0), Ok(()), None));
+
+    let [number, _] = [(); 2].map(|()| {
+        let Some(frame::Kind::Ping(ping)) = connection.receive::<pb::Frame>().unwrap().kind else { panic!("no ping") };
+        // This keeps the connection open without answering the ping.
+        connection.send(&pb::Frame { kind: Some(frame::Kind::Pong(pb::Pong { number: 0 })) });
+        ping.number
+    });
+    connection.send(&pb::Frame { kind: Some(frame::Kind::Pong(pb::Pong { number })) });
+    connection.stream.shutdown(Shutdown::Write).unwrap();
+    while connection.receive::<pb::Frame>().is_some() {}
+
+    let (counts, sum_us) = peer.transport.outbox(MemberId(2)).traffic.round_trips();
+    assert_eq!(counts.iter().sum::<u64>(), 1);
+    assert!(sum_us >= 250_000, "{sum_us}");
+    peer.peers.stop();
+}
+
+#[test]
 fn a_pong_before_the_first_ping_is_not_a_round_trip() {
     let (scripted, address) = listener();
     let mut peer = TestPeer::start(1, listener(), &[(2, address)]);
