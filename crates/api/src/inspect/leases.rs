@@ -9,12 +9,12 @@ use bytes::Bytes;
 use conclave_state::lease::{self, Grant};
 use conclave_storage::types::LeaseId;
 use conclave_wire::conclave::admin::v1 as pb;
+use futures::future::join_all;
 
 use super::{Allowance, PAGE_BYTES, Scope};
 use crate::{
     Api,
     pipeline::{codec, metadata::Metadata, status::Status},
-    services::lease::join_all,
 };
 
 const MAX_LEASES: usize = 50;
@@ -134,12 +134,10 @@ pub(super) async fn fill_remaining(api: &Api, leases: impl Iterator<Item = (i64,
     if api.handle.status().leader.is_none() {
         return;
     }
-    let queries = leases.map(|(id, remaining_ms)| {
-        Box::pin(async move {
-            if let Ok(Ok(time)) = tokio::time::timeout(LEADER_TIMEOUT, api.handle.lease_remaining(LeaseId(id))).await {
-                *remaining_ms = time.map(|time| time.remaining_ms);
-            }
-        })
+    let queries = leases.map(|(id, remaining_ms)| async move {
+        if let Ok(Ok(time)) = tokio::time::timeout(LEADER_TIMEOUT, api.handle.lease_remaining(LeaseId(id))).await {
+            *remaining_ms = time.map(|time| time.remaining_ms);
+        }
     });
-    join_all(queries.collect()).await;
+    join_all(queries).await;
 }

@@ -19,11 +19,9 @@ use conclave_wire::conclave::{
     admin::v1::{LockClient, LockEntry, QueueEntry},
     v1::ClientProcess,
 };
+use futures::future::join_all;
 
-use crate::{
-    Api,
-    services::{lease::join_all, session::HeldSession},
-};
+use crate::{Api, services::session::HeldSession};
 
 const MAX_TEXT_BYTES: usize = 255;
 /// Bounds the work of a query. One page of ListLocks has fewer keys than this.
@@ -118,11 +116,10 @@ pub(super) async fn fill(api: &Api, locks: &mut [LockEntry]) {
     {
         let members = members::all(&api.handle.read_view().view);
         let others = members.iter().filter(|member| member.id != api.member);
-        let queries = others.map(|member| {
-            Box::pin(tokio::time::timeout(MEMBER_TIMEOUT, probe.lock_clients(&api.handle, member, &keys)))
-        });
+        let queries =
+            others.map(|member| tokio::time::timeout(MEMBER_TIMEOUT, probe.lock_clients(&api.handle, member, &keys)));
         // A member that times out adds nothing.
-        clients.extend(join_all(queries.collect()).await.into_iter().flatten().flatten());
+        clients.extend(join_all(queries).await.into_iter().flatten().flatten());
     }
 
     for lock in locks {

@@ -11,10 +11,10 @@ use conclave_node::handle::Handle;
 use conclave_state::members::{self, Member};
 use conclave_storage::types::MemberId;
 use conclave_wire::conclave::admin::v1::{LockClient, MemberSample};
+use futures::future::join_all;
 use tokio::{sync::Mutex, time::timeout};
 
 use super::lock_clients::LockKeyId;
-use crate::services::lease::join_all;
 
 const MAX_AGE: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,7 +64,7 @@ impl Samples {
 
         let began_ms = chrono::Utc::now().timestamp_millis();
         let members = members::all(&handle.read_view().view);
-        let probes = members.into_iter().map(|member| Box::pin(self.probe(handle, member))).collect();
+        let probes = members.into_iter().map(|member| self.probe(handle, member));
         let (leader, members) = tokio::join!(confirmed_leader(handle), join_all(probes));
 
         let ended_ms = chrono::Utc::now().timestamp_millis();

@@ -2,10 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    future::{Future, poll_fn},
-    pin::Pin,
     sync::{Arc, atomic::Ordering::Relaxed},
-    task::Poll,
 };
 
 use bytes::Bytes;
@@ -209,23 +206,6 @@ fn in_expiry_order(by_expiry: Vec<LeaseId>, mut existing: BTreeSet<LeaseId>) -> 
     let mut ids: Vec<_> = by_expiry.into_iter().filter(|id| existing.remove(id)).collect();
     ids.extend(existing);
     ids
-}
-
-/// Runs the futures concurrently and returns their outputs in order.
-pub(crate) async fn join_all<F: Future + Unpin>(mut futures: Vec<F>) -> Vec<F::Output> {
-    let mut outcomes: Vec<Option<F::Output>> = futures.iter().map(|_| None).collect();
-    poll_fn(|cx| {
-        for (future, outcome) in futures.iter_mut().zip(&mut outcomes) {
-            if outcome.is_none()
-                && let Poll::Ready(ready) = Pin::new(future).poll(cx)
-            {
-                *outcome = Some(ready);
-            }
-        }
-        if outcomes.iter().all(Option::is_some) { Poll::Ready(()) } else { Poll::Pending }
-    })
-    .await;
-    outcomes.into_iter().flatten().collect()
 }
 
 #[cfg(test)]
