@@ -1254,7 +1254,7 @@ spec:
                     type: string
                   resources:
                     description: >-
-                      CPU and memory of the server. Defaults to requests of 100m and 128Mi; `{}`
+                      CPU and memory of the server. Defaults to requests of 100m and 256Mi; `{}`
                       requests nothing.
                     nullable: true
                     properties:

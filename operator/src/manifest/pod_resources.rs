@@ -21,7 +21,7 @@ const INFEASIBLE: &str = "Infeasible";
 /// The resources of a member. The default keeps it out of the `BestEffort` class, which is evicted first. It is not part of
 /// [`resources_hash`], so changing the default restarts no Pod.
 pub(super) fn resources(cluster: &ConclaveCluster) -> ResourceRequirements {
-    cluster.spec.pod.resources.clone().unwrap_or_else(|| requests("100m", "128Mi"))
+    cluster.spec.pod.resources.clone().unwrap_or_else(|| requests("100m", "256Mi"))
 }
 
 pub(super) fn requests(cpu: &str, memory: &str) -> ResourceRequirements {
