@@ -5,6 +5,7 @@ use conclave_operator::{
     manifest::Names,
     resource::{Access, Auth, ConclaveUser, time},
 };
+use kube::core::cel::{validate_cel, validate_cel_update};
 use serde_json::{Value, json};
 
 use crate::observing::plain_cluster;
@@ -12,7 +13,7 @@ use crate::observing::plain_cluster;
 fn user(name: &str, permissions: &Value) -> ConclaveUser {
     let spec = json!({ "cluster": "orders", "permissions": permissions });
     let user = ConclaveUser::new(name, serde_json::from_value(spec).unwrap());
-    user.validate_cel().unwrap_or_else(|error| panic!("{permissions}: {error:?}"));
+    validate_cel(&user).unwrap_or_else(|error| panic!("{permissions}: {error:?}"));
     user
 }
 
@@ -100,14 +101,14 @@ fn permissions_for_the_same_keys_add_up() {
 fn invalid_users_are_rejected() {
     let rejected = |name: &str, permissions: Value| {
         let spec = json!({ "cluster": "orders", "permissions": permissions });
-        ConclaveUser::new(name, serde_json::from_value(spec).unwrap()).validate_cel().unwrap_err().to_string()
+        validate_cel(&ConclaveUser::new(name, serde_json::from_value(spec).unwrap())).unwrap_err().to_string()
     };
     assert!(rejected("root", json!([])).contains("reserved"));
     assert!(rejected("a", json!([{ "access": "Read" }])).contains("exactly one of `key`"));
     assert!(rejected("a", json!([{ "access": "Read", "key": "a", "prefix": "a" }])).contains("exactly one of `key`"));
     let mut moved = user("a", &json!([]));
     moved.spec.cluster = "books".to_owned();
-    assert!(moved.validate_cel_update(&user("a", &json!([]))).unwrap_err().to_string().contains("immutable"));
+    assert!(validate_cel_update(&moved, &user("a", &json!([]))).unwrap_err().to_string().contains("immutable"));
 }
 
 #[test]
@@ -161,7 +162,7 @@ fn the_oldest_resource_of_a_user_name_applies() {
         declare("b", "app_user", 1, json!([])),
     ];
     assert_eq!(DesiredAccess::declared(Auth::Enabled, &users).users, [("app_user".to_owned(), [].into())].into());
-    assert!(declare("a", "root", 1, json!([])).validate_cel().unwrap_err().to_string().contains("reserved"));
+    assert!(validate_cel(&declare("a", "root", 1, json!([]))).unwrap_err().to_string().contains("reserved"));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use conclave_operator::{
     resource::{ConclaveBackupSchedule, ConclaveCluster},
 };
 use k8s_openapi::api::core::v1::Pod;
+use kube::core::cel::validate_cel;
 use serde_json::{Value, json};
 
 use crate::manifests::{backup, cluster};
@@ -72,16 +73,16 @@ fn extra_settings_are_passed_on_unless_the_operator_owns_them() {
     for arg in
         ["--max-txn-ops=512", "--tls-min-version=TLS1.3", "--initial-election-tick-advance", "--log-outputs=/a-urls"]
     {
-        args(arg).validate_cel().unwrap();
+        validate_cel(&args(arg)).unwrap();
         assert_arg(&json!(seed(&args(arg)).spec)["containers"][0], arg);
     }
     let mut own = seed(&with("replicas", &json!(3))).spec.unwrap().containers.remove(0).args.unwrap();
     // This one is only a default, which gives way to the user's value.
     own.retain(|arg| arg != "--max-learners=2");
     for arg in own.iter().map(String::as_str).chain(["--force-new-cluster", "--resume=false", "--config-file=a"]) {
-        assert!(args(arg).validate_cel().unwrap_err().to_string().contains("the operator sets"), "{arg}");
+        assert!(validate_cel(&args(arg)).unwrap_err().to_string().contains("the operator sets"), "{arg}");
     }
-    assert!(with("pod", &json!({ "env": [{ "name": "ETCD_FORCE_NEW_CLUSTER" }] })).validate_cel().is_err());
+    assert!(validate_cel(&with("pod", &json!({ "env": [{ "name": "ETCD_FORCE_NEW_CLUSTER" }] }))).is_err());
     let cluster = with("pod", &json!({ "sidecars": [{ "name": "agent" }] }));
     let containers = |pod: Pod| pod.spec.unwrap().containers.len();
     assert_eq!(
@@ -125,7 +126,7 @@ fn backup_and_restore_options_reach_conclavectl() {
     }
     let spec = json!({ "cluster": "orders", "place": location, "continuous": { "fullEverySeconds": 60 } });
     let schedule = ConclaveBackupSchedule::new("orders", serde_json::from_value(spec).unwrap());
-    schedule.validate_cel().unwrap();
+    validate_cel(&schedule).unwrap();
     let pod =
         |version| manifest::continuous(&with("version", &json!(version)), &schedule, schedule.spec.continuous.unwrap());
     for arg in ["--every=60s", "--increments-every=10s", key] {

@@ -9,6 +9,7 @@ use conclave_operator::{
         Unreadable, definitions,
     },
 };
+use kube::core::cel::{validate_cel, validate_cel_update};
 use serde_json::{Value, json};
 
 fn cluster(name: &str, spec: &Value) -> ConclaveCluster {
@@ -19,8 +20,8 @@ fn cluster(name: &str, spec: &Value) -> ConclaveCluster {
 fn validation_error(name: &str, now: &Value, before: Option<&Value>) -> Option<String> {
     let new = cluster(name, now);
     let result = match before {
-        None => new.validate_cel(),
-        Some(before) => new.validate_cel_update(&cluster(name, before)),
+        None => validate_cel(&new),
+        Some(before) => validate_cel_update(&new, &cluster(name, before)),
     };
     result.err().map(|errors| errors.to_string())
 }
@@ -230,12 +231,12 @@ fn operations_need_consent_and_are_immutable() {
         let spec = serde_json::from_value(json!({ "cluster": "orders", "task": task })).unwrap();
         ConclaveOperation::new("save", spec)
     };
-    let new = |accepts| operation(accepts).validate_cel().err().map(|errors| errors.to_string());
+    let new = |accepts| validate_cel(&operation(accepts)).err().map(|errors| errors.to_string());
     assert_error(new(true).as_deref(), None, "a recovery");
     assert_error(new(false).as_deref(), Some("acceptDataLoss"), "no consent");
     let mut other = operation(true);
     other.spec.cluster = "books".to_owned();
-    let changed = other.validate_cel_update(&operation(true)).err().map(|errors| errors.to_string());
+    let changed = validate_cel_update(&other, &operation(true)).err().map(|errors| errors.to_string());
     assert_error(changed.as_deref(), Some("immutable"), "a change");
 }
 
@@ -244,7 +245,7 @@ fn an_operation_has_exactly_one_valid_task() {
     let read = |task: &Value| {
         let spec = json!({ "cluster": "orders", "task": task, "ttlSecondsAfterFinished": 60 });
         let operation = ConclaveOperation::new("once", serde_json::from_value(spec).ok()?);
-        Some(operation.validate_cel().is_ok())
+        Some(validate_cel(&operation).is_ok())
     };
     for (task, is_taken) in [
         (json!({ "moveLeader": { "to": "orders-2" } }), true),
@@ -274,7 +275,7 @@ fn backup_locations_are_validated() {
     ] {
         let spec = json!({ "cluster": "orders", "place": location });
         let backup = ConclaveBackup::new("monday", serde_json::from_value(spec).unwrap());
-        let message = backup.validate_cel().err().map(|errors| errors.to_string());
+        let message = validate_cel(&backup).err().map(|errors| errors.to_string());
         assert_error(message.as_deref(), rejected, &location.to_string());
     }
 }
@@ -285,10 +286,10 @@ fn backups_are_immutable() {
         let spec = json!({ "cluster": "orders", "place": { "claim": "backups" }, "keep": keep });
         ConclaveBackup::new("monday", serde_json::from_value(spec).unwrap())
     };
-    let message = |backup: &ConclaveBackup| backup.validate_cel().err().map(|errors| errors.to_string());
+    let message = |backup: &ConclaveBackup| validate_cel(backup).err().map(|errors| errors.to_string());
     assert_error(message(&backup(Value::Null)).as_deref(), None, "all are kept");
     assert_error(message(&backup(json!({}))).as_deref(), Some("or both"), "a rule that is none");
-    let changed = backup(json!({ "last": 1 })).validate_cel_update(&backup(Value::Null));
+    let changed = validate_cel_update(&backup(json!({ "last": 1 })), &backup(Value::Null));
     assert_error(changed.err().map(|errors| errors.to_string()).as_deref(), Some("immutable"), "a change");
 }
 

@@ -10,6 +10,7 @@ use conclave_operator::{
     resource::{Auth, ConclaveCluster},
 };
 use kube::CustomResourceExt;
+use kube::core::cel::validate_cel_update;
 use serde_json::{Value, json};
 
 use crate::{
@@ -116,7 +117,7 @@ fn every_change_can_be_undone_and_then_reaches_the_pods() {
         }
     }
 
-    earlier.validate_cel_update(&all_changed).unwrap();
+    validate_cel_update(&earlier, &all_changed).unwrap();
     // The operator turns authentication on through the running members. Read replicas change only the spread
     // constraints, which have no effect on a running Pod.
     assert_eq!(left_on_pods, BTreeSet::from(["auth", "readReplicas"].map(str::to_owned)));
@@ -163,7 +164,7 @@ fn a_completed_restore_can_leave_the_spec_and_return() {
         let plain = stored(&plain_cluster(), &status);
         let restoring =
             stored(&plain, &json!({ "spec": { "bootstrap": { "restore": { "place": { "claim": "a" } } } } }));
-        assert_eq!(plain.validate_cel_update(&restoring).is_ok(), restored);
-        assert_eq!(restoring.validate_cel_update(&plain).is_ok(), restored);
+        assert_eq!(validate_cel_update(&plain, &restoring).is_ok(), restored);
+        assert_eq!(validate_cel_update(&restoring, &plain).is_ok(), restored);
     }
 }

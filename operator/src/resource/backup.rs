@@ -23,7 +23,6 @@ use super::{Place, is_default};
     doc = "A single backup of a cluster.",
     category = "conclave",
     namespaced,
-    cel,
     derive = "PartialEq",
     status = "BackupStatus",
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
@@ -70,7 +69,6 @@ pub struct BackupPod {
 /// A backup is kept if either rule keeps it. The newest valid backup is always kept.
 #[derive(KubeSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[x_kube(
-    cel,
     validation = Rule::new("has(self.last) || has(self.days)").message("set `last`, `days` or both")
 )]
 #[serde(rename_all = "camelCase")]

@@ -14,7 +14,6 @@ pub struct Bootstrap {
 
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[x_kube(
-    cel,
     validation = Rule::new("[has(self.toRevision), has(self.toTime), has(self.toIndex), has(self.toEnd) && self.toEnd].filter(x, x).size() <= 1")
         .message("set at most one of `toRevision`, `toTime`, `toIndex` and `toEnd`"),
     validation = Rule::new("!has(self.toEnd) || !self.toEnd || has(self.backup)").message("`toEnd` requires `backup`"),

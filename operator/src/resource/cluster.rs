@@ -40,7 +40,6 @@ fn flag_variable_rule() -> String {
     shortname = "ccl",
     category = "conclave",
     namespaced,
-    cel,
     derive = "PartialEq",
     status = "ClusterStatus",
     scale(
@@ -179,7 +178,6 @@ pub enum PullPolicy {
 /// The persistent volume of each member.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[x_kube(
-    cel,
     validation = Rule::new("quantity(string(self.size)).compareTo(quantity('1Gi')) >= 0")
         .message("the size must be at least 1Gi; the Raft log alone takes up to 320Mi")
         .field_path(".size"),
@@ -221,7 +219,6 @@ pub enum Retention {
 /// Certificates for members and clients.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[x_kube(
-    cel,
     validation = Rule::new("(self.mode == 'Secrets') == has(self.secrets)")
         .message("`secrets` must be set if and only if the mode is Secrets")
         .field_path(".secrets"),
@@ -292,7 +289,6 @@ pub enum Auth {
 /// Server settings. Unset fields use the server's defaults.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[x_kube(
-    cel,
     validation = Rule::new(
         "(has(self.electionMs) ? self.electionMs : 1000) >= 5 * (has(self.heartbeatMs) ? self.heartbeatMs : 100) || \
          (has(self.extraArgs) && self.extraArgs.exists(a, a.startsWith('--election-timeout=')))"
@@ -338,7 +334,6 @@ pub struct ServerSpec {
 /// Settings for member Pods.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[x_kube(
-    cel,
     validation = Rule::new(flag_variable_rule())
         .message("ETCD_ and CONCLAVE_ variables set server flags; use server.extraArgs instead, or a secretKeyRef for a flag that extraArgs allows")
         .field_path(".env")
@@ -351,7 +346,7 @@ pub struct PodSpecPart {
     /// Extra annotations.
     #[serde(default, skip_serializing_if = "is_default")]
     pub annotations: BTreeMap<String, String>,
-    /// CPU and memory of the server. Defaults to requests of 100m and 128Mi; `{}` requests nothing.
+    /// CPU and memory of the server. Defaults to requests of 100m and 256Mi; `{}` requests nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
     /// Labels that a node must have.

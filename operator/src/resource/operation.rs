@@ -18,7 +18,6 @@ use super::{is_default, time};
     doc = "A task that runs once on a cluster.",
     category = "conclave",
     namespaced,
-    cel,
     derive = "PartialEq",
     status = "OperationStatus",
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
@@ -61,7 +60,6 @@ pub enum Task {
 
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[x_kube(
-    cel,
     validation = Rule::new("self.acceptDataLoss")
         .message("writes that reached only the lost members will be lost; confirm with `acceptDataLoss: true`")
         .field_path(".acceptDataLoss")

@@ -8,7 +8,6 @@ use super::SecretKey;
 /// A backup location: a bucket, or a volume in this namespace.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[x_kube(
-    cel,
     validation = Rule::new("has(self.url) != has(self.claim)")
         .message("set exactly one of `url` and `claim`"),
     validation = Rule::new("!has(self.endpoint) || has(self.url)")

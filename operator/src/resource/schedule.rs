@@ -17,7 +17,6 @@ use super::{BackupPod, Keep, Place, is_default};
     doc = "Scheduled or continuous backups of a cluster.",
     category = "conclave",
     namespaced,
-    cel,
     derive = "PartialEq",
     status = "ScheduleStatus",
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),

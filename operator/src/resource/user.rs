@@ -20,7 +20,6 @@ use super::SecretKey;
     doc = "A user of a cluster and its permissions.",
     category = "conclave",
     namespaced,
-    cel,
     derive = "PartialEq",
     status = "UserStatus",
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
@@ -93,7 +92,6 @@ pub fn declared_users(users: &[ConclaveUser]) -> BTreeMap<String, &ConclaveUser>
 /// Access to one key or to all keys with a prefix.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[x_kube(
-    cel,
     validation = Rule::new("has(self.key) != has(self.prefix)")
         .message("set exactly one of `key` and `prefix`; `prefix: \"\"` matches all keys")
 )]
