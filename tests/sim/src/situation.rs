@@ -2,6 +2,11 @@
 //!
 //! The process harness, the chaos runs and the simulator share this description. A situation's name lists its values,
 //! such as `restored,replica,snapshot,znodes,passwords,gateway,no-quorum`.
+//!
+//! Simulator seeds from 1000 on draw one; lower seeds are saved in tests and draw none. The simulator has no
+//! conversions, certificates or routes. A restored or recovered cluster starts there with a former cluster's keys and
+//! leases, without backup files. Of the service registry, it runs only the replicated commands, including those that
+//! are exempt from NOSPACE.
 
 use std::{collections::BTreeSet, fmt, str::FromStr};
 

@@ -2,6 +2,8 @@
 //!
 //! A round uses one of two disk kinds. A FUSE file system (`shim`) tracks synced data (`medium`) and can lose the rest.
 //! On the host's *own* file system, `strace` delays or fails the member's system calls.
+//!
+//! The FUSE file system is stricter than ext4: syncing a file does not make its name durable.
 
 mod medium;
 mod shim;

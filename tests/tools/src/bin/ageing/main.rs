@@ -3,6 +3,10 @@
 //! `deployment` runs the members, the backups and the `application`, whose load has the same mix in every second. `samples`
 //! measures them, `verdict` compares the last two quarters of the run, and `restore` checks the last backup.
 //! No period depends on the length of the run, so a short run is the beginning of a long one.
+//!
+//! Each minute brings new certificates and an election, and every third a new CA. History is compacted every 3 s, and a
+//! backup is taken every 9 s. The application uses a million leases, watches, locks and registrations over all three
+//! protocols. Its ZooKeeper and Consul connections use passwords without TLS; all others use mutual TLS.
 
 mod application;
 mod certificates;

@@ -3,6 +3,10 @@
 //! Three `machines` run the `servers`, and two run the `applications`. Each `round` deploys a new site with one of the
 //! `routes`, and applies one of the `events`. The `journal` holds what the applications reported, and the
 //! `verdict` compares that with the guarantee. `scripts/site.sh` installs the programs and starts this one.
+//!
+//! A round's route is used by 24 applications in Rust, Go, Python and `conclavectl`. Each holds a lock, stands by for
+//! another, registers itself and watches. etcd's Go client runs beside them on every route, kazoo on the direct ones,
+//! and `consul lock` behind the gateway.
 
 mod applications;
 mod beacon;

@@ -1,4 +1,8 @@
 //! The scenarios, the promises that each checks, and the situations that each applies to.
+//!
+//! Two combinations cannot exist. A certificate identifies no user through a proxy, and a replica of a restored,
+//! converted or recovered cluster always starts from a snapshot. ZooKeeper clients take no route, and service
+//! registrations bypass the proxy. Scenarios for keys, locks and recipes add their keys to the situation's data.
 
 use std::pin::Pin;
 
