@@ -1,6 +1,14 @@
 //! Plain gRPC stubs for Conclave or etcd, without retries.
 
-use std::{fmt, future::Future, path::PathBuf, pin::Pin, time::Duration};
+use std::{
+    fmt,
+    future::Future,
+    io,
+    net::{SocketAddr, TcpStream},
+    path::PathBuf,
+    pin::Pin,
+    time::Duration,
+};
 
 use anyhow::{Context, Result};
 use conclave_wire::{
@@ -223,4 +231,21 @@ impl fmt::Debug for WatchResponses {
 /// Fails on timeout.
 pub async fn in_time<T>(description: &str, future: impl Future<Output = T>) -> Result<T> {
     tokio::time::timeout(TIMEOUT, future).await.with_context(|| format!("no {description} after {TIMEOUT:?}"))
+}
+
+/// Waits until exactly `count` keys start with `prefix`.
+pub async fn wait_for_keys(client: &conclave_client::Client, prefix: &str, count: usize) -> Result<()> {
+    crate::cluster::eventually(&format!("{count} keys under {prefix}"), async || {
+        let found = client.list(&conclave_client::Keys::prefix(prefix.to_owned())).await?.kvs.len();
+        anyhow::ensure!(found == count, "there are {found}");
+        Ok(())
+    })
+    .await
+}
+
+/// Opens a blocking socket whose reads fail after `timeout`.
+pub fn connect_tcp(address: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(timeout))?;
+    Ok(stream)
 }

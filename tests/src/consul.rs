@@ -1,7 +1,6 @@
 //! Clients for the Consul API and DNS, and a real Consul on loopback to compare with.
 
 use std::{
-    io::{self, BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpStream},
     path::{Path, PathBuf},
     process::Command,
@@ -12,7 +11,9 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use crate::{
+    client::connect_tcp,
     drop_in::{Started, retry_until_ok},
+    http1,
     process::{free_ports, installed},
 };
 
@@ -120,9 +121,9 @@ impl Reply {
     }
 }
 
-/// A persistent HTTP/1.1 connection. Sending and receiving are separate, for blocking queries.
+/// A persistent connection for paths below `/v1/`. Sending and receiving are separate, for blocking queries.
 #[derive(Debug)]
-pub struct Connection(BufReader<TcpStream>);
+pub struct Connection(http1::Connection<TcpStream>);
 
 impl Connection {
     /// # Errors
@@ -132,54 +133,23 @@ impl Connection {
     }
 
     pub fn with_timeout(address: SocketAddr, timeout: Duration) -> Result<Self> {
-        let stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(timeout))?;
-        Ok(Self(BufReader::new(stream)))
+        Ok(Self(http1::Connection::new(connect_tcp(address, timeout)?)))
     }
 
     /// # Errors
     /// Fails if the connection is closed.
     pub fn send(&mut self, method: &str, path: &str, body: &str) -> Result<&mut Self> {
-        let length = body.len();
-        let request =
-            format!("{method} /v1/{path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{body}");
-        self.0.get_mut().write_all(request.as_bytes())?;
+        self.0.send(method, &format!("/v1/{path}"), &[], body)?;
         Ok(self)
     }
 
     /// # Errors
     /// Fails if the response is malformed or late.
     pub fn receive(&mut self) -> Result<Reply> {
-        let status = self.line()?.split(' ').nth(1).context("the connection closed without a response")?.parse()?;
-        let (mut index, mut length, mut body) = (0, None, Vec::new());
-        while let Some((name, value)) = self.line()?.split_once(": ") {
-            match name {
-                "X-Consul-Index" => index = value.parse()?,
-                "Content-Length" => length = Some(value.parse()?),
-                _ => {}
-            }
-        }
-        match length {
-            Some(length) => body = self.bytes(length)?,
-            None => loop {
-                let chunk = usize::from_str_radix(&self.line()?, 16)?;
-                body.append(&mut self.bytes(chunk)?);
-                self.line()?;
-                if chunk == 0 {
-                    break;
-                }
-            },
-        }
-        Ok(Reply { status, index, body: String::from_utf8(body)? })
-    }
-
-    fn line(&mut self) -> io::Result<String> {
-        (&mut self.0).lines().next().transpose().map(Option::unwrap_or_default)
-    }
-
-    fn bytes(&mut self, length: usize) -> io::Result<Vec<u8>> {
-        let mut bytes = vec![0; length];
-        self.0.read_exact(&mut bytes).map(|()| bytes)
+        let response = self.0.receive()?;
+        // The name must be spelled exactly as Consul does.
+        let index = response.headers.iter().find_map(|line| line.strip_prefix("X-Consul-Index: "));
+        Ok(Reply { status: response.status, index: index.map_or(Ok(0), str::parse)?, body: response.text()? })
     }
 }
 

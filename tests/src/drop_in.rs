@@ -2,7 +2,6 @@
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
-    net::{SocketAddr, TcpStream},
     os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
@@ -14,6 +13,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
+pub use crate::http1::get;
 use crate::process::{Kind, wait_for_end};
 
 /// Start-up timeout, allowing for a loaded machine.
@@ -158,17 +158,6 @@ fn read_lines(stream: Stream, from: impl Read + Send + 'static, to: mpsc::Sender
     });
 }
 
-/// Sends an HTTP/1.1 GET and returns the response head and body.
-///
-/// # Errors
-/// Fails if there is no response.
-pub fn get(address: SocketAddr, path: &str) -> Result<(String, String)> {
-    send_request(
-        TcpStream::connect(address)?,
-        &format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"),
-    )
-}
-
 /// Sends a raw request and returns the response head and body.
 ///
 /// # Errors
@@ -185,8 +174,13 @@ pub fn send_request(mut stream: impl Read + Write, request: &str) -> Result<(Str
 ///
 /// # Errors
 /// Returns the last error on timeout.
-pub fn retry_until_ok<T>(mut check: impl FnMut() -> Result<T>) -> Result<T> {
-    let end = Instant::now() + TIMEOUT;
+pub fn retry_until_ok<T>(check: impl FnMut() -> Result<T>) -> Result<T> {
+    retry_within(TIMEOUT, check)
+}
+
+/// Like [`retry_until_ok`], with the given timeout.
+pub fn retry_within<T>(timeout: Duration, mut check: impl FnMut() -> Result<T>) -> Result<T> {
+    let end = Instant::now() + timeout;
     loop {
         match check() {
             Err(_) if Instant::now() < end => thread::park_timeout(Duration::from_millis(10)),

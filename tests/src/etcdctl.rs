@@ -8,14 +8,14 @@ use std::{
     thread,
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use conclave_wire::etcdserverpb as pb;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::{
     client::{Client, TIMEOUT},
-    process::{Server, peers, wait_for_end},
+    process::{Server, conclavectl, peers, wait_for_end},
 };
 
 /// Every output format of `etcdctl`.
@@ -51,6 +51,11 @@ impl Bare {
     #[must_use]
     pub fn new(client: std::net::SocketAddr) -> Self {
         Self { endpoint: client.to_string(), program: None }
+    }
+
+    /// Like [`Self::new`], for `conclavectl`.
+    pub fn conclavectl(client: std::net::SocketAddr) -> Result<Self> {
+        Ok(Self::new(client).by(conclavectl()?))
     }
 
     /// Uses another etcdctl-compatible program.
@@ -93,6 +98,15 @@ impl Bare {
         let output = self.output(args, stdin)?;
         let out = String::from_utf8_lossy(&output.stdout).into_owned();
         Ok(Printed { success: output.status.success(), code: output.status.code(), out, errors: errors(&output) })
+    }
+
+    /// Runs a command that must succeed, and returns its standard output.
+    pub fn succeed(&self, args: impl IntoIterator<Item: AsRef<str>>, stdin: &str) -> Result<String> {
+        let args: Vec<_> = args.into_iter().collect();
+        let args: Vec<&str> = args.iter().map(AsRef::as_ref).collect();
+        let printed = self.run(&args, stdin)?;
+        ensure!(printed.success, "{} at {}: {printed:?}", args.join(" "), self.endpoint);
+        Ok(printed.out)
     }
 
     /// Starts the command and streams its output lines.

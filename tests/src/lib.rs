@@ -10,7 +10,7 @@
 //! - [`chaos`] crashes real processes and checks the [`history`]. [`corruption`] corrupts files.
 //! - [`contenders`] compete for a lock, through the services and etcd's client library. A [`holder`] holds one and can
 //!   be killed.
-//! - [`http2`] sends raw frames, and [`json`] calls the gateway.
+//! - [`http1`] is the HTTP client, and [`http2`] sends raw frames.
 //! - [`drop_in`] starts servers with third-party command lines ([`command_lines`]), and [`names`] provides DNS. [`pki`]
 //!   issues certificates for [`secured`] servers.
 //! - [`stores`] are object stores for backups.
@@ -37,8 +37,8 @@ pub mod etcdctl;
 pub mod generated;
 pub mod history;
 pub mod holder;
+pub mod http1;
 pub mod http2;
-pub mod json;
 pub mod lock_costs;
 pub mod names;
 pub mod pki;
@@ -51,3 +51,5 @@ pub mod secured;
 pub mod stores;
 pub mod writers;
 pub mod zookeeper;
+
+pub use http1 as json;

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use crate::{
     client::in_time,
     cluster::eventually,
-    drop_in::get,
+    http1::get,
     process::{Server, metric},
 };
 

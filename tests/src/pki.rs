@@ -1,8 +1,7 @@
 //! Issues valid and defective test certificates, and connects with them.
 
 use std::{
-    fs,
-    io::{self, Read, Write},
+    fs, io,
     net::{SocketAddr, TcpStream},
     path::{Path, PathBuf},
     pin::Pin,
@@ -30,7 +29,10 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use crate::client::TIMEOUT;
+use crate::{
+    client::{TIMEOUT, connect_tcp},
+    http1,
+};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -191,8 +193,7 @@ pub(crate) fn client_config_with(cert: Option<&Issued>) -> Result<ClientConfig> 
 /// # Errors
 /// Fails if the server is unreachable.
 pub fn open(address: SocketAddr, cert: Option<&Issued>) -> Result<StreamOwned<ClientConnection, TcpStream>> {
-    let socket = TcpStream::connect(address)?;
-    socket.set_read_timeout(Some(TIMEOUT))?;
+    let socket = connect_tcp(address, TIMEOUT)?;
     let session = ClientConnection::new(Arc::new(client_config_with(cert)?), ServerName::from(address.ip()))?;
     Ok(StreamOwned::new(session, socket))
 }
@@ -203,13 +204,10 @@ pub fn open(address: SocketAddr, cert: Option<&Issued>) -> Result<StreamOwned<Cl
 /// Fails if the server rejects the client.
 pub fn get(address: SocketAddr, path: &str, cert: Option<&Issued>) -> Result<(String, CertificateDer<'static>)> {
     let mut stream = open(address, cert)?;
-    write!(stream, "GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n")?;
-    let mut response = String::new();
-    // Go closes without `close_notify`.
-    let ended = stream.read_to_string(&mut response);
-    if response.is_empty() {
-        ended?;
-    }
+    let response = http1::Connection::new(&mut stream).get(address, path)?;
+    let head = format!("{}\n{}", response.status_line, response.headers.join("\n"));
+    let response = format!("{head}\n\n{}", response.text()?);
+
     let server = stream.conn.peer_certificates().and_then(<[_]>::first).context("no certificate")?.clone().into_owned();
     anyhow::ensure!(response.starts_with("HTTP/1.1 "), "no HTTP response: {response:?}");
     Ok((response, server))

@@ -340,11 +340,17 @@ pub async fn run_async(command: Command) -> Result<CommandOutput> {
 }
 
 /// Runs a command that must succeed, and returns its standard output.
-pub async fn succeed(command: Command) -> Result<String> {
+pub fn stdout_of(command: Command) -> Result<String> {
     let line = format!("{command:?}");
-    let ended = run_async(command).await?;
-    anyhow::ensure!(ended.status.success(), "{line}: {ended:?}");
+    let ended = run_to_end(command)?;
+    // The output is not escaped, because some tests follow the advice in an error.
+    anyhow::ensure!(ended.status.success(), "{line}: {}\n{}{}", ended.status, ended.stderr, ended.stdout);
     Ok(ended.stdout)
+}
+
+/// Like [`stdout_of`], without blocking the runtime.
+pub async fn succeed(command: Command) -> Result<String> {
+    tokio::task::spawn_blocking(|| stdout_of(command)).await?
 }
 
 /// Like [`run_to_end`], with the given timeout.
@@ -535,6 +541,13 @@ pub fn conclavectl() -> Result<PathBuf> {
     built.clone().map_err(anyhow::Error::msg)
 }
 
+/// Runs a `conclavectl` line in `dir`. It must succeed. Returns its standard output.
+pub fn ctl(dir: &Path, line: &str) -> Result<String> {
+    let mut command = Command::new(conclavectl()?);
+    command.args(line.split_whitespace()).current_dir(dir);
+    stdout_of(command)
+}
+
 /// Returns a cargo command in the repository root.
 ///
 /// Removes inherited package variables. The build script of `ring` tracks them, so they would rebuild it and its
@@ -609,11 +622,19 @@ pub fn skip(reason: &str) {
 /// # Errors
 /// Fails if it is missing.
 pub fn metric(address: SocketAddr, name: &str) -> Result<f64> {
-    let mut stream = std::net::TcpStream::connect(address)?;
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")?;
-    let page = std::io::read_to_string(stream)?;
+    let (_, page) = crate::http1::get(address, "/metrics")?;
     let line = page.lines().find(|line| line.split(' ').next() == Some(name)).with_context(|| format!("no {name}"))?;
     Ok(line.rsplit(' ').next().context("a number")?.parse()?)
+}
+
+/// Waits until a series of `/metrics` has the value `expected`.
+pub async fn wait_for_metric(address: SocketAddr, name: &str, expected: f64) -> Result<()> {
+    crate::cluster::eventually(&format!("{name} of {expected}"), async || {
+        let found = metric(address, name)?;
+        anyhow::ensure!(found == expected, "it is {found}");
+        Ok(())
+    })
+    .await
 }
 
 /// Delays a running server's syncs until dropped.

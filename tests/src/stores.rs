@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::process::{CommandOutput, conclavectl, free_ports, run_to_end, run_within, skip, stores};
+use crate::process::{CommandOutput, conclavectl, free_ports, run_within, skip, stdout_of, stores};
 
 /// Azurite's built-in account and its publicly documented key.
 const ACCOUNT: &str = "devstoreaccount1";
@@ -59,8 +59,7 @@ impl Store {
             let endpoint = format!("http://{}/{ACCOUNT}", store.address);
             let mut command = Command::new("node");
             command.arg(stores()?.join("container.mjs")).args([&endpoint, ACCOUNT_KEY, "bucket"]);
-            let created = run_to_end(command)?;
-            ensure!(created.status.success(), "{created:?}");
+            stdout_of(command)?;
         }
         Ok(Some(store))
     }

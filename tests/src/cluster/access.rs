@@ -17,7 +17,7 @@ use crate::{
     chaos::clocks::MAX_DAYS,
     client::Endpoint,
     drop_in::Started,
-    json::send_request,
+    http1::send_request,
     pki::{self, CertOptions, CertificateAuthority, Issued},
     process::{Kind, conclavectl, free_ports},
 };

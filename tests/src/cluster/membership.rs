@@ -1,6 +1,6 @@
 //! Adds, lists and removes the members of a running [`Cluster`].
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use conclave_wire::etcdserverpb as pb;
 
 use super::{Cluster, eventually};
@@ -37,7 +37,7 @@ impl Cluster {
     /// # Errors
     /// Fails on timeout.
     pub async fn plan_read_replica(&mut self, through: usize) -> Result<usize> {
-        let ctl = Bare::new(self.members[through].client).by(crate::process::conclavectl()?);
+        let ctl = Bare::conclavectl(self.members[through].client)?;
         self.plan_added_by(&ctl, Some("--read-replica")).await
     }
 
@@ -48,12 +48,7 @@ impl Cluster {
         let mut args = vec!["member", "add", &name, &url];
         args.extend(role_flag);
         // A change is rejected until the previous new member has been connected long enough.
-        let printed = eventually("successful member add", async || {
-            let printed = ctl.run(&args, "")?;
-            ensure!(printed.success, "{}: {printed:#?}", args.join(" "));
-            Ok(printed.out)
-        })
-        .await?;
+        let printed = eventually("successful member add", async || ctl.succeed(&args, "")).await?;
 
         self.members[n].initial_cluster = printed
             .lines()

@@ -485,9 +485,12 @@ impl Cluster {
     /// # Errors
     /// Fails if etcdctl fails.
     pub fn ctl(&self, n: usize, args: &[&str]) -> Result<String> {
-        let printed = Bare::new(self.members[n].client).run(args, "")?;
-        ensure!(printed.success, "etcdctl {}: {printed:#?}", args.join(" "));
-        Ok(printed.out)
+        Bare::new(self.members[n].client).succeed(args, "")
+    }
+
+    /// Like [`Self::ctl`], for `conclavectl`.
+    pub fn run_conclavectl(&self, n: usize, args: &[&str]) -> Result<String> {
+        Bare::conclavectl(self.members[n].client)?.succeed(args, "")
     }
 
     /// Runs etcdctl and returns its error lines.
@@ -600,7 +603,16 @@ pub async fn wait_converged(urls: &[String]) -> Result<i64> {
 /// # Errors
 /// Returns the last error on timeout.
 pub async fn eventually<T>(description: &str, check: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let until = tokio::time::Instant::now() + TIMEOUT;
+    eventually_within(TIMEOUT, description, check).await
+}
+
+/// Like [`eventually`], with the given timeout.
+pub async fn eventually_within<T>(
+    timeout: Duration,
+    description: &str,
+    check: impl AsyncFn() -> Result<T>,
+) -> Result<T> {
+    let until = tokio::time::Instant::now() + timeout;
     let (mut ticker, mut last) = (tokio::time::interval(POLL_INTERVAL), anyhow::anyhow!("no response"));
     loop {
         ticker.tick().await;

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 
 use crate::{
     etcdctl::{Bare, Ctl, FORMATS, Printed, without_numbers},
-    process::{Kind, Options, Server, conclavectl},
+    process::{Kind, Options, Server},
 };
 use cases::{CASES, Case, Forms};
 
@@ -63,7 +63,7 @@ impl Pair {
         let options = Options { flags: vec!["--bcrypt-cost=4".to_owned()], ..Options::default() };
         let servers = [Server::start(kind, &options)?, Server::start(kind, &options)?];
         let theirs = Ctl::new(&servers[0]).await?;
-        let ours = Ctl::with(&servers[1], Bare::new(servers[1].client).by(conclavectl()?)).await?;
+        let ours = Ctl::with(&servers[1], Bare::conclavectl(servers[1].client)?).await?;
         Ok(Self { kind, tools: [theirs, ours], leases: Default::default(), _servers: servers })
     }
 

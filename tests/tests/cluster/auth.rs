@@ -8,6 +8,7 @@ use conclave_tests::{
     client::Client,
     cluster::Cluster,
     etcdctl::Bare,
+    http1,
     process::{Kind, Options, Server, root},
 };
 use conclave_wire::etcdserverpb as pb;
@@ -16,10 +17,7 @@ use tonic::{Request, Status};
 const CANARY: &str = "canary-that-must-not-be-found";
 
 fn run(ctl: &Bare, line: &str) -> Result<String> {
-    let words: Vec<_> = line.split(' ').collect();
-    let printed = ctl.run(&words, "")?;
-    ensure!(printed.success, "{line}: {printed:?}");
-    Ok(printed.out)
+    ctl.succeed(line.split(' '), "")
 }
 
 fn assert_rejected(ctl: &Bare, line: &str, reason: &str) -> Result<()> {
@@ -109,7 +107,7 @@ async fn permissions_survive_crashes_and_secrets_never_leak() -> Result<()> {
     let root = format!("--user=root:{CANARY}");
     let saved = dir.path().join("saved");
     run(&Bare::new(server.client), &format!("snapshot save {} {root}", saved.display()))?;
-    let metrics = http_get(&server, "/metrics")?;
+    let (_, metrics) = http1::get(server.client, "/metrics")?;
     server.kill()?;
     drop(server);
 
@@ -136,15 +134,6 @@ async fn permissions_survive_crashes_and_secrets_never_leak() -> Result<()> {
 
 fn is_snapshot(path: &Path) -> Result<bool> {
     Ok(fs::metadata(path)?.len() > 100)
-}
-
-fn http_get(server: &Server, path: &str) -> Result<String> {
-    use std::io::{Read, Write};
-    let mut stream = std::net::TcpStream::connect(server.client)?;
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text)?;
-    Ok(text)
 }
 
 /// Each use of a token renews its TTL.
@@ -232,7 +221,7 @@ async fn the_audit_log_records_users_and_calls() -> Result<()> {
     let mut txn = Request::new(pb::TxnRequest { success: vec![set("a2"), nested], ..Default::default() });
     txn.metadata_mut().insert("token", alice.parse()?);
     client.kv.txn(txn).await?;
-    let metrics = http_get(&server, "/metrics")?;
+    let (_, metrics) = http1::get(server.client, "/metrics")?;
     ensure!(metrics.contains("conclave_audit_lines_missing_total{reason=\"rate\"} 0"), "{metrics}");
     // Shutdown flushes the audit log.
     ensure!(server.stop()?.success(), "{}", server.log());

@@ -33,7 +33,7 @@ impl Setup {
             std::fs::create_dir_all(store.objects().join("bucket/prod"))?;
         }
         let server = Server::start(Kind::Conclave, &Options::default())?;
-        let ctl = Bare::new(server.client).by(conclavectl()?);
+        let ctl = Bare::conclavectl(server.client)?;
         let value = "0123456789".repeat(100_000);
         for number in 0..large {
             ensure!(ctl.run(&["put", &format!("large{number:04}")], &value)?.success);
@@ -62,7 +62,7 @@ impl Setup {
 
     /// Takes a backup of a new revision into a directory, and returns its manifest's path.
     fn write_and_create(&self) -> Result<PathBuf> {
-        ensure!(Bare::new(self.server.client).run(&["put", "greeting", "again"], "")?.success);
+        Bare::new(self.server.client).succeed(["put", "greeting", "again"], "")?;
         let report = ok(self.create()?)?;
         let name = report.split(' ').nth(1).context("no backup name")?;
         Ok(self.store.objects().join(format!("bucket/prod/{name}.json")).canonicalize()?)

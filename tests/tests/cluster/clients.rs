@@ -7,7 +7,7 @@ use conclave_client::{Keys, Options, Session, SessionOptions, TransportOptions};
 use conclave_tests::{
     cluster::{Cluster, eventually},
     etcdctl::Bare,
-    process::{Kind, conclavectl, root},
+    process::{Kind, root},
 };
 use tokio::{
     io::copy_bidirectional,
@@ -29,11 +29,9 @@ async fn two_hung_members_of_five_are_skipped() -> Result<()> {
     let (reader, writer, holder) = (connect().await?, connect().await?, connect().await?);
     (1..=2).try_for_each(|step| pause(&cluster, (leader + step) % 5, true))?;
     tokio::try_join!(reader.get("k"), writer.put("k", "v"), Session::begin(&holder, SessionOptions::default()))?;
-    let (ctl, endpoints) =
-        (Bare::new(cluster.members[0].client).by(conclavectl()?), format!("--endpoints={}", urls.join(",")));
+    let (ctl, endpoints) = (Bare::conclavectl(cluster.members[0].client)?, format!("--endpoints={}", urls.join(",")));
     for line in [["put", "k", "w"], ["lock", "l", "true"]] {
-        let printed = ctl.run(&[&[endpoints.as_str()][..], &line].concat(), "")?;
-        ensure!(printed.success, "{line:?}: {printed:?}");
+        ctl.succeed([&[endpoints.as_str()][..], &line].concat(), "")?;
     }
     Ok(())
 }

@@ -7,25 +7,18 @@ use conclave_node::peers::bootstrap::GRACE_PERIOD;
 use conclave_tests::{
     cluster::{Cluster, eventually},
     delay::delay,
-    etcdctl::Bare,
     pki::{CertOptions, CertificateAuthority},
-    process::{Kind, conclavectl},
+    process::Kind,
 };
 
 const SURVIVOR: usize = 2;
 
-fn ctl(cluster: &Cluster, n: usize, args: &[&str]) -> Result<String> {
-    let printed = Bare::new(cluster.members[n].client).by(conclavectl()?).run(args, "")?;
-    ensure!(printed.success, "{printed:?}");
-    Ok(printed.out)
-}
-
 async fn put(cluster: &Cluster, n: usize, value: &str) -> Result<()> {
-    eventually("a write", async || ctl(cluster, n, &["put", "key", value])).await.map(drop)
+    eventually("a write", async || cluster.run_conclavectl(n, &["put", "key", value])).await.map(drop)
 }
 
 async fn assert_value(cluster: &Cluster, n: usize, key: &str, expected: &str) -> Result<()> {
-    let value = eventually("a read", async || ctl(cluster, n, &["get", key, "--print-value-only"])).await?;
+    let value = eventually("a read", async || cluster.run_conclavectl(n, &["get", key, "--print-value-only"])).await?;
     ensure!(value.trim() == expected, "{value}");
     Ok(())
 }
@@ -41,7 +34,7 @@ async fn lose_two_directories() -> Result<Cluster> {
 
 async fn recover_survivor(cluster: &mut Cluster) -> Result<()> {
     let data_dir = format!("--data-dir={}", cluster.members[SURVIVOR].data_dir.display());
-    ctl(cluster, SURVIVOR, &["recover", "--new-cluster", &data_dir, "--yes-the-others-are-gone"])?;
+    cluster.run_conclavectl(SURVIVOR, &["recover", "--new-cluster", &data_dir, "--yes-the-others-are-gone"])?;
     cluster.start_member(SURVIVOR).await
 }
 
@@ -120,8 +113,7 @@ async fn the_keys_of_both_histories_can_be_kept() -> Result<()> {
     assert_value(&cluster, 0, "key", "second").await?;
 
     let destination = cluster.members[SURVIVOR].url();
-    ctl(
-        &cluster,
+    cluster.run_conclavectl(
         0,
         &[
             "mirror",

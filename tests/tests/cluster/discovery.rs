@@ -42,8 +42,7 @@ fn members_discover_each_other_over_tls() -> Result<()> {
         let options = Options { flags, addresses: Some((client, peer)), ..Options::default() };
         let _registry = Server::start(kind, &options)?;
         for (number, (scheme, trust, line)) in cases.iter().enumerate() {
-            let size = Bare::new(client).run(&["put", &format!("/_etcd/registry/{number}/_config/size"), "1"], "")?;
-            ensure!(size.success, "{size:?}");
+            Bare::new(client).succeed(["put", &format!("/_etcd/registry/{number}/_config/size"), "1"], "")?;
             let program = Program::new(Kind::Conclave)?;
             let (client, peer) = free_ports()?;
             let mut args = vec![

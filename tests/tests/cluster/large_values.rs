@@ -1,6 +1,6 @@
 //! Values that are stored once, on real members: the bytes that they cost, and each way of copying them.
 
-use std::{fs, os::unix::fs::MetadataExt, path::Path, process::Command};
+use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -8,7 +8,7 @@ use conclave_state::mvcc::{LARGE_VALUE_BYTES, LARGE_VALUE_LEVEL};
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
-    process::{Kind, Options, Server, conclavectl, metric, run_to_end},
+    process::{Kind, Options, Server, ctl, metric},
 };
 use conclave_wire::etcdserverpb::{self as pb, request_op::Request};
 use rand::{Rng, SeedableRng};
@@ -122,10 +122,7 @@ async fn snapshots_in_both_formats_restore_large_values() -> Result<()> {
         let dir = tempfile::tempdir()?;
         let save = format!("--endpoints={} snapshot save {format} saved", cluster.members[0].client);
         for line in [save, format!("snapshot restore saved --data-dir=data --bump-revision={bump}")] {
-            let mut command = Command::new(conclavectl()?);
-            command.args(line.split_whitespace()).current_dir(dir.path());
-            let ended = run_to_end(command)?;
-            ensure!(ended.status.success(), "{line}: {ended:?}");
+            ctl(dir.path(), &line)?;
         }
         let restored =
             Server::start(Kind::Conclave, &Options { data_dir: Some(dir.path().join("data")), ..Options::default() })?;

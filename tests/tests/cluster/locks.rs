@@ -10,7 +10,7 @@ use conclave_tests::{
     cluster::{Cluster, eventually},
     contenders::{Contenders, check},
     etcdctl::Bare,
-    process::{Kind, Options, Server, conclavectl},
+    process::{Kind, Options, Server},
 };
 use conclave_wire::{
     etcdserverpb as pb,
@@ -352,7 +352,7 @@ async fn a_stop_signal_releases_the_lock() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let mut run = Script::new(&server).await?;
     run.grant(0x11, LONG).await?;
-    let ours = Bare::new(server.client).by(conclavectl()?);
+    let ours = Bare::conclavectl(server.client)?;
     for ctl in [Bare::new(server.client), ours] {
         for (line, displayed) in [(["lock", "a", "--ttl=600"], ""), (["elect", "a", "me"], "me")] {
             let holds = ctl.follow(&line)?;

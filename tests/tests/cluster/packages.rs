@@ -12,7 +12,7 @@ use conclave_client::Options;
 use conclave_tests::{
     cluster::{Cluster, eventually},
     etcdctl::Bare,
-    process::{Kind, conclavectl, installed, root, wait_for_end},
+    process::{Kind, installed, root, wait_for_end},
     release::Release,
 };
 
@@ -59,7 +59,7 @@ async fn run_tests(python: Command, build: &Path, members: usize) -> Result<()> 
     let leader = cluster.leader().await?;
     let mut urls = cluster.urls();
     urls.rotate_left(leader);
-    let ctl = Bare::new(cluster.members[leader].client).by(conclavectl()?);
+    let ctl = Bare::conclavectl(cluster.members[leader].client)?;
     ensure!(ctl.run(&["user", "add", "root:secret"], "")?.success && ctl.run(&["auth", "enable"], "")?.success);
     // A linearizable read makes each member apply `auth enable`, which the tests of wrong passwords depend on.
     for url in &urls {

@@ -1,15 +1,12 @@
 //! Read replicas serve clients, never vote, and never hold up a commit.
 
-use std::net::TcpStream;
-
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, eventually},
     consul_keys::KeyClient,
     etcdctl::Bare,
-    json::send_request,
-    process::{Kind, conclavectl, free_ports, metric},
+    process::{Kind, free_ports, wait_for_metric},
 };
 use conclave_wire::{
     conclave::admin::v1 as admin,
@@ -31,8 +28,8 @@ async fn start() -> Result<Cluster> {
 
 async fn wait_until_ready(cluster: &Cluster) -> Result<()> {
     eventually("ready replica", async || {
-        let response = send_request(TcpStream::connect(cluster.members[REPLICA].client)?, "GET", "/readyz", &[], "")?;
-        ensure!(response.status == 200, "{}", response.text()?);
+        let (status, page) = cluster.http_get(REPLICA, "/readyz")?;
+        ensure!(status == 200, "{page}");
         Ok(())
     })
     .await
@@ -73,7 +70,7 @@ async fn a_replica_serves_reads_watches_writes_and_leases() -> Result<()> {
     wait_until_ready(&cluster).await?;
     cluster.kill(VOTER)?;
     ensure!(get(&cluster.client(REPLICA).await?, true).await? == revision);
-    let ctl = Bare::new(cluster.members[REPLICA].client).by(conclavectl()?);
+    let ctl = Bare::conclavectl(cluster.members[REPLICA].client)?;
     let read = ctl.run(&["get", "key", "--command-timeout=1s"], "")?;
     ensure!(!read.success, "a read needs the leader: {read:?}");
     Ok(())
@@ -107,7 +104,7 @@ async fn replicas_never_vote_and_have_their_own_limit() -> Result<()> {
     let replaced =
         cluster.client(VOTER).await?.admin.replace(admin::ReplaceRequest { old_id: voter, new_id: replica }).await;
     ensure!(replaced.is_err_and(|status| status.message().contains("cannot become a voter")));
-    let status = Bare::new(cluster.members[VOTER].client).by(conclavectl()?).run(&["status"], "")?;
+    let status = Bare::conclavectl(cluster.members[VOTER].client)?.run(&["status"], "")?;
     ensure!(status.out.contains("read replica") && !status.out.contains(&format!("promote {hex}")), "{status:?}");
 
     cluster.plan_added(VOTER, true).await.context("a replica does not count as a learner")?;
@@ -138,11 +135,7 @@ async fn the_staleness_limit_ends_blocked_consul_queries() -> Result<()> {
         let index = consul.call("GET", path, "")?.ok()?.index;
         queries.push(consul.send("GET", &format!("{path}?stale&index={index}"), "")?);
     }
-    eventually("blocked queries", async || {
-        ensure!(metric(cluster.members[REPLICA].client, "conclave_consul_blocked_queries")? == 2.0);
-        Ok(())
-    })
-    .await?;
+    wait_for_metric(cluster.members[REPLICA].client, "conclave_consul_blocked_queries", 2.0).await?;
 
     cluster.kill(VOTER)?;
     for mut query in queries {

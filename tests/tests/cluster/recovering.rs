@@ -4,8 +4,6 @@
 use std::{
     collections::BTreeMap,
     fs,
-    io::{Read, Write},
-    net::{SocketAddr, TcpStream},
     path::{Path, PathBuf},
 };
 
@@ -13,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, Layout, eventually},
+    http1,
     process::{Kind, run_to_end},
     writers::Writers,
 };
@@ -138,14 +137,6 @@ fn log_of(cluster: &Cluster, n: usize) -> Result<String> {
     Ok(fs::read_to_string(cluster.members[n].log.as_ref().context("no log file")?)?)
 }
 
-fn http_get(address: SocketAddr, path: &str) -> Result<String> {
-    let mut stream = TcpStream::connect(address)?;
-    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").as_bytes())?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    Ok(response)
-}
-
 async fn get(url: &str) -> Result<pb::RangeResponse, tonic::Status> {
     let mut client = Client::connect(url).await.map_err(|error| tonic::Status::unknown(error.to_string()))?;
     let range = pb::RangeRequest { key: "w/".into(), serializable: true, ..Default::default() };
@@ -237,17 +228,17 @@ async fn a_recovering_member_reports_its_state_and_never_votes() -> Result<()> {
     cluster.spawn(victim)?;
     let (url, client) = (cluster.members[victim].url(), cluster.members[victim].client);
     eventually("report that there is no leader", async || {
-        let ready = http_get(client, "/readyz")?;
+        let (status, ready) = http1::get(client, "/readyz")?;
         ensure!(ready.contains("none is the leader"), "{ready}");
-        ensure!(ready.starts_with("HTTP/1.1 503") && ready.contains("[-]recovering failed"), "{ready}");
+        ensure!(status == 503 && ready.contains("[-]recovering failed"), "{status}: {ready}");
         Ok(())
     })
     .await
     .with_context(|| cluster.logs())?;
-    assert!(http_get(client, "/livez")?.starts_with("HTTP/1.1 200"));
-    let health = http_get(client, "/health")?;
-    assert!(health.starts_with("HTTP/1.1 503") && health.contains("\"health\":\"false\""), "{health}");
-    assert!(http_get(client, "/metrics")?.contains("conclave_server_recovering 1"));
+    assert_eq!(http1::get(client, "/livez")?.0, 200);
+    let (status, health) = http1::get(client, "/health")?;
+    assert!(status == 503 && health.contains("\"health\":\"false\""), "{status}: {health}");
+    assert!(http1::get(client, "/metrics")?.1.contains("conclave_server_recovering 1"));
     get(&url).await.expect_err("a recovering member must not serve");
     // Its vote would elect the third member, which has the longest log.
     let whole = cluster.members[leader].url();
@@ -270,7 +261,7 @@ async fn a_recovering_member_reports_its_state_and_never_votes() -> Result<()> {
     for url in cluster.urls() {
         acknowledged.check(&url, "w/").await?;
     }
-    let page = http_get(client, "/metrics")?;
+    let (_, page) = http1::get(client, "/metrics")?;
     assert!(page.contains("conclave_server_recovering 0"), "{page}");
     Ok(())
 }
@@ -292,7 +283,7 @@ async fn two_damaged_members_wait_until_one_log_is_restored() -> Result<()> {
     for n in [1, 2] {
         let client = cluster.members[n].client;
         eventually("report of the other recovering member", async || {
-            let ready = http_get(client, "/readyz")?;
+            let (_, ready) = http1::get(client, "/readyz")?;
             ensure!(ready.contains("these are also recovering"), "{ready}");
             ensure!(ready.contains("restore"), "{ready}");
             Ok(())

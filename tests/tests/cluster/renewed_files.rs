@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     drop_in::{Program, retry_until_ok},
-    json::post,
+    http1::post,
     pki::{CertOptions, CertificateAuthority},
     process::{Kind, Options, Server, conclavectl, free_ports},
     secured::{Ctl, TestCerts, secure},

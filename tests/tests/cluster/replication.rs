@@ -3,7 +3,6 @@
 use std::{
     fs,
     io::{Read, Write},
-    net::TcpStream,
     process::Command,
     sync::atomic::Ordering::SeqCst,
     time::Duration,
@@ -11,22 +10,16 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
-    client::{Client, in_time},
+    client::{Client, connect_tcp, in_time},
     cluster::{Cluster, eventually},
     etcdctl::Bare,
+    http1,
     process::{CommandOutput, Kind, run_to_end, wait_for_end},
     writers::Writers,
 };
 use conclave_wire::{conclave::peer::v1 as pb_peer, etcdserverpb as pb};
 
 const WRITERS: usize = 16;
-
-fn ctl(cluster: &Cluster, n: usize, args: &[&str], stdin: &str) -> Result<String> {
-    let server = cluster.members[n].server.as_ref().context("the member is not running")?;
-    let printed = Bare::new(server.client).run(args, stdin)?;
-    ensure!(printed.success, "etcdctl {} on {}: {printed:#?}", args.join(" "), cluster.members[n].name);
-    Ok(printed.out)
-}
 
 async fn put(url: &str, key: &str, value: &str) -> Result<i64> {
     let put = pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
@@ -42,22 +35,22 @@ async fn etcdctl_works_through_every_member() -> Result<()> {
     let followers: Vec<_> = (0..3).filter(|n| *n != leader).collect();
     for n in 0..3 {
         let (key, other) = (format!("key-{n}"), (n + 1) % 3);
-        ctl(&cluster, n, &["put", &key, "first"], "")?;
+        cluster.ctl(n, &["put", &key, "first"])?;
         // A linearizable read on any member sees a write acknowledged by another.
-        assert_eq!(ctl(&cluster, other, &["get", &key, "--print-value-only"], "")?, "first\n");
+        assert_eq!(cluster.ctl(other, &["get", &key, "--print-value-only"])?, "first\n");
         let server = cluster.members[n].server.as_ref().context("the member is not running")?;
         let follow = Bare::new(server.client).follow(&["watch", &key, "--rev=1"])?;
-        ctl(&cluster, other, &["put", &key, "second"], "")?;
+        cluster.ctl(other, &["put", &key, "second"])?;
         assert_eq!(follow.until("second")?, ["PUT", &key, "first", "PUT", &key, "second"]);
         let txn = format!("value(\"{key}\") = \"second\"\n\nput {key} third\n\nput {key} wrong\n\n");
-        ctl(&cluster, n, &["txn"], &txn)?;
-        assert_eq!(ctl(&cluster, other, &["get", &key, "--print-value-only"], "")?, "third\n");
-        let granted = ctl(&cluster, n, &["lease", "grant", "600"], "")?;
+        Bare::new(cluster.members[n].client).succeed(["txn"], &txn)?;
+        assert_eq!(cluster.ctl(other, &["get", &key, "--print-value-only"])?, "third\n");
+        let granted = cluster.ctl(n, &["lease", "grant", "600"])?;
         let lease = granted.split(' ').nth(1).context("missing ID")?.to_owned();
-        ctl(&cluster, other, &["put", "leased", "x", &format!("--lease={lease}")], "")?;
-        ctl(&cluster, n, &["lease", "revoke", &lease], "")?;
-        assert_eq!(ctl(&cluster, other, &["get", "leased"], "")?, "", "revoking the lease must delete its keys");
-        let list = ctl(&cluster, n, &["member", "list"], "")?;
+        cluster.ctl(other, &["put", "leased", "x", &format!("--lease={lease}")])?;
+        cluster.ctl(n, &["lease", "revoke", &lease])?;
+        assert_eq!(cluster.ctl(other, &["get", "leased"])?, "", "revoking the lease must delete its keys");
+        let list = cluster.ctl(n, &["member", "list"])?;
         for member in &cluster.members {
             assert!(list.contains(&format!("started, {}, http://{}", member.name, member.proxy.address)), "{list}");
         }
@@ -67,7 +60,7 @@ async fn etcdctl_works_through_every_member() -> Result<()> {
         let revision = put(&from, "through-a-follower", &n.to_string()).await?;
         assert_eq!(put(&to, "through-the-leader", "x").await?, revision + 1, "all members share one revision order");
     }
-    let status = ctl(&cluster, 0, &["endpoint", "status", "--cluster", "--write-out=json"], "")?;
+    let status = cluster.ctl(0, &["endpoint", "status", "--cluster", "--write-out=json"])?;
     let leader = Client::connect(&cluster.urls()[0]).await?.maintenance.status(pb::StatusRequest {}).await?;
     let leader = format!("\"leader\":{}", leader.into_inner().leader);
     assert_eq!(status.matches(&leader).count(), 3, "{status}");
@@ -173,7 +166,7 @@ async fn a_wiped_data_directory_is_rejected() -> Result<()> {
     cluster.start_members(&[1])?;
     cluster.leader().await?;
     put(&cluster.members[0].url(), "after", "x").await?;
-    assert_eq!(ctl(&cluster, 1, &["get", "before", "--print-value-only"], "")?, "x\n");
+    assert_eq!(cluster.ctl(1, &["get", "before", "--print-value-only"])?, "x\n");
     let (ended, _) = assert_rejected(cluster.command(2)?, &log)?;
     assert_eq!(ended.status.code(), Some(78));
     Ok(())
@@ -301,7 +294,7 @@ async fn writes_survive_network_faults() -> Result<()> {
     let sum = |name: &str| -> Result<u64> {
         let mut sum = 0;
         for member in &cluster.members {
-            let page = http_get(member.client, "/metrics")?;
+            let (_, page) = http1::get(member.client, "/metrics")?;
             let lines = page.lines().filter(|line| line.starts_with(name));
             sum += lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum::<u64>();
         }
@@ -313,14 +306,6 @@ async fn writes_survive_network_faults() -> Result<()> {
     assert!(sum("etcd_network_disconnected_peers_total{")? > 0);
     println!("longest gap {:?}", acknowledged.longest_gap);
     Ok(())
-}
-
-fn http_get(address: std::net::SocketAddr, path: &str) -> Result<String> {
-    let mut stream = TcpStream::connect(address)?;
-    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").as_bytes())?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    Ok(response)
 }
 
 #[tokio::test]
@@ -356,8 +341,7 @@ async fn garbage_on_the_peer_port_closes_only_its_connection() -> Result<()> {
     ];
     for member in &cluster.members {
         for case in &cases {
-            let mut stream = TcpStream::connect(member.peer)?;
-            stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+            let mut stream = connect_tcp(member.peer, Duration::from_secs(30))?;
             // It may be closed before all is written.
             let _ = stream.write_all(case);
             let _ = stream.shutdown(std::net::Shutdown::Write);
@@ -366,8 +350,8 @@ async fn garbage_on_the_peer_port_closes_only_its_connection() -> Result<()> {
             assert!(response.is_empty() || response.starts_with(magic), "{case:?} got {response:?}");
         }
         // HTTP still works on the same port.
-        let response = http_get(member.peer, "/version")?;
-        assert!(response.starts_with("HTTP/1.1 200") && response.contains("\"etcdserver\":\"3.7"), "{response}");
+        let (status, response) = http1::get(member.peer, "/version")?;
+        assert!(status == 200 && response.contains("\"etcdserver\":\"3.7"), "{response}");
         put(&member.url(), "a", "b").await?;
     }
     Ok(())

@@ -1,21 +1,13 @@
 //! Members that start without a quorum, without their data, or with `--force-new-cluster`.
 
-use std::io::{Read, Write};
-
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, eventually, wait_converged},
+    http1,
     process::{Kind, free_ports},
 };
 use conclave_wire::{conclave::admin::v1 as admin, etcdserverpb as pb};
-
-fn http_status(cluster: &Cluster, n: usize, path: &str) -> Result<u16> {
-    let (mut stream, mut page) = (std::net::TcpStream::connect(cluster.members[n].client)?, String::new());
-    stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").as_bytes())?;
-    stream.read_to_string(&mut page)?;
-    Ok(page.split(' ').nth(1).context("a status line")?.parse()?)
-}
 
 #[tokio::test]
 async fn a_crashed_member_without_quorum_serves_only_diagnostics() -> Result<()> {
@@ -44,7 +36,7 @@ async fn a_crashed_member_without_quorum_serves_only_diagnostics() -> Result<()>
         ("/health", 503),
         ("/readyz/serializable_read", 503),
     ] {
-        ensure!(http_status(&cluster, n, path)? == code, "{path}");
+        ensure!(http1::get(cluster.members[n].client, path)?.0 == code, "{path}");
     }
     let get = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
     let (range, members, snapshot) = tokio::join!(
@@ -82,8 +74,8 @@ async fn no_front_end_opens_before_the_initial_root_password_applies() -> Result
     }
 
     cluster.spawn(1)?;
-    let (head, page) = eventually("Consul's port", async || conclave_tests::drop_in::get(consul, "/v1/kv/k")).await?;
-    ensure!(head.starts_with("HTTP/1.1 403"), "{head}: {page}");
+    let (status, page) = eventually("Consul's port", async || http1::get(consul, "/v1/kv/k")).await?;
+    ensure!(status == 403, "{status}: {page}");
     Ok(())
 }
 

@@ -3,9 +3,9 @@
 use std::{path::Path, time::Duration};
 
 use anyhow::{Result, ensure};
-use conclave_client::{Client, Error, Keys, Options as ClientOptions, Session, SessionOptions, State};
+use conclave_client::{Error, Options as ClientOptions, Session, SessionOptions, State};
 use conclave_tests::{
-    client::in_time,
+    client::{in_time, wait_for_keys},
     cluster::{Cluster, eventually},
     holder::Holder,
     process::{Kind, Options, Server},
@@ -22,15 +22,6 @@ async fn session(url: &str, options: SessionOptions) -> Result<Session> {
     Ok(Session::begin(&ClientOptions::new([url]).connect().await?, options).await?)
 }
 
-async fn wait_for_waiters(client: &Client, lock: &str, wanted: usize) -> Result<()> {
-    eventually("wait queue of the expected length", async || {
-        let found = client.list(&Keys::prefix(format!("{lock}/"))).await?.kvs.len();
-        ensure!(found == wanted, "{found} keys are queued");
-        Ok(())
-    })
-    .await
-}
-
 #[tokio::test]
 async fn a_killed_holder_is_noticed() -> Result<()> {
     let cluster = Cluster::unproxied(Kind::Conclave, 3, Vec::new())?;
@@ -41,7 +32,7 @@ async fn a_killed_holder_is_noticed() -> Result<()> {
         let holder = Holder::start(Path::new(PROGRAM), &member.url(), "a")?;
         let token = holder.token;
         let waits = tokio::spawn(async move { (next.mutex("a").lock().await, next) });
-        wait_for_waiters(&client, "a", 2).await?;
+        wait_for_keys(&client, "a/", 2).await?;
         holder.kill()?;
         let (guard, session) = in_time("lock for the next waiter", waits).await??;
         let guard = guard?;
@@ -110,10 +101,10 @@ async fn shared_locks(kind: Kind) -> Result<()> {
     let reads = [one.rw_lock("rw").read().await?, other.rw_lock("rw").read().await?];
     let writer = one.clone();
     let writes = tokio::spawn(async move { writer.rw_lock("rw").write().await });
-    wait_for_waiters(&client, "rw", 3).await?;
+    wait_for_keys(&client, "rw/", 3).await?;
     let reader = other.clone();
     let late = tokio::spawn(async move { reader.rw_lock("rw").read().await });
-    wait_for_waiters(&client, "rw", 4).await?;
+    wait_for_keys(&client, "rw/", 4).await?;
     for guard in reads {
         ensure!(!writes.is_finished() && !late.is_finished(), "a waiter jumped the queue");
         guard.release().await?;
@@ -127,10 +118,10 @@ async fn shared_locks(kind: Kind) -> Result<()> {
     let two = one.semaphore("two", 2);
     let (first, _second) = (two.acquire().await?, two.acquire().await?);
     ensure!(matches!(other.semaphore("two", 2).try_acquire().await, Err(Error::Held)), "a third permit was granted");
-    wait_for_waiters(&client, "two", 2).await?;
+    wait_for_keys(&client, "two/", 2).await?;
     let waits = other.semaphore("two", 2);
     let waits = tokio::spawn(async move { waits.acquire().await });
-    wait_for_waiters(&client, "two", 3).await?;
+    wait_for_keys(&client, "two/", 3).await?;
     first.release().await?;
     let _third = in_time("third permit", waits).await???;
 
@@ -138,9 +129,9 @@ async fn shared_locks(kind: Kind) -> Result<()> {
     let held = one.mutex("a").lock().await?;
     let gives_up = other.clone();
     let gives_up = tokio::spawn(async move { gives_up.mutex("a").lock().await });
-    wait_for_waiters(&client, "a", 2).await?;
+    wait_for_keys(&client, "a/", 2).await?;
     gives_up.abort();
-    wait_for_waiters(&client, "a", 1).await?;
+    wait_for_keys(&client, "a/", 1).await?;
     // Closing a session releases all its locks.
     one.close().await;
     ensure!(!held.is_protected(), "still protected after the session closed");
@@ -172,7 +163,7 @@ async fn elections_pass_leadership_in_order() -> Result<()> {
         ensure!(in_time("proclaimed value", observer.next()).await?? == "one, still", "proclaimed value");
         let candidate = other.clone();
         let second = tokio::spawn(async move { candidate.election("office").campaign("other").await });
-        wait_for_waiters(&client, "office", 2).await?;
+        wait_for_keys(&client, "office/", 2).await?;
         // Its work is cancelled before another candidate leads.
         let work = first.run(std::future::pending::<()>());
         let (worked, ()) = tokio::join!(work, one.clone().close());

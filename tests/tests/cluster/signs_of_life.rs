@@ -88,7 +88,7 @@ async fn one_stream_has_thousands_of_renewals_in_flight() -> Result<()> {
     // No renewal can be answered, and the member still reads them all.
     let _renewing = tokio::spawn(async move { renew(&mut client, (1..=COUNT).collect()).await });
     eventually("all requests", async || {
-        let (_, metrics) = conclave_tests::drop_in::get(cluster.members[0].client, "/metrics")?;
+        let (_, metrics) = conclave_tests::http1::get(cluster.members[0].client, "/metrics")?;
         let name = r#"grpc_server_msg_received_total{grpc_method="LeaseKeepAlive""#;
         let received = metrics.lines().find(|line| line.starts_with(name)).context("no such metric")?;
         ensure!(received.ends_with(&format!(" {COUNT}")), "{received}");

@@ -3,16 +3,9 @@
 use anyhow::{Result, ensure};
 use conclave_tests::{
     cluster::{Cluster, eventually},
-    etcdctl::Bare,
-    process::{Kind, conclavectl, metric},
+    process::{Kind, metric},
 };
 use conclave_wire::etcdserverpb as pb;
-
-fn run(cluster: &Cluster, member: usize, args: &[&str]) -> Result<String> {
-    let printed = Bare::new(cluster.members[member].client).by(conclavectl()?).run(args, "")?;
-    ensure!(printed.success, "{printed:?}");
-    Ok(printed.out)
-}
 
 /// Checks that the member enforces and reports the quota of 1 GiB. Its own flag would refuse any put.
 async fn uses_cluster_quota(cluster: &Cluster, member: usize) -> Result<()> {
@@ -27,27 +20,27 @@ async fn uses_cluster_quota(cluster: &Cluster, member: usize) -> Result<()> {
 #[tokio::test]
 async fn the_storage_quota_survives_restarts_snapshots_and_restores() -> Result<()> {
     let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, &["--quota-backend-bytes=1"]).await?;
-    ensure!(run(&cluster, 0, &["quota", "storage"])?.contains("unset"));
+    ensure!(cluster.run_conclavectl(0, &["quota", "storage"])?.contains("unset"));
     ensure!(cluster.rejected(0, &["put", "k", "v"])?.contains("space exceeded"));
-    run(&cluster, 0, &["quota", "storage", "1GiB"])?;
+    cluster.run_conclavectl(0, &["quota", "storage", "1GiB"])?;
     cluster.ctl(0, &["alarm", "disarm"])?;
     uses_cluster_quota(&cluster, 0).await?;
     for (size, error) in
         [("8", "would stop writes"), ("unset", "would stop writes"), ("0", "ambiguous"), ("8GB", "GiB")]
     {
-        let refused = run(&cluster, 0, &["quota", "storage", size]);
+        let refused = cluster.run_conclavectl(0, &["quota", "storage", size]);
         ensure!(refused.as_ref().is_err_and(|found| found.to_string().contains(error)), "{size}: {refused:?}");
     }
 
     let backup = cluster.dir().join("backup").display().to_string();
-    run(&cluster, 0, &["snapshot", "save", &backup])?;
+    cluster.run_conclavectl(0, &["snapshot", "save", &backup])?;
     cluster.kill(0)?;
     let member = &cluster.members[0];
     std::fs::remove_dir_all(&member.data_dir)?;
     let data_dir = format!("--data-dir={}", member.data_dir.display());
     let initial = format!("--initial-cluster={}", cluster.initial_cluster([0]));
     let peer_url = format!("--initial-advertise-peer-urls={}", member.peer_url());
-    run(&cluster, 0, &["snapshot", "restore", &backup, "--name=m1", &data_dir, &initial, &peer_url])?;
+    cluster.run_conclavectl(0, &["snapshot", "restore", &backup, "--name=m1", &data_dir, &initial, &peer_url])?;
     cluster.start_member(0).await?;
     uses_cluster_quota(&cluster, 0).await?;
 
@@ -57,9 +50,9 @@ async fn the_storage_quota_survives_restarts_snapshots_and_restores() -> Result<
     cluster.wait_for_log(replica, "installed snapshot").await?;
     uses_cluster_quota(&cluster, replica).await?;
 
-    run(&cluster, replica, &["quota", "storage", "unlimited"])?;
-    ensure!(run(&cluster, 0, &["quota", "storage", "-w", "json"])?.trim() == r#"{"storage_bytes":-1}"#);
-    run(&cluster, 0, &["quota", "storage", "unset", "--force"])?;
+    cluster.run_conclavectl(replica, &["quota", "storage", "unlimited"])?;
+    ensure!(cluster.run_conclavectl(0, &["quota", "storage", "-w", "json"])?.trim() == r#"{"storage_bytes":-1}"#);
+    cluster.run_conclavectl(0, &["quota", "storage", "unset", "--force"])?;
     ensure!(cluster.rejected(0, &["put", "k", "v"])?.contains("space exceeded"));
     Ok(())
 }

@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use conclave_net::tls::{TlsFlags, TrustPolicy, client_config};
 use conclave_tests::{
-    client::{Client, TIMEOUT},
+    client::{Client, TIMEOUT, connect_tcp},
     cluster::{eventually, wait_converged},
     pki::{CertOptions, CertificateAuthority, Issued},
     process::{Kind, Options, Server, free_ports},
@@ -198,8 +198,7 @@ impl Flood {
                 thread::spawn(move || {
                     while !stop.load(Relaxed) {
                         let begin = || -> std::io::Result<()> {
-                            let mut stream = TcpStream::connect(member)?;
-                            stream.set_read_timeout(Some(TIMEOUT))?;
+                            let mut stream = connect_tcp(member, TIMEOUT)?;
                             stream.write_all(&words)?;
                             stream.read_exact(&mut [0; 5])
                         };

@@ -10,8 +10,9 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
-    drop_in::{Started, get, retry_until_ok},
+    drop_in::{Started, retry_until_ok},
     etcdctl::Bare,
+    http1::get,
     process::{Kind, Options, Server, free_ports, root, run_to_end},
 };
 
@@ -26,16 +27,10 @@ pub(super) fn install(name: &str) -> Result<PathBuf> {
     Ok(String::from_utf8(output.stdout)?.trim().into())
 }
 
-fn ctl(server: &Server, arguments: &[&str]) -> Result<String> {
-    let printed = Bare::new(server.client).run(arguments, "")?;
-    ensure!(printed.success, "{printed:?}");
-    Ok(printed.out)
-}
-
-pub(super) fn await_status(address: SocketAddr, path: &str, status: &str) -> Result<()> {
+pub(super) fn await_status(address: SocketAddr, path: &str, expected: u16) -> Result<()> {
     retry_until_ok(|| {
-        let (head, body) = get(address, path)?;
-        ensure!(head.split(' ').nth(1) == Some(status), "{path}: {head}\n{body}");
+        let (status, body) = get(address, path)?;
+        ensure!(status == expected, "{path}: {status}\n{body}");
         Ok(())
     })
 }
@@ -71,7 +66,8 @@ fn coredns_resolves_stored_records() -> Result<()> {
     let socket = UdpSocket::bind("127.0.0.1:0")?;
     socket.set_read_timeout(Some(Duration::from_secs(30)))?;
     for last in [1, 2] {
-        ctl(&server, &["put", "/skydns/test/web", &format!("{{\"host\":\"192.0.2.{last}\"}}")])?;
+        Bare::new(server.client)
+            .succeed(["put", "/skydns/test/web", &format!("{{\"host\":\"192.0.2.{last}\"}}")], "")?;
         socket.send_to(QUERY, dns)?;
         let mut response = [0; 512];
         let length = socket.recv(&mut response)?;
@@ -86,15 +82,16 @@ fn traefik_follows_stored_routes() -> Result<()> {
     let (mut traefik, server) =
         (Command::new(install("traefik")?), Server::start(Kind::Conclave, &Options::default())?);
     let (web, _) = free_ports()?;
-    ctl(&server, &["put", "traefik/http/services/s/loadbalancer/servers/0/url", &server.url()])?;
-    ctl(&server, &["put", "traefik/http/routers/r/service", "s"])?;
+    Bare::new(server.client)
+        .succeed(["put", "traefik/http/services/s/loadbalancer/servers/0/url", &server.url()], "")?;
+    Bare::new(server.client).succeed(["put", "traefik/http/routers/r/service", "s"], "")?;
     traefik.args([format!("--entrypoints.web.address={web}"), format!("--providers.etcd.endpoints={}", server.client)]);
     traefik.args(["--global.checknewversion=false", "--global.sendanonymoususage=false"]);
     let _traefik = Started::new(traefik)?;
     for (routed, unrouted) in [("/version", "/health"), ("/health", "/version")] {
-        ctl(&server, &["put", "traefik/http/routers/r/rule", &format!("Path(`{routed}`)")])?;
-        await_status(web, routed, "200")?;
-        await_status(web, unrouted, "404")?;
+        Bare::new(server.client).succeed(["put", "traefik/http/routers/r/rule", &format!("Path(`{routed}`)")], "")?;
+        await_status(web, routed, 200)?;
+        await_status(web, unrouted, 404)?;
     }
     Ok(())
 }
@@ -138,16 +135,16 @@ fn patroni_fails_over_when_the_leaders_lease_expires() -> Result<()> {
     let (program, dir) = (install("patroni")?, tempfile::tempdir()?);
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let store = serde_json::json!({ "host": server.client });
-    let leader = || ctl(&server, &["get", "/service/db/leader", "--print-value-only"]);
+    let leader = || Bare::new(server.client).succeed(["get", "/service/db/leader", "--print-value-only"], "");
     let (mut first, _) = start_patroni(&program, dir.path(), "first", "etcd3", &store)?;
     first.until("the leader with the lock")?;
     let (mut second, api) = start_patroni(&program, dir.path(), "second", "etcd3", &store)?;
     second.until("a secondary, and following a leader")?;
-    await_status(api, "/replica?lag=1kB", "200")?;
+    await_status(api, "/replica?lag=1kB", 200)?;
     assert_eq!(leader()?, "first\n");
     drop(first);
     second.until("promoted self to leader")?;
-    await_status(api, "/primary", "200")?;
+    await_status(api, "/primary", 200)?;
     assert_eq!(leader()?, "second\n");
     Ok(())
 }

@@ -10,7 +10,7 @@ use conclave_tests::{
     cluster::Cluster,
     drop_in::{Started, retry_until_ok},
     etcdctl::Bare,
-    process::{Kind, free_ports, peers, run_to_end},
+    process::{Kind, free_ports, peers, run_to_end, stdout_of},
     secured::TestCerts,
 };
 use serde_json::Value;
@@ -27,9 +27,8 @@ fn ctl(cluster: &Cluster, n: usize, command: &str) -> Result<String> {
     if cluster.members[n].scheme == "https" {
         arguments.extend([secure.as_str(), "--insecure-skip-tls-verify"]);
     }
-    let printed = Bare::new(cluster.members[n].client).run(&arguments, "\nput t1 1\nput t2 2\n\n\n")?;
-    ensure!(printed.success, "{command}: {printed:?}\n{}", cluster.logs());
-    Ok(printed.out)
+    let output = Bare::new(cluster.members[n].client).succeed(arguments, "\nput t1 1\nput t2 2\n\n\n");
+    output.map_err(|error| anyhow::anyhow!("{error}\n{}", cluster.logs()))
 }
 
 fn etcd_cluster(size: usize) -> Result<Cluster> {
@@ -210,8 +209,7 @@ fn three_members_start_after_etcdutl_restore() -> Result<()> {
         restore.args(["snapshot", "restore", "--bump-revision=1000", "--mark-compacted"]).arg(&snapshot);
         restore
             .args(server.get_args().filter(|flag| shared.iter().any(|name| flag.to_string_lossy().starts_with(name))));
-        let ended = run_to_end(restore)?;
-        ensure!(ended.status.success(), "{ended:?}");
+        stdout_of(restore)?;
     }
     cluster.start_members(&ALL)?;
     for n in ALL {
@@ -329,8 +327,7 @@ fn a_transaction_that_only_older_releases_permit_is_not_dropped() -> Result<()> 
     let before = fs::read(&database)?;
     cluster.start_members(&[0])?;
     let arguments = ["txn", "--user=u:p", "--dial-timeout=30s", "--command-timeout=30s"];
-    let printed = Bare::new(cluster.members[0].client).run(&arguments, "\nput blind 1 --prev-kv\n\n\n")?;
-    ensure!(printed.success, "{printed:?}");
+    Bare::new(cluster.members[0].client).succeed(arguments, "\nput blind 1 --prev-kv\n\n\n")?;
     cluster.kill(0)?;
     fs::write(&database, before)?;
     cluster.kind = Kind::Conclave;

@@ -21,7 +21,7 @@ async fn conclavectl_matches_etcdctl() -> Result<()> {
 #[test]
 fn snapshots_are_saved_and_verified() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
-    let (theirs, ours) = (Bare::new(server.client), Bare::new(server.client).by(conclavectl()?));
+    let (theirs, ours) = (Bare::new(server.client), Bare::conclavectl(server.client)?);
     // More than one chunk, and values that do not compress.
     for key in ["a", "b", "c"] {
         let value: String = (0..40_000_u64).map(|n| char::from(b'a' + (n * n % 23) as u8)).collect();
@@ -53,7 +53,7 @@ async fn a_dead_member_is_replaced_from_the_command_line() -> Result<()> {
     let mut cluster = Cluster::bootstrap(Kind::Conclave, 3, &[]).await?;
     let leader = cluster.leader().await?;
     let (old, through) = ((leader + 1) % 3, (leader + 2) % 3);
-    let ours = Bare::new(cluster.members[through].client).by(conclavectl()?);
+    let ours = Bare::conclavectl(cluster.members[through].client)?;
     let ids = [cluster.has_started(leader, old).await?, cluster.has_started(leader, through).await?];
     let [old_id, through_id] = ids.map(|id| format!("{id:x}"));
     eventually("three healthy voters", async || {

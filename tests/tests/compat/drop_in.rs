@@ -12,11 +12,12 @@ use anyhow::{Result, ensure};
 use conclave_tests::{
     cluster::Cluster,
     command_lines::{BITNAMI_ONLY_VARIABLES, Kubeadm, bitnami},
-    drop_in::{Program, Started, Stream, file_with, get, retry_until_ok, send_request},
+    drop_in::{Program, Started, Stream, file_with, retry_until_ok},
     etcdctl::Bare,
+    http1::{Connection, get},
     names::Names,
     pki,
-    process::{Kind, basic_flags, free_ports, root, run_to_end},
+    process::{Kind, basic_flags, free_ports, root, run_to_end, stdout_of},
     secured::{Ctl, TestCerts},
 };
 
@@ -51,8 +52,8 @@ fn kubeadm_flags_and_probes_work() -> Result<()> {
         let mut server = program.start(&node.args, [])?;
         server.until(READY)?;
         for path in ["/livez", "/readyz"] {
-            let (head, body) = get(node.metrics, path)?;
-            assert!(head.starts_with("HTTP/1.1 200"), "{}: {path}: {head}\n{body}", kind.name());
+            let (status, body) = get(node.metrics, path)?;
+            assert_eq!(status, 200, "{}: {path}: {status}\n{body}", kind.name());
         }
         for client in node.clients {
             let ctl = Ctl::new(client, &node.certs, Some(&node.health));
@@ -235,9 +236,7 @@ fn version_and_help_match_etcd() -> Result<()> {
             let mut command: Command = program.command();
             // Neither flag reads the environment.
             command.arg(flag).env("ETCD_CONFIG_FILE", "/none");
-            let ended = run_to_end(command)?;
-            ensure!(ended.status.success(), "{flag}: {ended:?}");
-            Ok(ended.stdout)
+            stdout_of(command)
         };
         let version = run("--version")?;
         let names: Vec<&str> = version.lines().filter_map(|line| line.split(": ").next()).collect();
@@ -336,15 +335,12 @@ fn cors_and_host_checks_match_etcd() -> Result<()> {
             ("OPTIONS", "/v3/kv/txn", "known.example", "http://b.example:80"),
             ("POST", "/v3/kv/txn", "stranger.example", "http://a.example:80"),
         ] {
-            let request =
-                format!("{method} {path} HTTP/1.1\r\nHost: {host}\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n");
-            let (head, _) = send_request(TcpStream::connect(client)?, &request)?;
-            let mut lines = head.lines();
-            let status = lines.next().unwrap_or_default().to_owned();
-            let mut fields: Vec<_> =
-                lines.map(str::to_lowercase).filter(|line| line.starts_with("access-control")).collect();
+            let headers = [("Host", host), ("Origin", origin), ("Connection", "close")];
+            let response = Connection::new(TcpStream::connect(client)?).call(method, path, &headers, "")?;
+            let lines = response.headers.iter().map(|line| line.to_lowercase());
+            let mut fields: Vec<_> = lines.filter(|line| line.starts_with("access-control")).collect();
             fields.sort();
-            heads.push((kind, path, host, status, fields));
+            heads.push((kind, path, host, response.status_line, fields));
         }
     }
     let (etcd, conclave) = heads.split_at(7);
@@ -361,8 +357,7 @@ fn members_bootstrap_through_a_discovery_cluster() -> Result<()> {
     let (endpoint, peer) = free_ports()?;
     let mut serving = registry.start(&basic_flags(&registry.at("data"), endpoint, peer), [])?;
     serving.until(READY)?;
-    let size = Bare::new(endpoint).run(&["put", "/_etcd/registry/t0ken/_config/size", "3"], "")?;
-    ensure!(size.success, "{size:?}");
+    Bare::new(endpoint).succeed(["put", "/_etcd/registry/t0ken/_config/size", "3"], "")?;
     let mut members = Vec::new();
     for number in 0..4 {
         let program = Program::new(Kind::Conclave)?;
@@ -403,7 +398,7 @@ fn profiling_is_off_unless_enabled() -> Result<()> {
         let mut args = basic_flags(&program.at("data"), client, peer);
         let mut plain = program.start(&args, [])?;
         plain.until(READY)?;
-        assert!(get(client, "/debug/pprof/cmdline")?.0.starts_with("HTTP/1.1 404"), "{}", kind.name());
+        assert_eq!(get(client, "/debug/pprof/cmdline")?.0, 404, "{}", kind.name());
         stop(plain)?;
         args.push("--enable-pprof".to_owned());
         let mut server = program.start(&args, [])?;
@@ -520,11 +515,10 @@ fn http_can_use_a_separate_port() -> Result<()> {
         let mut server = program.start(&args, [])?;
         server.until(READY)?;
         serves(client)?;
-        let (head, body) = retry_until_ok(|| get(http, "/health"))?;
-        assert!(head.starts_with("HTTP/1.1 200") && body.contains("true"), "{}: {head}", kind.name());
+        let (status, body) = retry_until_ok(|| get(http, "/health"))?;
+        assert!(status == 200 && body.contains("true"), "{}: {status}", kind.name());
         // etcd closes HTTP connections on the gRPC port.
-        let response = get(client, "/health").map(|(head, _)| head);
-        assert!(!response.is_ok_and(|head| head.starts_with("HTTP/1.1 200")), "{}", kind.name());
+        assert!(!get(client, "/health").is_ok_and(|(status, _)| status == 200), "{}", kind.name());
         let put = Bare::new(http).run(&["put", "a", "2", "--command-timeout=1s"], "")?;
         assert!(!put.success, "{}: {put:?}", kind.name());
     }

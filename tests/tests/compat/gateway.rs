@@ -1,18 +1,13 @@
 //! Sends the same HTTP requests to both JSON gateways and compares status, headers and every field.
 
-use std::{
-    fs,
-    io::{BufRead, BufReader, Read, Write},
-    net::{SocketAddr, TcpStream},
-    process::Command,
-};
+use std::{fs, io::BufReader, net::TcpStream, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use conclave_tests::{
-    client::TIMEOUT,
+    client::{TIMEOUT, connect_tcp},
     drop_in::retry_until_ok,
-    json::{HttpResponse, post, send_request},
+    http1::{Connection, Response, get, post, send_request},
     pki::{self, CertOptions, CertificateAuthority},
     process::{Kind, Options, Server, free_ports, peers, root},
 };
@@ -102,11 +97,11 @@ impl Pair {
 }
 
 /// Returns the headers that describe the body.
-fn content_headers<S>(response: &HttpResponse<S>) -> Vec<String> {
-    let is_relevant = |line: &&String| {
+fn content_headers<R>(response: &Response<R>) -> Vec<String> {
+    let is_relevant = |line: &String| {
         ["content-type:", "www-authenticate:", "grpc-", "trailer"].iter().any(|start| line.starts_with(start))
     };
-    let mut lines: Vec<_> = response.head.iter().filter(is_relevant).cloned().collect();
+    let mut lines: Vec<_> = response.headers.iter().map(|line| line.to_lowercase()).filter(is_relevant).collect();
     lines.sort();
     lines
 }
@@ -362,39 +357,23 @@ fn streams_match_etcd() -> Result<()> {
 }
 
 /// A streamed HTTP/1.1 response.
-struct Chunks(BufReader<TcpStream>);
+struct Chunks(Response<BufReader<TcpStream>>);
 
 impl Chunks {
     fn post(server: &Server, path: &str, body: &Value) -> Result<Self> {
-        let body = body.to_string();
-        let mut stream = TcpStream::connect(server.client)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        let request =
-            format!("POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-        stream.write_all(request.as_bytes())?;
-
-        let mut reader = BufReader::new(stream);
-        let head: Vec<_> = (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-        ensure!(head.iter().any(|line| line.ends_with("chunked")), "{head:?}");
-        Ok(Self(reader))
+        Connection::new(connect_tcp(server.client, TIMEOUT)?).call("POST", path, &[], &body.to_string()).map(Self)
     }
 
     /// Parses the next chunk as exactly one message. etcd may send a message's line break in a chunk of its own.
     fn message(&mut self) -> Result<Option<Value>> {
-        loop {
-            let mut line = String::new();
-            self.0.read_line(&mut line)?;
-            let length = usize::from_str_radix(line.trim(), 16)?;
-            if length == 0 {
-                return Ok(None);
-            }
-            let mut chunk = vec![0; length + "\r\n".len()];
-            self.0.read_exact(&mut chunk)?;
+        while let Some(chunk) = self.0.chunk()? {
             if !chunk.trim_ascii().is_empty() {
-                let message = serde_json::from_slice(&chunk).with_context(|| format!("a chunk of {length} bytes"))?;
+                let message =
+                    serde_json::from_slice(&chunk).with_context(|| format!("a chunk of {} bytes", chunk.len()))?;
                 return Ok(Some(plain(message, VOLATILE_FIELDS)));
             }
         }
+        Ok(None)
     }
 }
 
@@ -603,10 +582,6 @@ fn certificates_do_not_authenticate_gateway_calls() -> Result<()> {
     Ok(())
 }
 
-fn health(address: SocketAddr) -> Result<u16> {
-    Ok(send_request(TcpStream::connect(address)?, "GET", "/health", &[], "")?.status)
-}
-
 #[test]
 fn a_disabled_gateway_returns_404() -> Result<()> {
     let pair = Pair::start(&["--enable-grpc-gateway=false"])?;
@@ -618,7 +593,7 @@ fn a_disabled_gateway_returns_404() -> Result<()> {
             "{}",
             server.kind.name()
         );
-        assert_eq!(health(server.client)?, 200);
+        assert_eq!(get(server.client, "/health")?.0, 200);
     }
     Ok(())
 }
@@ -630,7 +605,7 @@ fn the_gateway_follows_the_separate_http_port() -> Result<()> {
         let (http, _) = free_ports()?;
         let flags = vec![format!("--listen-client-http-urls=http://{http}")];
         let server = Server::start(kind, &Options { flags, ..Options::default() })?;
-        retry_until_ok(|| health(http))?;
+        retry_until_ok(|| get(http, "/health"))?;
         let put = r#"{"key": "YQ==", "value": "MQ=="}"#;
         assert_eq!(post(http, "/v3/kv/put", &[], put)?.status, 200, "{}", kind.name());
         let read = post(http, "/v3/kv/range", &[], r#"{"key": "YQ=="}"#)?.value()?;
@@ -641,7 +616,7 @@ fn the_gateway_follows_the_separate_http_port() -> Result<()> {
             "{}: the gateway is served on the gRPC port",
             kind.name()
         );
-        let metrics = send_request(TcpStream::connect(http)?, "GET", "/metrics", &[], "")?.text()?;
+        let (_, metrics) = get(http, "/metrics")?;
         let counted = metrics.lines().any(|line| {
             line.starts_with("grpc_server_handled_total{") && line.contains("\"Put\"") && line.ends_with("} 1")
         });

@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
-    drop_in::{Program, get},
+    drop_in::Program,
     etcdctl::Bare,
+    http1::get,
     http2::{Connection, DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, RST_STREAM},
     pki,
     process::{Kind, Options, Server, basic_flags, free_ports},

@@ -1,10 +1,7 @@
 //! Tests alarms, the quota, downgrades and automatic compaction through `etcdctl` and probes, against etcd and on three
 //! members.
 
-use std::{
-    io::{Read, Write},
-    net::{SocketAddr, TcpStream},
-};
+use std::net::{SocketAddr, TcpStream};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -13,6 +10,7 @@ use conclave_tests::{
     cluster::{Cluster, Layout, eventually},
     corruption::tamper,
     etcdctl::{Ctl, FORMATS, Printed},
+    http1::Connection,
     process::{Kind, Options, Server, run_to_end},
 };
 use conclave_wire::etcdserverpb::{self as pb, alarm_request::AlarmAction};
@@ -103,12 +101,8 @@ fn without_spaces(text: &str) -> String {
 
 /// Status line and body.
 fn get(address: SocketAddr, path: &str) -> Result<String> {
-    let mut stream = TcpStream::connect(address)?;
-    write!(stream, "GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n")?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    let (head, body) = response.split_once("\r\n\r\n").context("malformed HTTP response")?;
-    Ok(format!("{}\n{body}", head.lines().next().unwrap_or_default()))
+    let response = Connection::new(TcpStream::connect(address)?).get(address, path)?;
+    Ok(format!("{}\n", response.status_line) + &response.text()?)
 }
 
 /// Compares typical requests while an alarm is active.

@@ -1,12 +1,12 @@
 //! Compares `/metrics` of three-member etcd and Conclave clusters with the table in `docs/etcd-compatibility.md`.
 
-use std::{collections::BTreeMap, fs, net::TcpStream};
+use std::{collections::BTreeMap, fs};
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
-    json::send_request,
+    http1::get,
     process::{Kind, root},
 };
 use conclave_wire::etcdserverpb as pb;
@@ -45,7 +45,7 @@ async fn scrape_leader(kind: Kind) -> Result<Families> {
     let alarm = |action| pb::AlarmRequest { action, member_id: 1, alarm: pb::AlarmType::Nospace.into() };
     client.maintenance.alarm(alarm(pb::alarm_request::AlarmAction::Activate.into())).await?;
     eventually("peer round trip", async || {
-        let page = |path| send_request(TcpStream::connect(leader.client)?, "GET", path, &[], "")?.text();
+        let page = |path| get(leader.client, path).map(|(_, page)| page);
         ["/health", "/livez", "/readyz"].into_iter().try_for_each(|probe| page(probe).map(|_| ()))?;
         let text = page("/metrics")?;
         ensure!(text.contains("etcd_network_peer_round_trip_time_seconds_bucket"), "none yet");

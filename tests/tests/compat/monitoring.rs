@@ -1,13 +1,11 @@
 //! The same work gives the same metric values and log phrases as in etcd.
 
-use std::net::TcpStream;
-
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     cluster::Cluster,
     drop_in::{Program, Started},
     etcdctl::Bare,
-    json::send_request,
+    http1::get,
     process::{Kind, basic_flags, free_ports},
     secured::TestCerts,
 };
@@ -40,11 +38,7 @@ fn samples_after_work(kind: Kind) -> Result<Vec<String>> {
     let mut server = program.start(&basic_flags(&program.at("data"), client, peer), [])?;
     ensure!(server.until("starting an etcd server")?.contains("\"max-request-bytes\":1572864"));
     server.until("serving client traffic insecurely")?;
-    let run = |command: &str| {
-        let printed = Bare::new(client).run(&command.split(' ').collect::<Vec<_>>(), "\nput c 3\nput d 4\n\n\n")?;
-        ensure!(printed.success, "{command}: {printed:?}");
-        Ok(printed.out)
-    };
+    let run = |command: &str| Bare::new(client).succeed(command.split(' '), "\nput c 3\nput d 4\n\n\n");
     let granted = run("lease grant 600")?;
     let lease = granted.split(' ').nth(1).context("a lease ID")?;
     let script = format!(
@@ -52,7 +46,7 @@ fn samples_after_work(kind: Kind) -> Result<Vec<String>> {
     );
     script.split(", ").chain(["put e 5", "role add r", "compact 7"]).try_for_each(|command| run(command).map(drop))?;
     server.until("finished scheduled compaction")?;
-    let page = send_request(TcpStream::connect(client)?, "GET", "/metrics", &[], "")?.text()?;
+    let (_, page) = get(client, "/metrics")?;
     let value = |prefix: &str| page.lines().find(|line| line.starts_with(prefix))?.rsplit(' ').next();
     SAMPLES.iter().map(|prefix| Ok(format!("{prefix} {}", value(prefix).context(*prefix)?))).collect()
 }

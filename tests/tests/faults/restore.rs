@@ -156,8 +156,7 @@ async fn one_member_is_restored_from_a_backup() -> Result<()> {
     let before = fill(&cluster.members[0].url()).await?;
     let backup = dir.path().join("backup");
     // etcdctl can save the snapshot too.
-    let saved = Bare::new(cluster.members[0].client).run(&["snapshot", "save", &backup.display().to_string()], "")?;
-    ensure!(saved.success, "{saved:?}");
+    Bare::new(cluster.members[0].client).succeed(["snapshot", "save", &backup.display().to_string()], "")?;
     let args = restore(&cluster, 0, &backup.display().to_string(), "t");
     let text = assert_rejected(&words(&args))?;
     ensure!(text.contains("already in use"), "{text}");

@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 use conclave_tests::{
-    client::{Client, TIMEOUT},
+    client::{Client, TIMEOUT, connect_tcp},
     cluster::{Cluster, eventually},
     http2::{self, Connection, END_HEADERS},
     pki::{CertOptions, CertificateAuthority},
@@ -308,8 +308,7 @@ fn unread_responses(implementation: &str) -> Result<()> {
 async fn oversized_headers_are_rejected() -> Result<()> {
     let fixture = Fixture::open("http", &["--max-header-bytes=8192"])?;
     for (name, address) in fixture.all {
-        let mut stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
+        let mut stream = connect_tcp(address, TIMEOUT)?;
         // Use one write, because the server responds and closes before the request ends.
         let request = format!("GET /version HTTP/1.1\r\nhost: x\r\nx: {}\r\n\r\n", "a".repeat(8_200));
         stream.write_all(request.as_bytes())?;

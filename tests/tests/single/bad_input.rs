@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::{Read, Write},
-    net::{TcpListener, TcpStream},
+    net::TcpListener,
     os::unix::fs::PermissionsExt,
     path::Path,
     process::Command,
@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use conclave_tests::{
-    client::Client,
+    client::{Client, connect_tcp},
     process::{CommandOutput, Kind, Options, Server, basic_flags, free_ports, run_to_end},
 };
 use conclave_wire::etcdserverpb::{self as pb, request_op::Request};
@@ -233,8 +233,7 @@ async fn garbage_on_the_client_port_does_no_harm() -> Result<()> {
         long.clone(),
     ];
     for case in &cases {
-        let mut stream = TcpStream::connect(server.client)?;
-        stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+        let mut stream = connect_tcp(server.client, Duration::from_secs(10))?;
         // The server may close before all of it is written.
         let _ = stream.write_all(case);
         let _ = stream.shutdown(std::net::Shutdown::Write);

@@ -8,7 +8,7 @@ use conclave_tests::{
     drop_in::Program,
     etcdctl::Bare,
     pki::{CertOptions, CertificateAuthority, get},
-    process::{Kind, Options, Server, conclavectl, free_ports},
+    process::{Kind, Options, Server, free_ports},
 };
 use conclave_wire::conclave::admin::v1 as admin;
 use ring::digest::{SHA256, digest};
@@ -55,7 +55,7 @@ async fn the_reported_certificate_is_the_presented_one() -> Result<()> {
     fs::write(&served.key, key)?;
     let half = reported_certificate(&server).await?;
     ensure!(half.sha256 == first.sha256 && half.trouble.contains("the key does not match --cert-file"), "{half:?}");
-    let ctl = Bare::new(client).by(conclavectl()?);
+    let ctl = Bare::conclavectl(client)?;
     let printed = ctl.run(&["cluster", "certificates"], "")?;
     ensure!(printed.out.contains("cannot load the current certificate files: --key-file"), "{printed:?}");
 

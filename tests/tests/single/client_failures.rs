@@ -9,7 +9,7 @@ use conclave_tests::{
     client::{Client as Stubs, in_time},
     cluster::eventually,
     etcdctl::Bare,
-    process::{Kind, Options, Server, conclavectl},
+    process::{Kind, Options, Server},
     proxy::Proxy,
     secured::{TestCerts, secure},
 };
@@ -128,7 +128,7 @@ async fn tls_is_configured_from_pem_files() -> Result<()> {
 async fn a_health_check_publishes_only_keys_its_user_may_write() -> Result<()> {
     let flags = ["--health-checks-targets=127.0.0.0/8", "--bcrypt-cost=4"].map(str::to_owned).to_vec();
     let server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
-    let ctl = Bare::new(server.client).by(conclavectl()?);
+    let ctl = Bare::conclavectl(server.client)?;
     for line in [
         "user add a:b",
         "role add r",
@@ -158,7 +158,7 @@ async fn the_watch_command_logs_in_again_after_a_restart() -> Result<()> {
     let mut cluster =
         conclave_tests::cluster::Cluster::unproxied(Kind::Conclave, 1, vec!["--bcrypt-cost=4".to_owned()])?;
     guard(cluster.members[0].server.as_ref().expect("the member is not running")).await?;
-    let ctl = Bare::new(cluster.members[0].client).by(conclavectl()?);
+    let ctl = Bare::conclavectl(cluster.members[0].client)?;
     let watch = ctl.follow(&["--user=root:secret", "watch", "k", "--rev=1"])?;
     ctl.run(&["--user=root:secret", "put", "k", "before"], "")?;
     watch.until("before")?;

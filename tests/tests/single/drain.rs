@@ -5,7 +5,7 @@ use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, eventually},
     etcdctl::Bare,
-    process::{Kind, Options, Server, conclavectl},
+    process::{Kind, Options, Server},
 };
 use conclave_wire::{conclave::admin::v1::DrainRequest, etcdserverpb as pb, v3lockpb::LockRequest};
 
@@ -15,7 +15,7 @@ use crate::proxies;
 fn etcd_clients_are_served_and_root_can_log_in_to_undo() -> Result<()> {
     let flags = vec!["--bcrypt-cost=4".to_owned()];
     let server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
-    let ctl = Bare::new(server.client).by(conclavectl()?);
+    let ctl = Bare::conclavectl(server.client)?;
     ensure!(ctl.run(&["user", "add", "root:pw"], "")?.success && ctl.run(&["auth", "enable"], "")?.success);
     let proxy = proxies::start(Kind::Conclave, "grpc-proxy", &server.client.to_string(), &[])?;
     ensure!(ctl.run(&["--user=root:pw", "cluster", "drain"], "")?.success);
@@ -23,13 +23,11 @@ fn etcd_clients_are_served_and_root_can_log_in_to_undo() -> Result<()> {
     for address in [server.client, proxy.address] {
         for command in ["put key value", "get key", "lock name true"] {
             let line = format!("--user=root:pw {command}");
-            let printed = Bare::new(address).run(&line.split(' ').collect::<Vec<_>>(), "")?;
-            ensure!(printed.success, "{command} at {address}: {printed:?}");
+            Bare::new(address).succeed(line.split(' '), "")?;
         }
     }
 
-    let undone = ctl.run(&["--user=root:pw", "cluster", "drain", "--undo"], "")?;
-    ensure!(undone.success, "{undone:?}");
+    ctl.succeed(["--user=root:pw", "cluster", "drain", "--undo"], "")?;
     Ok(())
 }
 

@@ -1,10 +1,9 @@
 //! The memory budget: large results arrive whole, and clients that do not read cannot exhaust a member.
 
-use std::io::{Read, Write};
-
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::{Client, TIMEOUT},
+    http1::post,
     http2::{self, Connection},
     process::{Kind, Options, Server, peak_memory_mb},
 };
@@ -97,12 +96,8 @@ async fn a_response_that_cannot_be_streamed_names_its_limit() -> Result<()> {
 #[tokio::test]
 async fn the_gateway_returns_more_than_the_budget() -> Result<()> {
     let (server, _client) = member(&["--max-reply-bytes=4000000"], 17, 1_000_002).await?;
-    let (mut socket, mut response) = (std::net::TcpStream::connect(server.client)?, String::new());
-    socket.set_read_timeout(Some(TIMEOUT))?;
     let body = r#"{"key":"AA==","range_end":"AA=="}"#;
-    write!(socket, "POST /v3/kv/range HTTP/1.0\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{body}", body.len())?;
-    socket.read_to_string(&mut response)?;
-    let json: serde_json::Value = serde_json::from_str(response.split_once("\r\n\r\n").context("a body")?.1)?;
+    let json = post(server.client, "/v3/kv/range", &[("Host", "localhost")], body)?.value()?;
     ensure!(json["count"] == "17" && json["kvs"][16]["value"] == "EBAQ".repeat(333_334));
     Ok(())
 }

@@ -21,13 +21,7 @@ use crate::proxies;
 
 /// Runs etcdctl commands that must succeed, and returns the output of the last.
 fn etcdctl(server: &Server, lines: &[&str]) -> Result<String> {
-    let mut output = String::new();
-    for line in lines {
-        let printed = Bare::new(server.client).run(&line.split(' ').collect::<Vec<_>>(), "")?;
-        ensure!(printed.success, "{line}: {printed:?}");
-        output = printed.out;
-    }
-    Ok(output)
+    lines.iter().try_fold(String::new(), |_, line| Bare::new(server.client).succeed(line.split(' '), ""))
 }
 
 fn keys(server: &Server) -> Result<String> {
@@ -40,7 +34,7 @@ fn a_mirror_resumes_after_a_compaction_behind_either_proxy() -> Result<()> {
         let source = Server::start(Kind::Conclave, &Options::default())?;
         let destination = Server::start(Kind::Conclave, &Options::default())?;
         let proxy = proxies::start(kind, "grpc-proxy", &source.client.to_string(), &[])?;
-        let ctl = Bare::new(proxy.address).by(conclavectl()?);
+        let ctl = Bare::conclavectl(proxy.address)?;
         etcdctl(&source, &["put k/a 1"])?;
         ctl.follow(&["mirror", &destination.url()])?.until("following from revision 2")?;
 
@@ -67,7 +61,7 @@ async fn a_mirror_stops_when_the_source_behind_a_proxy_is_replaced() -> Result<(
 
     let destination = Server::start(Kind::Conclave, &Options::default())?;
     let proxy = proxies::start(Kind::Conclave, "grpc-proxy", &source.client.to_string(), &[])?;
-    let mirror = Bare::new(proxy.address).by(conclavectl()?).follow(&["mirror", &destination.url()])?;
+    let mirror = Bare::conclavectl(proxy.address)?.follow(&["mirror", &destination.url()])?;
     mirror.until("following from revision 2")?;
     etcdctl(&source, &["put k/b 1"])?;
     eventually("the copy of a watched put", async || {
@@ -99,7 +93,7 @@ fn a_user_that_cannot_read_the_checkpoint_does_not_mirror_a_cluster_onto_itself(
     );
     let proxy = proxies::start(Kind::Etcd, "grpc-proxy", &server.client.to_string(), &[])?;
     for source in [server.client, proxy.address] {
-        let printed = Bare::new(source).by(conclavectl()?).run(&line.split(' ').collect::<Vec<_>>(), "")?;
+        let printed = Bare::conclavectl(source)?.run(&line.split(' ').collect::<Vec<_>>(), "")?;
         ensure!(!printed.success && format!("{printed:?}").contains("its own copies"), "{printed:?}");
     }
     Ok(())
@@ -112,8 +106,7 @@ async fn the_checkpoint_of_a_quiet_prefix_keeps_up_with_the_source() -> Result<(
         let source = Server::start(kind, &Options { flags, ..Options::default() })?;
         let destination = Server::start(Kind::Conclave, &Options::default())?;
         etcdctl(&source, &["put k/a 1"])?;
-        let mirror =
-            Bare::new(source.client).by(conclavectl()?).follow(&["mirror", &destination.url(), "--prefix=k/"])?;
+        let mirror = Bare::conclavectl(source.client)?.follow(&["mirror", &destination.url(), "--prefix=k/"])?;
         mirror.until("following from revision 2")?;
 
         let writer = conclave_client::Options::new([source.url()]).connect().await?;
@@ -137,7 +130,7 @@ async fn the_checkpoint_of_a_quiet_prefix_keeps_up_with_the_source() -> Result<(
 /// Starts a member that admits one write per second under `k/`.
 async fn start_with_write_quota() -> Result<Server> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
-    ensure!(Bare::new(server.client).by(conclavectl()?).run(&["quota", "set", "k/", "--writes=1"], "")?.success);
+    Bare::conclavectl(server.client)?.succeed(["quota", "set", "k/", "--writes=1"], "")?;
     let writer = conclave_client::Options::new([server.url()]).connect().await?;
     eventually("the member to load the quota", async || {
         writer.put("k/a", "").await?;
@@ -160,8 +153,7 @@ async fn a_mirror_slows_down_for_a_write_quota_that_covers_its_checkpoint() -> R
         "mirror {} --max-txn-ops=3 --checkpoint-key=k/checkpoint --overwrite --finish --quiet-period=0",
         destination.url()
     );
-    let printed = Bare::new(source.client).by(conclavectl()?).run(&line.split(' ').collect::<Vec<_>>(), "")?;
-    ensure!(printed.success, "{printed:?}");
+    Bare::conclavectl(source.client)?.succeed(line.split(' '), "")?;
     assert_eq!(keys(&destination)?, "k/a k/b k/c k/d");
     Ok(())
 }
@@ -185,10 +177,8 @@ async fn leased_keys_outlive_a_last_copy_that_takes_longer_than_their_ttl() -> R
         etcdctl(&source, &[&format!("put {key} 1 --lease={lease}")])?;
     }
 
-    let ctl = Bare::new(source.client).by(conclavectl()?);
-    let printed =
-        ctl.run(&["mirror", &destination.url(), "--max-txn-ops=2", "--overwrite", "--finish", "--quiet-period=0"], "")?;
-    ensure!(printed.success, "{printed:?}");
+    let ctl = Bare::conclavectl(source.client)?;
+    ctl.succeed(["mirror", &destination.url(), "--max-txn-ops=2", "--overwrite", "--finish", "--quiet-period=0"], "")?;
     for (lease, key) in leased_keys {
         assert_eq!(reader.lease_keys(lease).await?, [key]);
     }
@@ -208,10 +198,9 @@ async fn a_lock_keeps_its_holder_and_the_order_of_its_waiters() -> Result<()> {
         }
         etcdctl(&source, &["put k/2 changed --lease=2"])?;
 
-        let ctl = Bare::new(source.client).by(conclavectl()?);
+        let ctl = Bare::conclavectl(source.client)?;
         ctl.follow(&["mirror", &destination.url()])?.until("following from revision 5")?;
-        let printed = ctl.run(&["mirror", &destination.url(), "--finish", "--quiet-period=0"], "")?;
-        ensure!(printed.success, "{printed:?}");
+        ctl.succeed(["mirror", &destination.url(), "--finish", "--quiet-period=0"], "")?;
 
         let reader = conclave_client::Options::new([destination.url()]).connect().await?;
         let mut previous_revision = 0;
@@ -420,7 +409,7 @@ async fn the_last_copy_fails_if_a_client_changes_a_mirrored_key() -> Result<()> 
             start_slow_copy(&["mirror", "--overwrite", "--finish", "--quiet-period=0"]).await?;
         etcdctl(&source, &changes)?;
         let raise_quota = ["quota", "set", "k/", "--writes=100000"];
-        ensure!(Bare::new(destination.client).by(conclavectl()?).run(&raise_quota, "")?.success);
+        Bare::conclavectl(destination.client)?.succeed(raise_quota, "")?;
 
         let ended = copy.wait_with_output()?;
         ensure!(ended.status.success() == reported_key.is_none(), "{ended:?}");
@@ -429,7 +418,7 @@ async fn the_last_copy_fails_if_a_client_changes_a_mirrored_key() -> Result<()> 
 
         // Without its checkpoint, this run would need --overwrite.
         let again = ["mirror", &destination.url(), "--prefix=k/", "--finish", "--quiet-period=0"];
-        ensure!(Bare::new(source.client).by(conclavectl()?).run(&again, "")?.success);
+        Bare::conclavectl(source.client)?.succeed(again, "")?;
         assert_eq!(keys(&destination)?, keys(&source)?);
     }
     Ok(())
@@ -467,8 +456,7 @@ async fn the_last_copy_does_not_outwait_leases_that_it_cannot_renew() -> Result<
     etcdctl(&source, &["user add app:pw", "user grant-role app reader", "user add root:pw", "auth enable"])?;
 
     let finish = ["--user=app:pw", "mirror", &destination.url(), "--prefix=k/", "--finish", "--quiet-period=600"];
-    let printed = Bare::new(source.client).by(conclavectl()?).run(&finish, "")?;
-    ensure!(printed.success, "{printed:?}");
+    Bare::conclavectl(source.client)?.succeed(finish, "")?;
     assert_eq!(keys(&destination)?, "k/a");
     Ok(())
 }

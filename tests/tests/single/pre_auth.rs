@@ -8,7 +8,8 @@ use std::{
 use anyhow::{Result, ensure};
 use conclave_tests::{
     client::Client,
-    drop_in::{get, retry_until_ok},
+    drop_in::retry_until_ok,
+    http1::{Connection, get},
     pki::{self, Issued},
     process::{Kind, Server, free_ports},
     secured::{TestCerts, secure},
@@ -59,13 +60,7 @@ impl Member {
 
     /// Calls the JSON API without a certificate.
     fn post(&self, path: &str, body: &str) -> Result<String> {
-        let mut stream = pki::open(self.server.client, None)?;
-        let head = format!("host: localhost\r\nconnection: close\r\ncontent-length: {}", body.len());
-        write!(stream, "POST {path} HTTP/1.1\r\n{head}\r\n\r\n{body}")?;
-        let mut response = String::new();
-        let ended = stream.read_to_string(&mut response);
-        ensure!(!response.is_empty(), "no response: {ended:?}");
-        Ok(response)
+        Connection::new(pki::open(self.server.client, None)?).call("POST", path, &[], body)?.text()
     }
 }
 

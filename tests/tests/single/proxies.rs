@@ -8,8 +8,9 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::{Client, WatchResponses, in_time},
     cluster::{Cluster, eventually},
-    drop_in::{Program, Started, get},
+    drop_in::{Program, Started},
     etcdctl::Bare,
+    http1::get,
     names::Names,
     pki::CertOptions,
     process::{Kind, Options, Server, free_ports, peers, run_to_end},

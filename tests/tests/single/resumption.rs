@@ -1,15 +1,12 @@
 //! TLS sessions are never resumed, because a resumed handshake would accept a certificate that has expired since.
 
-use std::{
-    io::{Read, Write},
-    net::TcpStream,
-    sync::Arc,
-};
+use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use conclave_net::tls::{TlsFlags, TrustPolicy, client_config};
 use conclave_tests::{
-    client::TIMEOUT,
+    client::{TIMEOUT, connect_tcp},
+    http1::Connection,
     process::Kind,
     secured::{TestCerts, secure},
 };
@@ -29,11 +26,9 @@ fn a_client_gets_no_session_to_resume() -> Result<()> {
         let (sessions, name) = (Arc::new(ClientSessionMemoryCache::new(256)), ServerName::from(server.client.ip()));
         let mut config = client_config(&TlsFlags::default(), &TrustPolicy::Any, None).map_err(anyhow::Error::msg)?;
         config.resumption = Resumption::store(sessions.clone());
-        let socket = TcpStream::connect(server.client)?;
-        socket.set_read_timeout(Some(TIMEOUT))?;
-        let mut stream = StreamOwned::new(ClientConnection::new(Arc::new(config), name.clone())?, socket);
-        stream.write_all(b"GET /version HTTP/1.1\r\nhost: localhost\r\n\r\n")?;
-        stream.read_exact(&mut [0; 12])?;
+        let socket = connect_tcp(server.client, TIMEOUT)?;
+        let stream = StreamOwned::new(ClientConnection::new(Arc::new(config), name.clone())?, socket);
+        Connection::new(stream).call("GET", "/version", &[], "")?;
         ensure!(sessions.tls12_session(&name).is_none() && sessions.take_tls13_ticket(&name).is_none(), "{version}");
     }
     Ok(())

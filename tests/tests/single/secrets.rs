@@ -17,7 +17,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use conclave_tests::{
     client::Client,
     cluster::eventually,
-    json,
+    http1,
     pki::{self, connect},
     process::{Kind, Options, Server, conclavectl, free_ports, run_to_end},
     secured::TestCerts,
@@ -98,8 +98,8 @@ async fn use_secrets(server: &Server, certs: &TestCerts) -> Result<String> {
         ("/v3/auth/authenticate", format!(r#"{{"name": 1, "password": "{PASSWORD}""#)),
         ("/v3/kv/put", format!(r#"{{"key": "YQ==", "value": "{VALUE}"}}"#)),
     ] {
-        json::send_request(pki::open(server.client, None)?, "POST", path, &[("authorization", token.as_str())], &body)?
-            .text()?;
+        let stream = pki::open(server.client, None)?;
+        http1::send_request(stream, "POST", path, &[("authorization", &token)], &body)?.text()?;
     }
     Ok(token)
 }

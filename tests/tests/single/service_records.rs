@@ -139,7 +139,7 @@ async fn a_registration_is_listed_or_says_why_not() -> Result<()> {
     let mut registration = Registration::begin(&client, "web", Record::new("a:1")).await?;
     ensure!(registration.try_update(|record| record.zone = "z".repeat(64 << 10)).await.is_err());
 
-    let ctl = Bare::new(server.client).by(conclavectl()?);
+    let ctl = Bare::conclavectl(server.client)?;
     ensure!(ctl.run(&["service", "register", "web", "localhost"], "")?.errors.concat().contains("HOST:PORT"));
     let mut nested = Command::new(conclavectl()?);
     nested.args(["--endpoints", &server.url(), "service", "register", "services/greeter", "a:1"]);

@@ -2,7 +2,6 @@
 
 use std::{
     fs,
-    io::{Read, Write},
     os::unix::net::{UnixDatagram, UnixStream},
 };
 
@@ -10,6 +9,7 @@ use anyhow::{Result, ensure};
 use conclave_tests::{
     client::TIMEOUT,
     etcdctl::Bare,
+    http1::Connection,
     pki::{CertOptions, CertificateAuthority},
     process::{Kind, Options, Server, conclavectl, free_ports},
 };
@@ -67,12 +67,12 @@ fn metrics_and_http_work_over_a_unix_socket() -> Result<()> {
     ];
     let _server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
     for (name, path, expected) in [("metrics", "/metrics", "etcd_server_has_leader 1"), ("http", "/version", "3.7")] {
-        let mut stream = UnixStream::connect(at(name))?;
+        let stream = UnixStream::connect(at(name))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
-        write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response)?;
-        ensure!(response.starts_with("HTTP/1.1 200") && response.contains(expected), "{response}");
+        let response = Connection::new(stream).get("localhost", path)?;
+        ensure!(response.status == 200, "{response:?}");
+        let page = response.text()?;
+        ensure!(page.contains(expected), "{page}");
     }
     Ok(())
 }

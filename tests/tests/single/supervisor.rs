@@ -97,7 +97,7 @@ async fn start() -> Result<(Server, Client, Bare)> {
     let server =
         Server::start(Kind::Conclave, &Options { flags: vec!["--bcrypt-cost=4".to_owned()], ..Options::default() })?;
     let client = conclave_client::Options::new([server.url()]).connect().await?;
-    let ctl = Bare::new(server.client).by(conclavectl()?);
+    let ctl = Bare::conclavectl(server.client)?;
     Ok((server, client, ctl))
 }
 

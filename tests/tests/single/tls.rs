@@ -6,11 +6,13 @@ use std::{
     net::{SocketAddr, TcpStream},
     path::Path,
     process::Command,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
+    client::connect_tcp,
+    drop_in::retry_within,
     etcdctl::Bare,
     pki::{CertOptions, CertificateAuthority, Issued, get},
     process::{CommandOutput, Kind, Options, Server, conclavectl, free_ports, run_to_end},
@@ -148,18 +150,6 @@ fn each_listener_validates_certificates_as_etcd_does() -> Result<()> {
     Ok(())
 }
 
-/// Polls until `check` succeeds.
-fn until(description: &str, mut check: impl FnMut() -> Result<()>) -> Result<()> {
-    let started = Instant::now();
-    loop {
-        match check() {
-            Ok(()) => return Ok(()),
-            Err(error) if started.elapsed() > TIMEOUT => return Err(error.context(format!("no {description}"))),
-            Err(_) => std::thread::yield_now(),
-        }
-    }
-}
-
 /// New certificates, CAs and revocation lists apply from the next handshake.
 #[test]
 fn tls_files_reload_without_breaking_connections() -> Result<()> {
@@ -173,7 +163,7 @@ fn tls_files_reload_without_breaking_connections() -> Result<()> {
     let ctl = Ctl::new(server.client, &certs, Some(&certs.good));
     let watch = ctl.bare.follow(&ctl.args(&["watch", "k"]))?;
     // The first event shows that the watch is active; earlier puts are ignored.
-    until("event", || {
+    retry_within(TIMEOUT, || {
         ctl.assert_prints(&["put", "k", "before"], "OK\n")?;
         watch.lines.recv_timeout(Duration::from_millis(200)).context("command has no arguments")?;
         Ok(())
@@ -220,8 +210,7 @@ fn partial_handshakes_and_garbage_block_no_client() -> Result<()> {
     flags.push("--tls-handshake-timeout=1h".to_owned());
     let server = secure(Kind::Conclave, flags)?;
     let open = |first: &[u8]| -> Result<TcpStream> {
-        let mut stream = TcpStream::connect(server.client)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
+        let mut stream = connect_tcp(server.client, TIMEOUT)?;
         stream.write_all(first)?;
         Ok(stream)
     };

@@ -2,13 +2,13 @@
 
 use std::{
     io::{Read, Write},
-    net::TcpStream,
     sync::atomic::Ordering::SeqCst,
     time::Duration,
 };
 
 use anyhow::{Context, Result};
 use conclave_tests::{
+    client::connect_tcp,
     cluster::Cluster,
     consul_keys::KeyClient,
     delay::delay,
@@ -302,8 +302,7 @@ async fn a_json_write_whose_body_is_read_after_a_partition_is_refused() -> Resul
 
     let body = r#"{"key":"a2V5","value":"b2xk"}"#;
     let head = "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nConnection: close";
-    let mut socket = TcpStream::connect(follower.client)?;
-    socket.set_read_timeout(Some(Duration::from_secs(30)))?;
+    let mut socket = connect_tcp(follower.client, Duration::from_secs(30))?;
     write!(socket, "{head}\r\nContent-Length: {}\r\n\r\n", body.len())?;
 
     follower.proxy.faults.black_hole.store(true, SeqCst);

@@ -11,7 +11,7 @@ use chrono::Utc;
 use conclave_tests::{
     client::{Client, TIMEOUT},
     cluster::{Cluster, eventually},
-    process::{Kind, wait_for_end},
+    process::{Kind, stdout_of, wait_for_end},
     stores::{Cloud, Store},
 };
 use conclave_wire::etcdserverpb as pb;
@@ -77,9 +77,7 @@ impl World {
     }
 
     fn run(&self, line: &str) -> Result<String> {
-        let ended = conclave_tests::process::run_to_end(self.command(line)?)?;
-        ensure!(ended.status.success(), "{line}: {ended:?}");
-        Ok(ended.stdout)
+        stdout_of(self.command(line)?)
     }
 
     /// For each listed backup of a history: its manifest, and the last revision that the listing promises from it.

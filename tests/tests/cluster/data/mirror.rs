@@ -5,7 +5,7 @@ use conclave_tests::{
     client::{Client, TIMEOUT},
     cluster::{Cluster, eventually},
     etcdctl::Bare,
-    process::{Kind, conclavectl},
+    process::Kind,
     writers::Writers,
 };
 use conclave_wire::etcdserverpb as pb;
@@ -31,7 +31,7 @@ async fn across_breaks(from: Kind, to: Kind) -> Result<()> {
     let clients = [Client::connect(&sides[0].urls()[2]).await?, Client::connect(&sides[1].urls()[2]).await?];
     let [here, exists] = sides.each_ref().map(|side| side.urls().join(","));
     let line = format!("--endpoints={here} mirror {exists} --prefix=a/ --dest-prefix=copy/");
-    let ctl = Bare::new(sides[0].members[2].client).by(conclavectl()?);
+    let ctl = Bare::conclavectl(sides[0].members[2].client)?;
     let start = |more: &str| ctl.follow(&line.split(' ').chain(more.split_whitespace()).collect::<Vec<_>>());
     let delete = |prefix| ctl.run(&["del", prefix, "--prefix"], "");
 

@@ -11,7 +11,7 @@ use conclave_tests::{
     client::{Client, TIMEOUT},
     cluster::{Cluster, eventually},
     etcdctl::{Bare, RunningCtl},
-    process::{Kind, conclavectl},
+    process::Kind,
 };
 use conclave_wire::{conclave::admin::v1::LogRequest, etcdserverpb as pb};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -34,7 +34,7 @@ fn run(dir: &Path, cluster: &Cluster, more: &str) -> Result<RunningCtl> {
         "--endpoints={endpoints} backup run --to={at}/place --encryption-key-file={at}/key --increments-every=1s \
          --status-file={at}/status {more}"
     );
-    Bare::new(cluster.members[0].client).by(conclavectl()?).follow(&line.split_whitespace().collect::<Vec<_>>())
+    Bare::conclavectl(cluster.members[0].client)?.follow(&line.split_whitespace().collect::<Vec<_>>())
 }
 
 fn files(dir: &Path, below: &str) -> Result<Vec<PathBuf>> {

@@ -6,7 +6,7 @@ use conclave_tests::{
     client::{Client, TIMEOUT, in_time},
     cluster::eventually,
     etcdctl::Bare,
-    process::{Kind, Options, Server, conclavectl, free_ports},
+    process::{Kind, Options, Server, free_ports},
 };
 use conclave_wire::etcdserverpb::LeaseGrantRequest;
 
@@ -75,7 +75,7 @@ async fn wait_for_keys(client: &Client, expected: &str) -> Result<()> {
 async fn a_mirror_repairs_its_copy_or_stops() -> Result<()> {
     let mut source = Source::new(Kind::Conclave, &["abx", "cdxy", "efxyz", "g"]).await?;
     let destination = Server::start(Kind::Conclave, &Options::default())?;
-    let (copy, ctl) = (Client::connect(&destination.url()).await?, Bare::new(source.addresses.0).by(conclavectl()?));
+    let (copy, ctl) = (Client::connect(&destination.url()).await?, Bare::conclavectl(source.addresses.0)?);
     let mirror = ctl.follow(&["mirror", &destination.url()])?;
     mirror.until("following from revision 4")?;
     put(&Client::connect(&source.url()).await?, "k/y", "", 0).await?;
@@ -98,7 +98,7 @@ async fn a_mirror_stops_when_a_longer_history_has_the_same_cluster_id() -> Resul
         let mut source = Source::new(kind, &["ab", "cdef", "bghi"]).await?;
         let destination = Server::start(Kind::Conclave, &Options::default())?;
         let copy = Client::connect(&destination.url()).await?;
-        let ctl = Bare::new(source.addresses.0).by(conclavectl()?);
+        let ctl = Bare::conclavectl(source.addresses.0)?;
         let finish =
             format!("conclavectl --endpoints={} mirror {} --finish --quiet-period=0", source.url(), destination.url());
 
@@ -166,7 +166,7 @@ async fn a_mirror_stops_when_its_source_is_restored() -> Result<()> {
     put(&Client::connect(&source.url()).await?, "k/b", "", 0).await?;
 
     let destination = Server::start(Kind::Conclave, &Options::default())?;
-    let mirror = Bare::new(source.addresses.0).by(conclavectl()?).follow(&["mirror", &destination.url()])?;
+    let mirror = Bare::conclavectl(source.addresses.0)?.follow(&["mirror", &destination.url()])?;
     mirror.until("following from revision 3")?;
     source.serve("restored")?;
     ensure!(mirror.until("its end").is_err() && mirror.stop()? == Some(1));
@@ -180,7 +180,7 @@ async fn a_mirror_stops_when_etcdutl_restores_its_source_with_a_raised_revision(
     put(&Client::connect(&source.url()).await?, "k/b", "", 0).await?;
 
     let destination = Server::start(Kind::Conclave, &Options::default())?;
-    let mirror = Bare::new(source.addresses.0).by(conclavectl()?).follow(&["mirror", &destination.url()])?;
+    let mirror = Bare::conclavectl(source.addresses.0)?.follow(&["mirror", &destination.url()])?;
     mirror.until("following from revision 3")?;
     source.serve("restored")?;
     ensure!(mirror.until("its end").is_err() && mirror.stop()? == Some(1));
@@ -194,7 +194,7 @@ async fn a_mirror_follows_a_source_whose_keys_are_far_older_than_its_revision() 
         source.restore_with_etcdutl()?;
         source.serve("restored")?;
         let destination = Server::start(Kind::Conclave, &Options::default())?;
-        let ctl = Bare::new(source.addresses.0).by(conclavectl()?);
+        let ctl = Bare::conclavectl(source.addresses.0)?;
         let mirror = ctl.follow(&["mirror", &destination.url()])?;
         mirror.until("following from revision 1000000002")?;
 
@@ -214,7 +214,7 @@ async fn a_failed_copy_keeps_the_checkpoint() -> Result<()> {
     let mut source = Source::new(Kind::Conclave, &["ab"]).await?;
     let flags = vec!["--max-request-bytes=20000".to_owned()];
     let destination = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
-    let mirror = Bare::new(source.addresses.0).by(conclavectl()?).follow(&["mirror", &destination.url()])?;
+    let mirror = Bare::conclavectl(source.addresses.0)?.follow(&["mirror", &destination.url()])?;
     mirror.until("following from revision 3")?;
     drop(mirror);
 

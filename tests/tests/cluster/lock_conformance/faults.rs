@@ -2,9 +2,9 @@
 
 use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use conclave_client::Options;
-use conclave_tests::{etcdctl::Bare, process::conclavectl, release::Release};
+use conclave_tests::{etcdctl::Bare, release::Release};
 use rustix::process::Signal;
 
 use super::{Driver, LONG_TTL, Language, Settings, World, each, start_all, stay_protected, usage};
@@ -81,10 +81,9 @@ pub(super) async fn partition(world: &World) -> Result<()> {
 }
 
 pub(super) async fn changed_credentials(world: &mut World) -> Result<()> {
-    let ctl = Bare::new(world.cluster.members[0].client).by(conclavectl()?);
+    let ctl = Bare::conclavectl(world.cluster.members[0].client)?;
     let as_root = |line: &str| {
-        let printed = ctl.run(&Vec::from_iter(line.split(' ').chain(["--user=root:root"])), "changed\n")?;
-        ensure!(printed.success, "{line}: {printed:?}");
+        ctl.succeed(line.split(' ').chain(["--user=root:root"]), "changed\n")?;
         anyhow::Ok(())
     };
     for line in ["user add root:root", "role add app", "role grant-permission app --prefix readwrite locks/"] {

@@ -5,7 +5,8 @@ use std::{process::Command, time::Duration};
 use anyhow::{Context, Result, ensure};
 use conclave_client::Delete;
 use conclave_tests::{
-    drop_in::{Started, get},
+    drop_in::Started,
+    http1::get,
     process::{Kind, free_ports},
 };
 

@@ -19,7 +19,7 @@ use conclave_client::{
 };
 use conclave_tests::{
     cluster::eventually,
-    process::{Kind, metric},
+    process::{Kind, metric, wait_for_metric},
     secured::{TestCerts, secure},
 };
 use tokio::{
@@ -106,11 +106,7 @@ async fn ttl_checks_expire_recover_and_leave_nothing_behind() -> Result<()> {
     wait_for_health(&client, &[]).await?;
     assert_rejected(instance.set_check("ttl", Passing, "").await, Code::NotFound, "web/a is not registered");
     assert_eq!(client.list(&Keys::between("a", "z")).await?.kvs, []);
-    eventually("release of the leases", async || {
-        ensure!(metric(cluster.members[0].client, "conclave_leases")? == 0.0);
-        Ok(())
-    })
-    .await
+    wait_for_metric(cluster.members[0].client, "conclave_leases", 0.0).await
 }
 
 #[tokio::test]

@@ -1,11 +1,11 @@
 //! Health and lookups with a full store, a lagging member and a lost quorum.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use conclave_client::registry::Health::{Critical, Maintenance, Passing, Warning};
 use conclave_tests::{
     cluster::eventually,
     consul::Connection,
-    process::{Tracer, metric},
+    process::{Tracer, wait_for_metric},
 };
 use conclave_wire::etcdserverpb::{LeaseGrantRequest, LeaseLeasesRequest};
 
@@ -98,11 +98,7 @@ async fn a_member_without_a_quorum_serves_only_those_who_accept_stale_data() -> 
         &format!("health/service/web?index={}", consul.call("GET", "health/service/web", "")?.index),
         "",
     )?;
-    eventually("the blocked query", async || {
-        ensure!(metric(cluster.members[0].client, "conclave_consul_blocked_queries")? == 1.0);
-        Ok(())
-    })
-    .await?;
+    wait_for_metric(cluster.members[0].client, "conclave_consul_blocked_queries", 1.0).await?;
 
     cluster.kill(1)?;
     assert_eq!(watcher.receive()?.status, 500);

@@ -2,12 +2,7 @@
 
 use anyhow::{Result, ensure};
 use conclave_client::{Code, Keys, Record, Registration, registry::Health};
-use conclave_tests::{
-    cluster::eventually,
-    etcdctl::Bare,
-    json::post,
-    process::{conclavectl, metric},
-};
+use conclave_tests::{cluster::eventually, etcdctl::Bare, http1::post, process::metric};
 use serde_json::json;
 
 use super::{ALLOW_PROBES, assert_rejected, health, start, wait_for_health, web};
@@ -138,7 +133,7 @@ async fn the_gateway_registers_and_lists_in_pages() -> Result<()> {
 #[tokio::test]
 async fn conclavectl_manages_an_instance() -> Result<()> {
     let (cluster, _) = start(1, &[]).await?;
-    let ctl = Bare::new(cluster.members[0].client).by(conclavectl()?);
+    let ctl = Bare::conclavectl(cluster.members[0].client)?;
     for (line, expected) in [
         ("register web [::1]:80 --ttl=1h --id=a --tag=v2", "+ [::1]:80 weight=1 id=a tags=v2\n"),
         ("heartbeat web a --status=warning --note=slow", ""),

@@ -5,8 +5,9 @@ use std::{fs, process::Command};
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     cluster::Cluster,
-    drop_in::{Started, get, retry_until_ok},
+    drop_in::{Started, retry_until_ok},
     etcdctl::Bare,
+    http1::get,
     process::{CommandOutput, Kind, conclavectl, free_ports, run_to_end},
 };
 use serde_json::Value;
@@ -312,15 +313,15 @@ fn a_member_that_waits_for_others_is_live_but_not_ready() -> Result<()> {
 
 pub(super) fn assert_is_starting(address: std::net::SocketAddr, phase: &str) -> Result<()> {
     for (path, status, text) in [
-        ("/readyz", " 503 ", phase),
-        ("/health", " 503 ", phase),
-        ("/health?exclude=NOSPACE&serializable=true", " 200 ", "true"),
-        ("/livez", " 200 ", "ok"),
-        ("/metrics", " 200 ", "etcd_server_has_leader 0"),
+        ("/readyz", 503, phase),
+        ("/health", 503, phase),
+        ("/health?exclude=NOSPACE&serializable=true", 200, "true"),
+        ("/livez", 200, "ok"),
+        ("/metrics", 200, "etcd_server_has_leader 0"),
     ] {
         retry_until_ok(|| {
-            let (head, body) = get(address, path)?;
-            ensure!(head.contains(status) && body.contains(text), "{path}: {head}\n{body}");
+            let (found, body) = get(address, path)?;
+            ensure!(found == status && body.contains(text), "{path}: {found}\n{body}");
             Ok(())
         })?;
     }

@@ -4,8 +4,9 @@ use std::{fs, net::TcpStream, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
-    drop_in::{retry_until_ok, send_request},
-    process::{Kind, run_to_end},
+    drop_in::retry_until_ok,
+    http1::send_request,
+    process::{Kind, run_to_end, stdout_of},
     release::Release,
 };
 
@@ -88,8 +89,7 @@ fn v2_keys_are_dropped_only_on_request_and_older_releases_are_blocked() -> Resul
         cluster.members[0].flags.extend(["--enable-v2".to_owned(), format!("--snapshot-count={snapshot_count}")]);
         cluster.start_members(&[0])?;
         let connection = TcpStream::connect(cluster.members[0].client)?;
-        let (head, _) = send_request(connection, "PUT /v2/keys/a?value=1 HTTP/1.0\r\nContent-Length: 0\r\n\r\n")?;
-        ensure!(head.contains(" 201 "), "{head}");
+        assert_eq!(send_request(connection, "PUT", "/v2/keys/a?value=1", &[], "")?.status, 201);
         (0..4).try_for_each(|_| ctl(&cluster, 0, "put v3 1").map(drop))?;
         stop(&mut cluster, 0)?;
 
@@ -134,8 +134,7 @@ fn a_cluster_that_etcd_3_4_restored_keeps_its_members() -> Result<()> {
         restore.args(["snapshot", "restore", "--skip-hash-check"]).arg(old.members[0].data_dir.join("member/snap/db"));
         restore
             .args(start.get_args().filter(|flag| shared.iter().any(|name| flag.to_string_lossy().starts_with(*name))));
-        let ended = run_to_end(restore)?;
-        ensure!(ended.status.success(), "{ended:?}");
+        stdout_of(restore)?;
         cluster.members[n].program = Some(etcd.clone());
     }
     cluster.start_members(&[0, 1])?;

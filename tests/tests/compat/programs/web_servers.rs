@@ -9,7 +9,11 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_tests::{client::TIMEOUT, cluster::eventually, delay::delay};
+use conclave_tests::{
+    client::{TIMEOUT, connect_tcp},
+    cluster::eventually,
+    delay::delay,
+};
 use rustix::process::Signal;
 
 use super::{ALONE, Job, LOCK, Machine, REGISTER, TINI};
@@ -56,8 +60,7 @@ def application(environ, respond):
 
 /// Sends a request except for its last line.
 fn begin_request(machine: &Machine) -> Result<TcpStream> {
-    let mut stream = TcpStream::connect(machine.address)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
+    let mut stream = connect_tcp(machine.address, TIMEOUT)?;
     stream.write_all(b"GET / HTTP/1.0\r\n")?;
     Ok(stream)
 }

@@ -5,11 +5,16 @@ use std::{collections::BTreeMap, fs};
 use anyhow::{Context, Result, ensure};
 use conclave_state::mvcc;
 use conclave_storage::{engine::EngineOptions, types::Revision};
-use conclave_tests::{cluster::eventually, json::post, process::metric, release::Release};
+use conclave_tests::{
+    cluster::eventually,
+    http1::post,
+    process::{ctl, metric},
+    release::Release,
+};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{ctl, serve, unpack};
+use super::{serve, unpack};
 
 #[derive(Deserialize)]
 struct Expected {

@@ -4,10 +4,14 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use conclave_state::state::LEVEL;
-use conclave_tests::{cluster::eventually, process::metric, release::Release};
+use conclave_tests::{
+    cluster::eventually,
+    process::{ctl, metric, wait_for_metric},
+    release::Release,
+};
 use conclave_wire::conclave::admin::v1::{OverviewRequest, inspect_client::InspectClient};
 
-use super::{ctl, serve, unpack};
+use super::{serve, unpack};
 
 const PENDING: &str = "conclave_upgrade_finalization_pending";
 
@@ -17,11 +21,7 @@ async fn the_advice_of_status_finalizes_and_a_restore_keeps_the_level() -> Resul
     let dir = dir.path();
     let mut server = serve(dir)?;
     let run = |line: &str| ctl(dir, &format!("--endpoints={} --command-timeout=30s {line}", server.client));
-    eventually("pending finalization", async || {
-        ensure!(metric(server.client, PENDING)? == 1.0);
-        Ok(())
-    })
-    .await?;
+    wait_for_metric(server.client, PENDING, 1.0).await?;
     run("snapshot save pending.etcd")?;
 
     let channel = tonic::transport::Channel::from_shared(server.url())?.connect().await?;

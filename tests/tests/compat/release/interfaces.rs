@@ -6,13 +6,11 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::in_time,
     cluster::{Cluster, eventually},
-    json::{post, send_request},
+    http1::{get, post, send_request},
     process::{CommandOutput, Kind, Options, Server, conclavectl, free_ports, run_to_end},
     release::Release,
 };
 use tonic::{codegen::Service, transport::Channel};
-
-use super::get;
 
 /// Returns the distinct lines of a fixture of all releases.
 fn released_lines(name: &str) -> Result<BTreeSet<String>> {
@@ -103,7 +101,7 @@ async fn metrics_keep_their_names_and_types() -> Result<()> {
     eventually("complete set of metrics", async || {
         post(first, "/v3/maintenance/alarm", &[], &alarm)?;
         let pages: String =
-            cluster.members.iter().map(|member| get(member.client, "/metrics")).collect::<Result<_>>()?;
+            cluster.members.iter().map(|member| Ok(get(member.client, "/metrics")?.1)).collect::<Result<_>>()?;
         let missing: Vec<_> = released.iter().filter(|metric| !pages.contains(&format!("# TYPE {metric}\n"))).collect();
         ensure!(missing.is_empty(), "missing: {missing:?}");
         Ok(())

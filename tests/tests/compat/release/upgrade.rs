@@ -7,13 +7,11 @@ use conclave_state::{state::LEVEL, version::LAST_AUTOMATIC_LEVEL};
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
-    process::{Kind, metric, root, run_to_end},
+    process::{Kind, ctl, metric, root, run_to_end},
     release::Release,
     writers::Writers,
 };
 use conclave_wire::etcdserverpb as pb;
-
-use super::ctl;
 
 async fn make_leader(cluster: &Cluster, member: usize) -> Result<()> {
     eventually("leadership transfer", async || {

@@ -7,10 +7,8 @@ use serde_json::json;
 use super::{Member, expect_dig, get};
 
 fn ctl(member: &Member, command: &str) -> Result<()> {
-    let arguments: Vec<_> = command.split(' ').chain(["--dial-timeout=30s", "--command-timeout=30s"]).collect();
-    let printed = Bare::new(member.server.client).run(&arguments, "")?;
-    ensure!(printed.success, "{command}: {printed:?}");
-    Ok(())
+    let arguments = command.split(' ').chain(["--dial-timeout=30s", "--command-timeout=30s"]);
+    Bare::new(member.server.client).succeed(arguments, "").map(drop)
 }
 
 /// Starts a member with the services `web` and `db`. The user `app` has `permission` on `web` only.

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::Result;
 use conclave_tests::{
-    client::TIMEOUT,
+    client::{TIMEOUT, connect_tcp},
     consul::address_query,
     process::{Kind, Options, Server, free_ports},
 };
@@ -69,8 +69,7 @@ fn malformed_messages_do_not_disturb_later_queries() -> Result<()> {
 
     let mut unfinished = TcpStream::connect(member.ports.dns)?;
     unfinished.write_all(&[0, 40, 0])?;
-    let mut tcp = TcpStream::connect(member.ports.dns)?;
-    tcp.set_read_timeout(Some(TIMEOUT))?;
+    let mut tcp = connect_tcp(member.ports.dns, TIMEOUT)?;
     tcp.write_all(&answered.map(|(request, _)| [&(request.len() as u16).to_be_bytes(), request].concat()).concat())?;
     for (_, code) in answered {
         let mut length = [0; 2];

@@ -16,7 +16,7 @@ use anyhow::{Result, ensure};
 use conclave_tests::{
     consul::{Connection, Ports, dig_program},
     drop_in::retry_until_ok,
-    json::send_request,
+    http1::send_request,
     process::{Kind, Options, Server, metric},
 };
 use serde_json::json;

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use conclave_tests::{
     client::Client,
     consul::Ports,
-    json::post,
+    http1::post,
     process::{Server, conclavectl, free_ports, succeed},
     zookeeper::{Session, request, start_member},
 };

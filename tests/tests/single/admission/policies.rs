@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use conclave_api::Protocol;
-use conclave_tests::{cluster::eventually, json::post, process::metric, zookeeper::request};
+use conclave_tests::{cluster::eventually, http1::post, process::metric, zookeeper::request};
 use conclave_wire::{
     conclave::v1::{DeregisterRequest, Health, ListInstancesRequest, SetCheckRequest},
     etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest},

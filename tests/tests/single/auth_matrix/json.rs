@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, net::SocketAddr};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use conclave_api::Method;
-use conclave_tests::{json::post, process::root};
+use conclave_tests::{http1::post, process::root};
 use conclave_wire::DESCRIPTORS;
 use prost_reflect::{DescriptorPool, DynamicMessage};
 

@@ -6,7 +6,7 @@ use conclave_tests::{
     client::in_time,
     cluster::{Cluster, eventually},
     etcdctl::Bare,
-    process::{Kind, conclavectl},
+    process::Kind,
 };
 use serde_json::Value;
 
@@ -17,7 +17,7 @@ async fn any_member_names_the_holder_and_the_waiters_also_after_a_failover() -> 
     let mut cluster = Cluster::unproxied(Kind::Conclave, 3, vec!["--bcrypt-cost=4".to_owned()])?;
     let leader = cluster.leader().await?;
     let [first, second] = [1, 2].map(|step| (leader + step) % 3);
-    let ctl = Bare::new(cluster.members[leader].client).by(conclavectl()?);
+    let ctl = Bare::conclavectl(cluster.members[leader].client)?;
     ensure!(ctl.run(&["user", "add", "root:secret"], "")?.success && ctl.run(&["auth", "enable"], "")?.success);
     let options = Options::new([first, second].map(|member| cluster.members[member].url())).user("root", "secret");
     let client = eventually("login", async || {
@@ -62,7 +62,7 @@ async fn locks_stay_in_the_namespace_of_either_proxy() -> Result<()> {
         let etcdctl = Bare::new(proxy.address).follow(&["lock", "--ttl=600", "a"])?;
         until_queue_has(&direct, "team/a", 1).await?;
         ensure!(matches!(mutex.try_lock().await, Err(Error::Held)), "{kind:?}");
-        let ours = Bare::new(proxy.address).by(conclavectl()?).follow(&["lock", "a", "echo", "ran"])?;
+        let ours = Bare::conclavectl(proxy.address)?.follow(&["lock", "a", "echo", "ran"])?;
         until_queue_has(&direct, "team/a", 2).await?;
         ensure!(ours.lines.try_recv().is_err(), "{kind:?}: the program did not wait");
         etcdctl.stop()?;

@@ -9,8 +9,9 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_client::{Client, Keys};
+use conclave_client::Keys;
 use conclave_tests::{
+    client::wait_for_keys,
     cluster::eventually,
     delay::delay,
     process::{conclavectl, free_ports},
@@ -33,14 +34,6 @@ impl Running {
     fn finish(&self) -> Result<()> {
         Ok(fs::write(self.dir.path().join("finish"), "")?)
     }
-}
-
-async fn wait_for_keys(client: &Client, prefix: &'static str, count: usize) -> Result<()> {
-    eventually(prefix, async || {
-        ensure!(client.list(&Keys::prefix(prefix)).await?.kvs.len() == count);
-        Ok(())
-    })
-    .await
 }
 
 #[tokio::test]

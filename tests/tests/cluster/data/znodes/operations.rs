@@ -8,7 +8,7 @@ use conclave_tests::{
     client::{Client, TIMEOUT},
     cluster::eventually,
     etcdctl::Bare,
-    process::{Kind, Options, Server, conclavectl, free_ports, metric},
+    process::{Kind, Options, Server, free_ports, metric},
     zookeeper::{
         LONG_SESSIONS, Session,
         request::{self, PERSISTENT, Request},
@@ -31,8 +31,7 @@ async fn every_kind_of_backup_restores_the_tree_without_sessions() -> Result<()>
     populate(address, "/one").await?;
     fs::create_dir(dir.join("backups"))?;
     let to = format!("--to={}/backups", dir.display());
-    let schedule =
-        Bare::new(server.client).by(conclavectl()?).follow(&["backup", "run", &to, "--increments-every=1s"])?;
+    let schedule = Bare::conclavectl(server.client)?.follow(&["backup", "run", &to, "--increments-every=1s"])?;
     schedule.lines.recv_timeout(TIMEOUT)?;
     // Only increments hold these changes, none of which moves etcd's revision.
     populate(address, "/two").await?;

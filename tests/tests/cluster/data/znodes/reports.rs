@@ -7,7 +7,7 @@ use conclave_tests::{
     client::TIMEOUT,
     cluster::{Cluster, eventually},
     etcdctl::Bare,
-    process::{Kind, conclavectl, free_ports, run_to_end},
+    process::{Kind, free_ports, stdout_of},
     release::Release,
     zookeeper::{LONG_SESSIONS, Session, start_member},
 };
@@ -57,9 +57,7 @@ async fn every_report_counts_every_kind_of_data() -> Result<()> {
 fn run_released(dir: &Path, arguments: &str) -> Result<String> {
     let mut command = Command::new(Release::Second.programs()?.join("conclavectl"));
     command.args(arguments.split(' ')).current_dir(dir);
-    let output = run_to_end(command)?;
-    ensure!(output.status.success(), "{arguments}: {output:?}");
-    Ok(output.stdout)
+    stdout_of(command)
 }
 
 #[tokio::test]
@@ -83,12 +81,8 @@ async fn the_previous_release_restores_backups_until_the_upgrade_is_finalized() 
     cluster.members[0].program = None;
     cluster.start_members(&[0])?;
     let to = format!("--to={}", dir.display());
-    let schedule = Bare::new(cluster.members[0].client).by(conclavectl()?).follow(&[
-        "backup",
-        "run",
-        &to,
-        "--increments-every=1s",
-    ])?;
+    let schedule =
+        Bare::conclavectl(cluster.members[0].client)?.follow(&["backup", "run", &to, "--increments-every=1s"])?;
     schedule.lines.recv_timeout(TIMEOUT)?;
     let import =
         format!("conclavectl {endpoints} zookeeper import zk://{address} --digest={} --replace", super::CREDENTIALS);

@@ -11,16 +11,16 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use conclave_tests::{
     cluster::Cluster,
     consul::{Connection, Ports},
     consul_keys::KeyClient,
     delay::delay,
     drop_in::{Started, retry_until_ok},
-    json::post,
+    http1::post,
     pki::{CertOptions, CertificateAuthority},
-    process::{Kind, Options, Server, conclavectl, free_ports, metric, run_to_end},
+    process::{Kind, Options, Server, conclavectl, ctl, free_ports, metric},
 };
 use serde_json::{Value, json};
 
@@ -51,7 +51,7 @@ impl Machine {
 
     fn start(&self) -> Result<Started> {
         let mut agent =
-            Started::new(ctl(self.dir.path(), &format!("consul agent . --interval=300ms {}", self.flags))?)?;
+            Started::new(ctl_command(self.dir.path(), &format!("consul agent . --interval=300ms {}", self.flags))?)?;
         agent.until("serving the node")?;
         Ok(agent)
     }
@@ -65,7 +65,7 @@ impl Machine {
     }
 }
 
-fn ctl(dir: &Path, line: &str) -> Result<Command> {
+fn ctl_command(dir: &Path, line: &str) -> Result<Command> {
     let mut command = Command::new(conclavectl()?);
     command.current_dir(dir).args(line.split_whitespace());
     Ok(command)
@@ -182,8 +182,7 @@ fn a_program_gets_neither_the_agents_token_nor_its_certificate() -> Result<()> {
     let grant = "role grant-permission app readwrite web/ --prefix";
     for line in ["user add root:pw", "user add app:pw", "role add app", grant, "user grant-role app app", "auth enable"]
     {
-        let ended = run_to_end(ctl(&dir, &format!("--endpoints={} --command-timeout=30s {line}", server.url()))?)?;
-        ensure!(ended.status.success(), "{ended:?}");
+        ctl(&dir, &format!("--endpoints={} --command-timeout=30s {line}", server.url()))?;
     }
 
     machine.flags = format!("--to={address} --node=a --cacert={ca} --cert={cert} --key={key}");

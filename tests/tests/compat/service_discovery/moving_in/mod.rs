@@ -9,7 +9,7 @@ use conclave_tests::{
     consul::Ports,
     drop_in::{Started, retry_until_ok},
     pki::{CertOptions, CertificateAuthority},
-    process::{Kind, Options, Server, conclavectl, free_ports, run_to_end},
+    process::{Kind, Options, Server, conclavectl, free_ports, run_to_end, stdout_of},
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -202,8 +202,7 @@ fn an_import_reaches_a_source_whose_certificate_has_another_name() -> Result<()>
     for (variable, value) in [("CONSUL_TLS_SERVER_NAME", "server.dc1.consul"), ("CONSUL_HTTP_SSL_VERIFY", "false")] {
         let mut command = consul_command(member.ports, &format!("import https://{source} --key-prefix=a"))?;
         command.env("CONSUL_CACERT", &authority.file).env(variable, value);
-        let ended = run_to_end(command)?;
-        assert!(ended.status.success(), "{ended:?}");
+        stdout_of(command)?;
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     consul::Ports,
     drop_in::{Started, retry_until_ok},
-    process::{conclavectl, root, run_to_end},
+    process::{conclavectl, root, stdout_of},
 };
 use serde_json::{Value, json};
 
@@ -25,9 +25,7 @@ fn ctl(member: &Member, line: &str) -> Result<String> {
     let mut command = Command::new(conclavectl()?);
     command.arg(format!("--endpoints={}", member.server.client)).args(["--dial-timeout=30s", "--command-timeout=30s"]);
     command.args(line.split(' ')).env("CONSUL_HTTP_TOKEN", CONSUL_ROOT);
-    let ended = run_to_end(command)?;
-    ensure!(ended.status.success(), "{line}: {ended:?}");
-    Ok(ended.stdout)
+    stdout_of(command)
 }
 
 /// Starts a member with authentication. Requests without a token act as the user `app` once that exists.

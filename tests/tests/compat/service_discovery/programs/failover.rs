@@ -6,7 +6,7 @@ use std::{fs, net::SocketAddr, process::Command};
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     drop_in::{Started, retry_until_ok},
-    json::send_request,
+    http1::send_request,
     process::{free_ports, succeed},
 };
 use serde_json::{Value, json};
@@ -46,7 +46,7 @@ async fn two_patroni_nodes_fail_over() -> Result<()> {
     site.kill_leader().await?;
     assert_eq!(site.holder("service/db/leader")?, session);
     succeed(query(&site, "first", "primary", "create table u ()")?).await?;
-    await_status(api, "/replica?lag=1kB", "200")?;
+    await_status(api, "/replica?lag=1kB", 200)?;
 
     site.kill_leader().await?;
     drop(first);
@@ -105,7 +105,7 @@ impl Vault {
 
     fn await_active(&mut self, site: &Site) -> Result<()> {
         self.process.until("acquired lock")?;
-        await_status(self.api, "/v1/sys/health", "200")?;
+        await_status(self.api, "/v1/sys/health", 200)?;
         await_tagged(site, "vault", "active", |service| service["Port"] == self.api.port()).map(drop)
     }
 }
