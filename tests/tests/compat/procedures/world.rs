@@ -1,12 +1,12 @@
 //! The cluster and clients of one trial, and the actions from which procedures are built.
 
-use std::{ops::RangeBounds, process::Command, sync::Arc};
+use std::{ops::RangeBounds, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     cluster::{Cluster, Layout, MemberAddresses, eventually},
     drop_in::retry_until_ok,
-    process::{Kind, conclavectl, run_to_end},
+    process::{Kind, conclavectl, run_to_end, stdout_of},
 };
 use conclave_wire::etcdserverpb as pb;
 use rand::RngExt;
@@ -32,11 +32,11 @@ pub(super) fn plan(kind: Kind, size: usize) -> Result<Cluster> {
 }
 
 pub(super) struct World {
-    /// Runs the clients. Declared first, so that they stop before the members' ports are released.
+    /// Declared first, so that they stop before the members' ports are released.
+    clients: Clients,
     pub(super) runtime: Runtime,
     pub(super) cluster: Cluster,
     pub(super) random: ChaCha8Rng,
-    clients: Arc<Clients>,
 }
 
 impl World {
@@ -53,15 +53,15 @@ impl World {
     /// Checks that the cluster serves, and that no started member has lost anything. Returns the number of writes.
     pub(super) fn check(&self) -> Result<usize> {
         self.wait_for_writes()?;
-        let writes = self.clients.acknowledged();
+        let writes = self.clients.writers.count();
         self.cluster.urls().iter().try_for_each(|url| self.runtime.block_on(self.clients.check(url)))?;
         Ok(writes)
     }
 
     /// Waits for a write that was sent after this call.
     pub(super) fn wait_for_writes(&self) -> Result<()> {
-        let enough = self.clients.acknowledged() + self.cluster.members.len() + 1;
-        retry_until_ok(|| (self.clients.acknowledged() >= enough).then_some(()).context("no write succeeds"))
+        let enough = self.clients.writers.count() + self.cluster.members.len() + 1;
+        retry_until_ok(|| (self.clients.writers.count() >= enough).then_some(()).context("no write succeeds"))
     }
 
     /// Lets the clients make a random number of attempts, whether or not they succeed.
@@ -76,7 +76,7 @@ impl World {
 
     /// Declares that the procedure discards the writes made so far at these revisions.
     pub(super) fn discard(&self, revisions: impl RangeBounds<i64>) {
-        self.runtime.block_on(self.clients.forget(revisions));
+        self.runtime.block_on(self.clients.writers.forget(revisions));
     }
 
     /// Kills the member if it runs.
@@ -132,9 +132,7 @@ impl World {
 
     /// Runs conclavectl against a member, and returns its output.
     pub(super) fn ctl(&self, through: usize, line: &str) -> Result<String> {
-        let ended = run_to_end(self.ctl_command(&[], through, line)?)?;
-        ensure!(ended.status.success(), "{line}: {}", ended.stderr);
-        Ok(ended.stdout)
+        stdout_of(self.ctl_command(&[], through, line)?)
     }
 
     /// Runs conclavectl, and kills it at one of its first `calls` syncs or deletions.

@@ -72,7 +72,7 @@ pub(super) async fn conflicts(release: &Release) -> Result<()> {
     release.kubectl("delete service orders")?;
     release.reports("Serving").await?;
 
-    let mut writer = Writer::start(release.target()).await?;
+    let writer = Writer::start(release.target()).await?;
     release.kubectl("create quota no-balancers --hard=services.loadbalancers=0")?;
     release.kubectl("wait quota/no-balancers --for=jsonpath={.status.used}")?;
     release.cluster.change(json!({ "service": { "type": "LoadBalancer" } })).await?;

@@ -40,7 +40,7 @@ pub(super) async fn evict_two(release: &Release, state: &Path) -> Result<()> {
 /// The volumes are local, so the drained member stays down until its node returns.
 pub(super) async fn drain(release: &Release) -> Result<()> {
     release.install(&json!({})).await?;
-    let (mut writer, disks, cluster) = (Writer::start(release.target()).await?, release.disks()?, &release.cluster);
+    let (writer, disks, cluster) = (Writer::start(release.target()).await?, release.disks()?, &release.cluster);
     let (leader, mut pods) = (cluster.leader().await?, cluster.members().await?);
     pods.sort_by_key(|pod| pod.name_any() != leader);
     let (first, second) = node_of(&pods[0]).zip(node_of(&pods[1])).context("a Pod is not scheduled")?;
@@ -60,7 +60,7 @@ pub(super) async fn drain(release: &Release) -> Result<()> {
 pub(super) async fn reinstall(release: &Release) -> Result<()> {
     let values = json!({ "auth": "Enabled" });
     release.install(&values).await?;
-    let (mut writer, disks) = (Writer::start(release.target()).await?, release.disks()?);
+    let (writer, disks) = (Writer::start(release.target()).await?, release.disks()?);
     for wait in [true, false] {
         release.helm("uninstall")?;
         if wait {

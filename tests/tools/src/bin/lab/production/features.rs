@@ -22,7 +22,7 @@ use super::{Release, run, writer::Writer};
 pub(super) async fn read_replicas(release: &Release) -> Result<()> {
     release.install(&json!({})).await?;
     let (voters, disks, cluster) = (release.pod_uids().await?, release.disks()?, &release.cluster);
-    let mut writer = Writer::start(release.target()).await?;
+    let writer = Writer::start(release.target()).await?;
     release.install(&json!({ "readReplicas": 2 })).await?;
     release.target_of("orders-read").verify(&writer.progress().await?).await?;
     let budgeted = release.kubectl("get pdb orders --output=jsonpath={.status.currentHealthy}")?;

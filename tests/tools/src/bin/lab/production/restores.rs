@@ -47,7 +47,7 @@ pub(super) async fn point_in_time(release: &Release) -> Result<()> {
     let place = json!({ "claim": "backups", "encryptionKeySecret": { "name": "backup-keys", "key": "keys" } });
     let continuous = json!({ "fullEverySeconds": 3600, "incrementEverySeconds": 1 });
     release.install(&json!({ "backup": { "continuous": continuous, "place": place } })).await?;
-    let mut writer = Writer::start(release.target()).await?;
+    let writer = Writer::start(release.target()).await?;
     let (before, time, in_flight) = (writer.progress().await?, Timestamp::now(), writer.acknowledged().len());
     let revision = before.last().context("no writes")?.revision;
     // This write was sent after `time`.

@@ -28,7 +28,7 @@ pub(super) async fn lifecycle(scenario: &Release, state: &Path) -> Result<()> {
     let chart = write_parent_chart(state)?;
 
     release.helm_as_admin(&format!("install shop {chart}"))?;
-    let mut writer = Writer::start(release.target()).await?;
+    let writer = Writer::start(release.target()).await?;
     refuse_scaling(release, &chart)?;
     upgrade(release, &chart, state).context("upgrade")?;
 

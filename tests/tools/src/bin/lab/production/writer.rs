@@ -1,23 +1,16 @@
-//! A client that writes a new key at a time and records the acknowledged ones.
+//! Runs one of the harness's [`Writers`] against a Service of the lab.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{net::SocketAddr, time::Duration};
 
-use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
+use anyhow::{Context, Result};
 use conclave_operator::manifest::{CERTIFICATE, CLIENT_PORT, KEY, TRUSTED};
-use conclave_tests::{client::Client, cluster::eventually};
-use conclave_wire::etcdserverpb as pb;
+use conclave_tests::{
+    client::Client,
+    cluster::eventually,
+    writers::{Workload, Write, Writers, check_kept, prefix_range},
+};
 use k8s_openapi::api::core::v1::{Secret, Service};
 use kube::Api;
-use tokio::{
-    sync::watch,
-    time::{MissedTickBehavior, interval, timeout},
-};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
 
 use crate::test_cluster::BOUND;
@@ -59,79 +52,52 @@ impl Target {
 
     /// Checks that each write is present at its revision, and returns the newest revision of any written key.
     pub(super) async fn verify(&self, writes: &[Write]) -> Result<i64> {
-        let range = pb::RangeRequest { key: "written/".into(), range_end: "written0".into(), ..Default::default() };
-        let read = async || Ok(self.connect().await?.kv.range(range.clone()).await?.into_inner().kvs);
+        let read = async || Ok(self.connect().await?.kv.range(prefix_range("written/")).await?.into_inner().kvs);
         let stored = eventually("response to a read", read).await?;
-        let revisions: BTreeMap<_, _> = stored.into_iter().map(|kv| (kv.key, kv.mod_revision)).collect();
-        for Write { key, revision, .. } in writes {
-            ensure!(revisions.get(key) == Some(revision), "the write of {key:?} at revision {revision} is lost");
-        }
+        check_kept(writes, &stored)?;
+
         let gap = writes.windows(2).map(|pair| pair[1].at - pair[0].at).max().context("too few writes")?;
         println!("        {} acknowledged writes kept; longest gap {:.1} s", writes.len(), gap.as_secs_f32());
-        revisions.into_values().max().context("no keys")
+        stored.iter().map(|kv| kv.mod_revision).max().context("no keys")
     }
 }
 
-#[derive(Clone)]
-pub(super) struct Write {
-    key: Bytes,
-    pub(super) revision: i64,
-    at: Instant,
-}
-
-/// Writes until it is dropped. It has its own thread, because commands such as `helm` block the scenario's.
+/// Writes until it is dropped.
 pub(super) struct Writer {
     target: Target,
-    writes: watch::Receiver<Vec<Write>>,
+    writers: Writers,
 }
 
 impl Writer {
     pub(super) async fn start(target: Target) -> Result<Self> {
-        let (log, writes) = watch::channel(Vec::new());
-        let mut writer = Self { target: target.clone(), writes };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        thread::spawn(move || runtime.block_on(write(&target, &log)));
+        let workload = Workload {
+            writers: 1,
+            prefix: "written".to_owned(),
+            pause: WRITE_INTERVAL,
+            timeout: REQUEST_TIMEOUT,
+            retries: false,
+            invariant: None,
+        };
+        let writer =
+            Self { target: target.clone(), writers: Writers::run(workload, async move |_, _| target.connect().await) };
         writer.progress().await?;
         Ok(writer)
     }
 
     /// Returns the writes acknowledged so far.
     pub(super) fn acknowledged(&self) -> Vec<Write> {
-        self.writes.borrow().clone()
+        self.writers.acknowledged().values.clone()
     }
 
     /// Waits for further acknowledgements, and returns all so far.
-    pub(super) async fn progress(&mut self) -> Result<Vec<Write>> {
-        let goal = self.writes.borrow().len() + PROGRESS;
-        let reached = timeout(BOUND, self.writes.wait_for(|writes| writes.len() >= goal)).await;
-        Ok(reached.context("the cluster accepts no writes")??.clone())
+    pub(super) async fn progress(&self) -> Result<Vec<Write>> {
+        self.writers.more_within(BOUND, PROGRESS).await?;
+        Ok(self.acknowledged())
     }
 
     /// Checks that the cluster accepts writes and has lost none.
-    pub(super) async fn finish(mut self) -> Result<()> {
+    pub(super) async fn finish(self) -> Result<()> {
         let writes = self.progress().await?;
         self.target.verify(&writes).await.map(drop)
-    }
-}
-
-async fn write(target: &Target, log: &watch::Sender<Vec<Write>>) {
-    let (mut connection, mut ticker) = (None, interval(WRITE_INTERVAL));
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    for number in (0_u64..).take_while(|_| !log.is_closed()) {
-        ticker.tick().await;
-        let key = Bytes::from(format!("written/{number}"));
-        let put = async {
-            let mut client = match connection.take() {
-                Some(client) => client,
-                None => target.connect().await.ok()?,
-            };
-            let request = pb::PutRequest { key: key.clone(), value: key.clone(), ..Default::default() };
-            let header = client.kv.put(request).await.ok()?.into_inner().header?;
-            connection = Some(client);
-            Some(header.revision)
-        };
-        if let Ok(Some(revision)) = timeout(REQUEST_TIMEOUT, put).await {
-            log.send_modify(|writes| writes.push(Write { key, revision, at: Instant::now() }));
-        }
     }
 }
