@@ -271,7 +271,7 @@ impl<Io: LogIo> RaftStage<Io> {
                 Input::Propose(proposals)
             }
             Event::TurnsEnded(tokens) => {
-                self.turns.finish(&tokens);
+                self.turns.finish(now_ms, &tokens);
                 return None;
             }
             Event::Read(tokens) => Input::Read(tokens),

@@ -24,9 +24,7 @@ impl<Io: LogIo> RaftStage<Io> {
             return None;
         }
 
-        // Without a leader, released writes would only pile up and reach the log together.
-        let status = self.driver.raft_status();
-        let is_apply_idle = status.leader.is_some() && self.shared.applied() >= status.commit;
+        let is_apply_idle = self.shared.applied() >= self.driver.last_applicable();
         let released = self.turns.release(now_ms, is_apply_idle);
         Stats::add(&self.shared.stats.write_turns, released.len() as u64);
         self.shared.stats.writes_waiting.store(self.turns.waiting() as u64, Relaxed);

@@ -35,6 +35,8 @@ const TRIVIAL_US: u64 = 50;
 /// The scans that fit into the window, each from another client. More than one, so that the contenders for a mutex of
 /// etcd, which each scan its queue, share commits.
 const SCANS_PER_WINDOW: u64 = 4;
+/// How often turns may end early before another write has finished. This bounds what piles up while commits stall.
+const MAX_EARLY_ENDS: u32 = 16;
 /// How far a new client's charge may start below that of the least charged waiting client.
 const MAX_HEAD_START_US: u64 = 200_000;
 
@@ -53,18 +55,10 @@ impl Cost {
         matches!(self, Self::Micros(..=TRIVIAL_US))
     }
 
-    fn window_share_us(self) -> u64 {
+    fn estimate_us(self) -> u64 {
         match self {
             Self::Micros(cost_us) => cost_us,
             Self::Scan => WINDOW_US / SCANS_PER_WINDOW,
-        }
-    }
-
-    /// A scan may take any time, so it is charged a whole window.
-    fn charge_us(self) -> u64 {
-        match self {
-            Self::Micros(cost_us) => cost_us,
-            Self::Scan => WINDOW_US,
         }
     }
 }
@@ -106,6 +100,11 @@ impl Account {
     }
 }
 
+struct Turn {
+    demand: Demand,
+    began_ms: u64,
+}
+
 /// One member's expensive writes. The limits on writes in flight bound every collection.
 #[derive(Default)]
 pub struct Turns {
@@ -113,13 +112,14 @@ pub struct Turns {
     /// The clients that have waiting writes.
     order: BTreeSet<Place>,
     /// The writes whose turn is running.
-    in_window: BTreeMap<RequestToken, Demand>,
+    in_window: BTreeMap<RequestToken, Turn>,
     /// The writes that occupy their client's allowance.
     in_allowance: BTreeMap<RequestToken, Demand>,
-    /// The sum of the shares of `in_window`.
+    /// The sum of the estimates of `in_window`.
     window_used_us: u64,
     /// When the latest turn began.
     last_turn_ms: u64,
+    early_ends: u32,
     /// The virtual time of fair queueing: each finished turn advances it by its cost divided by the number of clients.
     /// A new client's charge starts here. If it started at 0, new clients could starve one that has long been active.
     clock_us: u64,
@@ -175,9 +175,11 @@ impl Turns {
 
     /// Returns the proposals whose turn has come.
     pub fn release(&mut self, now_ms: u64, is_apply_idle: bool) -> Vec<Proposal> {
-        if is_apply_idle && now_ms >= self.last_turn_ms + WINDOW_US / 1_000 {
-            for demand in std::mem::take(&mut self.in_window).into_values() {
-                self.end_turn(demand);
+        let awaits_commit = is_apply_idle && now_ms >= self.last_turn_ms + WINDOW_US / 1_000;
+        if awaits_commit && self.early_ends < MAX_EARLY_ENDS {
+            self.early_ends += 1;
+            for turn in std::mem::take(&mut self.in_window).values() {
+                self.end_turn(now_ms, turn);
             }
         }
 
@@ -193,12 +195,12 @@ impl Turns {
             let is_tracked = !is_untracked(proposal, demand);
             if is_tracked {
                 // An empty window admits any write.
-                let share_us = demand.cost.window_share_us();
-                if !self.in_window.is_empty() && self.window_used_us + share_us > WINDOW_US {
+                let estimate_us = demand.cost.estimate_us();
+                if !self.in_window.is_empty() && self.window_used_us + estimate_us > WINDOW_US {
                     break;
                 }
-                self.window_used_us += share_us;
-                self.in_window.insert(proposal.token, demand);
+                self.window_used_us += estimate_us;
+                self.in_window.insert(proposal.token, Turn { demand, began_ms: now_ms });
                 self.last_turn_ms = now_ms;
             }
 
@@ -212,25 +214,32 @@ impl Turns {
     }
 
     /// Records that writes were applied, failed or timed out.
-    pub fn finish(&mut self, tokens: &[RequestToken]) {
+    pub fn finish(&mut self, now_ms: u64, tokens: &[RequestToken]) {
+        self.early_ends = 0;
         for token in tokens {
-            if let Some(demand) = self.in_window.remove(token) {
-                self.end_turn(demand);
+            if let Some(turn) = self.in_window.remove(token) {
+                self.end_turn(now_ms, &turn);
             } else if let Some(demand) = self.in_allowance.remove(token) {
                 self.update(demand.client, |account| {
                     account.running -= 1;
-                    account.allowance_used_us -= demand.cost.charge_us();
+                    account.allowance_used_us -= demand.cost.estimate_us();
                 });
             }
         }
     }
 
-    fn end_turn(&mut self, Demand { client, cost, .. }: Demand) {
-        self.window_used_us -= cost.window_share_us();
-        self.clock_us += cost.charge_us().div_ceil(self.accounts.len() as u64);
+    fn end_turn(&mut self, now_ms: u64, turn: &Turn) {
+        let Demand { client, cost, .. } = turn.demand;
+        let charge_us = match cost {
+            Cost::Micros(cost_us) => cost_us,
+            Cost::Scan => ((now_ms - turn.began_ms) * 1_000).max(cost.estimate_us()),
+        };
+
+        self.window_used_us -= cost.estimate_us();
+        self.clock_us += charge_us.div_ceil(self.accounts.len() as u64);
         self.update(client, |account| {
             account.running -= 1;
-            account.charged_us += cost.charge_us();
+            account.charged_us += charge_us;
             if cost == Cost::Scan {
                 account.is_scanning = false;
             }

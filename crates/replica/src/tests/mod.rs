@@ -21,6 +21,7 @@ mod leases;
 mod random;
 #[cfg(test)]
 mod reads;
+#[cfg(test)]
 mod reconcile;
 #[cfg(test)]
 mod recovery;

@@ -61,6 +61,12 @@ impl<Io: LogIo> Driver<Io> {
         self.raft_status.leading && self.raft_status.term_committed && self.applied >= self.own_term_index
     }
 
+    /// Returns the last entry that is both committed and on this member's disk.
+    #[must_use]
+    pub fn last_applicable(&self) -> LogIndex {
+        self.raft_status.commit.min(self.core.persisted_index())
+    }
+
     /// Returns the Raft status after the last step.
     #[must_use]
     pub fn raft_status(&self) -> RaftStatus {

@@ -35,7 +35,7 @@ impl Member {
 
     fn apply_next(&mut self) -> Demand {
         let proposal = self.log.pop_front().expect("a write is in the log");
-        self.turns.finish(&[proposal.token]);
+        self.turns.finish(self.now_ms, &[proposal.token]);
         self.log.extend(self.turns.release(self.now_ms, false).into_iter().filter(Proposal::is_wanted));
         proposal.demand.expect("every write here has one")
     }
@@ -72,11 +72,14 @@ fn a_write_waits_for_four_scans_of_sixty_connections() {
 
 #[test]
 fn writes_wait_for_a_slow_commit_only_while_apply_is_busy() {
-    for (cost, is_apply_idle, expected) in [(SORT, false, 1), (SORT, true, 17), (Cost::Micros(5_000), true, 34)] {
+    for (cost, is_apply_idle, commit_ms, expected) in
+        [(SORT, false, 80, 1), (SORT, true, 80, 9), (Cost::Micros(5_000), true, 80, 18), (SORT, true, 3_000, 17)]
+    {
         let mut member = Member::default();
         member.send(60, 1, cost);
-        for now_ms in 0..=160 {
-            member.log.extend(member.turns.release(now_ms, is_apply_idle));
+        while member.now_ms < commit_ms {
+            member.now_ms += 1;
+            member.log.extend(member.turns.release(member.now_ms, is_apply_idle));
         }
 
         assert_eq!(member.log.len(), expected, "{cost:?}");
@@ -102,6 +105,23 @@ fn clients_get_equal_time_even_if_they_send_one_write_at_a_time() {
 }
 
 #[test]
+fn slow_scans_leave_half_of_the_time_to_a_bulk_writer() {
+    let mut member = Member::default();
+    member.send(5, 0, SORT);
+    member.send(5, 1, Cost::Micros(5_000));
+
+    let mut scanning_ms = 0;
+    while member.now_ms < 30_000 {
+        let is_scan = member.log[0].demand.is_some_and(|demand| demand.cost == SORT);
+        member.now_ms += if is_scan { 300 } else { 5 };
+        scanning_ms += if is_scan { 300 } else { 0 };
+        let Demand { client, cost, .. } = member.apply_next();
+        member.send(1, client, cost);
+    }
+    assert!((13_000..17_000).contains(&scanning_ms), "{scanning_ms}");
+}
+
+#[test]
 fn only_ordered_writes_wait_for_their_own_client() {
     for (is_ordered, position) in [(false, 1), (true, 3)] {
         let mut member = Member { is_ordered, ..Member::default() };
@@ -124,7 +144,7 @@ fn overdue_and_abandoned_writes_give_up_their_turns() {
     assert_eq!(expired, [2, 3, 6]);
 
     end(&member.calls[3]);
-    member.turns.finish(&[member.calls[3].0]);
+    member.turns.finish(member.now_ms, &[member.calls[3].0]);
     assert_eq!(member.drain().len(), 2);
 }
 
