@@ -19,6 +19,8 @@ use super::{
 use crate::{backups, test_cluster::BOUND};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// An upgrade from this version has nothing to finalize.
+const SAME_FORMAT_VERSION: &str = "0.2.0";
 const ROLL_BACK: &str = "rollback --wait --timeout=10m";
 
 pub(super) async fn finalize(release: &Release, state: &Path, commit: &str, old_version: &str) -> Result<()> {
@@ -27,7 +29,7 @@ pub(super) async fn finalize(release: &Release, state: &Path, commit: &str, old_
     values["image"] = json!({ "repository": released_image(commit) });
     values["zookeeper"] = json!({ "enabled": true });
     release.install_chart(&old_chart, &values, &["--wait", "--timeout=10m"])?;
-    let mut writer = Writer::start(as_application(release)).await?;
+    let writer = Writer::start(as_application(release)).await?;
     let pods = release.pod_uids().await?;
     let disks = release.disks()?;
 
@@ -40,7 +42,8 @@ pub(super) async fn finalize(release: &Release, state: &Path, commit: &str, old_
 
     values["image"] = json!({});
     release.install(&values).await?;
-    ensure_version(release, VERSION, "True").await?;
+    let has_new_format = old_version != SAME_FORMAT_VERSION;
+    ensure_version(release, VERSION, if has_new_format { "True" } else { "False" }).await?;
     writer.progress().await?;
 
     release.helm(ROLL_BACK)?;
@@ -51,12 +54,14 @@ pub(super) async fn finalize(release: &Release, state: &Path, commit: &str, old_
     release.install(&values).await?;
     ensure_version(release, VERSION, "False").await?;
 
-    // The old version now refuses the data. The second rollback undoes the first.
-    release.helm("rollback")?;
-    release.until("to refuse the old version", async || Ok(pods_with(release, "newer-data").await? == 1)).await?;
-    writer.progress().await?;
-    release.helm(ROLL_BACK)?;
-    ensure_version(release, VERSION, "False").await?;
+    if has_new_format {
+        // The old version now refuses the data. The second rollback undoes the first.
+        release.helm("rollback")?;
+        release.until("to refuse the old version", async || Ok(pods_with(release, "newer-data").await? == 1)).await?;
+        writer.progress().await?;
+        release.helm(ROLL_BACK)?;
+        ensure_version(release, VERSION, "False").await?;
+    }
 
     ensure!(release.disks()? == disks, "a member was replaced");
     ensure!(can_log_in(release, "billing", "of-billing").await?);
@@ -65,7 +70,7 @@ pub(super) async fn finalize(release: &Release, state: &Path, commit: &str, old_
 
 pub(super) async fn rollback(release: &Release) -> Result<()> {
     release.install(&json!({})).await?;
-    let mut writer = Writer::start(release.target()).await?;
+    let writer = Writer::start(release.target()).await?;
     let disks = release.disks()?;
 
     let restricted = json!({ "allowPrivilegeEscalation": false, "capabilities": { "drop": ["ALL"] } });

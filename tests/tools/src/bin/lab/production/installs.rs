@@ -37,7 +37,7 @@ pub(super) async fn upgrade(release: &Release, state: &Path) -> Result<()> {
     });
     release.install_chart(&old_chart, &values, &[])?;
     release.cluster.settled(2 * BOUND).await?;
-    let (mut writer, pods) = (Writer::start(release.target()).await?, release.pod_uids().await?);
+    let (writer, pods) = (Writer::start(release.target()).await?, release.pod_uids().await?);
 
     install_operator("conclave-operator", &[])?;
     release.reports("Serving").await?;
@@ -85,7 +85,7 @@ pub(super) async fn confined(release: &Release) -> Result<()> {
     release.helm_as_admin(&format!("install conclave charts/conclave-operator --set={values}"))?;
     release.helm_as_admin("install orders charts/conclave-cluster --set=replicas=1")?;
     release.helm("test")?;
-    ensure!(release.kubectl("events --for=ccl/orders")?.contains("CreatePod"), "the operator recorded no event");
+    ensure!(release.kubectl("events --for=ccl/orders")?.contains("PodCreated"), "the operator recorded no event");
     run(&format!("kubectl delete -f {files}/admin-role.yaml")).map(drop)
 }
 
