@@ -18,10 +18,10 @@ use super::{TestCluster, scenarios::kill_server};
 use crate::control_plane::{ControlPlane, consistency_checks};
 
 const OBJECTS: usize = 200;
-/// The API server first compares its cache with the store five minutes after it starts.
-const CACHE_CHECK_TIMEOUT: Duration = Duration::from_secs(8 * 60);
-/// Its metrics are expensive to render.
-const METRICS_INTERVAL: Duration = Duration::from_secs(10);
+/// The API server first compares its cache with the store five minutes after it starts, plus a random delay.
+const CACHE_CHECK_TIMEOUT: Duration = Duration::from_secs(12 * 60);
+/// Its metrics are expensive to render, but it compacts every ten seconds.
+const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Crashes the leader of the settled `store` while the API server writes. Deleting the Pod instead would stall the API
 /// server for 40 s: it knows only the service address and waits that long on a silent connection.
@@ -51,6 +51,10 @@ pub(crate) async fn close(store: &TestCluster) -> Result<()> {
     while let Err(error) = consistency_checks(&client).await {
         plane.check_running()?;
         ensure!(started.elapsed() < CACHE_CHECK_TIMEOUT, "no successful cache consistency check: {error}");
+
+        // The check reads the store at the revision of the last ConfigMap event, which must not be compacted yet.
+        let change = json!({ "data": { "age": format!("{:?}", started.elapsed()) } });
+        maps.patch("object-0", &PatchParams::default(), &Patch::Merge(change)).await?;
         ticker.tick().await;
     }
 

@@ -127,7 +127,10 @@ async fn bad_image(subject: &TestCluster) -> Result<()> {
 
 fn is_running(pod: &k8s_openapi::api::core::v1::Pod) -> bool {
     let containers = pod.status.as_ref().and_then(|status| status.container_statuses.as_deref()).unwrap_or_default();
-    !containers.is_empty() && containers.iter().all(|container| container.ready)
+    // An evicted Pod stays ready until its process ends.
+    pod.metadata.deletion_timestamp.is_none()
+        && !containers.is_empty()
+        && containers.iter().all(|container| container.ready)
 }
 
 /// Evicts each Pod as `kubectl drain` does, retrying while the disruption budget blocks it.

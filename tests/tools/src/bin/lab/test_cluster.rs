@@ -92,7 +92,10 @@ impl TestCluster {
         loop {
             ticker.tick().await;
             // Tolerate API server restarts.
-            let Ok(cluster) = self.get().await else { continue };
+            let cluster = match self.get().await {
+                Err(_) if started.elapsed() <= bound => continue,
+                result => result?,
+            };
             if is_true(&cluster).await.is_some() {
                 return Ok(started.elapsed());
             }
