@@ -11,7 +11,6 @@ shift
 built=$(scripts/build.sh)
 export CONCLAVE_BIN=${CONCLAVE_BIN:-$built} CONCLAVECTL_BIN=${CONCLAVECTL_BIN:-${built}ctl}
 case $program in
-  bench) PATH=$PATH:$(scripts/setup.sh others) ;;
   profile) scripts/setup.sh perf ;;
 esac
 case $program in

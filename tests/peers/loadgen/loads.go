@@ -38,6 +38,7 @@ var loads = map[string]load{
 	"update":        {measure: update},
 	"nested":        {fill: fillKeys, measure: nested},
 	"grow":          {measure: grow},
+	"overwrite":     {measure: overwrite},
 	"watch":         {measure: watch},
 	"watch-each":    {measure: watch},
 	"catch-up":      {measure: catchUp},
@@ -45,6 +46,7 @@ var loads = map[string]load{
 	"keepalive":     {measure: keepalive},
 	"lock":          {measure: lock},
 	"mutex":         {measure: mutex},
+	"registry":      {measure: registry},
 	"kubernetes":    {fill: fillCluster, measure: kubernetes},
 }
 
@@ -124,6 +126,14 @@ func grow(ctx context.Context, clients []*clientv3.Client, o options) (result, e
 		}
 		return fill(ctx, clients, key, max(singly, from), o.keys, o.value, 100)
 	})
+}
+
+// overwrite puts every key again. It advances through many ranges at once, like writers in different namespaces.
+func overwrite(ctx context.Context, clients []*clientv3.Client, o options) (result, error) {
+	const ranges = 97
+	length := (o.keys + ranges - 1) / ranges
+	name := func(n int) string { return key((n%ranges*length + n/ranges) % o.keys) }
+	return once(o, ranges*length, func() error { return fill(ctx, clients, name, 0, ranges*length, o.value, 1) })
 }
 
 // echo is the cheapest call that there is, a health check: what gRPC costs, and nothing else.

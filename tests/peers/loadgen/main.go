@@ -32,7 +32,6 @@ type options struct {
 	duration    time.Duration
 	statFile    string
 	diskFile    string
-	system      string
 	untilEOF    bool
 	shown       *access.Shown
 }
@@ -53,6 +52,9 @@ type result struct {
 	CPUMicros float64 `json:"server_cpu_us"`
 	OwnMicros float64 `json:"client_cpu_us"`
 	Written   float64 `json:"written_per_op,omitempty"`
+	// The resident memory of all servers at the end of the measurement.
+	ResidentMB float64   `json:"resident_mb"`
+	Timeline   []request `json:"timeline,omitempty"`
 }
 
 func main() {
@@ -68,8 +70,7 @@ func main() {
 	flag.DurationVar(&o.duration, "duration", 5*time.Second, "time of the measurement")
 	flag.StringVar(&o.statFile, "stat", "", "the servers' /proc/PID/stat, with commas between: their CPU time during the measurement is reported")
 	flag.StringVar(&o.diskFile, "disk", "", "a disk's /sys/dev/block/DEVICE/stat: the bytes that it wrote during the measurement are reported")
-	flag.StringVar(&o.system, "system", "etcd", "whose protocol: etcd; or, for put, get and get-local, zookeeper or consul")
-	flag.BoolVar(&o.untilEOF, "until-eof", false, "the measurement ends with standard input, if that comes before its time is over")
+	flag.BoolVar(&o.untilEOF, "until-eof", false, "the measurement ends with standard input, if that comes before its time is over; an open loop then also reports its timeline")
 	flag.Parse()
 	// Its heap is small, so it would be collected dozens of times a second, on cores that the servers need.
 	debug.SetGCPercent(400)
@@ -80,9 +81,6 @@ func main() {
 }
 
 func run(o options) error {
-	if o.system != "etcd" {
-		return report(other(o))
-	}
 	load, ok := loads[o.load]
 	if !ok {
 		return fmt.Errorf("no load %q; there are %s", o.load, strings.Join(names(), ", "))
@@ -102,10 +100,7 @@ func run(o options) error {
 			return fmt.Errorf("filling the store: %w", err)
 		}
 	}
-	return report(load.measure(ctx, clients, o))
-}
-
-func report(r result, err error) error {
+	r, err := load.measure(ctx, clients, o)
 	if err != nil {
 		return err
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -21,6 +22,7 @@ type recorder struct {
 	latencies []time.Duration
 	errors    int
 	first     error
+	timeline  []request
 }
 
 func (r *recorder) record(latency time.Duration, err error) {
@@ -114,6 +116,9 @@ func open(ctx context.Context, o options, op operation) (result, error) {
 				}
 				time.Sleep(time.Until(due))
 				err := op(ctx, i, n)
+				if o.untilEOF {
+					recorders[i].timeline = append(recorders[i].timeline, completedRequest(due, err))
+				}
 				if due.After(c.start) {
 					recorders[i].record(time.Since(due), err)
 				}
@@ -139,6 +144,7 @@ func summary(o options, c *clock, recorders []recorder) (result, error) {
 	for _, rec := range recorders {
 		all = append(all, rec.latencies...)
 		r.Errors += rec.errors
+		r.Timeline = append(r.Timeline, rec.timeline...)
 		if first == nil {
 			first = rec.first
 		}
@@ -194,6 +200,7 @@ func everySecond(work func() error) (stop func() error) {
 type usage struct {
 	servers, own time.Duration
 	written      int
+	resident     int
 }
 
 func soFar(o options) usage {
@@ -203,12 +210,20 @@ func soFar(o options) usage {
 		sectors, _ := strconv.Atoi(strings.Fields(string(text))[6])
 		u.written = 512 * sectors
 	}
+	for _, stat := range strings.Split(o.statFile, ",") {
+		// The second figure of /proc/PID/statm, in pages.
+		if text, err := os.ReadFile(filepath.Join(filepath.Dir(stat), "statm")); err == nil {
+			pages, _ := strconv.Atoi(strings.Fields(string(text))[1])
+			u.resident += pages * os.Getpagesize()
+		}
+	}
 	return u
 }
 
 func (r *result) charge(before, after usage) {
 	r.CPUMicros = float64((after.servers - before.servers).Microseconds()) / float64(r.Ops)
 	r.OwnMicros = float64((after.own - before.own).Microseconds()) / float64(r.Ops)
+	r.ResidentMB = float64(after.resident) / (1 << 20)
 	r.Written = float64(after.written-before.written) / float64(r.Ops)
 }
 

@@ -23,7 +23,7 @@ use super::{
     discovery::{raise_file_limit, resident_mb},
     middle,
     page::first_line,
-    tables::table,
+    report::table,
 };
 
 const SERVICES: usize = 20;

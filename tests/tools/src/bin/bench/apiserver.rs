@@ -21,9 +21,13 @@ use kube::{
     Api, ResourceExt,
     api::{DeleteParams, ListParams, PostParams, WatchEvent, WatchParams},
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{cpu::seconds_of, tables};
+use super::{
+    cpu::seconds_of,
+    rank,
+    report::{Column, Report},
+};
 use crate::control_plane::{ControlPlane, consistency_checks};
 
 #[derive(Clone, Debug, clap::Args)]
@@ -47,56 +51,32 @@ const PAGE: u32 = 500;
 /// How long to retry a call while the store has no leader.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Results for one kind of store.
-#[derive(Debug)]
-struct StoreResults {
-    kubernetes: Kubernetes,
-    kind: Kind,
-    elapsed: Duration,
-    /// Latency of each write, including retries.
-    writes: Vec<Duration>,
-    cpu_s: f64,
-    memory_mb: u64,
-    checks: u64,
-    /// Lists that the store streamed.
-    streams: f64,
-    /// Failed attempts, by error message.
-    errors: BTreeMap<String, usize>,
-}
-
-/// Write latencies and error counts, shared by the workers.
-type WriteStats = Mutex<(Vec<Duration>, BTreeMap<String, usize>)>;
+/// The milliseconds of each write with its retries, and the failed attempts by error message.
+type WriteStats = Mutex<(Vec<f64>, BTreeMap<String, usize>)>;
 /// Names and versions.
 type Mirror = Arc<Mutex<BTreeMap<String, String>>>;
 
-pub(super) async fn report(plan: &Plan) -> Result<()> {
-    tables::print("apiserver", &run(plan).await?)
-}
-
-/// Runs both stores under each version. Returns the results as JSON.
+/// Runs both stores under each version.
 ///
 /// # Errors
 /// Fails if an object is lost or reappears, a watcher misses a change, or the API server's cache differs from the
 /// store.
-async fn run(plan: &Plan) -> Result<Value> {
-    let mut all = Vec::new();
+pub(super) async fn report(plan: &Plan) -> Result<()> {
+    let mut report = Report::default();
     for version in &plan.kubernetes {
         for kind in [Kind::Conclave, Kind::Etcd] {
-            let seen = store_in(kind, *version, plan).await;
-            let seen = seen.with_context(|| format!("Kubernetes {} on {}", named(*version), kind.name()))?;
-            eprintln!("{}", object(&seen));
-            all.push(seen);
+            let name = format!("Kubernetes {} on {}", named(*version), kind.name());
+            store_in(kind, *version, plan, report.add_column(&name)).await.context(name)?;
         }
     }
-    let rows: Vec<_> = all.iter().map(object).collect();
-    Ok(json!({ "objects": plan.objects, "rows": rows }))
+    report.finish("apiserver")
 }
 
 fn named(version: Kubernetes) -> String {
     version.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
-async fn store_in(kind: Kind, version: Kubernetes, plan: &Plan) -> Result<StoreResults> {
+async fn store_in(kind: Kind, version: Kubernetes, plan: &Plan, column: &mut Column) -> Result<()> {
     let mut store = Cluster::unproxied(kind, 3, Vec::new())?;
     let (mut plane, client) = ControlPlane::start(version, &store.urls()).await?;
     let maps: Api<ConfigMap> = Api::default_namespaced(client.clone());
@@ -134,8 +114,15 @@ async fn store_in(kind: Kind, version: Kubernetes, plan: &Plan) -> Result<StoreR
         memory_mb = memory_mb.max(peak_memory_mb(server.pid())?);
     }
     ensure!(version == Kubernetes::V36 || streams > 0.0, "the API server did not use RangeStream");
-    let (writes, errors) = stats.into_inner().expect(UNHARMED);
-    Ok(StoreResults { kubernetes: version, kind, elapsed, writes, cpu_s, memory_mb, checks, streams, errors })
+
+    let (mut writes, errors) = stats.into_inner().expect(UNHARMED);
+    eprintln!("{} writes, {checks} cache checks, {streams} streamed lists, failed attempts: {errors:?}", writes.len());
+    column.add("Duration, s", elapsed.as_secs_f64());
+    column.add("Write p50, ms", rank(&mut writes, 0.5));
+    column.add("Write p99, ms", rank(&mut writes, 0.99));
+    column.add("CPU of all members, s", cpu_s);
+    column.add("Peak memory of a member, MB", memory_mb as f64);
+    Ok(())
 }
 
 /// Kills and restarts the leader after `after` writes. Returns its CPU time in seconds.
@@ -192,7 +179,7 @@ async fn retry(stats: &WriteStats, write: impl AsyncFn() -> kube::Result<()>) ->
         *stats.lock().expect(UNHARMED).1.entry(text).or_default() += 1;
         has_failed = true;
     }
-    stats.lock().expect(UNHARMED).0.push(started.elapsed());
+    stats.lock().expect(UNHARMED).0.push(started.elapsed().as_secs_f64() * 1e3);
     Ok(())
 }
 
@@ -239,18 +226,4 @@ async fn compacted(store: &Cluster) -> Result<()> {
     let is_gone = response.as_ref().is_err_and(|status| status.message().contains("compacted"));
     ensure!(is_gone, "the store was not compacted: {response:?}");
     Ok(())
-}
-
-fn percentile_ms(seen: &StoreResults, percent: usize) -> f64 {
-    let mut sorted = seen.writes.clone();
-    sorted.sort_unstable();
-    sorted.get(sorted.len() * percent / 100).copied().unwrap_or_default().as_secs_f64() * 1e3
-}
-
-fn object(seen: &StoreResults) -> Value {
-    json!({
-        "kubernetes": named(seen.kubernetes), "store": seen.kind.name(), "seconds": seen.elapsed.as_secs_f64(), "writes": seen.writes.len(),
-        "p50_ms": percentile_ms(seen, 50), "p99_ms": percentile_ms(seen, 99), "cpu_s": seen.cpu_s, "memory_mb": seen.memory_mb,
-        "checks": seen.checks, "streams": seen.streams, "errors": seen.errors,
-    })
 }

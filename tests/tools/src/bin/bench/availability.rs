@@ -23,16 +23,16 @@ use conclave_tests::{
 };
 use conclave_wire::etcdserverpb as pb;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::{
-    background::{Generator, OPEN, fill, wait_one_period},
+    background::{fill, wait_one_period},
     changes::moves,
+    impact::{OPEN, Traffic},
     rank,
+    report::{Column, Report},
     sample::{Target, measure},
     storms::Storm,
-    tables,
 };
 
 const WRITERS: u32 = 20;
@@ -60,63 +60,28 @@ pub(super) struct Plan {
     only: Option<String>,
 }
 
-/// An event, its measurement and the target limit.
-struct Row {
-    event: &'static str,
-    description: &'static str,
-    measured: f64,
-    max: f64,
-}
-
-pub(super) fn report(plan: &Plan) -> Result<()> {
+pub(super) async fn report(plan: &Plan) -> Result<()> {
     ensure!(plan.times > 0, "--times must be at least 1");
-    let result = run(plan)?;
-    tables::print("availability", &result)?;
-    for row in result["rows"].as_array().into_iter().flatten() {
-        let (measured, max) = (row["measured"].as_f64(), row["most"].as_f64());
-        ensure!(measured <= max, "{}: {}: {measured:?}, at most {max:?}", row["event"], row["measure"]);
+    let mut report = Report::default();
+    let column = report.add_column("Conclave");
+
+    let is_chosen = |name| plan.only.as_ref().is_none_or(|only| only == name);
+    if is_chosen("kills") {
+        leaders_killed(plan, column).await?;
+        moves(Kind::Conclave, plan.times, Some(300.0), column).await?;
+        followers_killed(plan, column).await?;
+        all_killed(plan, column).await?;
     }
-    Ok(())
+    if is_chosen("degraded") {
+        with_disk_faults(plan, column).await?;
+    }
+    if is_chosen("storms") {
+        storms(plan, column).await?;
+    }
+    report.finish("availability")
 }
 
-/// Runs the plan and returns the results as JSON.
-///
-/// # Errors
-/// Fails if a member or a request fails.
-fn run(plan: &Plan) -> Result<Value> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let rows = runtime.block_on(async {
-        let (mut rows, chosen) = (Vec::new(), |name| plan.only.as_ref().is_none_or(|only| only == name));
-        if chosen("kills") {
-            rows.extend(leaders_killed(plan).await?);
-            let moved = moves(Kind::Conclave, plan.times).await?["gap_p99_ms"].as_f64().context("a gap")?;
-            rows.push(Row {
-                event: "leadership is transferred",
-                description: "write gap, p99, ms",
-                measured: moved,
-                max: 300.0,
-            });
-            rows.extend([followers_killed(plan).await?, all_killed(plan).await?]);
-        }
-        if chosen("degraded") {
-            rows.extend(with_disk_faults(plan).await?);
-        }
-        if chosen("storms") {
-            rows.extend(storms(plan).await?);
-        }
-        Ok::<_, anyhow::Error>(rows)
-    })?;
-    let rows: Vec<_> = rows
-        .iter()
-        .map(|row| json!({ "event": row.event, "measure": row.description, "measured": row.measured, "most": row.max }))
-        .collect();
-    Ok(json!({
-        "times": plan.times, "seconds": plan.seconds, "state_mb": plan.state_mb,
-        "rows": rows,
-    }))
-}
-
-async fn leaders_killed(plan: &Plan) -> Result<Vec<Row>> {
+async fn leaders_killed(plan: &Plan, column: &mut Column) -> Result<()> {
     let mut cluster = Cluster::unproxied(Kind::Conclave, 3, Vec::new())?;
     let pause = Duration::from_secs(1).mul_f64(f64::from(WRITERS) / RATE);
     let writers = Writers::throttled(cluster.urls(), WRITERS as usize, "w", pause);
@@ -136,13 +101,9 @@ async fn leaders_killed(plan: &Plan) -> Result<Vec<Row>> {
         cluster.caught_up().await?;
         acknowledged.check(&url, "w/").await?;
     }
-    let [half, p99] = [0.5, 0.99].map(|part| rank(&mut gaps, part));
-    eprintln!("{} leaders killed: gap p50 {half:.0} ms, p99 {p99:.0} ms", gaps.len());
-    let event = "the leader is killed (SIGKILL)";
-    Ok(vec![
-        Row { event, description: "write gap, median, ms", measured: half, max: 1_300.0 },
-        Row { event, description: "write gap, p99, ms", measured: p99, max: 2_000.0 },
-    ])
+    column.add_limited("the leader is killed: write gap, median, ms", rank(&mut gaps, 0.5), 1_300.0);
+    column.add_limited("the leader is killed: write gap, p99, ms", rank(&mut gaps, 0.99), 2_000.0);
+    Ok(())
 }
 
 /// State shared by the readers.
@@ -169,7 +130,7 @@ async fn read(urls: Vec<String>, mut at: usize, reads: Arc<Reads>) -> Result<()>
     Ok(())
 }
 
-async fn followers_killed(plan: &Plan) -> Result<Row> {
+async fn followers_killed(plan: &Plan, column: &mut Column) -> Result<()> {
     let mut cluster = Cluster::unproxied(Kind::Conclave, 3, Vec::new())?;
     let reads = Arc::<Reads>::default();
     let urls = cluster.urls();
@@ -193,8 +154,8 @@ async fn followers_killed(plan: &Plan) -> Result<Row> {
     }
     let (done, failed) = (reads.done.load(Relaxed), reads.failed.load(Relaxed));
     eprintln!("{} followers killed: {failed} of {done} linearizable reads failed twice", plan.times);
-    let description = "linearizable reads that fail twice";
-    Ok(Row { event: "a follower is killed", description, measured: failed as f64, max: 0.0 })
+    column.add_limited("a follower is killed: linearizable reads that fail twice", failed as f64, 0.0);
+    Ok(())
 }
 
 async fn term(url: &str) -> Result<u64> {
@@ -217,8 +178,8 @@ const DISK_FAULTS: [(&str, bool, Option<u64>); 4] = [
     ("the leader's disk takes 500 ms for each sync", true, Some(500)),
 ];
 
-async fn with_disk_faults(plan: &Plan) -> Result<Vec<Row>> {
-    let (cluster, mut rows) = (Cluster::start(Kind::Conclave, 3, 1)?, Vec::new());
+async fn with_disk_faults(plan: &Plan, column: &mut Column) -> Result<()> {
+    let cluster = Cluster::start(Kind::Conclave, 3, 1)?;
     for (event, is_leader, sync_ms) in DISK_FAULTS {
         let leader = cluster.leader().await?;
         let faulty = if is_leader { leader } else { (leader + 1) % 3 };
@@ -233,12 +194,7 @@ async fn with_disk_faults(plan: &Plan) -> Result<Vec<Row>> {
                 (Instant::now(), Writers::throttled(cluster.urls(), 6, "w", Duration::from_millis(6)));
             eventually("other leader", async || (cluster.leader().await? != leader).then_some(()).context("the same"))
                 .await?;
-            rows.push(Row {
-                event,
-                description: "time to a new leader, s",
-                measured: started.elapsed().as_secs_f64(),
-                max: 5.0,
-            });
+            column.add_limited(&format!("{event}: time to a new leader, s"), started.elapsed().as_secs_f64(), 5.0);
             writers.stop()?;
         }
         let busy = p99_without(&cluster, faulty, plan)?;
@@ -246,27 +202,21 @@ async fn with_disk_faults(plan: &Plan) -> Result<Vec<Row>> {
         member.proxy.faults.heal();
         drop(disk);
         eprintln!("{event}: p99 {busy:.1} ms, {quiet:.1} ms before; {changes} elections");
-        rows.push(Row { event, description: "put p99 on other members / baseline", measured: busy / quiet, max: 1.2 });
-        rows.push(Row { event, description: "elections", measured: changes as f64, max: 1.0 });
+        column.add_limited(&format!("{event}: put p99 on other members / baseline"), busy / quiet, 1.2);
+        column.add_limited(&format!("{event}: elections"), changes as f64, 1.0);
         cluster.caught_up().await?;
     }
-    Ok(rows)
+    Ok(())
 }
 
 /// Runs each storm against a new cluster's leader, alongside well-behaved clients.
-async fn storms(plan: &Plan) -> Result<Vec<Row>> {
+async fn storms(plan: &Plan, column: &mut Column) -> Result<()> {
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
-    let mut rows = Vec::new();
     for (storm, event) in Storm::ALL {
         let cluster = Cluster::unproxied(Kind::Conclave, 3, Vec::new())?;
         let (leader, urls) = (cluster.leader().await?, cluster.urls());
-        let p99 = async || {
-            let generator = Generator::start(&urls, RATE)?;
-            generator.warm().await;
-            wait_one_period(plan.seconds).await;
-            generator.finish()?["p99_ms"].as_f64().context("a p99")
-        };
+        let p99 = async || anyhow::Ok(Traffic::puts(RATE).run_for(&urls, plan.seconds).await?.p99_ms());
         let quiet = p99().await?;
         let busy = tokio::select! {
             busy = async { wait_one_period(STORM_RISES).await; p99().await } => busy?,
@@ -275,13 +225,13 @@ async fn storms(plan: &Plan) -> Result<Vec<Row>> {
         let memory =
             peak_memory_mb(cluster.members[leader].server.as_ref().context("the member is not running")?.pid())?;
         eprintln!("{event}: p99 {busy:.1} ms, {quiet:.1} ms before; {memory} MB");
-        rows.push(Row { event, description: "put p99 of other clients / baseline", measured: busy / quiet, max: 2.0 });
-        rows.push(Row { event, description: "peak memory of the leader, MB", measured: memory as f64, max: 400.0 });
+        column.add_limited(&format!("{event}: put p99 of other clients / baseline"), busy / quiet, 2.0);
+        column.add_limited(&format!("{event}: peak memory of the leader, MB"), memory as f64, 400.0);
     }
-    Ok(rows)
+    Ok(())
 }
 
-async fn all_killed(plan: &Plan) -> Result<Row> {
+async fn all_killed(plan: &Plan, column: &mut Column) -> Result<()> {
     let mut cluster = Cluster::unproxied(Kind::Conclave, 3, vec!["--quota-backend-bytes=17179869184".to_owned()])?;
     fill(&cluster.urls(), "state", plan.state_mb * 1_024, VALUE).await?;
     for n in 0..3 {
@@ -299,11 +249,6 @@ async fn all_killed(plan: &Plan) -> Result<Row> {
     })
     .await?;
     let elapsed = started.elapsed().as_secs_f64();
-    eprintln!("all killed with {} MB: a write succeeds after {elapsed:.1} s", plan.state_mb);
-    Ok(Row {
-        event: "all members are killed and restarted",
-        description: "time to the first write, s",
-        measured: elapsed,
-        max: 5.0,
-    })
+    column.add_limited("all members are killed and restarted: time to the first write, s", elapsed, 5.0);
+    Ok(())
 }

@@ -1,7 +1,6 @@
-//! Background load and initial data for benchmarks.
+//! Fills and compacts the stores of benchmarks.
 
 use std::{
-    process::{Child, Command, Stdio},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -10,16 +9,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_tests::{client::Client, delay::delay, process::peers};
+use conclave_tests::{client::Client, delay::delay};
 use conclave_wire::etcdserverpb as pb;
-use serde_json::Value;
 use tokio::task::JoinSet;
 
-use super::{middle, one::PUT, sample::Load};
-
-/// The same load as in the other benchmarks.
-pub(super) const PEAK: Load = PUT;
-pub(super) const OPEN: Load = Load { clients: 256, ..PUT };
 /// Retry interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The error returned when apply lags the log. As in etcd, its code is `Unknown`.
@@ -70,44 +63,6 @@ pub(super) fn value(number: u64, bytes: usize) -> Vec<u8> {
         (state >> 56) as u8
     };
     std::iter::repeat_with(next).take(bytes).collect()
-}
-
-/// A load generator that runs until stopped.
-#[derive(Debug)]
-pub(super) struct Generator {
-    child: Child,
-}
-
-impl Generator {
-    /// Starts a put load.
-    pub(super) fn start(endpoints: &[String], rate: f64) -> Result<Self> {
-        Self::of(OPEN, endpoints, rate)
-    }
-
-    pub(super) fn of(load: Load, endpoints: &[String], rate: f64) -> Result<Self> {
-        let mut command = Command::new(peers()?.join("loadgen"));
-        command.args(["-endpoint", &endpoints.join(","), "-load", load.load, "-until-eof"]);
-        command.args(["-clients", &load.clients.to_string(), "-keys", &load.keys.to_string()]);
-        command.args(["-value", &load.value.to_string(), "-rate", &format!("{rate:.0}")]);
-        command.args(["-warmup", "1s", "-duration", &format!("{}s", TIMEOUT.as_secs())]);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        Ok(Self { child: command.spawn().context("the load generator")? })
-    }
-
-    pub(super) async fn warm(&self) {
-        delay(Duration::from_millis(1_200), "the load generator connects and warms up").await;
-    }
-
-    pub(super) fn finish(mut self) -> Result<Value> {
-        drop(self.child.stdin.take());
-        let output = self.child.wait_with_output()?;
-        ensure!(output.status.success(), "the load generator failed ({})", output.status);
-        Ok(serde_json::from_slice(&output.stdout)?)
-    }
-}
-
-pub(super) fn median(rounds: &[Value], field: &str) -> f64 {
-    middle(&mut rounds.iter().filter_map(|round| round[field].as_f64()).collect::<Vec<_>>())
 }
 
 /// Compacts the history, so that the state does not grow with each round.

@@ -23,14 +23,14 @@ use conclave_tests::{
     writers::Writers,
 };
 use conclave_wire::etcdserverpb as pb;
-use serde_json::{Value, json};
 
 use super::{
     LARGE_QUOTA,
-    background::{Generator, OPEN, PEAK, TIMEOUT, fill, forget, median, wait_one_period},
-    cpu, rank,
-    sample::{Load, Target, measure},
-    tables,
+    background::{TIMEOUT, fill, forget, wait_one_period},
+    impact::{OPEN, Round, Traffic},
+    rank,
+    report::{Column, Report},
+    sample::Load,
 };
 
 const CASES: [&str; 7] = ["move", "add-member", "add-isolated", "backup", "snapshot", "mirror", "compaction"];
@@ -40,9 +40,10 @@ const WRITERS: usize = 64;
 const BETWEEN: usize = 2_000;
 /// Size of a value in the copied state.
 const VALUE: usize = 1_024;
-/// Puts and linearizable gets a second of the mixed load.
-const MIXED: (f64, f64) = (100.0, 900.0);
-/// Duration of the peak throughput measurement.
+/// The two parts of the mixed load.
+const MIXED_PUTS: Traffic = Traffic { load: OPEN, rate: 100.0 };
+const MIXED_GETS: Traffic = Traffic { load: Load { load: "get", ..OPEN }, rate: 900.0 };
+/// The longest duration of the peak throughput measurement, and of the warm-up.
 const PEAK_SECONDS: u32 = 10;
 /// Interval between promotion attempts. Each connects to all members, so 50 ms would cost a tenth of a core.
 const TRY: Duration = Duration::from_millis(500);
@@ -64,7 +65,7 @@ pub(super) struct Plan {
     /// Directory for backups and for the member of `add-isolated`. Keep it off the members' disk.
     #[arg(long, default_value = "/dev/shm")]
     backup_to: PathBuf,
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     /// Cases to run; all by default.
     #[arg(long, value_delimiter = ',', value_parser = CASES)]
@@ -94,67 +95,40 @@ impl Plan {
     }
 }
 
-pub(super) fn report(plan: &Plan) -> Result<()> {
-    let result = run(plan)?;
-    let name = match (plan.etcd, plan.mixed) {
+pub(super) async fn report(plan: &Plan) -> Result<()> {
+    let mut report = Report::default();
+    let is_chosen = |name: &str| plan.only.is_empty() || plan.only.iter().any(|only| name == only);
+    if is_chosen("move") {
+        moves(plan.kind(), plan.moves, (!plan.etcd).then_some(plan.gap_ms), report.add_column("move")).await?;
+    }
+
+    // etcd has one kind of backup.
+    let can_run = |name: &str| !plan.etcd || name != "backup";
+    let cases: Vec<_> = CASES[1..].iter().copied().filter(|name| is_chosen(name) && can_run(name)).collect();
+    if !cases.is_empty() {
+        copies(plan, &cases, &mut report).await?;
+    }
+
+    report.finish(match (plan.etcd, plan.mixed) {
         (true, _) => "changes-etcd",
         (_, true) => "changes-mixed",
         _ => "changes",
-    };
-    tables::print(name, &result)?;
-    if plan.etcd {
-        return Ok(());
-    }
-    if let Some(gap) = result["moves"]["gap_p99_ms"].as_f64() {
-        ensure!(gap <= plan.gap_ms, "the p99 write gap of leadership transfers is {gap:.0} ms");
-    }
-    // A mirror is an ordinary client, so it is not throttled.
-    for case in result["copies"].as_array().into_iter().flatten().filter(|case| case["case"] != "mirror") {
-        let (name, number) = (&case["case"], |field: &str| case[field].as_f64().unwrap_or(f64::INFINITY));
-        let (ratio, elapsed) = (number("p99_ratio_median"), number("took_s_median"));
-        ensure!(ratio <= plan.most, "{name}: p99 is {ratio:.2} times the baseline");
-        ensure!(elapsed <= plan.copy_s, "{name}: it took {elapsed:.0} s");
-    }
-    Ok(())
+    })
 }
 
-/// Runs the plan and returns the results as JSON.
-///
-/// # Errors
-/// Fails if a member or a request fails.
-fn run(plan: &Plan) -> Result<Value> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let chosen = |name: &str| plan.only.is_empty() || plan.only.iter().any(|only| name == only);
-    let moves = if chosen("move") { runtime.block_on(moves(plan.kind(), plan.moves))? } else { Value::Null };
-    // etcd has one kind of backup.
-    let has = |name: &&str| chosen(name) && (plan.kind(), *name) != (Kind::Etcd, "backup");
-    let cases: Vec<_> = CASES[1..].iter().copied().filter(has).collect();
-    let copies = if cases.is_empty() { Vec::new() } else { runtime.block_on(copies(plan, &cases))? };
-    Ok(json!({
-        "server": plan.kind().name(), "state_mb": plan.state_mb, "seconds": plan.seconds, "rounds": plan.rounds,
-        "mixed": plan.mixed, "backup_to": plan.backup_to,
-        "moves": moves, "copies": copies,
-    }))
-}
-
-pub(super) async fn moves(kind: Kind, times: usize) -> Result<Value> {
+pub(super) async fn moves(kind: Kind, times: usize, max_gap_ms: Option<f64>, column: &mut Column) -> Result<()> {
     let cluster = Cluster::unproxied(kind, 3, Vec::new())?;
     cluster.leader().await?;
     let mut ids = Vec::new();
-    for member in &cluster.members {
-        let status = conclave_tests::client::Client::connect(&member.url())
-            .await?
-            .maintenance
-            .status(pb::StatusRequest {})
-            .await?;
-        ids.push(status.into_inner().header.context("a header")?.member_id);
+    for n in 0..3 {
+        ids.push(cluster.status(n).await?.header.context("a header")?.member_id);
     }
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
     let (mut gaps, mut elapsed) = (Vec::new(), Vec::new());
     for _ in 0..times {
         writers.more(BETWEEN).await?;
         let leader = cluster.leader().await?;
-        let mut client = conclave_tests::client::Client::connect(&cluster.members[leader].url()).await?;
+        let mut client = cluster.client(leader).await?;
         let _ = writers.gap();
         let started = Instant::now();
         client.maintenance.move_leader(pb::MoveLeaderRequest { target_id: ids[(leader + 1) % 3] }).await?;
@@ -167,81 +141,67 @@ pub(super) async fn moves(kind: Kind, times: usize) -> Result<Value> {
         cluster.caught_up().await?;
         acknowledged.check(&member.url(), "w/").await?;
     }
-    let [p50, p99, max] = [0.5, 0.99, 1.0].map(|part| rank(&mut gaps, part));
-    eprintln!("{} moves: gap p50 {p50:.0} ms, p99 {p99:.0} ms, longest {max:.0} ms", gaps.len());
-    Ok(json!({
-        "moves": gaps.len(), "writes": acknowledged.values.len(), "failures": acknowledged.failures,
-        "gap_p50_ms": p50, "gap_p99_ms": p99, "gap_max_ms": max,
-        "answer_p50_ms": rank(&mut elapsed, 0.5), "answer_max_ms": rank(&mut elapsed, 1.0), "gaps_ms": gaps,
-    }))
+
+    column.add("leadership transfer: write gap, median, ms", rank(&mut gaps, 0.5));
+    column.add_limited("leadership transfer: write gap, p99, ms", rank(&mut gaps, 0.99), max_gap_ms);
+    column.add("leadership transfer: call, median, ms", rank(&mut elapsed, 0.5));
+    Ok(())
 }
 
-async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
+async fn copies(plan: &Plan, names: &[&str], report: &mut Report) -> Result<()> {
     let mut cluster = Cluster::bootstrap(plan.kind(), 3, &[LARGE_QUOTA]).await?;
     fill(&cluster.urls(), "state", plan.state_mb * 1_024, VALUE).await?;
-    let peak = measure(&all(&cluster), PEAK, None, PEAK_SECONDS)?.ops_per_s;
-    let rate = if plan.mixed { MIXED.0 } else { peak / 4.0 };
+    let seconds = PEAK_SECONDS.min(plan.seconds);
+    // The mixed load needs this too, to create the keys that it reads.
+    let quarter = Traffic::quarter_of_peak(&cluster, seconds)?;
+    let puts = if plan.mixed { MIXED_PUTS } else { quarter };
     // Compact the fill's history before measuring.
     forget(&cluster.urls()[0]).await?;
-    measure(&all(&cluster), OPEN, Some(rate), PEAK_SECONDS)?;
-    let mut cases = Vec::new();
-    for &name in names {
-        let mut rounds = Vec::new();
+    puts.run_for(&cluster.urls(), seconds).await?;
+
+    for name in names {
+        let column = report.add_column(name);
         for _ in 0..plan.rounds {
-            if name == "compaction" {
-                fill(&cluster.urls(), "state", plan.state_mb * 1_024, VALUE).await?;
-            } else {
-                forget(&cluster.urls()[0]).await?;
-            }
-            let gets = || Generator::of(Load { load: "get", ..OPEN }, &cluster.urls(), MIXED.1);
-            let readers = plan.mixed.then(gets).transpose()?;
-            if let Some(readers) = &readers {
-                readers.warm().await;
-            }
-            let before = cpu::Ticks::now()?;
-            let quiet = measure(&all(&cluster), OPEN, Some(rate), plan.seconds)?;
-            let quiet_stolen = before.stolen_since()?;
-            if name != "compaction" {
-                forget(&cluster.urls()[0]).await?;
-            }
-            let generator = Generator::start(&cluster.urls(), rate)?;
-            generator.warm().await;
-            let before = cpu::Ticks::now()?;
-            let elsewhere = tempfile::tempdir_in(&plan.backup_to)
-                .with_context(|| format!("cannot create a directory in {}", plan.backup_to.display()))?;
-            let elapsed = work(&mut cluster, plan, name, &elsewhere.path().join("copy")).await?;
-            let stolen = before.stolen_since()?;
-            let busy = generator.finish()?;
-            let number = |field: &str| busy[field].as_f64().with_context(|| format!("no {field}"));
-            let p99 = number("p99_ms")?;
-            let mut round = json!({
-                "quiet_p50_ms": quiet.p50_ms, "quiet_p99_ms": quiet.p99_ms, "busy_p50_ms": number("p50_ms")?,
-                "busy_p99_ms": p99, "busy_max_ms": number("max_ms")?, "errors": number("errors")?,
-                "ratio": p99 / quiet.p99_ms, "took_s": elapsed, "stolen": stolen, "quiet_stolen": quiet_stolen,
-                "quiet_cores": (quiet.server_cpu_us + quiet.client_cpu_us) * quiet.ops_per_s / 1e6,
-            });
-            if name == "add-member" {
-                let four = Target { endpoints: cluster.urls()[..3].to_vec(), ..all(&cluster) };
-                round["four_ratio"] = json!(measure(&four, OPEN, Some(rate), plan.seconds)?.p99_ms / quiet.p99_ms);
-            }
-            round["gets"] = json!(readers.map(Generator::finish).transpose()?);
-            if ["add-member", "add-isolated"].contains(&name) {
-                remove_member(&mut cluster).await?;
-            }
-            eprintln!("{name:<9} {round}");
-            rounds.push(round);
+            one_round(plan, name, &mut cluster, puts, column).await?;
         }
-        cases.push(json!({
-            "case": name, "peak": peak, "rate": rate, "p99_ratio_median": median(&rounds, "ratio"),
-            "took_s_median": median(&rounds, "took_s"), "rounds": rounds,
-        }));
     }
-    Ok(cases)
+    Ok(())
 }
 
-fn all(cluster: &Cluster) -> Target<'_> {
-    let servers = cluster.members.iter().filter_map(|member| member.server.as_ref()).collect();
-    Target { servers, endpoints: cluster.urls() }
+async fn one_round(plan: &Plan, name: &str, cluster: &mut Cluster, puts: Traffic, column: &mut Column) -> Result<()> {
+    let urls = cluster.urls();
+    if name == "compaction" {
+        fill(&urls, "state", plan.state_mb * 1_024, VALUE).await?;
+    } else {
+        forget(&urls[0]).await?;
+    }
+    let gets = if plan.mixed { Some(MIXED_GETS.start(&urls).await?) } else { None };
+    let baseline = puts.run_for(&urls, plan.seconds).await?;
+    if name != "compaction" {
+        forget(&urls[0]).await?;
+    }
+
+    let elsewhere = tempfile::tempdir_in(&plan.backup_to)
+        .with_context(|| format!("cannot create a directory in {}", plan.backup_to.display()))?;
+    let recording = puts.start(&urls).await?;
+    let seconds = work(cluster, plan, name, &elsewhere.path().join("copy")).await?;
+    let round = Round { baseline, during: recording.finish()?, seconds };
+
+    // A mirror is an ordinary client, so it is not throttled.
+    let is_limited = !plan.etcd && name != "mirror";
+    round.report(column, is_limited.then_some(plan.most), is_limited.then_some(plan.copy_s));
+    if name == "add-member" {
+        let afterwards = puts.run_for(&urls, plan.seconds).await?;
+        column.add("p99 with four members / baseline", afterwards.p99_ms() / round.baseline.p99_ms());
+    }
+    if let Some(gets) = gets {
+        column.add("Get p99, ms", gets.finish()?.p99_ms());
+    }
+
+    if ["add-member", "add-isolated"].contains(&name) {
+        remove_member(cluster).await?;
+    }
+    Ok(())
 }
 
 /// Command prefix for a server that emulates another machine.

@@ -33,9 +33,7 @@ type Acks = Arc<Mutex<Vec<(Instant, Instant)>>>;
 pub(super) async fn measure_one(cluster: &mut Cluster, seconds: u32) -> Result<(f64, f64)> {
     let leader = cluster.leader().await?;
     let gap = gap(cluster, leader).await?;
-    let survivors = cluster.members.iter().filter_map(|member| member.server.as_ref()).collect::<Vec<_>>();
-    let endpoints = survivors.iter().map(|server| server.url()).collect();
-    measure(&Target { servers: survivors, endpoints }, PUT, Some(OUTAGE_WRITE_RATE), seconds)?;
+    measure(&Target::all(cluster), PUT, Some(OUTAGE_WRITE_RATE), seconds)?;
     let rejoined = rejoin(cluster, leader).await?;
     Ok((gap, rejoined))
 }

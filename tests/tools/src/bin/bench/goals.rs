@@ -13,10 +13,10 @@ use tokio::runtime::Runtime;
 
 use super::{
     LARGE_QUOTA, Plan, background, changes, cpu,
-    many::on_disk,
     one::PUT,
     page::{Page, interleaved},
     sample::{Load, Sample, Target, load, measure},
+    store::on_disk,
     three::target,
     tool,
 };

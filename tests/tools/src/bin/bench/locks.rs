@@ -16,13 +16,12 @@ use conclave_tests::{
     lock_costs,
     process::{Kind, Options, Server, root},
 };
-use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::{
     rank,
+    report::{Column, Report},
     sample::{Target, load, measure},
-    tables,
 };
 
 #[derive(Clone, Debug, clap::Args)]
@@ -45,24 +44,13 @@ const QUEUE_LENGTHS: [u32; 2] = [100, 9_000];
 const LOCK: &str = "bench";
 
 pub(super) fn report(plan: &Plan) -> Result<()> {
-    let result = run(plan)?;
-    tables::print("locks", &result)?;
-    for goal in result["goals"].as_array().into_iter().flatten() {
-        ensure!(goal["value"].as_f64() <= goal["at_most"].as_f64(), "a goal was missed: {goal}");
-    }
-    Ok(())
-}
-
-/// Runs the plan and returns the results as JSON.
-///
-/// # Errors
-/// Fails if a server or a client fails.
-fn run(plan: &Plan) -> Result<Value> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let etcd = Server::start(Kind::Etcd, &Options::default())?;
     let conclave = Server::start(Kind::Conclave, &Options::default())?;
-    let mut goals = runtime.block_on(counted_goals(&conclave))?;
-    let mut cycles = Vec::new();
+    let mut report = Report::default();
+    let column = report.add_column("Result");
+    runtime.block_on(count_costs(&conclave, column))?;
+
     for &contenders in &plan.contenders {
         let (mut theirs, mut ours) = (Vec::new(), Vec::new());
         let target = Target::of(&etcd);
@@ -74,59 +62,48 @@ fn run(plan: &Plan) -> Result<Value> {
             theirs.push(measure(&target, mutex, None, plan.seconds)?.ops_per_s);
         }
         let (theirs, ours) = (rank(&mut theirs, 0.5), rank(&mut ours, 0.5));
-        eprintln!("{contenders} contenders: etcd {theirs:.0}/s, conclave {ours:.0}/s, {:.1} times", ours / theirs);
-        cycles.push(
-            json!({ "contenders": contenders, "etcd_per_s": theirs, "conclave_per_s": ours, "ratio": ours / theirs }),
-        );
+        column.add(&format!("Cycles/s of {contenders} clients, Conclave"), ours);
+        column.add(&format!("Cycles/s of {contenders} clients, etcd"), theirs);
+        column.add(&format!("Cycles/s of {contenders} clients, ratio"), ours / theirs);
     }
-    let mut lines = Vec::new();
     for waiters in QUEUE_LENGTHS {
-        let us = runtime.block_on(handoff_cpu_us(&conclave, waiters))?;
-        eprintln!("{waiters} waiters: {us:.0} µs of server CPU per handoff");
-        lines.push(json!({ "waiters": waiters, "cpu_us_per_hand_over": us }));
+        let cpu_us = runtime.block_on(handoff_cpu_us(&conclave, waiters))?;
+        column.add(&format!("Server CPU per handoff with {waiters} waiters, µs"), cpu_us);
     }
-    let url = conclave.url();
-    let program = std::env::current_exe()?;
-    let mut gaps = runtime.block_on(kills(&url, plan.kills, || Holder::start(&program, &url, LOCK)))?;
-    let [p50, p99] = [0.5, 0.99].map(|part| rank(&mut gaps, part));
-    eprintln!("{} holders killed: failover p50 {p50:.0} ms, p99 {p99:.0} ms", gaps.len());
+
     if plan.kills > 0 {
-        goals.push(takeover_goal(plan, "Rust", p99));
-        goals.extend(runtime.block_on(package_takeovers(plan, &url))?);
+        let url = conclave.url();
+        let program = std::env::current_exe()?;
+        let gaps = runtime.block_on(kills(&url, plan.kills, || Holder::start(&program, &url, LOCK)))?;
+        report_takeovers(plan, "Rust", gaps, column);
+        runtime.block_on(package_takeovers(plan, &url, column))?;
     }
-    Ok(json!({
-        "goals": goals,
-        "seconds": plan.seconds, "rounds": plan.rounds, "cycles": cycles,
-        "lines": lines, "kills": gaps.len(), "failover_p50_ms": p50, "failover_p99_ms": p99,
-    }))
+    report.finish("locks")
 }
 
-fn goal(measure: &str, value: f64, at_most: f64) -> Value {
-    eprintln!("{measure}: {value} (goal: at most {at_most})");
-    json!({ "measure": measure, "value": value, "at_most": at_most })
+fn report_takeovers(plan: &Plan, language: &str, mut gaps: Vec<f64>, column: &mut Column) {
+    let name = |quantile| format!("Failover {quantile} after a {language} holder is killed, ms");
+    column.add(&name("p50"), rank(&mut gaps, 0.5));
+    column.add_limited(&name("p99"), rank(&mut gaps, 0.99).round(), plan.failover_ms);
 }
 
-fn takeover_goal(plan: &Plan, language: &str, p99_ms: f64) -> Value {
-    goal(&format!("Failover p99 after a {language} holder is killed, ms"), p99_ms.round(), plan.failover_ms)
-}
-
-async fn counted_goals(server: &Server) -> Result<Vec<Value>> {
+async fn count_costs(server: &Server, column: &mut Column) -> Result<()> {
     let idle_requests = lock_costs::idle_requests(server, 1_000).await?;
+    column.add_limited("Requests of an idle client with 1,000 locks, without heartbeats", idle_requests, 0.0);
+
     let notice = lock_costs::forced_release(server).await?;
     eprintln!("the holder knew of a forced release after {:.1?}", notice.delay);
-    let mut goals = vec![
-        goal("Requests of an idle client with 1,000 locks, without heartbeats", idle_requests, 0.0),
-        goal("Messages until a holder knows of a forced release", notice.messages, 1.0),
-    ];
+    column.add_limited("Messages until a holder knows of a forced release", notice.messages, 1.0);
+
     for waiters in [10, 1_000] {
         let entries = lock_costs::entries_per_handover(server, waiters).await?;
-        goals.push(goal(&format!("Log entries per handoff with {waiters} waiters"), entries, 2.0));
+        column.add_limited(&format!("Log entries per handoff with {waiters} waiters"), entries, 2.0);
     }
-    Ok(goals)
+    Ok(())
 }
 
 /// Kills the example holders of the Go and Python packages, which run with the Rust client's default grace period.
-async fn package_takeovers(plan: &Plan, url: &str) -> Result<Vec<Value>> {
+async fn package_takeovers(plan: &Plan, url: &str, column: &mut Column) -> Result<()> {
     let packages = tempfile::tempdir()?;
     let built = Command::new(root().join("scripts/clients.sh")).arg("build").arg(packages.path()).status()?;
     ensure!(built.success(), "cannot build the Go and Python packages");
@@ -134,13 +111,12 @@ async fn package_takeovers(plan: &Plan, url: &str) -> Result<Vec<Value>> {
     let mut python = Command::new("python3");
     python.arg(root().join("clients/python/examples/holder.py")).env("PYTHONPATH", packages.path().join("python"));
 
-    let mut goals = Vec::new();
     for (language, mut command) in [("Go", go), ("Python", python)] {
         command.args([url, LOCK, &SessionOptions::default().grace.as_secs_f64().to_string()]);
-        let mut gaps = kills(url, plan.kills, || Holder::spawn(&mut command)).await?;
-        goals.push(takeover_goal(plan, language, rank(&mut gaps, 0.99)));
+        let gaps = kills(url, plan.kills, || Holder::spawn(&mut command)).await?;
+        report_takeovers(plan, language, gaps, column);
     }
-    Ok(goals)
+    Ok(())
 }
 
 /// Returns acquisitions per second. Each contender has its own session and connection.

@@ -18,21 +18,22 @@ mod consul_keys;
 #[path = "../../control_plane.rs"]
 mod control_plane;
 mod cpu;
+mod deployed;
 mod discovery;
+mod distant;
 mod failover;
 mod fan_out;
-mod flame;
 mod flood;
 mod floors;
 mod goals;
 mod guarded;
 mod history;
+mod impact;
 mod leases;
 mod locks;
 mod many;
 mod nearly_full;
 mod one;
-mod others;
 mod page;
 mod profile;
 mod program;
@@ -44,9 +45,9 @@ mod scale;
 mod size;
 mod slow_disk;
 mod stacks;
+mod store;
 mod storms;
 mod summary;
-mod tables;
 mod threads;
 mod three;
 mod zookeeper;
@@ -60,6 +61,8 @@ use page::Page;
 
 /// The comparisons, by section name.
 const PAGES: &[(&str, Measure)] = &[
+    ("deployed", deployed::run),
+    ("distant", distant::run),
     ("small-calls", one::small_calls),
     ("flood", flood::run),
     ("goals", goals::run),
@@ -70,7 +73,6 @@ const PAGES: &[(&str, Measure)] = &[
     ("three-members", three::run),
     ("many-keys", many::run),
     ("consul-keys", consul_keys::run),
-    ("others", others::run),
     ("zookeeper", zookeeper::run),
 ];
 
@@ -94,9 +96,19 @@ struct Plan {
     /// Divide data sizes by this, for a quick run.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     shrink: u32,
+    #[command(flatten)]
+    steady: Steady,
     /// Only the loads with exactly these names, unless it is empty.
     #[arg(skip)]
     names: &'static [&'static str],
+}
+
+// An option of both `compare` and `publish`.
+#[derive(Clone, Copy, Debug, clap::Args)]
+struct Steady {
+    /// Seconds of each of the two loads of registrations and locks on the page `deployed`.
+    #[arg(long, default_value_t = 1_800, value_parser = clap::value_parser!(u32).range(1..))]
+    steady_seconds: u32,
 }
 
 impl Plan {

@@ -20,6 +20,7 @@ pub(super) const PUT: Load = load("put", 64, 10_000, 256);
 pub(super) const GET: Load = load("get", 64, 10_000, 256);
 pub(super) const ECHO: Load = load("echo", 64, 1, 1);
 pub(super) const FAN_OUT: Load = load("watch", 1_000, 1_000, 256);
+pub(super) const MUTEX: Load = load("mutex", 16, 1, 0);
 const LIST: Load = load("list", 16, 10_000, 1_024);
 const THIRD: Goal = CpuAtMost(1.0 / 3.0);
 const TWICE: Goal = RateAtLeast(2.0);

@@ -5,7 +5,7 @@
 use std::{
     collections::BTreeMap,
     fs,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Command, Stdio},
 };
 
@@ -14,19 +14,15 @@ use conclave_tests::{
     cluster::Cluster,
     process::{Kind, Options, Server},
 };
-use serde_json::{Value, json};
 
 use super::{
-    LARGE_QUOTA,
-    flame::Flame,
-    floors,
+    LARGE_QUOTA, floors,
     one::{ECHO, FAN_OUT, GET, PUT},
-    report::digits,
-    sample::{Load, Sample, Target, load, measure},
-    tables,
+    report::Report,
+    sample::{Load, Target, load, measure},
 };
 
-/// Column header, optional flame graph name, member count and load.
+/// Column header, optional name of a file of stacks, member count and load.
 const COLUMNS: [(&str, Option<&str>, usize, Load); 7] = [
     ("put, 1 client", None, 1, Load { clients: 1, ..PUT }),
     ("put, 64", Some("put"), 1, PUT),
@@ -37,30 +33,28 @@ const COLUMNS: [(&str, Option<&str>, usize, Load); 7] = [
     ("list of 10,000", None, 1, load("list-all", 4, 10_000, 1_024)),
 ];
 
-/// Name, colour and function name patterns. A sample is attributed to its innermost matching function.
-const PARTS: [(&str, &str, &[&str]); 12] = [
-    ("kernel: sleeping and waking", "#bbb", &["__schedule", "try_to_wake_up", "futex", "epoll_wait", "eventfd"]),
-    ("kernel: sockets", "#9cf", &["tcp_", "sock_", "sys_sendto", "sys_recvfrom"]),
+/// Name and function name patterns. A sample is attributed to its innermost matching function.
+const PARTS: [(&str, &[&str]); 12] = [
+    ("kernel: sleeping and waking", &["__schedule", "try_to_wake_up", "futex", "epoll_wait", "eventfd"]),
+    ("kernel: sockets", &["tcp_", "sock_", "sys_sendto", "sys_recvfrom"]),
     (
         "kernel: files and syncs",
-        "#99d",
         &["sys_pwrite", "sys_pread", "sys_write", "sys_fdatasync", "sys_fsync", "sys_sync_file"],
     ),
-    ("kernel: page faults", "#cbc", &["page_fault"]),
-    ("RocksDB", "#e96", &["rocksdb"]),
-    ("protobuf", "#dd7", &["prost::", "conclave_wire::", "range_encoder"]),
-    ("HTTP/2", "#7cc", &["conclave_http2::", "server::pings"]),
-    ("raft", "#e9c", &["raft::", "::peer::"]),
-    ("log", "#c9e", &["replica::log", "storage::fs", "stages::log"]),
-    ("watch", "#9d7", &["::watch::"]),
-    ("apply and read", "#fc7", &["::state::", "::mvcc::", "::engine::", "conclave_disk::", "stages::apply"]),
-    ("handlers and runtime", "#ad9", &["conclave_", "tokio::"]),
+    ("kernel: page faults", &["page_fault"]),
+    ("RocksDB", &["rocksdb"]),
+    ("protobuf", &["prost::", "conclave_wire::", "range_encoder"]),
+    ("HTTP/2", &["conclave_http2::", "server::pings"]),
+    ("raft", &["raft::", "::peer::"]),
+    ("log", &["replica::log", "storage::fs", "stages::log"]),
+    ("watch", &["::watch::"]),
+    ("apply and read", &["::state::", "::mvcc::", "::engine::", "conclave_disk::", "stages::apply"]),
+    ("handlers and runtime", &["conclave_", "tokio::"]),
 ];
 const UNKNOWN: &str = "other";
 
-fn part(function: &str) -> Option<(&'static str, &'static str)> {
-    let found = PARTS.iter().find(|(.., words)| words.iter().any(|word| function.contains(word)));
-    found.map(|(name, colour, _)| (*name, *colour))
+fn part(function: &str) -> Option<&'static str> {
+    PARTS.iter().find(|(_, words)| words.iter().any(|word| function.contains(word))).map(|(name, _)| *name)
 }
 
 /// Returns `perf script` output: each sample's thread and functions, innermost first.
@@ -81,42 +75,49 @@ fn record(target: &Target<'_>, load: Load, seconds: u32) -> Result<String> {
     Ok(String::from_utf8_lossy(&script.stdout).into_owned())
 }
 
-/// Returns each part's share and the flame graph.
-fn fold(script: &str) -> (BTreeMap<&'static str, f64>, Flame<'_>) {
-    let (mut shares, mut flame) = (BTreeMap::new(), Flame::default());
+/// Returns each part's share, and the folded stacks: a line `thread;outer;inner samples` for each.
+fn fold(script: &str) -> (BTreeMap<&'static str, f64>, String) {
+    let mut shares = BTreeMap::new();
+    let mut stacks = BTreeMap::<String, usize>::new();
     let samples: Vec<_> = script.split("\n\n").filter(|sample| !sample.trim().is_empty()).collect();
     for sample in &samples {
         let mut lines = sample.trim().lines().map(str::trim);
         let thread = lines.next().unwrap_or_default().trim_end_matches(|c: char| c == '-' || c.is_ascii_digit());
         let functions: Vec<_> = lines.filter_map(|line| Some(line.split_once(' ')?.1)).collect();
         let known = functions.iter().find_map(|function| part(function));
-        *shares.entry(known.map_or(UNKNOWN, |(name, _)| name)).or_default() += 1.0 / samples.len() as f64;
+        *shares.entry(known.unwrap_or(UNKNOWN)).or_default() += 1.0 / samples.len() as f64;
         let displayed = functions.iter().rev().filter(|function| !is_noise(function));
-        let coloured = displayed.scan("#eee", |colour, function| {
-            *colour = part(function).map_or(*colour, |(_, own)| own);
-            Some((*function, *colour))
-        });
-        flame.add([(thread, "#eee")].into_iter().chain(coloured));
+        // The name of an array type contains the separator.
+        let stack = displayed.fold(thread.to_owned(), |stack, function| stack + ";" + &function.replace(';', ","));
+        *stacks.entry(stack).or_default() += 1;
     }
-    (shares, flame)
+    (shares, stacks.iter().map(|(stack, samples)| format!("{stack} {samples}\n")).collect())
 }
 
-/// Returns whether a frame only adds noise to the flame graph.
+/// Returns whether a frame only adds noise to a flame graph.
 fn is_noise(function: &str) -> bool {
     ["std::", "core::", "<core::", "[unknown]", "start_thread", "__clone", "clone3"]
         .iter()
         .any(|start| function.starts_with(start))
 }
 
-fn floors_of([alone, many]: &[Sample; 2], put: &Sample) -> Result<Value> {
+fn report_floors(seconds: u32) -> Result<()> {
+    let mut report = Report::default();
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let echo = |clients| measure(&Target::of(&server), Load { clients, ..ECHO }, None, seconds);
+    let alone = echo(1)?;
     let (sync_ms, sync_us) = floors::fdatasync(PUT.value as usize)?;
-    Ok(json!([
-        { "name": "health check, 1 client", "cpu_us": alone.server_cpu_us, "p50_ms": alone.p50_ms },
-        { "name": "health check, 64 clients", "cpu_us": many.server_cpu_us },
-        { "name": "256 B write and fdatasync", "cpu_us": sync_us, "p50_ms": sync_ms },
-        { "name": "put in plain RocksDB, batches of 32", "cpu_us": floors::rocksdb(PUT.value as usize, 32)? },
-        { "name": "put in Conclave, 1 client", "p50_ms": put.p50_ms },
-    ]))
+
+    let cpu = report.add_column("CPU, µs");
+    cpu.add("health check, 1 client", alone.server_cpu_us);
+    cpu.add("health check, 64 clients", echo(64)?.server_cpu_us);
+    cpu.add("256 B write and fdatasync", sync_us);
+    cpu.add("put in plain RocksDB, batches of 32", floors::rocksdb(PUT.value as usize, 32)?);
+
+    let latency = report.add_column("p50, ms");
+    latency.add("health check, 1 client", alone.p50_ms);
+    latency.add("256 B write and fdatasync", sync_ms);
+    report.finish("lower bounds")
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -124,45 +125,32 @@ pub(super) struct Plan {
     /// Seconds of each load.
     #[arg(long, default_value_t = 4)]
     seconds: u32,
-    /// Write flame graphs of a put, a get and a watch event to this directory.
+    /// Write folded stacks of a put, a get and a watch event to this directory, for a flame graph viewer.
     #[arg(long, value_name = "DIRECTORY")]
     flame_graphs: Option<PathBuf>,
 }
 
 pub(super) fn report(plan: &Plan) -> Result<()> {
-    tables::print("profile", &run(plan.seconds, plan.flame_graphs.as_deref())?)
-}
-
-/// Returns the profile as JSON. Writes flame graphs to `graph_dir`, if it is set.
-///
-/// # Errors
-/// Fails if a member or `perf` fails.
-fn run(seconds: u32, graph_dir: Option<&Path>) -> Result<Value> {
-    let mut columns = Vec::new();
-    for (head, report, members, load) in COLUMNS {
+    let mut report = Report::default();
+    for (head, file_name, members, load) in COLUMNS {
         let cluster = Cluster::unproxied(Kind::Conclave, members, vec![LARGE_QUOTA.to_owned()])?;
-        let servers = cluster.members.iter().filter_map(|member| member.server.as_ref()).collect();
-        let target = Target { servers, endpoints: cluster.urls() };
-        let (sample, script) = (measure(&target, load, None, seconds)?, record(&target, load, seconds)?);
-        let (shares, flame) = fold(&script);
-        if let Some((dir, name)) = graph_dir.zip(report) {
+        let target = Target::all(&cluster);
+        let sample = measure(&target, load, None, plan.seconds)?;
+        let (shares, stacks) = fold(&record(&target, load, plan.seconds)?);
+        if let Some((dir, name)) = plan.flame_graphs.as_ref().zip(file_name) {
             fs::create_dir_all(dir)?;
-            fs::write(dir.join(format!("flame-{name}.svg")), flame.svg(head))?;
+            fs::write(dir.join(format!("flame-{name}.folded")), stacks)?;
         }
-        eprintln!("{head}: {} µs", digits(sample.server_cpu_us));
-        columns.push((sample, shares));
+
+        let column = report.add_column(head);
+        for name in PARTS.iter().map(|(name, _)| *name).chain([UNKNOWN]) {
+            column.add(name, sample.server_cpu_us * shares.get(name).unwrap_or(&0.0));
+        }
+        column.add("total", sample.server_cpu_us);
+        column.add("latency p50, ms", sample.p50_ms);
     }
-    let mut parts = Vec::new();
-    for name in PARTS.iter().map(|(name, ..)| *name).chain([UNKNOWN]) {
-        let cpu_us = columns.iter().map(|(sample, shares)| sample.server_cpu_us * shares.get(name).unwrap_or(&0.0));
-        parts.push(json!({ "name": name, "cpu_us": cpu_us.collect::<Vec<_>>() }));
-    }
-    let totals: Vec<_> = columns.iter().map(|(sample, _)| sample.server_cpu_us).collect();
-    parts.push(json!({ "name": "total", "cpu_us": totals }));
-    let server = Server::start(Kind::Conclave, &Options::default())?;
-    let echo = |clients| measure(&Target::of(&server), Load { clients, ..ECHO }, None, seconds);
-    let floors = floors_of(&[echo(1)?, echo(64)?], &columns[0].0)?;
-    Ok(json!({ "loads": COLUMNS.map(|(head, ..)| head), "parts": parts, "floors": floors }))
+    report.finish("profile, CPU µs/op")?;
+    report_floors(plan.seconds)
 }
 
 #[cfg(test)]
@@ -174,8 +162,8 @@ mod tests {
         let of_raft = "api-0 \n\t 1f memcpy\n\t 2f raft::Raft::step\n\t 3f conclave_node::handle::mailbox::poll\n\n";
         let script = of_raft.repeat(2)
             + "apply \n\t 4f rocksdb::MemTable::Add\n\t 5f conclave_state::state::apply\n\nlog \n\t 6f x\n\n";
-        let (shares, flame) = fold(&script);
+        let (shares, stacks) = fold(&script);
         assert_eq!(shares, [("raft", 0.5), ("RocksDB", 0.25), (UNKNOWN, 0.25)].into());
-        assert!(flame.svg("").contains("<title>raft::Raft::step: 50.0 %</title>"));
+        assert_eq!(stacks.lines().next(), Some("api;conclave_node::handle::mailbox::poll;raft::Raft::step;memcpy 2"));
     }
 }

@@ -12,7 +12,9 @@ use super::{
 };
 
 /// The pages in which there is no etcd for another build to stand in for.
-const WITHOUT_ETCD: [&str; 4] = ["threads", "others", "zookeeper", "consul"];
+const WITHOUT_ETCD: [&str; 3] = ["threads", "zookeeper", "consul"];
+/// A name for the pages `zookeeper` and `consul-keys` together.
+const OTHERS: &str = "others";
 
 #[derive(Debug, Parser)]
 #[command(about = "Benchmarks Conclave. CONCLAVE_BIN names the server", args_conflicts_with_subcommands = true)]
@@ -49,7 +51,7 @@ enum Command {
     Leases(leases::Plan),
     /// Lock handoffs, long wait queues and killed holders
     Locks(locks::Plan),
-    /// CPU time by component, with flame graphs
+    /// CPU time by component
     Profile(profile::Plan),
     /// The client library's queue, topic and assigner
     Queues(queues::Plan),
@@ -68,7 +70,7 @@ enum Command {
 #[derive(Debug, clap::Args)]
 struct Comparison {
     /// Comparisons to run; all by default.
-    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(PAGES.iter().map(|(name, _)| *name)))]
+    #[arg(long, value_delimiter = ',', value_parser = page_names())]
     page: Vec<String>,
     #[command(flatten)]
     plan: Plan,
@@ -78,6 +80,10 @@ struct Comparison {
     /// Instead, print the CPU time per put and per get on both HTTP/2 stacks.
     #[arg(long, conflicts_with_all = ["page", "against"])]
     stacks: bool,
+}
+
+fn page_names() -> PossibleValuesParser {
+    PAGES.iter().map(|(name, _)| *name).chain([OTHERS]).into()
 }
 
 /// Runs the benchmark that the process's arguments name.
@@ -99,9 +105,9 @@ pub(crate) fn run() -> Result<()> {
         Command::Publish(selection) => results::publish(&selection),
         Command::Agents(plan) => runtime.block_on(agents::report(&plan)),
         Command::Apiserver(plan) => runtime.block_on(apiserver::report(&plan)),
-        Command::Availability(plan) => availability::report(&plan),
-        Command::CatchUp(plan) => catch_up::report(&plan),
-        Command::Changes(plan) => changes::report(&plan),
+        Command::Availability(plan) => runtime.block_on(availability::report(&plan)),
+        Command::CatchUp(plan) => runtime.block_on(catch_up::report(&plan)),
+        Command::Changes(plan) => runtime.block_on(changes::report(&plan)),
         Command::Discovery(size) => discovery::run(size).map(|page| report::print("discovery", &page)),
         Command::FanOut(plan) => runtime.block_on(fan_out::report(plan)),
         Command::Leases(plan) => runtime.block_on(leases::report(&plan)),
@@ -115,11 +121,14 @@ pub(crate) fn run() -> Result<()> {
     }
 }
 
-fn compare(Comparison { page: chosen, plan, against, stacks }: Comparison) -> Result<()> {
+fn compare(Comparison { page: mut chosen, plan, against, stacks }: Comparison) -> Result<()> {
     if stacks {
         return stacks::run(&plan).map(|table| print!("{table}"));
     }
 
+    if chosen.iter().any(|name| name == OTHERS) {
+        chosen.extend(["zookeeper", "consul-keys"].map(str::to_owned));
+    }
     let other_build = against.map(|program| ETCD_STAND_IN.get_or_init(|| program));
     let can_run = |name: &str| other_build.is_none() || !WITHOUT_ETCD.iter().any(|system| name.starts_with(system));
     ensure!(chosen.iter().all(|name| can_run(name)), "--against needs pages that compare with etcd");

@@ -18,7 +18,11 @@ use conclave_tests::process::{Kind, Options, Server};
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 
-use super::{background::wait_one_period, cpu::seconds_of, rank, tables};
+use super::{
+    background::wait_one_period,
+    cpu::seconds_of,
+    report::{Column, Report},
+};
 
 const WORKERS: usize = 4;
 const BODY_BYTES: usize = 100;
@@ -155,8 +159,8 @@ async fn jobs(kind: Kind, jobs: usize, batch: usize) -> Result<Value> {
     }))
 }
 
-/// Returns the server's CPU ms per second with no workers and with 100 idle ones.
-async fn idle(server: &Server) -> Result<Value> {
+/// Measures the server's CPU ms per second with no workers and with 100 idle ones.
+async fn idle(server: &Server, column: &mut Column) -> Result<()> {
     let (client, session) = begin(&server.url()).await?;
     let queue = Queue::declare(&client, "idle", QueueOptions::default()).await?;
     let measure = async || {
@@ -165,14 +169,14 @@ async fn idle(server: &Server) -> Result<Value> {
         wait_one_period(4).await;
         anyhow::Ok((seconds_of(server.pid())? - before) * 250.0)
     };
-    let without = measure().await?;
+    column.add("Idle server CPU, ms/s", measure().await?);
     tokio::select! {
-        with = measure() => Ok(json!({ "without": without, "with": with? })),
+        cost = measure() => cost.map(|cost| column.add("Idle server CPU with 100 waiting workers, ms/s", cost)),
         _ = try_join_all((0..100).map(async |_| queue.worker(&session).claim(1).await)) => anyhow::bail!("a worker did not wait"),
     }
 }
 
-async fn records(server: &Server) -> Result<Value> {
+async fn records(server: &Server, column: &mut Column) -> Result<()> {
     const BATCHES: usize = 200;
     let (client, session) = begin(&server.url()).await?;
     let topic = Topic::declare(&client, "topic", TopicOptions::default()).await?;
@@ -185,9 +189,10 @@ async fn records(server: &Server) -> Result<Value> {
     for _ in 0..16 * BATCHES {
         consumer.poll(64).await?.commit().await?;
     }
-    Ok(
-        json!({ "appended_per_s": all / appended.as_secs_f64(), "consumed_per_s": all / (started.elapsed() - appended).as_secs_f64() }),
-    )
+    let consumed = started.elapsed() - appended;
+    column.add("Topic records appended per second, 16 partitions", all / appended.as_secs_f64());
+    column.add("Topic records committed per second, one consumer", all / consumed.as_secs_f64());
+    Ok(())
 }
 
 async fn owns(member: &mut Member, shards: usize) -> Result<()> {
@@ -198,10 +203,9 @@ async fn owns(member: &mut Member, shards: usize) -> Result<()> {
 }
 
 /// Times rebalancing: until a new member has half the shards, and until it has all after the other is killed.
-async fn measure_rebalancing(server: &Server) -> Result<Value> {
+async fn measure_rebalancing(server: &Server, column: &mut Column) -> Result<()> {
     let (client, session) = begin(&server.url()).await?;
-    let (assigner, mut joins, mut deaths) =
-        (Assigner::declare(&client, "shards", SHARDS as u32).await?, vec![], vec![]);
+    let assigner = Assigner::declare(&client, "shards", SHARDS as u32).await?;
     for _ in 0..HANDOFFS {
         let (child, started) = (Worker::start(&server.url(), 0, "/dev/null".as_ref())?, Instant::now());
         while !assigner.owners().await?.iter().all(|owner| owner.as_ref().is_some_and(|owner| owner.name == "child")) {
@@ -212,10 +216,11 @@ async fn measure_rebalancing(server: &Server) -> Result<Value> {
         let joined = started_at.elapsed();
         drop(child);
         owns(&mut member, SHARDS).await?;
-        joins.push(joined.as_secs_f64() * 1e3);
-        deaths.push((started_at.elapsed() - joined).as_secs_f64() * 1e3);
+        let reassigned = started_at.elapsed() - joined;
+        column.add("Time to move 32 of 64 shards to a new owner, ms", joined.as_secs_f64() * 1e3);
+        column.add("Time to reassign a killed owner's shards, ms", reassigned.as_secs_f64() * 1e3);
     }
-    Ok(json!({ "join_ms": rank(&mut joins, 0.5), "death_ms": rank(&mut deaths, 0.5) }))
+    Ok(())
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -230,7 +235,7 @@ pub(super) struct Plan {
 pub(super) async fn report(plan: &Plan) -> Result<()> {
     match plan.batch {
         Some(batch) => jobs(Kind::Conclave, plan.jobs, batch).await.map(|result| println!("{result}")),
-        None => tables::print("queues", &run(plan.jobs).await?),
+        None => run(plan.jobs).await,
     }
 }
 
@@ -238,16 +243,28 @@ pub(super) async fn report(plan: &Plan) -> Result<()> {
 ///
 /// # Errors
 /// Fails if a server or a client fails, or a guarantee is violated.
-async fn run(count: usize) -> Result<Value> {
-    let mut result = json!({});
+async fn run(count: usize) -> Result<()> {
+    const JOB_MEASURES: [(&str, &str); 5] = [
+        ("jobs", "jobs"),
+        ("kills", "workers killed"),
+        ("run_again", "jobs repeated"),
+        ("per_s", "jobs/s"),
+        ("cpu_us", "server CPU per job, µs"),
+    ];
+    let mut report = Report::default();
     for (kind, count) in [(Kind::Conclave, count), (Kind::Etcd, count / 10)] {
-        let (batched, single) = (jobs(kind, count, 64).await?, jobs(kind, 5_000, 1).await?);
+        let column = report.add_column(kind.name());
+        for (name, count, batch) in [("Batches of 64", count, 64), ("Single jobs", count.min(5_000), 1)] {
+            let result = jobs(kind, count, batch).await?;
+            for (field, measure) in JOB_MEASURES {
+                column.add(&format!("{name}: {measure}"), result[field].as_f64().context(field)?);
+            }
+        }
+
         let server = Server::start(kind, &Options::default())?;
-        let (idle, shards, topic) =
-            (idle(&server).await?, measure_rebalancing(&server).await?, records(&server).await?);
-        result[kind.name()] =
-            json!({ "batched": batched, "single": single, "idle": idle, "shards": shards, "topic": topic });
-        eprintln!("{}: {}", kind.name(), result[kind.name()]);
+        idle(&server, column).await?;
+        measure_rebalancing(&server, column).await?;
+        records(&server, column).await?;
     }
-    Ok(result)
+    report.finish("queues")
 }

@@ -1,10 +1,11 @@
-//! Renders a [`Page`] as tables, using only its samples.
+//! Renders results as Markdown tables: the [`Page`] of a comparison, or the [`Report`] of another benchmark.
+
+use anyhow::{Result, ensure};
 
 use super::{
     middle,
     page::{Goal, Page, Row},
     sample::Sample,
-    tables::table,
 };
 
 pub(super) type Field = fn(&Sample) -> f64;
@@ -110,9 +111,120 @@ pub(super) fn print(name: &str, page: &Page) {
     println!("{name}\n{}\n{}", page.versions.join("; "), markdown(page));
 }
 
+/// Formats a table, preceded by a blank line. A table without rows is omitted.
+pub(super) fn table(headers: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
+    let rows: Vec<_> = rows.map(|cells| cells.join(" | ")).collect();
+    if rows.is_empty() {
+        return String::new();
+    }
+    format!("\n| {} |\n|{}\n| {} |\n", headers.join(" | "), "---|".repeat(headers.len()), rows.join(" |\n| "))
+}
+
+/// A table with a row for each measure, and a column for each case.
+#[derive(Default)]
+pub(super) struct Report {
+    columns: Vec<Column>,
+}
+
+pub(super) struct Column {
+    name: String,
+    cells: Vec<Cell>,
+}
+
+struct Cell {
+    measure: String,
+    samples: Vec<f64>,
+    /// The highest median that passes.
+    limit: Option<f64>,
+}
+
+impl Report {
+    pub(super) fn add_column(&mut self, name: &str) -> &mut Column {
+        self.columns.push(Column { name: name.to_owned(), cells: Vec::new() });
+        self.columns.last_mut().expect("a column was just added")
+    }
+
+    /// Prints the table.
+    ///
+    /// # Errors
+    /// Fails if a result exceeds its limit.
+    pub(super) fn finish(self, title: &str) -> Result<()> {
+        let mut headers = vec!["Measure"];
+        let mut measures = Vec::new();
+        let mut missed = Vec::new();
+        for column in &self.columns {
+            headers.push(&column.name);
+            for cell in &column.cells {
+                if !measures.contains(&&cell.measure) {
+                    measures.push(&cell.measure);
+                }
+                if !cell.passes() {
+                    missed.push(format!("{}: {}: {}", column.name, cell.measure, cell.text()));
+                }
+            }
+        }
+
+        let rows = measures.into_iter().map(|measure| {
+            let cells = self.columns.iter().map(|column| column.cells.iter().find(|cell| cell.measure == *measure));
+            [measure.clone()].into_iter().chain(cells.map(|cell| cell.map_or("–".to_owned(), Cell::text))).collect()
+        });
+        println!("{title}\n{}", table(&headers, rows));
+        ensure!(missed.is_empty(), "limits were missed:\n{}", missed.join("\n"));
+        Ok(())
+    }
+}
+
+impl Column {
+    /// Adds a sample. The table shows the median, lowest and highest sample of each measure.
+    pub(super) fn add(&mut self, measure: &str, value: f64) {
+        self.add_limited(measure, value, None);
+    }
+
+    pub(super) fn add_limited(&mut self, measure: &str, value: f64, limit: impl Into<Option<f64>>) {
+        eprintln!("{}: {measure}: {}", self.name, number(value));
+        match self.cells.iter_mut().find(|cell| cell.measure == measure) {
+            Some(cell) => cell.samples.push(value),
+            None => self.cells.push(Cell { measure: measure.to_owned(), samples: vec![value], limit: limit.into() }),
+        }
+    }
+}
+
+impl Cell {
+    fn passes(&self) -> bool {
+        self.limit.is_none_or(|limit| middle(&mut self.samples.clone()) <= limit)
+    }
+
+    fn text(&self) -> String {
+        let mut sorted = self.samples.clone();
+        let median = number(middle(&mut sorted));
+        let limit = self.limit.map(|limit| format!(", limit {limit}")).unwrap_or_default();
+        match sorted[..] {
+            [min, .., max] if min < max => format!("{median} ({}–{}){limit}", number(min), number(max)),
+            _ => median + &limit,
+        }
+    }
+}
+
+fn number(value: f64) -> String {
+    if value.fract() == 0.0 { value.to_string() } else { digits(value) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_report_fails_unless_the_median_is_within_its_limit() {
+        let passes = |samples: &[f64]| {
+            let mut report = Report::default();
+            let column = report.add_column("case");
+            samples.iter().for_each(|sample| column.add_limited("ratio", *sample, 2.0));
+            report.finish("test").is_ok()
+        };
+        assert!(passes(&[9.0, 1.0, 2.0]));
+        assert!(!passes(&[1.0, 9.0, 3.0]));
+        assert!(!passes(&[f64::NAN]));
+    }
 
     #[test]
     fn ratios_compare_paired_runs() {

@@ -15,15 +15,19 @@ use conclave_tests::process::root;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Measure, Page, Plan, consul_keys, discovery, flood, history, machine, many, middle, one, report, summary::Summary,
-    tables::table, threads, three, zookeeper,
+    Measure, Page, Plan, Steady, consul_keys, deployed, discovery, flood, history, machine, many, middle, one,
+    report::{self, table},
+    summary::Summary,
+    threads, three, zookeeper,
 };
 
 const START: &str = "<!-- results: ";
 const END: &str = "<!-- end -->";
 
 /// Each section's name, its comparison, and its loads if it does not show them all.
-const SECTIONS: [(&str, Measure, &[&str]); 9] = [
+const SECTIONS: [(&str, Measure, &[&str]); 10] = [
+    // The headline figures get more and longer samples.
+    ("deployed", |plan| deployed::run(&Plan { seconds: 2 * plan.seconds, rounds: 2, ..plan.clone() }), &[]),
     ("history", history::run, &[]),
     ("threads", threads::run, &[]),
     ("one-member", one::run, ONE_MEMBER),
@@ -70,6 +74,8 @@ pub(super) struct Selection {
     /// Only try the benchmarks, with little data, and write the results to this directory.
     #[arg(long, value_name = "DIRECTORY")]
     trial: Option<PathBuf>,
+    #[command(flatten)]
+    steady: Steady,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -79,17 +85,18 @@ struct Run {
     page: Page,
 }
 
-pub(super) fn publish(Selection { section: chosen, commit, trial }: &Selection) -> Result<()> {
+pub(super) fn publish(Selection { section: chosen, commit, trial, steady }: &Selection) -> Result<()> {
     let commit = commit.clone().unwrap_or_else(super::commit);
     let output_dir = trial.as_deref().unwrap_or(root());
     let (seconds, shrink) = if trial.is_some() { (1, 50) } else { (2, 1) };
+    let steady = if trial.is_some() { Steady { steady_seconds: 2 } } else { *steady };
 
     let is_chosen = |name: &str| chosen.is_empty() || chosen.iter().any(|one| one == name);
     for (name, measure, names) in SECTIONS.into_iter().filter(|(name, ..)| is_chosen(name)) {
         let started = Instant::now();
         // Otherwise the previous section's files would count as bytes written by this one.
         rustix::fs::sync();
-        let page = measure(&Plan { seconds, rounds: 1, only: None, shrink, names }).context(name)?;
+        let page = measure(&Plan { seconds, rounds: 1, only: None, shrink, steady, names }).context(name)?;
         report::print(&format!("{name}, in {} s", started.elapsed().as_secs()), &page);
 
         let json = serde_json::to_string(&Run { commit: commit.clone(), machine: machine(), page })?;
@@ -121,9 +128,11 @@ fn load(dir: &Path, section: &str) -> Result<Run> {
 /// # Errors
 /// Fails if a page's markers are invalid, or a section is missing or from another commit or machine.
 fn generate_from(dir: &Path) -> Result<[(&'static str, String); 3]> {
-    let Run { commit, machine, .. } = load(dir, SECTIONS[0].0)?;
+    // `fill_in` rejects a page that shows a section without samples.
+    let measured: Vec<_> = SECTIONS.iter().map(|(name, ..)| *name).filter(|name| path_of(dir, name).exists()).collect();
+    let Run { commit, machine, .. } = load(dir, measured.first().context("there are no samples")?)?;
     let mut pages = BTreeMap::new();
-    for (name, ..) in SECTIONS {
+    for name in measured {
         let run = load(dir, name)?;
         ensure!(run.commit == commit && run.machine == machine, "{name} was not measured at {commit} on {machine}");
         pages.insert(name, run.page);
@@ -132,7 +141,7 @@ fn generate_from(dir: &Path) -> Result<[(&'static str, String); 3]> {
     let summary = Summary::of(&pages)?;
     let mut texts: BTreeMap<_, _> = pages.iter().map(|(name, page)| (*name, report::markdown(page))).collect();
     texts.insert("summary", summary.table());
-    texts.insert("threads", thread_costs(&pages["threads"]));
+    texts.extend(pages.get("threads").map(|page| ("threads", thread_costs(page))));
     texts.insert("source", format!("\nMeasured with `make bench` at commit {commit} on {machine}.\n"));
     Ok([
         fill_in("docs/benchmarks.md", &texts)?,

@@ -3,12 +3,14 @@
 use std::{
     fs,
     os::unix::fs::MetadataExt,
-    path::Path,
     process::{Command, Stdio},
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_tests::process::{Server, peak_memory_mb, peers};
+use conclave_tests::{
+    cluster::Cluster,
+    process::{Server, peak_memory_mb, peers},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{background::wait_one_period, cpu};
@@ -28,6 +30,17 @@ pub(super) const fn load(load: &'static str, clients: u32, keys: u32, value: u32
     Load { load, clients, keys, value }
 }
 
+impl Load {
+    /// Returns the generator's command, without a target and a duration. With `rate`, the load is open-loop.
+    pub(super) fn command(self, rate: Option<f64>) -> Result<Command> {
+        let mut command = Command::new(peers()?.join("loadgen"));
+        command.args(["-load", self.load, "-warmup", "500ms", "-clients", &self.clients.to_string()]);
+        command.args(["-keys", &self.keys.to_string(), "-value", &self.value.to_string()]);
+        command.args(rate.map(|rate| format!("-rate={rate:.0}")));
+        Ok(command)
+    }
+}
+
 /// The endpoints under load, and the processes whose CPU is measured.
 #[derive(Debug)]
 pub(super) struct Target<'a> {
@@ -40,10 +53,26 @@ impl<'a> Target<'a> {
         Self { servers: vec![server], endpoints: vec![server.url()] }
     }
 
-    /// Returns the generator flags for this target.
+    /// Targets the running members.
+    pub(super) fn all(cluster: &'a Cluster) -> Self {
+        let servers: Vec<_> = cluster.members.iter().filter_map(|member| member.server.as_ref()).collect();
+        let scheme = cluster.members[0].scheme;
+        let endpoints = servers.iter().map(|server| format!("{scheme}://{}", server.client)).collect();
+        Self { servers, endpoints }
+    }
+
+    /// Returns generator flags that load the endpoints, and measure the servers and their disk.
+    ///
+    /// Uses the device's write counter, because `/proc/PID/io` charges a full large page (up to 1 MB) for a small
+    /// change. Other processes share the disk, so the result is an upper bound.
     pub(super) fn flags(&self) -> Result<Vec<String>> {
-        let pids: Vec<_> = self.servers.iter().map(|server| server.pid()).collect();
-        target_flags(&self.endpoints, &pids, &self.servers[0].data_dir)
+        let device = fs::metadata(&self.servers[0].data_dir)?.dev();
+        let stats: Vec<_> = self.servers.iter().map(|server| format!("/proc/{}/stat", server.pid())).collect();
+        Ok(vec![
+            format!("-endpoint={}", self.endpoints.join(",")),
+            format!("-stat={}", stats.join(",")),
+            format!("-disk=/sys/dev/block/{}:{}/stat", rustix::fs::major(device), rustix::fs::minor(device)),
+        ])
     }
 
     /// Peak memory of all servers, in megabytes.
@@ -68,20 +97,6 @@ pub(super) async fn idle_cpu(targets: &[Target<'_>; 2], seconds: u32) -> Result<
     Ok(costs)
 }
 
-/// Returns generator flags that load these endpoints and measure these processes and this directory's disk.
-///
-/// Uses the device's write counter, because `/proc/PID/io` charges a full large page (up to 1 MB) for a small change.
-/// Other processes share the disk, so the result is an upper bound.
-pub(super) fn target_flags(endpoints: &[String], pids: &[u32], dir: &Path) -> Result<Vec<String>> {
-    let device = fs::metadata(dir)?.dev();
-    let stats: Vec<_> = pids.iter().map(|pid| format!("/proc/{pid}/stat")).collect();
-    Ok(vec![
-        format!("-endpoint={}", endpoints.join(",")),
-        format!("-stat={}", stats.join(",")),
-        format!("-disk=/sys/dev/block/{}:{}/stat", rustix::fs::major(device), rustix::fs::minor(device)),
-    ])
-}
-
 /// One measurement reported by the generator.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(super) struct Sample {
@@ -95,6 +110,9 @@ pub(super) struct Sample {
     /// Bytes; 0 if the data is not on a block device.
     #[serde(default)]
     pub written_per_op: f64,
+    /// The memory of all servers at the end.
+    #[serde(default, skip_serializing)]
+    pub resident_mb: f64,
     pub errors: f64,
 }
 
@@ -103,13 +121,10 @@ pub(super) fn measure(target: &Target<'_>, load: Load, rate: Option<f64>, second
     generate(&target.flags()?, load, rate, seconds)
 }
 
-/// Takes one sample, with flags from [`target_flags`].
+/// Takes one sample, with flags from [`Target::flags`].
 pub(super) fn generate(flags: &[String], load: Load, rate: Option<f64>, seconds: u32) -> Result<Sample> {
-    let mut command = Command::new(peers()?.join("loadgen"));
-    command.args(flags).args(["-load", load.load, "-warmup", "500ms"]);
-    command.args(["-clients", &load.clients.to_string(), "-keys", &load.keys.to_string()]);
-    command.args(["-value", &load.value.to_string(), "-duration", &format!("{seconds}s")]);
-    command.args(rate.map(|rate| format!("-rate={rate:.0}")));
+    let mut command = load.command(rate)?;
+    command.args(flags).arg(format!("-duration={seconds}s"));
     let output = command.stderr(Stdio::inherit()).output().context("the load generator")?;
     ensure!(output.status.success(), "{command:?} failed ({})", output.status);
     Ok(serde_json::from_slice(&output.stdout)?)

@@ -6,16 +6,25 @@ use anyhow::{Context, Result};
 
 use super::{
     Page, middle,
-    report::{CPU, Field, P99, Ratio, WRITTEN, digits, hundredths},
-    tables::table,
+    report::{CPU, Field, P99, Ratio, WRITTEN, digits, hundredths, table},
     three,
 };
 
 /// A label, a unit, the section and name of the samples, and their field if they are of a load.
+///
+/// The name of a figure may go on with a duration, which is then appended to the label.
 type Source = (&'static str, &'static str, &'static str, &'static str, Option<Field>);
 
 const KUBERNETES: &str = "modelled Kubernetes, 5,000 nodes";
+const DEPLOYED: &str = "deployed";
 const SOURCES: &[Source] = &[
+    ("Deployed: CPU per put", "µs", DEPLOYED, "secured: put 256 B, 64 clients, to all members", Some(CPU)),
+    ("Deployed: CPU per put to the leader", "µs", DEPLOYED, "secured: put 256 B, 64 clients, to the leader", Some(CPU)),
+    ("Deployed: CPU per get", "µs", DEPLOYED, "secured: get, 64 clients, to all members", Some(CPU)),
+    ("Deployed: CPU per mutex handover", "µs", DEPLOYED, "secured: mutex handover, 16 contenders", Some(CPU)),
+    ("Deployed: peak memory under puts", "MB", DEPLOYED, "secured: peak memory under the puts, MB", None),
+    ("Deployed registry: CPU per change", "µs", DEPLOYED, "secured: registrations and locks", Some(CPU)),
+    ("Deployed registry: memory", "MB", DEPLOYED, "secured: registrations and locks: memory", None),
     ("CPU per put, 64 clients", "µs", "one-member", "put 256 B, 64 clients", Some(CPU)),
     ("CPU per get, 64 clients", "µs", "one-member", "get, 64 clients", Some(CPU)),
     ("CPU per watch event", "µs", "one-member", "events, 1,000 watchers of one prefix", Some(CPU)),
@@ -34,30 +43,37 @@ const SOURCES: &[Source] = &[
 ];
 
 struct Line {
-    label: &'static str,
+    label: String,
     section: &'static str,
     /// Conclave's and etcd's, with the unit.
     medians: [String; 2],
     ratio: f64,
 }
 
-/// Conclave's costs relative to etcd's, from the lowest to the highest.
+/// Conclave's costs relative to etcd's: the deployed shape and then the rest, each from the lowest to the highest.
 pub(super) struct Summary(Vec<Line>);
 
 impl Summary {
     pub(super) fn of(pages: &BTreeMap<&str, Page>) -> Result<Self> {
         let mut lines = Vec::new();
         for &(label, unit, section, name, field) in SOURCES {
-            let values = pages.get(section).and_then(|page| match field {
-                Some(field) => page.rows.iter().find(|row| row.name == name).map(|row| row.values(field)),
-                None => page.figures.iter().find(|figure| figure.name == name).map(|figure| figure.values.clone()),
-            });
-            let values = values.with_context(|| format!("{section} has no samples of {name:?}"))?;
+            let Some(page) = pages.get(section) else { continue };
+            let found = match field {
+                Some(field) => page.rows.iter().find(|row| row.name == name).map(|row| ("", row.values(field))),
+                None => page
+                    .figures
+                    .iter()
+                    .find_map(|figure| Some((figure.name.strip_prefix(name)?, figure.values.clone()))),
+            };
+            let (rest_of_name, values) = found.with_context(|| format!("{section} has no samples of {name:?}"))?;
+
+            let label = label.to_owned() + rest_of_name.trim_end_matches(&format!(", {unit}"));
             let ratio = Ratio::of(&values).median;
             let medians = values.map(|mut side| format!("{} {unit}", digits(middle(&mut side))));
             lines.push(Line { label, section, medians, ratio });
         }
         lines.sort_by(|left, right| left.ratio.total_cmp(&right.ratio));
+        lines.sort_by_key(|line| line.section != DEPLOYED);
         Ok(Self(lines))
     }
 

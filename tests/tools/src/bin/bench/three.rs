@@ -24,10 +24,15 @@ const ROWS: [(&str, Load, bool, &[Goal]); 6] = [
 pub(super) const IDLE: &str = "CPU of all members while idle, ms/s";
 pub(super) const GAP: &str = "write gap after the leader is killed, ms";
 
+/// Targets all members, or only the leader. All must be running.
 pub(super) async fn target(cluster: &Cluster, all: bool) -> Result<Target<'_>> {
-    let servers = cluster.members.iter().filter_map(|member| member.server.as_ref()).collect();
-    let endpoints = if all { cluster.urls() } else { vec![cluster.members[cluster.leader().await?].url()] };
-    Ok(Target { servers, endpoints })
+    let mut target = Target::all(cluster);
+    // The first endpoint may get one more connection, so it must have the same role in both clusters.
+    target.endpoints.swap(0, cluster.leader().await?);
+    if !all {
+        target.endpoints.truncate(1);
+    }
+    Ok(target)
 }
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {
@@ -43,7 +48,7 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
         let sample = |side: usize| measure(&runtime.block_on(target(&clusters[side], all))?, load, None, plan.seconds);
         page.row(name, goals, interleaved(plan.rounds, sample)?)?;
     }
-    let memory = |side: usize| anyhow::Ok(vec![runtime.block_on(target(&clusters[side], true))?.memory()? as f64]);
+    let memory = |side: usize| anyhow::Ok(vec![Target::all(&clusters[side]).memory()? as f64]);
     page.measurement("peak memory of all members, MB", [memory(0)?, memory(1)?]);
     if plan.has(GAP) {
         let kill = |side: usize| runtime.block_on(failover::measure_one(&mut clusters[side], plan.seconds));
