@@ -102,11 +102,15 @@ func (f *fleet) start(ctx context.Context, instances int) error {
 
 	var group sync.WaitGroup
 	failures := make([]error, instances)
+	// Bounds the requests in flight, so that a slow server is not overrun.
+	slots := make(chan struct{}, len(f.clients))
 	ticks := time.Tick(renewalPeriod / time.Duration(instances))
 	for n := range instances {
 		// Leases that begin together would also be renewed together.
 		<-ticks
+		slots <- struct{}{}
 		group.Go(func() {
+			defer func() { <-slots }()
 			failures[n] = f.addInstance(ctx, n%services)
 			if failures[n] == nil && n%instancesPerLock == 0 {
 				failures[n] = f.addLock(ctx, fmt.Sprintf("fleet/locks/%06d", n))
