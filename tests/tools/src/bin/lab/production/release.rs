@@ -172,6 +172,9 @@ impl Release {
 
     /// Lists the claims with the IDs of their members and cluster.
     pub(super) fn disks(&self) -> Result<String> {
-        self.kubectl("get pvc --output=custom-columns=UID:.metadata.uid,LABELS:.metadata.labels")
+        let table = self.kubectl("get pvc --output=custom-columns=UID:.metadata.uid,LABELS:.metadata.labels")?;
+        // An upgraded operator removes this label.
+        let is_lasting = |word: &&str| !word.starts_with("app.kubernetes.io/instance:");
+        Ok(table.split([' ', '[']).filter(is_lasting).collect::<Vec<_>>().join(" "))
     }
 }
