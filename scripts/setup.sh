@@ -24,7 +24,6 @@
 #   scripts/setup.sh haproxy  HAProxy, for tests of DNS
 #   scripts/setup.sh pictures    matplotlib, for pictures of dashboards
 #   scripts/setup.sh java     a JDK and Maven, for clients in Java
-#   scripts/setup.sh others   ZooKeeper and Consul to measure against, as far as they are to be had
 #   scripts/setup.sh qemu     QEMU, to run a release on a baseline CPU
 #   scripts/setup.sh perf     perf, for profiles
 #   scripts/setup.sh release  what packs programs for Debian and lists what is in them
@@ -272,16 +271,6 @@ setup_java() {
   has javac && has mvn || apt_install "a JDK and Maven" default-jdk-headless maven
 }
 
-# Prints a folder for the PATH. What cannot be had is left out of the benchmark, which says so.
-setup_others() {
-  [ -e /usr/share/java/zookeeper.jar ] && has java || (apt_install ZooKeeper libzookeeper-java default-jre-headless) || true
-  if ! has consul && ! [ -x "$cache/tools/consul/bin/consul" ] && has micromamba; then
-    say "Consul is missing: fetching it from conda-forge into $cache/tools"
-    micromamba create --quiet --yes --prefix "$cache/tools/consul" --channel conda-forge consul >&2 || true
-  fi
-  echo "$cache/tools/consul/bin"
-}
-
 setup_dig() {
   has dig || apt_install dig bind9-dnsutils
   command -v dig
@@ -349,7 +338,7 @@ setup_pictures() {
 }
 
 case ${1:-} in
-  build | lint | oracle | deny | semver | mdbook | linters | actionlint | node | browser | fuzz | sanitize | chaos | keyring | programs | power | lab | helm | prometheus | dig | haproxy | pictures | java | others | qemu | perf | release) "setup_$1" ;;
+  build | lint | oracle | deny | semver | mdbook | linters | actionlint | node | browser | fuzz | sanitize | chaos | keyring | programs | power | lab | helm | prometheus | dig | haproxy | pictures | java | qemu | perf | release) "setup_$1" ;;
   *)
     sed -n '2,33s/^# \{0,1\}//p' "$0" >&2
     exit 2

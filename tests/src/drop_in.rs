@@ -1,7 +1,7 @@
 //! Starts servers under the name `etcd` with unmodified third-party command lines.
 
 use std::{
-    io::{BufRead, BufReader, Read, Write},
+    io::{BufRead, BufReader, Read},
     os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
@@ -13,7 +13,6 @@ use std::{
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
-pub use crate::http1::get;
 use crate::process::{Kind, wait_for_end};
 
 /// Start-up timeout, allowing for a loaded machine.
@@ -156,18 +155,6 @@ fn read_lines(stream: Stream, from: impl Read + Send + 'static, to: mpsc::Sender
             }
         }
     });
-}
-
-/// Sends a raw request and returns the response head and body.
-///
-/// # Errors
-/// Fails if there is no response.
-pub fn send_request(mut stream: impl Read + Write, request: &str) -> Result<(String, String)> {
-    stream.write_all(request.as_bytes())?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    let (head, body) = response.split_once("\r\n\r\n").context("malformed HTTP response")?;
-    Ok((head.to_owned(), body.to_owned()))
 }
 
 /// Retries `check` until it succeeds.

@@ -51,5 +51,3 @@ pub mod secured;
 pub mod stores;
 pub mod writers;
 pub mod zookeeper;
-
-pub use http1 as json;

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use conclave_tests::{
-    json::send_request,
+    http1::send_request,
     pki::{self, Issued},
 };
 use tokio::time::{MissedTickBehavior, interval};

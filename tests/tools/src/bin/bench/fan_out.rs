@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::Client,
-    drop_in::{Program, get},
+    drop_in::Program,
+    http1::get,
     process::{Kind, Options, Server, free_ports, peak_memory_mb},
 };
 use conclave_wire::etcdserverpb as pb;

@@ -26,11 +26,7 @@ use super::{
     charts::{helm, restricted},
     test_cluster::BOUND,
 };
-use conclave_tests::{
-    cluster::eventually,
-    drop_in::{Started, send_request},
-    process::root,
-};
+use conclave_tests::{cluster::eventually, drop_in::Started, http1::send_request, process::root};
 
 const NAMESPACE: &str = "watched";
 const CLUSTER: &str = "orders";
@@ -216,8 +212,8 @@ async fn targets(client: &Client, monitor: &DynamicObject) -> Result<Vec<Value>>
 
 /// Queries the Prometheus HTTP API.
 fn query(path: &str) -> Result<Value> {
-    let (_, body) = send_request(TcpStream::connect(PROMETHEUS)?, &format!("GET /api/v1/{path} HTTP/1.0\r\n\r\n"))?;
-    Ok(serde_json::from_str::<Value>(&body)?["data"].take())
+    let response = send_request(TcpStream::connect(PROMETHEUS)?, "GET", &format!("/api/v1/{path}"), &[], "")?;
+    Ok(response.value()?["data"].take())
 }
 
 /// Checks that three members and the operator are scraped.

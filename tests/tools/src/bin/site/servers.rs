@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     chaos::network::ADDRESSES,
     cluster::{Cluster, Layout, eventually},
-    json::send_request,
+    http1::send_request,
     process::{Kind, script},
     zookeeper,
 };

@@ -12,7 +12,8 @@ use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
     consul::Ports,
-    drop_in::{Started, get},
+    drop_in::Started,
+    http1::get,
     process::{Kind, free_ports},
     secured::{TestCerts, secure},
 };
