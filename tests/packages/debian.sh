@@ -3,7 +3,7 @@
 set -euo pipefail
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin
 systemctl start systemd-journald
-trap 'journalctl --no-pager --lines 40 --unit conclave --unit conclave-backup --output cat' EXIT
+trap 'journalctl --no-pager --lines 40 --unit conclave --unit conclave-backup --unit conclave-consul-agent --output cat' EXIT
 fail() {
   echo "$*"
   exit 1
@@ -22,6 +22,7 @@ dpkg --install /mnt/dist/*.deb
 systemd-analyze verify conclave.service conclave-backup.service conclave-consul-agent.service
 [ "$(property ActiveState)" = inactive ] || fail "the package founded a cluster without being asked"
 
+echo 'CONCLAVE_LISTEN_CONSUL_URLS=http://127.0.0.1:8501' >>/etc/default/conclave
 # Done when the member said that it is ready.
 systemctl enable --now conclave
 conclavectl put greeting hello
@@ -35,6 +36,21 @@ systemctl enable --now conclave-backup
 timeout 60 sh -c 'until [ -e /var/lib/conclave-backup/status.prom ]; do sleep 0.2; done' || fail "the schedule wrote no status"
 conclavectl backup verify --from=/var/lib/conclave-backup
 [ "$(stat --format %U:%a /etc/default/conclave-backup)" = root:600 ] || fail "others may read the store's credentials"
+
+define_service() {
+  echo "service { name = \"$1\", port = 80, check { tcp = \"127.0.0.1:2379\", interval = \"1s\" } }" >"/etc/consul.d/$1.hcl"
+}
+until_passing() {
+  timeout 30 sh -c "until conclavectl service health $1 | grep passing; do sleep 0.2; done" || fail "the agent did not register $1"
+}
+mkdir -p /etc/consul.d
+define_service web
+echo 'AGENT_MEMBERS=127.0.0.1:8501' >>/etc/default/conclave-consul-agent
+systemctl enable --now conclave-consul-agent
+until_passing web
+define_service cache
+systemctl reload conclave-consul-agent
+until_passing cache
 
 echo 'ETCD_LOG_LEVEL=warn' >>/etc/default/conclave
 dpkg --install /mnt/dist/*.deb
@@ -53,6 +69,7 @@ mv /srv/* /var/lib/conclave
 dpkg --remove conclave
 ! systemctl cat conclave 2>/dev/null || fail "the unit is still there"
 ! systemctl is-active conclave-backup || fail "the schedule still runs"
+! systemctl is-active conclave-consul-agent || fail "the agent still runs"
 dpkg --purge conclave | grep "was kept, in /var/lib/conclave"
 [ -n "$(ls /var/lib/conclave)" ] || fail "the data is gone"
 [ ! -e /etc/default/conclave ] || fail "the settings are still there"
