@@ -424,9 +424,14 @@ fn a_learner_is_not_ready_until_its_snapshot_is_installed() {
 #[test]
 fn learners_do_not_confirm_reads() {
     let mut group = with_learner();
-    for reader in [1, 2] {
+    group.tick(1, 10);
+    group.settle();
+
+    // The voter n2 and the leader are a quorum. The learner n4 and the leader are not.
+    for (reader, needs_heartbeats) in [(1, true), (2, false), (4, true)] {
         let effects = group.drive(reader, vec![Input::Read(vec![RequestToken(7)])]) + &group.settle();
-        assert!(effects.contains("n3") && !effects.contains("n4"), "{effects}");
+        assert_eq!(effects.contains("n3 Heartbeat"), needs_heartbeats, "{effects}");
+        assert!(!effects.contains("n4 Heartbeat"), "{effects}");
         assert!(group.reads_confirmed().contains("[7]"));
     }
     group.tick(1, 10);
