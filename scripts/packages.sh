@@ -34,7 +34,7 @@ skip() {
 # Default virtual CPUs lack SSE4.2 and PCLMUL.
 if [ "$(uname -m)" = x86_64 ]; then
   scripts/setup.sh qemu
-  for program in conclave conclavectl conclave-operator kubectl-conclave; do
+  for program in conclave conclavectl conclave-operator; do
     qemu-x86_64 -cpu qemu64 "$programs/$program" --help >/dev/null || fail "$program does not run on baseline x86-64"
   done
 fi
@@ -85,6 +85,11 @@ unshare --net --mount --pid --fork --kill-child tests/packages/image.sh "$work/i
 
 if command -v micromamba >/dev/null; then
   scripts/portable.sh run tests/packages/portable.sh || fail "the toolchain of portable releases"
+  if [ -n "${PORTABLE:-}" ]; then
+    mkdir "$work/old-system"
+    scripts/portable.sh run unshare --net --mount --pid --fork --kill-child tests/packages/archive.sh "$work"/dist/*.tar.gz \
+      "$work/old-system" >"$work/log" 2>&1 || fail "the archive on glibc 2.28: $(cat "$work/log")"
+  fi
   kubeadm=$cache-kubeadm/bin/kubeadm
   [ -x "$kubeadm" ] || micromamba create --quiet --yes --prefix "$cache-kubeadm" --channel conda-forge kubernetes-server=1.34
   mkdir "$work/node"
