@@ -34,7 +34,7 @@ skip() {
 # Default virtual CPUs lack SSE4.2 and PCLMUL.
 if [ "$(uname -m)" = x86_64 ]; then
   scripts/setup.sh qemu
-  for program in conclave conclavectl conclave-operator; do
+  for program in conclave conclavectl conclave-operator kubectl-conclave; do
     qemu-x86_64 -cpu qemu64 "$programs/$program" --help >/dev/null || fail "$program does not run on baseline x86-64"
   done
 fi

@@ -25,7 +25,7 @@ if [ $# = 0 ]; then
   CONCLAVE_GIT_SHA=$(git describe --always --dirty --exclude='*')
   export CONCLAVE_GIT_SHA
   target=${CARGO_TARGET_DIR:-$PWD/target}
-  build=(scripts/build.sh conclave conclavectl conclave-operator)
+  build=(scripts/build.sh conclave conclavectl conclave-operator kubectl-conclave)
   if [ -n "${PORTABLE:-}" ]; then
     rocksdb=$(scripts/portable.sh run scripts/rocksdb.sh)
     server=$(CARGO_TARGET_DIR=$target/portable ROCKSDB_LIB_DIR=$rocksdb scripts/portable.sh run "${build[@]}")

@@ -340,7 +340,7 @@ setup_pictures() {
 case ${1:-} in
   build | lint | oracle | deny | semver | mdbook | linters | actionlint | node | browser | fuzz | sanitize | chaos | keyring | programs | power | lab | helm | prometheus | dig | haproxy | pictures | java | qemu | perf | release) "setup_$1" ;;
   *)
-    sed -n '2,33s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,32s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

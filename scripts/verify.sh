@@ -233,7 +233,7 @@ prove_apiserver() {
 
 # What people install: packages and image, in a machine of their own.
 prove_packages() {
-  cargo build --quiet --locked --bin conclave --bin conclavectl --bin conclave-operator
+  cargo build --quiet --locked --bin conclave --bin conclavectl --bin conclave-operator --bin kubectl-conclave
   scripts/packages.sh "${CARGO_TARGET_DIR:-target}/debug"
 }
 
