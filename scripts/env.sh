@@ -8,3 +8,6 @@ if [ -z "${ROCKSDB_LIB_DIR:-}" ]; then
   [ ! -w . ] || scripts/cargo-config.sh "$ROCKSDB_LIB_DIR"
 fi
 export ROCKSDB_STATIC=1
+
+# Huge pages make rustc about a tenth faster. Only its allocator reads this; Conclave's programs use others.
+export MALLOC_CONF=${MALLOC_CONF:-thp:always}

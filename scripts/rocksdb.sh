@@ -63,6 +63,8 @@ memory_gb=$(awk '/MemAvailable/ {print int($2 / 1048576 / 2.2)}' /proc/meminfo)
 say "compiling ${#files[@]} files in $units units, $jobs at a time (once; kept in $out)"
 started=$SECONDS
 export cxx units
+# Huge pages save the compiler page faults.
+export GLIBC_TUNABLES=${GLIBC_TUNABLES:-glibc.malloc.hugetlb=1}
 compile() {
   local unit=$1
   shift

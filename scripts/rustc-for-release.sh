@@ -4,4 +4,9 @@
 if [[ " $* " == *" --crate-name conclave "* ]]; then
   exec "$@" -C embed-bitcode=yes -C lto=thin
 fi
+
+# Only the server links these, so their machine code would be thrown away.
+if [[ " $* " =~ " --crate-name conclave_"(api|consul|dns|http2|server|xds)" " ]]; then
+  exec "$@" -C embed-bitcode=yes -C linker-plugin-lto
+fi
 exec "$@" -C embed-bitcode=yes
