@@ -13,6 +13,7 @@ flock 9
 if ! [ -e "$cache/done" ]; then
   echo "charts: fetching what validates manifests and writes the tables of values, into $cache" >&2
   rm -rf "$cache"
+  scripts/setup.sh python
   python3 -m venv "$cache"
   "$cache/bin/pip" -q --disable-pip-version-check install kubernetes-validate==1.37.0 >&2
   npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$cache" @bitnami/readme-generator-for-helm@2.7.2 >&2

@@ -3,6 +3,7 @@
 #
 #   scripts/portable.sh run COMMAND...      runs a command with Cargo, CC and CXX set up for that; needs micromamba
 #   scripts/portable.sh check PROGRAM...    fails if a program needs a newer glibc, or any other library
+#   scripts/portable.sh try ARCHIVE         serves a put and a lock from an archive on glibc 2.28; needs root or sudo
 set -euo pipefail
 export LC_ALL=C
 glibc=2.28
@@ -52,8 +53,18 @@ check() {
   [ "$name" = "GLIBC_$glibc" ] || fail "$program needs $name, which is newer than glibc $glibc"
 }
 
+try() {
+  as_root=()
+  [ "$(id -u)" = 0 ] || as_root=(sudo --preserve-env=CC)
+  system=$(mktemp -d)
+  trap '"${as_root[@]}" rm -rf "$system"' EXIT
+  "$0" run "${as_root[@]}" unshare --net --mount --pid --fork --kill-child \
+    "$(dirname "$0")/../tests/packages/archive.sh" "$1" "$system"
+}
+
 case ${2:+$1} in
   run) run "${@:2}" ;;
   check) for program in "${@:2}"; do check "$program"; done ;;
-  *) fail "usage: scripts/portable.sh run COMMAND... | check PROGRAM..." ;;
+  try) try "$2" ;;
+  *) fail "usage: scripts/portable.sh run COMMAND... | check PROGRAM... | try ARCHIVE" ;;
 esac

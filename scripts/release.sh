@@ -20,12 +20,14 @@ export LC_ALL=C TZ=UTC
 scripts/setup.sh release
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct)}
 export SOURCE_DATE_EPOCH
+owner=${GITHUB_REPOSITORY_OWNER:-conclave-dev}
 
 if [ $# = 0 ]; then
   CONCLAVE_GIT_SHA=$(git describe --always --dirty --exclude='*')
   export CONCLAVE_GIT_SHA
   target=${CARGO_TARGET_DIR:-$PWD/target}
-  build=(scripts/build.sh conclave conclavectl conclave-operator kubectl-conclave)
+  build=(env "CONCLAVE_IMAGE_REPOSITORY=ghcr.io/${owner,,}/conclave"
+    scripts/build.sh conclave conclavectl conclave-operator kubectl-conclave)
   if [ -n "${PORTABLE:-}" ]; then
     rocksdb=$(scripts/portable.sh run scripts/rocksdb.sh)
     server=$(CARGO_TARGET_DIR=$target/portable ROCKSDB_LIB_DIR=$rocksdb scripts/portable.sh run "${build[@]}")
@@ -105,7 +107,6 @@ Description: coordination service that speaks the etcd v3 API
 C
 dpkg-deb --root-owner-group --build "$package" "$out/conclave_${version}_$machine.deb" >&2
 
-owner=${GITHUB_REPOSITORY_OWNER:-conclave-dev}
 scripts/image.sh "$out/conclave-$version-image-$machine.tar" "ghcr.io/${owner,,}/conclave:$version" "$programs"
 scripts/image.sh "$out/conclave-$version-kubeadm-$machine.tar" "ghcr.io/${owner,,}/etcd:$version" "$programs" 0:0
 scripts/sbom.py >"$out/conclave-$version.cdx.json"

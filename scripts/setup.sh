@@ -7,6 +7,7 @@
 #   scripts/setup.sh deny     cargo-deny
 #   scripts/setup.sh semver   cargo-semver-checks
 #   scripts/setup.sh mdbook   mdBook, for the manual
+#   scripts/setup.sh python   Python with virtual environments
 #   scripts/setup.sh linters  ruff, mypy and shellcheck
 #   scripts/setup.sh actionlint  the linter for GitHub workflows
 #   scripts/setup.sh node     Node.js 20 or newer with npm, to check the web console
@@ -91,9 +92,13 @@ setup_build() {
     say "cargo $have is older than $want, which this workspace needs: \`rustup update\`, or a newer one from your distribution"
     exit 1
   fi
-  has "${CXX:-c++}" || apt_install "a C++ compiler" g++
-  has make || apt_install make make
-  has_libclang || apt_install "libclang (for RocksDB's bindings)" libclang-dev
+
+  # A user who must ask for root gets one command for everything.
+  local missing=()
+  has "${CXX:-c++}" || missing+=(g++)
+  has make || missing+=(make)
+  has_libclang || missing+=(libclang-dev)
+  ((${#missing[@]} == 0)) || apt_install "a tool that compiles RocksDB" "${missing[@]}"
 }
 
 setup_lint() {
@@ -111,10 +116,8 @@ component() {
   fi
 }
 
-# What comes from PyPI takes a Python with environments of its own.
-python_to_fetch() {
-  has python3 || apt_install "python3 (to fetch $1)" python3 python3-venv
-  python3 -c 'import ensurepip' 2>/dev/null || apt_install "python3-venv (to fetch $1)" python3-venv
+setup_python() {
+  python3 -c 'import ensurepip' 2>/dev/null || apt_install "Python with virtual environments" python3 python3-venv
 }
 
 # Usage: prebuilt PROGRAM PACKAGE VERSION URL [DIRECTORY_LEVELS_TO_STRIP]
@@ -186,7 +189,7 @@ setup_mdbook() {
 # Prints the directory that holds the linters.
 setup_linters() {
   local venv=$cache/tools/linters
-  python_to_fetch linters
+  setup_python
   [ -x "$venv/bin/pip" ] || python3 -m venv "$venv" >&2
   "$venv/bin/pip" -q --disable-pip-version-check install ruff==0.17.8 mypy==2.5.0 types-grpcio types-protobuf >&2
   prebuilt shellcheck shellcheck "$shellcheck_version" \
@@ -251,7 +254,7 @@ setup_lab() {
 }
 
 setup_programs() {
-  python_to_fetch "the Python clients"
+  setup_python
   has nginx || has /usr/sbin/nginx || apt_install nginx nginx-light
   has tini || apt_install tini tini
   has gunicorn || apt_install gunicorn gunicorn
@@ -330,6 +333,7 @@ setup_pictures() {
   if ! [ -e "$python/done" ]; then
     say "fetching matplotlib into $python"
     rm -rf "$python"
+    setup_python
     python3 -m venv "$python"
     "$python/bin/pip" -q --disable-pip-version-check install matplotlib==3.11.2 >&2
     touch "$python/done"
@@ -338,9 +342,9 @@ setup_pictures() {
 }
 
 case ${1:-} in
-  build | lint | oracle | deny | semver | mdbook | linters | actionlint | node | browser | fuzz | sanitize | chaos | keyring | programs | power | lab | helm | prometheus | dig | haproxy | pictures | java | qemu | perf | release) "setup_$1" ;;
+  build | lint | oracle | deny | semver | mdbook | python | linters | actionlint | node | browser | fuzz | sanitize | chaos | keyring | programs | power | lab | helm | prometheus | dig | haproxy | pictures | java | qemu | perf | release) "setup_$1" ;;
   *)
-    sed -n '2,32s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,33s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

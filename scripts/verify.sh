@@ -94,6 +94,7 @@ prove_situation_sample() {
 
 # These two find conclavectl beside the server. It would warn about the variable.
 prove_site_sample() {
+  command -v micromamba >/dev/null || { echo "skipped: no micromamba for Consul: the loss of a machine is not tested"; return; }
   use_programs_of site_sample
   BUILT=$(dirname "$(program site)") scripts/site.sh \
     --routes=service,gateway --events=power-loss --victims=follower --copies=1 --seconds=12
@@ -137,6 +138,7 @@ prove_sanitize() { scripts/sanitize.sh; }
 prove_dependencies() {
   local deny
   deny=$(scripts/setup.sh deny)
+  [ -z "${GITHUB_ACTIONS:-}" ] || "$deny" fetch db
   "$deny" --locked check --hide-inclusion-graph bans licenses sources
   if [ -d "${CARGO_HOME:-$HOME/.cargo}/advisory-dbs" ]; then
     "$deny" --locked check --disable-fetch advisories

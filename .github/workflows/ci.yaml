@@ -37,4 +37,5 @@ jobs:
           path: /var/cache/conclave/rocksdb-*
           key: rocksdb-${{ hashFiles('Cargo.lock', 'scripts/rocksdb.sh') }}
           restore-keys: rocksdb-
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run

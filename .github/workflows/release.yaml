@@ -22,6 +22,7 @@ jobs:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       - run: PORTABLE=1 scripts/release.sh
+      - run: scripts/portable.sh try target/dist/*.tar.gz
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.machine }}
@@ -42,6 +43,8 @@ jobs:
       - uses: actions/download-artifact@v5
         with:
           path: target/dist
+      # It verifies the checksum of Helm, which gets the token.
+      - uses: mamba-org/setup-micromamba@v2
       - run: scripts/publish.sh "$GITHUB_REF_NAME" target/dist
         env:
           GH_TOKEN: ${{ github.token }}

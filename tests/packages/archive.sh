@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Serves a put and a lock from a portable archive, in a root directory that has no library but glibc 2.28.
-# Usage, in new namespaces: scripts/portable.sh run tests/packages/archive.sh ARCHIVE EMPTY_DIRECTORY
+# `scripts/portable.sh try` runs this in new namespaces, with the archive and an empty directory.
 set -euo pipefail
 root=$2
 libraries=$("$CC" -print-sysroot)/lib64

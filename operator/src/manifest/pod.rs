@@ -31,8 +31,11 @@ use crate::{
     resource::{ClientCertificates, ConclaveCluster, PodSpecPart, PullPolicy},
 };
 
-/// The release image.
-const REPOSITORY: &str = "ghcr.io/conclave-dev/conclave";
+/// The release image. `scripts/release.sh` names it after the owner of the source repository.
+const REPOSITORY: &str = match option_env!("CONCLAVE_IMAGE_REPOSITORY") {
+    Some(repository) => repository,
+    None => "ghcr.io/conclave-dev/conclave",
+};
 /// Increment this to replace Pods created by an older operator. That restarts every member of every cluster, so it
 /// needs a good reason.
 const POD_FORMAT_VERSION: u32 = 1;
