@@ -48,7 +48,8 @@ pub(super) const MUTATIONS: &[(&str, &str, Mutation)] = &[
 /// because the model now rejects that put.
 fn at_last_write_of_a_user(mut history: History, mutate: impl Fn(&mut entry::Caller)) -> Option<History> {
     let (index, mut mutated) = history.iter().enumerate().rev().find_map(|(index, observation)| match observation {
-        Observation::Decided(decided) if matches!(decided.reply, Ok(Reply::Put(_))) => {
+        // A retry under the same idempotency key has the reply of a put, but writes nothing.
+        Observation::Decided(decided) if matches!(decided.reply, Ok(Reply::Put(_))) && !decided.changes.is_empty() => {
             Some((index, (**decided).clone()))
         }
         _ => None,
