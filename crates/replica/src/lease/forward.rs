@@ -52,6 +52,8 @@ struct Waiting {
     /// When each attempt was sent. Attempts beyond [`ATTEMPT_MASK`] reuse the last token and its time, so their
     /// responses can only seem older than they are.
     sent_times_ms: Vec<u64>,
+    /// Earlier attempts went to an earlier leader, which may respond without knowing that it was deposed.
+    first_valid_attempt: usize,
 }
 
 #[derive(Debug)]
@@ -92,7 +94,8 @@ impl LeaseQueries {
     pub(crate) fn add(&mut self, now_ms: u64, queries: Vec<LeaseQuery>) {
         for query in queries {
             self.last_key = self.last_key.wrapping_add(KEY_STEP);
-            self.waiting.insert(self.last_key, Waiting { query, added_ms: now_ms, sent_times_ms: Vec::new() });
+            let waiting = Waiting { query, added_ms: now_ms, sent_times_ms: Vec::new(), first_valid_attempt: 0 };
+            self.waiting.insert(self.last_key, waiting);
             // Without a leader, `take_due` queues all waiting queries once there is one.
             if self.leader.is_some() {
                 self.unsent.push_back(self.last_key);
@@ -116,6 +119,9 @@ impl LeaseQueries {
             self.leader = leader;
             self.unsent = self.waiting.keys().copied().collect();
             self.retries.clear();
+            for waiting in self.waiting.values_mut() {
+                waiting.first_valid_attempt = waiting.sent_times_ms.len();
+            }
         }
         let (to, _) = leader?;
 
@@ -154,6 +160,9 @@ impl LeaseQueries {
             let attempt = (token.0 & ATTEMPT_MASK) as usize;
             let Some(waiting) = self.waiting.get(&key) else { continue };
             let Some(sent_ms) = waiting.sent_times_ms.get(attempt) else { continue };
+            if attempt < waiting.first_valid_attempt {
+                continue;
+            }
 
             let late_ms = now_ms.saturating_sub(sent_ms + self.fresh_ms);
             if late_ms > 0
@@ -222,6 +231,7 @@ mod tests {
         assert_eq!(tokens(queries.take_due(502, LEADER)), [(1, 0x201)]);
         let new_leader = Some((MemberId(2), Term(2)));
         assert_eq!(tokens(queries.take_due(503, new_leader)), [(2, 0x102), (2, 0x202)]);
+        assert_eq!(respond(&mut queries, 510, 0x201), None, "from the earlier leader");
         assert_eq!(respond(&mut queries, 510, 0x202), Some(3_000));
         assert_eq!(respond(&mut queries, 510, 0x202), None, "a duplicate response");
         assert_eq!(tokens(queries.take_due(7_001, new_leader)), [], "its handler has timed out");

@@ -29,6 +29,10 @@
 //! the round's index. The entry concerns the lease, so step 2 waits until it is applied, and step 3 finds the lease
 //! gone.
 //!
+//! If the sender of a query and the leader are a quorum, step 2 needs no round, and uses the commit index. A later
+//! leader would need the sender's vote, and the sender accepts a response only while it still follows the leader and
+//! term that it asked (`forward`). So no later leader had been elected at step 1 of an accepted response.
+//!
 //! # Limits
 //!
 //! Queries that cannot be answered or exceed [`MAX_PENDING`] are dropped, and the requester retries (`forward`).

@@ -324,11 +324,57 @@ fn a_renewal_waits_until_the_checkpoint_is_cleared() {
     world.trace(LeaseId(1), Some(900));
     world.group.tick(1, 199);
     world.group.settle();
-    let query = LeaseQuery { token: RequestToken(1 << 8), id: LeaseId(1), op: LeaseOp::Renew { stream: 0 } };
-    world.group.drive(1, vec![Input::LeaseQueries(vec![query])]);
+    world.group.drive(1, renewal());
     world.group.settle();
     assert_eq!(world.group.lease_responses, []);
     world.expire(1);
     world.group.settle();
     assert!(matches!(world.group.lease_responses[..], [(_, _, Some(_))]), "{:?}", world.group.lease_responses);
+}
+
+fn renewal() -> Vec<Input> {
+    let query = LeaseQuery { token: RequestToken(1 << 8), id: LeaseId(1), op: LeaseOp::Renew { stream: 0 } };
+    vec![Input::LeaseQueries(vec![query])]
+}
+
+#[test]
+fn a_renewal_needs_heartbeats_unless_its_follower_and_the_leader_are_a_quorum() {
+    for (voters, is_older_release, expected_heartbeats) in [(3, false, 0), (3, true, 2), (5, false, 4)] {
+        let mut group = Group::new(voters, 1);
+        (1..=voters).for_each(|id| drop(group.start(id)));
+        group.tick(1, 199);
+        group.settle();
+
+        group.drive(2, renewal());
+        if is_older_release {
+            group.network[0].log_term = Term(0);
+        }
+        group.deliver(0);
+        let heartbeats = group.network.iter().filter(|message| message.kind == MessageKind::Heartbeat).count();
+        assert_eq!(heartbeats, expected_heartbeats, "{voters} voters");
+
+        group.settle();
+        assert!(matches!(group.lease_responses[..], [(MemberId(2), ..)]), "{:?}", group.lease_responses);
+    }
+}
+
+/// The lease has run out on the old leader's clock, but the next leader extends it.
+#[test]
+fn a_follower_ignores_the_response_of_a_leader_that_it_has_left() {
+    let group = &mut World::new(1).group;
+    group.tick(1, 199);
+    group.settle();
+    group.drive(2, renewal());
+    let delayed = std::mem::take(&mut group.network);
+
+    // Member 1 is paused. Member 2 starts an election, and so sends the renewal to no one else yet.
+    group.now_ms += 4_000;
+    group.tick(2, 199);
+    group.network = delayed;
+    group.deliver(0);
+    group.apply(1, 1);
+    assert!(matches!(&group.network[..], [response] if response.kind == MessageKind::LeaseQueryResponse));
+
+    group.deliver(0);
+    assert_eq!(group.lease_responses, []);
 }

@@ -7,7 +7,7 @@
 //! The term travels in `log_term`, because releases up to 0.2.0 reject a request with a `term`. They ignore
 //! `log_term` and send 0 there, which leads to an ordinary round.
 
-use conclave_storage::fs::LogIo;
+use conclave_storage::{fs::LogIo, types::MemberId};
 use raft::{ReadOnlyOption, eraftpb};
 
 use super::Core;
@@ -30,17 +30,21 @@ impl<Io: LogIo> Core<Io> {
 
     /// Handles another member's request, as the leader.
     pub(super) fn step_read_index(&mut self, request: Message) {
-        let raft = &mut self.raw.raft;
-        let round_start = raft.msgs.len();
-        let both = [raft.id, request.from.0].into_iter().collect();
-        if request.log_term.0 == raft.term && raft.prs().has_quorum(&both) {
+        let round_start = self.raw.raft.msgs.len();
+        if request.log_term == self.term() && self.is_quorum_with(request.from) {
             // No lease or clock is involved. This option only makes raft-rs respond at once.
-            raft.read_only.option = ReadOnlyOption::LeaseBased;
+            self.raw.raft.read_only.option = ReadOnlyOption::LeaseBased;
         }
         self.step_raft(request);
 
         self.raw.raft.read_only.option = ReadOnlyOption::Safe;
         self.drop_learner_heartbeats(round_start);
+    }
+
+    /// Returns whether this member and `other` are a quorum by themselves.
+    pub(crate) fn is_quorum_with(&self, other: MemberId) -> bool {
+        let raft = &self.raw.raft;
+        raft.prs().has_quorum(&[raft.id, other.0].into_iter().collect())
     }
 
     /// Drops a ReadIndex round's heartbeats to learners, whose responses do not count. The round's messages start at

@@ -127,3 +127,16 @@ pub struct Effects {
     /// Run the next step by this time, even without input.
     pub next_step_ms: Option<u64>,
 }
+
+impl Effects {
+    /// Adds to `reads`. A step can confirm several groups, and waiting for the highest index is safe for all of them.
+    pub(super) fn confirm_reads(&mut self, index: LogIndex, mut tokens: Vec<RequestToken>) {
+        match &mut self.reads {
+            Some(reads) => {
+                reads.index = reads.index.max(index);
+                reads.tokens.append(&mut tokens);
+            }
+            None => self.reads = Some(ConfirmedReads { index, tokens }),
+        }
+    }
+}

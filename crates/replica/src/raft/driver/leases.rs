@@ -4,7 +4,8 @@
 //!
 //! 1. The member that has the client's request sends the query to the leader (`send_lease_queries`).
 //! 2. The leader hands the query to the driver's caller, which executes it. The query also waits, like a linearizable
-//!    read, for a ReadIndex round that confirms the leadership (`queue_lease_queries`).
+//!    read, for a ReadIndex round that confirms the leadership (`receive_lease_queries`). If the sender and the leader
+//!    are a quorum, the sender confirms it instead (`lease::pending_queries` has the safety argument).
 //! 3. The caller then gives the response to the driver, which returns it to the first member (`route_lease_responses`).
 //!
 //! The leader's own queries take the same steps, without messages.
@@ -22,21 +23,33 @@ use crate::{
 };
 
 impl<Io: LogIo> Driver<Io> {
-    /// Queues lease queries on this leader. They are answered after the next ReadIndex round.
-    pub(super) fn queue_lease_queries(
+    /// Queues a peer's queries, which were sent in this leader's term.
+    pub(super) fn receive_lease_queries(&mut self, now_ms: u64, message: &Message, effects: &mut Effects) {
+        let tokens = self.start_lease_queries(message.from, message.lease_queries(), effects);
+
+        // Releases up to 0.2.0 send 0 in `log_term`. They would accept the response even after voting for another leader.
+        let status = self.core.raft_status();
+        if message.log_term == status.term && status.term_committed && self.core.is_quorum_with(message.from) {
+            effects.confirm_reads(status.commit, tokens);
+        } else {
+            self.reads.add(now_ms, tokens);
+        }
+    }
+
+    /// Hands queries to the caller. Returns the tokens under which they wait for a confirmation of the leadership.
+    fn start_lease_queries(
         &mut self,
-        now_ms: u64,
         by: MemberId,
         queries: &[LeaseQuery],
         effects: &mut Effects,
-    ) {
+    ) -> Vec<RequestToken> {
         let mut tokens = Vec::with_capacity(queries.len());
         for &query in queries {
             let token = self.next_query_token();
             tokens.push(token);
             effects.lease_queries.push((token, ReceivedQuery { by, query }));
         }
-        self.reads.add(now_ms, tokens);
+        tokens
     }
 
     /// Returns a new token under which a lease query or a recovery request waits for its ReadIndex round.
@@ -52,9 +65,11 @@ impl<Io: LogIo> Driver<Io> {
         let leader = status.leader.filter(|_| status.term_committed).map(|leader| (leader, status.term));
         while let Some((to, queries)) = self.lease_queries.take_due(now_ms, leader) {
             if to == self.member {
-                self.queue_lease_queries(now_ms, to, &queries, effects);
+                let tokens = self.start_lease_queries(to, &queries, effects);
+                self.reads.add(now_ms, tokens);
             } else {
-                let message = Message::new(MessageKind::LeaseQuery, self.member, to, status.term);
+                let mut message = Message::new(MessageKind::LeaseQuery, self.member, to, status.term);
+                message.log_term = status.term;
                 effects.send.push(message.with(Extension::LeaseQueries(queries)));
             }
         }

@@ -16,7 +16,7 @@ use conclave_storage::{
     types::{LogIndex, Term},
 };
 
-use super::{ConfirmedReads, Driver, Effects, Held, Persist};
+use super::{Driver, Effects, Held, Persist};
 use crate::{
     log::{EntryKind, LogBatch},
     raft::{
@@ -142,14 +142,7 @@ impl<Io: LogIo> Driver<Io> {
                 if status.leading {
                     self.recoveries.confirmed(status.term, &mut tokens);
                 }
-                // Several rounds can end in one step. Waiting for the highest index is safe for all of them.
-                match &mut effects.reads {
-                    Some(reads) => {
-                        reads.index = reads.index.max(index);
-                        reads.tokens.append(&mut tokens);
-                    }
-                    None => effects.reads = Some(ConfirmedReads { index, tokens }),
-                }
+                effects.confirm_reads(index, tokens);
             }
         }
     }

@@ -20,8 +20,8 @@ const MAX_UNAPPLIED: u64 = 5_000;
 /// uncommitted limit.
 const MAX_UNAPPLIED_BYTES: usize = 128 << 20;
 
-/// With this many reads waiting for a round, peers' lease queries are dropped and must be retried. Each lease query
-/// waits as one read. This is twice `lease::pending_queries::MAX_PENDING`, which leaves room for as many other reads.
+/// With this many reads waiting for a round, peers' lease queries are dropped and must be retried. A waiting query
+/// counts as one read. This is twice `lease::pending_queries::MAX_PENDING`, which leaves room for as many other reads.
 const MAX_READS: usize = 1 << 17;
 
 impl<Io: LogIo> Driver<Io> {
@@ -76,7 +76,7 @@ impl<Io: LogIo> Driver<Io> {
                 let status = self.core.raft_status();
                 // A query that is not queued is dropped. The requester retries with the current leader.
                 if status.leading && status.term == message.term && self.reads.pending() < MAX_READS {
-                    self.queue_lease_queries(now_ms, message.from, message.lease_queries(), effects);
+                    self.receive_lease_queries(now_ms, &message, effects);
                 }
             }
             MessageKind::LeaseQueryResponse => {
