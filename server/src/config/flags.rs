@@ -75,8 +75,8 @@ flags! {
         "wal-dir" Text, "", Works,
             "Separate directory for the Raft log, chosen at the first start. Defaults to a directory inside --data-dir.";
         "snapshot-count" Number, "10000", Works,
-            "Also flush the store after this many applied entries. The default value flushes after every 64 MiB of log \
-             instead.";
+            "Also flush the store after this many applied entries. The default value flushes after 1 to 64 MiB of log \
+             instead, by the size of the store.";
         "heartbeat-interval" Number, "100", Works, "Interval between leader heartbeats, in milliseconds.";
         "election-timeout" Number, "1000", Works,
             "Milliseconds without a leader before a member starts an election. From 5 heartbeat intervals to 50000.";

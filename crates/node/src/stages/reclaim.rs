@@ -5,8 +5,8 @@
 //!
 //! The thread has these jobs:
 //!
-//! - It flushes when the log above the flushed applied index exceeds [`FLUSH_LOG_BYTES`] or a configured entry count.
-//!   This bounds replay at restart, even if the log holds only failed transactions.
+//! - It flushes when the log above the flushed applied index exceeds [`flush_log_bytes`] or a configured entry count.
+//!   This bounds replay at restart, even if the log holds only failed transactions, and a small store's memtables.
 //! - It flushes soon after a compaction, then drops history and rewrites the remainder at a configurable rate
 //!   ([`crate::maintenance::history`]). Only history below the *durable* compacted revision may be dropped, because a crash reverts
 //!   the store to its last flush but does not restore deleted files.
@@ -47,7 +47,9 @@ use crate::{
 pub use super::log_retention::{KeepLog, NeededEntries};
 
 /// Maximum log bytes that a restart replays, apart from writes that arrive during the flush.
-const FLUSH_LOG_BYTES: u64 = 64 << 20;
+const MAX_FLUSH_LOG_BYTES: u64 = 64 << 20;
+/// Less is not worth the files and syncs of a flush.
+const MIN_FLUSH_LOG_BYTES: u64 = 1 << 20;
 /// Poll interval for the log's length.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before flushing after a compaction, so that nearby compactions share a flush. As in etcd, space must be freed
@@ -76,6 +78,8 @@ pub(crate) struct Reclaim<Io: LogIo> {
     release: Option<ReleaseProgress>,
     /// History below this is dropped.
     dropped: Revision,
+    /// The size of the store at the last poll.
+    store_bytes: u64,
     /// Whether disk space was low at the last poll.
     is_low_on_space: bool,
     /// Whether many leases were about to expire at the last poll.
@@ -141,6 +145,7 @@ impl<Io: LogIo> Reclaim<Io> {
     ) -> Self {
         Self {
             history_rewrite: ReclaimWork::new(&engine, throttle),
+            store_bytes: engine.logical_bytes(),
             shared,
             engine,
             reader,
@@ -212,7 +217,8 @@ impl<Io: LogIo> Reclaim<Io> {
         if !self.is_releasing(now) || self.rewrite.in_progress.is_some() {
             self.step_rewrite();
         }
-        self.shared.quota.set_measured(self.engine.logical_bytes());
+        self.store_bytes = self.engine.logical_bytes();
+        self.shared.quota.set_measured(self.store_bytes);
 
         // A full compaction takes over the chunks of `history_rewrite`.
         let is_rewriting_all = self.rewrite.in_progress.as_ref().is_some_and(|running| running.request.is_some());
@@ -243,8 +249,10 @@ impl<Io: LogIo> Reclaim<Io> {
 
         let (flushed, _) = State::persisted(&self.engine);
         let unflushed = self.shared.applied().0.saturating_sub(flushed.0);
-        let log_is_long =
-            self.reader.bytes_from(flushed.next()) >= FLUSH_LOG_BYTES || unflushed >= self.keep.flush_entries;
+        // A flush cannot cover the entries that are yet to be applied.
+        let unapplied_bytes = self.reader.bytes_from(self.shared.applied().next());
+        let unflushed_bytes = self.reader.bytes_from(flushed.next()).saturating_sub(unapplied_bytes);
+        let log_is_long = unflushed_bytes >= flush_log_bytes(self.store_bytes) || unflushed >= self.keep.flush_entries;
 
         compaction_due || space_became_low || needs_empty_memtables || log_is_long
     }
@@ -367,6 +375,14 @@ impl<Io: LogIo> Reclaim<Io> {
         snapshots.set_urgent(keep.is_near_limit(flushed, needed.snapshot, bytes_from));
         self.truncate_below.set(keep.first_kept(flushed, needed, bytes_from));
     }
+}
+
+/// Returns how many bytes of unflushed log call for a flush.
+///
+/// Memtables hold every overwritten version, and take several times the bytes of the log. This share keeps a small
+/// store's memtables small. A large store, whose flushes cause more rewriting, still fills them.
+fn flush_log_bytes(store_bytes: u64) -> u64 {
+    (store_bytes / 8).clamp(MIN_FLUSH_LOG_BYTES, MAX_FLUSH_LOG_BYTES)
 }
 
 /// Drops history up to the flushed compacted revision, unless `dropped` has reached it. Returns the index below which

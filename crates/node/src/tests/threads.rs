@@ -331,6 +331,30 @@ fn watchers_get_events_and_compaction_flushes() {
 }
 
 #[test]
+fn a_small_store_is_flushed_long_before_its_memtables_are_full() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = NodeConfig { engine: EngineOptions::default(), ..config(dir.path()) };
+    let node = Node::start(config, &RocksDb).unwrap();
+    on_runtime(&node, async |handle: Handle| {
+        let flushes = || node.stats().flushes.read().0.iter().sum::<u64>();
+        for _ in 0..10 {
+            handle.propose(put("a", &"x".repeat(100_000)), Bytes::new()).await.unwrap();
+        }
+        assert_eq!(flushes(), 0, "under 1 MiB");
+
+        handle.propose(put("a", &"x".repeat(100_000)), Bytes::new()).await.unwrap();
+        let flushed = async {
+            let mut check = poll_interval();
+            while flushes() == 0 {
+                check.tick().await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), flushed).await.expect("a flush");
+    });
+    node.stop();
+}
+
+#[test]
 fn a_request_that_is_too_large_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path());
