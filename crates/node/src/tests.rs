@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod batching;
 mod data_dir;
 mod lanes;
 mod mailboxes;

@@ -38,6 +38,8 @@ pub(crate) enum Event {
     LeaseResponses(Vec<AddressedResponse>),
     /// Leases were revoked, and more have expired.
     MoreLeasesExpired,
+    /// The applied index has advanced while proposals waited for that.
+    Applied,
     /// The disk has space to delete the keys of these leases, which expired in that term.
     ExpiryAdmitted(Term, LeaseExpire),
     /// Requests a leadership transfer. The channel reports whether it started.

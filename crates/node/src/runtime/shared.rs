@@ -141,6 +141,8 @@ pub(crate) struct Shared {
     applied: AtomicU64,
     /// Wakes one task when the applied index advances: the task that keeps the registry's catalog current.
     pub(crate) applied_more: Notify,
+    /// Set while this leader holds proposals back until its last batch is applied (`raft::batching`).
+    pub(crate) raft_awaits_apply: AtomicBool,
     pub(crate) member_list: Arc<MemberListPublisher>,
     read_replica: AtomicBool,
     /// The lease timers, which run only on the leader.
@@ -242,6 +244,7 @@ impl Shared {
             due: AtomicU64::new(0),
             applied: AtomicU64::new(applied.0),
             applied_more: Notify::new(),
+            raft_awaits_apply: AtomicBool::new(false),
             local_reads_from: AtomicU64::new(NO_LOCAL_READS),
             stopping: AtomicBool::new(false),
             draining: AtomicBool::new(false),

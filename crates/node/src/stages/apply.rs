@@ -18,7 +18,10 @@
 //! stage's thread.
 
 use std::{
-    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
+    sync::{
+        Arc, Mutex,
+        atomic::Ordering::{Relaxed, SeqCst},
+    },
     time::{Duration, Instant},
 };
 
@@ -377,6 +380,8 @@ impl<Io: LogIo> ApplyStage<Io> {
         self.shared.deliver(self.outcomes.drain(..), &mut self.by_runtime);
         if more_expired {
             self.shared.raft_events.with_inline_steps(|| self.shared.raft_events.push(Event::MoreLeasesExpired));
+        } else if self.shared.raft_awaits_apply.load(SeqCst) {
+            self.shared.raft_events.with_inline_steps(|| self.shared.raft_events.push(Event::Applied));
         }
     }
 

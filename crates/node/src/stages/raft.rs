@@ -15,7 +15,10 @@
 //! and `maintenance::auto_alarms`.
 
 use std::{
-    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
+    sync::{
+        Arc, Mutex,
+        atomic::Ordering::{Relaxed, SeqCst},
+    },
     time::{Duration, Instant},
 };
 
@@ -242,8 +245,13 @@ impl<Io: LogIo> RaftStage<Io> {
         if let Some(simulator) = &self.shared.host.simulator {
             simulator.raft_stepped(&effects);
         }
-        // Step again at once if the driver has work left, or if the sleeping thread must return to regular ticks.
-        let next_step_ms = if effects.more || ends_rest { Some(now_ms) } else { effects.next_step_ms };
+
+        // A leader's next batch waits for apply, which may have finished since `applied` was read.
+        let awaits_apply = effects.raft_status.leading && effects.next_step_ms.is_some();
+        self.shared.raft_awaits_apply.store(awaits_apply, SeqCst);
+        let has_work = effects.more || (awaits_apply && self.shared.applied() > applied);
+        // The sleeping thread also needs a step to return to regular ticks.
+        let next_step_ms = if has_work || ends_rest { Some(now_ms) } else { effects.next_step_ms };
         self.execute_snapshot_actions(now_ms, &mut effects);
         self.execute(now_ms, effects);
         next_step_ms.map(|ms| self.shared.instant(ms))
@@ -287,8 +295,8 @@ impl<Io: LogIo> RaftStage<Io> {
             }
             Event::LeaseQueries(queries) => Input::LeaseQueries(queries),
             Event::LeaseResponses(responses) => Input::LeaseResponses(responses),
-            // `step` handles this event.
-            Event::MoreLeasesExpired => return None,
+            // `step` handles these events.
+            Event::MoreLeasesExpired | Event::Applied => return None,
             Event::ExpiryAdmitted(term, _) if term != self.driver.raft_status().term => return None,
             Event::ExpiryAdmitted(term, expired) => self.lease_proposals(term, vec![Kind::LeaseExpire(expired)]),
             Event::TransferLeader(to, response) => return self.request_transfer(now_ms, to, response),
