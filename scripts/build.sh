@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the release programs, those of the server or those that are named, and says where the server is.
-# PROFILE=quick: in half the time, for slower ones (Cargo.toml).
+# PROFILE=quick: sooner, but slower ones (Cargo.toml).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
