@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the release programs, those of the server or those that are named, and says where the server is.
-# PROFILE=quick: sooner, but slower ones (Cargo.toml).
+# PROFILE=quick: a shorter build, but slower programs (Cargo.toml).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
