@@ -242,8 +242,8 @@ impl Model {
             | Kind::RoleAdd(_)
             | Kind::RoleGrantPermission(_)
             | Kind::RoleRevokePermission(_) => Arc::make_mut(&mut self.auth).change(command),
-            Kind::Authenticate(_)
-            | Kind::AuthDisable(_)
+            Kind::Authenticate(login) => self.auth.check_login(login).map(|()| Reply::Authenticated(slot.index)),
+            Kind::AuthDisable(_)
             | Kind::UserDelete(_)
             | Kind::RoleDelete(_)
             | Kind::QuotaSet(_)

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use conclave_state::{auth::Access, error::Error, mvcc::KeyRange, state::Reply};
 use conclave_wire::{
     authpb::permission::Type,
-    conclave::raft::v1::{Caller, command::Kind},
+    conclave::raft::v1::{Authenticate, Caller, command::Kind},
     etcdserverpb::{self as pb, request_op::Request},
 };
 
@@ -87,7 +87,7 @@ impl AuthModel {
             Kind::Alarm(r) => r.raised && caller.is_none(),
             _ => by_members,
         };
-        if !self.enabled || automatic {
+        if !self.enabled || automatic || matches!(kind, Kind::Authenticate(_)) {
             return Ok(());
         }
         let one = CallerChecks { auth: self, caller: caller.ok_or(Error::UserEmpty)?, keys: &keys };
@@ -107,6 +107,16 @@ impl AuthModel {
             Kind::LeaseRevoke(r) => one.lease(r.id),
             _ => one.root(),
         }
+    }
+
+    /// Checks a login whose password a member has verified. Only the logs of real clusters contain logins.
+    pub(super) fn check_login(&self, login: &Authenticate) -> Result<(), Error> {
+        if !self.enabled {
+            return Err(Error::AuthNotEnabled);
+        }
+
+        let user = self.users.get(&login.user).ok_or(Error::AuthFailed)?;
+        if login.auth_revision < user.since { Err(Error::AuthOldRevision) } else { Ok(()) }
     }
 
     /// Applies an auth command. Every change except enabling increments the auth revision.
