@@ -42,6 +42,8 @@ const SMALL_BYTES: u64 = 64 << 10;
 const PERIOD_MS: u64 = 1_000;
 /// The lessor offers a dropped expiry again.
 const MAX_QUEUED_EXPIRIES: usize = 256;
+/// The lifetime of a [`StoreSample`] on an idle member, whose store still changes through flushes and rewrites.
+const SAMPLE_LIFETIME_MS: u64 = 5_000;
 
 pub(crate) struct Deletions {
     needs_measuring: AtomicBool,
@@ -56,7 +58,7 @@ pub(crate) struct Deletions {
 struct Allowance {
     small_bytes: u64,
     large_bytes: u64,
-    store_bytes: u64,
+    store: StoreSample,
     /// The bytes admitted in each of the last periods, newest first. The free space may not reflect them yet.
     admitted: [u64; 3],
     /// The current period ends once this time has passed and this index is applied.
@@ -71,6 +73,22 @@ impl Allowance {
             self.admitted[0] += bytes;
         }
         fits
+    }
+}
+
+/// What the allowance needs to know about the store. Reading it at every poll would take an eighth of an idle member's
+/// CPU time.
+#[derive(Clone, Copy, Default)]
+struct StoreSample {
+    bytes: u64,
+    is_majority_low: bool,
+    applied: LogIndex,
+    expires_ms: u64,
+}
+
+impl StoreSample {
+    fn is_current(self, applied: LogIndex, now_ms: u64) -> bool {
+        applied == self.applied && now_ms < self.expires_ms
     }
 }
 
@@ -104,19 +122,18 @@ impl Shared {
         }
 
         let floors = Floors::of(space.total);
-        let store_bytes = engine.logical_bytes();
-        let is_majority_low = alarm::all(&self.published.load().view).contains(&Alarm::DISKS_FULL);
+        let store = self.sample_store(engine);
         // The other voters apply the deletion too, however much space this member has.
-        let free = if is_majority_low { space.free.min(floors.low) } else { space.free };
+        let free = if store.is_majority_low { space.free.min(floors.low) } else { space.free };
 
         let mut allowance = lock(&self.deletions.allowance);
-        allowance.store_bytes = store_bytes;
+        allowance.store = store;
         allowance.large_bytes = floors.large_deletion_limit(free);
         // Like puts, small deletions continue while a majority has space.
-        let limits_small = is_majority_low || !space.is_low;
+        let limits_small = store.is_majority_low || !space.is_low;
         allowance.small_bytes =
             if limits_small { floors.small_deletion_limit(free).max(SMALL_BYTES) } else { u64::MAX };
-        self.deletions.needs_measuring.store(store_bytes * MAX_GROWTH_FACTOR > allowance.large_bytes, Relaxed);
+        self.deletions.needs_measuring.store(store.bytes * MAX_GROWTH_FACTOR > allowance.large_bytes, Relaxed);
 
         let (end_ms, end_index) = allowance.period_end;
         if self.now_ms() >= end_ms && self.applied() >= end_index {
@@ -126,10 +143,28 @@ impl Shared {
         }
     }
 
+    /// Reuses the last sample while the member is idle and has space to delete the whole store.
+    fn sample_store(&self, engine: &Engine) -> StoreSample {
+        // Unlike `self.applied()`, the published index also advances within a long batch.
+        let published = self.published.load_full();
+        let now_ms = self.now_ms();
+        let last = lock(&self.deletions.allowance).store;
+        if last.is_current(published.applied, now_ms) && !self.deletions.needs_measuring() {
+            return last;
+        }
+
+        StoreSample {
+            bytes: engine.logical_bytes(),
+            is_majority_low: alarm::all(&published.view).contains(&Alarm::DISKS_FULL),
+            applied: published.applied,
+            expires_ms: now_ms + SAMPLE_LIFETIME_MS,
+        }
+    }
+
     /// Takes the allowance for deleting `targets`, if there is enough. Reads all their keys.
     fn try_admit_deletion(&self, targets: &[Target]) -> bool {
-        let Allowance { store_bytes, large_bytes, .. } = *lock(&self.deletions.allowance);
-        let bytes = measure(&self.published.load_full().view, targets, store_bytes, large_bytes.max(SMALL_BYTES));
+        let Allowance { store, large_bytes, .. } = *lock(&self.deletions.allowance);
+        let bytes = measure(&self.published.load_full().view, targets, store.bytes, large_bytes.max(SMALL_BYTES));
         bytes.is_some_and(|bytes| lock(&self.deletions.allowance).try_take(bytes))
     }
 
@@ -188,5 +223,15 @@ mod tests {
             Allowance { large_bytes: 10 * SMALL_BYTES, small_bytes: 11 * SMALL_BYTES, ..Allowance::default() };
         let admitted = [6, 6, 4, 1, 1, 0].map(|size| allowance.try_take(size * SMALL_BYTES));
         assert_eq!(admitted, [true, false, true, true, false, true]);
+    }
+
+    #[test]
+    fn a_sample_is_current_until_an_entry_is_applied_or_it_expires() {
+        assert!(!StoreSample::default().is_current(LogIndex(0), 0), "the first poll reads the store");
+
+        let sample = StoreSample { applied: LogIndex(7), expires_ms: 100, ..StoreSample::default() };
+        assert!(sample.is_current(LogIndex(7), 99));
+        assert!(!sample.is_current(LogIndex(8), 99));
+        assert!(!sample.is_current(LogIndex(7), 100));
     }
 }
