@@ -65,8 +65,13 @@ impl Page {
     /// Replaces the goals, which are relative to etcd, with those for a comparison of two builds.
     pub(super) fn expect_no_regression(&mut self) {
         const TOLERATED: f64 = 1.1;
+        /// Below this, the bytes per operation come from background writes, not from the load.
+        const MIN_WRITTEN: f64 = 500.0;
         for row in &mut self.rows {
             row.goals = vec![Goal::CpuAtMost(TOLERATED), Goal::RateAtLeast(0.9)];
+            if row.samples[0].iter().all(|sample| sample.written_per_op >= MIN_WRITTEN) {
+                row.goals.push(Goal::WrittenAtMost(TOLERATED));
+            }
         }
         self.figures.iter_mut().for_each(|figure| figure.goal = Some(TOLERATED));
     }

@@ -135,14 +135,17 @@ fn compare(Comparison { page: mut chosen, plan, against, stacks }: Comparison) -
     // `one-member` includes the rows of `small-calls`.
     let is_default = |name: &str| chosen.is_empty() && can_run(name) && name != "small-calls";
 
+    let mut has_results = false;
     for (name, run) in PAGES.iter().filter(|(name, _)| is_default(name) || chosen.iter().any(|one| one == name)) {
         let mut page = run(&plan)?;
         if let Some(program) = other_build {
             page.versions = vec![program.display().to_string()];
             page.expect_no_regression();
         }
+        has_results |= !page.rows.is_empty() || !page.figures.is_empty();
         report::print(name, &page);
     }
+    ensure!(has_results, "--only matches no load on these pages");
     Ok(())
 }
 
