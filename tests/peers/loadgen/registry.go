@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"log"
 	"math/rand/v2"
 	"sync"
 	"sync/atomic"
@@ -20,7 +21,8 @@ const (
 	watchersPerService  = 10
 	// One in this many operations hands over a lock. The others replace an instance.
 	operationsPerHandover = 5
-	sessionTTLSeconds     = 30
+	// The default of etcd's sessions. With half of it, the renewals of two clusters nearly fill two cores.
+	sessionTTLSeconds = 60
 	// etcd's client renews a lease after a third of its TTL.
 	renewalPeriod = sessionTTLSeconds * time.Second / 3
 	// The longest wait for a released lock, or for the last watch event.
@@ -73,12 +75,19 @@ func registry(ctx context.Context, clients []*clientv3.Client, o options) (resul
 		return result{}, fmt.Errorf("starting the fleet: %w", err)
 	}
 
+	// One failure spoils a long run, so its cause is printed at once.
+	var firstFailure sync.Once
 	r, err := drive(ctx, o, func(ctx context.Context, i, n int) error {
 		turnOver := f.replaceInstance
 		if (i+n*o.clients)%operationsPerHandover == 0 {
 			turnOver = f.replaceHolder
 		}
-		return turnOver(ctx)
+
+		err := turnOver(ctx)
+		if err != nil {
+			firstFailure.Do(func() { log.Printf("the first failure at %v: %v", clients[0].Endpoints(), err) })
+		}
+		return err
 	})
 	return r, cmp.Or(err, f.waitForEvents())
 }

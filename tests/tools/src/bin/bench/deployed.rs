@@ -87,7 +87,7 @@ impl Comparison<'_> {
         Ok(Some(clusters))
     }
 
-    /// Loads both clusters at the same time, which exposes them to the same noise. Together they can fill two cores.
+    /// Loads both clusters at the same time, which exposes them to the same noise.
     async fn registry(&mut self) -> Result<()> {
         let name = self.name("registrations and locks");
         if !self.plan.has(&name) {
