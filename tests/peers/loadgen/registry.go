@@ -198,11 +198,25 @@ func (f *fleet) waitForEvents() error {
 	deadline := time.Now().Add(deliveryTimeout)
 	for f.undelivered.Load() != 0 {
 		if time.Now().After(deadline) {
-			return fmt.Errorf("the number of watch events is off by %+d", -f.undelivered.Load())
+			surplus := -f.undelivered.Load()
+			return fmt.Errorf("the number of watch events is off by %+d; lost leases: %d", surplus, f.lostLeases())
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
 	return nil
+}
+
+// lostLeases counts the registered instances whose renewals have ended. It empties their queue.
+func (f *fleet) lostLeases() (count int) {
+	for range len(f.instances) {
+		registered := <-f.instances
+		select {
+		case <-registered.session.Done():
+			count++
+		default:
+		}
+	}
+	return count
 }
 
 func receive[T any](from <-chan T, description string) (received T, err error) {
