@@ -10,7 +10,7 @@ use conclave_tests::{
     cluster::{Cluster, eventually},
     contenders::{Contenders, check},
     etcdctl::Bare,
-    process::{Kind, Options, Server},
+    process::{Kind, Options, Server, metric},
 };
 use conclave_wire::{
     etcdserverpb as pb,
@@ -353,25 +353,42 @@ async fn a_stop_signal_releases_the_lock() -> Result<()> {
     let mut run = Script::new(&server).await?;
     run.grant(0x11, LONG).await?;
     let ours = Bare::conclavectl(server.client)?;
-    for ctl in [Bare::new(server.client), ours] {
+    for (ctl, is_etcdctl) in [(Bare::new(server.client), true), (ours, false)] {
         for (line, displayed) in [(["lock", "a", "--ttl=600"], ""), (["elect", "a", "me"], "me")] {
             let holds = ctl.follow(&line)?;
             holds.until(displayed)?;
-            ensure!(holds.stop()? == Some(0), "{line:?}");
+            ensure!(holds.stop()? == Some(0), "the holder's exit code: {ctl:?} {line:?}");
+
             // The next caller is not blocked.
             in_time("lock", run.lock("a", 0x11)).await?;
+            wait_for_watchers(&server, 0).await?;
             let waits = ctl.follow(&line)?;
             eventually("second waiter", async || {
                 ensure!(server_range(&server, queue_range("a")).await? == 2, "none found");
                 Ok(())
             })
             .await?;
-            ensure!(waits.stop()? == Some(1), "{line:?}");
-            ensure!(server_range(&server, queue_range("a")).await? == 1, "{line:?}");
+            // etcdctl leaves its key behind if the signal arrives before the response to its write. It starts to
+            // watch the holder's key only after that response.
+            if is_etcdctl {
+                wait_for_watchers(&server, 1).await?;
+            }
+
+            ensure!(waits.stop()? == Some(1), "the waiter's exit code: {ctl:?} {line:?}");
+            ensure!(server_range(&server, queue_range("a")).await? == 1, "a key is left: {ctl:?} {line:?}");
             run.unlock("a/11").await;
         }
     }
     Ok(())
+}
+
+async fn wait_for_watchers(server: &Server, count: u32) -> Result<()> {
+    eventually("the number of watchers", async || {
+        let found = metric(server.client, "etcd_debugging_mvcc_watcher_total")? as u32;
+        ensure!(found == count, "{found} instead of {count}");
+        Ok(())
+    })
+    .await
 }
 
 fn queue_range(name: &str) -> pb::RangeRequest {
