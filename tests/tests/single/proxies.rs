@@ -210,25 +210,24 @@ fn proxies_discover_members_through_dns() -> Result<()> {
 
 #[test]
 fn invalid_proxy_flags_are_rejected() -> Result<()> {
+    // A proxy binds its port before it checks some flags, and the default port may belong to another test's server.
+    let (address, _) = free_ports()?;
+    let listen = format!("--listen-addr={address}");
+    let port = address.port();
+
     for (args, expected) in [
-        (
-            &["gateway", "start", "--listen-addr=127.0.0.1:1234", "--endpoints=127.0.0.1:1234"][..],
-            "should not resolve to",
-        ),
-        (
-            &["gateway", "start", "--listen-addr=0.0.0.0:1234", "--endpoints=127.0.0.1:1234"][..],
-            "should not resolve to",
-        ),
-        (&["gateway", "start", "--retry-delay=soon"][..], "invalid duration"),
-        (&["grpc-proxy", "start", "--resolver-prefix=x"][..], "invalid resolver-ttl 0"),
-        (&["grpc-proxy", "start", "--resolver-ttl=5"][..], "invalid resolver-prefix \"\""),
-        (&["grpc-proxy", "start", "--experimental-leasing-prefix=x"][..], "is not available"),
-        (&["grpc-proxy", "start", "--cert=/nowhere", "--key=/nowhere"][..], "--cert /nowhere"),
-        (&["grpc-proxy", "start", "--metrics-addr=https://127.0.0.1:1234"][..], "needs --cert-file"),
+        (format!("gateway start {listen} --endpoints={address}"), "should not resolve to"),
+        (format!("gateway start --listen-addr=0.0.0.0:{port} --endpoints={address}"), "should not resolve to"),
+        (format!("gateway start {listen} --retry-delay=soon"), "invalid duration"),
+        (format!("grpc-proxy start {listen} --resolver-prefix=x"), "invalid resolver-ttl 0"),
+        (format!("grpc-proxy start {listen} --resolver-ttl=5"), "invalid resolver-prefix \"\""),
+        (format!("grpc-proxy start {listen} --experimental-leasing-prefix=x"), "is not available"),
+        (format!("grpc-proxy start {listen} --cert=/nowhere --key=/nowhere"), "--cert /nowhere"),
+        (format!("grpc-proxy start {listen} --metrics-addr=https://127.0.0.1:0"), "needs --cert-file"),
     ] {
         let program = Program::new(Kind::Conclave)?;
         let mut command = program.command();
-        command.args(args);
+        command.args(args.split(' '));
         let ended = run_to_end(command)?;
         ensure!(ended.status.code() == Some(1) && ended.stderr.contains(expected), "{args:?}: {ended:?}");
     }
