@@ -54,6 +54,14 @@ is_allowed() {
   [ -z "${CONCLAVE_ALLOWED_SKIPS:-}" ] || grep -qxF -- "$1" <(sed 's/ *|.*//' "$CONCLAVE_ALLOWED_SKIPS")
 }
 
+# Prints the errors of the suite's first failed tests, because a CI service may keep only the end of a long log.
+errors_of() {
+  awk '/^---- .* stdout ----$/ { in_failure = 1 }
+    /^(failures:|test result:)/ { in_failure = 0 }
+    in_failure && /^(Error: |thread .* panicked at )/ { lines_left = 5 }
+    in_failure && NF && lines_left-- > 0 && printed++ < 30 { print "    " substr($0, 1, 500) }' "$results/$1.log"
+}
+
 # Prints the outcome of each suite and then the totals. Fails if any suite did.
 report() {
   local suite passed failed skips skip outcome all_passed=0 all_failed=0 all_skipped=0
@@ -78,6 +86,7 @@ report() {
     if ((failed)); then outcome=FAILED; elif ((${#skips[@]})); then outcome="ended with skips"; else outcome=passed; fi
     echo "suite $outcome: $suite in $(<"$results/$suite.time")"
     { skips_of "$suite" && sed -n '/^test .* FAILED$/p' "$results/$suite.log"; } | sort -u | sed 's/^/  /'
+    errors_of "$suite"
     all_passed=$((all_passed + passed))
     all_failed=$((all_failed + failed))
     all_skipped=$((all_skipped + ${#skips[@]}))
