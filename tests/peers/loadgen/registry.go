@@ -65,6 +65,12 @@ func registry(ctx context.Context, clients []*clientv3.Client, o options) (resul
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
+	// etcd's client abandons a lease whose first renewal takes a second longer than the dial timeout, whatever its TTL.
+	// The lease would then expire after a stall that the others survive.
+	for _, client := range clients {
+		client.Lease = clientv3.NewLeaseFromLeaseClient(clientv3.RetryLeaseClient(client), client, sessionTTLSeconds*time.Second)
+	}
+
 	f := &fleet{
 		clients:    clients,
 		valueBytes: o.value,
