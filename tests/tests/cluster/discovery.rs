@@ -73,7 +73,18 @@ fn unreadable_tls_files_stop_the_start() -> Result<()> {
     let program = Program::new(Kind::Conclave)?;
     let cacert = format!("--discovery-cacert={}", empty.display());
     let data = format!("--data-dir={}", program.at("data").display());
-    let args = [data, "--discovery-token=t".to_owned(), "--discovery-endpoints=localhost:1".to_owned(), cacert];
+    // The member binds its ports before it reads the files.
+    let (client, peer) = free_ports()?;
+    let args = [
+        data,
+        format!("--listen-client-urls=http://{client}"),
+        format!("--advertise-client-urls=http://{client}"),
+        format!("--listen-peer-urls=http://{peer}"),
+        "--discovery-token=t".to_owned(),
+        "--discovery-endpoints=localhost:1".to_owned(),
+        cacert,
+    ];
+
     program.start(&args, [])?.until("the file has no certificate in PEM form")?;
     ensure!(!program.at("data").exists(), "a data directory was created");
     Ok(())

@@ -10,7 +10,7 @@ use conclave_tests::{
     cluster::{Cluster, eventually},
     contenders::{Contenders, check},
     etcdctl::Bare,
-    process::{Kind, Options, Server, metric},
+    process::{Kind, Options, Server, wait_for_metric},
 };
 use conclave_wire::{
     etcdserverpb as pb,
@@ -349,6 +349,7 @@ async fn etcdctl_shares_the_wait_queue() -> Result<()> {
 /// On a stop signal, both tools immediately release the lock or leave the queue.
 #[tokio::test]
 async fn a_stop_signal_releases_the_lock() -> Result<()> {
+    const WATCHERS: &str = "etcd_debugging_mvcc_watcher_total";
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let mut run = Script::new(&server).await?;
     run.grant(0x11, LONG).await?;
@@ -361,7 +362,9 @@ async fn a_stop_signal_releases_the_lock() -> Result<()> {
 
             // The next caller is not blocked.
             in_time("lock", run.lock("a", 0x11)).await?;
-            wait_for_watchers(&server, 0).await?;
+            if is_etcdctl {
+                wait_for_metric(server.client, WATCHERS, 0.0).await?;
+            }
             let waits = ctl.follow(&line)?;
             eventually("second waiter", async || {
                 ensure!(server_range(&server, queue_range("a")).await? == 2, "none found");
@@ -371,7 +374,7 @@ async fn a_stop_signal_releases_the_lock() -> Result<()> {
             // etcdctl leaves its key behind if the signal arrives before the response to its write. It starts to
             // watch the holder's key only after that response.
             if is_etcdctl {
-                wait_for_watchers(&server, 1).await?;
+                wait_for_metric(server.client, WATCHERS, 1.0).await?;
             }
 
             ensure!(waits.stop()? == Some(1), "the waiter's exit code: {ctl:?} {line:?}");
@@ -380,15 +383,6 @@ async fn a_stop_signal_releases_the_lock() -> Result<()> {
         }
     }
     Ok(())
-}
-
-async fn wait_for_watchers(server: &Server, count: u32) -> Result<()> {
-    eventually("the number of watchers", async || {
-        let found = metric(server.client, "etcd_debugging_mvcc_watcher_total")? as u32;
-        ensure!(found == count, "{found} instead of {count}");
-        Ok(())
-    })
-    .await
 }
 
 fn queue_range(name: &str) -> pb::RangeRequest {

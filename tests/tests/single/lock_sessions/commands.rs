@@ -60,6 +60,8 @@ async fn locks_stay_in_the_namespace_of_either_proxy() -> Result<()> {
         let mutex = Session::begin(&client, LONG).await?.mutex("a");
 
         let etcdctl = Bare::new(proxy.address).follow(&["lock", "--ttl=600", "a"])?;
+        // A signal makes etcdctl unlock only after it has printed the key and its empty value.
+        etcdctl.until("")?;
         until_queue_has(&direct, "team/a", 1).await?;
         ensure!(matches!(mutex.try_lock().await, Err(Error::Held)), "{kind:?}");
         let ours = Bare::conclavectl(proxy.address)?.follow(&["lock", "a", "echo", "ran"])?;
