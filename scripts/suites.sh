@@ -54,12 +54,14 @@ is_allowed() {
   [ -z "${CONCLAVE_ALLOWED_SKIPS:-}" ] || grep -qxF -- "$1" <(sed 's/ *|.*//' "$CONCLAVE_ALLOWED_SKIPS")
 }
 
-# Prints the errors of the suite's first failed tests, because a CI service may keep only the end of a long log.
+# Prints why a suite failed, because a CI service may keep only the end of a long log. That is the first errors of
+# Rust's test harness or, without any, the suite's last lines.
 errors_of() {
-  awk '/^---- .* stdout ----$/ { in_failure = 1 }
+  awk '/^---- .* stdout ----$/ { in_failure = 1; lines_left = 1 }
     /^(failures:|test result:)/ { in_failure = 0 }
-    in_failure && /^(Error: |thread .* panicked at )/ { lines_left = 5 }
-    in_failure && NF && lines_left-- > 0 && printed++ < 30 { print "    " substr($0, 1, 500) }' "$results/$1.log"
+    in_failure && /^(Error: |thread .* panicked at )/ { lines_left = 8 }
+    in_failure && NF && lines_left-- > 0 && printed++ < 30 { print }
+    END { exit !printed }' "$results/$1.log" || tail -n 10 "$results/$1.log"
 }
 
 # Prints the outcome of each suite and then the totals. Fails if any suite did.
@@ -86,7 +88,7 @@ report() {
     if ((failed)); then outcome=FAILED; elif ((${#skips[@]})); then outcome="ended with skips"; else outcome=passed; fi
     echo "suite $outcome: $suite in $(<"$results/$suite.time")"
     { skips_of "$suite" && sed -n '/^test .* FAILED$/p' "$results/$suite.log"; } | sort -u | sed 's/^/  /'
-    errors_of "$suite"
+    if ((failed)); then errors_of "$suite" | cut -c1-500 | sed 's/^/    /'; fi
     all_passed=$((all_passed + passed))
     all_failed=$((all_failed + failed))
     all_skipped=$((all_skipped + ${#skips[@]}))
