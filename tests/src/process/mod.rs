@@ -25,6 +25,9 @@ pub use programs::{Kubernetes, cargo, conclavectl, installed, kubernetes, peers,
 
 /// The readiness log message of both servers.
 const READY: &str = "ready to serve client requests";
+/// etcd logs this once it handles signals, which can be after [`READY`]. An earlier SIGTERM kills it, so that it neither
+/// hands over its leadership nor flushes its database.
+const ETCD_HANDLES_SIGNALS: &str = "notifying init daemon";
 /// etcd needs about a second; the rest is for a loaded machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for exit after SIGTERM, above both servers' drain timeouts.
@@ -166,7 +169,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Waits for the readiness log message of a spawned server.
+    /// Waits for the readiness log messages of a spawned server.
     ///
     /// # Errors
     /// Fails on timeout, or if the server exits first.
@@ -224,7 +227,7 @@ impl Server {
         let stderr = child.stderr.take().expect("stderr was piped");
         let tail = Arc::new(Mutex::new(VecDeque::new()));
         let file = options.log.as_ref().map(|path| fs::OpenOptions::new().create(true).append(true).open(path));
-        let ready = watch_log(stderr, Arc::clone(&tail), file.transpose()?);
+        let ready = watch_log(stderr, readiness_messages(kind, options), Arc::clone(&tail), file.transpose()?);
         let slowdown = if options.under.is_empty() { 1 } else { WRAPPED_SLOWDOWN };
         Ok(Self { kind, client, peer, data_dir, child, tail, ready, slowdown, _dir: temp_dir })
     }
@@ -256,6 +259,19 @@ impl Server {
         let found = || self.tail.lock().expect("the lock is not poisoned").iter().any(|line| line.contains(text));
         let description = format!("log line with {text:?}");
         crate::cluster::eventually(&description, async || found().then_some(()).with_context(|| self.log())).await
+    }
+
+    /// Waits until the server reports its cluster and storage versions. etcd sets them after it is ready.
+    ///
+    /// # Errors
+    /// Fails on timeout.
+    pub fn wait_for_versions(&self) -> Result<()> {
+        crate::drop_in::retry_until_ok(|| {
+            let (_, page) = crate::http1::get(self.client, "/version")?;
+            let versions: serde_json::Value = serde_json::from_str(&page)?;
+            anyhow::ensure!(versions["etcdcluster"] == "3.7.0" && versions["storage"] == "3.7.0", "{page}");
+            Ok(())
+        })
     }
 
     /// Waits until the log of an exited process has been read. The reader closes the channel at EOF.
@@ -434,9 +450,17 @@ impl Role {
     }
 }
 
-/// Drains the log so that the server never blocks on it, and signals readiness.
+/// Returns what a server must have logged, in any order, before a test may use or stop it.
+fn readiness_messages(kind: Kind, options: &Options) -> Vec<&'static str> {
+    // Another program may be Conclave or an old etcd, which lack the second message.
+    let is_current_etcd = kind == Kind::Etcd && options.program.is_none() && ETCD_STAND_IN.get().is_none();
+    if is_current_etcd { vec![READY, ETCD_HANDLES_SIGNALS] } else { vec![READY] }
+}
+
+/// Drains the log so that the server never blocks on it, and signals once it has held all `awaited` messages.
 fn watch_log(
     stderr: impl std::io::Read + Send + 'static,
+    mut awaited: Vec<&'static str>,
     tail: Arc<Mutex<VecDeque<String>>>,
     mut file: Option<fs::File>,
 ) -> mpsc::Receiver<()> {
@@ -450,8 +474,11 @@ fn watch_log(
                 let _ = writeln!(file, "{line}");
             }
             let mut tail = tail.lock().expect("readers of the tail do not panic while they hold it");
-            if line.contains(READY) {
-                let _ = ready.send(());
+            if let Some(position) = awaited.iter().position(|message| line.contains(message)) {
+                awaited.remove(position);
+                if awaited.is_empty() {
+                    let _ = ready.send(());
+                }
             }
             if tail.len() == LOG_LINES {
                 tail.pop_front();
@@ -550,4 +577,22 @@ impl Drop for Tracer {
 pub(crate) fn end_tracer(tracer: &mut Child) {
     const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
     let _ = (kill_process(Pid::from_child(tracer), Signal::TERM), wait_for_end(tracer, RELEASE_TIMEOUT));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn etcd_is_not_ready_until_it_also_handles_signals() {
+        let is_ready = |lines: &[&str]| {
+            let log = std::io::Cursor::new(lines.join("\n"));
+            watch_log(log, readiness_messages(Kind::Etcd, &Options::default()), Arc::default(), None).recv().is_ok()
+        };
+
+        assert!(!is_ready(&[READY, READY]));
+        assert!(!is_ready(&[ETCD_HANDLES_SIGNALS]));
+        assert!(is_ready(&[READY, ETCD_HANDLES_SIGNALS]));
+        assert!(is_ready(&[ETCD_HANDLES_SIGNALS, READY]));
+    }
 }

@@ -74,6 +74,16 @@ fn stop(cluster: &mut Cluster, n: usize) -> Result<()> {
     cluster.members[n].server.take().context("the member runs")?.stop().map(drop)
 }
 
+/// Stops three members, so that only members 1 and 2 have `key`.
+fn stop_with_member_0_behind(cluster: &mut Cluster, key: &str) -> Result<()> {
+    stop(cluster, 0)?;
+    // Member 0 may have led, and etcd fails the requests that overlap an election. A read shows that it is over.
+    ensure!(commands::keys(cluster, 1)?.is_empty());
+
+    ctl(cluster, 1, &format!("put {key} 1"))?;
+    [1, 2].into_iter().try_for_each(|n| cluster.kill(n))
+}
+
 fn start_as(cluster: &mut Cluster, kind: Kind, members: &[usize]) -> Result<()> {
     cluster.kind = kind;
     cluster.start_members(members)
@@ -129,9 +139,7 @@ fn a_lagging_member_waits_for_a_majority_and_loses_no_write() -> Result<()> {
         member.flags.push(format!("--wal-dir={}-wal", member.data_dir.display()));
     }
     cluster.start_members(&ALL)?;
-    stop(&mut cluster, 0)?;
-    ctl(&cluster, 1, "put late 1")?;
-    [1, 2].into_iter().try_for_each(|n| cluster.kill(n))?;
+    stop_with_member_0_behind(&mut cluster, "late")?;
     cluster.kind = Kind::Conclave;
     assert_rejected(&cluster, "set the --wal-dir that etcd used")?;
     let (metrics, _) = free_ports()?;

@@ -153,7 +153,10 @@ fn log_flags_select_outputs_format_and_level() -> Result<()> {
         let mut args = basic_flags(&program.at("data"), client, peer);
         args.extend([format!("--log-outputs=stderr,{},stdout", log.display()), "--log-format=console".to_owned()]);
         let mut server = program.start(&args, [])?;
+        // Wait for all three copies, because SIGTERM can still kill etcd between them.
         server.until(READY)?;
+        server.until(READY)?;
+        file_with(&log, READY)?;
         let server = stop(server)?;
         for stream in [Stream::Out, Stream::Err] {
             let found = server.seen.iter().find(|(from, line)| *from == stream && line.contains(READY));

@@ -66,7 +66,9 @@ struct Pair([Server; 2]);
 impl Pair {
     fn start(flags: &[&str]) -> Result<Self> {
         let options = Options { flags: flags.iter().map(|flag| (*flag).to_owned()).collect(), ..Options::default() };
-        Ok(Self([Server::start(Kind::Etcd, &options)?, Server::start(Kind::Conclave, &options)?]))
+        let servers = [Server::start(Kind::Etcd, &options)?, Server::start(Kind::Conclave, &options)?];
+        servers.iter().try_for_each(Server::wait_for_versions)?;
+        Ok(Self(servers))
     }
 
     /// Compares the status, relevant headers and body, ignoring the fields in `but`.

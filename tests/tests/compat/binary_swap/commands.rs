@@ -12,7 +12,9 @@ use conclave_tests::{
 };
 use serde_json::Value;
 
-use super::{ALL, assert_rejected, checksums, command_as, ctl, etcd_cluster, start_as, stop};
+use super::{
+    ALL, assert_rejected, checksums, command_as, ctl, etcd_cluster, start_as, stop, stop_with_member_0_behind,
+};
 use crate::procedures::killed_at;
 
 /// Runs a command line in a shell, next to the data directory of member `n`.
@@ -191,9 +193,7 @@ fn a_member_that_missed_a_rollback_does_not_bring_its_data_back() -> Result<()> 
 /// committed. Returns the log line of that vote.
 fn stop_before_the_commit(cluster: &mut Cluster) -> Result<String> {
     start_as(cluster, Kind::Etcd, &ALL)?;
-    stop(cluster, 0)?;
-    ctl(cluster, 1, "put old 1")?;
-    [1, 2].into_iter().try_for_each(|n| cluster.kill(n))?;
+    stop_with_member_0_behind(cluster, "old")?;
 
     let mut voter = spawn_conclave(cluster, 0)?;
     // This flag ends the winner after its conversion, before it runs Raft.
