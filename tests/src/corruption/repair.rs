@@ -30,6 +30,9 @@ pub(super) async fn prepare(cluster: &mut Cluster, rng: &mut impl Rng) -> Result
 
 async fn stop_and_copy(cluster: &mut Cluster, name: &str) -> Result<()> {
     cluster.stop(VICTIM).await?;
+    // The victim may have led, and the writes that follow must not fail.
+    cluster.leader().await?;
+
     let member = &cluster.members[VICTIM];
     // Remove quarantined files, because a member repairs itself only three times.
     let files = fs::read_dir(member.data_dir.join("log"))?.flatten().map(|file| file.path());

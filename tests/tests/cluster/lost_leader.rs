@@ -44,7 +44,13 @@ async fn a_replica_without_a_leader_sends_its_clients_away() -> Result<()> {
         cluster.plan_read_replica(VOTER).await?;
         cluster.members[n].flags.push(format!("{FLAG}={limit}"));
         cluster.start_member(n).await?;
+        cluster.has_started(VOTER, n).await?;
+        // This write follows the entries that the replica proposes when it starts.
+        cluster.ctl(n, &["put", "other", "v"])?;
     }
+    // A replica that restarts with an unapplied entry refuses reads for that reason instead.
+    cluster.caught_up().await?;
+
     let needs_leader = watch(cluster.client(UNBOUNDED).await?, true).await?;
     let needs_recent_data = watch(cluster.client(BOUNDED).await?, false).await?;
 

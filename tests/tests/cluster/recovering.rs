@@ -322,6 +322,11 @@ async fn a_lost_vote_is_not_repaired() -> Result<()> {
     let mut cluster = three(dir.path(), 43)?;
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
     writers.more(100).await?;
+    // A slow member stores those writes in a few records. These give `damage` enough to choose from.
+    for _ in 0..12 {
+        cluster.ctl(2, &["put", "record", "v"])?;
+    }
+
     let path = cluster.members[2].data_dir.join("log/hard-state");
     for slots in [&SLOTS[..1], &SLOTS[1..], &SLOTS[..]] {
         cluster.kill(2)?;

@@ -28,6 +28,7 @@ impl Pair {
     async fn start(flags: &[&str]) -> Result<Self> {
         let options = Options { flags: flags.iter().map(|flag| (*flag).to_owned()).collect(), ..Options::default() };
         let servers = [Server::start(Kind::Etcd, &options)?, Server::start(Kind::Conclave, &options)?];
+        servers.iter().try_for_each(Server::wait_for_versions)?;
         let ctls = [Ctl::new(&servers[0]).await?, Ctl::new(&servers[1]).await?];
         Ok(Self { servers, ctls })
     }
@@ -173,12 +174,6 @@ async fn alarms_match_etcd() -> Result<()> {
 #[tokio::test]
 async fn downgrades_are_refused() -> Result<()> {
     let mut pair = Pair::start(&["--downgrade-check-time=1s"]).await?;
-    let version_of = |pair: &Pair, server: usize| get(pair.servers[server].client, "/version");
-    eventually("cluster version on both servers", async || {
-        ensure!(version_of(&pair, 0)?.contains("\"etcdcluster\":\"3.7.0\"") && version_of(&pair, 1)?.contains("3.7.0"));
-        Ok(())
-    })
-    .await?;
     pair.same_page("/version")?;
     pair.same_status().await?;
     for target in ["3.5.0", "3.7.0", "3.8", "4.6", "x", "", "3.6.0.0", "3.6-rc"] {
@@ -237,6 +232,8 @@ async fn free_space(client: &mut Client, each: &mut [Client]) -> Result<()> {
     let compact = pb::CompactionRequest { revision, physical: true };
     client.kv.compact(compact).await.context("compaction failed")?;
     for one in each {
+        // A linearizable read waits until this member has applied the compaction.
+        one.kv.range(pb::RangeRequest { key: "fill/".into(), ..Default::default() }).await?;
         one.maintenance.defragment(pb::DefragmentRequest {}).await?;
         let status = one.maintenance.status(pb::StatusRequest {}).await?.into_inner();
         ensure!(status.db_size < status.db_size_quota / 5, "{status:?}");
@@ -319,7 +316,7 @@ async fn a_full_member_stops_all_writes_until_space_is_freed() -> Result<()> {
     // The alarm is persistent.
     cluster.kill(1)?;
     cluster.spawn(1)?;
-    let (mut client, mut each) = (clients.swap_remove(0), clients);
+    let (mut client, mut each) = (clients.remove(0), clients);
     cluster.members[1].server.as_ref().context("the member is not running")?;
     eventually("restarted member", async || {
         let mut client = Client::connect(&cluster.members[1].url()).await?;

@@ -227,6 +227,7 @@ pub(crate) async fn full(dir: &Path, seed: u64, which: &[usize]) -> Result<usize
         world.cluster.kill(n)?;
     }
     world.cluster.start_members(which).context("starting on a full disk")?;
+    world.cluster.leader().await?;
     for &n in which {
         world.serves(n).await.with_context(|| format!("member {n}, started on a full disk"))?;
         world.limits_growth(n, which).await?;
@@ -255,6 +256,13 @@ pub(crate) async fn hard(dir: &Path, seed: u64) -> Result<(usize, bool)> {
     world.holds_ballast(2, true).await?;
     world.fill(2)?;
     world.holds_ballast(2, false).await?;
+    // A leader with a full disk resigns, and a write that overlaps the transfer may fail.
+    eventually("leader with disk space", async || {
+        ensure!(world.cluster.leader().await? != 2, "the full member leads");
+        Ok(())
+    })
+    .await?;
+
     world.fill(2)?;
     // Enough for the log to need another segment, and for the engine to flush.
     let large = "v".repeat(1 << 20);
