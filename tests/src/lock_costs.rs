@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use conclave_client::{Client, Keys, Options, Session, SessionOptions};
+use conclave_client::{Client, Options, Session, SessionOptions};
+use conclave_wire::etcdserverpb as pb;
 use tokio::task::JoinSet;
 
 use crate::{
-    client::in_time,
+    client::{Client as Stubs, in_time},
     cluster::eventually,
     http1::get,
     process::{Server, metric},
@@ -56,13 +57,16 @@ pub async fn idle_requests(server: &Server, locks: u32) -> Result<f64> {
 pub async fn forced_release(server: &Server) -> Result<Notice> {
     /// The operator's request and its response.
     const DELETION_MESSAGES: f64 = 2.0;
-    let (client, session) = connect(server).await?;
+    // The library would add a health check to a slow deletion. The plain stubs send nothing else.
+    let mut operator = Stubs::connect(&server.url()).await?;
+    let deletion = pb::DeleteRangeRequest { key: "forced/".into(), range_end: "forced0".into(), prev_kv: false };
+    let (_, session) = connect(server).await?;
     let guard = session.mutex("forced").lock().await?;
     let all_messages = || anyhow::Ok(total(server, RECEIVED)? + total(server, SENT)?);
 
     let before = all_messages()?;
     let started = Instant::now();
-    client.delete(&Keys::prefix("forced/")).await?;
+    operator.kv.delete_range(deletion).await?;
     in_time("notice of the loss", guard.lost()).await?;
     let notice = Notice { delay: started.elapsed(), messages: all_messages()? - before - DELETION_MESSAGES };
 

@@ -26,7 +26,8 @@ async fn session(url: &str, options: SessionOptions) -> Result<Session> {
 async fn a_killed_holder_is_noticed() -> Result<()> {
     let cluster = Cluster::unproxied(Kind::Conclave, 3, Vec::new())?;
     let client = ClientOptions::new(cluster.urls()).connect().await?;
-    let mut next = Session::begin(&client, LONG).await?;
+    // Only the holder's grace period is under test. A short one would leave the waiter unprotected after a stall.
+    let mut next = Session::begin(&client, SessionOptions { grace: Duration::from_secs(30), ..LONG }).await?;
     for member in &cluster.members {
         // Each member detects its own broken streams.
         let holder = Holder::start(Path::new(PROGRAM), &member.url(), "a")?;

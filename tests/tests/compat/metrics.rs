@@ -82,7 +82,7 @@ async fn every_metric_is_in_the_table() -> Result<()> {
     let mut wrong = Vec::new();
     for (name, of_etcd) in theirs.iter().filter(|(name, _)| !is_go(name)) {
         let fits = match table.get(name).map(String::as_str) {
-            Some("same" | "similar") => ours.get(name) == Some(of_etcd),
+            Some("same" | "similar" | "same, from the start on") => ours.get(name) == Some(of_etcd),
             Some("not here") => !ours.contains_key(name),
             _ => false,
         };

@@ -67,8 +67,10 @@ async fn a_wrong_certificate_is_named() -> Result<()> {
         let trust_policy = TrustPolicy::File(File::new("--cacert", &certs.ca.file));
         tls::client_config(&TlsFlags::default(), &trust_policy, None).map_err(anyhow::Error::msg)
     };
-    let reach = || ClientOptions::new([url.clone()]).deadline(Duration::from_millis(500));
-    reach().tls(trust_policy(&certs)?).connect().await?.put("a", "1").await?;
+    ClientOptions::new([url.clone()]).tls(trust_policy(&certs)?).connect().await?.put("a", "1").await?;
+
+    // Each failure takes the whole deadline, and names its cause only if a handshake ended before it.
+    let reach = || ClientOptions::new([url.clone()]).deadline(Duration::from_secs(3));
     match reach().tls(trust_policy(&others)?).connect().await {
         Err(Error::Unreachable { why, .. }) if why.contains("certificate") => {}
         other => anyhow::bail!("{other:?}"),

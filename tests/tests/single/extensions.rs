@@ -160,7 +160,8 @@ async fn health_checks_withdraw_unhealthy_instances() -> Result<()> {
     // Wait longer than an unchecked instance would live; the new leader must continue the checks.
     let leader = cluster.leader().await?;
     cluster.kill(leader)?;
-    cluster.start_members(&[leader])?;
+    // This runtime also answers the HTTP check, so the start must not block it.
+    cluster.start_member(leader).await?;
     delay(second * 3, "healthy instances must outlive the failover").await;
     for service in ["web/", "tcp/", "member/"] {
         ensure!(client.list(&Keys::prefix(service)).await?.kvs.len() == 1, "{service} is gone");
