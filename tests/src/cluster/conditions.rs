@@ -133,7 +133,7 @@ impl Cluster {
 
     async fn stall_apply(&mut self) -> Result<()> {
         let subject = self.subject();
-        let tracer = Tracer::attach(self.server(subject)?, "apply", "futex", "delay_exit=600s")?;
+        let tracer = Tracer::stall_apply(self.server(subject)?)?;
         self.members[subject].stalled_apply = Some(tracer);
 
         eventually("backlog of committed entries", async || {

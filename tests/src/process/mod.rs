@@ -4,6 +4,7 @@
 //! [`Server`] kills it and removes its temporary directory.
 
 mod programs;
+mod tracer;
 
 use std::{
     collections::VecDeque,
@@ -22,6 +23,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 pub use crate::ports::free_ports;
 pub use programs::{Kubernetes, cargo, conclavectl, installed, kubernetes, peers, root, script, stores};
+pub(crate) use tracer::end_tracer;
+pub use tracer::{SlowDisk, Tracer};
 
 /// The readiness log message of both servers.
 const READY: &str = "ready to serve client requests";
@@ -452,7 +455,7 @@ impl Role {
 
 /// Returns what a server must have logged, in any order, before a test may use or stop it.
 fn readiness_messages(kind: Kind, options: &Options) -> Vec<&'static str> {
-    // Another program may be Conclave or an old etcd, which lack the second message.
+    // Another program may lack the second message, as Conclave does.
     let is_current_etcd = kind == Kind::Etcd && options.program.is_none() && ETCD_STAND_IN.get().is_none();
     if is_current_etcd { vec![READY, ETCD_HANDLES_SIGNALS] } else { vec![READY] }
 }
@@ -524,59 +527,6 @@ pub async fn wait_for_metric(address: SocketAddr, name: &str, expected: f64) -> 
         Ok(())
     })
     .await
-}
-
-/// Delays a running server's syncs until dropped.
-#[derive(Debug)]
-pub struct SlowDisk {
-    _tracer: Tracer,
-}
-
-impl SlowDisk {
-    /// Attaches to the Raft log thread only, because tracing slows every system call.
-    ///
-    /// # Errors
-    /// Fails if strace cannot attach.
-    pub fn of(server: &Server, delay: Duration) -> Result<Self> {
-        let effect = format!("delay_exit={}", delay.as_micros());
-        Ok(Self { _tracer: Tracer::attach(server, "log", "fdatasync,fsync", &effect)? })
-    }
-}
-
-/// Delays or fails system calls of one thread of a running server until dropped.
-#[derive(Debug)]
-pub struct Tracer(Child);
-
-impl Tracer {
-    /// Applies `effect`, in the syntax of strace's `--inject`, to these comma-separated calls.
-    ///
-    /// # Errors
-    /// Fails if strace cannot attach.
-    pub fn attach(server: &Server, thread: &str, calls: &str, effect: &str) -> Result<Self> {
-        let mut tasks = fs::read_dir(format!("/proc/{}/task", server.pid()))?.flatten();
-        let task =
-            tasks.find(|task| fs::read_to_string(task.path().join("comm")).is_ok_and(|name| name.trim() == thread));
-        let mut strace = Command::new("strace");
-        strace.args(["-o", "/dev/null", "-p"]).arg(task.with_context(|| format!("no {thread} thread"))?.file_name());
-        strace.args([format!("--trace={calls}"), format!("--inject={calls}:{effect}")]).stderr(Stdio::piped());
-
-        let mut tracer = Self(strace.spawn().context("strace")?);
-        let mut message = String::new();
-        BufReader::new(tracer.0.stderr.as_mut().expect("piped")).read_line(&mut message)?;
-        if message.contains("attached") { Ok(tracer) } else { bail!("{message}") }
-    }
-}
-
-impl Drop for Tracer {
-    fn drop(&mut self) {
-        end_tracer(&mut self.0);
-    }
-}
-
-/// Detaches strace, and kills it on timeout: it can hang if the traced process exits at the same time.
-pub(crate) fn end_tracer(tracer: &mut Child) {
-    const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-    let _ = (kill_process(Pid::from_child(tracer), Signal::TERM), wait_for_end(tracer, RELEASE_TIMEOUT));
 }
 
 #[cfg(test)]

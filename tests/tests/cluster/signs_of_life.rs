@@ -48,7 +48,7 @@ async fn nothing_that_is_renewed_ends_while_apply_is_stalled() -> Result<()> {
 
     // The apply thread stalls when it next wakes up.
     let server = cluster.members[leader].server.as_ref().context("the leader is not running")?;
-    let stall = Tracer::attach(server, "apply", "futex", "delay_exit=600s")?;
+    let stall = Tracer::stall_apply(server)?;
     let stalled = Instant::now();
     cluster.client(1 - leader).await?.lease.lease_revoke(pb::LeaseRevokeRequest { id: REVOKED }).await?;
 

@@ -58,7 +58,7 @@ async fn wait_for_queue(cluster: &Cluster, length: i64) -> Result<()> {
 
 /// Makes the first write of a burst last until the result is dropped.
 fn stall_apply(cluster: &Cluster) -> Result<Tracer> {
-    Tracer::attach(cluster.server(0)?, "apply", "futex", "delay_exit=600s")
+    Tracer::stall_apply(cluster.server(0)?)
 }
 
 /// Until apply has work, a slow commit would give further writes their turn.

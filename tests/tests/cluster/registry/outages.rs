@@ -56,7 +56,7 @@ async fn a_lagging_member_does_not_drop_a_change_of_status() -> Result<()> {
     let leader = cluster.leader().await?;
     let lagging = ports[1 - leader];
     lagging.put(REGISTER, r#"{"Name":"web","Check":{"TTL":"1h","Status":"passing"}}"#)?;
-    let stall = Tracer::attach(cluster.server(1 - leader)?, "apply", "futex", "delay_exit=600s")?;
+    let stall = Tracer::stall_apply(cluster.server(1 - leader)?)?;
     ports[leader].put("agent/check/warn/service:web", "")?;
     assert_eq!(lagging.get("health/checks/web?stale")?[0]["Status"], "passing");
 
