@@ -169,7 +169,7 @@ test("the live tail misses nothing during a pause, and counts as a watcher", asy
   assert.equal(prefixes.find(({ prefix }) => decode(prefix) === "tail/").watchers, "1");
   await cluster.put("tail/before");
   await tab.see("tail/before");
-  await tab.click("Pause");
+  await tab.pauseTail();
   await cluster.put("tail/during");
   await tab.click("Resume");
   await tab.see("tail/during");

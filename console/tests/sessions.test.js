@@ -131,7 +131,7 @@ test("the live tail shows every stored change after a new login or a compaction"
   await tab.logIn("app");
   await tab.see("Live", ".badge");
 
-  await tab.click("Pause");
+  await tab.pauseTail();
   const reconnection = await tab.intercept("Watch", () => tab.click("Resume"));
   await cluster.put("app/logged-out");
   await cluster.call("auth/user/changepw", { name: "app", password: PASSWORD });
@@ -139,7 +139,7 @@ test("the live tail shows every stored change after a new login or a compaction"
   await tab.logIn("app");
   await tab.see("app/logged-out");
 
-  await tab.click("Pause");
+  await tab.pauseTail();
   await cluster.put("other");
   const { revision } = (await cluster.put("other")).header;
   await cluster.call("kv/compaction", { revision });

@@ -92,6 +92,12 @@ export class Tab {
 
   assertNoProblems = () => assert.deepEqual(this.problems.splice(0), []);
 
+  /** Pauses the live tail, and waits until its watch is closed, which happens after the next frame. */
+  async pauseTail() {
+    const closed = this.page.waitForEvent("requestfailed", (request) => request.url().endsWith("/api/Watch"));
+    await Promise.all([closed, this.click("Pause")]);
+  }
+
   async close() {
     await this.page.close();
     this.assertNoProblems();

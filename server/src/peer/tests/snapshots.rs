@@ -139,6 +139,14 @@ fn until(description: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
+/// Waits until all these members follow one of them. A write that overlaps an election may fail.
+fn wait_for_leader(members: &[&Running]) {
+    until("a leader", || {
+        let all: Vec<_> = members.iter().map(|member| member.node.status()).collect();
+        all.iter().any(|leader| all.iter().all(|status| status.leader == Some(leader.member)))
+    });
+}
+
 #[test]
 fn a_member_behind_the_truncated_log_gets_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
@@ -154,6 +162,7 @@ fn a_member_behind_the_truncated_log_gets_a_snapshot() {
         };
         [begin(0, "a"), begin(1, "b"), begin(2, "c")].map(|thread| thread.join().unwrap())
     });
+    wait_for_leader(&[&a, &b, &c]);
     a.write(1);
     until("the third member", || c.applied() == a.applied());
     // Truncation timing depends on the reclaim threads, so repeat until a snapshot is needed.
@@ -162,6 +171,7 @@ fn a_member_behind_the_truncated_log_gets_a_snapshot() {
         round += 1;
         assert!(round < 20, "the log was never cut");
         c.stop();
+        wait_for_leader(&[&a, &b]);
         let flushes = |member: &Running| member.node.stats().flushes.read().0.iter().sum::<u64>();
         let before = (flushes(&a), flushes(&b));
         a.write(round);
@@ -182,6 +192,7 @@ fn a_member_behind_the_truncated_log_gets_a_snapshot() {
     // The state survives a restart.
     c.stop();
     let c = start(config("c"), &listeners[2]);
+    wait_for_leader(&[&a, &b, &c]);
     assert_eq!(a.hash(), c.hash());
     [a, b, c].into_iter().for_each(Running::stop);
 }

@@ -258,7 +258,10 @@ pub(crate) async fn hard(dir: &Path, seed: u64) -> Result<(usize, bool)> {
     world.holds_ballast(2, false).await?;
     // A leader with a full disk resigns, and a write that overlaps the transfer may fail.
     eventually("leader with disk space", async || {
-        ensure!(world.cluster.leader().await? != 2, "the full member leads");
+        // The full member is not asked, because it may have exited.
+        let healthy = [world.cluster.status(0).await?, world.cluster.status(1).await?];
+        let mut ids = healthy.iter().filter_map(|status| Some(status.header.as_ref()?.member_id));
+        ensure!(ids.any(|id| healthy.iter().all(|status| status.leader == id)), "{healthy:?}");
         Ok(())
     })
     .await?;
