@@ -236,7 +236,7 @@ impl<'a> Nemesis<'a> {
     /// Pauses or resumes the running victims and returns their indexes.
     fn pause(&self, victims: &[usize], paused: bool) -> Result<Vec<usize>> {
         let running = victims.iter().filter_map(|n| Some((*n, self.cluster.members[*n].server.as_ref()?)));
-        running.map(|(n, server)| server.pause(paused).map(|()| n)).collect()
+        running.map(|(n, server)| server.signal_pause(paused).map(|()| n)).collect()
     }
 
     fn kill(&mut self, victims: &[usize], leader: Option<usize>) -> Result<()> {

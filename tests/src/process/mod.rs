@@ -15,10 +15,10 @@ use std::{
     process::{Child, Command, ExitStatus, Stdio},
     sync::{Arc, Mutex, OnceLock, mpsc},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 pub use crate::ports::free_ports;
@@ -37,6 +37,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Multiplies both timeouts for a server under another command, which may trace each system call.
 const WRAPPED_SLOWDOWN: u32 = 4;
+/// Short, so that a power cut follows the pause before a running sync has ended.
+const PAUSE_POLL_INTERVAL: Duration = Duration::from_micros(50);
 /// Log lines shown in a failure message.
 const LOG_TAIL: usize = 60;
 /// Log lines kept for searching.
@@ -272,7 +274,7 @@ impl Server {
         crate::drop_in::retry_until_ok(|| {
             let (_, page) = crate::http1::get(self.client, "/version")?;
             let versions: serde_json::Value = serde_json::from_str(&page)?;
-            anyhow::ensure!(versions["etcdcluster"] == "3.7.0" && versions["storage"] == "3.7.0", "{page}");
+            ensure!(versions["etcdcluster"] == "3.7.0" && versions["storage"] == "3.7.0", "{page}");
             Ok(())
         })
     }
@@ -312,11 +314,32 @@ impl Server {
         Ok(self.log())
     }
 
-    /// Pauses or resumes the process.
+    /// Pauses or resumes the process. A pause has taken effect when this returns.
+    ///
+    /// # Errors
+    /// Fails if it has exited, or on timeout.
+    pub fn pause(&self, paused: bool) -> Result<()> {
+        self.signal_pause(paused)?;
+
+        // All threads keep running until one of them is scheduled to handle SIGSTOP.
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while paused && !self.has_stopped()? {
+            ensure!(Instant::now() < deadline, "{} does not pause", self.kind.name());
+            thread::park_timeout(PAUSE_POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    fn has_stopped(&self) -> Result<bool> {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
+        Ok(["(stopped)", "(tracing stop)", "(zombie)"].iter().any(|state| status.contains(state)))
+    }
+
+    /// Sends the signal of [`Self::pause`] without waiting, so that several servers can stop at the same time.
     ///
     /// # Errors
     /// Fails if it has exited.
-    pub fn pause(&self, paused: bool) -> Result<()> {
+    pub fn signal_pause(&self, paused: bool) -> Result<()> {
         kill_process(Pid::from_child(&self.child), if paused { Signal::STOP } else { Signal::CONT })?;
         Ok(())
     }
@@ -366,7 +389,7 @@ pub fn stdout_of(command: Command) -> Result<String> {
     let line = format!("{command:?}");
     let ended = run_to_end(command)?;
     // The output is not escaped, because some tests follow the advice in an error.
-    anyhow::ensure!(ended.status.success(), "{line}: {}\n{}{}", ended.status, ended.stderr, ended.stdout);
+    ensure!(ended.status.success(), "{line}: {}\n{}{}", ended.status, ended.stderr, ended.stdout);
     Ok(ended.stdout)
 }
 
@@ -523,7 +546,7 @@ pub fn metric(address: SocketAddr, name: &str) -> Result<f64> {
 pub async fn wait_for_metric(address: SocketAddr, name: &str, expected: f64) -> Result<()> {
     crate::cluster::eventually(&format!("{name} of {expected}"), async || {
         let found = metric(address, name)?;
-        anyhow::ensure!(found == expected, "it is {found}");
+        ensure!(found == expected, "it is {found}");
         Ok(())
     })
     .await

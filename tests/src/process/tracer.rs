@@ -44,12 +44,13 @@ impl Tracer {
         Self::attach_to(&find_thread(server, thread)?, calls, effect, Path::new("/dev/null"))
     }
 
-    /// Keeps the apply thread from applying any entry that is committed after this returns.
+    /// Keeps the apply thread from applying any entry that is committed after this returns. This does not stall a sole
+    /// member, whose log thread also applies entries.
     ///
     /// # Errors
     /// Fails if strace cannot attach, or if the thread never sleeps.
     pub fn stall_apply(server: &Server) -> Result<Self> {
-        // In the middle of a batch, it may hold locks that other threads need.
+        // Let it finish its current batch, in which it may hold locks that other threads need.
         let thread = find_thread(server, "apply")?;
         retry_until_ok(|| {
             let status = fs::read_to_string(thread.path().join("status"))?;

@@ -218,9 +218,11 @@ fn cut_power(images: &ImageStore, cluster: &mut Cluster, disks: &mut [Disk], hit
     for &n in hit {
         disks[n].write_markers()?;
     }
-    for &n in hit {
-        cluster.members[n].server.as_ref().context("the member is not running")?.pause(true)?;
-    }
+
+    // The members stop together, and none may acknowledge a write after its medium is taken.
+    hit.iter().try_for_each(|&n| cluster.server(n)?.signal_pause(true))?;
+    hit.iter().try_for_each(|&n| cluster.server(n)?.pause(true))?;
+
     if images.supports_atomic_clone() {
         for &n in hit {
             disks[n].take_medium()?;
