@@ -74,6 +74,10 @@ impl Bare {
         if !args.iter().any(|arg| arg.starts_with("--endpoints")) {
             command.args(["--endpoints", &self.endpoint]);
         }
+        // etcdctl's dial timeout of 2 s also covers the password hash, which a busy machine may not finish in time.
+        if args.iter().any(|arg| arg.starts_with("--user")) && self.program.is_none() {
+            command.arg("--dial-timeout=30s");
+        }
         command.args(args);
         // The caller's own settings must not reach the test.
         for (name, _) in std::env::vars().filter(|(name, _)| name.contains("CTL_")) {
