@@ -483,7 +483,7 @@ fn readiness_messages(kind: Kind, options: &Options) -> Vec<&'static str> {
     if is_current_etcd { vec![READY, ETCD_HANDLES_SIGNALS] } else { vec![READY] }
 }
 
-/// Drains the log so that the server never blocks on it, and signals once it has held all `awaited` messages.
+/// Drains the log so that the server never blocks on it, and signals once every `awaited` message has appeared.
 fn watch_log(
     stderr: impl std::io::Read + Send + 'static,
     mut awaited: Vec<&'static str>,

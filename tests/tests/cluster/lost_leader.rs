@@ -48,7 +48,7 @@ async fn a_replica_without_a_leader_sends_its_clients_away() -> Result<()> {
         // This write follows the entries that the replica proposes when it starts.
         cluster.ctl(n, &["put", "other", "v"])?;
     }
-    // A replica that restarts with an unapplied entry refuses reads for that reason instead.
+    // With an unapplied entry, the replica's error after its restart would not name the staleness limit.
     cluster.caught_up().await?;
 
     let needs_leader = watch(cluster.client(UNBOUNDED).await?, true).await?;

@@ -322,7 +322,7 @@ async fn a_lost_vote_is_not_repaired() -> Result<()> {
     let mut cluster = three(dir.path(), 43)?;
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
     writers.more(100).await?;
-    // A slow member stores those writes in a few records. These give `damage` enough to choose from.
+    // `damage` needs over ten log records, but a slow member merges concurrent writes. Each put here adds one record.
     for _ in 0..12 {
         cluster.ctl(2, &["put", "record", "v"])?;
     }
