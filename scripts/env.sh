@@ -1,11 +1,19 @@
 # Sourced by the other scripts: what cargo needs to link RocksDB from the cache instead of compiling it.
 #
-# A folder that the caller chose (ROCKSDB_LIB_DIR) is kept.
+# A folder that the caller chose (ROCKSDB_LIB_DIR) is kept. CONCLAVE_ROCKSDB=source compiles RocksDB even if it can be
+# downloaded, as releases, benchmarks and the long suites do.
 scripts/setup.sh build
 if [ -z "${ROCKSDB_LIB_DIR:-}" ]; then
-  ROCKSDB_LIB_DIR=$(scripts/rocksdb.sh)
+  if [ "${CONCLAVE_ROCKSDB:-}" = source ]; then
+    ROCKSDB_LIB_DIR=$(scripts/rocksdb.sh)
+  elif download=$(scripts/rocksdb-download.sh); then
+    ROCKSDB_LIB_DIR=$download
+  else
+    echo "rocksdb: using a build from source, because $download" >&2
+    ROCKSDB_LIB_DIR=$(scripts/rocksdb.sh)
+  fi
   export ROCKSDB_LIB_DIR
-  [ ! -w . ] || scripts/cargo-config.sh "$ROCKSDB_LIB_DIR"
+  [ "${CONCLAVE_ROCKSDB:-}" = source ] || [ ! -w . ] || scripts/cargo-config.sh "$ROCKSDB_LIB_DIR"
 fi
 export ROCKSDB_STATIC=1
 

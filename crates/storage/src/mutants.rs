@@ -361,7 +361,7 @@ impl Mutant {
 pub fn is(mutant: Mutant) -> bool {
     static CHOSEN: std::sync::OnceLock<Option<Mutant>> = std::sync::OnceLock::new();
     let choose = || {
-        let name = std::env::var(CHOICE).ok()?;
+        let name = std::env::var(CHOICE).ok().filter(|name| name != LEASE_LEAK)?;
         let chosen = Mutant::ALL.iter().find(|mutant| format!("{mutant:?}") == name);
         Some(*chosen.unwrap_or_else(|| panic!("{CHOICE}: there is no {name}")))
     };
@@ -380,12 +380,11 @@ pub const fn is(_mutant: Mutant) -> bool {
 pub const LEASE_LEAK: &str = "LeaseLeak";
 
 /// Leaks 100 bytes if [`LEASE_LEAK`] is chosen, which the ageing test must notice.
-///
-/// It needs debug assertions instead of the `mutants` feature, so that the test measures the same program with and
-/// without the leak. Releases have neither.
 pub fn leak_for_lease() {
     static IS_CHOSEN: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
-    if cfg!(debug_assertions) && *IS_CHOSEN.get_or_init(|| std::env::var(CHOICE).is_ok_and(|name| name == LEASE_LEAK)) {
+    if cfg!(feature = "mutants")
+        && *IS_CHOSEN.get_or_init(|| std::env::var(CHOICE).is_ok_and(|name| name == LEASE_LEAK))
+    {
         std::hint::black_box(Box::leak(Box::new([1_u8; 100])));
     }
 }
