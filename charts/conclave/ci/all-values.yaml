@@ -1,5 +1,5 @@
 replicas: 5
-image: {tag: 0.3.0-1, pullSecrets: [{name: own}]}
+image: {tag: 0.4.0-1, pullSecrets: [{name: own}]}
 global: {imageRegistry: registry.example.com, imagePullSecrets: [shared], storageClass: fast}
 server: {autoCompaction: 1000000, quotaBytes: 4294967296, extraArgs: [--max-txn-ops=256]}
 discovery: {dns: true}
