@@ -147,7 +147,8 @@ fn programs_and_tests_use_the_same_features() {
     none("tests enable more features of these packages; enable them in tests/Cargo.toml too", &different);
 }
 
-/// `scripts/verify.sh` tests these selections of packages. Other features would compile a dependency twice.
+/// Plain `cargo build` and `scripts/verify.sh` use these selections of packages. Other features would compile a
+/// dependency twice.
 #[test]
 fn all_suites_use_the_same_features() {
     let features = |selection: &str| {
@@ -156,9 +157,7 @@ fn all_suites_use_the_same_features() {
     };
 
     let workspace = features("--workspace");
-    for selection in
-        ["--workspace --exclude conclave-operator", "-p conclave-operator -p conclave-test-tools -p conclavectl"]
-    {
+    for selection in ["--edges=normal,build", "-p conclave-operator -p conclave-test-tools -p conclavectl"] {
         let different: Vec<_> = features(selection).difference(&workspace).cloned().collect();
         none(&format!("`{selection}` lacks features of these packages"), &different);
     }

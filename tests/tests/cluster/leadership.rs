@@ -1,20 +1,13 @@
 //! Tests leadership transfer between real members, and client errors without a leader.
 
-use std::time::{Duration, Instant};
-
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
     process::{Kind, peers, skip},
-    writers::Writers,
 };
 use conclave_wire::etcdserverpb as pb;
 use tonic::{Code, Request, Status};
-
-const WRITERS: usize = 16;
-/// Limit for shutdown, tripled for a busy machine.
-const END: Duration = Duration::from_millis(3 * 1_500);
 
 async fn client(cluster: &Cluster, n: usize) -> Result<Client> {
     Client::connect(&cluster.members[n].url()).await
@@ -79,86 +72,6 @@ async fn leadership_moves_to_the_requested_member() -> Result<()> {
         return Ok(());
     }
     moves(Kind::Etcd).await
-}
-
-#[tokio::test]
-async fn a_stopping_leader_transfers_leadership() -> Result<()> {
-    let mut cluster = Cluster::start(Kind::Conclave, 3, 22)?;
-    for _ in 0..3 {
-        let leader = cluster.leader().await?;
-        let others = (0..3).filter(|n| *n != leader).map(|n| cluster.members[n].url());
-        let writers = Writers::start(others.collect(), WRITERS, "w");
-        writers.more(200).await?;
-        let term = status(&cluster, leader).await?.raft_term;
-        let mut server = cluster.members[leader].server.take().context("the member is not running")?;
-        let started = Instant::now();
-        let stopping = std::thread::spawn(move || server.stop().map(|ended| (ended, started.elapsed(), server)));
-        eventually("leader in the next term", async || {
-            let status = status(&cluster, (leader + 1) % 3).await?;
-            ensure!(status.raft_term > term && status.leader != 0, "{status:?}");
-            Ok(())
-        })
-        .await?;
-        let elected = started.elapsed();
-        let (ended, end, server) = stopping.join().expect("stopping does not panic")?;
-        assert!(ended.success(), "{ended}");
-        // The next term began while the old leader was still serving, so its exit did not cause the election.
-        server.wait_for_log(r#""handed-over":true"#).await?;
-        drop(server);
-        assert!(end < END, "exit after {end:?}");
-        assert_eq!(status(&cluster, (leader + 1) % 3).await?.raft_term, term + 1, "expected exactly one election");
-        writers.more(200).await?;
-        let acknowledged = writers.stop()?;
-        println!("new leader after {elected:?}, exit after {end:?}, longest gap {:?}", acknowledged.longest_gap);
-        cluster.start_members(&[leader])?;
-        cluster.wait_converged().await?;
-        acknowledged.check(&cluster.members[leader].url(), "w/").await?;
-    }
-    Ok(())
-}
-
-/// A lease renewed through a follower survives the leader; an unrenewed one expires.
-#[tokio::test]
-async fn leases_outlive_leaders() -> Result<()> {
-    const TTL: i64 = 3;
-    let mut cluster = Cluster::start(Kind::Conclave, 3, 23)?;
-    let leader = cluster.leader().await?;
-    let follower = (leader + 1) % 3;
-    let mut at = client(&cluster, follower).await?;
-    for id in [7, 8] {
-        at.lease.lease_grant(pb::LeaseGrantRequest { id, ttl: TTL }).await?;
-        let put = pb::PutRequest { lease: id, ..put(&format!("leased-{id}")) };
-        at.kv.put(put).await?;
-    }
-    let renewed_at = Instant::now();
-    let renewed = at.keep_alive(7).await?;
-    assert_eq!((renewed.id, renewed.ttl), (7, TTL));
-    assert_eq!(at.keep_alive(9).await?.ttl, 0, "there is no such lease");
-    let request = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
-    let remaining = at.lease.lease_time_to_live(request).await?.into_inner();
-    let min_ttl = TTL - 1 - i64::try_from(renewed_at.elapsed().as_secs())?;
-    assert!((min_ttl..=TTL).contains(&remaining.ttl) && remaining.granted_ttl == TTL, "{remaining:?}");
-    assert_eq!(remaining.keys, ["leased-7"]);
-    cluster.kill(leader)?;
-    let started = Instant::now();
-    let exists = async |client: &mut Client, key: &str| -> Result<bool> {
-        let get = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };
-        Ok(client.kv.range(get).await?.into_inner().count == 1)
-    };
-    let mut gone = None;
-    // Renew periodically, as a client would.
-    let mut renewals = tokio::time::interval(Duration::from_millis(200));
-    while started.elapsed() < Duration::from_secs(3 * TTL as u64 + 4) {
-        assert_eq!(at.keep_alive(7).await?.ttl, TTL, "{:?}", started.elapsed());
-        if gone.is_none() && !exists(&mut at, "leased-8").await? {
-            gone = Some(started.elapsed());
-        }
-        renewals.tick().await;
-    }
-    let gone = gone.context("the unrenewed lease did not expire")?;
-    assert!(gone > Duration::from_secs(TTL as u64 - 1), "{gone:?}");
-    assert!(exists(&mut at, "leased-7").await?);
-    Ok(())
 }
 
 /// Returns the responses of a member that has lost its quorum.

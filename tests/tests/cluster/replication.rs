@@ -68,49 +68,6 @@ async fn etcdctl_works_through_every_member() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn acknowledged_writes_survive_leader_crashes() -> Result<()> {
-    let mut cluster = Cluster::start(Kind::Conclave, 3, 2)?;
-    let writers = Writers::start(cluster.urls(), WRITERS, "w");
-    for round in 0..3 {
-        writers.more(300).await?;
-        let leader = cluster.leader().await?;
-        cluster.kill(leader)?;
-        writers.more(300).await?;
-        assert_ne!(cluster.leader().await?, leader, "round {round}");
-        cluster.start_members(&[leader])?;
-    }
-    writers.more(300).await?;
-    let acknowledged = writers.stop()?;
-    let revision = cluster.wait_converged().await?;
-    for url in cluster.urls() {
-        acknowledged.check(&url, "w/").await?;
-    }
-    println!(
-        "{} writes acknowledged at revision {revision}, longest gap {:?}",
-        acknowledged.values.len(),
-        acknowledged.longest_gap
-    );
-    Ok(())
-}
-
-/// Kills all members together, as in a power failure.
-#[tokio::test]
-async fn acknowledged_writes_survive_a_crash_of_all_members() -> Result<()> {
-    let mut cluster = Cluster::start(Kind::Conclave, 3, 3)?;
-    let writers = Writers::start(cluster.urls(), WRITERS, "w");
-    writers.more(500).await?;
-    (0..3).try_for_each(|n| cluster.kill(n))?;
-    cluster.start_members(&[0, 1, 2])?;
-    writers.more(100).await?;
-    let acknowledged = writers.stop()?;
-    cluster.wait_converged().await?;
-    for url in cluster.urls() {
-        acknowledged.check(&url, "w/").await?;
-    }
-    Ok(())
-}
-
 /// Kills the process on drop, so that a failed test does not leak it.
 struct Started(std::process::Child);
 

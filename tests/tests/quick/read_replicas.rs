@@ -121,7 +121,6 @@ async fn replicas_never_vote_and_have_their_own_limit() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "long: waits for the staleness limit"]
 async fn the_staleness_limit_ends_blocked_consul_queries() -> Result<()> {
     let mut cluster = start().await?;
     cluster.kill(REPLICA)?;

@@ -182,6 +182,7 @@ pub(crate) async fn a_blocked_transaction_is_reported(store: Store) {
 
 /// Runs on etcd, where the client abandons a write when its connection breaks.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_late_abandoned_begin_blocks_nothing() {
     let (banks, steps) =
         (Banks::new(Store::begin(super::Kind::Etcd).await, false).await, Steps::with(Fault::Pauses, BEGINNING));

@@ -118,6 +118,7 @@ macro_rules! recipes {
         }
         mod on_etcd {
             $(#[tokio::test]
+            #[ignore = "needs etcd"]
             async fn $name() {
                 crate::recipes::$module::$name(crate::recipes::Store::begin(crate::recipes::Kind::Etcd).await).await;
             })*

@@ -147,11 +147,13 @@ async fn shared_locks_work_on_conclave() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn shared_locks_work_on_etcd() -> Result<()> {
     shared_locks(Kind::Etcd).await
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn elections_pass_leadership_in_order() -> Result<()> {
     for kind in [Kind::Conclave, Kind::Etcd] {
         let server = Server::start(kind, &Options::default())?;

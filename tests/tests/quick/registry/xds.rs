@@ -76,6 +76,7 @@ impl Drop for Grpcio {
 }
 
 #[tokio::test]
+#[ignore = "needs grpcio"]
 async fn grpcio_balances_by_weight_and_follows_health_across_a_leader_kill() -> Result<()> {
     let (mut cluster, mut servers) = (Cluster::plan(Kind::Conclave, 3, 1)?, Vec::new());
     for member in &mut cluster.members {
@@ -115,6 +116,7 @@ async fn grpcio_balances_by_weight_and_follows_health_across_a_leader_kill() -> 
 }
 
 #[tokio::test]
+#[ignore = "needs grpcio"]
 async fn an_open_xds_stream_follows_permissions() -> Result<()> {
     let (address, _) = free_ports()?;
     let listen = format!("--listen-xds-urls=http://{address}");

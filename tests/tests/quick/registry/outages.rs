@@ -12,6 +12,7 @@ use conclave_wire::etcdserverpb::{LeaseGrantRequest, LeaseLeasesRequest};
 use super::{ALLOW_PROBES, HOUR_MS, REGISTER, health, passing_ttl, start, start_with_consul, wait_for_health, web};
 
 #[tokio::test]
+#[ignore = "needs etcdctl"]
 async fn health_stays_current_in_a_full_store() -> Result<()> {
     let (cluster, client) = start(1, &["--quota-backend-bytes=1000000"]).await?;
     let instance = client.registry().register(web("a", [passing_ttl(HOUR_MS)])).await?;
@@ -33,6 +34,7 @@ async fn health_stays_current_in_a_full_store() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs etcdctl"]
 async fn a_plain_record_returns_to_service_in_a_full_store() -> Result<()> {
     let (cluster, client) = start(1, &["--quota-backend-bytes=1000000", ALLOW_PROBES]).await?;
     let socket = tokio::net::TcpSocket::new_v4()?;
@@ -86,7 +88,6 @@ async fn an_interrupted_change_of_status_leaves_no_lease_to_mislead_a_lagging_me
 }
 
 #[tokio::test]
-#[ignore = "long: waits until a member counts as cut off"]
 async fn a_member_without_a_quorum_serves_only_those_who_accept_stale_data() -> Result<()> {
     let (mut cluster, client, ports) = start_with_consul(2, &[]).await?;
     let consul = ports[0];

@@ -98,22 +98,26 @@ fn readme_examples_work_after_make_run() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs dig"]
 fn getting_started_prints_the_documented_output() -> Result<()> {
     check_on_one_member("docs/getting-started.md")
 }
 
 #[test]
+#[ignore = "needs dig"]
 fn dns_and_consul_pages_print_the_documented_output() -> Result<()> {
     check_on_one_member("docs/discovery/dns.md")?;
     check_on_one_member("docs/discovery/consul.md")
 }
 
 #[test]
+#[ignore = "needs dig"]
 fn authentication_guide_prints_the_documented_output() -> Result<()> {
     check_on_one_member("docs/operations/auth.md")
 }
 
 #[test]
+#[ignore = "needs OpenSSL"]
 fn three_machine_guide_builds_a_tls_cluster() -> Result<()> {
     let mut page = fs::read_to_string(root().join("docs/operations/three-machines.md"))?;
     let mut transcript = Transcript { script: "declare -A PORT2379 PORT2380\n".to_owned(), ..Transcript::default() };

@@ -42,6 +42,7 @@ pub(crate) async fn a_late_acquire_neither_removes_nor_leaks_a_key(store: Store)
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn the_key_of_a_late_acquire_does_not_fail_try_lock_on_etcd() {
     let store = Store::begin(super::Kind::Etcd).await;
     let session = store.long_session().await;
