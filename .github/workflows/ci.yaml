@@ -4,12 +4,13 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ci-${{ github.ref }}
+  group: ci-${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
@@ -34,8 +35,11 @@ jobs:
           persist-credentials: false
       - uses: actions/cache@v4
         with:
-          path: /var/cache/conclave/rocksdb-*
-          key: rocksdb-${{ hashFiles('Cargo.lock', 'scripts/rocksdb.sh') }}
-          restore-keys: rocksdb-
+          # RocksDB, the last release, the test tools, and the checkout with its Rust artifacts.
+          path: |
+            /var/cache/conclave
+            /usr/local/cargo/registry
+          key: build-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'scripts/*.sh') }}
+          restore-keys: build-
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run

@@ -3,11 +3,16 @@ name: Release
 on:
   push:
     tags: ["v*"]
+  # A run that is started by hand is a trial: it publishes nothing.
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yaml
+
   build:
     strategy:
       matrix:
@@ -16,11 +21,14 @@ jobs:
           - {machine: arm64, runner: ubuntu-24.04-arm}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
+    env:
+      RUSTUP_TOOLCHAIN: 1.95.0
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: PORTABLE=1 scripts/release.sh
       - run: scripts/portable.sh try target/dist/*.tar.gz
       - uses: actions/upload-artifact@v4
@@ -30,7 +38,9 @@ jobs:
           if-no-files-found: error
 
   publish:
-    needs: build
+    # GitHub makes a new package private. After the first release, make the images and charts public in their settings.
+    if: github.event_name == 'push'
+    needs: [ci, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
