@@ -110,7 +110,7 @@ fn on_cpu() -> Duration {
     Duration::from_nanos(text.split_whitespace().next().unwrap().parse().unwrap())
 }
 
-/// A million keys need less than 400 MB, and compacting a million revisions frees their space within 60 s.
+/// A million keys need less than 400 MB, and compacting a million revisions frees their space.
 #[test]
 #[ignore = "a minute of work; run it alone, since it measures the process"]
 fn a_million_keys_meet_the_memory_and_reclaim_targets() {
@@ -134,11 +134,14 @@ fn a_million_keys_meet_the_memory_and_reclaim_targets() {
     assert_eq!(count, 2 * MILLION);
     println!("2 M changes scanned in {:?}, {} MB resident", started.elapsed(), resident_mb());
     drop(view);
+    let before = engine.size().on_disk;
     let started = Instant::now();
     engine.drop_history(Revision(MILLION));
     println!("dropped in {:?}, {:?}", started.elapsed(), engine.size());
     engine.rewrite_history(Revision(MILLION));
     println!("rewritten in {:?}, {} MB resident, {:?}", started.elapsed(), resident_mb(), engine.size());
     assert_eq!(first_and_count(&engine, Family::Log).0, MILLION);
+    // Half of the history is gone, and the history is at least half of the store.
+    assert!(engine.size().on_disk < before * 4 / 5, "{:?} remain of {before} bytes", engine.size());
     assert!(resident_mb() < 400, "{} MB resident", resident_mb());
 }
