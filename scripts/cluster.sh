@@ -2,13 +2,14 @@
 # Builds, and serves a cluster of three members on loopback with their data in folders that stay: CONCLAVE_DATA-1 to -3,
 # by default ./data-1 to ./data-3. Ctrl-C stops all of them.
 #
-# Client ports are CONCLAVE_PORT, +10 and +20 (by default 2379, 2389, 2399), peer ports one above each. More flags go to
-# every member.
+# Client ports are CONCLAVE_PORT, +10 and +20 (by default 2379, 2389, 2399), peer ports one above each. DNS ports
+# are CONCLAVE_DNS_PORT, +10 and +20 (by default from 8600). More flags go to every member.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-conclave=${CONCLAVE_BIN:-$(PROFILE=quick scripts/build.sh)}
+conclave=${CONCLAVE_BIN:-$(PROFILE=dev scripts/build.sh)}
 data=${CONCLAVE_DATA:-$PWD/data}
 port=${CONCLAVE_PORT:-2379}
+dns_port=${CONCLAVE_DNS_PORT:-8600}
 
 client() { echo "http://127.0.0.1:$((port + 10 * ($1 - 1)))"; }
 peer() { echo "http://127.0.0.1:$((port + 10 * ($1 - 1) + 1))"; }
@@ -24,12 +25,29 @@ stop() {
 }
 trap stop INT TERM EXIT
 
+mkdir -p "$(dirname "$data")"
+dns=()
 for n in 1 2 3; do
-  "$conclave" --name=m$n --data-dir="$data-$n" \
+  own_port=$((dns_port + 10 * (n - 1)))
+  if grep -qsE "^ *[0-9]+: [0-9A-F]+:$(printf %04X "$own_port") " /proc/net/udp /proc/net/udp6; then
+    echo "Port $own_port is in use, so m$n serves no DNS. Set CONCLAVE_DNS_PORT to choose other ports." >&2
+  else
+    dns[n]=127.0.0.1:$own_port
+  fi
+  "$conclave" --name=m$n --data-dir="$data-$n" ${dns[n]:+"--listen-dns=${dns[n]}"} \
     --listen-client-urls="$(client $n)" --advertise-client-urls="$(client $n)" \
     --listen-peer-urls="$(peer $n)" --initial-advertise-peer-urls="$(peer $n)" \
-    --initial-cluster="$members" --log-format=console "$@" 2> >(sed -u "s/^/m$n  /" >&2) &
+    --initial-cluster="$members" --log-format=console "$@" 2>"$data-$n.log" &
   pids+=($!)
+done
+
+# The logs go to files, so that the instructions stay in view. A member that cannot start must still be noticed.
+for _ in {1..100}; do
+  sleep 0.1
+  for n in 1 2 3; do
+    kill -0 "${pids[n - 1]}" 2>/dev/null || { echo "m$n did not start:" && tail -n 5 "$data-$n.log" && exit 1; } >&2
+  done
+  [ -n "$(grep -L 'ready to serve client requests' "$data"-[123].log)" ] || break
 done
 
 cat >&2 <<TEXT
@@ -41,7 +59,11 @@ In another terminal:
     conclavectl put greeting hello
     conclavectl status
     kill -9 ${pids[0]}    # the first member; the others go on. Bring it back with:
-    $conclave --name=m1 --data-dir=$data-1 --listen-client-urls=$(client 1) --advertise-client-urls=$(client 1) --listen-peer-urls=$(peer 1)
+    $conclave --name=m1 --data-dir=$data-1 --listen-client-urls=$(client 1) --advertise-client-urls=$(client 1) --listen-peer-urls=$(peer 1) ${dns[1]:+--listen-dns=${dns[1]}}
+
+Web console: $(client 1)/ui/
+DNS: ${dns[*]:-none}
+Logs: tail -f $(printf %q "$data")-?.log
 
 TEXT
 # One that ends is no reason to stop the others: that is what a cluster is for.
