@@ -6,7 +6,7 @@
 help:
 	@sed -n 's/^\([a-z]*\):.*## /  make \1|/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-14s %s\n", $$1, $$2 }'
 
-setup: ## Install the build and test tools, and prepare RocksDB for plain Cargo and editors
+setup: ## Install the programs that the tests of make verify run, such as etcd
 	@bash -ec '. scripts/env.sh; scripts/test-tools.sh'
 
 run: ## Build conclave and conclavectl, and start one member on 127.0.0.1:2379, with data in ./data
@@ -45,17 +45,33 @@ release: ## Build and test the archive, Debian package and container image
 
 # Single test tools; see docs/testing.md.
 
-sim situations site mutants sanitize chaos power:
+# Expands to the flag $(1) with the value of the variable $(2), if that is set.
+flag = $(if $($(2)),--$(1) "$$$(2)")
+
+sim site mutants sanitize:
 	@scripts/$@.sh
 
+situations:
+	@scripts/setup.sh chaos
+	@scripts/proof.sh situations $(call flag,situation,SITUATION) $(call flag,scenario,SCENARIO)
+
+chaos:
+	@scripts/setup.sh chaos
+	@scripts/proof.sh chaos $(or $(call flag,kills,KILLS),--seconds $$(($(or $(MINUTES),3) * 60))) $(call flag,seed,SEED) \
+		$(call flag,members,MEMBERS) $(call flag,previous,PREVIOUS) $(call flag,situation,SITUATION)
+
+power:
+	@scripts/setup.sh power
+	@scripts/proof.sh power --rounds $(or $(ROUNDS),8) $(call flag,seed,SEED) $(call flag,members,MEMBERS)
+
 mutate:
-	@scripts/proof.sh mutate $(if $(ONE_IN),--one-in $(ONE_IN))
+	@scripts/proof.sh mutate $(call flag,one-in,ONE_IN)
 
 fuzz:
 	@scripts/fuzz.sh $(SECONDS)
 
 rot:
-	@scripts/proof.sh rot $(if $(HEAL),--heal) $(if $(DAMAGES),--damages $(DAMAGES)) $(if $(SEED),--seed $(SEED))
+	@scripts/proof.sh rot $(if $(HEAL),--heal) $(call flag,damages,DAMAGES) $(call flag,seed,SEED)
 
 lab:
 	@scripts/charts.sh

@@ -1,18 +1,32 @@
 #!/usr/bin/env bash
 # Builds the release programs, those of the server or those that are named, and says where the server is.
-# PROFILE=quick: a shorter build, but slower programs (Cargo.toml).
+# PROFILE=dev: the development build, which `make run`, `make test` and plain Cargo share.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
-profile=${PROFILE:-release}
+target=${CARGO_TARGET_DIR:-$PWD/target}
 [ $# -gt 0 ] || set -- conclave conclavectl
-# Cargo keeps these artifacts apart from those of a plain release build, which optimizes every program at link time.
-if [ "$profile" = release ] && [ -z "${RUSTC_WRAPPER:-}" ]; then
-  export CARGO_PROFILE_RELEASE_LTO=false RUSTC_WRAPPER=$PWD/scripts/rustc-for-release.sh
-fi
-# Always the same packages, and programs only: for any other choice cargo would build the server once more.
-cargo build --profile "$profile" --locked -p conclave-server -p conclavectl -p conclave-operator "${@/#/--bin=}" >&2
+case ${PROFILE:-release} in
+  dev | quick)
+    cargo build --locked --workspace "${@/#/--bin=}" >&2
+    folder=$target/debug
+    # Users have target/quick on their PATH. An earlier release may have left its programs there.
+    [ -L "$target/quick" ] || { rm -rf "$target/quick" && ln -s debug "$target/quick"; }
+    ;;
+  release)
+    # Cargo keeps these artifacts apart from those of a plain release build, which optimizes every program at link time.
+    [ -n "${RUSTC_WRAPPER:-}" ] || export CARGO_PROFILE_RELEASE_LTO=false RUSTC_WRAPPER=$PWD/scripts/rustc-for-release.sh
+    # Always the same packages, and programs only: for any other choice cargo would build the server once more.
+    packages=(-p conclave-server -p conclavectl -p conclave-operator)
+    [ "$*" != bench ] || packages+=(-p conclave-test-tools)
+    cargo build --release --locked "${packages[@]}" "${@/#/--bin=}" >&2
+    folder=$target/release
+    ;;
+  *)
+    echo "build: PROFILE is '$PROFILE', but must be dev or release" >&2
+    exit 2
+    ;;
+esac
 # Scripts read the one line of the standard output.
-folder=${CARGO_TARGET_DIR:-$PWD/target}/$profile
 for program; do [ "$program" = conclave ] || echo "$program: $folder/$program" >&2; done
 echo "$folder/conclave"

@@ -34,7 +34,7 @@ if [ -z "$programs" ]; then
   profile=${LAB_PROFILE:-debug}
   release=()
   [ "$profile" = debug ] || release=(--release)
-  cargo build --quiet --locked "${release[@]}" --bin conclave --bin conclavectl --bin conclave-operator --bin kubectl-conclave --bin lab
+  cargo build --quiet --locked --workspace "${release[@]}" --bin conclave --bin conclavectl --bin conclave-operator --bin kubectl-conclave --bin lab
   programs=${CARGO_TARGET_DIR:-target}/$profile
 fi
 

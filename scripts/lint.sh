@@ -6,7 +6,7 @@ scripts/setup.sh lint
 . scripts/env.sh
 cargo fmt --all --check
 cargo clippy --locked --workspace --all-targets -- -D warnings
-cargo clippy --locked --workspace --test compat --test faults -- -D warnings
+cargo clippy --locked --workspace --test '*' -- -D warnings
 scripts/lint-other-languages.sh
 cargo test --quiet --locked --workspace --test tidy
 unformatted=$("$(dirname "$(scripts/setup.sh oracle)")/gofmt" -l clients docs tests)

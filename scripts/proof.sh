@@ -4,4 +4,5 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
 . scripts/env-oracle.sh
-cargo run --quiet --locked --bin "${1:?which program?}" -- "${@:2}"
+cargo build --quiet --locked --workspace --bin "${1:?which program?}"
+exec "${CARGO_TARGET_DIR:-target}/debug/$1" "${@:2}"

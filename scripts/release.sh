@@ -24,7 +24,7 @@ owner=${GITHUB_REPOSITORY_OWNER:-conclave-dev}
 
 if [ $# = 0 ]; then
   CONCLAVE_GIT_SHA=$(git describe --always --dirty --exclude='*')
-  export CONCLAVE_GIT_SHA
+  export CONCLAVE_GIT_SHA CONCLAVE_ROCKSDB=source
   target=${CARGO_TARGET_DIR:-$PWD/target}
   build=(env "CONCLAVE_IMAGE_REPOSITORY=ghcr.io/${owner,,}/conclave"
     scripts/build.sh conclave conclavectl conclave-operator kubectl-conclave)

@@ -4,7 +4,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-commit=${1:?name a released commit: d9c8979, 191e86dd or a9a5c95f}
+commit=${1:?name a released commit: d9c8979, 191e86dd, a9a5c95f or 5a85f827}
 cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
 out=$cache/released-$commit
 programs=(conclave conclavectl conclave-operator)
@@ -28,7 +28,7 @@ if [ ! -x "$out/conclave-operator" ]; then
     cd "$work/source"
     # The release may use another version of RocksDB than this checkout.
     rocksdb=$(scripts/rocksdb.sh)
-    ROCKSDB_LIB_DIR=$rocksdb ROCKSDB_STATIC=1 CARGO_TARGET_DIR=$work/target \
+    ROCKSDB_LIB_DIR=$rocksdb ROCKSDB_STATIC=1 CARGO_TARGET_DIR=$work/target CARGO_INCREMENTAL=0 \
       cargo build --quiet --locked -p conclave-server -p conclavectl -p conclave-operator "${programs[@]/#/--bin=}" >&2
   )
   cp "${programs[@]/#/$work/target/debug/}" "$work/bin"

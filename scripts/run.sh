@@ -4,7 +4,7 @@
 # More flags go to conclave: `scripts/run.sh --log-level=debug`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-conclave=${CONCLAVE_BIN:-$(PROFILE=quick scripts/build.sh)}
+conclave=${CONCLAVE_BIN:-$(PROFILE=dev scripts/build.sh)}
 data=${CONCLAVE_DATA:-$PWD/data}
 
 # Consul uses the same port, 2198 in hexadecimal. The member must still start beside it.

@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 test=(quick unit)
-verify=(cluster single compat faults tools situation_sample console site_sample other_tests doc_tests charts dependencies lint)
+verify=(quick_ignored cluster single compat faults tools situation_sample console site_sample other_tests doc_tests charts dependencies lint)
 soak=(long_tests situations site ageing schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages semver fuzz sanitize)
 # These use the CPU while the other suites wait for their servers.
 busy=(unit other_tests doc_tests charts dependencies lint)
@@ -13,6 +13,7 @@ busy=(unit other_tests doc_tests charts dependencies lint)
 seed=1
 if [ "${1:-}" = --soak ]; then
   seed=$(date +%s)
+  export CONCLAVE_ROCKSDB=source
   shift
   [ $# != 0 ] || set -- "${soak[@]}"
 fi
@@ -39,8 +40,8 @@ build() {
 programs_of() {
   local product=(--bin conclave --bin conclavectl)
   case $1 in
-    quick | charts | console) once programs build "${product[@]}" --test cluster --test single ;;
-    cluster | single) programs_of quick && once examples build --examples ;;
+    quick | quick_ignored | charts | console) once programs build "${product[@]}" --test quick ;;
+    cluster | single) once cluster-and-single build "${product[@]}" --test cluster --test single --examples ;;
     compat | faults) once "$1" build "${product[@]}" --test "$1" ;;
     tools | situation_sample | site_sample) once tools build "${product[@]}" --test tools --bin situations --bin site ;;
   esac
@@ -54,37 +55,31 @@ use_programs_of() {
 }
 
 program() { grep -m 1 -E "/(debug/$1|deps/$1-[0-9a-f]+)$" <<<"$programs"; }
-quick_filters() { sed -n "s/^$1 //p" tests/quick-tests; }
 
 prove_quick() {
-  local name filter filters listed status=0
   use_programs_of quick
-  for name in cluster single; do
-    mapfile -t filters < <(quick_filters "$name")
-    listed=$("$(program "$name")" --list)
-    for filter in "${filters[@]}"; do
-      [[ $listed == *"$filter"* ]] || { echo "tests/quick-tests: no test of $name matches $filter"; status=1; }
-    done
-    # With an empty cache, a test that needs etcd fails on every machine.
-    CONCLAVE_CACHE=$results/empty env --chdir=tests "$(program "$name")" "${filters[@]}" || status=$?
-  done
-  return "$status"
+  # With an empty cache, a test that needs etcd fails on every machine.
+  CONCLAVE_CACHE=$results/empty env --chdir=tests "$(program quick)"
 }
 
-# Runs all tests of a program that the suite `quick` does not run.
+# Runs a test program, which may start third-party programs. Further arguments go to it.
 server_tests() {
-  local filters
-  mapfile -t filters < <(quick_filters "$1")
   once third-party-programs scripts/test-tools.sh
   use_programs_of "$1"
-  env --chdir="${2:-tests}" "$(program "$1")" "${filters[@]/#/--skip=}"
+  env --chdir="${directory:-tests}" "$(program "$1")" "${@:2}"
 }
 
+prove_quick_ignored() { server_tests quick --ignored; }
 prove_cluster() { server_tests cluster; }
 prove_single() { server_tests single; }
-prove_compat() { server_tests compat; }
 prove_faults() { server_tests faults; }
-prove_tools() { server_tests tools tests/tools; }
+prove_tools() { directory=tests/tools server_tests tools; }
+
+prove_compat() {
+  # A test upgrades from this release. Building it beside the other tests would starve them.
+  once last-release scripts/released.sh 5a85f827 >/dev/null
+  server_tests compat
+}
 
 prove_situation_sample() {
   once third-party-programs scripts/test-tools.sh
@@ -114,14 +109,14 @@ prove_console() {
 cargo_tests() { test_cargo test --no-run "$@" && cargo test --locked --no-fail-fast "$@"; }
 
 # tests/tests/tidy.rs checks that the package selections here have equal features, so that nothing compiles twice.
-prove_unit() { cargo_tests --workspace --exclude conclave-operator --lib --bin conclavectl; }
+prove_unit() { cargo_tests --lib --bin conclavectl; }
 
 # Every test target that no other suite runs, such as those of the operator and the simulator.
 prove_other_tests() {
   local listed targets status=0
   listed=$(cargo metadata --locked --no-deps --format-version=1 | tr '{' '\n' |
     sed -nE 's/^"kind":\["(bin|test|example|bench)"\].*"name":"([^"]+)".*"test":true.*/--\1=\2/p' |
-    grep -vxE -- '--test=(cluster|single|tools|tidy)|--bin=conclavectl')
+    grep -vxE -- '--test=(quick|tools|tidy)|--bin=conclavectl')
   mapfile -t targets <<<"$listed"
   cargo_tests --workspace "${targets[@]}" || status=$?
   cargo_tests -p conclave-operator -p conclave-test-tools -p conclavectl --lib && return "$status"
@@ -129,7 +124,7 @@ prove_other_tests() {
 
 prove_doc_tests() { test_cargo test --no-fail-fast --workspace --doc; }
 prove_lint() { nice scripts/lint.sh; }
-prove_situations() { scripts/situations.sh; }
+prove_situations() { make --silent situations; }
 prove_site() { scripts/site.sh; }
 prove_fuzz() { scripts/fuzz.sh; }
 prove_sanitize() { scripts/sanitize.sh; }
@@ -152,21 +147,22 @@ prove_dependencies() {
 prove_semver() {
   local checker release
   checker=$(scripts/setup.sh semver)
-  for release in 191e86dd a9a5c95f; do
+  for release in 191e86dd a9a5c95f 5a85f827; do
     "$checker" semver-checks --baseline-rev "$release" --release-type minor -p conclave-client -p conclave-proto
   done
 }
 
 # A short run must notice a planted leak. Then nothing may grow in an hour without it.
 prove_ageing() {
-  local ageing=(cargo run --quiet --locked --bin ageing --)
-  "${ageing[@]}" --minutes=15 --plant-leak >"$results/leak" 2>&1 || true
+  cargo build --quiet --locked --workspace --features conclave-tests/mutants --bin conclave
+  cp "${CARGO_TARGET_DIR:-target}/debug/conclave" "$results/conclave"
+  CONCLAVE_BIN=$results/conclave scripts/proof.sh ageing --minutes=15 --plant-leak >"$results/leak" 2>&1 || true
   if ! grep -E '^\| member memory .* GREW' "$results/leak"; then
     cat "$results/leak"
     echo "the ageing test missed the planted leak"
     return 1
   fi
-  "${ageing[@]}"
+  scripts/proof.sh ageing
 }
 
 # Tests marked `#[ignore = "long: …"]`.
@@ -190,19 +186,19 @@ prove_simulator() {
 # Real members under faults of processes, networks, disks and clocks, three minutes of them.
 prove_chaos() {
   scripts/setup.sh chaos
-  cargo run --quiet --locked --bin chaos -- --seed "$CONCLAVE_SEED" --seconds "${CONCLAVE_CHAOS_SECONDS:-180}"
+  scripts/proof.sh chaos --seed "$CONCLAVE_SEED" --seconds "${CONCLAVE_CHAOS_SECONDS:-180}"
 }
 
 # Power cuts on real file systems: one, two or all members, on ext4 and xfs.
 prove_power() {
   scripts/setup.sh power
-  cargo run --quiet --locked --bin power -- --seed "$CONCLAVE_SEED" --rounds "${CONCLAVE_POWER_ROUNDS:-8}"
+  scripts/proof.sh power --seed "$CONCLAVE_SEED" --rounds "${CONCLAVE_POWER_ROUNDS:-8}"
 }
 
 # Files of a real member, damaged at places that nobody has tried yet.
 prove_rot() {
-  cargo run --quiet --locked --bin rot -- --seed "$CONCLAVE_SEED" --damages 200
-  cargo run --quiet --locked --bin rot -- --seed "$CONCLAVE_SEED" --damages 100 --heal
+  scripts/proof.sh rot --seed "$CONCLAVE_SEED" --damages 200
+  scripts/proof.sh rot --seed "$CONCLAVE_SEED" --damages 100 --heal
 }
 
 # The simulator, or a test, must find each defect that is put back on purpose.
@@ -218,7 +214,7 @@ prove_crash_points() {
 
 # 100,000 operations, a script that was not seen before; its seed is printed again with a difference.
 prove_differential() {
-  cargo run --quiet --locked --bin differential -- --ops 100000 --seed "$CONCLAVE_SEED"
+  scripts/proof.sh differential --ops 100000 --seed "$CONCLAVE_SEED"
 }
 
 # Every part of the lab, on a real Kubernetes of three nodes.
@@ -230,12 +226,12 @@ prove_kubernetes() {
 prove_apiserver() {
   cargo build --quiet --locked --bin conclave
   CONCLAVE_BIN=${CARGO_TARGET_DIR:-$PWD/target}/debug/conclave \
-    cargo run --quiet --locked --bin bench -- apiserver --kubernetes 1.37 --objects 1000 --workers 10
+    scripts/proof.sh bench apiserver --kubernetes 1.37 --objects 1000 --workers 10
 }
 
 # What people install: packages and image, in a machine of their own.
 prove_packages() {
-  cargo build --quiet --locked --bin conclave --bin conclavectl --bin conclave-operator --bin kubectl-conclave
+  cargo build --quiet --locked --workspace --bin conclave --bin conclavectl --bin conclave-operator --bin kubectl-conclave
   scripts/packages.sh "${CARGO_TARGET_DIR:-target}/debug"
 }
 

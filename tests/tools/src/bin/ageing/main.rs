@@ -32,7 +32,8 @@ struct Args {
     /// Length of the run. In less than an hour, bounded tables are still filling, which counts as growth.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(2..=10_080))]
     minutes: u32,
-    /// Make the members leak 100 bytes per lease, so that the run must fail. Needs a debug build.
+    /// Make the members leak 100 bytes per lease, so that the run must fail. CONCLAVE_BIN must name a server with the
+    /// feature `mutants`.
     #[arg(long)]
     plant_leak: bool,
 }
@@ -44,7 +45,8 @@ async fn main() -> Result<()> {
     }
 
     let args = Args::parse();
-    ensure!(cfg!(debug_assertions) || !args.plant_leak, "--plant-leak needs a debug build");
+    let is_server_named = env::var_os("CONCLAVE_BIN").is_some();
+    ensure!(is_server_named || !args.plant_leak, "--plant-leak needs CONCLAVE_BIN: a server with the feature mutants");
     let (mut deployment, mut certificates) = Deployment::start(MINUTE * args.minutes, args.plant_leak).await?;
     let outcome = age(&mut deployment, &mut certificates, args.minutes).await;
     if outcome.is_err() {
