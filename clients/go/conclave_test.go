@@ -169,7 +169,7 @@ func TestASlowCallGetsMoreTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 15*time.Second)
 		defer cancel()
-		_, err := retry(ctx, func(attempt context.Context) (any, error) {
+		_, err := retryWithLimit(ctx, attemptTimeout, func(attempt context.Context) (any, error) {
 			pause(attempt, 5*time.Second)
 			return nil, attempt.Err()
 		})

@@ -30,8 +30,8 @@ var errNotServing = status.Error(codes.Unavailable, "conclave: the member is not
 type connection struct {
 	dialed *clientv3.Client
 	login  *login
-	// loggingIn is a mutex that lets concurrent calls share a login. A send locks it.
-	loggingIn chan struct{}
+	// pendingLogin is guarded by the mutex of login.
+	pendingLogin *pendingLogin
 	// leave ends inUse. The connection then gets no new callers, and its watches end. Its other calls continue.
 	inUse  context.Context
 	leave  context.CancelFunc
@@ -44,7 +44,7 @@ type connection struct {
 }
 
 func newConnection(dialed *clientv3.Client, shared *login) *connection {
-	c := &connection{dialed: dialed, login: shared, loggingIn: make(chan struct{}, 1), suspect: make(chan struct{}, 1)}
+	c := &connection{dialed: dialed, login: shared, suspect: make(chan struct{}, 1)}
 	c.inUse, c.leave = context.WithCancel(dialed.Ctx())
 	c.users.Store(1)
 	context.AfterFunc(c.inUse, c.release)

@@ -11,21 +11,18 @@ import (
 	"net"
 	"os"
 	"slices"
-	"strings"
 
-	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/status"
 )
 
 // CredentialFiles has the paths of credentials that may be renewed while the program runs. Each is optional.
 type CredentialFiles struct {
 	// CA, Certificate and Key are PEM files. Without CA, the system's authorities are trusted.
 	CA, Certificate, Key string
-	// Password contains the password of the Config's Username.
+	// Password contains the password of the Config's Username. If the cluster refuses it after clientv3.New has
+	// succeeded, sessions, candidates, registrations and watches log that, and wait for the file to change.
 	Password string
 }
 
@@ -47,39 +44,15 @@ func (f CredentialFiles) Apply(config *clientv3.Config) error {
 		if config.Username == "" {
 			return errors.New("conclave: a password file needs a Username")
 		}
-		password, err := f.readPassword()
+		password, err := readPassword(f.Password)
 		if err != nil {
 			return err
 		}
 		config.Password = password
-		options = append(options, grpc.WithChainUnaryInterceptor(f.renewPassword(config.Username, password)))
+		options = append(options, newPasswordFile(f.Password, config.Username, password))
 	}
 	config.DialOptions = options
 	return nil
-}
-
-// renewPassword puts the file's current content into each login that has the original password.
-func (f CredentialFiles) renewPassword(user, original string) grpc.UnaryClientInterceptor {
-	return func(ctx context.Context, method string, request, response any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
-		if login, ok := request.(*etcdserverpb.AuthenticateRequest); ok && login.Name == user && login.Password == original {
-			password, err := f.readPassword()
-			if err != nil {
-				// The file may be in the middle of its renewal.
-				return status.Error(codes.Unavailable, err.Error())
-			}
-			request = &etcdserverpb.AuthenticateRequest{Name: user, Password: password}
-		}
-		return invoke(ctx, method, request, response, conn, options...)
-	}
-}
-
-func (f CredentialFiles) readPassword() (string, error) {
-	content, err := readText(f.Password)
-	password := strings.TrimRight(string(content), "\r\n")
-	if err == nil && password == "" {
-		err = fmt.Errorf("conclave: %s contains no password", f.Password)
-	}
-	return password, err
 }
 
 // readTLS adds the files' content to a copy of base, which may be nil.

@@ -8,6 +8,7 @@ import (
 	"crypto/x509"
 	"encoding/pem"
 	"errors"
+	"iter"
 	"net"
 	"os"
 	"path/filepath"
@@ -61,4 +62,43 @@ func TestRenewedFilesAreReadAgain(t *testing.T) {
 	if _, err := Instances(ctx, client, t.Name()); !errors.Is(err, rpctypes.ErrAuthFailed) {
 		t.Fatal(err)
 	}
+}
+
+func TestASessionAWatchAndARegistrationWaitForANewPassword(t *testing.T) {
+	t.Parallel()
+	ctx := withinAMinute(t)
+	files := CredentialFiles{Password: filepath.Join(t.TempDir(), "password")}
+	store := func(password string) { must(0, os.WriteFile(files.Password, []byte(password), 0o600)) }
+	store("secret")
+	config := clientv3.Config{Endpoints: []string{startBalancer(t, listen("127.0.0.1:0")).Addr().String()}, Username: "root"}
+	must(0, files.Apply(&config))
+	client := eventually(t, func(context.Context) (*clientv3.Client, error) { return clientv3.New(config) })
+	defer client.Close()
+
+	refuseNextLogin := func() {
+		store("outdated")
+		routerOf(client).login.latest.Store(nil)
+		go func() {
+			for pause(ctx, retryPause) {
+				if passwordFileOf(client).refused.Load() != nil {
+					store("secret")
+					return
+				}
+			}
+		}()
+	}
+
+	session := must(NewSession(ctx, client, Options{TTL: time.Minute}))
+	defer session.Close()
+	refuseNextLogin()
+	session.table.stream.close(errNotServing)
+	must(session.Lock(ctx, t.Name()+"-lock"))
+
+	refuseNextLogin()
+	next, stop := iter.Pull2(WatchInstances(ctx, client, t.Name()))
+	expectNext(t, next, nil)
+	stop()
+
+	refuseNextLogin()
+	must(0, must(NewRegistration(ctx, client, t.Name(), Instance{Address: "a:1"}, Options{TTL: time.Minute})).Close())
 }

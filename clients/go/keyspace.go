@@ -32,7 +32,7 @@ type keyspace struct {
 func newKeyspace(client *clientv3.Client, prefix string) *keyspace {
 	k := &keyspace{client: client, prefix: prefix, kv: kvOf(client)}
 	if prefix != "" {
-		k.kv = namespace.NewKV(routerOf(client).kv(), prefix)
+		k.kv = routedKV{namespace.NewKV(routerOf(client).kv(), prefix)}
 	}
 	if hasPlainKV(client) {
 		k.hidden.Store(new(string))

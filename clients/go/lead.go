@@ -16,15 +16,18 @@ const maxRejoinPause = 5 * time.Second
 //
 // The context of work is cancelled when ctx ends or the leadership is lost. After a loss, Lead waits for work to return,
 // and stands by again, through outages of any length. If work returns while it leads, Lead resigns and returns its
-// result. Otherwise Lead returns the cause of ctx, or an error that a retry cannot clear, such as a wrong password.
+// result. Otherwise Lead returns the cause of ctx, or an error that a retry cannot clear, such as a missing permission.
+//
+// To stop a leader, cancel ctx and wait for Lead. It keeps the leadership until work has returned, and then hands over.
 func Lead(ctx context.Context, client *clientv3.Client, name, value string, options Options, work func(context.Context, *Lock) error) error {
 	for wait := retryPause; ; wait = min(2*wait, maxRejoinPause) {
 		began := time.Now()
 		rejoins, err := leadOnce(ctx, client, name, value, options, work)
-		if !rejoins {
+		if awaitNewPassword(ctx, client, err) {
+			wait = retryPause
+		} else if !rejoins {
 			return err
-		}
-		if ctx.Err() == nil {
+		} else if ctx.Err() == nil {
 			slog.Warn("conclave: not leading; joining the election again", "election", name, "error", err)
 		}
 
@@ -49,7 +52,8 @@ func leadOnce(ctx context.Context, client *clientv3.Client, name, value string, 
 	defer session.Close()
 	lock, err := session.Campaign(ctx, name, value)
 	if err != nil {
-		return canPass(err), err
+		// The password may have changed since the session was opened.
+		return canPass(err) || session.router.login.canClear(err), err
 	}
 
 	leading, cancel := context.WithCancelCause(ctx)

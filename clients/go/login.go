@@ -4,6 +4,7 @@ import (
 	"context"
 	"log/slog"
 	"math/rand/v2"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -29,6 +30,14 @@ type login struct {
 	// latest is nil until the client has logged in, and empty if authentication is disabled.
 	latest  atomic.Pointer[string]
 	renewAt atomic.Pointer[time.Time]
+	mu      sync.Mutex
+}
+
+// pendingLogin is one Authenticate call. Its outcome may be read once done is closed.
+type pendingLogin struct {
+	done  chan struct{}
+	token string
+	err   error
 }
 
 func (l *login) hasPassword() bool { return l.client.Username != "" && l.client.Password != "" }
@@ -38,16 +47,51 @@ func (l *login) token(ctx context.Context, conn *connection) (string, error) {
 	if !l.hasPassword() {
 		return l.client.Token, nil
 	}
+	return l.tokenAfter(ctx, conn, nil)
+}
+
+// tokenAfter returns a token other than ageing. If there is none, it waits for a login on conn.
+func (l *login) tokenAfter(ctx context.Context, conn *connection, ageing *string) (string, error) {
+	l.mu.Lock()
+	if token := l.latest.Load(); token != nil && token != ageing {
+		l.mu.Unlock()
+		return *token, nil
+	}
+	pending := l.startOrJoin(conn)
+	l.mu.Unlock()
+
 	select {
-	case conn.loggingIn <- struct{}{}:
-		defer func() { <-conn.loggingIn }()
+	case <-pending.done:
+		return pending.token, pending.err
 	case <-ctx.Done():
 		return "", status.FromContextError(ctx.Err()).Err()
 	}
-	if token := l.latest.Load(); token != nil {
-		return *token, nil
+}
+
+// startOrJoin returns the connection's one login. It outlives a caller that gives up, so that the next caller does not
+// queue for another password check. It needs the mutex.
+func (l *login) startOrJoin(conn *connection) *pendingLogin {
+	if conn.pendingLogin != nil {
+		return conn.pendingLogin
 	}
-	return l.authenticate(ctx, conn)
+
+	pending := &pendingLogin{done: make(chan struct{})}
+	conn.pendingLogin = pending
+	isRetained := conn.retain()
+	go func() {
+		if isRetained {
+			defer conn.release()
+		}
+		ctx, cancel := context.WithTimeoutCause(l.client.Ctx(), maxAttemptTimeout, errSilent)
+		defer cancel()
+		pending.token, pending.err = l.authenticate(ctx, conn)
+
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		conn.pendingLogin = nil
+		close(pending.done)
+	}()
+	return pending
 }
 
 func (l *login) authenticate(ctx context.Context, conn *connection) (string, error) {
@@ -72,16 +116,15 @@ func (l *login) renewIfDue(through *router) {
 	if due == nil || time.Now().Before(*due) || !l.renewAt.CompareAndSwap(due, nextRenewal()) {
 		return
 	}
+	ageing := l.latest.Load()
 	go func() {
 		ctx, cancel := context.WithTimeout(l.client.Ctx(), maxAttemptTimeout)
 		defer cancel()
-		_, err := retry(ctx, func(ctx context.Context) (string, error) {
-			conn, err := through.connect(ctx)
-			if err != nil {
-				return "", err
-			}
-			defer conn.release()
-			return l.authenticate(ctx, conn)
+		_, err := retry(ctx, func(ctx context.Context) (any, error) {
+			return nil, through.attempt(ctx, callOverdue, func(ctx context.Context, conn *connection) error {
+				_, err := l.tokenAfter(ctx, conn, ageing)
+				return err
+			})
 		})
 		if err != nil && l.client.Ctx().Err() == nil {
 			slog.Warn("conclave: cannot renew the login", "error", err)

@@ -19,11 +19,23 @@ const (
 	retryPause        = 100 * time.Millisecond
 )
 
-// retry repeats an idempotent call. After a failure, the next attempt goes to another member.
-// An attempt's time limit is short at first, to leave a silent member quickly.
-// It doubles whenever an attempt exceeds it, because the call may only be slow.
+// retry repeats an idempotent call that goes through a router. After a failure, the next attempt goes to another
+// member. The router ends an attempt whose member is silent, so one that is only slow can have a long time.
 func retry[T any](ctx context.Context, call func(context.Context) (T, error)) (T, error) {
-	limit := attemptTimeout
+	return retryWithLimit(ctx, maxAttemptTimeout, call)
+}
+
+// firstLimit returns the time for the first attempt of a call. On the application's own connection,
+// only a short limit gets a call away from a silent member.
+func firstLimit(kv clientv3.KV) time.Duration {
+	if _, isRouted := kv.(routedKV); isRouted {
+		return maxAttemptTimeout
+	}
+	return attemptTimeout
+}
+
+// retryWithLimit doubles the time limit whenever an attempt exceeds it, because the call may only be slow.
+func retryWithLimit[T any](ctx context.Context, limit time.Duration, call func(context.Context) (T, error)) (T, error) {
 	for wait := retryPause; ; wait = min(2*wait, time.Second) {
 		attempt, cancel := context.WithTimeoutCause(ctx, limit, errSilent)
 		result, err := call(attempt)
@@ -70,11 +82,13 @@ func pause(ctx context.Context, duration time.Duration) bool {
 
 // denied reports whether a member refused the client's credentials, or the user lacks a permission.
 func denied(err error) bool {
-	return code(err) == codes.PermissionDenied || errors.Is(rpctypes.Error(err), rpctypes.ErrAuthFailed)
+	return code(err) == codes.PermissionDenied || isWrongPassword(err)
 }
 
 func get(ctx context.Context, kv clientv3.KV, key string, options ...clientv3.OpOption) (*clientv3.GetResponse, error) {
-	return retry(ctx, func(ctx context.Context) (*clientv3.GetResponse, error) { return kv.Get(ctx, key, options...) })
+	return retryWithLimit(ctx, firstLimit(kv), func(ctx context.Context) (*clientv3.GetResponse, error) {
+		return kv.Get(ctx, key, options...)
+	})
 }
 
 // commit applies a transaction once, however often it is sent, and returns whether its conditions held.
@@ -87,7 +101,7 @@ func commit(ctx context.Context, kv clientv3.KV, conditions []clientv3.Cmp, ops 
 	}
 
 	ctx = metadata.AppendToOutgoingContext(ctx, "conclave-idempotency-key", rand.Text())
-	response, err := retry(ctx, func(ctx context.Context) (*clientv3.TxnResponse, error) {
+	response, err := retryWithLimit(ctx, firstLimit(kv), func(ctx context.Context) (*clientv3.TxnResponse, error) {
 		return kv.Txn(ctx).If(conditions...).Then(ops...).Commit()
 	})
 	return err == nil && response.Succeeded, err

@@ -24,6 +24,8 @@ const (
 	slowDialInterval = 500 * time.Millisecond
 	maxDialInterval  = 3 * time.Second
 	dialTimeout      = 10 * time.Second
+	// A call is overdue after this time. Its member then has as long again to pass a probe.
+	callOverdue = time.Second
 )
 
 // routers maps each open *clientv3.Client to its *router.
@@ -80,19 +82,66 @@ func routerOf(client *clientv3.Client) *router {
 	return found.(*router)
 }
 
+// routedKV marks a KV whose calls go through a router.
+type routedKV struct{ clientv3.KV }
+
 // kv returns a KV without the wrappers of the client's.
 func (r *router) kv() clientv3.KV {
-	return clientv3.NewKVFromKVClient(etcdserverpb.NewKVClient(r), r.client)
+	return routedKV{clientv3.NewKVFromKVClient(etcdserverpb.NewKVClient(r), r.client)}
 }
 
 // Invoke makes one attempt at a call.
 func (r *router) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
+	return r.attempt(ctx, callOverdue, func(ctx context.Context, conn *connection) error {
+		return conn.Invoke(ctx, method, request, response, options...)
+	})
+}
+
+// attempt runs call on the current connection, and probes the member whenever another period of overdue has passed.
+// It cancels the call only if the member fails a probe and another connection takes over. A call that waits in a busy
+// member's queue therefore keeps its place, where a repetition would start at the back and add to the load.
+func (r *router) attempt(ctx context.Context, overdue time.Duration, call func(context.Context, *connection) error) error {
 	conn, err := r.connect(ctx)
 	if err != nil {
 		return err
 	}
 	defer conn.release()
-	return conn.Invoke(ctx, method, request, response, options...)
+
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	go func() {
+		for ctx.Err() == nil && pause(ctx, overdue) {
+			if r.replaceIfSilent(ctx, conn, overdue) {
+				cancel(errSilent)
+			}
+		}
+	}()
+
+	err = call(ctx, conn)
+	if err != nil && context.Cause(ctx) == errSilent {
+		return errSilent
+	}
+	return err
+}
+
+// replaceIfSilent returns true if conn fails a probe, and then loses a search.
+func (r *router) replaceIfSilent(ctx context.Context, conn *connection, timeout time.Duration) bool {
+	sent := time.Now()
+	probing, stop := context.WithTimeout(ctx, timeout)
+	defer stop()
+	if conn.probe(probing) == nil || ctx.Err() != nil {
+		return false
+	}
+
+	if conn.inUse.Err() == nil {
+		r.doubtIfChosenBefore(sent)
+	}
+	winner, err := r.connect(ctx)
+	if err != nil {
+		return false
+	}
+	winner.release()
+	return winner != conn
 }
 
 // NewStream opens a stream, whose connection stays open until ctx ends.

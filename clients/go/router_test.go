@@ -6,6 +6,7 @@ import (
 	"net"
 	"os"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -185,4 +186,70 @@ func TestASessionFallsBackOnTheCallsOfOldMembers(t *testing.T) {
 		t.Fatal(err, isHidden.Load())
 	}
 	must(0, context.Cause(held.Context()))
+}
+
+// slowMethod delays each call of one method as a busy member would, and counts those calls.
+type slowMethod struct {
+	name  string
+	isOn  atomic.Bool
+	calls atomic.Int64
+}
+
+func (m *slowMethod) delay(ctx context.Context, method string) {
+	if m.isOn.Load() && strings.HasSuffix(method, m.name) {
+		m.calls.Add(1)
+		pause(ctx, 5*time.Second)
+	}
+}
+
+func (m *slowMethod) connect(t *testing.T) *clientv3.Client {
+	unary := func(ctx context.Context, method string, request, response any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+		m.delay(ctx, method)
+		return invoke(ctx, method, request, response, conn, options...)
+	}
+	streaming := func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
+		m.delay(ctx, method)
+		return open(ctx, desc, conn, method, options...)
+	}
+	address := startBalancer(t, listen("127.0.0.1:0")).Addr().String()
+	return connectTo(t, address, grpc.WithChainUnaryInterceptor(unary), grpc.WithChainStreamInterceptor(streaming))
+}
+
+func TestSlowWorkIsQueuedOnce(t *testing.T) {
+	t.Parallel()
+	var cases sync.WaitGroup
+	for _, name := range []string{"/Authenticate", "/Run", "/Txn"} {
+		ctx := withinAMinute(t)
+		slow := &slowMethod{name: name}
+		session := must(NewSession(ctx, slow.connect(t), Options{TTL: time.Minute}))
+		cases.Go(func() {
+			defer session.Close()
+			// As after the restart of its member, the session needs a new login and a new stream.
+			slow.isOn.Store(true)
+			session.router.login.latest.Store(nil)
+			session.table.stream.close(errNotServing)
+
+			must(0, must(session.Lock(ctx, t.Name()+name)).Write(ctx))
+			if calls := slow.calls.Load(); calls != 1 {
+				t.Errorf("%s was called %d times", name, calls)
+			}
+		})
+	}
+	cases.Wait()
+}
+
+func TestImpatientCallersShareASlowLogin(t *testing.T) {
+	t.Parallel()
+	slow := &slowMethod{name: "/Authenticate"}
+	client := slow.connect(t)
+	slow.isOn.Store(true)
+
+	eventually(t, func(ctx context.Context) ([]Instance, error) {
+		ctx, cancel := context.WithTimeout(ctx, time.Second)
+		defer cancel()
+		return Instances(ctx, client, t.Name())
+	})
+	if calls := slow.calls.Load(); calls != 1 {
+		t.Errorf("%d logins", calls)
+	}
 }

@@ -83,7 +83,8 @@ func NewRegistration(ctx context.Context, client *clientv3.Client, service strin
 	r.record.Store(&record)
 	r.ctx, r.stop = context.WithCancel(client.Ctx())
 	for err := r.publish(ctx); err != nil; err = r.publish(ctx) {
-		if !canPass(err) || !r.backOff(ctx, err) {
+		retries := awaitNewPassword(ctx, client, err) || canPass(err) && r.backOff(ctx, err)
+		if !retries {
 			// If this fails, the session expires.
 			_ = r.Close()
 			return nil, err
@@ -209,6 +210,9 @@ func (r *Registration) watchKey() {
 
 // backOff logs a failure and pauses. It returns false if ctx ends.
 func (r *Registration) backOff(ctx context.Context, err error) bool {
+	if awaitNewPassword(ctx, r.client, err) {
+		return ctx.Err() == nil
+	}
 	if ctx.Err() == nil {
 		slog.Warn("conclave: cannot keep the instance registered; retrying", "key", r.key, "error", err)
 	}

@@ -85,7 +85,7 @@ func NewSession(ctx context.Context, client *clientv3.Client, options Options) (
 		failure: failure,
 		end:     func(cause error) { fail(cause); cancel(ErrLost) },
 	}
-	first, err := retry(ctx, s.open)
+	first, err := retry(ctx, func(ctx context.Context) (*stream, error) { return s.open(ctx, callOverdue) })
 	if err != nil {
 		s.end(err)
 		return nil, err
@@ -131,14 +131,17 @@ func thisProcess() *pb.ClientProcess {
 	return &pb.ClientProcess{Host: strings.ToValidUTF8(host, "?"), Pid: uint32(os.Getpid()), Program: strings.ToValidUTF8(program, "?")}
 }
 
-// open starts a LockSession/Run stream. If the member lacks that call, an adapter emulates it with older calls.
-func (s *Session) open(attempt context.Context) (*stream, error) {
-	conn, err := s.router.connect(attempt)
-	if err != nil {
-		return nil, err
-	}
-	defer conn.release()
+// open makes one attempt to start a stream. Its member is probed if that takes longer than overdue.
+func (s *Session) open(ctx context.Context, overdue time.Duration) (opened *stream, err error) {
+	err = s.router.attempt(ctx, overdue, func(attempt context.Context, conn *connection) (err error) {
+		opened, err = s.openOn(attempt, conn)
+		return err
+	})
+	return opened, err
+}
 
+// openOn starts a LockSession/Run stream. If the member lacks that call, an adapter emulates it with older calls.
+func (s *Session) openOn(attempt context.Context, conn *connection) (*stream, error) {
 	useAdapter := false
 	for tries := 1; ; tries++ {
 		opened, err := s.start(attempt, conn, useAdapter)
@@ -254,37 +257,26 @@ func (s *Session) resume(err error) (*stream, error) {
 	}
 	s.router.leaveIfChosenBefore(s.lastHeard)
 
-	// Unlike a heartbeat, resuming waits for the leader, and its member has just passed a probe.
-	timeout := 2 * s.responseTimeout()
-	for err != ErrLost && pause(s.ctx, min(retryPause, s.options.Grace/32)) {
+	// A process that was paused for a whole TTL still makes an attempt, because the cluster may have been paused too.
+	ctx, cancel := context.WithTimeout(s.ctx, max(2*s.responseTimeout(), s.options.TTL-time.Since(s.lastHeard)))
+	defer cancel()
+	for pause(ctx, min(retryPause, s.options.Grace/32)) {
+		began := time.Now()
 		var next *stream
-		next, err = s.reopen(timeout)
-		if err == nil || denied(err) || time.Since(s.lastHeard) > s.options.TTL {
+		next, err = s.reopen(ctx)
+		switch {
+		case awaitNewPassword(ctx, s.router.client, err):
+		case err == nil || err == ErrLost || denied(err) || ctx.Err() != nil:
 			return next, err
-		}
-		if err == errSilent {
-			// Logging in may take longer than a heartbeat.
-			timeout = max(timeout, min(timeout*3/2, 2*attemptTimeout))
+		default:
+			s.router.leaveIfChosenBefore(began)
 		}
 	}
 	return nil, err
 }
 
-// reopen waits for a member for as long as the session may last, and then gives that member timeout to respond.
-func (s *Session) reopen(timeout time.Duration) (*stream, error) {
-	searching, stop := context.WithTimeout(s.ctx, max(timeout, s.options.TTL-time.Since(s.lastHeard)))
-	defer stop()
-	conn, err := s.router.connect(searching)
-	if err != nil {
-		return nil, err
-	}
-	defer conn.release()
-
-	attempt, cancel := context.WithTimeoutCause(s.ctx, timeout, errSilent)
+func (s *Session) reopen(ctx context.Context) (*stream, error) {
+	attempt, cancel := context.WithTimeoutCause(ctx, maxAttemptTimeout, errSilent)
 	defer cancel()
-	opened, err := s.open(attempt)
-	if err != nil && err != ErrLost {
-		conn.leave()
-	}
-	return opened, err
+	return s.open(attempt, s.responseTimeout())
 }

@@ -140,6 +140,7 @@ func (s snapshot) instances(service string) []Instance {
 
 // keyRange is one key if end is empty.
 type keyRange struct {
+	client     *clientv3.Client
 	kv         clientv3.KV
 	first, end string
 	// Watches go through the router, in the namespace prefix.
@@ -151,7 +152,7 @@ type keyRange struct {
 }
 
 func newKeyRange(client *clientv3.Client, prefix, first, end string) keyRange {
-	r := keyRange{kv: newKeyspace(client, prefix).kv, first: first, end: end, prefix: prefix}
+	r := keyRange{client: client, kv: newKeyspace(client, prefix).kv, first: first, end: end, prefix: prefix}
 	if prefix != "" || hasPlainKV(client) && reflect.TypeOf(client.Watcher) == reflect.TypeOf(clientv3.NewWatcher(client)) {
 		r.router = routerOf(client)
 	} else {
@@ -200,8 +201,11 @@ func (r keyRange) follow(ctx context.Context, visit func(snapshot) bool) error {
 	for {
 		// If a watch fails for a lasting cause, the next listing reports it.
 		keys, revision, err := r.list(ctx)
-		if err != nil || !r.followListing(ctx, keys, revision, visit) {
+		if err != nil && !awaitNewPassword(ctx, r.client, err) {
 			return err
+		}
+		if err == nil && !r.followListing(ctx, keys, revision, visit) {
+			return nil
 		}
 		if !pause(ctx, restartPause) {
 			return context.Cause(ctx)
@@ -254,7 +258,7 @@ func (r keyRange) openWatcher(ctx context.Context, cancel func()) (clientv3.Watc
 	if err != nil {
 		return nil, err
 	}
-	watcher := clientv3.NewWatchFromWatchClient(etcdserverpb.NewWatchClient(conn), r.router.client)
+	watcher := clientv3.NewWatchFromWatchClient(etcdserverpb.NewWatchClient(conn), r.client)
 	conn.watches.Add(1)
 	stop := context.AfterFunc(conn.inUse, cancel)
 	context.AfterFunc(ctx, func() {

@@ -9,6 +9,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from typing import Self, TypeVar
 
@@ -16,27 +17,29 @@ import grpc
 from google.protobuf.message import Message
 
 from . import _etcd_pb2 as etcd
-from ._connection import ATTEMPT_TIMEOUT_S, REQUIRE_LEADER, Connection, Endpoint, Metadata
+from ._connection import ATTEMPT_TIMEOUT_S, MAX_ATTEMPT_TIMEOUT_S, REQUIRE_LEADER, Connection, Endpoint, Metadata
 from ._credentials import File, absolute, read_password, read_tls
 from ._errors import (
     ClosedError,
     CompactedError,
     ConclaveError,
     ForkedError,
+    OutdatedLoginError,
     UnavailableError,
     is_stale_token,
     is_transient,
+    is_wrong_password,
     log,
     reason_of,
     rejection,
 )
-from ._router import Router
-from ._threads import spawn
+from ._router import CALL_OVERDUE_S, Router
+from ._threads import spawn, spawn_for_result
 from .v1.watch_pb2 import KeyValue
 
 T = TypeVar("T")
 RETRY_PAUSE_S = 0.1
-_MAX_ATTEMPT_TIMEOUT_S = 32.0
+MAX_REJOIN_PAUSE_S = 5.0
 # By default, a token expires 300 s after its last use.
 _TOKEN_RENEWAL_RANGE_S = (180, 240)
 _PAGE_KEYS = 250
@@ -62,6 +65,7 @@ class Client:
     but an attempt always gets 2 s. `namespace` is a prefix for all keys and names.
 
     The PEM files replace `tls`, and `password_file` replaces `password`. Each connection and login reads them again.
+    If the cluster refuses a password file that has worked, sessions, candidates, registrations and watches keep trying.
     """
 
     def __init__(
@@ -104,12 +108,17 @@ class Client:
         # None until the client has logged in, and empty if authentication is disabled.
         self._token: str | None = None
         self._renew_token_at = math.inf
+        self._login_mutex = threading.Lock()
+        self._password_path = password_path
+        self._has_logged_in = False
+        # The password of the latest login, if the cluster refused it.
+        self._refused_password: str | None = None
         self._timeout = min(timeout, threading.TIMEOUT_MAX)
         self._namespace = as_bytes(namespace)
         self._pid = os.getpid()
 
     def close(self) -> None:
-        """Close the connections. Close sessions and registrations first."""
+        """Close the connections. First stop `lead`, and close sessions and registrations."""
         if not self._is_inherited:
             self._router.close()
 
@@ -137,29 +146,57 @@ class Client:
         """Return the range of the keys under `name/`."""
         return self._key(f"{name}/"), self._key(f"{name}0")
 
-    def _metadata(self, connection: Connection, login_timeout: float = ATTEMPT_TIMEOUT_S) -> Metadata:
-        token = self._token
-        if self._user and token is None:
-            if not connection.logging_in.acquire(timeout=login_timeout):
-                raise TimeoutError("the login did not finish")
-            try:
-                token = self._token
-                if token is None:
-                    token = self._token = self._log_in(connection, login_timeout)
-            finally:
-                connection.logging_in.release()
+    def _metadata(self, connection: Connection, deadline: float, overdue: float = CALL_OVERDUE_S) -> Metadata:
+        token = self._token_after(None, connection, deadline, overdue) if self._user else ""
         return (*REQUIRE_LEADER, ("token", token)) if token else REQUIRE_LEADER
 
-    def _log_in(self, connection: Connection, timeout: float) -> str:
+    def _token_after(
+        self, ageing: str | None, connection: Connection, deadline: float, overdue: float = CALL_OVERDUE_S
+    ) -> str:
+        """Return a token other than `ageing`. If there is none, start or join the connection's one login.
+
+        The login outlives a caller that gives up, so that the next caller does not queue for another password check.
+        """
+        with self._login_mutex:
+            if (token := self._token) is not None and token != ageing:
+                return token
+            if connection.login is None or connection.login.done():
+                connection.login = spawn_for_result("login", partial(self._log_in, connection))
+            login = connection.login
+        return self._router.await_response(connection, login.result, deadline, overdue)
+
+    def _log_in(self, connection: Connection) -> str:
         request = etcd.AuthenticateRequest(name=self._user, password=self._password())
         try:
-            response = connection.call("/etcdserverpb.Auth/Authenticate", request, REQUIRE_LEADER, timeout)
+            reply = connection.call("/etcdserverpb.Auth/Authenticate", request, REQUIRE_LEADER, MAX_ATTEMPT_TIMEOUT_S)
+            token = etcd.AuthenticateResponse.FromString(reply).token
+            self._schedule_token_renewal()
         except grpc.RpcError as error:
+            if is_wrong_password(error) and self._password_path and self._has_logged_in:
+                self._refused_password = request.password
+                message = f"login failed for {self._user!r} with the password in {self._password_path}"
+                raise OutdatedLoginError(f"{message}: {reason_of(error)}") from error
             if error.details() != "etcdserver: authentication is not enabled":
                 raise
-            return ""
-        self._schedule_token_renewal()
-        return etcd.AuthenticateResponse.FromString(response).token
+            token = ""
+
+        self._has_logged_in = True
+        self._refused_password = None
+        with self._login_mutex:
+            self._token = token
+        return token
+
+    def _await_new_password(self, stop: threading.Event, deadline: float = math.inf) -> None:
+        """If the password file was refused, wait for it to change.
+
+        Wait only for a few seconds, since the cluster's password may change instead. Faster retries would occupy the
+        members with checks of a wrong password.
+        """
+        deadline = min(deadline, time.monotonic() + random.uniform(MAX_REJOIN_PAUSE_S / 2, MAX_REJOIN_PAUSE_S))
+        while self._refused_password and time.monotonic() < deadline and not stop.wait(RETRY_PAUSE_S):
+            with suppress(OSError):  # The file may be in the middle of its renewal.
+                if self._password() != self._refused_password:
+                    return
 
     def _schedule_token_renewal(self) -> None:
         self._renew_token_at = time.monotonic() + random.uniform(*_TOKEN_RENEWAL_RANGE_S)
@@ -176,26 +213,20 @@ class Client:
 
     def _renew_token(self) -> None:
         try:
-            self._token = self._retry(self._log_in)
+            self._retry(partial(self._token_after, self._token))
         except ConclaveError as error:
             log.warning("cannot renew the login: %s", error)
 
     def _retry(self, attempt: Callable[[Connection, float], T], timeout: float | None = None) -> T:
-        """Repeat an idempotent attempt at one member after another.
-
-        The attempt gets a connection and a time limit for its calls. The limit is short at first, to leave a silent
-        member quickly. It doubles whenever a call exceeds it, because the call may only be slow.
-        """
+        """Repeat an idempotent attempt at one member after another. The attempt gets a connection and a deadline."""
         self._check_process()
         deadline = time.monotonic() + (self._timeout if timeout is None else timeout)
         pause = RETRY_PAUSE_S / 4
-        limit = ATTEMPT_TIMEOUT_S
         while True:
             connection = self._router.connect(max(deadline - time.monotonic(), ATTEMPT_TIMEOUT_S))
-            time_left = max(deadline - time.monotonic(), ATTEMPT_TIMEOUT_S)
             token = self._token
             try:
-                return attempt(connection, min(limit, time_left))
+                return attempt(connection, max(deadline, time.monotonic() + ATTEMPT_TIMEOUT_S))
             except OSError as error:
                 reason = str(error)
                 self._router.leave(connection)
@@ -207,8 +238,6 @@ class Client:
                         self._token = None
                 elif is_transient(error):
                     self._router.leave(connection)
-                    if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
-                        limit = min(2 * limit, _MAX_ATTEMPT_TIMEOUT_S)
                 else:
                     raise rejection(error) from error
             except ValueError:  # gRPC's error for a closed channel.
@@ -223,8 +252,14 @@ class Client:
         raise ClosedError("the client is closed")
 
     def _call(self, path: str, request: Message, headers: Metadata = ()) -> bytes:
-        def attempt(connection: Connection, limit: float) -> bytes:
-            return connection.call(path, request, self._metadata(connection, limit) + headers, limit)
+        def attempt(connection: Connection, deadline: float) -> bytes:
+            metadata = self._metadata(connection, deadline) + headers
+            limit = min(max(deadline - time.monotonic(), ATTEMPT_TIMEOUT_S), MAX_ATTEMPT_TIMEOUT_S)
+            call = connection.unary(path).future(request.SerializeToString(), timeout=limit, metadata=metadata)
+            try:
+                return self._router.await_response(connection, call.result, math.inf)
+            finally:
+                call.cancel()
 
         return self._retry(attempt)
 
@@ -252,8 +287,3 @@ class Client:
                 continue
             return found, request.revision
         raise UnavailableError(f"compactions interrupted {_MAX_LISTINGS} attempts to list {first!r}")
-
-
-def get(client: Client, key: str | bytes) -> bytes | None:
-    """Return the value of a key, or None if it does not exist."""
-    return next((kv.value for kv in client._range(etcd.RangeRequest(key=client._key(key))).kvs), None)

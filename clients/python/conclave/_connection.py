@@ -2,6 +2,7 @@
 
 import socket
 import threading
+from concurrent.futures import Future
 
 import grpc
 from google.protobuf.message import Message
@@ -11,6 +12,7 @@ from ._threads import spawn
 
 Metadata = tuple[tuple[str, str], ...]
 ATTEMPT_TIMEOUT_S = 2.0
+MAX_ATTEMPT_TIMEOUT_S = 32.0
 REQUIRE_LEADER: Metadata = (("hasleader", "true"),)
 _LOOKUP_WAIT_S = 0.1
 # An encoded grpc.health.v1.HealthCheckResponse.
@@ -81,8 +83,8 @@ class Connection:
     """A channel to one address. The member's certificate must have the name in `authority`."""
 
     def __init__(self, address: str, authority: str, tls: grpc.ChannelCredentials | None) -> None:
-        # Held during a login, so that the client's sessions share one.
-        self.logging_in = threading.Lock()
+        # The latest login, which yields a token.
+        self.login: Future[str] | None = None
         options = [*_CHANNEL_OPTIONS, ("grpc.default_authority", authority)]
         self.channel = grpc.secure_channel(address, tls, options) if tls else grpc.insecure_channel(address, options)
 

@@ -42,6 +42,10 @@ class DeniedError(ConclaveError):
     """A member refused the client's credentials, or the user lacks a permission."""
 
 
+class OutdatedLoginError(DeniedError):
+    """Credentials that have worked were refused, and a later login may succeed."""
+
+
 class AlarmError(ConclaveError):
     """A quota is full or an alarm is active, until an operator clears it."""
 
@@ -76,6 +80,10 @@ def is_stale_token(error: grpc.RpcError) -> bool:
     return _server_code(error) == grpc.StatusCode.UNAUTHENTICATED or reason_of(error).endswith(reasons)
 
 
+def is_wrong_password(error: grpc.RpcError) -> bool:
+    return "authentication failed" in reason_of(error)
+
+
 def is_transient(error: grpc.RpcError) -> bool:
     codes = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
     return _server_code(error) in codes or reason_of(error).endswith(("too many requests", "not supported for learner"))
@@ -85,7 +93,7 @@ def rejection(error: grpc.RpcError) -> ConclaveError:
     """Return the exception for a call that must not be retried."""
     reason = reason_of(error)
     code = _server_code(error)
-    if code == grpc.StatusCode.PERMISSION_DENIED or is_stale_token(error) or "authentication failed" in reason:
+    if code == grpc.StatusCode.PERMISSION_DENIED or is_stale_token(error) or is_wrong_password(error):
         return DeniedError(reason)
     if code.value[0] in ALARM_CODES and "larger than max" not in reason:
         return AlarmError(reason)

@@ -1,18 +1,22 @@
 """Runs a function whenever this process leads an election."""
 
+import asyncio
 import random
+import threading
 import time
 from collections.abc import Callable
-from typing import TypeVar
+from typing import TypeVar, overload
 
-from ._client import RETRY_PAUSE_S, Client
-from ._errors import AlarmError, ConclaveError, LostError, UnavailableError, log
+from ._client import MAX_REJOIN_PAUSE_S, RETRY_PAUSE_S, Client
+from ._errors import AlarmError, ConclaveError, LostError, OutdatedLoginError, UnavailableError, log
 from ._lock import Guard, Lock
 from ._session import Session
+from ._threads import spawn
 
 T = TypeVar("T")
-PASSING_ERRORS = (LostError, UnavailableError, AlarmError)
-_MAX_PAUSE_S = 5.0
+PASSING_ERRORS = (LostError, UnavailableError, AlarmError, OutdatedLoginError)
+# How long the thread that waits for `stop` can outlive its term.
+_STOP_WAIT_S = 1.0
 
 
 class Backoff:
@@ -27,10 +31,39 @@ class Backoff:
         """Log a failure, and return the seconds to wait."""
         log.warning("not leading %r, joining the election again: %s", self._election, error)
         now = time.monotonic()
-        is_repeated = now - self._last_failure < 2 * _MAX_PAUSE_S
-        self._limit = min(2 * self._limit, _MAX_PAUSE_S) if is_repeated else RETRY_PAUSE_S
+        is_repeated = now - self._last_failure < 2 * MAX_REJOIN_PAUSE_S
+        self._limit = min(2 * self._limit, MAX_REJOIN_PAUSE_S) if is_repeated else RETRY_PAUSE_S
+        if isinstance(error, OutdatedLoginError):
+            # Each wrong password costs a member a slow check.
+            self._limit = MAX_REJOIN_PAUSE_S
         self._last_failure = now
         return random.uniform(self._limit / 2, self._limit)
+
+
+@overload
+def lead(
+    client: Client,
+    election: str,
+    work: Callable[[Guard], T],
+    *,
+    value: bytes = b"",
+    ttl: float = 10.0,
+    grace: float | None = None,
+    stop: None = None,
+) -> T: ...
+
+
+@overload
+def lead(
+    client: Client,
+    election: str,
+    work: Callable[[Guard], T],
+    *,
+    value: bytes = b"",
+    ttl: float = 10.0,
+    grace: float | None = None,
+    stop: threading.Event,
+) -> T | None: ...
 
 
 def lead(
@@ -41,19 +74,49 @@ def lead(
     value: bytes = b"",
     ttl: float = 10.0,
     grace: float | None = None,
-) -> T:
+    stop: threading.Event | None = None,
+) -> T | None:
     """Call `work(guard)` in this thread whenever this process leads. It must return soon after `guard.lost` is set.
 
     After a loss, stand by again, through outages of any length. If `work` returns while it leads, resign and return its
-    result. Raise errors that a retry cannot clear, such as a wrong password, a closed client or a bug in `work`.
+    result. Raise errors that a retry cannot clear, such as a wrong first password, a closed client or a bug in `work`.
+
+    When `stop` is set, a standby returns None. A leader's `guard.lost` is set, but it leads, and can write, until
+    `work` has returned.
     """
+    if isinstance(stop, asyncio.Event):
+        raise TypeError("conclave.lead needs a threading.Event; conclave.aio has `lead` for asyncio")
+    stop = stop or threading.Event()
     backoff = Backoff(election)
-    while True:
+    while not stop.is_set():
         try:
             with Session(client, ttl=ttl, grace=grace) as session:
-                guard = Lock(session, election, value=value).acquire()
-                result = work(guard)
-                guard._check_never_lost()
-                return result
+                return _lead_once(Lock(session, election, value=value), work, stop)
         except PASSING_ERRORS as error:
-            time.sleep(backoff.after(error))
+            if not stop.is_set():
+                stop.wait(backoff.after(error))
+    return None
+
+
+def _lead_once(lock: Lock, work: Callable[[Guard], T], stop: threading.Event) -> T | None:
+    entry, _ = lock._prepare(None)
+
+    def pass_on_stop() -> None:
+        while not entry.lost.is_set():
+            if stop.wait(_STOP_WAIT_S):
+                entry.lost.set()
+                entry.settled.set()
+
+    lock._enqueue(entry)
+    spawn("stop", pass_on_stop)
+    entry.settled.wait()
+    if entry.error:
+        raise entry.error
+    if stop.is_set() or not entry.token:
+        return None
+
+    guard = Guard(lock, entry)
+    result = work(guard)
+    if not (stop.is_set() and guard.protected):
+        guard._check_never_lost()
+    return result

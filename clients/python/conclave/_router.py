@@ -19,13 +19,18 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from typing import TypeVar
 
 import grpc
 
-from ._connection import Connection, Endpoint, NotServingError
+from ._connection import MAX_ATTEMPT_TIMEOUT_S, Connection, Endpoint, NotServingError
 from ._errors import ClosedError, UnavailableError
 from ._threads import spawn
 
+T = TypeVar("T")
+# A call is overdue after this time. Its member then has as long again to pass a probe.
+CALL_OVERDUE_S = 1.0
+_POLL_INTERVAL_S = 0.1
 _DIAL_INTERVAL_S = 0.15
 _PATIENCE_S = 1.0
 _FAST_SEARCH_S = 3.0
@@ -81,6 +86,31 @@ class Router:
                 self._mutex.wait(min(deadline, self._next_dial_at) - now)
         raise ClosedError("the client is closed")
 
+    def await_response(
+        self, connection: Connection, poll: Callable[[float], T], deadline: float, overdue: float = CALL_OVERDUE_S
+    ) -> T:
+        """Return the result of `poll`, which waits for the given seconds, and probe the member while that is overdue.
+
+        Raise ConnectionError if the member fails a probe and another connection takes over. A call that waits in a busy
+        member's queue thus keeps its place, where a repetition would start at the back and add to the load.
+        """
+        stuck_at = time.monotonic() + MAX_ATTEMPT_TIMEOUT_S
+        # None during a search.
+        winner: Connection | None = connection
+        while True:
+            wait = min(overdue, max(0, deadline - time.monotonic())) if winner is connection else 0
+            with suppress(TimeoutError, grpc.FutureTimeoutError):
+                return poll(wait)
+            if winner not in (connection, None) or time.monotonic() >= stuck_at:
+                raise ConnectionError("no response")
+            if time.monotonic() >= deadline:
+                raise UnavailableError("no member responded in time: no response")
+
+            if winner is None or self._doubt_if_silent(connection, overdue):
+                winner = None
+                with suppress(UnavailableError):
+                    winner = self.connect(_POLL_INTERVAL_S)
+
     def leave(self, connection: Connection) -> None:
         """Give a connection no new calls, and cancel its watches. Its other calls continue."""
         with self._mutex:
@@ -129,6 +159,17 @@ class Router:
             self._mutex.notify_all()
         for connection in connections:
             connection.channel.close()
+
+    def _doubt_if_silent(self, connection: Connection, timeout: float) -> bool:
+        """Return whether the connection has failed a probe."""
+        sent = time.monotonic()
+        with suppress(ConnectionError):
+            connection.probe(timeout)
+            return False
+        with self._mutex:
+            if connection is self._current:
+                self.doubt_if_chosen_before(sent)
+        return True
 
     def _probe_while_watched(self, connection: Connection) -> None:
         while True:

@@ -8,7 +8,7 @@ from typing import Self, TypedDict, Unpack
 
 from . import _etcd_pb2 as etcd
 from ._client import Client
-from ._errors import ClosedError, ConclaveError, DeniedError, LostError, log
+from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, log
 from ._record import Instance, decode, encode
 from ._session import Session
 from ._threads import Signal, spawn
@@ -103,6 +103,8 @@ class Registration:
             self._session = self._open_session()
         try:
             self._write()
+        except OutdatedLoginError:
+            raise  # This says nothing about the permission for the spare key.
         except DeniedError:
             self._has_used_spare = False
             raise
@@ -143,6 +145,7 @@ class Registration:
             except ConclaveError as error:
                 log.warning("cannot register %r, retrying: %s", self._key, error)
                 self._closed.wait(_RETRY_PAUSE_S)
+                self._client._await_new_password(self._closed)
                 self._wake.set()
 
     def _restore(self) -> None:

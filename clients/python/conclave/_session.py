@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 from contextlib import suppress
+from functools import partial
 from typing import Self
 
 import grpc
@@ -22,7 +23,8 @@ from . import _etcd_pb2 as etcd
 from ._adapter import Adapter
 from ._client import RETRY_PAUSE_S, Client
 from ._connection import ATTEMPT_TIMEOUT_S, Connection
-from ._errors import ClosedError, ConclaveError, DeniedError, LostError, UnavailableError, log
+from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, UnavailableError, log
+from ._router import CALL_OVERDUE_S
 from ._stream import RunStream, Stream
 from ._table import LockTable
 from ._threads import spawn
@@ -59,7 +61,6 @@ class Session:
         self._stream_numbers = itertools.count(1)
         # When the last request that got a status was sent.
         self._last_heard = 0.0
-        self._response_timeout = ATTEMPT_TIMEOUT_S
         self._is_connected = True
         self._is_closed = False
         # Set if the session ended because a member refused the client's credentials or permissions.
@@ -104,18 +105,20 @@ class Session:
     def _is_protected(self) -> bool:
         return self._table.protected and not self._client._is_inherited
 
-    def _open(self, connection: Connection, login_timeout: float) -> Stream:
+    def _open(self, connection: Connection, deadline: float, overdue: float = CALL_OVERDUE_S) -> Stream:
         if self.ended:
             raise LostError("it was closed")
-        metadata = self._client._metadata(connection, login_timeout)
+        metadata = self._client._metadata(connection, deadline, overdue)
+        deadline = max(deadline, time.monotonic() + ATTEMPT_TIMEOUT_S)
         try:
-            return self._start(RunStream(connection, self._table.handle, metadata))
+            return self._start(RunStream(connection, self._table.handle, metadata), deadline, overdue)
         except grpc.RpcError as error:
             if error.code() != grpc.StatusCode.UNIMPLEMENTED:
                 raise
-        return self._start(Adapter(connection, self._table.handle, metadata, has_locked=self._table.last_id > 0))
+        adapter = Adapter(connection, self._table.handle, metadata, has_locked=self._table.last_id > 0)
+        return self._start(adapter, deadline, overdue)
 
-    def _start(self, stream: Stream) -> Stream:
+    def _start(self, stream: Stream, deadline: float, overdue: float) -> Stream:
         request = Open(
             session=self.id,
             stream=next(self._stream_numbers),
@@ -126,23 +129,21 @@ class Session:
             sent = time.monotonic()
             start = StartSession(open=request, process=_this_process())
             self._table.attach(stream, start, keeps_waiters=isinstance(stream, RunStream))
-            self._await_status(stream, sent, self._time_to_respond())
-        except BaseException as error:
-            if isinstance(error, TimeoutError):
-                self._response_timeout = min(self._response_timeout * 1.5, 2 * ATTEMPT_TIMEOUT_S)
+            poll = partial(self._await_status, stream, sent)
+            self._client._router.await_response(stream.connection, poll, deadline, overdue)
+        except BaseException:
             stream.close()
             raise
         return stream
 
     def _time_to_respond(self) -> float:
-        return self._response_timeout + len(self._table) * _ALLOWANCE_PER_LOCK_S
+        return min(self._grace / 4, ATTEMPT_TIMEOUT_S) + len(self._table) * _ALLOWANCE_PER_LOCK_S
 
     def _await_status(self, stream: Stream, sent: float, timeout: float) -> None:
         status = stream.next_status(timeout)
         self.id = status.session
         self._last_heard = sent
         self._is_connected = True
-        self._response_timeout = min(self._grace / 4, ATTEMPT_TIMEOUT_S)
         self._table.extend(sent + status.safe_ms / 1000)
 
     def _keep(self) -> None:
@@ -197,13 +198,17 @@ class Session:
         raise TimeoutError("no response")
 
     def _resume(self) -> Stream:
-        # Unlike a heartbeat, resuming waits for the leader, and its member has just passed a probe.
-        self._response_timeout *= 2
+        reopen = partial(self._open, overdue=self._time_to_respond())
         deadline = self._last_heard + self._ttl
         while True:
             time.sleep(min(RETRY_PAUSE_S, self._grace / 32))
             try:
-                return self._client._retry(self._open, deadline - time.monotonic())
+                return self._client._retry(reopen, deadline - time.monotonic())
+            except OutdatedLoginError as error:
+                log.warning("cannot resume session %x, retrying: %s", self.id, error)
+                self._client._await_new_password(self._table.ended, deadline)
+                if time.monotonic() >= deadline:
+                    raise
             except ConclaveError as error:
                 if isinstance(error, LostError | DeniedError | ClosedError) or time.monotonic() >= deadline:
                     raise

@@ -14,7 +14,16 @@ from dataclasses import dataclass, field
 
 import grpc
 
-from ._errors import ALARM_CODES, AlarmError, CancelledError, ConclaveError, DeniedError, HeldError, LostError
+from ._errors import (
+    ALARM_CODES,
+    AlarmError,
+    CancelledError,
+    ConclaveError,
+    DeniedError,
+    HeldError,
+    LostError,
+    OutdatedLoginError,
+)
 from ._stream import Stream
 from ._threads import Signal
 from .v1.lock_session_pb2 import (
@@ -28,7 +37,12 @@ from .v1.lock_session_pb2 import (
 
 # The size of `last` in a resumed request, beside a second copy of the name.
 _EVENT_BYTES = 128
-_DENIED_CODES = (grpc.StatusCode.PERMISSION_DENIED.value[0], grpc.StatusCode.UNAUTHENTICATED.value[0])
+_ERRORS_BY_CODE: dict[int, type[ConclaveError]] = {
+    grpc.StatusCode.PERMISSION_DENIED.value[0]: DeniedError,
+    # The password has changed since the session was opened.
+    grpc.StatusCode.UNAUTHENTICATED.value[0]: OutdatedLoginError,
+    **dict.fromkeys(ALARM_CODES, AlarmError),
+}
 
 
 @dataclass(eq=False)
@@ -206,10 +220,8 @@ class LockTable:
 
         if event.state == LockEvent.BUSY:
             entry.stop(HeldError, "is held by another client")
-        elif event.state == LockEvent.REJECTED and event.code in ALARM_CODES:
-            entry.stop(AlarmError, f"was refused: {event.message}")
         elif event.state == LockEvent.REJECTED:
-            entry.stop(DeniedError if event.code in _DENIED_CODES else ConclaveError, f"was refused: {event.message}")
+            entry.stop(_ERRORS_BY_CODE.get(event.code, ConclaveError), f"was refused: {event.message}")
         else:
             entry.stop(LostError, "was lost: its key was deleted")
         self._remove(entry)

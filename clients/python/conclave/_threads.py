@@ -2,12 +2,30 @@
 
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TypeVar
+
+T = TypeVar("T")
 
 
 def spawn(name: str, task: Callable[[], object]) -> threading.Thread:
     thread = threading.Thread(target=task, name=f"conclave-{name}", daemon=True)
     thread.start()
     return thread
+
+
+def spawn_for_result(name: str, task: Callable[[], T]) -> Future[T]:
+    """Unlike an executor's thread, this one does not delay the end of the program."""
+    outcome: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            outcome.set_result(task())
+        except Exception as error:  # noqa: BLE001 (the future passes it on)
+            outcome.set_exception(error)
+
+    spawn(name, run)
+    return outcome
 
 
 class Signal(threading.Event):

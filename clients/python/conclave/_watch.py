@@ -10,13 +10,14 @@ import time
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Generic, Self, TypeVar
 
 import grpc
 
 from ._client import Client
 from ._connection import Connection
-from ._errors import ConclaveError, UnavailableError, log
+from ._errors import ConclaveError, OutdatedLoginError, UnavailableError, log
 from ._threads import Signal, spawn
 from .v1.watch_pb2 import Event, KeyValue, WatchCreate, WatchCreateRequest, WatchRequest, WatchResponse
 
@@ -50,6 +51,9 @@ class Mirror:
         while not self.closed.is_set():
             try:
                 self._read_and_follow()
+            except OutdatedLoginError as error:
+                log.warning("cannot watch %r, retrying: %s", self._first, error)
+                self.client._await_new_password(self.closed)
             except ConclaveError as error:
                 if self.kvs is None or not isinstance(error, UnavailableError):
                     self.error = error
@@ -63,15 +67,16 @@ class Mirror:
         # Watch only once (`timeout=0`), because a new watch needs a new listing. `_retry` still switches to another
         # member after a failure. An error can be ignored here: if its cause lasts, the next listing raises it.
         with suppress(ConclaveError):
-            self.client._retry(lambda connection, _: self._follow(connection, kvs, revision), timeout=0)
+            self.client._retry(partial(self._follow, kvs, revision), timeout=0)
 
-    def _follow(self, connection: Connection, kvs: list[KeyValue], revision: int) -> None:
+    def _follow(self, kvs: list[KeyValue], revision: int, connection: Connection, login_deadline: float) -> None:
+        metadata = self.client._metadata(connection, login_deadline)
         by_key = {kv.key: kv for kv in kvs}
         create = WatchCreateRequest(key=self._first, range_end=self._end, start_revision=revision + 1)
         watch = connection.channel.stream_stream(
             "/conclave.v1.Watch/Watch", WatchRequest.SerializeToString, WatchResponse.FromString
         )
-        call = watch(iter([WatchRequest(create=WatchCreate(watch=create))]), metadata=self.client._metadata(connection))
+        call = watch(iter([WatchRequest(create=WatchCreate(watch=create))]), metadata=metadata)
         self._cancel = call.cancel
         try:
             with self.client._router.watching(connection, call.cancel):

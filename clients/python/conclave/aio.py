@@ -7,13 +7,14 @@ Heartbeats run in a thread, so a busy event loop costs no lock. Waiting for a lo
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
-from typing import Any, Generic, Self, TypeVar, Unpack
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from typing import Any, Generic, Self, TypeVar, Unpack, overload
 from weakref import WeakKeyDictionary
 
-from . import _client, _lock, _service, _session, _watch
+from . import _client, _keys, _lock, _service, _session, _watch
+from ._errors import log
 from ._lead import PASSING_ERRORS, Backoff
 from ._lock_base import Changes, LockBase
 from ._record import Instance
@@ -27,12 +28,17 @@ __all__ = [
     "Registration",
     "Session",
     "Watch",
+    "delete",
     "get",
+    "get_prefix",
     "instances",
     "lead",
     "leader",
+    "put",
+    "watch",
     "watch_instances",
     "watch_leader",
+    "watch_prefix",
 ]
 
 T = TypeVar("T")
@@ -266,7 +272,58 @@ class Watch(Generic[T]):
 
 async def get(client: _client.Client, key: str | bytes) -> bytes | None:
     """See `conclave.get`."""
-    return await asyncio.to_thread(_client.get, client, key)
+    return await asyncio.to_thread(_keys.get, client, key)
+
+
+async def get_prefix(client: _client.Client, prefix: str | bytes) -> dict[bytes, bytes]:
+    """See `conclave.get_prefix`."""
+    return await asyncio.to_thread(_keys.get_prefix, client, prefix)
+
+
+async def put(client: _client.Client, key: str | bytes, value: str | bytes) -> None:
+    """See `conclave.put`. A cancelled write may still be applied."""
+    await asyncio.to_thread(_keys.put, client, key, value)
+
+
+async def delete(client: _client.Client, key: str | bytes) -> None:
+    """See `conclave.delete`. A cancelled deletion may still be applied."""
+    await asyncio.to_thread(_keys.delete, client, key)
+
+
+def watch(client: _client.Client, key: str | bytes) -> Watch[bytes | None]:
+    """Follow the result of `get`."""
+    return Watch(_keys.watch(client, key))
+
+
+def watch_prefix(client: _client.Client, prefix: str | bytes) -> Watch[dict[bytes, bytes]]:
+    """Follow the result of `get_prefix`."""
+    return Watch(_keys.watch_prefix(client, prefix))
+
+
+@overload
+async def lead(
+    client: _client.Client,
+    election: str,
+    work: Callable[[Guard], Awaitable[T]],
+    *,
+    value: bytes = b"",
+    ttl: float = 10.0,
+    grace: float | None = None,
+    stop: None = None,
+) -> T: ...
+
+
+@overload
+async def lead(
+    client: _client.Client,
+    election: str,
+    work: Callable[[Guard], Awaitable[T]],
+    *,
+    value: bytes = b"",
+    ttl: float = 10.0,
+    grace: float | None = None,
+    stop: asyncio.Event,
+) -> T | None: ...
 
 
 async def lead(
@@ -277,34 +334,85 @@ async def lead(
     value: bytes = b"",
     ttl: float = 10.0,
     grace: float | None = None,
-) -> T:
-    """See `conclave.lead`. A loss cancels `work`. So does cancelling this call, which resigns once `work` has ended."""
+    stop: asyncio.Event | None = None,
+) -> T | None:
+    """See `conclave.lead`. A loss cancels `work`. So does cancelling this call, which resigns once `work` has ended.
+
+    `stop` only sets `guard.lost`, and lets `work` finish. Cancelling would not end a step that runs in a thread.
+    """
+    if not isinstance(stop, asyncio.Event | None):
+        raise TypeError("conclave.aio.lead needs an asyncio.Event")
+    stop = stop or asyncio.Event()
     backoff = Backoff(election)
-    while True:
+    pause = 0.0
+    while not stop.is_set():
         try:
-            async with Session(client, ttl=ttl, grace=grace) as session:
-                return await _run_until_lost(work, await Lock(session, election, value=value).acquire())
+            async with AsyncExitStack() as term:
+                async with _until(stop):
+                    await asyncio.sleep(pause)
+                    session = await term.enter_async_context(Session(client, ttl=ttl, grace=grace))
+                    guard = await Lock(session, election, value=value).acquire()
+                return await _run_until_lost(work, guard, stop)
+        except _InterruptedError:
+            break
         except PASSING_ERRORS as error:
-            await asyncio.sleep(backoff.after(error))
+            if not stop.is_set():
+                pause = backoff.after(error)
+        except Exception as error:
+            # In a background task, the exception would stay unseen until the program ends.
+            log.error("left the election %r: %r", election, error)
+            raise
+    return None
 
 
-async def _run_until_lost(work: Callable[[Guard], Awaitable[T]], guard: Guard) -> T:
-    # A timeout cancels the work in the caller's own task, and tells that from a cancellation of the caller.
-    term = asyncio.timeout(None)
+class _InterruptedError(Exception):
+    """The event of `_until` was set."""
 
-    async def end_term() -> None:
-        await guard.lost.wait()
-        term.reschedule(0)
 
-    watcher = asyncio.create_task(end_term())
+@contextmanager
+def _when_set(event: asyncio.Event, action: Callable[[], object]) -> Iterator[None]:
+    """Call `action` if `event` is set during the block."""
+
+    async def wait_and_act() -> None:
+        await event.wait()
+        action()
+
+    waiter = asyncio.create_task(wait_and_act())
     try:
-        async with term:
-            result = await work(guard)
+        yield
+    finally:
+        waiter.cancel()
+
+
+@asynccontextmanager
+async def _until(event: asyncio.Event) -> AsyncIterator[None]:
+    """Cancel the block when `event` is set, and raise _InterruptedError."""
+    # A timeout cancels the block in the caller's own task, and tells that from a cancellation of the caller.
+    limit = asyncio.timeout(None)
+    try:
+        async with limit:
+            with _when_set(event, lambda: limit.reschedule(0)):
+                yield
     except TimeoutError:
+        if not limit.expired():
+            raise
+        raise _InterruptedError from None
+
+
+async def _run_until_lost(work: Callable[[Guard], Awaitable[T]], guard: Guard, stop: asyncio.Event) -> T:
+    # Unlike `guard.lost`, this event ignores `stop`.
+    lapsed = asyncio.Event()
+    _forward(guard._lost_signal(), lapsed)
+
+    # A busy event loop may have delayed the news of the grant.
+    guard._check_never_lost()
+    try:
+        async with _until(lapsed):
+            with _when_set(stop, guard.lost.set):
+                result = await work(guard)
+    except (_InterruptedError, TimeoutError):
         guard._check_never_lost()
         raise
-    finally:
-        watcher.cancel()
     guard._check_never_lost()
     return result
 

@@ -11,6 +11,7 @@ import threading
 import time
 import unittest
 import uuid
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from contextvars import copy_context
@@ -26,6 +27,7 @@ from conclave import (
     CancelledError,
     Client,
     ConclaveError,
+    DeniedError,
     Guard,
     HeldError,
     Instance,
@@ -36,19 +38,22 @@ from conclave import (
     UnavailableError,
     Watch,
     aio,
+    delete,
     get,
+    get_prefix,
     instances,
     lead,
     leader,
+    put,
     watch_instances,
     watch_leader,
+    watch_prefix,
 )
 from conclave._adapter import Adapter
-from conclave._connection import Connection, Endpoint
-from conclave._errors import DeniedError
+from conclave._connection import Endpoint
 from conclave._etcd_pb2 import LeaseTimeToLiveResponse
 from conclave._record import encode
-from conclave.v1.lock_session_pb2 import AcquireLock, LockEvent
+from conclave.v1.lock_session_pb2 import AcquireLock, LockEvent, LockSessionResponse
 
 ENDPOINTS = os.environ["CONCLAVE_ENDPOINTS"]
 RECORDS = json.loads((Path(__file__).parents[2] / "records.json").read_bytes())
@@ -406,6 +411,51 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(leaders_at_clean_up, [None, b"one"])
         self.assertIsNone(leader(self.client, "lock"))
 
+    def test_a_stopped_leader_can_write_until_its_work_returns(self) -> None:
+        stop = threading.Event()
+
+        def work(guard: Guard) -> str:
+            stop.set()
+            self.assertTrue(guard.lost.wait(TIMEOUT_S))
+            guard.put("checkpoint", "7")
+            return "saved"
+
+        self.assertEqual(lead(self.client, "lock", work, ttl=60, stop=stop), "saved")
+        self.assertIsNone(lead(self.client, "lock", work, stop=stop))
+        self.assertRaises(TypeError, lead, self.client, "lock", work, stop=asyncio.Event())
+
+    async def test_a_stopped_async_leader_is_still_cancelled_by_a_loss(self) -> None:
+        stop = asyncio.Event()
+
+        async def work(guard: aio.Guard) -> None:
+            stop.set()
+            await guard.lost.wait()
+            await guard.write({guard.key: None, b"checkpoint": "7"})
+            await asyncio.Event().wait()
+
+        self.assertIsNone(await asyncio.wait_for(aio.lead(self.client, "lock", work, ttl=60, stop=stop), TIMEOUT_S))
+        self.assertEqual(get(self.client, "checkpoint"), b"7")
+
+    def test_a_prefix_has_exactly_its_keys(self) -> None:
+        for key in b"a", b"a\xff\xff", b"b":
+            put(self.client, key, "1")
+        self.assertEqual(list(get_prefix(self.client, "")), [b"a", b"a\xff\xff", b"b", self.writer.key])
+        with watch_prefix(self.client, b"a\xff") as values:
+            self.assertEqual(values.next(TIMEOUT_S), {b"a\xff\xff": b"1"})
+            delete(self.client, b"a\xff\xff")
+            self.assertEqual(values.next(TIMEOUT_S), {})
+        self.assertRaisesRegex(TypeError, "not int", put, self.client, "a", 1)
+        self.assertRaisesRegex(ValueError, "empty", delete, self.client, "")
+
+    async def test_a_watch_tells_an_empty_value_from_a_deleted_key(self) -> None:
+        async with asyncio.timeout(TIMEOUT_S), aio.watch(self.client, "key") as values:
+            self.assertIsNone(await anext(values))
+            await aio.put(self.client, "key", "")
+            self.assertEqual(await anext(values), b"")
+            self.assertEqual(await aio.get_prefix(self.client, "k"), {b"key": b""})
+            await aio.delete(self.client, "key")
+            self.assertIsNone(await anext(values))
+
     def test_records_are_validated_and_read_field_by_field(self) -> None:
         for address in RECORDS["valid_addresses"]:
             self.assertEqual(json.loads(encode(Instance(address)))["Addr"], address)
@@ -580,42 +630,86 @@ class FailoverTest(unittest.TestCase):
             file.write_bytes("\ufeffsecret\r\n".encode())
             self.assertIsNone(get(client, "absent"))
 
+    def test_a_session_and_a_watch_wait_for_a_new_password(self) -> None:
+        file = Path(self.enterContext(TemporaryDirectory())) / "password"
+        file.write_text("secret")
+        client = self.enterContext(Client(ENDPOINTS, user="root", password_file=file, timeout=TIMEOUT_S))
+        session = self.enterContext(Session(client, ttl=60))
+        name = uuid.uuid4().hex
 
-class DeadlineError(grpc.RpcError):
-    def code(self) -> grpc.StatusCode:
-        return grpc.StatusCode.DEADLINE_EXCEEDED
+        file.write_text("outdated")
+        client._token = None
+        with self.assertLogs("conclave") as logs:
+            session._stream.close()
+            leaders = self.enterContext(watch_leader(client, name))
+            deadline = time.monotonic() + TIMEOUT_S
+            while not all(text in str(logs.output) for text in ("cannot resume", "cannot watch", "login failed")):
+                self.assertLess(time.monotonic(), deadline)
+                time.sleep(0.05)
+        self.assertRaisesRegex(DeniedError, "authentication failed", get, client, name)
 
-    def details(self) -> str:
-        return "too slow"
+        file.write_text("secret")
+        self.assertIsNone(leaders.next(TIMEOUT_S))
+        with Lock(session, name, value=b"new"):
+            self.assertEqual(leaders.next(TIMEOUT_S), b"new")
 
 
-class EtcdProxyError(grpc.RpcError):
-    def code(self) -> grpc.StatusCode:
-        return grpc.StatusCode.UNKNOWN
+class ScriptedMember(grpc.GenericRpcHandler):
+    """Passes probes, and calls `respond` before it gives any other call an empty response."""
 
-    def details(self) -> str:
-        return f"etcdserver: {self.args[0]}"
+    def __init__(self, respond: Callable[[str, grpc.ServicerContext], None]) -> None:
+        self._respond = respond
+
+    def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler:
+        method = details.method.rpartition("/")[2]
+
+        def serve(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
+            if method != "Check":
+                self._respond(method, context)
+            status = LockSessionResponse(status={"session": 1, "safe_ms": 30_000})
+            for _ in requests:
+                yield status.SerializeToString() if method == "Run" else b""
+
+        return grpc.stream_stream_rpc_method_handler(serve)
 
 
 class RetryTest(unittest.TestCase):
-    def client_of(self, call: Mock) -> Client:
-        client = self.enterContext(Client(ENDPOINTS, user="root", timeout=TIMEOUT_S))
-        with patch("grpc.insecure_channel", return_value=Mock(unary_unary=lambda _: call)):
-            client._router.connect = Mock(return_value=Connection("member:1", "member:1", None))
-        return client
+    def client_of(self, respond: Callable[[str, grpc.ServicerContext], None], timeout: float = TIMEOUT_S) -> Client:
+        server = grpc.server(ThreadPoolExecutor(8), [ScriptedMember(respond)])
+        port = server.add_insecure_port("127.0.0.1:0")
+        server.start()
+        self.addCleanup(server.stop, None)
+        return self.enterContext(Client(f"127.0.0.1:{port}", user="root", timeout=timeout))
 
     def test_errors_keep_their_meaning_behind_etcds_proxy(self) -> None:
-        login = b""
-        expired, election, denial = map(EtcdProxyError, ["invalid auth token", "leader changed", "permission denied"])
-        call = Mock(side_effect=[login, expired, login, election, denial])
-        client = self.client_of(call)
-        self.assertRaisesRegex(DeniedError, "permission denied", get, client, "key")
+        errors = iter(["invalid auth token", "leader changed", "permission denied"])
 
-    def test_a_slow_login_and_a_slow_read_get_more_time(self) -> None:
-        call = Mock(side_effect=[DeadlineError(), b"", DeadlineError(), b""])
-        client = self.client_of(call)
+        def respond(method: str, context: grpc.ServicerContext) -> None:
+            if method == "Range":
+                context.abort(grpc.StatusCode.UNKNOWN, f"etcdserver: {next(errors)}")
+
+        self.assertRaisesRegex(DeniedError, "permission denied", get, self.client_of(respond), "key")
+
+    def test_slow_work_is_queued_once(self) -> None:
+        respond = Mock(side_effect=lambda method, _: time.sleep(0 if method == "LeaseRevoke" else 3))
+        client = self.client_of(respond)
+        with ThreadPoolExecutor() as pool:
+            write = pool.submit(put, client, "key", "")
+            Session(client, ttl=60).close()
+            write.result()
+        methods = [call.args[0] for call in respond.call_args_list]
+        self.assertCountEqual(methods, ["Authenticate", "Run", "Txn", "LeaseRevoke"])
+
+    def test_a_login_outlives_an_impatient_caller(self) -> None:
+        proceed = threading.Event()
+        respond = Mock(side_effect=lambda *_: proceed.wait(TIMEOUT_S))
+        client = self.client_of(respond, timeout=0)
+        self.assertRaises(UnavailableError, get, client, "key")
+
+        proceed.set()
+        client._timeout = TIMEOUT_S
         self.assertIsNone(get(client, "key"))
-        self.assertEqual([each.kwargs["timeout"] for each in call.call_args_list], [2, 4, 4, 8])
+        self.assertEqual([call.args[0] for call in respond.call_args_list], ["Authenticate", "Range"])
 
 
 class BusyError(grpc.RpcError):

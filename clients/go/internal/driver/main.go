@@ -85,6 +85,11 @@ func contend(session *conclave.Session, name, path string) {
 }
 
 func main() {
+	if os.Args[1] == "lead" {
+		lead(os.Args[2], os.Args[3], os.Args[4])
+		return
+	}
+
 	ctx := context.Background()
 	config := clientv3.Config{Endpoints: strings.Split(os.Args[1], ","), Username: os.Args[2], Password: os.Args[3], Logger: zap.NewNop()}
 	options := conclave.Options{Namespace: os.Args[4], TTL: must(time.ParseDuration(os.Args[5] + "s"))}
