@@ -6,6 +6,7 @@
 #   scripts/clients.sh current                 the same for the checkout, once, in the cache; prints the directory
 #   scripts/clients.sh examples DIR HOST:PORT  after `build DIR`, run the examples of the guides and the packages
 #   scripts/clients.sh released DIR HOST:PORT  after `build DIR`, run the examples of each release on today's packages
+#   scripts/clients.sh testing DIR CONCLAVE    after `build DIR`, run the Go and Python tests of the testing guide
 #   scripts/clients.sh java DIR                generate Java stubs and compile them into DIR, beside jetcd
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -46,6 +47,19 @@ build_go() {
   "$go" -C "$1/source/go" test -trimpath -ldflags=-s -vet=off -c -o "$1/go-tests"
 }
 
+# Prints the testing guide's code in the language $1.
+testing_guide() {
+  awk -v language="$1" '/^```/ { is_wanted = substr($0, 4) == language; next } is_wanted' docs/clients/testing.md
+}
+
+build_testing_guide() {
+  mkdir -p "$1/source/go/guide" "$1/guide"
+  testing_guide go >"$1/source/go/guide/ledger_test.go"
+  "$go" -C "$1/source/go" test -trimpath -ldflags=-s -vet=off -c -o "$1/guide/go-test" ./guide
+  testing_guide python >"$1/guide/test_ledger.py"
+  pip_install --no-compile --upgrade --target "$1/pytest" 'pytest==8.*'
+}
+
 case ${1:-} in
   generate)
     pip_install "$generator"
@@ -67,6 +81,7 @@ case ${1:-} in
     else
       cp -RT clients "$out/source"
       "$go" -C "$out/source/go" build -trimpath -o "$out/go-driver" ./internal/driver
+      build_testing_guide "$out"
       for archive in clients/released/*.tar.gz; do
         build_released "$archive" "$out/released/$(basename "$archive" .tar.gz)"
       done
@@ -77,6 +92,8 @@ case ${1:-} in
   current)
     digest=$({
       python3 --version
+      testing_guide go
+      testing_guide python
       find scripts/clients.sh clients \( -name __pycache__ -o -name '.*' \) -prune -o -type f -exec sha256sum {} + | LC_ALL=C sort
     } | sha256sum | cut -c1-16)
     out=$(dirname "$tools")/client-packages-$digest
@@ -124,6 +141,12 @@ case ${1:-} in
       PYTHONPATH=$out/python takes_turns python3 "$release/source/python/examples/holder.py" "$endpoint" "python-${release##*/}"
     done
     ;;
+  testing)
+    out=$(realpath "${2:?testing needs a directory}")
+    PATH=$(dirname "${3:?testing needs the path of conclave}"):$PATH
+    "$out/guide/go-test" -test.timeout=2m
+    PYTHONPATH=$out/python:$out/pytest timeout 120 python3 -m pytest -q -p no:cacheprovider "$out/guide"
+    ;;
   java)
     out=$(realpath "${2:?java needs a directory}")
     guide=$(scripts/foreign.sh guide-java)
@@ -139,7 +162,7 @@ case ${1:-} in
     javac -J-XX:TieredStopAtLevel=1 -cp "$out/lib/*" -d "$out" "$out"/dev/conclave/v1/*.java tests/foreign/java/GeneratedStubs.java
     ;;
   *)
-    sed -n '2,9s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,10s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac
