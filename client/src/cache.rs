@@ -24,7 +24,7 @@ use crate::{Changes, Client, Error, Keys, Listing, Watcher, kv::size, locked};
 /// Interval between progress requests while a caller waits for a revision. They must be repeated, because a
 /// member ignores them while the watcher lags.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
-/// Delay before retrying a failed range read.
+/// Delay before retrying a failed watch or range read.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +45,8 @@ pub struct Cache {
     shared: Arc<Shared>,
     _stop_on_drop: Arc<oneshot::Sender<()>>,
 }
+
+debug_fields!(Cache { keys: shared.keys });
 
 struct Shared {
     client: Client,
@@ -117,6 +119,7 @@ impl Cache {
         tokio::spawn(async move {
             tokio::select! {
                 error = task.follow() => {
+                    tracing::error!(keys = ?task.keys, %error, "cache stopped updating");
                     locked(&task.data).failed = Some(error);
                     task.changed.send_replace(());
                 }
@@ -223,6 +226,8 @@ pub struct ChangeListener {
     seen: i64,
 }
 
+debug_fields!(ChangeListener { cache: cache });
+
 impl ChangeListener {
     /// Waits until a key has changed since the previous call.
     ///
@@ -266,8 +271,11 @@ impl Shared {
                         Ok(()) => break,
                         Err(error) => return error,
                     },
-                    Err(error) if is_permanent(&error) => return error,
-                    Err(error) => tracing::warn!(%error, "cache watch failed; retrying"),
+                    Err(error) if self.is_permanent(&error) => return error,
+                    Err(error) => {
+                        tracing::warn!(%error, "cache watch failed; retrying");
+                        tokio::time::sleep(RETRY_DELAY).await;
+                    }
                 }
                 self.changed.send_replace(());
             }
@@ -307,17 +315,18 @@ impl Shared {
                     self.changed.send_replace(());
                     return Ok(());
                 }
-                Err(error) if is_permanent(&error) => return Err(error),
+                Err(error) if self.is_permanent(&error) => return Err(error),
                 Err(error) => tracing::warn!(%error, "cache cannot read its range; retrying"),
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
-}
 
-/// Returns whether a retry would fail the same way.
-fn is_permanent(error: &Error) -> bool {
-    matches!(error, Error::Refused { .. } | Error::Login(_) | Error::TooLarge { .. })
+    /// Returns whether a retry would fail the same way.
+    fn is_permanent(&self, error: &Error) -> bool {
+        matches!(error, Error::Refused { .. } | Error::Login(_) | Error::TooLarge { .. })
+            && !self.client.should_retry(error)
+    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //! | Outcome | Next step |
 //! |---|---|
 //! | `Rejected` | Return the error |
-//! | `Unauthenticated` | Log in again and retry, but only once |
+//! | `Unauthenticated` | Log in again and retry, but not twice in a row |
 //! | `NotDone` | Retry at the next member |
 //! | `Lost` | Retry at the next member if the caller's [`Repeat`] allows it, because the request may have been applied |
 //!
@@ -153,6 +153,8 @@ impl Client {
             }
 
             *retried = true;
+            // The next member may have restarted, and so forgotten even the new token.
+            has_renewed_token = false;
             if timeout_at(until, tokio::time::sleep(pause)).await.is_err() {
                 return Err(Error::Deadline);
             }
@@ -410,10 +412,11 @@ mod tests {
         let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
         let endpoints = || vec![crate::Endpoint::parse("http://a:1").expect("an endpoint")];
         let options = || crate::Options::new(["http://a:1"]);
-        let traced = Client::new(options().trace(move || Some(parent.to_owned())), endpoints()).request(());
+        let runtime = || crate::background::runtime().expect("a thread");
+        let traced = Client::new(options().trace(move || Some(parent.to_owned())), endpoints(), runtime()).request(());
         assert_eq!(traced.metadata().get("traceparent").map(|value| value.as_bytes()), Some(parent.as_bytes()));
         for trace in [None, Some("\n")] {
-            let client = Client::new(options().trace(move || trace.map(str::to_owned)), endpoints());
+            let client = Client::new(options().trace(move || trace.map(str::to_owned)), endpoints(), runtime());
             assert!(client.request(()).metadata().get("traceparent").is_none(), "{trace:?}");
         }
     }

@@ -54,7 +54,7 @@ impl Default for TransportOptions {
         Self {
             tls: None,
             dial_timeout: Duration::from_secs(2),
-            // gRPC servers treat more frequent pings as abuse.
+            // etcd treats much more frequent pings as abuse.
             keepalive: (Duration::from_secs(10), Duration::from_secs(3)),
         }
     }

@@ -1,22 +1,24 @@
 //! Leader election.
 
-use std::future::Future;
+use std::future::{Future, pending};
 
 use bytes::Bytes;
 use conclave_proto::{
     etcdserverpb::PutRequest,
     v3electionpb::{LeaderRequest, LeaderResponse},
 };
+use tokio::sync::watch;
 
 use crate::{
     Client, Error, Get, Guard, KeyValue, Keys, Session, SortTarget,
     call::{AttemptOutcome, classify},
     link::MonitoredStream,
     lock::Mutex,
+    store::{cancel_on, either},
 };
 
 /// A leader election. etcd clients that campaign under the same name share its queue.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Election {
     session: Session,
     name: String,
@@ -26,7 +28,11 @@ pub struct Election {
 #[must_use = "dropping this resigns the leadership"]
 pub struct Leader {
     guard: Guard,
+    /// A [`LeaderLatch`](crate::LeaderLatch) closes this channel to ask the work to stop.
+    pub(crate) stop: Option<watch::Receiver<()>>,
 }
+
+debug_fields!(Leader { guard: guard });
 
 impl Election {
     pub(crate) fn new(session: &Session, name: String) -> Self {
@@ -39,7 +45,7 @@ impl Election {
     /// Same as [`Mutex::lock`].
     pub async fn campaign(&self, value: impl Into<Bytes>) -> Result<Leader, Error> {
         let guard = Mutex::new(&self.session, self.name.clone()).lock_with(value.into()).await?;
-        Ok(Leader { guard })
+        Ok(Leader { guard, stop: None })
     }
 
     /// Follows the values of the current and future leaders.
@@ -101,13 +107,33 @@ impl Leader {
     /// Runs `work`, cancelling it (at its next await) before another candidate can become leader.
     ///
     /// # Errors
-    /// [`Error::SessionLost`] if the work was cancelled.
+    /// [`Error::SessionLost`] if the work was cancelled, or the protection lapsed before it returned.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
-        tokio::select! {
-            biased;
-            () = self.guard.unprotected() => Err(Error::SessionLost),
-            done = work => Ok(done),
-        }
+        let session = self.guard.session();
+        let period = session.protected_period();
+        let done = cancel_on(self.guard.unprotected(), work).await;
+
+        // Work that blocks cannot be cancelled. It may also have returned early because of a lapse that is over by now.
+        let stayed_protected = self.guard.is_protected() && session.protected_period() == period;
+        done.filter(|_| stayed_protected).ok_or(Error::SessionLost)
+    }
+
+    /// Returns whether the work should return: the candidate was [asked to stop](Client::lead_until) or dropped, or the
+    /// leadership may be lost. Blocking work should check this between its steps.
+    #[must_use]
+    pub fn should_stop(&self) -> bool {
+        self.stop.as_ref().is_some_and(|stop| stop.has_changed().is_err()) || !self.guard.is_protected()
+    }
+
+    /// Completes when the work [should stop](Self::should_stop).
+    pub async fn stop_requested(&self) {
+        let requested = async {
+            match self.stop.clone() {
+                Some(mut stop) => stop.changed().await,
+                None => pending().await,
+            }
+        };
+        either(requested, self.guard.unprotected()).await;
     }
 
     /// Gives up leadership.
@@ -127,6 +153,8 @@ pub struct Observer {
     /// The leader's key when its value was last returned.
     last: Option<KeyValue>,
 }
+
+debug_fields!(Observer { name: name });
 
 impl Observer {
     /// Returns the current leader's value, then each change. Never returns an older state after a newer one,

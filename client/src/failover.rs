@@ -60,6 +60,10 @@ async fn wait_to_probe(interval: Duration) {
     }
 }
 
+pub(crate) async fn wait_for_first_probe() {
+    wait_to_probe(FIRST_PROBE).await;
+}
+
 async fn probe(channel: &Channel, limit: Duration) -> Health {
     let mut request = Request::new(HealthCheckRequest::default());
     // Makes a member without a leader fail the request.
@@ -82,6 +86,8 @@ pub struct Route {
     transport: TransportOptions,
     pub(crate) endpoints: Vec<Endpoint>,
 }
+
+debug_fields!(Route { endpoints: endpoints });
 
 impl Route {
     #[must_use]
@@ -127,6 +133,8 @@ pub struct Connection {
     healthy_at: Mutex<Option<Instant>>,
 }
 
+debug_fields!(Connection { index: index });
+
 impl Connection {
     fn new(route: Arc<Route>, index: usize, channel: Channel, activity: Arc<Activity>) -> Arc<Self> {
         Arc::new(Self {
@@ -168,13 +176,18 @@ impl Connection {
 
     /// Returns a replacement once this member is unhealthy. Run it beside a request that is safe to repeat.
     pub async fn request_failover(&self) -> Arc<Self> {
+        wait_for_first_probe().await;
+        // Boxed, so that the future of every request stays small.
+        Box::pin(self.probe_until_replaced()).await
+    }
+
+    pub(crate) async fn probe_until_replaced(&self) -> Arc<Self> {
         let started = Instant::now();
         loop {
-            wait_to_probe((started.elapsed() / 4).clamp(FIRST_PROBE, MAX_PROBE_INTERVAL)).await;
-            // Boxed, so that the future of every request stays small.
-            if let Some(found) = Box::pin(self.replacement_if_unhealthy()).await {
+            if let Some(found) = self.replacement_if_unhealthy().await {
                 return found;
             }
+            wait_to_probe((started.elapsed() / 4).clamp(FIRST_PROBE, MAX_PROBE_INTERVAL)).await;
         }
     }
 

@@ -52,7 +52,7 @@ impl Flag {
 }
 
 /// A service's feature flags. Stored as a [`Config`], with the same costs, history and failure modes.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Flags {
     client: Client,
     config: Config<BTreeMap<String, Flag>>,

@@ -14,6 +14,19 @@ use crate::{Client, Error, Session, call::Repeat, store::until_lost};
 /// Keys per page of a listing.
 const PAGE: i64 = 1_000;
 
+/// Copies a borrowed key or value, for any method that takes `impl Into<Bytes>`.
+///
+/// ```no_run
+/// # use conclave_client::{Client, Error, copied};
+/// # async fn run(client: &Client, key: &str) -> Result<(), Error> {
+/// client.get(copied(key)).await?;
+/// # Ok(()) }
+/// ```
+#[must_use]
+pub fn copied(borrowed: &(impl AsRef<[u8]> + ?Sized)) -> Bytes {
+    Bytes::copy_from_slice(borrowed.as_ref())
+}
+
 /// A key or key range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys {
@@ -62,7 +75,7 @@ pub struct Listing {
 }
 
 impl Client {
-    /// Reads a key. The read is linearizable.
+    /// Reads a key. The read is linearizable. Pass a borrowed key through [`copied`].
     ///
     /// # Errors
     /// Fails if the request fails.

@@ -17,7 +17,7 @@
 //!
 //! | Recipe | Guarantee | Cost |
 //! |---|---|---|
-//! | [`Session`] | Its keys are deleted soon after its process dies, and do not expire while it reports [`State::Alive`] | A heartbeat every 200 ms |
+//! | [`Session`] | Its keys are deleted soon after its process dies, and do not expire while it reports [`State::Alive`] | A heartbeat about every 400 ms |
 //! | [`Mutex`], [`RwLock`], [`Semaphore`] | Granted in order of arrival, with rising fencing tokens | One write to acquire, one to release, and a read per second and session while held |
 //! | [`Election`], [`LeaderLatch`] | A mutex whose holder every client can observe | The same |
 //! | [`Mutexes`] | Several mutexes, all or none, without deadlock | The same for each |
@@ -36,10 +36,20 @@
 //! A read is retried at another member. A write is retried with an idempotency key, so Conclave applies it once. etcd has no such keys: there,
 //! a write whose response is lost fails with [`Error::Unknown`]. [`Client::with_session`] restarts work whose session was lost.
 //!
+//! # Runtime
+//! Calls need a tokio runtime with timers. Connections and heartbeats run on one background thread per process, so work that
+//! blocks or hangs keeps its locks.
+//!
 //! # Limits of a lock
 //! A process can be paused between checking [`Guard::is_protected`] and writing. Only the fencing token protects against that.
 
+#![warn(missing_debug_implementations)]
+
+#[macro_use]
+mod debug;
+
 pub mod admin;
+mod background;
 pub mod balance;
 mod barrier;
 mod cache;
@@ -58,6 +68,7 @@ mod flags;
 mod hash;
 mod kv;
 mod latch;
+mod lead;
 mod lease;
 mod limiter;
 mod link;
@@ -116,13 +127,14 @@ pub use election::{Election, Leader, Observer};
 pub use endpoint::{Address, Encryption, Endpoint};
 pub use error::Error;
 pub use flags::{Flag, Flags, Ramp};
-pub use kv::{Keys, Listing};
+pub use kv::{Keys, Listing, copied};
 pub use latch::Latch;
+pub use lead::LeaderLatch;
 pub use limiter::{Rate, RateLimiter};
 pub use lock::{Guard, Mutex, RwLock, Semaphore};
 pub use mutexes::{Guards, Mutexes};
 pub use options::Options;
-pub use rejoin::{Backoff, LeaderLatch};
+pub use rejoin::Backoff;
 pub use renamed::*;
 pub use scheduler::{LastRun, Run, Schedule, Scheduler};
 pub use sequence::Sequence;
@@ -146,12 +158,12 @@ pub(crate) struct Shared {
     options: Options,
     route: Arc<failover::Route>,
     current: StdMutex<link::Current>,
-    /// `None` if the next call must log in.
+    /// `None` until the first login.
     login: StdMutex<Option<login::Login>>,
     /// Whether the servers deduplicate writes.
     pub(crate) deduplicates: std::sync::OnceLock<bool>,
-    /// Serializes dialing, because all calls reconnect at once when a member fails.
-    dialing: tokio::sync::Mutex<()>,
+    dialing: StdMutex<link::Dialing>,
+    background: tokio::runtime::Handle,
     /// Recipe names, with their namespace, that have passed the check in `store::nesting` and need no other. That
     /// check rejects recipes whose keys would overlap, as those of `jobs` and `jobs/urgent` could.
     checked_names: StdMutex<std::collections::BTreeSet<(store::Layout, String)>>,
@@ -170,7 +182,7 @@ fn locked<T>(mutex: &StdMutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 impl Client {
-    fn new(options: Options, endpoints: Vec<Endpoint>) -> Self {
+    fn new(options: Options, endpoints: Vec<Endpoint>, background: tokio::runtime::Handle) -> Self {
         Self {
             namespace: namespace::Namespace::default(),
             shared: Arc::new(Shared {
@@ -180,7 +192,8 @@ impl Client {
                 current: StdMutex::default(),
                 login: StdMutex::default(),
                 deduplicates: std::sync::OnceLock::new(),
-                dialing: tokio::sync::Mutex::new(()),
+                dialing: StdMutex::default(),
+                background,
             }),
         }
     }

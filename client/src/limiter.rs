@@ -47,7 +47,7 @@ impl Rate {
 /// Grants at most `burst` + rate × (T + S) permits in any period T, where S is the clock skew between clients. An
 /// acquisition costs a read and a write, and a rejection one read, so acquire in batches at high rates. Waiters are
 /// unordered.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct RateLimiter {
     prefix: KeyPrefix,
     rate: Rate,

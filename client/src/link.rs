@@ -3,15 +3,16 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::{
+    sync::watch,
     task::JoinSet,
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, sleep_until, timeout_at},
 };
 use tonic::{Status, Streaming};
 
 use crate::{
-    Client, Error,
+    Backoff, Client, Error,
     call::{FIRST_PAUSE, MAX_PAUSE, TOO_MANY_REQUESTS, is_broken, unavailable_on},
-    failover::Connection,
+    failover::{Connection, wait_for_first_probe},
     locked,
     store::cancel_on,
 };
@@ -28,34 +29,76 @@ pub(crate) struct Current {
     pub(crate) index: usize,
 }
 
+/// Receives the outcome of one attempt to connect and log in.
+type Attempt = watch::Receiver<Option<Result<Link, Error>>>;
+
+/// The attempts to connect and log in. All calls share one at a time, because they reconnect at once when a member fails.
+#[derive(Default)]
+pub(crate) struct Dialing {
+    attempt: Option<Attempt>,
+    /// The next attempt waits until then.
+    not_before: Option<Instant>,
+    /// The last pause after no member could be reached.
+    pause: Duration,
+    /// Refused logins pause for longer, because each costs the member a slow password check.
+    refusals: Backoff,
+}
+
+impl Dialing {
+    fn finish_attempt(&mut self, outcome: &Result<Link, Error>) {
+        self.attempt = None;
+        match outcome {
+            Ok(_) => *self = Self::default(),
+            Err(Error::Login(_)) => self.not_before = Some(Instant::now() + self.refusals.next_pause()),
+            Err(_) => {
+                // With a factor of 1.5, reconnecting lags recovery by at most half the outage.
+                self.pause = (self.pause * 3 / 2).clamp(FIRST_PAUSE, MAX_PAUSE);
+                self.not_before = Some(Instant::now() + self.pause);
+            }
+        }
+    }
+}
+
 impl Client {
     /// Returns the connection in use. If there is none, tries the endpoints until one connects or `until` passes.
     pub(crate) async fn link(&self, until: Instant) -> Result<Link, Error> {
-        if let Some(link) = self.ready_link() {
-            return Ok(link);
-        }
-
-        let Ok(_dialing) = timeout_at(until, self.shared.dialing.lock()).await else {
-            return Err(Error::Deadline);
-        };
-        let mut pause = FIRST_PAUSE;
-        let mut last_error = None;
+        let mut last_error = Error::Deadline;
         loop {
-            // Another call may have connected while this one waited.
             if let Some(link) = self.ready_link() {
                 return Ok(link);
             }
-            match timeout_at(until, Box::pin(self.dial_and_log_in())).await {
-                Ok(Err(error @ Error::Unreachable { .. })) => last_error = Some(error),
-                Ok(dialed) => return dialed,
-                Err(_) => return Err(last_error.unwrap_or(Error::Deadline)),
+
+            let mut attempt = self.join_attempt();
+            let outcome = async { attempt.wait_for(Option::is_some).await.ok()?.clone() };
+            match timeout_at(until, outcome).await.ok().flatten() {
+                Some(Err(error @ Error::Unreachable { .. })) => last_error = error,
+                Some(dialed) => return dialed,
+                None => return Err(last_error),
             }
-            if timeout_at(until, sleep(pause)).await.is_err() {
-                return Err(last_error.unwrap_or(Error::Deadline));
-            }
-            // With a factor of 1.5, reconnecting lags recovery by at most half the outage.
-            pause = (pause * 3 / 2).min(MAX_PAUSE);
         }
+    }
+
+    /// Returns the attempt in progress, or starts one. It continues if its callers give up, so that a slow login keeps
+    /// its place in the member's queue and serves the next call.
+    fn join_attempt(&self) -> Attempt {
+        let mut dialing = locked(&self.shared.dialing);
+        // The channel is closed if the task has panicked.
+        if let Some(attempt) = dialing.attempt.as_ref().filter(|attempt| attempt.has_changed().is_ok()) {
+            return attempt.clone();
+        }
+
+        let (report, attempt) = watch::channel(None);
+        let not_before = dialing.not_before;
+        let client = self.clone();
+        self.background().spawn(async move {
+            if let Some(time) = not_before {
+                sleep_until(time).await;
+            }
+            let outcome = client.dial_and_log_in().await;
+            locked(&client.shared.dialing).finish_attempt(&outcome);
+            report.send_replace(Some(outcome));
+        });
+        dialing.attempt.insert(attempt).clone()
     }
 
     fn ready_link(&self) -> Option<Link> {
@@ -79,8 +122,8 @@ impl Client {
         let why = match cancel_on(self.switch_when_unhealthy(&link), self.log_in(&link.channel)).await {
             Some(Ok(())) => return Ok(link),
             Some(Err(Error::Unreachable { why, .. })) => why,
+            Some(Err(Error::Deadline)) | None => "no response to the login".to_owned(),
             Some(Err(error)) => return Err(error),
-            None => "no response to the login".to_owned(),
         };
         self.disconnect(&link);
         Err(Error::Unreachable { endpoint: self.endpoint(link.index).to_owned(), why })
@@ -97,7 +140,10 @@ impl Client {
 
     /// Switches to a healthy member once that of `link` is unhealthy. Race it against a request on `link`.
     pub(crate) async fn switch_when_unhealthy(&self, link: &Link) {
-        self.adopt(&link.request_failover().await);
+        // Most requests end during this wait, and so need no task.
+        wait_for_first_probe().await;
+        let link = Arc::clone(link);
+        self.adopt(&self.in_background(async move { link.probe_until_replaced().await }).await);
     }
 
     /// Switches to the next member after a request failed with `status`, unless a new connection would not help.
@@ -127,10 +173,11 @@ pub(crate) struct MonitoredStream<R> {
 
 impl<R> MonitoredStream<R> {
     pub(crate) fn new(client: &Client, link: Link, responses: Streaming<R>) -> Self {
+        let background = client.background();
         let client = client.clone();
         let monitored = Arc::clone(&link);
         let mut monitor = JoinSet::new();
-        monitor.spawn(async move { client.adopt(&monitored.stream_failover().await) });
+        monitor.spawn_on(async move { client.adopt(&monitored.stream_failover().await) }, background);
         Self { responses, link, monitor }
     }
 

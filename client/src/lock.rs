@@ -17,21 +17,21 @@ use crate::{
 };
 
 /// An exclusive lock. It is not reentrant: requests from the same session queue behind each other.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Mutex(WaitQueue);
 
 /// A lock for one writer or many readers. It is fair: readers wait behind a waiting writer.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct RwLock(WaitQueue);
 
 /// A lock that admits a limited number of holders at a time.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Semaphore {
     queue: WaitQueue,
     permits: u32,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 struct WaitQueue {
     session: Session,
     name: Bytes,
@@ -231,7 +231,16 @@ impl Guard {
             self.unresolved_writes.fetch_sub(1, Relaxed);
         }
         let response = response?;
-        if response.succeeded { Ok(response.header.unwrap_or_default().revision) } else { Err(Error::SessionLost) }
+        if !response.succeeded {
+            // The member's own report may arrive later, and the guard must not look protected until then.
+            self.mark_lost();
+            return Err(Error::SessionLost);
+        }
+        Ok(response.header.unwrap_or_default().revision)
+    }
+
+    fn mark_lost(&self) {
+        self.session.locks().record(LockEvent { id: self.id, state: State::Lost.into(), ..Default::default() });
     }
 
     /// Whether the lock is still held. This turns false before the session can expire. If another client deletes the
@@ -259,7 +268,7 @@ impl Guard {
             () = async { while events.changed().await.is_ok() {} } => {}
             // If the client emulates locks, as on etcd, it checks their keys only once a second. A watch is quicker.
             () = self.session.client().deleted(self.key().clone(), self.token()), if self.session.is_emulated() => {
-                self.session.locks().record(LockEvent { id: self.id, state: State::Lost.into(), ..Default::default() });
+                self.mark_lost();
             }
         }
     }

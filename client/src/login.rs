@@ -3,25 +3,36 @@
 use std::{convert::Infallible, time::Duration};
 
 use conclave_proto::etcdserverpb as pb;
-use tokio::time::{Instant, sleep, timeout_at};
-use tonic::{Request, Status, metadata::AsciiMetadataValue, transport::Channel};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep, timeout},
+};
+use tonic::{Code, Request, Status, metadata::AsciiMetadataValue, transport::Channel};
 
 use crate::{
     Client, Error,
     call::{AttemptOutcome, classify, unary},
     locked,
-    options::Credentials,
+    options::{Credentials, Password},
 };
 
 /// A session's token is replaced at this age, or up to one check later. By default, a token lasts five minutes.
 const REFRESH_AGE: Duration = Duration::from_secs(210);
 const MAX_REFRESH_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// A login waits in the member's queue for this long, or for the client's deadline if that is longer. Starting again
+/// would only move it to the end of the queue.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The result of the last login.
+/// The result of the last successful login.
 pub(crate) struct Login {
     /// `None` if authentication is disabled.
     token: Option<AsciiMetadataValue>,
     refresh_at: Instant,
+    /// The next call must log in again. The token stays for calls that are about to be sent, because a member would
+    /// reject them for good without one.
+    is_stale: bool,
+    /// Why the cluster has refused a later login.
+    refusal: Option<Error>,
 }
 
 impl Client {
@@ -30,12 +41,29 @@ impl Client {
     }
 
     pub(crate) fn needs_login(&self) -> bool {
-        self.options().credentials.is_some() && locked(&self.shared.login).is_none()
+        self.options().credentials.is_some() && locked(&self.shared.login).as_ref().is_none_or(|login| login.is_stale)
     }
 
     /// Makes the next call log in again.
     pub(crate) fn forget_token(&self) {
-        *locked(&self.shared.login) = None;
+        if let Some(login) = &mut *locked(&self.shared.login) {
+            login.is_stale = true;
+        }
+    }
+
+    /// Returns the error of the last login, if it has left the client without a valid token.
+    pub(crate) fn login_refusal(&self) -> Option<Error> {
+        locked(&self.shared.login).as_ref().filter(|login| login.is_stale)?.refusal.clone()
+    }
+
+    /// Returns whether `error` is a failure to authenticate that a later login can cure.
+    pub(crate) fn may_log_in_after(&self, error: &Error) -> bool {
+        let Some(Credentials::Password { password, .. }) = &self.options().credentials else { return false };
+        match error {
+            Error::Login(_) => matches!(password, Password::Changing(_)),
+            Error::Refused { code, .. } => *code == Code::Unauthenticated,
+            _ => false,
+        }
     }
 
     /// Prepares a new login after a stream was rejected with `status`. Fails if the user supplied the rejected token,
@@ -53,13 +81,28 @@ impl Client {
         let token = match self.options().credentials.clone() {
             None => None,
             Some(Credentials::Token(token)) => Some(token),
-            Some(Credentials::Password { user, password }) => authenticate(channel, user, password()).await?,
+            Some(Credentials::Password { user, password }) => {
+                let limit = LOGIN_TIMEOUT.max(self.options().deadline);
+                let response =
+                    timeout(limit, authenticate(channel, &user, password)).await.map_err(|_| Error::Deadline)?;
+                response.inspect_err(|error| self.record_refusal(&user, error))?
+            }
         };
         let token = token.map(AsciiMetadataValue::try_from).transpose();
         let token = token.map_err(|_| Error::Login("the token is not ASCII".into()))?;
 
-        *locked(&self.shared.login) = Some(Login { token, refresh_at: Instant::now() + REFRESH_AGE });
+        *locked(&self.shared.login) =
+            Some(Login { token, refresh_at: Instant::now() + REFRESH_AGE, is_stale: false, refusal: None });
         Ok(())
+    }
+
+    /// Records and logs a refused login, except the first, whose error [`Options::connect`](crate::Options::connect) returns.
+    fn record_refusal(&self, user: &str, error: &Error) {
+        match (error, &mut *locked(&self.shared.login)) {
+            (Error::Login(_), Some(login)) => login.refusal = Some(error.clone()),
+            _ => return,
+        }
+        tracing::warn!(user, %error, "login failed");
     }
 
     /// Logs in again before the token expires on the members that are not in use. Password checks are slow, so those of
@@ -73,7 +116,7 @@ impl Client {
 
             let until = Instant::now() + self.options().deadline;
             let login = async { self.log_in(&self.link(until).await?.channel).await };
-            if let Err(error) = timeout_at(until, login).await.unwrap_or(Err(Error::Deadline)) {
+            if let Err(error) = login.await {
                 tracing::debug!(%error, "cannot refresh the auth token");
             }
         }
@@ -83,7 +126,7 @@ impl Client {
     fn claim_refresh(&self) -> bool {
         let now = Instant::now();
         match &mut *locked(&self.shared.login) {
-            Some(Login { token: Some(_), refresh_at }) if *refresh_at <= now => {
+            Some(Login { token: Some(_), refresh_at, is_stale: false, .. }) if *refresh_at <= now => {
                 *refresh_at = now + MAX_REFRESH_CHECK_INTERVAL / 2;
                 true
             }
@@ -92,8 +135,16 @@ impl Client {
     }
 }
 
-async fn authenticate(channel: &Channel, name: String, password: String) -> Result<Option<String>, Error> {
-    let request = Request::new(pb::AuthenticateRequest { name, password });
+async fn authenticate(channel: &Channel, user: &str, password: Password) -> Result<Option<String>, Error> {
+    let password = match password {
+        Password::Fixed(password) => password,
+        // The application's function may block, which must not delay the heartbeats on this thread.
+        Password::Changing(read) => spawn_blocking(move || read())
+            .await
+            .map_err(|error| Error::Login(format!("cannot get the password: {error}")))?,
+    };
+
+    let request = Request::new(pb::AuthenticateRequest { name: user.to_owned(), password });
     match unary::<_, pb::AuthenticateResponse>(channel.clone(), "/etcdserverpb.Auth/Authenticate", request).await {
         Ok(response) => Ok(Some(response.token)),
         Err(status) if status.message() == "etcdserver: authentication is not enabled" => Ok(None),

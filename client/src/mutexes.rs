@@ -20,7 +20,7 @@ use crate::{Error, Guard, Session};
 ///
 /// *Failures.* If one acquisition fails, the others are released. All locks share a session and are lost with it. Each
 /// has its own fencing token.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Mutexes {
     session: Session,
     names: BTreeSet<String>,

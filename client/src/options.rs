@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use rustls::ClientConfig;
 
-use crate::{Client, dial::TransportOptions, endpoint::Endpoint, error::Error};
+use crate::{Client, background, dial::TransportOptions, endpoint::Endpoint, error::Error};
 
 /// How to reach a cluster. `Options::new(["http://a:2379", "http://b:2379"]).connect()` is enough for one without TLS and users.
 #[derive(Clone, Debug)]
@@ -28,8 +28,14 @@ impl std::fmt::Debug for Trace {
 
 #[derive(Clone)]
 pub(crate) enum Credentials {
-    Password { user: String, password: Arc<dyn Fn() -> String + Send + Sync> },
+    Password { user: String, password: Password },
     Token(String),
+}
+
+#[derive(Clone)]
+pub(crate) enum Password {
+    Fixed(String),
+    Changing(Arc<dyn Fn() -> String + Send + Sync>),
 }
 
 impl std::fmt::Debug for Credentials {
@@ -64,15 +70,20 @@ impl Options {
     }
 
     #[must_use]
-    pub fn user(self, name: impl Into<String>, password: impl Into<String>) -> Self {
-        let password = password.into();
-        self.user_with(name, move || password.clone())
+    pub fn user(mut self, name: impl Into<String>, password: impl Into<String>) -> Self {
+        self.credentials =
+            Some(Credentials::Password { user: name.into(), password: Password::Fixed(password.into()) });
+        self
     }
 
-    /// Like [`user`](Self::user), for a password that changes. `password` is called for each login, and must be quick.
+    /// Like [`user`](Self::user), for a password that changes. `password` is called for each login, on another thread.
+    ///
+    /// A wrong password fails [`connect`](Self::connect). If the cluster rejects the password later, single requests fail
+    /// with [`Error::Login`], whereas sessions, candidates, caches and registrations log a warning and try again.
     #[must_use]
     pub fn user_with(mut self, name: impl Into<String>, password: impl Fn() -> String + Send + Sync + 'static) -> Self {
-        self.credentials = Some(Credentials::Password { user: name.into(), password: Arc::new(password) });
+        self.credentials =
+            Some(Credentials::Password { user: name.into(), password: Password::Changing(Arc::new(password)) });
         self
     }
 
@@ -115,7 +126,12 @@ impl Options {
         if endpoints.is_empty() {
             return Err(Error::NoEndpoint);
         }
-        let client = Client::new(self, endpoints);
+        let background = background::runtime().map_err(|error| Error::Unreachable {
+            endpoint: endpoints[0].text.clone(),
+            why: format!("cannot start the client's background thread: {error}"),
+        })?;
+
+        let client = Client::new(self, endpoints, background);
         client.shared.route.look_up().await;
         client.link(tokio::time::Instant::now() + client.options().deadline).await?;
         Ok(client)

@@ -1,15 +1,13 @@
-//! Work that outlives its session: a loop that opens a new one, and a leader latch built on it.
+//! Work that outlives its session: which errors it survives, and a loop that opens a new session.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use crate::{Client, Error, Leader, Session, SessionOptions, State, status::is_quota_error};
-
-/// The grace period outlasts the failure of a member and an election, so that neither interrupts a leader.
-const LEAD_SESSION: SessionOptions =
-    SessionOptions { ttl: Duration::from_secs(10), grace: Duration::from_secs(5), delay: Duration::ZERO };
+use crate::{
+    Client, Error, Session, SessionOptions,
+    status::{is_quota_error, is_rate_error},
+};
 
 /// Pauses between attempts to reconnect: 100 ms at first, doubled up to 5 s, with jitter.
 #[derive(Debug, Default)]
@@ -25,15 +23,19 @@ impl Backoff {
 
     /// Waits before the next attempt. Half a minute without a failure resets the pause.
     pub async fn wait(&mut self) {
+        sleep(self.next_pause()).await;
+    }
+
+    pub(crate) fn next_pause(&mut self) -> Duration {
         let recent = self.last.filter(|(_, at)| at.elapsed() < Self::RESET_AFTER);
         let pause = recent.map_or(Self::FIRST, |(pause, _)| (pause * 2).min(Self::MAX));
         self.last = Some((pause, Instant::now()));
-        sleep(pause.mul_f64(rand::random_range(0.5..=1.0))).await;
+        pause.mul_f64(rand::random_range(0.5..=1.0))
     }
 }
 
 /// Repeats `attempt` for as long as a quota refuses it.
-async fn wait_for_quota<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, Error>
+pub(crate) async fn wait_for_quota<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {
@@ -50,7 +52,7 @@ where
 }
 
 impl Client {
-    /// Runs `work` with a session, and again with a new one each time it fails with an error for which [`Error::can_rejoin`] is true.
+    /// Runs `work` with a session, and again with a new one each time it fails with an error for which [`Client::can_rejoin`] is true.
     ///
     /// While the NOSPACE alarm or `--max-leases` refuses a new session, this waits. If a quota fails a write of `work`,
     /// that error is returned.
@@ -85,89 +87,32 @@ impl Client {
                 Err(error) => Err(error),
             };
             match outcome {
-                Err(error) if error.can_rejoin() => tracing::warn!(%error, "rejoining with a new session"),
-                outcome => return outcome,
+                Ok(done) => return Ok(done),
+                Err(error) => self.prepare_rejoin(error)?,
             }
             backoff.wait().await;
         }
     }
 
-    /// Runs `work` whenever this process leads the election `name`, and stands by otherwise. Observers read `value`.
-    ///
-    /// `work` is dropped before another candidate can lead, and the candidate rejoins after any outage. When `work`
-    /// succeeds, this resigns and returns its result. A crashed leader is replaced after 5 s, and a silent one within 10 s;
-    /// [`Client::leader_latch`] takes other times.
-    ///
-    /// # Errors
-    /// Same as [`LeaderLatch::run`].
-    pub async fn lead<T, F>(
-        &self,
-        name: impl Into<String>,
-        value: impl Into<Bytes>,
-        work: impl Fn(Arc<Leader>) -> F,
-    ) -> Result<T, Error>
-    where
-        F: Future<Output = Result<T, Error>>,
-    {
-        self.leader_latch(name, value).session_options(LEAD_SESSION).run(work).await
+    /// Like [`Error::can_rejoin`], and also true for a failed login if the password can change
+    /// ([`Options::user_with`](crate::Options::user_with)).
+    #[must_use]
+    pub fn can_rejoin(&self, error: &Error) -> bool {
+        error.can_rejoin() || self.may_log_in_after(error)
     }
 
-    /// Creates a candidate for the election `name`. Observers read `value` while it leads.
-    pub fn leader_latch(&self, name: impl Into<String>, value: impl Into<Bytes>) -> LeaderLatch {
-        LeaderLatch { client: self.clone(), name: name.into(), value: value.into(), options: SessionOptions::default() }
-    }
-}
-
-/// A candidate that stays in an election through outages, lost sessions and full quotas.
-///
-/// ```no_run
-/// # async fn run(client: &conclave_client::Client) -> Result<(), conclave_client::Error> {
-/// client.leader_latch("scheduler", "host-7").run(|leader| async move {
-///     leader.guard().put("schedule", "written only by the leader").await
-/// }).await?;
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Debug)]
-#[must_use = "it campaigns only while `run` is awaited"]
-pub struct LeaderLatch {
-    client: Client,
-    name: String,
-    value: Bytes,
-    options: SessionOptions,
-}
-
-impl LeaderLatch {
-    /// Sets the timing of the sessions that it opens.
-    pub fn session_options(self, options: SessionOptions) -> Self {
-        Self { options, ..self }
+    /// Logs `error` if work can continue with a new session, and returns it otherwise.
+    pub(crate) fn prepare_rejoin(&self, error: Error) -> Result<(), Error> {
+        if !self.can_rejoin(&error) {
+            return Err(error);
+        }
+        tracing::warn!(%error, "rejoining with a new session");
+        Ok(())
     }
 
-    /// Runs `work` each time this candidate is elected, and resigns when `work` succeeds.
-    ///
-    /// When leadership may have been lost, `work` is dropped at its next await and the candidate campaigns again.
-    ///
-    /// # Errors
-    /// The first permanent error, as in [`Client::with_session`]. While a quota refuses the candidacy, this logs
-    /// warnings and waits.
-    pub async fn run<T, F>(&self, work: impl Fn(Arc<Leader>) -> F) -> Result<T, Error>
-    where
-        F: Future<Output = Result<T, Error>>,
-    {
-        let work = &work;
-        let term = |session: Session| async move {
-            let election = session.election(&self.name);
-            let leader = Arc::new(wait_for_quota(|| election.campaign(self.value.clone())).await?);
-            // A session is in jeopardy while it cannot confirm that it is alive. `Leader::run` would then cancel the
-            // work at once, so wait until the session recovers or is lost.
-            while session.state() == State::InJeopardy {
-                sleep(Backoff::FIRST).await;
-            }
-            let outcome = leader.run(async { work(leader.clone()).await }).await;
-            // This resigns even if `work` kept a clone of the leader.
-            session.close().await;
-            // The outer error reports lost leadership. The inner result is that of `work`.
-            outcome?
-        };
-        self.client.with_session(self.options, term).await
+    /// Returns whether a task that has no caller to tell should repeat the request that failed with `error`.
+    pub(crate) fn should_retry(&self, error: &Error) -> bool {
+        let is_throttled = matches!(error, Error::Refused { text, .. } if is_rate_error(text));
+        error.is_transient() || is_throttled || self.may_log_in_after(error)
     }
 }

@@ -17,9 +17,6 @@ use crate::{
     txn,
 };
 
-/// How soon a due run is tried again while the session is in *jeopardy*: its heartbeats are unanswered, so it may have
-/// ended.
-const JEOPARDY_RETRY_MS: u64 = 100;
 const LAST_RUN_KEY: &str = "last";
 /// Maximum interval between wall clock checks, in case the clock is adjusted.
 const POLL_INTERVAL_MS: u64 = 60_000;
@@ -104,7 +101,10 @@ pub struct Scheduler {
     member: Member,
 }
 
+debug_fields!(Scheduler { name: prefix.name });
+
 /// A scheduled run, delivered to one process only.
+#[derive(Debug)]
 #[must_use = "unless `done` is called, the next run sees this one as interrupted"]
 pub struct Run {
     /// When it was due, in seconds since 1970.
@@ -178,11 +178,8 @@ impl Scheduler {
             // If a run is due, record its start before returning it.
             if let Some(time_s) = self.schedule.latest(now_s).filter(|time_s| *time_s > last.time_s) {
                 if !office.is_protected() {
-                    // This process may have lost the office. A run would be cancelled at once, and would not be
-                    // repeated, so wait instead. `step` rereads the assigner's keys, and revokes the office if it was
-                    // lost.
-                    let (_, revision) = self.member.step().await?;
-                    prefix.wait(&*self.member.lease, prefix.all("office/"), revision, Some(JEOPARDY_RETRY_MS)).await?;
+                    // A run would be cancelled at once, and would not be repeated. This revokes the office instead.
+                    self.member.next().await?;
                     continue;
                 }
                 let started = vec![txn::put(prefix.key(LAST_RUN_KEY), encode(&RunRecord::started(time_s)))];

@@ -52,9 +52,14 @@ pub struct Stm {
     is_compacted: bool,
 }
 
+debug_fields!(Stm { revision: revision });
+
 impl Stm {
     /// Runs `body` until it commits without a conflict, so it must have no other side effects. An attempt costs one
     /// read per key and one write.
+    ///
+    /// In a spawned task, write `async move |stm|` and let it own what it uses. The compiler cannot prove that an async
+    /// closure with borrowed variables is `Send`.
     ///
     /// # Errors
     /// Nothing was written after an error from `body`, [`Error::Contended`], or [`Error::BadArgument`] (more than 128

@@ -14,7 +14,10 @@ use conclave_proto::{
     },
     mvccpb::Event,
 };
-use tokio::sync::mpsc;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout_at},
+};
 use tonic::{Code, Status};
 
 use crate::{
@@ -47,6 +50,8 @@ pub struct Watcher {
     observed: Option<Observed>,
 }
 
+debug_fields!(Watcher { keys: keys, next_revision: next_revision });
+
 /// The request sender for etcd's or Conclave's watch service.
 enum RequestSender {
     Etcd(mpsc::Sender<WatchRequest>),
@@ -58,11 +63,13 @@ struct Stream {
     responses: MonitoredStream<WatchResponse>,
     /// Whether the server is known to have the history that earlier streams delivered.
     is_checked: bool,
+    /// Whether the server has confirmed the watch.
+    is_created: bool,
 }
 
 impl Client {
-    /// Watches a range from `revision`, or from now if it is 0. Use the revision of a [`Listing`](crate::Listing) + 1
-    /// to leave no gap.
+    /// Watches a range from `revision`. Use the revision of a [`Listing`](crate::Listing) + 1 to leave no gap. With 0, the
+    /// watch begins when [`Watcher::start`] or the first [`Watcher::next`] is awaited.
     #[must_use]
     pub fn watch(&self, keys: Keys, revision: i64) -> Watcher {
         Watcher {
@@ -136,6 +143,19 @@ impl Watcher {
         self
     }
 
+    /// Waits until the member has created the watch, so that it delivers every later write.
+    ///
+    /// # Errors
+    /// Same as [`Watcher::next`].
+    pub async fn start(mut self) -> Result<Self, Error> {
+        let until = Instant::now() + self.client.options().deadline;
+        // The confirmation is the first response of a stream, so this skips no changes.
+        while !self.stream.as_ref().is_some_and(|stream| stream.is_created) {
+            timeout_at(until, self.receive()).await.map_err(|_| Error::Deadline)??;
+        }
+        Ok(self)
+    }
+
     /// Returns the next changes, in order. This method is cancel safe.
     ///
     /// # Errors
@@ -144,63 +164,72 @@ impl Watcher {
     /// Also the errors of any other call.
     pub async fn next(&mut self) -> Result<Changes, Error> {
         loop {
-            self.connect().await?;
-            let Some(stream) = &mut self.stream else { continue };
-            let mut response = match stream.responses.message().await {
-                Ok(Some(response)) => response,
-                ended => {
-                    let endpoint = self.client.endpoint(stream.responses.link.index).to_owned();
-                    match ended {
-                        Err(status) => self.prepare_reconnect(&status)?,
-                        Ok(_) => self.stream = None,
-                    }
-                    if self.fail_on_disconnect {
-                        return Err(Error::Unreachable { endpoint, why: "the watch stream ended".to_owned() });
-                    }
-                    continue;
-                }
-            };
-
-            self.client.namespace.strip_from(&mut response);
-            let revision = response.header.unwrap_or_default().revision;
-            if !response.canceled {
-                let observed = self.observed.get_or_insert_default();
-                observed.record(&response, self.next_revision, self.keys_only);
-                if !self.options.filters.is_empty() {
-                    // The check after a reconnect expects the key to be as the last event left it. With a filter, a
-                    // hidden event may change the key, so only the cluster ID and the revision can be checked.
-                    observed.forget_event();
-                }
-            }
-
-            if response.canceled {
-                if response.compact_revision > 0 {
-                    self.stream = None;
-                    return Err(Error::Compacted);
-                }
-                self.prepare_reconnect(&Status::new(code_of(&response.cancel_reason), response.cancel_reason))?;
-            } else if response.created {
-                // Pin the start revision, so that a reconnect resumes from it.
-                if self.next_revision == 0 {
-                    self.next_revision = revision + 1;
-                }
-            } else if response.events.is_empty() {
-                // A progress notification.
-                self.next_revision = self.next_revision.max(revision + 1);
-                return Ok(Changes { events: Vec::new(), revision });
-            } else {
-                // The header has the store's revision, which a lagging watcher has not reached.
-                let revision =
-                    response.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.mod_revision).max();
-                let revision = revision.unwrap_or_default();
-                self.next_revision = revision + 1;
-                return Ok(Changes { events: response.events, revision });
+            if let Some(changes) = self.receive().await? {
+                return Ok(changes);
             }
         }
     }
 
+    /// Handles one response or the end of the stream, and returns any changes.
+    async fn receive(&mut self) -> Result<Option<Changes>, Error> {
+        self.connect().await?;
+        let Some(stream) = &mut self.stream else { return Ok(None) };
+        let mut response = match stream.responses.message().await {
+            Ok(Some(response)) => response,
+            ended => {
+                let endpoint = self.client.endpoint(stream.responses.link.index).to_owned();
+                match ended {
+                    Err(status) => self.prepare_reconnect(&status)?,
+                    Ok(_) => self.stream = None,
+                }
+                if self.fail_on_disconnect {
+                    return Err(Error::Unreachable { endpoint, why: "the watch stream ended".to_owned() });
+                }
+                return Ok(None);
+            }
+        };
+        stream.is_created |= response.created;
+
+        self.client.namespace.strip_from(&mut response);
+        let revision = response.header.unwrap_or_default().revision;
+        if !response.canceled {
+            let observed = self.observed.get_or_insert_default();
+            observed.record(&response, self.next_revision, self.keys_only);
+            if !self.options.filters.is_empty() {
+                // The check after a reconnect expects the key to be as the last event left it. With a filter, a
+                // hidden event may change the key, so only the cluster ID and the revision can be checked.
+                observed.forget_event();
+            }
+        }
+
+        if response.canceled {
+            if response.compact_revision > 0 {
+                self.stream = None;
+                return Err(Error::Compacted);
+            }
+            self.prepare_reconnect(&Status::new(code_of(&response.cancel_reason), response.cancel_reason))?;
+            Ok(None)
+        } else if response.created {
+            // Pin the start revision, so that a reconnect resumes from it.
+            if self.next_revision == 0 {
+                self.next_revision = revision + 1;
+            }
+            Ok(None)
+        } else if response.events.is_empty() {
+            // A progress notification.
+            self.next_revision = self.next_revision.max(revision + 1);
+            Ok(Some(Changes { events: Vec::new(), revision }))
+        } else {
+            // The header has the store's revision, which a lagging watcher has not reached.
+            let revision = response.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.mod_revision).max();
+            let revision = revision.unwrap_or_default();
+            self.next_revision = revision + 1;
+            Ok(Some(Changes { events: response.events, revision }))
+        }
+    }
+
     /// Requests a progress notification, delivered by [`next`](Self::next). None arrives while the watcher lags
-    /// or is disconnected, as it is before the first call of `next`.
+    /// or is disconnected, as it is before it has started.
     pub fn request_progress(&self) {
         if let Some(stream) = &self.stream {
             // A full queue already holds the same request.
@@ -253,7 +282,7 @@ impl Watcher {
             (responses, RequestSender::Native(sender), link)
         };
         let responses = MonitoredStream::new(client, link, responses);
-        self.stream = Some(Stream { requests, responses, is_checked: false });
+        self.stream = Some(Stream { requests, responses, is_checked: false, is_created: false });
         Ok(())
     }
 

@@ -72,6 +72,8 @@ pub struct Snapshot {
     endpoint: String,
 }
 
+debug_fields!(Snapshot { endpoint: endpoint });
+
 impl Snapshot {
     /// Returns the next part of the file, or `None` at its end.
     ///

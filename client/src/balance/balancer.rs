@@ -27,6 +27,8 @@ pub struct Balancer {
     rng: SmallRng,
 }
 
+debug_fields!(Balancer { zone: zone });
+
 /// A set of instances and the method's state for it.
 struct Group {
     /// Sorted by ID.

@@ -46,7 +46,7 @@ pub struct Unfinished<T> {
 /// The ID and outcome of each recovered operation.
 pub type Recovered<T> = Vec<(String, Result<T, Error>)>;
 
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(super) struct Journal(pub(super) KeyPrefix);
 
 /// The result of claiming an operation, with its state.

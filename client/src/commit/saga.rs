@@ -100,6 +100,8 @@ pub struct Saga {
     steps: Vec<(String, Arc<dyn Step>)>,
 }
 
+debug_fields!(Saga { journal: journal, options: options });
+
 impl Saga {
     /// Declares a saga, which owns all keys under `name/`.
     ///

@@ -33,7 +33,7 @@ const IN_DOUBT: &str = "SELECT id FROM conclave_transactions_v1 WHERE ended IS N
 /// "anna"]]`. The participant votes no if a statement fails or changes no row. Statements must be deterministic: no
 /// `random()` or current time. Between prepare and commit, other connections read the old data and their writes fail;
 /// changes to the schema and virtual tables are not blocked. Outcomes are kept for 30 days.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Sqlite(Arc<Mutex<Connection>>);
 
 impl Sqlite {

@@ -90,6 +90,8 @@ pub struct TwoPhase {
     participants: BTreeMap<String, Arc<dyn Participant>>,
 }
 
+debug_fields!(TwoPhase { journal: journal, options: options });
+
 impl TwoPhase {
     /// Declares a coordinator, which owns all keys under `name/`.
     ///

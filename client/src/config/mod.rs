@@ -32,6 +32,8 @@ pub struct ConfigOptions<T> {
     check: Check<T>,
 }
 
+debug_fields!(ConfigOptions<T> { instance: instance, versions: versions });
+
 type Check<T> = Arc<dyn Fn(&T) -> Result<(), String> + Send + Sync>;
 
 impl<T> ConfigOptions<T> {
@@ -113,12 +115,14 @@ impl<T> Clone for Version<T> {
 ///
 /// *Failures.* The value may be stale during an outage or after a process pause. It is reloaded if history was
 /// compacted. Requests with lost responses are retried. [`changed`](Self::changed) fails if updates stop permanently
-/// because read permission was revoked.
+/// because read permission was revoked, or a fixed password was changed.
 pub struct Config<T> {
     shared: Arc<Shared<T>>,
     /// The version that this instance uses. `Reader::choose` picks it from the cached keys after each change.
     chosen: watch::Receiver<Chosen<T>>,
 }
+
+debug_fields!(Config<T> { name: shared.name });
 
 struct Shared<T> {
     client: Client,

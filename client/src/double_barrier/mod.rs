@@ -8,7 +8,12 @@ mod round;
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{PutRequest, PutResponse, TxnRequest};
 
-use crate::{Cache, CacheOptions, Error, Keys, Session, State, call::Repeat, store::Layout, txn};
+use crate::{
+    Cache, CacheOptions, Error, Keys, Session, State,
+    call::Repeat,
+    store::{Layout, Store},
+    txn,
+};
 use round::{Round, Step};
 
 /// Synchronizes the start and end of rounds for a fixed number of members.
@@ -21,7 +26,7 @@ use round::{Round, Step};
 ///
 /// *Failures.* The others wait for a dead member until its session expires, and then count it as having left. A process
 /// paused for that long gets [`Error::SessionLost`] when it leaves. Requests with lost responses are retried.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct DoubleBarrier {
     session: Session,
     name: String,
@@ -34,6 +39,8 @@ pub struct Entered {
     member_key: MemberKey,
     cache: Cache,
 }
+
+debug_fields!(Entered { barrier_name: member_key.barrier_name, id: member_key.id });
 
 impl Session {
     /// Returns a barrier that owns the keys under `name/`. All users must pass the same `members`.
@@ -157,25 +164,11 @@ impl MemberKey {
 
 impl Drop for MemberKey {
     fn drop(&mut self) {
-        // Without a runtime nothing can be sent; the session ends with its task.
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         if self.may_reappear {
             self.session.keep_deleted(self.key());
         }
-        if !self.needs_release {
-            return;
+        if self.needs_release {
+            self.session.client().give_back(self.deletion());
         }
-
-        let deletion = self.deletion();
-        let session = self.session.clone();
-        runtime.spawn(async move {
-            // Keep retrying: other members wait on this key while the session is alive.
-            while session.state() != State::Lost {
-                match session.client().txn_with_retry(deletion.clone()).await {
-                    Ok(_) | Err(Error::Refused { .. }) => return,
-                    Err(error) => tracing::debug!(%error, "cannot leave the barrier now; will retry"),
-                }
-            }
-        });
     }
 }

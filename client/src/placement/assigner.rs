@@ -46,7 +46,7 @@ struct Settings {
 /// }
 /// # }
 /// ```
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Assigner {
     pub(crate) prefix: KeyPrefix,
     pub(crate) shards: u32,
@@ -159,7 +159,11 @@ pub struct Shard {
     pub(super) held: watch::Receiver<()>,
     /// Its key was found deleted or overwritten.
     pub(super) is_lost: Arc<AtomicBool>,
+    /// Tells the member that the application has seen a lapse of protection, and may have stopped serving the shard.
+    pub(super) has_lapsed: watch::Sender<bool>,
 }
+
+debug_fields!(Shard { number: number, token: token });
 
 impl Shard {
     #[must_use]
@@ -191,15 +195,24 @@ impl Shard {
     #[must_use]
     pub fn is_protected(&self) -> bool {
         let is_released = self.held.has_changed().is_err();
-        !is_released && !self.is_lost.load(Relaxed) && self.lease.state() == State::Alive
+        if is_released || self.is_lost.load(Relaxed) {
+            return false;
+        }
+
+        let is_alive = self.lease.state() == State::Alive;
+        if !is_alive {
+            self.has_lapsed.send_replace(true);
+        }
+        is_alive
     }
 
-    /// Runs `work`, cancelling it (at its next await) before another worker can own the shard.
+    /// Runs `work`, cancelling it (at its next await) before another worker can own the shard. [`Member::next`]
+    /// reports the shard as gained again if this worker is to resume it.
     ///
     /// # Errors
-    /// [`Error::Fenced`] if the work was cancelled.
+    /// [`Error::Fenced`] if the work was cancelled, or was no longer protected when it returned.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
-        cancel_on(self.unprotected(), work).await.ok_or(Error::Fenced)
+        cancel_on(self.unprotected(), work).await.filter(|_| self.is_protected()).ok_or(Error::Fenced)
     }
 
     /// Completes when the shard may have passed to another worker.
@@ -211,7 +224,11 @@ impl Shard {
                 self.is_lost.store(true, Relaxed);
             }
         };
+        let lapsed = async {
+            self.lease.unprotected().await;
+            self.has_lapsed.send_replace(true);
+        };
         // The worker releases the shard, the session may have expired, or the owner key is deleted or overwritten.
-        either(either(self.held.clone().changed(), self.lease.unprotected()), taken).await;
+        either(either(self.held.clone().changed(), lapsed), taken).await;
     }
 }

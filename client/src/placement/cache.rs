@@ -23,6 +23,8 @@ pub struct PartitionedCache {
     slots: Arc<Mutex<BTreeMap<u32, Cache>>>,
 }
 
+debug_fields!(PartitionedCache { ring: ring, prefix: prefix });
+
 impl PartitionedCache {
     /// Creates a cache, which stays empty until [`serve`](Self::serve) runs.
     #[must_use]

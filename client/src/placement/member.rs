@@ -12,6 +12,9 @@
 //! A shard is *protected* while the application may assume that no other worker has it. In the plan, workers are called
 //! *nodes*.
 //!
+//! A *lapse* of the session's protection stops the work on all shards, even if the session then recovers. The worker
+//! therefore takes them through the same three steps, back to itself, and the application starts that work again.
+//!
 //! *Invariants*: a shard stops being protected before its release is sent. Its token is never used again, because a
 //! release that seemed to fail may still arrive, and would delete the owner key with that token.
 
@@ -26,8 +29,8 @@ use tokio::sync::watch;
 
 use super::{Assigner, Shard, assigner::View, table::Table};
 use crate::{
-    Error, Keys,
-    store::{Lease, MAX_BATCH, check_name, encode},
+    Error, Keys, State,
+    store::{Lease, MAX_BATCH, cancel_on, check_name, either, encode, until_protected},
     txn,
 };
 
@@ -36,10 +39,11 @@ use crate::{
 const MAX_ROUNDS: usize = 100;
 
 /// Changes to a worker's shards.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub struct Moves {
     pub gained: Vec<Shard>,
-    /// The worker still owns these until it calls [`Member::next`] again.
+    /// The worker still owns these until it calls [`Member::next`] again, unless they are no longer
+    /// [protected](Shard::is_protected).
     pub revoked: Vec<Shard>,
 }
 
@@ -60,7 +64,11 @@ pub struct Member {
     /// The last token of each shard that this worker gave up, recorded when it revokes the shard or prepares a release.
     /// An owner key that still has this token must be deleted, even if the plan has returned the shard to this worker.
     spent_tokens: BTreeMap<u32, i64>,
+    /// Shared with the held shards, which can see a lapse that is over before this member runs again.
+    has_lapsed: watch::Sender<bool>,
 }
+
+debug_fields!(Member { assigner: assigner, id: id });
 
 impl Member {
     pub(super) async fn join(
@@ -71,7 +79,14 @@ impl Member {
     ) -> Result<Self, Error> {
         check_name("the name of a worker", name)?;
         let id = format!("{name}#{:016x}", assigner.prefix.store.random());
-        let member = Self { assigner, lease, id, held: BTreeMap::new(), spent_tokens: BTreeMap::new() };
+        let member = Self {
+            assigner,
+            lease,
+            id,
+            held: BTreeMap::new(),
+            spent_tokens: BTreeMap::new(),
+            has_lapsed: watch::Sender::new(false),
+        };
         member.put_worker_key(Vec::new(), weight).await?;
         Ok(member)
     }
@@ -97,9 +112,25 @@ impl Member {
     /// Releases revoked shards and waits for the next change. Shards move only while this is awaited. It is cancel-safe
     /// and can be called again after an error.
     ///
+    /// When the session's protection lapses, all shards are revoked at once. If the session recovers, they are gained
+    /// again, with new tokens.
+    ///
     /// # Errors
     /// [`Error::SessionLost`], after which the worker owns no shards, or any request error.
     pub async fn next(&mut self) -> Result<Moves, Error> {
+        if self.shards().next().is_some() {
+            let lease = Arc::clone(&self.lease);
+            let mut seen_by_shard = self.has_lapsed.subscribe();
+            let lapse = either(lease.unprotected(), seen_by_shard.changed());
+            if let Some(moves) = cancel_on(lapse, self.wait_for_moves()).await {
+                return moves;
+            }
+            self.has_lapsed.send_replace(true);
+        }
+        self.wait_for_moves().await
+    }
+
+    async fn wait_for_moves(&mut self) -> Result<Moves, Error> {
         loop {
             let (moves, revision) = self.step().await?;
             if !moves.gained.is_empty() || !moves.revoked.is_empty() {
@@ -110,10 +141,21 @@ impl Member {
         }
     }
 
-    /// Makes all progress possible without waiting for other workers. Returns the changes and the revision read.
+    /// Makes all progress possible without waiting for other workers. Returns the changes and the revision read,
+    /// which is 0 if a lapse has revoked the shards.
     pub(crate) async fn step(&mut self) -> Result<(Moves, i64), Error> {
         // By calling again, the application has finished with the shards that the previous step revoked.
         self.held.retain(|_, held| !held.is_revoked);
+        let revoked = self.revoke_after_lapse();
+        if self.lease.state() == State::Lost {
+            self.held.clear();
+            return Err(Error::SessionLost);
+        }
+        if !revoked.is_empty() {
+            return Ok((Moves { gained: Vec::new(), revoked }, 0));
+        }
+        until_protected(&*self.assigner.prefix.store, &*self.lease).await?;
+
         for _ in 0..MAX_ROUNDS {
             let view = self.assigner.view().await?;
             let plan = &view.plan;
@@ -146,6 +188,21 @@ impl Member {
             }
         }
         Err(Error::Contended)
+    }
+
+    /// Revokes and returns all held shards if their protection has lapsed. It needs no request, so it works in an outage.
+    fn revoke_after_lapse(&mut self) -> Vec<Shard> {
+        if !*self.has_lapsed.borrow() && self.lease.state() == State::Alive {
+            return Vec::new();
+        }
+
+        // A late report by one of these shards must not revoke their successors.
+        self.has_lapsed = watch::Sender::new(false);
+        for (number, held) in &mut self.held {
+            held.is_revoked = true;
+            self.spent_tokens.insert(*number, held.shard.token);
+        }
+        self.held.values().map(|held| held.shard.clone()).collect()
     }
 
     /// Returns the write that releases or acquires the shard, if either is due. The write has no effect if the owner
@@ -199,6 +256,7 @@ impl Member {
                     lease: Arc::clone(&self.lease),
                     held,
                     is_lost: Arc::default(),
+                    has_lapsed: self.has_lapsed.clone(),
                 };
                 moves.gained.push(shard.clone());
                 entry.insert(HeldShard { shard, is_revoked: false, _protects: protects });

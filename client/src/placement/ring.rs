@@ -24,7 +24,7 @@ struct Settings {
 ///
 /// [`plan`](Self::plan) sets each slot's destination. Ownership changes only when a client has copied the slot and
 /// calls [`moved`](Self::moved). Nodes are just names; their liveness is not checked.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Ring {
     prefix: KeyPrefix,
     slots: u32,

@@ -35,6 +35,8 @@ pub struct Claim {
     pub(super) lease: Arc<dyn Lease>,
 }
 
+debug_fields!(Claim { id: record.id, token: token });
+
 impl Claim {
     /// Returns the job ID, which is the same in every attempt.
     #[must_use]
@@ -69,9 +71,12 @@ impl Claim {
     /// Runs `work`, cancelling it (at its next await) before another worker can claim the job.
     ///
     /// # Errors
-    /// [`Error::Fenced`] if the work was cancelled.
+    /// [`Error::Fenced`] if the work was cancelled, or was no longer protected when it returned.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
-        cancel_on(self.unprotected_within(Duration::ZERO), work).await.ok_or(Error::Fenced)
+        cancel_on(self.unprotected_within(Duration::ZERO), work)
+            .await
+            .filter(|_| self.is_protected())
+            .ok_or(Error::Fenced)
     }
 
     /// Completes when at most `notice` is left of the visibility timeout, the session may have expired, or the claim

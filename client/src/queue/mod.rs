@@ -123,7 +123,7 @@ pub struct DeadLetter {
 }
 
 /// A job queue; see [the module](self). Every method can also return a request error.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Queue {
     prefix: KeyPrefix,
     options: QueueOptions,

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     Error, Keys,
-    store::{Attempts, KeyPrefix, Lease, MAX_BATCH, decode, encode},
+    store::{Attempts, KeyPrefix, Lease, MAX_BATCH, decode, encode, until_protected},
     txn,
 };
 
@@ -41,6 +41,8 @@ pub struct Worker {
     first_seen_ms: BTreeMap<i64, u64>,
     next_sweep_ms: u64,
 }
+
+debug_fields!(Worker { queue: queue });
 
 /// The worker can sleep for `for_ms` (forever if `None`), unless keys change after `revision`.
 struct IdlePeriod {
@@ -66,6 +68,8 @@ impl Worker {
     /// [`Error::SessionLost`], [`Error::Foreign`], or any request error.
     pub async fn claim(&mut self, max: usize) -> Result<Vec<Claim>, Error> {
         loop {
+            // An unprotected claim would only cost the job an attempt.
+            until_protected(&*self.queue.prefix.store, &*self.lease).await?;
             match self.try_claim(max).await {
                 Ok(claims) if claims.is_empty() => {}
                 Err(Error::Contended) => {}

@@ -39,6 +39,8 @@ use crate::{
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a call or a retry counts in the retry budget.
 const RETRY_BUDGET_WINDOW: Duration = Duration::from_secs(10);
+/// The ping interval and timeout. By default, a gRPC server closes a connection that pings more often.
+const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(20));
 
 /// Which calls may be retried.
 #[derive(Clone)]
@@ -51,8 +53,18 @@ pub enum Repeatable {
     All,
 }
 
+impl std::fmt::Debug for Repeatable {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Unsent => "Unsent",
+            Self::Calls(_) => "Calls(..)",
+            Self::All => "All",
+        })
+    }
+}
+
 /// Balancing and failure handling options for a [`Channel`].
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct ChannelOptions {
     pub method: Method,
     /// The preferred zone; see [`Balancer::nearest_zone`].
@@ -67,7 +79,8 @@ pub struct ChannelOptions {
     pub breaker: Option<BreakerSettings>,
     /// Hedges a retryable call to a second instance after this latency quantile, clamped to the range.
     pub hedge: Option<(f64, RangeInclusive<Duration>)>,
-    /// How to connect to the instances.
+    /// How to connect to the instances. They are pinged every five minutes during a call, also if `keepalive` is that of
+    /// [`TransportOptions::default`], which suits only the cluster's members.
     pub links: TransportOptions,
 }
 
@@ -82,9 +95,17 @@ impl Default for ChannelOptions {
             outliers: OutlierSettings::default(),
             breaker: None,
             hedge: None,
-            links: TransportOptions::default(),
+            links: for_instances(TransportOptions::default()),
         }
     }
+}
+
+/// Replaces the default pings, which are meant for the cluster's members.
+fn for_instances(mut links: TransportOptions) -> TransportOptions {
+    if links.keepalive == TransportOptions::default().keepalive {
+        links.keepalive = KEEPALIVE;
+    }
+    links
 }
 
 /// A channel for tonic-generated clients. Clones share connections and instance state.
@@ -96,6 +117,8 @@ pub struct Channel {
     shared: Arc<Shared>,
     _stop_on_drop: Arc<oneshot::Sender<()>>,
 }
+
+debug_fields!(Channel { repeatable: shared.repeatable });
 
 struct Shared {
     state: Mutex<State>,
@@ -146,7 +169,8 @@ impl Channel {
             connections: BTreeMap::new(),
         };
         let ChannelOptions { repeatable, key, links, .. } = options;
-        let shared = Arc::new(Shared { state: Mutex::new(state), repeatable, key, transport_options: links });
+        let shared =
+            Arc::new(Shared { state: Mutex::new(state), repeatable, key, transport_options: for_instances(links) });
 
         // Subscribe before the first read, so that no change is missed.
         let mut changes = service.subscribe();
@@ -491,5 +515,17 @@ mod tests {
         }));
         let swept = tokio::time::timeout(60 * SWEEP_INTERVAL, counted.wait_for(|count| *count >= 2)).await;
         assert!(matches!(swept, Ok(Ok(_))));
+    }
+
+    #[test]
+    fn instances_are_pinged_as_rarely_as_grpc_requires_unless_the_caller_chooses() {
+        let second = Duration::from_secs(1);
+        let other_setting = TransportOptions { dial_timeout: second, ..Default::default() };
+        for links in [ChannelOptions::default().links, other_setting] {
+            assert!(for_instances(links).keepalive.0 >= second * 300);
+        }
+
+        let chosen = TransportOptions { keepalive: (second, second), ..Default::default() };
+        assert_eq!(for_instances(chosen).keepalive, (second, second));
     }
 }

@@ -9,7 +9,7 @@ use super::{BadRecord, Record, registration::is_spare};
 /// A live, ordered set of instances. Clones share it.
 ///
 /// While the cluster is unreachable, the last known set is kept, so services can still call each other.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Discovery {
     cache: Cache,
     prefix_len: usize,

@@ -31,6 +31,8 @@ pub struct Registration {
     deregistered: oneshot::Receiver<()>,
 }
 
+debug_fields!(Registration { service: service });
+
 struct RegistrationTask {
     client: Client,
     options: SessionOptions,
@@ -42,12 +44,13 @@ struct RegistrationTask {
 }
 
 impl Registration {
-    /// Registers an instance, and returns once it is discoverable.
+    /// Registers an instance, and returns once it is discoverable. Its session has the times of
+    /// [`SessionOptions::FAST_TAKEOVER`], so that callers soon stop using a crashed instance.
     ///
     /// # Errors
     /// Fails if the record is [invalid](Record::validate) or the request fails.
     pub async fn begin(client: &Client, service: &str, record: Record) -> Result<Self, Error> {
-        Self::begin_with(client, service, record, SessionOptions::default()).await
+        Self::begin_with(client, service, record, SessionOptions::FAST_TAKEOVER).await
     }
 
     /// Registers an instance with custom session timeouts.
@@ -74,7 +77,7 @@ impl Registration {
             keys: BTreeSet::new(),
         };
         let session = task.register().await?;
-        tokio::spawn(async move {
+        client.background().spawn(async move {
             task.keep_registered(session, leaving).await;
             let _ = deregistered_sender.send(());
         });

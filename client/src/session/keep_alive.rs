@@ -87,9 +87,9 @@ enum StreamEnd {
     Replaced,
 }
 
-/// Opens a session and keeps it alive until dropped or closed. Returns its ID.
+/// Opens a session and keeps it alive until dropped or closed. Returns its ID. It must run on the background thread.
 pub(super) async fn begin(
-    client: &Client,
+    client: Client,
     options: SessionOptions,
     shared: Arc<SessionShared>,
     closing: Arc<Notify>,
@@ -125,7 +125,6 @@ pub(super) async fn begin(
     };
 
     let id = task.session;
-    let client = client.clone();
     tokio::spawn(async move { either(task.run(stream, link, dropped), client.keep_token_fresh()).await });
     Ok(id)
 }
@@ -203,8 +202,7 @@ impl KeepAliveTask {
             self.session = status.session;
             // The session will not expire within `safe_ms` of when the acknowledged heartbeat was sent.
             let safe_ms = u64::try_from(status.safe_ms).unwrap_or(0);
-            self.shared.with_heartbeat(|heartbeat, _| heartbeat.acknowledge(status.beat, safe_ms));
-            self.shared.changed.send_replace(());
+            self.shared.acknowledge(status.beat, safe_ms);
         }
     }
 
@@ -213,10 +211,7 @@ impl KeepAliveTask {
         loop {
             let opened = Instant::now();
             let failure = match self.send_heartbeats(&mut stream, &link, &mut dropped).await {
-                StreamEnd::Closed => {
-                    self.close(stream, &link).await;
-                    break;
-                }
+                StreamEnd::Closed => return self.close(stream, &link).await,
                 StreamEnd::Lost => break,
                 StreamEnd::Broken(status) => Some((link, status)),
                 StreamEnd::Replaced => None,
@@ -228,18 +223,14 @@ impl KeepAliveTask {
             let closing = Arc::clone(&self.closing);
             let closed_by_application = either(closing.notified(), &mut dropped);
             let Some(reopened) = cancel_on(closed_by_application, self.reopen(failure)).await else {
-                self.revoke().await;
-                break;
+                return self.revoke().await;
             };
             match reopened {
                 Some(next) => (stream, link) = next,
                 None => break,
             }
         }
-
-        self.shared.with_heartbeat(|heartbeat, _| heartbeat.end());
-        locked(&self.shared.locks).end();
-        self.shared.changed.send_replace(());
+        tracing::warn!(session = self.session, "session lost");
     }
 
     /// Returns when the session counts as lost, unless a member responds.
@@ -330,7 +321,12 @@ impl KeepAliveTask {
                 timeout_at(until, self.recover_from(&link, &status)).await.ok()?;
             }
 
-            let link = self.client.link(until).await.ok()?;
+            let link = match self.client.link(until).await {
+                Ok(link) => link,
+                // The new password may arrive in time. `link` pauses between logins.
+                Err(error) if self.client.may_log_in_after(&error) => continue,
+                Err(_) => return None,
+            };
             // An attempt is dropped only when the next can follow at once, since its end may start the grace period.
             let replacement = replacement_after(Some(Instant::now() + resume_timeout), &link);
             let opened = tokio::select! {
@@ -398,6 +394,15 @@ impl KeepAliveTask {
             }
         });
         let _ = timeout(CLOSE_TIMEOUT, revocation).await;
+    }
+}
+
+impl Drop for KeepAliveTask {
+    /// Reports the end of the session, even after a panic.
+    fn drop(&mut self) {
+        self.shared.with_heartbeat(|heartbeat, _| heartbeat.end());
+        locked(&self.shared.locks).end();
+        self.shared.changed.send_replace(());
     }
 }
 

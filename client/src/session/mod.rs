@@ -10,10 +10,9 @@ mod table;
 mod timing;
 
 use std::{
-    future::pending,
     sync::{
         Arc, Mutex as StdMutex,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -22,19 +21,19 @@ pub use heartbeat::{Heartbeat, State};
 pub(crate) use table::{Events, LockTable};
 use tokio::{
     sync::{Notify, watch},
-    time::Instant,
+    time::{Instant, sleep_until},
 };
 
-use crate::{Bytes, Client, Election, Error, Mutex, RwLock, Semaphore, locked};
+use crate::{Bytes, Client, Election, Error, Mutex, RwLock, Semaphore, locked, store::either};
 
 /// Session timeouts.
 #[derive(Clone, Copy, Debug)]
 pub struct SessionOptions {
-    /// Expiry time when the holder goes silent, as in a machine failure or partition. 1 s to 24 h.
+    /// Expiry time when the holder goes silent, as in a machine failure or partition. 1 s to 24 h, and 10 s by default.
     pub ttl: Duration,
     /// Expiry time after the holder's connection closes, as in a process crash. 100 ms to `ttl`. Also the longest that
-    /// the holder can rely on the session without a response. With the default of 600 ms, the failure of a member
-    /// interrupts the protection of locks, though they are not lost. [`Client::lead`] uses 5 s to avoid that.
+    /// the holder can rely on the session without a response. The default of 5 s outlasts the failure of a member and an
+    /// election. If `ttl` is below that default, half of `ttl` replaces it, but at least 600 ms.
     pub grace: Duration,
     /// Extra delay before other clients take over, so that the holder's in-flight requests arrive first. For resources
     /// that cannot check a fencing token.
@@ -43,18 +42,45 @@ pub struct SessionOptions {
 
 impl Default for SessionOptions {
     fn default() -> Self {
-        Self { ttl: Duration::from_secs(5), grace: Duration::from_millis(600), delay: Duration::ZERO }
+        Self { ttl: Duration::from_secs(10), grace: Duration::from_secs(5), delay: Duration::ZERO }
+    }
+}
+
+impl SessionOptions {
+    /// Replaces a crashed holder after 600 ms, and a silent one within 5 s. In return, a pause of 600 ms or the failure of a
+    /// member interrupts the protection of locks, and so cancels the work under them.
+    pub const FAST_TAKEOVER: Self =
+        Self { ttl: Duration::from_secs(5), grace: Duration::from_millis(600), delay: Duration::ZERO };
+
+    /// Returns the times that the session really has.
+    fn effective(mut self) -> Self {
+        // A member reads zero as these values.
+        if self.ttl.as_millis() == 0 {
+            self.ttl = Self::FAST_TAKEOVER.ttl;
+        }
+        if self.grace.as_millis() == 0 {
+            self.grace = Self::FAST_TAKEOVER.grace;
+        }
+
+        // `SessionOptions { ttl, ..Default::default() }` must be valid for a short `ttl` too.
+        if self.grace == Self::default().grace && self.grace > self.ttl {
+            self.grace = (self.ttl / 2).max(Self::FAST_TAKEOVER.grace);
+        }
+        self
     }
 }
 
 /// A session, alive until it is closed or its last clone is dropped.
 ///
-/// A task sends heartbeats on a stream to one member. If the stream breaks, it has [`SessionOptions::grace`] to
-/// reconnect to another. If the whole cluster is silent, the session lasts for [`SessionOptions::ttl`].
+/// A background thread sends heartbeats to one member, even while the application blocks. If their stream breaks, it has
+/// [`SessionOptions::grace`] to reconnect to another. If the whole cluster is silent, the session lasts for
+/// [`SessionOptions::ttl`].
 #[derive(Clone)]
 pub struct Session {
     inner: Arc<Inner>,
 }
+
+debug_fields!(Session { id: inner.id });
 
 struct Inner {
     client: Client,
@@ -76,6 +102,8 @@ struct SessionShared {
     locks: StdMutex<LockTable>,
     /// The current server lacks the `LockSession` RPC, so `fallback` emulates it.
     is_emulated: AtomicBool,
+    /// How often the session has left jeopardy. It shows a lapse of protection to a task that did not run during it.
+    recoveries: AtomicU64,
     /// Signalled on each renewal and when the session ends.
     changed: watch::Sender<()>,
 }
@@ -92,6 +120,17 @@ impl SessionShared {
 
     fn state(&self) -> State {
         self.with_heartbeat(|heartbeat, now_ms| heartbeat.state(now_ms))
+    }
+
+    fn acknowledge(&self, beat: u64, safe_ms: u64) {
+        self.with_heartbeat(|heartbeat, now_ms| {
+            let was_in_jeopardy = heartbeat.state(now_ms) == State::InJeopardy;
+            heartbeat.acknowledge(beat, safe_ms);
+            if was_in_jeopardy && heartbeat.state(now_ms) == State::Alive {
+                self.recoveries.fetch_add(1, Relaxed);
+            }
+        });
+        self.changed.send_replace(());
     }
 
     async fn ended(&self) {
@@ -112,11 +151,15 @@ impl Session {
             heartbeat: StdMutex::default(),
             locks: StdMutex::default(),
             is_emulated: AtomicBool::new(false),
+            recoveries: AtomicU64::new(0),
             changed: watch::Sender::new(()),
         });
         let (close_on_drop, dropped) = tokio::sync::oneshot::channel();
         let closing = Arc::<Notify>::default();
-        let id = keep_alive::begin(client, options, Arc::clone(&shared), Arc::clone(&closing), dropped).await?;
+        let opening =
+            keep_alive::begin(client.clone(), options.effective(), Arc::clone(&shared), Arc::clone(&closing), dropped);
+        let id = client.in_background(opening).await?;
+
         let inner = Arc::new(Inner {
             client: client.clone(),
             id,
@@ -171,17 +214,23 @@ impl Session {
     pub async fn unprotected_within(&self, notice: Duration) {
         let shared = &self.inner.shared;
         let notice_ms = u64::try_from(notice.as_millis()).unwrap_or(u64::MAX);
-        let state_after_notice =
-            || shared.with_heartbeat(|heartbeat, now_ms| heartbeat.state(now_ms.saturating_add(notice_ms)));
-        while state_after_notice() == State::Alive {
-            let safe_until_ms = shared.with_heartbeat(|heartbeat, _| heartbeat.safe_until_ms());
-            let until = shared.started + Duration::from_millis(safe_until_ms.saturating_sub(notice_ms));
-            let mut changes = shared.changed.subscribe();
-            tokio::select! {
-                () = tokio::time::sleep_until(until) => {}
-                changed = changes.changed() => if changed.is_err() { return pending().await },
+        let mut changes = shared.changed.subscribe();
+        let period = self.protected_period();
+        while period.is_some() && self.protected_period() == period {
+            let due_ms = shared.with_heartbeat(|heartbeat, _| heartbeat.safe_until_ms()).saturating_sub(notice_ms);
+            if shared.now_ms() >= due_ms {
+                return;
             }
+            either(sleep_until(shared.started + Duration::from_millis(due_ms)), changes.changed()).await;
         }
+    }
+
+    /// Identifies the current period of unbroken protection. Returns `None` unless the session is [`State::Alive`].
+    pub(crate) fn protected_period(&self) -> Option<u64> {
+        let shared = &self.inner.shared;
+        shared.with_heartbeat(|heartbeat, now_ms| {
+            (heartbeat.state(now_ms) == State::Alive).then(|| shared.recoveries.load(Relaxed))
+        })
     }
 
     /// Returns an exclusive lock.

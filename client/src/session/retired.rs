@@ -24,12 +24,12 @@ const MAX_RETIRED: usize = 64;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Session {
-    /// Keeps `key` deleted, for as long as it is one of the last [`MAX_RETIRED`] such keys. Needs a runtime.
+    /// Keeps `key` deleted, for as long as it is one of the last [`MAX_RETIRED`] such keys.
     pub(crate) fn keep_deleted(&self, key: Bytes) {
         // The task must not hold the session, because dropping its last clone closes it.
         let shared = Arc::clone(&self.inner.shared);
         let client = self.client().clone();
-        let task = tokio::spawn(async move {
+        let task = self.client().background().spawn(async move {
             let keep_deleted = async {
                 loop {
                     if delete_and_watch(&client, Keys::one(key.clone())).await.is_err() {

@@ -7,8 +7,8 @@
 //! | 0.7 to 1.4 s | A heartbeat to a silent member is overdue, and the search for a healthy one begins |
 //! | 2 s | A member that is cut off ends the stream. If it led, another is elected, unless the vote is split |
 //! | 2.2 s | The search has found a member with a leader, and the session resumes with the token that it has |
-//! | 3.9 s | A session of 5 s could expire, since a member renews its lease after each sixth of the TTL |
-//! | 4.5 s | The work of `Client::lead` would be cancelled |
+//! | 3.9 s | A registration's session of 5 s could expire, since a member renews its lease after each sixth of the TTL |
+//! | 4.5 s | Work under a default session would be cancelled |
 //! | 5.1 s | `conclavectl lock` would stop its program |
 
 use std::time::Duration;

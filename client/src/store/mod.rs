@@ -26,7 +26,7 @@ pub(crate) use idempotency::IdempotencyKeys;
 pub(crate) use nesting::Layout;
 pub(crate) use prefix::{Attempts, KeyPrefix, check_name, decode, encode, millis, require};
 
-use crate::{Bytes, Client, Error, KeyValue, Keys, Session, State, txn};
+use crate::{Backoff, Bytes, Client, Error, KeyValue, Keys, Session, State, txn};
 
 /// Maximum jobs, records or shards per request: half the servers' default operation limit.
 pub const MAX_BATCH: usize = 64;
@@ -79,15 +79,17 @@ impl Store for Client {
     }
 
     fn give_back(&self, request: TxnRequest) {
-        // Without a runtime nothing can be sent; the session ends with its task.
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let client = self.clone();
-        runtime.spawn(async move {
-            for _ in 0..RELEASE_ATTEMPTS {
-                let should_retry =
-                    client.txn_with_retry(request.clone()).await.is_err_and(|error| error.is_transient());
-                if !should_retry {
-                    return;
+        self.background().spawn(async move {
+            let mut backoff = Backoff::default();
+            for attempt in 1..=RELEASE_ATTEMPTS {
+                match client.txn_with_retry(request.clone()).await {
+                    Ok(_) | Err(Error::SessionLost) => return,
+                    Err(error) if attempt < RELEASE_ATTEMPTS && client.should_retry(&error) => backoff.wait().await,
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot release a key; it stays until its session ends");
+                        return;
+                    }
                 }
             }
         });
@@ -154,6 +156,19 @@ pub(crate) async fn either(first: impl Future, second: impl Future) {
         biased;
         _ = first => {}
         _ = second => {}
+    }
+}
+
+/// Waits while the session is in jeopardy, because work that started then would be cancelled at once.
+pub(crate) async fn until_protected(store: &dyn Store, lease: &dyn Lease) -> Result<(), Error> {
+    const CHECK_INTERVAL_MS: u64 = 50;
+
+    loop {
+        match lease.state() {
+            State::Alive => return Ok(()),
+            State::InJeopardy => store.pause(CHECK_INTERVAL_MS).await,
+            State::Lost => return Err(Error::SessionLost),
+        }
     }
 }
 

@@ -36,6 +36,8 @@ pub(crate) struct KeyPrefix {
     pub(crate) name: Arc<str>,
 }
 
+debug_fields!(KeyPrefix { name: name });
+
 impl KeyPrefix {
     pub(crate) fn new(store: &(impl Store + Clone), name: &str) -> Self {
         Self { store: Arc::new(store.clone()), name: name.into() }

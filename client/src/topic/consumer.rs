@@ -110,6 +110,7 @@ impl Topic {
 }
 
 /// A member of a consumer group. Dropping it passes its partitions to the others.
+#[derive(Debug)]
 pub struct Consumer {
     topic: Topic,
     group: String,
@@ -135,6 +136,8 @@ pub struct Batch {
     /// The original number of records. A commit never advances further.
     returned: usize,
 }
+
+debug_fields!(Batch { partition: partition, offset: offset });
 
 impl Consumer {
     /// Waits for up to `max` records from the group's offset, rotating through partitions. Partitions move only during

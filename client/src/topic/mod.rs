@@ -80,7 +80,7 @@ impl Record {
 }
 
 /// A topic; see [the module](self). Every method can also return a request error.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Topic {
     prefix: KeyPrefix,
     options: TopicOptions,

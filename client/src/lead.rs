@@ -1,0 +1,215 @@
+//! A candidate that stays in an election, and runs the application's work during each of its *terms* as the leader.
+
+use std::{
+    pin::{Pin, pin},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use tokio::sync::watch;
+
+use crate::{
+    Backoff, Client, Error, Leader, Session, SessionOptions,
+    rejoin::wait_for_quota,
+    store::{cancel_on, until_protected},
+};
+
+impl Client {
+    /// Runs `work` whenever this process leads the election `name`, and stands by otherwise. Observers read `value`.
+    ///
+    /// `work` is dropped before another candidate can lead, and the candidate rejoins after any outage. When `work`
+    /// succeeds, this resigns and returns its result. Work that blocks or hangs keeps the leadership. A crashed leader is
+    /// replaced after 5 s, and a silent one within 10 s; [`Client::leader_latch`] takes other times.
+    ///
+    /// # Errors
+    /// Same as [`LeaderLatch::run`].
+    pub async fn lead<T, F>(
+        &self,
+        name: impl Into<String>,
+        value: impl Into<Bytes>,
+        work: impl Fn(Arc<Leader>) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        self.leader_latch(name, value).run(work).await
+    }
+
+    /// Like [`Client::lead`], for work that has its own error type.
+    ///
+    /// # Errors
+    /// Same as [`LeaderLatch::run_until`].
+    pub async fn try_lead<T, E, F>(
+        &self,
+        name: impl Into<String>,
+        value: impl Into<Bytes>,
+        work: impl Fn(Arc<Leader>) -> F,
+    ) -> Result<T, E>
+    where
+        E: From<Error>,
+        F: Future<Output = Result<T, E>>,
+    {
+        self.lead(name, value, |leader| separate_login_failure(self, work(leader))).await?
+    }
+
+    /// Like [`Client::try_lead`], until `stop` completes. [`LeaderLatch::run_until`] has the details.
+    ///
+    /// # Errors
+    /// Same as [`LeaderLatch::run_until`].
+    pub async fn lead_until<T, E, F>(
+        &self,
+        name: impl Into<String>,
+        value: impl Into<Bytes>,
+        stop: impl Future,
+        work: impl Fn(Arc<Leader>) -> F,
+    ) -> Result<Option<T>, E>
+    where
+        E: From<Error>,
+        F: Future<Output = Result<T, E>>,
+    {
+        self.leader_latch(name, value).run_until(stop, work).await
+    }
+
+    /// Creates a candidate for the election `name`. Observers read `value` while it leads.
+    pub fn leader_latch(&self, name: impl Into<String>, value: impl Into<Bytes>) -> LeaderLatch {
+        LeaderLatch { client: self.clone(), name: name.into(), value: value.into(), options: SessionOptions::default() }
+    }
+}
+
+/// A candidate that stays in an election through outages, lost sessions and full quotas.
+///
+/// ```no_run
+/// # async fn run(client: &conclave_client::Client) -> Result<(), conclave_client::Error> {
+/// client.leader_latch("scheduler", "host-7").run(|leader| async move {
+///     leader.guard().put("schedule", "written only by the leader").await
+/// }).await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+#[must_use = "it campaigns only while `run` is awaited"]
+pub struct LeaderLatch {
+    client: Client,
+    name: String,
+    value: Bytes,
+    options: SessionOptions,
+}
+
+impl LeaderLatch {
+    /// Sets the timing of the sessions that it opens.
+    pub fn session_options(self, options: SessionOptions) -> Self {
+        Self { options, ..self }
+    }
+
+    /// Runs `work` each time this candidate is elected, and resigns when `work` succeeds.
+    ///
+    /// When leadership may have been lost, `work` is dropped at its next await and the candidate campaigns again. It
+    /// also campaigns again if `work` returns after such a loss.
+    ///
+    /// # Errors
+    /// The first permanent error, as in [`Client::with_session`]. While a quota refuses the candidacy, this logs
+    /// warnings and waits.
+    pub async fn run<T, F>(&self, work: impl Fn(Arc<Leader>) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let work = &work;
+        let term = |session: Session| async move {
+            let (leader, _stop_on_drop) = self.campaign(&session).await?;
+            serve(leader, work).await
+        };
+        self.client.with_session(self.options, term).await
+    }
+
+    /// Like [`LeaderLatch::run`], until `stop` completes, and for work that has its own error type.
+    ///
+    /// After `stop`, a standby leaves the election and returns `None`. A leader's work is not dropped: it learns of the
+    /// request from [`Leader::stop_requested`] or [`Leader::should_stop`], and the candidate resigns once the work has
+    /// returned. If the leadership is lost before that, the result is `None`.
+    ///
+    /// `stop` is polled in the same task as `work`, so it takes effect only while `work` awaits.
+    ///
+    /// # Errors
+    /// The first permanent error of the campaign, or any error of `work`. If `work` fails after the leadership was lost,
+    /// or while the client waits for a new password, the candidate campaigns again instead.
+    pub async fn run_until<T, E, F>(&self, stop: impl Future, work: impl Fn(Arc<Leader>) -> F) -> Result<Option<T>, E>
+    where
+        E: From<Error>,
+        F: Future<Output = Result<T, E>>,
+    {
+        let work = |leader| separate_login_failure(&self.client, work(leader));
+        let mut stop = pin!(stop);
+        let mut backoff = Backoff::default();
+        loop {
+            match self.term_until(stop.as_mut(), &work).await {
+                Ok(outcome) => return outcome.transpose(),
+                Err(error) => self.client.prepare_rejoin(error)?,
+            }
+            if cancel_on(stop.as_mut(), backoff.wait()).await.is_none() {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Campaigns and serves one term. It never fails once `stop` has completed, so that `stop` is not polled again.
+    async fn term_until<T, F>(
+        &self,
+        mut stop: Pin<&mut impl Future>,
+        work: &impl Fn(Arc<Leader>) -> F,
+    ) -> Result<Option<T>, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let opening = wait_for_quota(|| Session::begin(&self.client, self.options));
+        let Some(session) = cancel_on(stop.as_mut(), opening).await.transpose()? else { return Ok(None) };
+        let Some((leader, stop_on_drop)) = cancel_on(stop.as_mut(), self.campaign(&session)).await.transpose()? else {
+            // The process may exit next, and its key would then delay the candidates behind it.
+            session.close().await;
+            return Ok(None);
+        };
+
+        let mut serving = pin!(serve(leader, work));
+        if let Some(outcome) = cancel_on(stop, serving.as_mut()).await {
+            return outcome.map(Some);
+        }
+        drop(stop_on_drop);
+        Ok(serving.await.inspect_err(|error| tracing::warn!(%error, "leadership lost while stopping")).ok())
+    }
+
+    /// Waits until elected. Dropping the returned sender asks the leader's work to stop.
+    async fn campaign(&self, session: &Session) -> Result<(Leader, watch::Sender<()>), Error> {
+        let election = session.election(&self.name);
+        let mut leader = wait_for_quota(|| election.campaign(self.value.clone())).await?;
+        until_protected(&self.client, session).await?;
+
+        let (stop_on_drop, stop) = watch::channel(());
+        leader.stop = Some(stop);
+        Ok((leader, stop_on_drop))
+    }
+}
+
+/// Runs `work` for one term, and then resigns.
+async fn serve<T, F>(leader: Leader, work: &impl Fn(Arc<Leader>) -> F) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    let leader = Arc::new(leader);
+    let outcome = leader.run(async { work(Arc::clone(&leader)).await }).await;
+    // This resigns even if `work` kept a clone of the leader.
+    leader.guard().session().clone().close().await;
+    // The outer error reports lost leadership. The inner result is that of `work`.
+    outcome?
+}
+
+/// Returns the result of `work` as a success, unless it failed while the client waits for a new password.
+///
+/// A changed password fails requests before it ends the session, and the application's error type hides that cause.
+async fn separate_login_failure<T, E>(
+    client: &Client,
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<Result<T, E>, Error> {
+    let outcome = work.await;
+    match client.login_refusal() {
+        Some(refusal) if outcome.is_err() && client.can_rejoin(&refusal) => Err(refusal),
+        _ => Ok(outcome),
+    }
+}
