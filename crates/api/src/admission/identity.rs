@@ -14,7 +14,6 @@ use conclave_state::{
     state::Request,
 };
 use conclave_wire::etcdserverpb::AuthenticateRequest;
-use ring::digest::{SHA256, digest};
 
 use super::{
     credentials::Credentials,
@@ -24,7 +23,7 @@ use super::{
 use crate::{
     Api, Method, Status,
     pipeline::{codec, metadata::Metadata},
-    policy::{audit::Record, pre_auth::AUTH_IS_OFF},
+    policy::{accepted_passwords::Fingerprint, audit::Record, pre_auth::AUTH_IS_OFF},
 };
 
 const NO_CREDENTIALS: Status = Status::new(
@@ -38,8 +37,8 @@ const BAD_CREDENTIALS: Status =
 pub(super) struct Identities {
     api: Rc<Api>,
     principals: RefCell<PrincipalCache>,
-    /// The digest of each `USER:PASSWORD` that bcrypt accepted, and the auth revision at which it did.
-    verified: RefCell<HashMap<Vec<u8>, u64>>,
+    /// Each accepted `USER:PASSWORD`, and the auth revision at which it was checked.
+    verified: RefCell<HashMap<Fingerprint, u64>>,
 }
 
 impl Identities {
@@ -169,14 +168,15 @@ impl Identities {
         let stored = auth::user(&view.view, user).filter(|user| !user.no_password);
         drop(view);
 
-        let is_correct = self.api.passwords.verify(stored, password.to_owned()).await?;
+        let is_correct = self.api.passwords.verify(user, stored, password.to_owned()).await?;
         match self.principal(user, Some(revision)) {
             Some(principal) if is_correct => Ok(Some((principal, revision))),
             _ => Ok(None),
         }
     }
 
-    /// Checks a password. bcrypt is slow, so an accepted password is remembered until the user changes it.
+    /// Checks a password. It comes with every request, and only the first counts as a login, which needs a fresh view
+    /// and an audit record. Later requests are accepted until the user changes the password.
     async fn by_password(
         &self,
         user: &str,
@@ -184,7 +184,7 @@ impl Identities {
         origin: Option<SocketAddr>,
         kind: OperationKind,
     ) -> Result<Principal, Status> {
-        let key = digest(&SHA256, format!("{user}:{password}").as_bytes()).as_ref().to_vec();
+        let key = self.api.passwords.fingerprint(user, password);
         let verified_at = self.verified.borrow().get(&key).copied();
         if let Some(principal) = verified_at.and_then(|revision| self.principal(user, Some(revision))) {
             return Ok(principal);

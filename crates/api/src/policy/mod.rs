@@ -4,6 +4,7 @@
 //!
 //! - Permissions are evaluated by the state machine's `authorize`, so the API and apply use the same rules.
 
+pub(crate) mod accepted_passwords;
 pub(crate) mod all_services;
 pub(crate) mod audit;
 pub(crate) mod authz;

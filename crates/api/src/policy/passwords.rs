@@ -2,7 +2,7 @@
 //!
 //! Each operation deliberately takes about 50 ms of CPU, so threads and waiters are limited, and only callers that may
 //! change users can have a password hashed. An unknown user takes as long as a wrong password, so timing does not
-//! reveal which users exist.
+//! reveal which users exist. A correct password is checked only once (`accepted_passwords`).
 
 use std::{
     io,
@@ -15,6 +15,7 @@ use conclave_state::{
     error::{Code, Error},
 };
 
+use super::accepted_passwords::{AcceptedPasswords, Fingerprint};
 use crate::{Readers, pipeline::status::Status};
 
 /// bcrypt ignores further bytes, and etcd rejects longer passwords.
@@ -25,6 +26,7 @@ pub struct Passwords {
     cost: u32,
     /// A dummy hash, verified when the user does not exist.
     dummy_hash: Arc<OnceLock<String>>,
+    accepted: Arc<AcceptedPasswords>,
 }
 
 impl Passwords {
@@ -34,7 +36,12 @@ impl Passwords {
     /// # Errors
     /// Fails if a thread cannot be spawned.
     pub fn start(cost: u32, threads: usize) -> io::Result<Self> {
-        Ok(Self { threads: Arc::new(Readers::start_named("password", threads)?), cost, dummy_hash: Arc::default() })
+        Ok(Self {
+            threads: Arc::new(Readers::start_named("password", threads)?),
+            cost,
+            dummy_hash: Arc::default(),
+            accepted: Arc::new(AcceptedPasswords::new()),
+        })
     }
 
     #[must_use]
@@ -57,11 +64,25 @@ impl Passwords {
             .map_err(|error| Status::with(Code::Unknown, format!("conclave: cannot hash the password: {error}")))
     }
 
-    /// Whether the password is the user's.
-    pub(crate) async fn verify(&self, user: Option<User>, password: String) -> Result<bool, Error> {
+    /// Returns a value that identifies the credentials within this process.
+    pub(crate) fn fingerprint(&self, name: &str, password: &str) -> Fingerprint {
+        self.accepted.fingerprint(&[name.as_bytes(), password.as_bytes()])
+    }
+
+    /// Whether the password is that of `user`, the record that is stored under `name`.
+    pub(crate) async fn verify(&self, name: &str, user: Option<User>, password: String) -> Result<bool, Error> {
+        if password.len() > MAX_BYTES {
+            return Ok(false);
+        }
+        let stored_hash = user.as_ref().map(|user| &user.password_hash[..]).unwrap_or_default();
+        let fingerprint = self.accepted.fingerprint(&[name.as_bytes(), stored_hash, password.as_bytes()]);
+        if self.accepted.accepts_at_once(name, &fingerprint) {
+            return Ok(true);
+        }
+
         let cost = self.cost;
         let cached_dummy = Arc::clone(&self.dummy_hash);
-        let work = move || {
+        let run_bcrypt = move || {
             let dummy_hash = || cached_dummy.get_or_init(|| bcrypt::hash("", cost).unwrap_or_default()).clone();
             let user_exists = user.is_some();
             let hash = match user {
@@ -69,8 +90,52 @@ impl Passwords {
                 None => dummy_hash(),
             };
             // A malformed hash matches no password.
-            password.len() <= MAX_BYTES && bcrypt::verify(password, &hash).unwrap_or(false) && user_exists
+            bcrypt::verify(password, &hash).unwrap_or(false) && user_exists
         };
-        self.threads.run(work).await
+        let accepted = Arc::clone(&self.accepted);
+        let name = name.to_owned();
+        self.threads.run(move || accepted.check(&name, &fingerprint, run_bcrypt)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+    use std::sync::mpsc;
+
+    use futures::FutureExt;
+
+    use super::*;
+
+    async fn user_with(passwords: &Passwords, password: &str) -> User {
+        User { password_hash: passwords.hash(password.to_owned()).await.unwrap(), ..User::default() }
+    }
+
+    #[tokio::test]
+    async fn only_an_accepted_password_skips_the_queue() {
+        let passwords = Passwords::start(4, 1).unwrap();
+        let user = user_with(&passwords, "right").await;
+        let verify = |password: &str| passwords.verify("app", Some(user.clone()), password.to_owned());
+        assert_eq!(verify("right").await, Ok(true));
+
+        let (_release, released) = mpsc::channel::<()>();
+        let mut blocker = Box::pin(passwords.threads.run(move || released.recv()));
+        assert!(blocker.as_mut().now_or_never().is_none());
+        assert_eq!(verify("right").now_or_never(), Some(Ok(true)));
+        assert_eq!(verify("wrong").now_or_never(), None);
+    }
+
+    #[tokio::test]
+    async fn a_changed_password_or_deleted_user_is_rejected_at_once() {
+        let passwords = Passwords::start(4, 1).unwrap();
+        let original = user_with(&passwords, "old").await;
+        let changed = user_with(&passwords, "new").await;
+
+        for later in [Some(changed.clone()), Some(User::default()), None] {
+            assert_eq!(passwords.verify("app", Some(original.clone()), "old".to_owned()).await, Ok(true));
+            assert_eq!(passwords.verify("app", later, "old".to_owned()).await, Ok(false));
+        }
+        assert_eq!(passwords.verify("app", Some(changed), "new".to_owned()).await, Ok(true));
     }
 }

@@ -156,7 +156,7 @@ async fn authenticate(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         if user.as_ref().is_some_and(|user| user.no_password) {
             return Err(NO_PASSWORD);
         }
-        if !api.passwords.verify(user, request.password.clone()).await? {
+        if !api.passwords.verify(&request.name, user, request.password.clone()).await? {
             return Err(Error::AuthFailed.into());
         }
 
