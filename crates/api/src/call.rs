@@ -286,11 +286,11 @@ impl Call {
             let handler = pin!(api.dispatch_stream(method, requests, metadata, &out));
             tokio::select! {
                 biased;
-                status = api.sheds_sessions(), if is_shed => Err(status),
+                status = api.until_sessions_must_move(), if is_shed => Err(status),
                 outcome = within(deadline, handler) => outcome,
                 status = interrupted => Err(status),
                 // This member's state has turned out to be wrong or too old.
-                status = api.turns_clients_away() => Err(status),
+                status = api.until_streams_must_end() => Err(status),
             }
         })
     }
@@ -379,8 +379,8 @@ impl Api {
         Box::pin(async move {
             tokio::select! {
                 biased;
-                status = self.sheds_sessions(), if is_shed => Err(status),
-                status = self.turns_clients_away(), if !is_shed => Err(status),
+                status = self.until_sessions_must_move(), if is_shed => Err(status),
+                status = self.until_streams_must_end(), if !is_shed => Err(status),
                 reply = self.run_handler_within_memory(method, message, metadata) => reply,
             }
         })

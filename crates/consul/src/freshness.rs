@@ -49,7 +49,7 @@ impl Consul {
     pub(crate) async fn unable_to_answer(&self, params: &Params) -> Error {
         tokio::select! {
             biased;
-            status = self.access.turns_clients_away() => Error::from(status),
+            status = self.access.until_streams_must_end() => Error::from(status),
             error = self.leader_lost(params) => error,
         }
     }

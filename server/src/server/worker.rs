@@ -86,7 +86,7 @@ impl Protocol for Service {
 fn spawn_dismissal(api: Rc<Api>, dismissal: Arc<Notify>) -> JoinSet<()> {
     let mut task = JoinSet::new();
     task.spawn_local(async move {
-        api.dismisses_client().await;
+        api.until_goaway_is_due().await;
         dismissal.notify_one();
     });
     task

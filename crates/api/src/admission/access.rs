@@ -80,8 +80,8 @@ impl Admitted {
     }
 
     /// Completes when the member stops serving clients because its data is wrong or too old, and returns the reason.
-    pub async fn turns_clients_away(&self) -> Status {
-        self.api.turns_clients_away().await
+    pub async fn until_streams_must_end(&self) -> Status {
+        self.api.until_streams_must_end().await
     }
 
     /// Runs `build` on this thread until its reply fits the memory budget.

@@ -96,14 +96,14 @@ impl Api {
     }
 
     /// Completes when open streams have to end because this member's state is wrong or too old.
-    pub(crate) async fn turns_clients_away(&self) -> Status {
+    pub(crate) async fn until_streams_must_end(&self) -> Status {
         let gate = self.handle.readiness();
         gate.wait_for(Readiness::turns_clients_away).await;
         unavailable(gate.get().obstacle().unwrap_or("the member was not ready"))
     }
 
     /// Completes when clients that need the leader should move to another member.
-    pub(crate) async fn sheds_sessions(&self) -> Status {
+    pub(crate) async fn until_sessions_must_move(&self) -> Status {
         let gate = self.handle.readiness();
         gate.wait_for(Readiness::sheds_sessions).await;
         unavailable(gate.get().obstacle().unwrap_or(CUT_OFF))
@@ -111,7 +111,7 @@ impl Api {
 
     /// Completes when a client that has just made its first call should be told to dial again. Behind an address that
     /// several members share, it may then reach one that can serve.
-    pub async fn dismisses_client(&self) {
+    pub async fn until_goaway_is_due(&self) {
         let gate = self.handle.readiness();
         if gate.get().sheds_sessions() {
             // Without a quorum, every client comes back at once. Taking turns bounds the rate of their handshakes.

@@ -48,7 +48,7 @@ pub(crate) async fn serve(
     let mut in_flight = InFlight::default();
     // Set when reading stops. It is returned once the renewals in flight are answered.
     let mut final_status = None;
-    let mut shed = pin!(api.sheds_sessions());
+    let mut shed = pin!(api.until_sessions_must_move());
     loop {
         let count = in_flight.ordered.len() + in_flight.overdue.len();
         let may_read = final_status.is_none() && (count < GUARANTEED_IN_FLIGHT || in_flight.may_use_spare_slot());
