@@ -133,7 +133,8 @@ fn log_other_cluster(Objection { peer, peer_urls, .. }: &Objection, absent: &str
 }
 
 fn log_absent(peers: &Peers, members: &str) {
-    let hint = "start them; if they were removed, start this member with --initial-cluster-state=existing";
+    let hint = "if they are running, correct the connection errors in this log; if they are down, start them; if they \
+                were removed, start this member with --initial-cluster-state=existing";
     tracing::info!(members, hint, "first start is waiting for more initial members");
     for member in peers.gate().unidentified() {
         let member = format_args!("{:x}", member.0);

@@ -4,15 +4,16 @@ use std::{
     io,
     net::IpAddr,
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 use rustls::{ClientConfig, client::danger::ServerCertVerifier, pki_types::ServerName, sign::SingleCertAndKey};
-use tokio::net::TcpStream;
+use tokio::{io::AsyncReadExt, net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 
 use super::{
     Stream,
-    error::TlsError,
+    error::{InvalidCertificate, TlsError, with_readable_reason},
     files::{File, Pair},
     loaded::{self, BuiltConfig, Loaded},
     server::client_identity,
@@ -21,6 +22,14 @@ use super::{
     verify::CertificateRules,
 };
 use crate::{reload::Live, tls::TlsFlags};
+
+/// How long a rejected server has to say that it rejects this member too.
+const ALERT_WAIT: Duration = Duration::from_millis(500);
+
+/// Both ends rejected each other's certificate. Holds this end's reason.
+#[derive(Debug, thiserror::Error)]
+#[error("each member rejects the other's certificate: {0}")]
+struct MutualRejection(InvalidCertificate);
 
 /// Which servers are trusted.
 #[derive(Clone, Debug)]
@@ -81,12 +90,14 @@ pub fn is_certificate_alert(error: &io::Error) -> bool {
     use rustls::AlertDescription::{
         BadCertificate, CertificateExpired, CertificateUnknown, UnknownCA, UnsupportedCertificate,
     };
-    matches!(
-        error.get_ref().and_then(|inner| inner.downcast_ref()),
-        Some(rustls::Error::AlertReceived(
-            BadCertificate | CertificateExpired | CertificateUnknown | UnknownCA | UnsupportedCertificate
-        ))
-    )
+    let Some(inner) = error.get_ref() else { return false };
+    inner.is::<MutualRejection>()
+        || matches!(
+            inner.downcast_ref(),
+            Some(rustls::Error::AlertReceived(
+                BadCertificate | CertificateExpired | CertificateUnknown | UnknownCA | UnsupportedCertificate
+            ))
+        )
 }
 
 /// Connects to other members. By default, it trusts the system CAs and presents no certificate.
@@ -142,15 +153,26 @@ impl Dialer {
         let dial_config = self.dial_config().map_err(|reason| io::Error::other(reason.to_string()))?;
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let config = Arc::clone(&dial_config.config.current().value.config);
-        let stream = TlsConnector::from(config).connect(name, stream).await?;
+        let stream = TlsConnector::from(config).connect(name, stream).await.map_err(with_readable_reason)?;
 
         // Auto-TLS trusts any server, so the name and revocation rules do not apply.
         if !self.flags.auto {
             let (_, session) = stream.get_ref();
             let chain = session.peer_certificates().unwrap_or_default();
-            dial_config.rules.check(chain).map_err(io::Error::other)?;
+            if let Err(reason) = dial_config.rules.check(chain) {
+                return Err(reject_server(stream.into(), reason).await);
+            }
         }
         Ok(stream.into())
+    }
+}
+
+/// Returns the error for a server that this member rejects after the handshake. In TLS 1.3 the server's own verdict
+/// arrives only then, and an operator needs both.
+async fn reject_server(mut stream: Stream, reason: InvalidCertificate) -> io::Error {
+    match timeout(ALERT_WAIT, stream.read_u8()).await {
+        Ok(Err(error)) if is_certificate_alert(&error) => io::Error::other(MutualRejection(reason)),
+        _ => io::Error::other(reason),
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::{io, net::IpAddr, path::PathBuf};
 
+use rustls::CertificateError;
+
 /// Why a TLS configuration cannot be built. `prefix` is that of the flags, such as `peer-`.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
@@ -51,4 +53,14 @@ pub enum InvalidCertificate {
     WrongAddress { addresses: Vec<IpAddr>, from: IpAddr },
     #[error("tls: \"{from}\" does not match any of DNSNames {names:?}")]
     WrongHost { names: Vec<String>, from: IpAddr },
+}
+
+/// Rewrites the error of a handshake if rustls would print its reason as `Other(OtherError(…))`.
+pub(super) fn with_readable_reason(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(reason))) => {
+            io::Error::new(error.kind(), format!("invalid peer certificate: {reason}"))
+        }
+        _ => error,
+    }
 }

@@ -17,7 +17,7 @@ use tokio_rustls::TlsAcceptor;
 use super::{
     Stream,
     certificate::Caller,
-    error::{InvalidCertificate, TlsError},
+    error::{InvalidCertificate, TlsError, with_readable_reason},
     files::{File, Pair},
     loaded::{self, BuiltConfig, Loaded},
     suites,
@@ -171,7 +171,7 @@ impl Server {
     where
         Wire: AsyncRead + AsyncWrite + Unpin,
     {
-        let stream = TlsAcceptor::from(config).accept(stream).await?;
+        let stream = TlsAcceptor::from(config).accept(stream).await.map_err(with_readable_reason)?;
         let (_, session) = stream.get_ref();
         let caller = match session.peer_certificates() {
             None => None,
