@@ -95,6 +95,8 @@ pub enum Mutant {
     NoteStays,
     /// A renewal does not wait for a committed revocation of its lease to be applied.
     RenewalOvertakesRevoke,
+    /// A member accepts a renewal from an earlier leader, although it has since learned of a later term.
+    DeposedLeaderRenews,
     /// A restart loses active alarms.
     AlarmForgotten,
     /// A restarted ReadIndex round reuses the previous round's ID and accepts its response (20418).
@@ -235,6 +237,7 @@ impl Mutant {
         Self::ArchiveForgetsRemoved,
         Self::NoteStays,
         Self::RenewalOvertakesRevoke,
+        Self::DeposedLeaderRenews,
         Self::AlarmForgotten,
         Self::RoundNamedAgain,
         Self::OldTermCommits,
@@ -350,6 +353,9 @@ impl Mutant {
             }
             Self::WriteSentAgain => Finder::Test("call::tests::a_write_with_an_unknown_outcome_is_not_retried"),
             Self::RoundNamedAgain => Finder::Test("tests::waiting::a_late_response_confirms_no_later_round"),
+            Self::DeposedLeaderRenews => {
+                Finder::Test("lease::forward::tests::a_response_from_an_earlier_leader_is_ignored")
+            }
             _ => Finder::Simulator,
         }
     }

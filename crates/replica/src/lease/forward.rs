@@ -14,7 +14,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use conclave_storage::types::{MemberId, Term};
+use conclave_storage::{
+    mutants::{self, Mutant},
+    types::{MemberId, Term},
+};
 
 use crate::raft::{
     core::MAX_LEASE_QUERIES,
@@ -160,7 +163,8 @@ impl LeaseQueries {
             let attempt = (token.0 & ATTEMPT_MASK) as usize;
             let Some(waiting) = self.waiting.get(&key) else { continue };
             let Some(sent_ms) = waiting.sent_times_ms.get(attempt) else { continue };
-            if attempt < waiting.first_valid_attempt {
+            // The mutant is a planted defect for tests.
+            if attempt < waiting.first_valid_attempt && !mutants::is(Mutant::DeposedLeaderRenews) {
                 continue;
             }
 
@@ -236,6 +240,17 @@ mod tests {
         assert_eq!(respond(&mut queries, 510, 0x202), None, "a duplicate response");
         assert_eq!(tokens(queries.take_due(7_001, new_leader)), [], "its handler has timed out");
         assert!(queries.waiting.is_empty());
+    }
+
+    #[test]
+    fn a_response_from_an_earlier_leader_is_ignored() {
+        for next_leader in [None, Some((MemberId(2), Term(2))), Some((MemberId(1), Term(3)))] {
+            let mut queries = LeaseQueries::new(0, TIMEOUT_MS, FRESH_MS);
+            queries.add(0, vec![query(1)]);
+            assert_eq!(tokens(queries.take_due(0, LEADER)), [(1, 0x100)]);
+            queries.take_due(1, next_leader);
+            assert_eq!(respond(&mut queries, 2, 0x100), None, "{next_leader:?}");
+        }
     }
 
     #[test]
