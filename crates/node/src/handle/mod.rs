@@ -560,10 +560,7 @@ impl Handle {
         }
         if self.shared.leading() && !self.shared.is_sole() {
             self.events.push(Event::StepDown);
-            let until_ms = self.shared.now_ms() + 2 * self.limits.election_ms;
-            while (self.shared.leading() || !self.shared.has_leader()) && self.shared.now_ms() < until_ms {
-                tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
-            }
+            self.wait_for_transfer(|| !self.shared.leading() && self.shared.has_leader()).await;
         }
 
         let engine = self.engine.clone();
@@ -631,14 +628,26 @@ impl Handle {
             tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
         }
 
-        // Raft aborts after one election timeout. Allow another to learn of the new leader.
-        let until_ms = self.shared.now_ms() + 2 * self.limits.election_ms;
-        while self.status().leader != Some(to) {
-            if self.shared.now_ms() >= until_ms {
-                return Err(Error::TimeoutLeaderTransfer);
+        let has_moved = self.wait_for_transfer(|| self.status().leader == Some(to)).await;
+        if has_moved { Ok(()) } else { Err(Error::TimeoutLeaderTransfer) }
+    }
+
+    /// Waits until a leadership transfer is done. Returns false if it was aborted, or exceeds the request timeout.
+    async fn wait_for_transfer(&self, is_done: impl Fn() -> bool) -> bool {
+        let started_ms = self.shared.now_ms();
+        let mut last_active_ms = started_ms;
+        while !is_done() {
+            let now_ms = self.shared.now_ms();
+            if self.shared.is_changing_leader() || !self.shared.has_leader() {
+                last_active_ms = now_ms;
+            }
+
+            let is_aborted = now_ms >= last_active_ms + self.limits.election_ms;
+            if is_aborted || now_ms >= started_ms + self.limits.proposal_timeout_ms {
+                return false;
             }
             tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
         }
-        Ok(())
+        true
     }
 }

@@ -65,7 +65,7 @@ const BACKUP_READ_BYTES: u64 = 2 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
 /// The same wait in a cluster with other voters. They either respond quickly or not at all, and keep serving.
 const DRAIN_TIMEOUT_WITH_PEERS: Duration = Duration::from_secs(1);
-/// How long a stop waits for a leadership transfer. Raft aborts one after an election timeout.
+/// How long a stop waits for a leadership transfer that no longer depends on this member.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often start-up, a leadership transfer and a stop check their progress. About the duration of a sync.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -328,7 +328,10 @@ impl Running {
         self.events.push(Event::StepDown);
         // The new leader is known once its first message arrives.
         let has_new_leader = || shared.term() > term && shared.has_leader();
-        while started.elapsed() < TRANSFER_TIMEOUT && !has_new_leader() {
+        // On slow disks the successor may need this member's vote for much longer.
+        let max_wait = Duration::from_millis(self.limits.proposal_timeout_ms);
+        let timeout = || if shared.is_changing_leader() { max_wait } else { TRANSFER_TIMEOUT };
+        while started.elapsed() < timeout() && !has_new_leader() {
             std::thread::park_timeout(POLL_INTERVAL);
         }
 

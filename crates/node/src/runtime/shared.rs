@@ -119,6 +119,7 @@ pub(crate) struct Shared {
     committed: AtomicU64,
     /// See [`Health::due`].
     pub(crate) due: AtomicU64,
+    changing_leader: AtomicBool,
     /// Reads need no ReadIndex round once this index is applied.
     local_reads_from: AtomicU64,
     /// When this member learned of the current or last leader, or [`NEVER`]. This and the next two fields let a request
@@ -242,6 +243,7 @@ impl Shared {
             calls_overtaken_before_ms: AtomicU64::new(0),
             committed: AtomicU64::new(applied.0),
             due: AtomicU64::new(0),
+            changing_leader: AtomicBool::new(false),
             applied: AtomicU64::new(applied.0),
             applied_more: Notify::new(),
             raft_awaits_apply: AtomicBool::new(false),
@@ -314,6 +316,7 @@ impl Shared {
 
     pub(crate) fn publish_health(&self, health: Health) {
         self.due.store(health.due.0, Relaxed);
+        self.changing_leader.store(health.is_changing_leader, Relaxed);
         self.readiness.set_health(health);
     }
 
@@ -357,6 +360,11 @@ impl Shared {
 
     pub(crate) fn has_leader(&self) -> bool {
         self.leader.load(Relaxed) != 0
+    }
+
+    /// See [`Health::is_changing_leader`].
+    pub(crate) fn is_changing_leader(&self) -> bool {
+        self.changing_leader.load(Relaxed)
     }
 
     pub(crate) fn is_sole(&self) -> bool {

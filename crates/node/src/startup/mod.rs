@@ -404,7 +404,7 @@ impl Node {
     }
 
     /// If this member leads other voters, transfers leadership to the most up-to-date one. Blocks for at most a second,
-    /// during which clients are still served.
+    /// or up to the request timeout on slow disks. Clients are still served meanwhile.
     pub fn transfer_leadership(&self) {
         self.running.transfer_leadership();
     }

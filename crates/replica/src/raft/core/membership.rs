@@ -146,7 +146,7 @@ impl<Io: LogIo> Core<Io> {
             self.raw.raft.become_follower(term, raft::INVALID_ID);
             candidate = successor.filter(|successor| state.voters.contains(&successor.0));
         }
-        self.reseed_election_timeout();
+        self.handle_role_change();
         (encode_for_storage(&state), candidate)
     }
 

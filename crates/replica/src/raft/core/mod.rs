@@ -20,6 +20,7 @@ mod error;
 mod feed;
 mod membership;
 mod read_index;
+mod slow_votes;
 mod storage;
 
 use std::collections::BTreeSet;
@@ -35,7 +36,7 @@ use raft::{RawNode, ReadOnlyOption, SnapshotStatus, StateRole, eraftpb};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use self::{feed::Feed, storage::Storage};
+use self::{feed::Feed, slow_votes::SlowVotes, storage::Storage};
 use super::message::{Extension, Message, MessageKind};
 use crate::log::{HardState, LogEntry, LogReader};
 
@@ -124,9 +125,10 @@ pub(crate) struct Core<Io: LogIo> {
     rng: ChaCha8Rng,
     /// The term and role for which the election timeout was last drawn from `rng`.
     timeout_drawn_for: (u64, StateRole),
-    /// Set by `forget_leader`. If this member then becomes a candidate, `reseed_election_timeout` shortens the timeout
+    /// Set by `forget_leader`. If this member then becomes a candidate, `handle_role_change` shortens the timeout
     /// of that one election. Any change of term or role clears it, except becoming a pre-candidate.
     campaign_early: bool,
+    slow_votes: SlowVotes,
     /// Tracks the lagging followers whose entries are read from disk outside the Raft thread.
     feed: Feed,
     /// Members that last reported that they are installing a snapshot.
@@ -177,9 +179,10 @@ impl<Io: LogIo> Core<Io> {
             .map_err(|error| RaftStartError::Rejected(error.to_string()))?;
 
         let mut core = Self {
+            slow_votes: SlowVotes::new(raw.raft.term, raw.raft.vote),
             raw,
             rng: ChaCha8Rng::seed_from_u64(config.seed),
-            // An impossible pair, so that the first `reseed_election_timeout` takes effect.
+            // An impossible pair, so that the first `handle_role_change` takes effect.
             timeout_drawn_for: (u64::MAX, StateRole::Leader),
             campaign_early: false,
             installing: BTreeSet::new(),
@@ -189,15 +192,17 @@ impl<Io: LogIo> Core<Io> {
             feed: Feed::new(config.feed.batch_entries),
         };
         core.assert_started();
-        core.reseed_election_timeout();
+        core.handle_role_change();
         Ok(core)
     }
 
-    /// Redraws the election timeout if the term or role has changed, which is when raft-rs draws its own.
-    fn reseed_election_timeout(&mut self) {
+    /// If the term or role has changed, tracks the candidacy and replaces the election timeout that raft-rs has drawn.
+    fn handle_role_change(&mut self) {
         let term_and_role = (self.raw.raft.term, self.raw.raft.state);
         if term_and_role != self.timeout_drawn_for {
             self.timeout_drawn_for = term_and_role;
+            self.track_candidacy();
+
             let raft = &mut self.raw.raft;
             let base_ticks = raft.election_timeout();
             let mut extra_ticks = self.rng.random_range(0..base_ticks);
@@ -219,6 +224,10 @@ impl<Io: LogIo> Core<Io> {
     /// Advances Raft's clock by one tick. A tick can start an election, so a member that may not campaign now, such as
     /// a fenced one, only counts the time.
     pub(crate) fn tick(&mut self) {
+        if !self.admit_tick() {
+            return;
+        }
+
         if self.raw.raft.state == StateRole::Leader || self.may_campaign() {
             self.raw.tick();
         } else {
@@ -226,7 +235,7 @@ impl<Io: LogIo> Core<Io> {
             self.raw.raft.election_elapsed += 1;
         }
         self.clear_silent_leader();
-        self.reseed_election_timeout();
+        self.handle_role_change();
 
         // A leader restarts this count after each election timeout.
         if self.raw.raft.election_elapsed == 0 {
@@ -276,7 +285,7 @@ impl<Io: LogIo> Core<Io> {
     pub(crate) fn campaign(&mut self) {
         // The only possible error is a dropped proposal, which does not apply here.
         let _ = self.raw.campaign();
-        self.reseed_election_timeout();
+        self.handle_role_change();
     }
 
     /// Checks whether a peer message may be processed.
@@ -320,9 +329,12 @@ impl<Io: LogIo> Core<Io> {
         match message.kind {
             MessageKind::ReadIndex => self.step_read_index(message),
             MessageKind::Append if message.entries.is_empty() => self.step_empty_append(message),
+            // A new term would discard the vote that is being synced (see `slow_votes`).
+            MessageKind::RequestPreVote if self.is_syncing_vote() => {}
+            MessageKind::RequestVote | MessageKind::RequestVoteResponse => self.step_vote(message),
             _ => self.step_raft(message),
         }
-        self.reseed_election_timeout();
+        self.handle_role_change();
     }
 
     fn step_raft(&mut self, message: Message) {
@@ -441,7 +453,7 @@ impl<Io: LogIo> Core<Io> {
         message.from = self.raw.raft.id;
         message.set_entries(entries.into());
         let is_accepted = self.raw.raft.step(message).is_ok();
-        self.reseed_election_timeout();
+        self.handle_role_change();
         is_accepted
     }
 
@@ -450,7 +462,7 @@ impl<Io: LogIo> Core<Io> {
         // A follower would forward the request, but only the leader may start a transfer.
         if self.raw.raft.state == StateRole::Leader {
             self.raw.transfer_leader(to.0);
-            self.reseed_election_timeout();
+            self.handle_role_change();
         }
     }
 
@@ -459,12 +471,20 @@ impl<Io: LogIo> Core<Io> {
         self.raw.raft.lead_transferee.is_some()
     }
 
-    /// Returns whether `member` is the target of a leadership transfer and has caught up.
-    pub(crate) fn awaits_takeover_by(&self, member: MemberId) -> bool {
-        let raft = &self.raw.raft;
-        let matched =
-            || raft.prs().get(member.0).is_some_and(|progress| progress.matched == raft.raft_log.last_index());
-        raft.state == StateRole::Leader && raft.lead_transferee == Some(member.0) && matched()
+    /// Returns the target of the leadership transfer in progress.
+    pub(crate) fn transfer_target(&self) -> Option<MemberId> {
+        self.raw.raft.lead_transferee.map(MemberId)
+    }
+
+    /// Gives the leadership transfer in progress a whole election timeout from now.
+    pub(crate) fn extend_transfer(&mut self) {
+        debug_assert!(self.transferring());
+        self.raw.raft.election_elapsed = 0;
+    }
+
+    /// Returns whether `member` has acknowledged this leader's whole log.
+    pub(crate) fn has_caught_up(&self, member: MemberId) -> bool {
+        self.matched().any(|matched| matched == (member, self.last_index()))
     }
 
     /// Returns the other live voter with the highest match index. Ties go to the lowest ID, for determinism.
@@ -492,6 +512,7 @@ impl<Io: LogIo> Core<Io> {
 
     /// The step with this number, and all before it, are durable.
     pub(crate) fn persisted(&mut self, number: u64) {
+        self.slow_votes.record_durable(number);
         self.raw.on_persist_ready(number);
     }
 
@@ -576,6 +597,7 @@ impl<Io: LogIo> Core<Io> {
         self.raw.mut_store().append(entries);
         self.assert_stored();
         self.track_committed(&output);
+        self.slow_votes.record_output(output.number, self.raw.raft.term, self.raw.raft.vote);
         self.raw.advance_append_async(ready);
         Some(output)
     }

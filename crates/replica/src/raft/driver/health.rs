@@ -32,6 +32,8 @@ pub struct Health {
     pub is_cut_off: bool,
     /// This member's log has stopped syncing, and the cluster has committed entries without it.
     pub is_disk_stalled: bool,
+    /// This member is transferring leadership to a live voter, or is syncing its term or vote.
+    pub is_changing_leader: bool,
 }
 
 #[derive(Debug)]
@@ -109,9 +111,19 @@ impl<Io: LogIo> Driver<Io> {
         let health = &mut self.health;
         health.record_commit(now_ms, status.commit);
 
+        let is_syncing_vote = self.core.is_syncing_vote();
+        let has_live_successor = self.core.transfer_target().is_some_and(|target| self.links.is_alive(target, now_ms));
+        health.current.is_changing_leader = is_syncing_vote || has_live_successor;
+
         // A quorum counts as connected for an election timeout after its last message.
         let leads_quorum = status.sole || (status.leading && self.connected_since_ms.is_some());
-        health.silence_ms = if leads_quorum { health.election_ms } else { health.silence_ms + TICK_MS };
+        // The peers are silent while they wait for this member's vote.
+        let delays_election = is_syncing_vote && health.syncing_ms < health.lag_limit_ms;
+        if leads_quorum {
+            health.silence_ms = health.election_ms;
+        } else if !delays_election {
+            health.silence_ms += TICK_MS;
+        }
         let elections = if status.voter { VOTER_SILENCE_ELECTIONS } else { NON_VOTER_SILENCE_ELECTIONS };
         health.current.is_cut_off = health.silence_ms > elections * health.election_ms;
 

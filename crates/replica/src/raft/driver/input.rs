@@ -123,10 +123,7 @@ impl<Io: LogIo> Driver<Io> {
                 self.report_applied();
             }
             Input::Reconfigured { index, effect } => self.handle_reconfigured(now_ms, index, effect, effects),
-            Input::TransferLeader(to) => {
-                self.transfer.cancel();
-                self.core.transfer_leader(to);
-            }
+            Input::TransferLeader(to) => self.transfer_leadership_to(now_ms, to),
             Input::StepDown => {
                 self.transfer_leadership(now_ms);
             }

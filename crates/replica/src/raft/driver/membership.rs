@@ -98,17 +98,6 @@ impl<Io: LogIo> Driver<Io> {
         }
     }
 
-    /// Resends `TimeoutNow` to the transferee after each heartbeat response.
-    ///
-    /// Raft sends it only once, and a new voter ignores it until it has applied its promotion. The cluster would then
-    /// stall for an election timeout.
-    pub(super) fn resend_timeout_now(&mut self, member: MemberId, effects: &mut Effects) {
-        if self.core.awaits_takeover_by(member) {
-            let term = self.core.raft_status().term;
-            effects.send.push(Message::new(MessageKind::TimeoutNow, self.member, member, term));
-        }
-    }
-
     fn removes_this_member(&self, change: Change) -> bool {
         match change {
             Change::Remove(member) | Change::Replace { old: member, .. } => member == self.member,

@@ -92,7 +92,14 @@ impl<Io: LogIo> Driver<Io> {
                 let from = message.from;
                 self.space.record_report(&message);
                 self.core.step(message);
-                self.resend_timeout_now(from, effects);
+                self.advance_transfer(now_ms, from, effects);
+            }
+            MessageKind::Heartbeat if message.term < self.core.term() && self.core.is_syncing_candidacy() => {
+                self.announce_candidacy(message.from, effects);
+            }
+            MessageKind::RequestPreVote => {
+                self.record_candidacy(now_ms, message.from);
+                self.core.step(message);
             }
             _ => self.core.step(message),
         }
