@@ -7,8 +7,14 @@ RUN apt-get update \
   && rm -rf /var/lib/apt/lists/*
 WORKDIR /source
 COPY . .
-RUN make build
-RUN scripts/image.sh /image.tar conclave:docker target/release \
+ARG TARGETARCH
+# The caches keep RocksDB and the dependencies between builds. Cargo compares modification times, which COPY preserves,
+# so without `touch` it could take the programs of another checkout for current.
+RUN --mount=type=cache,id=conclave-registry,target=/usr/local/cargo/registry,sharing=locked \
+  --mount=type=cache,id=conclave-build-$TARGETARCH,target=/cache,sharing=locked \
+  find . -type f -exec touch {} + \
+  && CONCLAVE_CACHE=/cache CARGO_TARGET_DIR=/cache/target scripts/build.sh conclave conclavectl conclave-operator \
+  && scripts/image.sh /image.tar conclave:docker /cache/target/release \
   && mkdir /files /image \
   && tar -C /image -xf /image.tar \
   && tar -C /files -xpf /image/layer.tar
