@@ -95,6 +95,27 @@ fn a_poor_spread_is_reported_and_repaired_when_a_node_is_free() {
 }
 
 #[test]
+fn a_poor_spread_is_reported_without_access_to_nodes() {
+    for (voters, degraded) in [([0, 0, 0], "PoorlySpread"), ([0, 1, 1], "PoorlySpread"), ([0, 1, 2], "AllHeard")] {
+        let observed = with(placed("aaa", &voters), |observed| observed.nodes.clear());
+        assert_eq!(reported(&observed, "Degraded").reason, degraded, "{voters:?}");
+        assert_eq!(plan(&observed), Plan::Settled, "{voters:?}");
+    }
+}
+
+#[test]
+fn the_default_spread_is_added_to_the_users_anti_affinity() {
+    let preferred = "preferredDuringSchedulingIgnoredDuringExecution";
+    let racks = json!({ "weight": 1, "podAffinityTerm": { "topologyKey": "rack" } });
+    let spec = json!({ "version": "0.4.1", "pod": { "affinity": { "podAntiAffinity": { preferred: [racks] } } } });
+    let pod = json!(manifest::pod(&cluster(&spec), Serial(4), &Start::Join { through: Vec::new() }));
+
+    let terms = pod["spec"]["affinity"]["podAntiAffinity"][preferred].as_array().unwrap();
+    let labels: Vec<_> = terms.iter().map(|term| term["podAffinityTerm"]["topologyKey"].as_str().unwrap()).collect();
+    assert_eq!(labels, ["rack", "topology.kubernetes.io/zone", "kubernetes.io/hostname"]);
+}
+
+#[test]
 fn a_move_that_finds_no_room_gives_way_to_other_work_for_an_hour() {
     let mut observed = placed("aaa", &[0, 1, 1]);
     write_status(&mut observed);

@@ -1,7 +1,8 @@
 //! Tells the scheduler where members should run.
 
 use k8s_openapi::api::core::v1::{
-    NodeSelectorRequirement, NodeSelectorTerm, Pod, PreferredSchedulingTerm, TopologySpreadConstraint,
+    NodeSelectorRequirement, NodeSelectorTerm, Pod, PodAffinityTerm, PodSpec, PreferredSchedulingTerm,
+    TopologySpreadConstraint, WeightedPodAffinityTerm,
 };
 use kube::ResourceExt;
 use serde_json::json;
@@ -17,21 +18,37 @@ const HIGHEST_WEIGHT: i32 = 100;
 const EXCLUDED: &str = "conclave.dev/excluded";
 
 /// Spreads members over zones and nodes on a best-effort basis: a cluster on one node is better than none.
-pub(super) fn spread(names: Names<'_>, role: &str) -> Vec<TopologySpreadConstraint> {
+///
+/// Zones get no spread constraint. The scheduler gives a node that lacks the label of any constraint its lowest score,
+/// so members would gather on the nodes that have a zone, or not be spread at all. Anti-affinity has the opposite bias,
+/// towards nodes without a zone. Its term for nodes keeps that bias weaker than the preference for an empty node.
+pub(super) fn spread(spec: &mut PodSpec, names: Names<'_>, role: &str) {
     // Counting replicas with voters could put a majority of the voters in one zone.
-    let selector = if names.0.spec.read_replicas > 0 { names.role_selector(role) } else { names.selector() };
-    let over = |key: &str| TopologySpreadConstraint {
+    let selector = matching(if names.0.spec.read_replicas > 0 { names.role_selector(role) } else { names.selector() });
+
+    spec.topology_spread_constraints = Some(vec![TopologySpreadConstraint {
         max_skew: 1,
-        topology_key: key.to_owned(),
+        topology_key: HOSTNAME.to_owned(),
         when_unsatisfiable: "ScheduleAnyway".to_owned(),
-        label_selector: Some(matching(selector.clone())),
+        label_selector: Some(selector.clone()),
         ..TopologySpreadConstraint::default()
+    }]);
+
+    let avoid_sharing = |label: &str, weight| WeightedPodAffinityTerm {
+        weight,
+        pod_affinity_term: PodAffinityTerm {
+            topology_key: label.to_owned(),
+            label_selector: Some(selector.clone()),
+            ..PodAffinityTerm::default()
+        },
     };
-    vec![over(ZONE), over(HOSTNAME)]
+    let anti_affinity = spec.affinity.get_or_insert_default().pod_anti_affinity.get_or_insert_default();
+    let preferred = anti_affinity.preferred_during_scheduling_ignored_during_execution.get_or_insert_default();
+    preferred.extend([avoid_sharing(ZONE, HIGHEST_WEIGHT), avoid_sharing(HOSTNAME, HIGHEST_WEIGHT / 2)]);
 }
 
-/// Adds the exclusions to the Pod's node affinity. The spread constraints are not enough, because they also count the
-/// member that is being replaced.
+/// Adds the exclusions to the Pod's node affinity. The preferences of `spread` are not enough, because they also count
+/// the member that is being replaced.
 pub fn exclude(pod: &mut Pod, exclusions: &Exclusions) {
     if exclusions.zones.is_empty() && exclusions.nodes.is_empty() {
         return;

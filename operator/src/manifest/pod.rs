@@ -159,11 +159,12 @@ fn pod_with_role(cluster: &ConclaveCluster, serial: Serial, start: &Start, role:
         restart_policy: Some(if matches!(start, Start::Recover { .. }) { "OnFailure" } else { "Always" }.to_owned()),
         termination_grace_period_seconds: Some(GRACE_S),
         affinity: requested.affinity.clone(),
-        topology_spread_constraints: Some(
-            requested.topology_spread_constraints.clone().unwrap_or_else(|| spread(names, role)),
-        ),
+        topology_spread_constraints: requested.topology_spread_constraints.clone(),
         ..common_spec(cluster)
     };
+    if requested.topology_spread_constraints.is_none() {
+        spread(&mut spec, names, role);
+    }
     // Without an `fsGroup`, the certificate files need wider permissions for the server to read them.
     share_secrets(&mut spec);
     spec.volumes.get_or_insert_default().extend(requested.volumes.iter().cloned().chain(front_ends::volume(cluster)));

@@ -186,11 +186,12 @@ impl Observed {
     }
 
     /// Names a node or zone that holds a majority of the voters. A Kubernetes with one node, or with one or two zones,
-    /// is not expected to survive the failure of one.
+    /// is not expected to survive the failure of one. If the nodes are unknown, it is assumed to have several.
     #[must_use]
     pub fn single_point_of_failure(&self) -> Option<String> {
         let size = Some(self.member_list()?.voters().count()).filter(|size| *size > 1)?;
-        let kinds = [(Domain::Node, "node", 2), (Domain::Zone, "zone", DOMAINS_TO_SURVIVE_A_FAILURE)];
+        let min_nodes = if self.nodes.is_empty() { 1 } else { 2 };
+        let kinds = [(Domain::Node, "node", min_nodes), (Domain::Zone, "zone", DOMAINS_TO_SURVIVE_A_FAILURE)];
         kinds.into_iter().find_map(|(domain, kind, min_domains)| {
             let counts = self.spread(None).voters_by(domain);
             let (name, _) = counts.iter().find(|(_, voters)| **voters > size / 2)?;
