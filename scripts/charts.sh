@@ -32,6 +32,10 @@ template() {
   "$helm" template trial "charts/$1" --namespace trial --values "$2" "${@:3}"
 }
 
+alerts=(charts/conclave{-cluster,}/files/alerts.yaml)
+if [ "${1:-}" = --write ]; then cp "${alerts[@]}"; fi
+cmp -s "${alerts[@]}" || fail "${alerts[1]} differs from its source, ${alerts[0]}: scripts/charts.sh --write"
+
 for chart in conclave conclave-operator conclave-cluster; do
   readme=charts/$chart/README.md
   cp "$readme" "$work/README.md"
@@ -55,11 +59,12 @@ P
 done
 
 # Alerts and dashboards ask for numbers that our programs tell, and each alert has a runbook.
-for chart in conclave-operator conclave-cluster; do
+for chart in conclave conclave-operator conclave-cluster; do
   mkdir "$work/$chart"
   values=charts/$chart/ci/all-values.yaml
   template "$chart" "$values" --api-versions monitoring.coreos.com/v1 >"$work/$chart/all.yaml"
   cp "charts/$chart/ci/alerts-test.yaml" "$work/$chart"
+  [ "$chart" != conclave ] || continue
   if template "$chart" "$values" | grep monitoring.coreos.com; then fail "$chart cannot be without the Prometheus operator"; fi
 done
 "$cache/bin/python" - "$work" <<'P'
@@ -71,7 +76,7 @@ def quoted(*files):
 told = quoted(*glob.glob("server/src/http/*.rs"), *glob.glob("crates/node/src/metrics/*.rs"), "operator/src/metrics/mod.rs")
 told |= {"conclave_backup_" + name for name in quoted("crates/backup/src/schedule.rs")}
 alerts, wrong = set(), []
-for folder in glob.glob(sys.argv[1] + "/conclave-*"):
+for folder in glob.glob(sys.argv[1] + "/conclave*"):
     objects = [one for one in yaml.safe_load_all(open(folder + "/all.yaml")) if one]
     spec = next(one["spec"] for one in objects if one["kind"] == "PrometheusRule")
     yaml.safe_dump(spec, open(folder + "/rules.yaml", "w"))
@@ -92,7 +97,7 @@ runbooks = set(re.findall("^## (Conclave.*)$", open("docs/kubernetes/runbooks.md
 wrong += [f"{alert} is an alert without a runbook, or the other way round" for alert in alerts ^ runbooks]
 sys.exit("\n".join(f"charts: {what}" for what in wrong) or None)
 P
-for chart in conclave-operator conclave-cluster; do
+for chart in conclave conclave-operator conclave-cluster; do
   "$promtool" check rules "$work/$chart"/{rules,panels}.yaml >"$work/log" 2>&1 || fail "$(cat "$work/log")"
   "$promtool" test rules "$work/$chart/alerts-test.yaml" >"$work/log" 2>&1 || fail "$(cat "$work/log")"
 done
@@ -136,6 +141,13 @@ refuse conclave-cluster "backup.place is needed" --values charts/conclave-cluste
 template conclave-cluster charts/conclave-cluster/values-production.yaml --values docs/kubernetes/examples/values.yaml \
   --set backup.place.url=s3://bucket/orders >"$work/log"
 refuse conclave replicas --set replicas=2
+refuse conclave "needs metrics.serviceMonitor" --set metrics.prometheusRule.enabled=true
+refuse conclave server.quotaBytes --set 'pod.env[0].name=ETCD_QUOTA_BACKEND_BYTES'
+refuse conclave server.autoCompaction --set 'pod.env[0].name=ETCD_AUTO_COMPACTION_RETENTION'
+refuse conclave "flag --data-dir" --set 'pod.env[0].name=ETCD_DATA_DIR'
+refuse conclave "flag --listen-dns" --set 'pod.env[0].name=CONCLAVE_LISTEN_DNS,discovery.dns=true'
+refuse conclave "from server.extraArgs" --set 'pod.env[0].name=ETCD_LOG_LEVEL,server.extraArgs={--log-level=warn}'
+refuse conclave "whether the cluster exists" --set 'pod.env[0].name=ETCD_INITIAL_CLUSTER_STATE,pod.env[0].value=existing'
 refuse conclave replicaCount --set replicaCount=3
 refuse conclave rbac --set auth.rbac.rootPassword=secret
 refuse conclave "only one of" --set auth.rootPassword=secret,auth.existingSecret=login
@@ -187,6 +199,12 @@ if [ -z "${CONCLAVE_BIN:-}" ]; then
   . scripts/env.sh
   cargo build --locked --workspace --bin conclave --bin conclavectl
   CONCLAVE_BIN=${CARGO_TARGET_DIR:-target}/debug/conclave
+fi
+if command -v micromamba >/dev/null; then
+  KUBERNETES_BIN=$(scripts/kubernetes.sh lab)
+  export KUBERNETES_BIN
+else
+  echo "skipped: no micromamba: the charts are not tested with an API server" | tee -a "${CONCLAVE_SKIPS:-/dev/null}"
 fi
 HELM=$helm CONCLAVE_BIN=$(realpath "$CONCLAVE_BIN") "$cache/bin/python" -B -m unittest discover tests/charts
 echo "step passed: charts"

@@ -2,6 +2,10 @@
 
 ## @param replicas Number of members: 1, 3, 5 or 7. Immutable
 replicas: 3
+## @param fromBitnami Take over the volumes of Bitnami's etcd chart, with its peer URLs and user ID. Immutable
+fromBitnami: false
+## @param allowDowntime Accept an upgrade that ends the quorum because members are down
+allowDowntime: false
 
 image:
   ## @param image.repository Image name, with its registry
@@ -63,9 +67,9 @@ pod:
       memory: 256Mi
   ## @param pod.antiAffinity `soft` prefers a node for each member, and `hard` requires it
   antiAffinity: soft
-  ## @param pod.affinity Affinity of the members. A `podAntiAffinity` replaces the chart's
+  ## @param pod.affinity Affinity of the members. A `podAntiAffinity` replaces `pod.antiAffinity`
   affinity: {}
-  ## @param pod.topologySpreadConstraints Replaces the preference for different zones
+  ## @param pod.topologySpreadConstraints Replaces the even spread over nodes and zones
   topologySpreadConstraints: []
   ## @param pod.nodeSelector Node labels that all Pods require
   nodeSelector: {}
@@ -96,6 +100,13 @@ metrics:
     enabled: false
     ## @param metrics.serviceMonitor.labels Labels by which Prometheus selects it
     labels: {}
+  prometheusRule:
+    ## @param metrics.prometheusRule.enabled Create alerts for this cluster. Needs the ServiceMonitor
+    enabled: false
+    ## @param metrics.prometheusRule.labels Labels by which Prometheus selects the rules
+    labels: {}
+    ## @param metrics.prometheusRule.runbooks [string, default: The manual] URL of the runbook page that alerts link to
+    runbooks: https://github.com/conclave-dev/conclave/blob/main/docs/kubernetes/runbooks.md
 
 ## @section Backups
 
@@ -133,7 +144,7 @@ nameOverride: ""
 fullnameOverride: ""
 ## @param commonLabels Labels for all objects
 commonLabels: {}
-## @param clusterDomain DNS domain of Kubernetes, for the certificate from cert-manager
+## @param clusterDomain DNS domain of Kubernetes, for cert-manager and `fromBitnami`
 clusterDomain: cluster.local
 
 global:

@@ -100,6 +100,13 @@ class Members(Site):
         self.run_until_ready(pods)
         self.assert_serves_only_root(pods[2], "https", "newer")
 
+        helm_test = Pod(self, "test", first(manifests, "Pod")["spec"])
+        self.assertEqual(helm_test.start().exit_code(), 0, helm_test.log.read_text())
+        self.assertEqual(pods[0].ctl("get", "conclave.dev/test", "--print-value-only"), "written")
+        (self.directory("login") / "root").write_text("changed only in the Secret")
+        self.assertNotEqual(helm_test.start().exit_code(), 0)
+        self.assertIn("invalid user ID or password", helm_test.log.read_text())
+
     def back_up(self, manifests: list[Manifest]) -> str:
         job = Pod(self, "backup", first(manifests, "CronJob")["spec"]["jobTemplate"]["spec"]["template"]["spec"])
         self.assertEqual(job.start().exit_code(), 0, job.log.read_text())

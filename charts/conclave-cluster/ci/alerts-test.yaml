@@ -41,7 +41,7 @@ tests:
           - exp_labels: &orders {severity: warning, namespace: trial, cluster: orders}
             exp_annotations:
               summary: trial/orders is missing a member
-              description: 'Missing members: 1 of 5. The operator has not replaced them.'
+              description: 'Missing members: 1 of 5. They have not been replaced.'
               runbook_url: https://wiki.example.com/conclave#conclavemembermissing
       - {eval_time: 30m, alertname: ConclaveQuorumAtRisk}
       - {eval_time: 60m, alertname: ConclaveMemberMissing}

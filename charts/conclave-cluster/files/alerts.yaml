@@ -1,5 +1,6 @@
 # `templates/monitoring.yaml` fills in the names of the release and links each alert to docs/kubernetes/runbooks.md.
-# `ci/alerts-test.yaml` tests when they fire.
+# Edit this file in charts/conclave-cluster, whose `ci/alerts-test.yaml` tests when the alerts fire. A chart can read only
+# its own files, so `scripts/charts.sh --write` copies it to charts/conclave.
 rules:
   - alert: ConclaveNoLeader
     expr: |
@@ -30,7 +31,7 @@ rules:
     labels: {severity: warning}
     annotations:
       summary: $namespace/$cluster is missing a member
-      description: 'Missing members: {{ $value }} of $replicas. The operator has not replaced them.'
+      description: 'Missing members: {{ $value }} of $replicas. They have not been replaced.'
   - alert: ConclaveLeaderChanges
     expr: |
       max by (namespace, cluster)

@@ -16,7 +16,7 @@
 {{- range keys (dig "labelSelector" "matchLabels" dict .) }}{{ $_ := unset $labels . }}{{ end }}
 {{- range dig "labelSelector" "matchExpressions" list . }}{{ $_ := unset $labels .key }}{{ end }}
 {{- end }}
-# `helm test` writes a key and reads it through the client Service.
+# `helm test` logs in through the client Service, writes a key, and reads it under a lock.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -52,4 +52,4 @@ spec:
   initContainers:
     - {{- merge (dict "name" "put" "args" (concat $flags (list "put" "conclave.dev/test" "written"))) $container | toYaml | nindent 6 }}
   containers:
-    - {{- merge (dict "name" "get" "args" (concat $flags (list "get" "conclave.dev/test"))) $container | toYaml | nindent 6 }}
+    - {{- merge (dict "name" "get" "args" (concat $flags (list "lock" "conclave.dev/test-lock" "--" "conclavectl") $flags (list "get" "conclave.dev/test"))) $container | toYaml | nindent 6 }}

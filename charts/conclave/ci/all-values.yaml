@@ -1,4 +1,6 @@
 replicas: 5
+fullnameOverride: orders
+fromBitnami: true
 image: {tag: 0.4.0-1, pullSecrets: [{name: own}]}
 global: {imageRegistry: registry.example.com, imagePullSecrets: [shared], storageClass: fast}
 server: {autoCompaction: 1000000, quotaBytes: 4294967296, extraArgs: [--max-txn-ops=256]}
@@ -15,7 +17,9 @@ pod:
   annotations: {owner: shop}
   env: [{name: ETCD_LOG_LEVEL, value: warn}]
 service: {type: LoadBalancer, annotations: {owner: shop}}
-metrics: {serviceMonitor: {enabled: true, labels: {release: prometheus}}}
+metrics:
+  serviceMonitor: {enabled: true, labels: {release: prometheus}}
+  prometheusRule: {enabled: true, labels: {release: prometheus}, runbooks: runbooks}
 backup:
   schedule: 0 * * * *
   place: {url: "s3://bucket/shop", endpoint: "https://store.example.com", credentials: bucket, encryptionKeySecret: {name: backup, key: key}}

@@ -1,5 +1,5 @@
 {{- /* Refuses the values that the schema cannot. */}}
-{{- define "conclave.checks" -}}
+{{- define "conclave.checkValues" -}}
 {{- $name := include "conclave.name" . }}
 {{- /* The name of the CronJob, NAME-backup, may have 52 characters. */}}
 {{- if not (regexMatch "^[a-z]([-a-z0-9]{0,43}[a-z0-9])?$" $name) }}
@@ -20,21 +20,42 @@
 {{- if and .Values.restore.place (not (or .Values.restore.backup .Values.restore.snapshot)) }}
 {{- fail "restore.place needs restore.backup or restore.snapshot, so that all members restore the same data" }}
 {{- end }}
+{{- if and .Values.fromBitnami (not .Values.clusterDomain) }}
+{{- fail "fromBitnami needs clusterDomain, which is part of the members' URLs" }}
+{{- end }}
+{{- end }}
 
-{{- /* The members store each other's URLs. Claims outlive the StatefulSet, so they are checked too. */}}
-{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- $claims := dig "spec" "volumeClaimTemplates" list $installed }}
-{{- range until 7 }}
-{{- $claims = append $claims (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name .)) }}
+{{- /* Takes the root context and the server's container. Like etcd, the server exits if a flag is also set as a variable. */}}
+{{- define "conclave.checkVariables" -}}
+{{- $extraArgs := default list (first .).Values.server.extraArgs }}
+{{- $container := last . }}
+{{- $cures := dict
+  "--quota-backend-bytes" "Remove the variable, and set server.quotaBytes"
+  "--auto-compaction-mode" "Remove the variable, and set server.autoCompaction"
+  "--auto-compaction-retention" "Remove the variable, and set server.autoCompaction"
+}}
+{{- $variables := dict }}
+{{- range $container.env }}
+{{- $_ := set $variables .name (toString .value) }}
 {{- end }}
-{{- range $claims }}
-{{- $size := dig "metadata" "annotations" "conclave.dev/replicas" "" . }}
-{{- if and $size (ne (int $size) (int $.Values.replicas)) }}
-{{- fail (printf "%s has the volumes of %s members, and this chart cannot change replicas. To scale, restore a backup into a cluster of the operator (the charts conclave-operator and conclave-cluster)" $name $size) }}
+
+{{- range $argument := concat (rest $container.command) $container.args }}
+{{- $flag := first (splitList "=" $argument) }}
+{{- $prefixes := list (ternary "CONCLAVE" "ETCD" (has $flag (list "--bootstrap-or-join" "--listen-dns"))) }}
+{{- $cure := default "The chart sets that flag, so remove the variable from pod.env" (get $cures $flag) }}
+{{- if has $argument $extraArgs }}
+{{- $prefixes = list "CONCLAVE" "ETCD" }}
+{{- $cure = "Remove the flag from server.extraArgs" }}
 {{- end }}
-{{- $scheme := dig "metadata" "annotations" "conclave.dev/scheme" "" . }}
-{{- if and $scheme (ne $scheme (include "conclave.scheme" $)) }}
-{{- fail (printf "the members of %s use %s. To turn TLS on or off, restore a backup onto new volumes" $name $scheme) }}
+{{- range $prefixes }}
+{{- $variable := printf "%s_%s" . (trimPrefix "--" $flag | upper | replace "-" "_") }}
+{{- if hasKey $variables $variable }}
+{{- fail (printf "no member would start, because the variable %s conflicts with the flag %s. %s" $variable $flag $cure) }}
 {{- end }}
+{{- end }}
+{{- end }}
+
+{{- if or (eq (get $variables "ETCD_INITIAL_CLUSTER_STATE") "existing") (has "--initial-cluster-state=existing" $extraArgs) }}
+{{- fail "members find out by themselves whether the cluster exists. Remove ETCD_INITIAL_CLUSTER_STATE from pod.env, or its flag from server.extraArgs" }}
 {{- end }}
 {{- end }}

@@ -74,6 +74,10 @@ labels: {{- merge (include "conclave.labels" $root | fromYaml) (index . 2) | toY
 {{- $name := include "conclave.name" . }}
 {{- $scheme := include "conclave.scheme" . }}
 {{- $domain := include "conclave.domain" . }}
+{{- /* A replacement must present the peer URL that the cluster has stored, and Bitnami's are fully qualified. */}}
+{{- if .Values.fromBitnami }}
+{{- $domain = printf "%s.%s" $domain .Values.clusterDomain }}
+{{- end }}
 {{- $members := list }}
 {{- range until (int .Values.replicas) }}
 {{- $members = append $members (printf "%s-%d=%s://%s-%d.%s:2380" $name . $scheme $name . $domain) }}

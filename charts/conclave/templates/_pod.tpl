@@ -1,10 +1,12 @@
-{{- /* The parts that members and backup Pods share. */}}
+{{- /* The parts that members, backup Pods and the test Pod share. */}}
 
 {{- define "conclave.podSettings" -}}
 {{- $context := dict "runAsNonRoot" true "seccompProfile" (dict "type" "RuntimeDefault") "fsGroupChangePolicy" "OnRootMismatch" }}
 {{- /* OpenShift assigns the IDs itself. */}}
 {{- if not (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}
-{{- $context = merge $context (dict "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532) }}
+{{- /* Bitnami's user owns the data, and not every kind of volume applies fsGroup. */}}
+{{- $id := ternary 65532 1001 (not .Values.fromBitnami) }}
+{{- $context = merge $context (dict "runAsUser" $id "runAsGroup" $id "fsGroup" $id) }}
 {{- end -}}
 automountServiceAccountToken: false
 {{- /* A Service named etcd or conclave would set variables that the server reads as flags. */}}

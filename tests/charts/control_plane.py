@@ -1,0 +1,121 @@
+"""A real API server and scheduler on loopback, from the directory KUBERNETES_BIN.
+
+No controller or kubelet runs, so a test creates the Pods and claims that it needs, and sets their status.
+"""
+
+import json
+import os
+import ssl
+import subprocess
+import unittest
+from contextlib import closing
+from http.client import HTTPException, HTTPSConnection
+from pathlib import Path
+
+from pods import TIMEOUT_SECONDS, Manifest, Site
+
+TOKEN = "of-the-administrator"
+
+
+@unittest.skipUnless(os.environ.get("KUBERNETES_BIN"), "scripts/charts.sh needs micromamba to install Kubernetes")
+class ControlPlane(Site):
+    def setUp(self) -> None:
+        super().setUp()
+        self.programs = Path(os.environ["KUBERNETES_BIN"])
+        self.host = self.address("kubernetes")
+        self.issue("authority", "authority")
+        self.issue("kubernetes", "kubernetes", "authority")
+        self.authority = self.root / "kubernetes/ca.crt"
+
+        self._write_credentials()
+        self._start_api_server()
+        self.until("the API server is ready", self._is_ready)
+
+    def _write_credentials(self) -> None:
+        (self.root / "tokens").write_text(f"{TOKEN},admin,admin,system:masters\n")
+        server = {"server": f"https://{self.host}:6443", "certificate-authority": str(self.authority)}
+        config = {
+            "clusters": [{"name": "test", "cluster": server}],
+            "users": [{"name": "test", "user": {"token": TOKEN}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+            "current-context": "test",
+        }
+        (self.root / "kubeconfig").write_text(json.dumps(config))
+
+    def _spawn(self, program: Path, *arguments: str) -> None:
+        with (self.directory("logs") / program.name).open("wb") as log:
+            process = subprocess.Popen([program, *arguments], cwd=self.root, stdout=log, stderr=log)
+        self.addCleanup(process.wait)
+        self.addCleanup(process.kill)
+
+    def _start_api_server(self) -> None:
+        store = f"http://{self.host}:2379"
+        self._spawn(
+            Path(os.environ["CONCLAVE_BIN"]),
+            "--unsafe-no-fsync",
+            f"--listen-client-urls={store}",
+            f"--advertise-client-urls={store}",
+            f"--listen-peer-urls=http://{self.host}:2380",
+        )
+        self._spawn(
+            self.programs / "kube-apiserver",
+            f"--etcd-servers={store}",
+            f"--bind-address={self.host}",
+            f"--advertise-address={self.host}",
+            "--endpoint-reconciler-type=none",
+            "--service-cluster-ip-range=10.96.0.0/24",
+            "--tls-cert-file=kubernetes/tls.crt",
+            "--tls-private-key-file=kubernetes/tls.key",
+            "--token-auth-file=tokens",
+            f"--service-account-issuer=https://{self.host}",
+            "--service-account-key-file=kubernetes/tls.crt",
+            "--service-account-signing-key-file=kubernetes/tls.key",
+            # These would wait for controllers.
+            "--disable-admission-plugins=ServiceAccount,TaintNodesByCondition,StorageObjectInUseProtection",
+        )
+
+    def start_scheduler(self) -> None:
+        arguments = ["--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0"]
+        self._spawn(self.programs / "kube-scheduler", *arguments)
+
+    def _is_ready(self) -> bool:
+        try:
+            self._request("GET", "/readyz")
+        except (OSError, HTTPException):
+            return False
+        return True
+
+    def _request(self, method: str, path: str, body: Manifest | None = None) -> bytes:
+        content_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
+        headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": content_type}
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.load_verify_locations(self.authority)
+        with closing(HTTPSConnection(self.host, 6443, timeout=TIMEOUT_SECONDS, context=tls)) as connection:
+            connection.request(method, path, json.dumps(body) if body else None, headers)
+            response = connection.getresponse()
+            if response.status >= 300:
+                raise HTTPException(f"{method} {path}: {response.read().decode()}")
+            return response.read()
+
+    def enter_namespace(self, name: str) -> None:
+        """Creates the namespace that `call` and `helm` use from now on."""
+        self.namespace = name
+        self.call("POST", "/api/v1/namespaces", {"metadata": {"name": name}})
+        self.call("POST", "configmaps", {"metadata": {"name": "kube-root-ca.crt"}})
+
+    def call(self, method: str, path: str, body: Manifest | None = None) -> Manifest:
+        """A relative path names core objects in the current namespace."""
+        absolute = path if path.startswith("/") else f"/api/v1/namespaces/{self.namespace}/{path}"
+        return dict(json.loads(self._request(method, absolute, body)))
+
+    def helm(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        command = [os.environ["HELM"], "--kubeconfig=kubeconfig", f"--namespace={self.namespace}", *arguments]
+        return subprocess.run(
+            command,
+            cwd=self.root,
+            env={"HOME": str(self.root)},
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_SECONDS,
+            check=False,
+        )

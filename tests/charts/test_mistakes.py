@@ -1,0 +1,100 @@
+"""What charts/conclave refuses or warns about, depending on what is installed."""
+
+from control_plane import ControlPlane
+from pods import ROOT
+
+UPGRADE = ["upgrade", "--install", "--reset-values", "shop", str(ROOT / "charts/conclave")]
+DRY_RUN = "--dry-run=server"
+
+
+class Mistakes(ControlPlane):
+    def test_a_mistake_is_refused_or_names_its_cure(self) -> None:
+        # The parts share one API server, which takes seconds to start.
+        for check in [self.check_quorum, self.check_passwords, self.check_bitnami]:
+            with self.subTest(check.__name__):
+                check()
+
+    def accept(self, values: str, *flags: str) -> str:
+        """Returns Helm's notes."""
+        result = self.helm(*UPGRADE, f"--set={values}", *flags)
+        self.assertEqual(result.returncode, 0, result.stderr)
+        return result.stdout.partition("NOTES:")[2]
+
+    def refuse(self, values: str, reason: str) -> None:
+        result = self.helm(*UPGRADE, f"--set={values}")
+        self.assertNotEqual(result.returncode, 0, values)
+        self.assertIn(reason, result.stderr)
+
+    def set_members(self, states: str) -> None:
+        """Each member's Pod is ready (R), unready (u) or absent (-)."""
+        self.call("DELETE", "pods")
+        for ordinal, state in enumerate(states):
+            if state == "-":
+                continue
+            name = f"shop-conclave-{ordinal}"
+            spec = {"containers": [{"name": "main", "image": "unused"}]}
+            self.call("POST", "pods", {"metadata": {"name": name}, "spec": spec})
+            conditions = [{"type": "Ready", "status": str(state == "R")}]
+            self.call("PATCH", f"pods/{name}/status", {"status": {"conditions": conditions}})
+
+    def check_quorum(self) -> None:
+        for size, safe, unsafe in [
+            (1, ["R"], []),
+            (5, ["uRRRR", "uRRRu"], ["uRuRR"]),
+            (3, ["RRR", "RRu", "uuu"], ["R-R", "uRR"]),
+        ]:
+            self.enter_namespace(f"size{size}")
+            self.accept(f"replicas={size}")
+            for states in safe:
+                self.set_members(states)
+                self.accept(f"replicas={size},image.tag=next", DRY_RUN)
+            for states in unsafe:
+                self.set_members(states)
+                self.refuse(f"replicas={size},image.tag=next", "would end the quorum")
+
+        # The first member is still down. Only a change of the Pods needs the override.
+        self.accept("service.annotations.owner=shop")
+        self.assertIn("back to false", self.accept("image.tag=next,allowDowntime=true"))
+        self.refuse("replicas=5", "cannot change replicas")
+        self.refuse("fromBitnami=true", "was installed without fromBitnami")
+
+    def check_passwords(self) -> None:
+        self.enter_namespace("passwords")
+        self.call("POST", "secrets", {"metadata": {"name": "own"}, "stringData": {"password": "old", "next": "new"}})
+        self.assertIn("kubectl delete pod", self.accept("auth.rootPassword=old"))
+
+        with_dns = "auth.rootPassword=old,discovery.dns=true"
+        for values in ["auth.existingSecret=own", f"{with_dns},server.extraArgs={{--registry-anonymous-user=dns}}"]:
+            self.assertNotIn("WARNING", self.accept(values, DRY_RUN))
+        for values, cure in [
+            ("auth.rootPassword=new", "user passwd root"),
+            ("auth.existingSecret=own,auth.existingSecretPasswordKey=next", "user passwd root"),
+            ("auth.rootPassword=", "auth disable"),
+            (with_dns, "--registry-anonymous-user"),
+        ]:
+            self.assertIn(cure, self.accept(values, DRY_RUN).partition("WARNING")[2], values)
+
+    def check_bitnami(self) -> None:
+        self.enter_namespace("bitnami")
+        self.assertEqual(self.helm("install", "shop", str(ROOT / "tests/lab/bitnami")).returncode, 0)
+        address = self.call("GET", "services/shop-etcd")["spec"]["clusterIP"]
+        members = "/apis/apps/v1/namespaces/bitnami/statefulsets/shop-etcd"
+        etcd = self.call("GET", members)["spec"]
+        for ordinal in range(3):
+            metadata = {"name": f"data-shop-etcd-{ordinal}", "labels": etcd["selector"]["matchLabels"]}
+            claim = {"metadata": metadata, "spec": etcd["volumeClaimTemplates"][0]["spec"]}
+            self.call("POST", "persistentvolumeclaims", claim)
+
+        move = "fromBitnami=true,fullnameOverride=shop-etcd"
+        self.refuse(move, "belongs to another chart")
+        self.call("DELETE", members)
+        self.refuse("fullnameOverride=shop-etcd", "set fromBitnami=true")
+        self.refuse("fromBitnami=true", "but found none")
+        self.refuse(f"{move},replicas=1", "needs exactly the claims data-shop-etcd-0,")
+        self.refuse(f"{move},restore.backup=monday,restore.place.claim=backups", "a restore needs new volumes")
+
+        self.accept(move)
+        self.assertEqual(self.call("GET", "services/shop-etcd")["spec"]["clusterIP"], address)
+        [peer_urls] = [flag for flag in etcd["template"]["spec"]["containers"][0]["command"] if "advertise-peer" in flag]
+        self.assertIn(peer_urls, self.call("GET", members)["spec"]["template"]["spec"]["containers"][0]["args"])
+        self.refuse("fullnameOverride=shop-etcd", "keep fromBitnami=true")
