@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# Packs the counterpart of docs/kubernetes/examples/Dockerfile, with this machine's Python: example.sh OUT.tar CONCLAVECTL
+# Packs the counterpart of docs/kubernetes/examples/Dockerfile, with this machine's Python, and with etcd for tests/lab/bitnami.
+# Usage: example.sh OUT.tar CONCLAVECTL ETCD
 set -euo pipefail
 umask 022
-out=$1 conclavectl=$2
+out=$1 conclavectl=$2 etcd=$3
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
@@ -13,6 +14,7 @@ mapfile -t libraries < <(ldd "${tools[@]}" "$conclavectl" | grep -oP '/\S+(?= \(
 tar --create --dereference --exclude={__pycache__,'config-*',test} -C / "${tools[@]#/}" "${libraries[@]#/}" "${modules#/}" |
   tar --extract -C "$work/root"
 strip -o "$work/root/usr/bin/conclavectl" "$conclavectl"
+strip -o "$work/root/usr/bin/etcd" "$etcd"
 
 tar -C "$work/root" -cf "$work/layer.tar" .
 sum=$(sha256sum "$work/layer.tar" | cut -d' ' -f1)

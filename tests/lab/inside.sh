@@ -320,6 +320,12 @@ provisioner: lab/directories
 volumeBindingMode: WaitForFirstConsumer
 reclaimPolicy: Delete
 allowVolumeExpansion: true
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: movable}
+provisioner: lab/directories
+volumeBindingMode: WaitForFirstConsumer
 Y
   run provisioner python3 tests/lab/provisioner.py "https://$url_host:6443" "$state"
 }

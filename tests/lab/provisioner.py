@@ -1,6 +1,7 @@
-"""Provisions, grows and deletes the volumes of the storage class `standard`: provisioner.py API_URL LAB_STATE
+"""Provisions, grows and deletes the volumes of the lab's storage classes: provisioner.py API_URL LAB_STATE
 
-A volume is a directory that only the node of its first Pod may use. All nodes share one file system.
+A volume is a directory, and all nodes share one file system. Only the node of its first Pod may use a volume, unless
+its class is `movable`.
 """
 
 import json
@@ -30,9 +31,11 @@ def call(method: str, path: str, body: Any = None) -> Any:
 def provision(name: str, claim: Any, node: str) -> None:
     directory = STATE / "volumes" / name
     directory.mkdir(exist_ok=True)
-    on_node = {"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}
+    storage_class = claim["spec"]["storageClassName"]
+    rule = {"operator": "Exists"} if storage_class == "movable" else {"operator": "In", "values": [node]}
+    on_node = {"key": "kubernetes.io/hostname", **rule}
     spec = {
-        "storageClassName": "standard",
+        "storageClassName": storage_class,
         "persistentVolumeReclaimPolicy": "Delete",
         "accessModes": claim["spec"]["accessModes"],
         "capacity": claim["spec"]["resources"]["requests"],

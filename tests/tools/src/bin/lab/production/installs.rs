@@ -10,20 +10,27 @@ use super::{Release, install_operator, release::ADMIN, run, writer::Writer};
 use crate::{backups, process, test_cluster::BOUND};
 
 const FIRST_RELEASE: &str = "d9c8979";
+pub(super) const LAST_RELEASE: &str = "5a85f827";
 
 /// `scripts/lab.sh` loads this image, with its version as the tag.
 pub(super) fn released_image(commit: &str) -> String {
     format!("localhost/released-{commit}")
 }
 
-/// Installs the operator and CRDs of a released commit, and returns the path of its cluster chart.
-pub(super) fn install_released_operator(commit: &str, state: &Path) -> Result<String> {
+/// Unpacks the charts of a released commit, and returns their directory.
+pub(super) fn released_charts(commit: &str, state: &Path) -> Result<String> {
     let state = state.display();
     run(&format!("git archive --output={state}/charts.tar --prefix={commit}/ {commit} charts"))?;
     run(&format!("tar --extract --file={state}/charts.tar --directory={state}"))?;
+    Ok(format!("{state}/{commit}/charts"))
+}
+
+/// Installs the operator and CRDs of a released commit, and returns the path of its cluster chart.
+pub(super) fn install_released_operator(commit: &str, state: &Path) -> Result<String> {
+    let charts = released_charts(commit, state)?;
     let image = format!("--set=image.repository={}", released_image(commit));
-    install_operator(&format!("{state}/{commit}/charts/conclave-operator"), &[&image])?;
-    Ok(format!("{state}/{commit}/charts/conclave-cluster"))
+    install_operator(&format!("{charts}/conclave-operator"), &[&image])?;
+    Ok(format!("{charts}/conclave-cluster"))
 }
 
 pub(super) async fn upgrade(release: &Release, state: &Path) -> Result<()> {

@@ -1,12 +1,16 @@
 //! Scenarios from production clusters. Each installs the charts with their default TLS into a `restricted` namespace.
 //! While it disrupts a cluster, a client keeps writing, and no acknowledged write may be lost.
 
+mod bitnami;
 mod control_loop;
 mod day_two;
 mod disruptions;
 mod examples;
 mod features;
+mod fixed_size;
+mod holders;
 mod installs;
+mod no_zones;
 mod node_failures;
 mod release;
 mod restores;
@@ -35,8 +39,16 @@ pub(crate) enum Scenario {
     Upgrade,
     /// A release of 191e86dd is upgraded, rolled back, upgraded again and finalized.
     Finalize,
-    /// The same for a9a5c95f.
+    /// The same for 5a85f827.
     Previous,
+    /// On nodes without zones, an upgrade from 5a85f827 and an install leave a voter on each node, and no lock is lost.
+    NoZones,
+    /// The same for the chart without the operator.
+    NoZonesChart,
+    /// An etcd in Bitnami's layout is moved. It then loses a volume, is restored and upgraded, and loses its quorum.
+    Bitnami,
+    /// Another is moved, first with a wrong image, and goes back.
+    BitnamiBack,
     /// A broken upgrade stops at one Pod, even if another is deleted, and `helm rollback` undoes it.
     Rollback,
     /// The application logs in to clusters that are restored beside the original.
@@ -79,7 +91,17 @@ pub(crate) enum Scenario {
 
 impl Scenario {
     fn starts_without_operator(self) -> bool {
-        matches!(self, Self::Upgrade | Self::Finalize | Self::Previous | Self::Deploy | Self::Subchart | Self::Confined)
+        matches!(
+            self,
+            Self::Upgrade
+                | Self::Finalize
+                | Self::Previous
+                | Self::Deploy
+                | Self::Subchart
+                | Self::Confined
+                | Self::NoZones
+                | Self::NoZonesChart
+        )
     }
 
     /// Returns whether the scenario changes the operator or the nodes.
@@ -138,7 +160,11 @@ async fn run_one(scenario: Scenario, state: &Path, seed: u64) -> Result<()> {
     let result = match scenario {
         Scenario::Upgrade => installs::upgrade(&release, state).await,
         Scenario::Finalize => day_two::finalize(&release, state, "191e86dd", "0.1.0").await,
-        Scenario::Previous => day_two::finalize(&release, state, "a9a5c95f", "0.2.0").await,
+        Scenario::Previous => day_two::finalize(&release, state, installs::LAST_RELEASE, "0.3.0").await,
+        Scenario::NoZones => no_zones::with_operator(&release, state).await,
+        Scenario::NoZonesChart => no_zones::without_operator(&release, state).await,
+        Scenario::Bitnami => bitnami::move_and_repair(&release, state).await,
+        Scenario::BitnamiBack => bitnami::move_and_return(&release, state).await,
         Scenario::NodeFailures => node_failures::after_maintenance(&release, state).await,
         Scenario::Subchart => subchart::lifecycle(&release, state).await,
         Scenario::Confined => installs::confined(&release).await,

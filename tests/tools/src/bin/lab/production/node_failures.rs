@@ -4,9 +4,9 @@ use std::{path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use conclave_operator::observe::node_of;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{Release, release::EXAMPLE_IMAGE, writer::Writer};
+use super::{Release, holders::Holders, writer::Writer};
 use crate::{scenarios::connect_node, test_cluster::BOUND};
 
 pub(super) const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -61,68 +61,29 @@ async fn ensure_spread(release: &Release, expected: [usize; 3]) -> Result<()> {
 /// Cuts off each node in turn. The lock holders on the others know only the Service, and must keep running. `secret`
 /// holds their certificate.
 pub(super) async fn cut_each_node(release: &Release, secret: &str) -> Result<()> {
+    let certificate = ["--cert=/tls/tls.crt", "--key=/tls/tls.key"];
     for cut in NODES {
-        for node in NODES.into_iter().filter(|node| *node != cut) {
-            release.apply("Pod", &format!("holders-{node}"), holders(release, node, secret))?;
-        }
-        let list_locks = format!(
-            "exec service/{} --container=conclave -- conclavectl get held/ --prefix --keys-only",
-            release.cluster.name
-        );
-        let locks =
-            release.await_output(&list_locks, |keys| keys.split_whitespace().count() == 2 * HOLDERS_PER_NODE).await?;
+        let others: Vec<_> = NODES.into_iter().filter(|node| *node != cut).collect();
+        let holders = Holders::start(release, &others, HOLDERS_PER_NODE, Some(secret), &certificate).await?;
         release.kubectl("wait pods --all --for=condition=Ready --timeout=3m")?;
 
         connect_node(cut, "down")?;
-        let outcome = watch_holders(release).await;
+        let outcome = watch_holders(&holders).await;
         connect_node(cut, "up")?;
         outcome.with_context(|| format!("while {cut} was cut off"))?;
 
         release.kubectl("wait nodes,pods --all --for=condition=Ready --timeout=3m")?;
-        release.await_output(&list_locks, |keys| keys == locks).await?;
-        ensure_holders_run(release)?;
+        holders.finish().await?;
         println!("        {} holders kept their locks without {cut}", 2 * HOLDERS_PER_NODE);
-        release.kubectl("delete pods --selector=app=holders")?;
     }
     Ok(())
 }
 
-async fn watch_holders(release: &Release) -> Result<()> {
+async fn watch_holders(holders: &Holders<'_>) -> Result<()> {
     let mut ticker = tokio::time::interval(CUT / 5);
     let started = ticker.tick().await;
     while ticker.tick().await < started + CUT {
-        ensure_holders_run(release)?;
+        holders.ensure_running()?;
     }
     Ok(())
-}
-
-fn ensure_holders_run(release: &Release) -> Result<()> {
-    let exits = release.kubectl("get pods --selector=app=holders --output=jsonpath={..terminated.exitCode}")?;
-    let logs = || release.kubectl("logs --selector=app=holders --all-containers --prefix --timestamps");
-    ensure!(exits.is_empty(), "holders exited with {exits}:\n{}", logs()?);
-    Ok(())
-}
-
-/// Returns a Pod in which each container runs a program under a lock of its own.
-fn holders(release: &Release, node: &str, secret: &str) -> Value {
-    let endpoint = format!("--endpoints=https://{}.{}.svc:2379", release.cluster.name, release.namespace);
-    let container = |number| {
-        json!({
-            "name": format!("holder-{number}"), "image": EXAMPLE_IMAGE,
-            "command": ["conclavectl", endpoint, "--cacert=/tls/ca.crt", "--cert=/tls/tls.crt", "--key=/tls/tls.key"],
-            "args": ["lock", format!("held/{node}-{number}"), "--", "sleep", "3600"],
-            "resources": { "requests": { "cpu": "50m" } },
-            "securityContext": { "allowPrivilegeEscalation": false, "capabilities": { "drop": ["ALL"] } },
-            "volumeMounts": [{ "name": "tls", "mountPath": "/tls" }],
-        })
-    };
-    let containers: Vec<_> = (0..HOLDERS_PER_NODE).map(container).collect();
-    json!({
-        "metadata": { "labels": { "app": "holders" } },
-        "spec": {
-            "nodeName": node, "restartPolicy": "Never", "containers": containers,
-            "securityContext": { "runAsNonRoot": true, "seccompProfile": { "type": "RuntimeDefault" } },
-            "volumes": [{ "name": "tls", "secret": { "secretName": secret } }],
-        },
-    })
 }

@@ -92,6 +92,10 @@ impl Release {
         self.await_output(&format!("auth can-i create secrets --as={ADMIN}"), |answer| answer == "yes").await.map(drop)
     }
 
+    pub(super) fn kubectl_as_admin(&self, arguments: &str) -> Result<String> {
+        self.kubectl(&format!("--as={ADMIN} {arguments}"))
+    }
+
     pub(super) fn helm_as_admin(&self, command: &str) -> Result<()> {
         run(&format!("helm {command} --namespace={} --kube-as-user={ADMIN} --wait --timeout=6m", self.namespace))
             .map(drop)

@@ -8,8 +8,8 @@ use serde_json::json;
 
 use super::{
     Release,
+    fixed_size::{lose_volume, restore},
     node_failures::{NODES, cut_each_node},
-    release::ADMIN,
     run,
     writer::Writer,
 };
@@ -17,7 +17,6 @@ use super::{
 const IMAGE: &str = "ghcr.io/conclave-dev/conclave";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const TLS_SECRET: &str = "shop-conclave-members";
-const CONCLAVECTL: &str = "exec service/shop-conclave -- conclavectl";
 const AWAIT_PODS: &str = "wait pods --all --for=condition=Ready --timeout=3m";
 
 pub(super) async fn lifecycle(scenario: &Release, state: &Path) -> Result<()> {
@@ -43,17 +42,14 @@ pub(super) async fn lifecycle(scenario: &Release, state: &Path) -> Result<()> {
     let writes = writer.progress().await?;
     drop(writer);
 
-    restore(release, &chart).context("restore")?;
+    restore(release, &format!("upgrade shop {chart} --reuse-values --set=conclave.restore.backup"))
+        .context("restore")?;
     release.target().verify(&writes).await?;
 
     // This install no longer names the backup, so the data can come only from the kept volumes.
     release.helm_as_admin("uninstall shop")?;
     release.helm_as_admin(&format!("install shop {chart}"))?;
     release.target().verify(&writes).await.context("reinstall").map(drop)
-}
-
-fn as_admin(release: &Release, arguments: &str) -> Result<String> {
-    release.kubectl(&format!("--as={ADMIN} {arguments}"))
 }
 
 fn ensure_refused(result: Result<()>, reason: &str) -> Result<()> {
@@ -103,10 +99,10 @@ fn refuse_scaling(release: &Release, chart: &str) -> Result<()> {
     let rendered = format!("{chart}.yaml");
     fs::write(&rendered, run(&format!("helm template {larger}"))?)?;
     let apply = format!("apply --server-side --force-conflicts --dry-run=server --filename={rendered}");
-    ensure_refused(as_admin(release, &apply).map(drop), "use-conclave-operator-to-scale")
+    ensure_refused(release.kubectl_as_admin(&apply).map(drop), "use-conclave-operator-to-scale")
 }
 
-/// No earlier release can run in this chart, so the new image is the same one under another tag.
+/// The new image is the same one under another tag. `no_zones` upgrades from a release.
 fn upgrade(release: &Release, chart: &str, state: &Path) -> Result<()> {
     for number in 1..=NODES.len() {
         let node = fs::read_to_string(state.join(format!("pids/node{number}")))?;
@@ -119,24 +115,4 @@ fn upgrade(release: &Release, chart: &str, state: &Path) -> Result<()> {
     let images = release.kubectl("get pods --output=jsonpath={.items[*].spec.containers[0].image}")?;
     ensure!(images.matches(":next").count() == 3, "the members run {images}");
     Ok(())
-}
-
-async fn lose_volume(release: &Release, state: &Path) -> Result<()> {
-    release.empty_volume("data-shop-conclave-0", state)?;
-    as_admin(release, "delete pod shop-conclave-0")?;
-    release.await_output("get pod shop-conclave-0 --output=json", |pod| pod.contains("disk-emptied")).await?;
-
-    as_admin(release, &format!("{CONCLAVECTL} cluster replace shop-conclave-0"))?;
-    release.kubectl(AWAIT_PODS).map(drop)
-}
-
-fn restore(release: &Release, chart: &str) -> Result<()> {
-    as_admin(release, "create job first --from=cronjob/shop-conclave-backup")?;
-    as_admin(release, "wait job/first --for=condition=Complete --timeout=3m")?;
-    let log = as_admin(release, "logs job/first --container=create")?;
-    let backup = log.split_whitespace().skip_while(|word| *word != "Backup").nth(1).context("no backup in the log")?;
-    as_admin(release, &format!("{CONCLAVECTL} del written/ --prefix"))?;
-
-    as_admin(release, "delete statefulset,pvc,configmap --selector=conclave.dev/member-of=shop-conclave")?;
-    release.helm_as_admin(&format!("upgrade shop {chart} --reuse-values --set=conclave.restore.backup={backup}"))
 }
