@@ -35,9 +35,11 @@ mod connection;
 mod conversion;
 mod corruption;
 mod descriptors;
+mod dev;
 mod dns;
 mod first_start;
 mod forced;
+mod free_ports;
 mod front_ends;
 mod http1;
 mod http2;
@@ -169,35 +171,24 @@ fn serve(config: Config) -> ExitCode {
         eprintln!("conclave: {reason}");
         return ExitCode::FAILURE;
     }
-    tracing::info!(
-        version = env!("CARGO_PKG_VERSION"),
-        etcd_version = %version::ETCD,
-        name = config.name,
-        data_dir = %config.data_dir.display(),
-        "starting a member"
-    );
-    for message in &config.deferred_logs {
-        let (name, value) = &message.field;
-        if message.warning {
-            tracing::warn!(about = name, value, "{}", message.message);
-        } else {
-            tracing::info!(about = name, value, "{}", message.message);
-        }
-    }
-    start_log::settings(&config);
     failure::set_termination_log(config.termination_log.clone());
 
-    let started = main_runtime.and_then(|main_runtime| Server::start(config, main_runtime));
-    let outcome = match started {
-        Ok(Some(server)) => server.run(),
-        // A signal stopped the member while it was starting.
-        Ok(None) => Ok(()),
-        Err(reason) => Err(reason),
-    };
-    match outcome {
+    match main_runtime.and_then(|main_runtime| run_member(config, main_runtime)) {
         // All state is durable. Skip C++ global destructors, because an export thread may still be using the store.
         Ok(()) => signal_hook::low_level::exit(0),
         Err(reason) => reason.stop(),
+    }
+}
+
+fn run_member(mut config: Config, main_runtime: MainRuntime) -> Result<(), Failure> {
+    let _reserved_ports = free_ports::assign(&mut config)?;
+    let _throwaway_data = if config.dev { Some(dev::prepare(&mut config)?) } else { None };
+    start_log::begin(&config);
+
+    match Server::start(config, main_runtime)? {
+        Some(server) => server.run(),
+        // A signal stopped the member while it was starting.
+        None => Ok(()),
     }
 }
 
@@ -682,6 +673,9 @@ async fn log_when_ready(handle: Handle, config: Config) {
 
     let urls: Vec<String> = config.advertise_client.iter().map(Endpoint::to_string).collect();
     tracing::info!(advertise_client_urls = urls.join(","), "ready to serve client requests");
+    if config.dev {
+        dev::announce(&config);
+    }
     start_log::serving_clients(&[config.listen_client, config.listen_client_http].concat());
     notify::ready();
 }

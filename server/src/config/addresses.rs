@@ -7,7 +7,7 @@ use conclave_net::{
     url::{Endpoint, Url},
 };
 
-use super::{Values, default_host};
+use super::{Config, Values, default_host};
 
 /// This member's listen and advertise addresses.
 pub(super) struct Addresses {
@@ -22,7 +22,7 @@ pub(super) struct Addresses {
 }
 
 impl Addresses {
-    pub(super) fn check(values: &Values<'_>, name: &str) -> Result<Self, String> {
+    pub(super) fn check(values: &Values<'_>) -> Result<Self, String> {
         let listen_client = values.endpoints("listen-client-urls")?;
         let listen_peer = values.endpoints("listen-peer-urls")?;
         let listen_metrics = values.endpoints("listen-metrics-urls")?;
@@ -54,7 +54,7 @@ impl Addresses {
         let initial_cluster = if values.provided.v2_discovery {
             Err(InitialClusterError::V2Discovery)
         } else {
-            members_of(name, &values.text("initial-cluster"), &advertise_peer)
+            members_of(&values.text("name"), &values.text("initial-cluster"), &advertise_peer)
         };
         Ok(Self {
             listen_client_http,
@@ -65,5 +65,21 @@ impl Addresses {
             advertise_peer,
             initial_cluster,
         })
+    }
+}
+
+impl Config {
+    /// Returns the network addresses of all this member's listeners.
+    pub(crate) fn listen_urls(&self) -> impl Iterator<Item = &Url> {
+        let listeners = [
+            &self.listen_client,
+            &self.listen_client_http,
+            &self.listen_peer,
+            &self.listen_metrics,
+            &self.zookeeper.listen,
+            &self.registry.listen_xds,
+            &self.front_ends.listen_consul,
+        ];
+        listeners.into_iter().flatten().filter_map(Endpoint::network).chain(&self.front_ends.listen_dns)
     }
 }

@@ -174,7 +174,7 @@ fn find(path: &str) -> Option<&'static Flag> {
         None => path,
     };
     // These two flags do not configure a member.
-    FLAGS.iter().find(|flag| flag.name == name && !matches!(name, "config-file" | "version"))
+    FLAGS.iter().find(|flag| flag.name == name && !matches!(name, "config-file" | "dev" | "version"))
 }
 
 /// Suggests a key in place of the unknown `path`, as the end of a warning. Empty if no key is close.

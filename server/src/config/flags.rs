@@ -288,6 +288,9 @@ flags! {
         "version" Bool, "false", Works, "Print the version and exit.";
     }
     "Conclave" {
+        "dev" Bool, "false", Works,
+            "Start one throwaway member on loopback, with the console and DNS, and print its client URL once it serves. Port 0 \
+             in a listen address picks a free port. Works only on the command line, and ignores environment variables.";
         "block-cache-bytes" Number, "117440512", Works, "Memory for the store's block cache, including memtables.";
         "memtable-bytes" Number, "58720256", Works, "Part of --block-cache-bytes for writes that are not yet flushed.";
         "log-keep-bytes" Number, "268435456", Works,
@@ -436,6 +439,8 @@ flags! {
         "consul-id-scope" Choice(&["address", "cluster"]), "address", Works,
             "Whether the Consul API's service and check IDs are unique per source address or in the cluster. Use cluster for \
              callers behind NAT or a proxy.";
+        "consul-reconnect-timeout" Duration, "72h", Works,
+            "How long the node of a silent agent stays in the catalog with its instances. 0s keeps it for ever.";
         "datacenter" Text, "dc1", Works, "Name of this cluster in the Consul API and in DNS names.";
         "listen-xds-urls" Urls, "", Works,
             "URLs that serve the service registry to gRPC clients over xDS. https uses the client port's certificates.";

@@ -69,6 +69,7 @@ fn short_help(program: &str) -> String {
         "Conclave is a strongly consistent key-value store that implements the etcd v3 API.
 
   {program}                          Start a member; without flags, a single-member cluster
+  {program} --dev                    Start a throwaway member for development and tests
   {program} --help=all               List all flags; --help=WORD searches flags and groups
   {program} --version                Print the version
   {program} gateway --help           Forward TCP connections to the members

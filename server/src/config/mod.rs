@@ -22,6 +22,7 @@ mod compaction;
 mod completion;
 mod console;
 mod default_host;
+mod dev;
 mod discovery;
 pub(crate) mod durations;
 mod file;
@@ -100,6 +101,8 @@ pub enum Http2 {
 pub struct Config {
     pub name: String,
     pub data_dir: PathBuf,
+    /// The member is a throwaway one. Its start replaces `data_dir` with a temporary directory.
+    pub dev: bool,
     /// The directory of a new member's Raft log, if it is not in `data_dir`.
     pub log_dir: Option<PathBuf>,
     pub forced: ForcedConfig,
@@ -324,23 +327,27 @@ pub fn read(
     if provided.get("version").and_then(conclave_net::value::boolean) == Some(true) {
         return Ok(Invocation::Version);
     }
-    check(provided).map(|config| Invocation::Serve(Box::new(config))).map_err(StartError::rejected)
+    let config = check(provided).map_err(StartError::rejected)?;
+    if config.dev {
+        dev::check_listeners(&config).map_err(StartError::rejected)?;
+    }
+    Ok(Invocation::Serve(Box::new(config)))
 }
 
 fn check(mut provided: ProvidedValues) -> Result<Config, String> {
     let mut deferred_logs = take_logs(&mut provided)?;
     let values = Values { provided: &provided };
-    let name = values.text("name");
     let (heartbeat, election_timeout) = timing(&values)?;
-    let urls = Addresses::check(&values, &name)?;
+    let urls = Addresses::check(&values)?;
     let (block_cache_bytes, memtable_bytes) = store_memory(&values)?;
     Ok(Config {
         mode: mode(&values)?,
         tls: tls::check(&values, &urls, &mut deferred_logs)?,
         front_ends: front_ends::check(&values, &urls.advertise_peer)?,
         gates: gates::check(&values, &urls.advertise_peer, &mut deferred_logs)?,
-        data_dir: data_dir(&values, &name),
-        name,
+        data_dir: data_dir(&values),
+        dev: values.boolean("dev"),
+        name: values.text("name"),
         log_dir: Some(values.text("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from),
         forced: forced(&values),
         listen_client: urls.listen_client,
@@ -405,7 +412,8 @@ fn take_logs(provided: &mut ProvidedValues) -> Result<Vec<DeferredLog>, String> 
     Ok(logs)
 }
 
-fn data_dir(values: &Values<'_>, name: &str) -> PathBuf {
+fn data_dir(values: &Values<'_>) -> PathBuf {
+    let name = values.text("name");
     Some(values.text("data-dir")).filter(|dir| !dir.is_empty()).unwrap_or_else(|| format!("{name}.etcd")).into()
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use conclave_net::{url::Endpoint, value};
 
 use super::{
-    StartError, durations, file,
+    StartError, dev, durations, file,
     flags::{FLAGS, Flag, Kind},
     gates::Gates,
     legacy::Legacy,
@@ -103,6 +103,11 @@ pub(super) fn parse(
     let mut provided = ProvidedValues::default();
     from_arguments(&mut provided, arguments)?;
     if provided.help.is_some() || provided.get("version").and_then(value::boolean) == Some(true) {
+        return Ok(provided);
+    }
+    // The environment may describe a real member on this machine, so a throwaway one ignores it.
+    if provided.get("dev").and_then(value::boolean) == Some(true) {
+        dev::set_defaults(&mut provided).map_err(StartError::rejected)?;
         return Ok(provided);
     }
 
@@ -224,7 +229,8 @@ fn from_environment(
             provided.warn("cannot set special environment variable", VARIABLE_FIELD, variable);
             continue;
         }
-        let Some(flag) = FLAGS.iter().find(|flag| flag.variable() == variable) else {
+        // A stray variable must not turn a real member into one that discards its data.
+        let Some(flag) = FLAGS.iter().find(|flag| flag.variable() == variable && flag.name != "dev") else {
             // The variable may belong to a flag of an older etcd release.
             let name = variable.strip_prefix("ETCD_").unwrap_or_default().to_lowercase().replace('_', "-");
             let is_applied = match Legacy::find(&name) {

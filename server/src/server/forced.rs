@@ -48,7 +48,7 @@ pub(super) fn new_cluster(config: &Config) -> Result<(), Failure> {
 }
 
 pub(super) fn warn_if_no_sync(config: &Config) {
-    if config.forced.no_sync {
+    if config.forced.no_sync && !config.dev {
         tracing::warn!(
             "--unsafe-no-fsync: writes are not synced to disk. A power cut or a crash of the machine LOSES \
              ACKNOWLEDGED WRITES and may leave a member that does not start"

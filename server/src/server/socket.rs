@@ -145,7 +145,7 @@ pub(super) fn bind_network(url: &Url, flag: &str, reuse_port: bool) -> Result<Tc
     listener.map_err(|error| format!("cannot listen on {url} (--{flag}): {error}"))
 }
 
-fn resolve(url: &Url) -> io::Result<SocketAddr> {
+pub(super) fn resolve(url: &Url) -> io::Result<SocketAddr> {
     if url.host.is_empty() {
         return Ok((Ipv4Addr::UNSPECIFIED, url.port).into());
     }

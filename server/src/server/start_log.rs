@@ -9,8 +9,28 @@ fn list(urls: &[Endpoint]) -> String {
     urls.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(",")
 }
 
+/// Logs the version, the messages from reading the configuration, and the settings.
+pub(super) fn begin(config: &Config) {
+    tracing::info!(
+        version = env!("CARGO_PKG_VERSION"),
+        etcd_version = %version::ETCD,
+        name = config.name,
+        data_dir = %config.data_dir.display(),
+        "starting a member"
+    );
+    for message in &config.deferred_logs {
+        let (name, value) = &message.field;
+        if message.warning {
+            tracing::warn!(about = name, value, "{}", message.message);
+        } else {
+            tracing::info!(about = name, value, "{}", message.message);
+        }
+    }
+    settings(config);
+}
+
 /// Logs the effective settings.
-pub(super) fn settings(config: &Config) {
+fn settings(config: &Config) {
     let (mode, retention) = match config.compaction.automatic {
         None => ("periodic", "0s".to_owned()),
         Some(AutoCompaction::Periodic(time)) => ("periodic", format!("{time:?}")),
