@@ -83,11 +83,11 @@ test("the overview shows a killed leader and a lost quorum, over TLS and HTTP/2"
   const tab = await Tab.open(browser, cluster);
   await tab.visit("overview");
   await tab.logIn("root");
-  await tab.see("leads, with 3 of 3 voters");
+  await tab.see("is the leader, with 3 of 3 voters");
   assert.equal(await tab.page.evaluate(() => performance.getEntriesByType("navigation")[0].nextHopProtocol), "h2");
 
   await cluster.kill(leader);
-  await tab.see(new RegExp(`(${serving.name}|${other.name}) leads, with 2 of 3 voters`));
+  await tab.see(new RegExp(`(${serving.name}|${other.name}) is the leader, with 2 of 3 voters`));
   await tab.see(new RegExp(`${leader.name}.*Unreachable.*Last seen`), "tr");
   await tab.see(new RegExp(`${leader.name} does not respond.*Remedy`), "li");
 

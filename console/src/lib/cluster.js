@@ -38,7 +38,7 @@ export function clusterStatus({ overview, disconnected }) {
   }
   const tolerance =
     up > quorum ? `The cluster tolerates ${plural(up - quorum, "failure")}.` : "A failure now would stop writes.";
-  const text = `${memberName(overview, overview.leader)} leads, with ${responding}. ${tolerance}`;
+  const text = `Member ${memberName(overview, overview.leader)} is the leader, with ${responding}. ${tolerance}`;
   if (overview.alarms) return { tone: "bad", title: "Alarm raised", text };
   const severity = overview.findings?.[0].severity;
   if (!severity) return { tone: "good", title: "Healthy", text };

@@ -13,8 +13,8 @@ pub mod text;
 
 pub use page::{Histogram, Page};
 pub use report::{
-    ClusterReport, DeepInspection, EndpointProbe, Finding, Keys, LONG_HISTORY, MemberReport, ProbeError, Severity,
-    Users, Validity, name,
+    ClusterReport, DeepInspection, EndpointProbe, Finding, Keys, LONG_HISTORY, MemberReport, ProbeError, Reach,
+    Severity, Users, Validity, name,
 };
 pub use rules::{finding, findings};
 pub use tally::Tally;

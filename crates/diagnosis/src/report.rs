@@ -62,11 +62,23 @@ impl fmt::Display for ProbeError {
 
 impl std::error::Error for ProbeError {}
 
+/// How a member's state is known. A forwarded port, a load balancer or a firewall can hide a member that runs.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Reach {
+    /// The member was asked at its own address. If it did not respond, it is down.
+    Direct,
+    /// Its own address failed with this error, but it responds at another one, or to another member.
+    Indirect(ProbeError),
+    /// It did not respond, but may only be unreachable from here.
+    Unknown,
+}
+
 #[derive(Debug)]
 pub struct MemberReport {
     pub member: pb::Member,
     /// The member's status, or the error.
     pub status: Result<pb::StatusResponse, ProbeError>,
+    pub reach: Reach,
     /// Its metrics, if they were collected.
     pub page: Option<Page>,
     /// Lower and upper bounds on how far its clock is ahead, in seconds.
@@ -169,6 +181,7 @@ impl MemberReport {
         Self {
             member,
             status,
+            reach: Reach::Direct,
             page: None,
             clock_offset: None,
             certificate: None,
@@ -177,6 +190,11 @@ impl MemberReport {
             is_draining: false,
             release: None,
         }
+    }
+
+    /// Whether the member is known to run, even if its status is not known.
+    pub fn is_running(&self) -> bool {
+        self.status.is_ok() || matches!(self.reach, Reach::Indirect(_))
     }
 }
 
@@ -213,7 +231,28 @@ impl ClusterReport {
     }
 
     pub(crate) fn has_quorum(&self) -> bool {
-        self.leader().is_some() && self.is_linearizable
+        // etcd 3.4 lists its members without a quorum, so a status must confirm the leader, if there is any status.
+        self.is_linearizable && (self.leader().is_some() || self.responding().next().is_none())
+    }
+
+    pub(crate) fn running_voters(&self) -> usize {
+        self.voters().filter(|voter| voter.is_running()).count()
+    }
+
+    /// Whether the cluster's quorum proves that more voters run than are known to.
+    pub fn has_hidden_voters(&self) -> bool {
+        self.has_quorum() && self.running_voters() <= self.voters().count() / 2
+    }
+
+    /// Whether no member responds at an address that is its alone, as behind a forwarded port or a load balancer.
+    pub fn is_from_outside(&self) -> bool {
+        let has_own_address = |member: &pb::Member| {
+            self.members.iter().filter(|other| other.member.client_ur_ls == member.client_ur_ls).count() == 1
+        };
+        !self
+            .members
+            .iter()
+            .any(|seen| seen.reach == Reach::Direct && seen.status.is_ok() && has_own_address(&seen.member))
     }
 
     pub(crate) fn voters(&self) -> impl Iterator<Item = &MemberReport> {
@@ -223,12 +262,14 @@ impl ClusterReport {
     /// The cluster in one line.
     pub fn headline(&self) -> String {
         let leading = self.leader().and_then(|id| self.members.iter().find(|member| member.member.id == id));
+        let unnamed_leader = if self.has_quorum() { "unknown" } else { "none" };
+        let noun = if self.members.len() == 1 { "member" } else { "members" };
         format!(
-            "Cluster {:x}: {} members, {} responding. Leader: {}. Revision: {}.\n",
+            "Cluster {:x}: {} {noun}, {} responding. Leader: {}. Revision: {}.\n",
             self.cluster,
             self.members.len(),
-            self.responding().count(),
-            leading.map_or("none".to_owned(), |member| crate::text::escaped(&name(&member.member))),
+            self.members.iter().filter(|member| member.is_running()).count(),
+            leading.map_or(unnamed_leader.to_owned(), |member| crate::text::escaped(&name(&member.member))),
             self.revision()
         )
     }

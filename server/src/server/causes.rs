@@ -6,6 +6,10 @@ use conclave_node::{
 };
 use conclave_storage::{failure::Failure, types::MemberId};
 
+/// How a member that has lost its data returns to its cluster.
+const REPLACE: &str = "run `conclavectl cluster replace NAME` with this member's name, and start it on an empty \
+                       directory with --join or --bootstrap-or-join";
+
 /// The peer `by` has recorded `known` as this member's *incarnation*, the random number that identifies a data
 /// directory, but the present directory has another.
 pub(super) fn emptied(by: u64, known: u64) -> Failure {
@@ -15,9 +19,8 @@ pub(super) fn emptied(by: u64, known: u64) -> Failure {
         text: format!(
             "member {by:x} knows this member under the incarnation {known:x}, which does not match its data \
              directory. The directory was emptied or replaced, so this member has lost its votes and cannot \
-             safely reuse its ID. Restore the directory, or remove the member from its cluster and add it under \
-             a new id. If the cluster has never stored data, empty the data directories of all members and \
-             restart them"
+             safely reuse its ID. Restore the directory, or {REPLACE}. If the cluster has never stored data, empty \
+             the data directories of all members and restart them"
         ),
     }
 }
@@ -39,7 +42,7 @@ pub(super) fn cluster_exists(Objection { peer, peer_urls, rejection }: &Objectio
     let text = format!(
         "cannot create a new cluster: member {:x} of cluster {:x} at {} has data, and the handshake with it was refused \
          ({}). This member's data directory is empty. If it belongs to that cluster, whose IDs change in a restore or \
-         recovery, mount its data directory or replace the member. To create a new cluster instead, stop that member, \
+         recovery, mount its data directory, or {REPLACE}. To create a new cluster instead, stop that member, \
          empty this data directory and start again",
         peer.member.0,
         peer.cluster.0,
@@ -74,7 +77,8 @@ pub(super) fn rejected(text: String) -> Failure {
 pub(super) fn already_claimed(member: MemberId) -> Failure {
     let text = format!(
         "member {:x}, which has these peer URLs, has run before with another data directory. Starting with an \
-         empty one would lose its votes and log. Restore that directory, or remove the member and add it again",
+         empty one would lose its votes and log. Restore that directory, or {REPLACE}. A learner or read replica \
+         must be removed and added again instead",
         member.0
     );
     Failure { code: EXIT_IDENTITY, cause: "disk-emptied", text }

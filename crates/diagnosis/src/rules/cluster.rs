@@ -16,17 +16,20 @@ const MAX_SKEW_S: f64 = 1.0;
 
 pub(super) fn leader(report: &ClusterReport) -> Vec<Finding> {
     let voters = report.voters().count();
-    let responding = report.voters().filter(|member| member.status.is_ok()).count();
+    let responding = report.running_voters();
     if voters == 0 || report.has_quorum() {
         return Vec::new();
     }
 
-    let remedy = if responding > voters / 2 {
+    let remedy = if responding > voters / 2 || report.is_linearizable {
         "check the network between the members, and their logs"
+    } else if report.is_from_outside() {
+        "the other members may still serve without the ones that respond here. Start any that have stopped, and repeat \
+         this command where the members' client URLs are reachable"
     } else {
-        "start the members that do not respond, and check the network between them. If they are permanently lost, stop \
-         the others and run `conclavectl recover --new-cluster --data-dir=DATA_DIR` on the one with the newest data, or \
-         restore a backup"
+        "check the members that do not respond on their own machines, because they may still serve behind a network \
+         fault. Start any that have stopped. Only if they are permanently lost, stop the others and run \
+         `conclavectl recover --new-cluster --data-dir=DATA_DIR` on the one with the newest data, or restore a backup"
     };
     vec![finding(
         "no-leader",

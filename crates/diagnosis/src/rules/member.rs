@@ -4,10 +4,10 @@
 //! the problem, its consequence and the remedy. A member's `page` holds its metrics, if they were collected.
 
 use super::{
-    super::{ClusterReport, Finding, MemberReport, Severity, name},
+    super::{ClusterReport, Finding, MemberReport, Reach, Severity, name},
     finding, free_space, needing_quorum,
 };
-use crate::text::humanize;
+use crate::text::{humanize, shell_word};
 
 /// Tolerated lag in entries, for servers that do not report which entries are due: etcd, and Conclave before 0.3.
 const FALLBACK_MAX_LAG: u64 = 1_000;
@@ -22,18 +22,20 @@ const TOO_SLOW_SYNC_S: f64 = 0.1;
 const MIN_FREE_PERCENT: f64 = 10.0;
 const HOUR_S: i64 = 3_600;
 const DAY_S: i64 = 24 * HOUR_S;
+const CERTIFICATE_REMEDY: &str = "give it a certificate that --cacert verifies and that is valid for this address";
 
 /// Applies `rule` to each member and its display name.
 fn per_member(report: &ClusterReport, rule: impl Fn(&MemberReport, &str) -> Option<Finding>) -> Vec<Finding> {
     report.members.iter().filter_map(|member| rule(member, &name(&member.member))).collect()
 }
 
-/// Reports the members that do not respond.
+/// Reports the members that are down.
 pub(super) fn silent(report: &ClusterReport) -> Vec<Finding> {
     let voters = report.voters().count();
-    let responding = report.voters().filter(|member_report| member_report.status.is_ok()).count();
+    let responding = report.running_voters();
     let quorum = voters / 2 + 1;
     let voter_consequence = match responding.checked_sub(quorum) {
+        None if report.has_quorum() => "the cluster tolerates fewer failures".to_owned(),
         None => "writes fail until more voters respond".to_owned(),
         Some(0) => "the loss of one more voter stops all writes".to_owned(),
         Some(more) => {
@@ -43,7 +45,7 @@ pub(super) fn silent(report: &ClusterReport) -> Vec<Finding> {
     };
 
     per_member(report, |member_report, member_name| {
-        let reason = member_report.status.as_ref().err()?;
+        let reason = member_report.status.as_ref().err().filter(|_| member_report.reach == Reach::Direct)?;
         let member = &member_report.member;
         let id = member.id;
         let consequence = if report.read_replicas.contains(&id) {
@@ -68,19 +70,56 @@ pub(super) fn silent(report: &ClusterReport) -> Vec<Finding> {
         }
 
         let remedy = if reason.is_about_certificate() {
-            "give it a certificate that --cacert verifies and that is valid for this address".to_owned()
+            CERTIFICATE_REMEDY.to_owned()
         } else if !report.has_quorum() {
             "check its log and start it; a member cannot be removed without a quorum".to_owned()
         } else {
+            // etcd reports no release, and cannot replace a member in place.
+            let can_replace = !member.is_learner && report.members.iter().any(|other| other.release.is_some());
+            let in_place = if can_replace {
+                let word = shell_word(member_name.as_bytes());
+                format!(" If it has lost its data, run `conclavectl cluster replace {word}` and let it join again.")
+            } else {
+                String::new()
+            };
             format!(
-                "check its log and start it; if it is permanently lost, run `conclavectl member remove {id:x}` and \
-                 add a new member"
+                "check its log and start it.{in_place} If it is permanently lost, run \
+                 `conclavectl member remove {id:x}` and add a new member"
             )
         };
         let endpoint = member.client_ur_ls.join(",");
         let endpoint = if endpoint.is_empty() { endpoint } else { format!(" at {endpoint}") };
         let description = format!("{member_name} does not respond{endpoint}: {reason}");
         Some(finding("silent", Severity::Error, description, consequence, remedy))
+    })
+}
+
+/// Reports the members that do not respond at their client URLs, but are not known to be down.
+pub(super) fn unreachable(report: &ClusterReport) -> Vec<Finding> {
+    per_member(report, |member, member_name| {
+        let (state, reason) = match &member.reach {
+            Reach::Direct => return None,
+            Reach::Indirect(reason) => ("is running", reason),
+            Reach::Unknown => ("may be running", member.status.as_ref().err()?),
+        };
+        let (severity, remedy) = if reason.is_about_certificate() {
+            (Severity::Error, CERTIFICATE_REMEDY)
+        } else if reason.is_rejection() {
+            (Severity::Warning, "check --user, and the member's log")
+        } else if !member.is_running() {
+            (Severity::Warning, "add an address that reaches it to --endpoints, or check it on its own machine")
+        } else if report.is_from_outside() {
+            (
+                Severity::Note,
+                "this is normal behind a forwarded port or a load balancer; otherwise check --advertise-client-urls",
+            )
+        } else {
+            (Severity::Warning, "check its --advertise-client-urls, and any firewall on the way")
+        };
+
+        let urls = member.member.client_ur_ls.join(",");
+        let description = format!("{member_name} {state}, but is unreachable from here at {urls}: {reason}");
+        Some(finding("unreachable", severity, description, "clients on this machine cannot use that address", remedy))
     })
 }
 

@@ -16,6 +16,7 @@ type Rule = fn(&ClusterReport) -> Vec<Finding>;
 const RULES: &[Rule] = &[
     cluster::leader,
     member::silent,
+    member::unreachable,
     member::cut_off,
     member::drained,
     member::lag,
