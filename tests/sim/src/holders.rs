@@ -39,6 +39,7 @@ const QUEUE_PREFIX: &str = "lock/";
 pub(super) const RESOURCE: &[u8] = b"resource";
 /// A prefix unique to the protected key's values.
 pub(super) const TOKEN: &str = "token ";
+pub(super) const GRACE_MS: u64 = 300;
 const HEARTBEAT_US: u64 = 100_000;
 /// The first session ID, above all other lease IDs.
 const FIRST_SESSION: u64 = 1 << 40;
@@ -49,7 +50,7 @@ pub(super) fn queue_range() -> KeyRange {
 }
 
 fn terms() -> Terms {
-    Terms::new(2_000, 300, 0).expect("in range")
+    Terms::new(2_000, GRACE_MS.cast_signed(), 0).expect("in range")
 }
 
 /// A client's lock state.

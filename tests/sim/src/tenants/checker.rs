@@ -8,6 +8,8 @@
 //! - T5: a transaction commits at all participants or none, as reported to its caller.
 //! - T6: no scheduled time is delivered twice.
 //! - T7: every STM attempt sees the same sum.
+//! - T8: a worker is told of each shard whose work was cancelled. Once the pauses end, all shards are served and the
+//!   schedule runs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,6 +24,7 @@ use super::KEYS;
 use crate::Counts;
 
 pub(super) const MAX_JOBS: u32 = 6;
+pub(super) const SHARDS: u32 = 5;
 
 pub(super) trait Held: Send + Sync {
     fn is_believed_held(&self) -> bool;
@@ -44,6 +47,9 @@ pub(super) struct RecipeChecker {
     pub(super) stages: BTreeMap<String, [Stage; 2]>,
     pub(super) outcomes: Vec<(String, Stage)>,
     pub(super) times: BTreeSet<i64>,
+    /// The shards whose work has run since the pauses ended.
+    pub(super) resumed_shards: BTreeSet<u32>,
+    pub(super) has_schedule_resumed: bool,
 }
 
 pub(super) fn number(value: Option<&Bytes>) -> i64 {
@@ -108,6 +114,8 @@ impl RecipeChecker {
         self.store.is_empty()
             || self.count("queue/job/") + self.count("commit/open/") == 0
                 && self.count("topic/record/") == self.handled.iter().map(Vec::len).sum::<usize>()
+                && self.resumed_shards.len() == SHARDS as usize
+                && self.has_schedule_resumed
     }
 
     pub(super) fn check_end(&self) {

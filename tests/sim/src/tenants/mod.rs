@@ -1,7 +1,7 @@
 //! Simulated services that run the client library's production recipes: queue, topic, assigner, two-phase commit, STM
 //! and scheduler.
 //!
-//! Each uses the session of a [holder](super::holders). It suffers long pauses, lost responses and clock skew. When its
+//! Each uses the session of a [holder](super::holders). It suffers pauses, lost responses and clock skew. When its
 //! session is abandoned, it either dies at once or runs on for a while as if partitioned. The invariants are in
 //! [`checker`].
 
@@ -23,6 +23,7 @@ use rand::RngExt;
 
 use super::{
     clients::Requester,
+    holders::GRACE_MS,
     observation::{Call, ClientResponse, Observation},
     schedule::Task,
     world::World,
@@ -94,6 +95,9 @@ impl World {
             }
             if is_busy && self.rng.random_ratio(1, 1_500) {
                 tenant.paused_until_ms = now_ms + self.rng.random_range(0..5_000);
+            } else if is_busy && tenant.paused_until_ms <= now_ms && self.rng.random_ratio(1, 600) {
+                // Such a pause may interrupt the protection, but the session survives it.
+                tenant.paused_until_ms = now_ms + self.rng.random_range(GRACE_MS / 2..GRACE_MS * 2);
             }
             tenant.dies_ms.is_none_or(|dies_ms| now_ms < dies_ms)
         });

@@ -1,6 +1,6 @@
 //! Each tenant's concurrent workloads. They deliberately write even when no longer protected.
 
-use std::{sync::Arc, time::Duration};
+use std::{cell::RefCell, future::poll_fn, sync::Arc, task::Poll, time::Duration};
 
 use conclave_client::{
     Error, Isolation, Scheduler, Stm,
@@ -13,7 +13,7 @@ use conclave_client::{
 use serde_json::Value;
 
 use super::{
-    checker::{Held, MAX_JOBS, number},
+    checker::{Held, MAX_JOBS, SHARDS, number},
     store::SimStore,
 };
 
@@ -133,27 +133,59 @@ async fn topic(store: &SimStore) -> Result<(), Error> {
     futures::try_join!(appends, reads).map(drop)
 }
 
+/// Works on a shard until [`Shard::run`] cancels that. Returns the shard's number and token.
+async fn serve(store: &SimStore, shard: Arc<Shard>) -> (u32, i64) {
+    let work = poll_fn(|_| {
+        let mut checker = store.checker();
+        if !checker.is_busy {
+            checker.resumed_shards.insert(shard.number());
+        }
+        Poll::<()>::Pending
+    });
+    assert!(matches!(shard.run(work).await, Err(Error::Fenced)));
+    (shard.number(), shard.token())
+}
+
 async fn shards(store: &SimStore) -> Result<(), Error> {
-    let assigner = retry(store, async || Assigner::declare(store, "t/shards", 5).await).await;
-    let (mut member, mut ever_had) = (assigner.join(store, "tenant", 1).await?, Vec::new());
+    let assigner = retry(store, async || Assigner::declare(store, "t/shards", SHARDS).await).await;
+    let mut member = assigner.join(store, "tenant", 1).await?;
+    let mut ever_had = Vec::new();
+    let tasks = RefCell::new(Vec::<BoxFuture<'_, _>>::new());
+    let cancelled = RefCell::new(Vec::new());
+
+    let run_tasks = poll_fn(|context| {
+        tasks.borrow_mut().retain_mut(|task| {
+            task.as_mut().poll(context).map(|shard| cancelled.borrow_mut().push(shard)).is_pending()
+        });
+        Poll::<Result<(), Error>>::Pending
+    });
     let step = async || {
+        let unserved = cancelled.take();
         let moves = tokio::select! {
             biased;
             moves = member.next() => moves?,
             () = store.pause(store.random() % 1_500) => Default::default(),
         };
+        for shard in member.shards() {
+            assert!(!unserved.contains(&(shard.number(), shard.token())), "T8 is broken: {shard:?} is not served");
+        }
+
         for shard in moves.gained.into_iter().map(Arc::new) {
             store.checker().gains(format!("shard {}", shard.number()), shard.token(), &shard);
             store.checker().counts.shards_gained += 1;
+            tasks.borrow_mut().push(Box::pin(serve(store, Arc::clone(&shard))));
             ever_had.push(shard);
         }
-        if store.random().is_multiple_of(10) {
+        if !store.checker().is_busy {
+            // With only weights of 0, no worker would have to serve.
+            member.set_weight(1).await?;
+        } else if store.random().is_multiple_of(10) {
             member.set_weight(store.random() as u32 % 4).await?;
         }
         let Some(shard) = ever_had.iter().rev().nth(store.random() as usize % 4) else { return Ok(()) };
         shard.put(format!("t/fenced/{}", shard.number()), shard.token().to_string()).await.map(drop)
     };
-    repeat_forever(store, step).await
+    futures::try_join!(run_tasks, repeat_forever(store, step)).map(drop)
 }
 
 /// A slow participant that loses responses.
@@ -227,6 +259,9 @@ async fn cron(store: &SimStore) -> Result<(), Error> {
         let run = scheduler.next().await?;
         assert!(store.checker().times.insert(run.time_s), "T6 is broken: {}", run.time_s);
         store.checker().counts.times_run += 1;
+        if !store.checker().is_busy {
+            store.checker().has_schedule_resumed = true;
+        }
         run.done().await
     };
     repeat_forever(store, step).await
