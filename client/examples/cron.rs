@@ -7,13 +7,16 @@
 
 use std::env;
 
-use conclave_client::{Error, Options, Scheduler, Session, SessionOptions};
+use conclave_client::{Client, Error, Options, Scheduler, Session, SessionOptions};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Error> {
     let client = Options::new([env::var("CONCLAVE").unwrap_or("http://127.0.0.1:2379".into())]).connect().await?;
-    let session = Session::begin(&client, SessionOptions::default()).await?;
-    let mut scheduler = Scheduler::join(&client, &session, "examples/cron", "* * * * * *".parse()?).await?;
+    client.with_session(SessionOptions::default(), |session| run_schedule(&client, session)).await
+}
+
+async fn run_schedule(client: &Client, session: Session) -> Result<(), Error> {
+    let mut scheduler = Scheduler::join(client, &session, "examples/cron", "* * * * * *".parse()?).await?;
     loop {
         let run = scheduler.next().await?;
         if let Some(time_s) = run.interrupted {

@@ -8,7 +8,7 @@
 use std::{env, time::Duration};
 
 use conclave_client::{
-    Client, Error, Options, Session, SessionOptions,
+    Backoff, Client, Error, Options, Session, SessionOptions,
     placement::{Assigner, Shard},
 };
 
@@ -16,13 +16,22 @@ use conclave_client::{
 async fn main() -> Result<(), Error> {
     let client = Options::new([env::var("CONCLAVE").unwrap_or("http://127.0.0.1:2379".into())]).connect().await?;
     let name = env::args().nth(1).unwrap_or_else(|| std::process::id().to_string());
-    let session = Session::begin(&client, SessionOptions::default()).await?;
-    let mut member = Assigner::declare(&client, "examples/shards", 8).await?.join(&session, &name, 1).await?;
+    client.with_session(SessionOptions::default(), |session| serve(&client, session, &name)).await
+}
+
+async fn serve(client: &Client, session: Session, name: &str) -> Result<(), Error> {
+    let mut member = Assigner::declare(client, "examples/shards", 8).await?.join(&session, name, 1).await?;
     loop {
-        // Tasks for revoked shards have nothing to save, and stop at their next write.
+        // Tasks for revoked shards have nothing to save, and `Shard::run` cancels them.
         for shard in member.next().await?.gained {
             let client = client.clone();
-            tokio::spawn(async move { while count(&client, &shard).await.is_err_and(|error| error.is_transient()) {} });
+            tokio::spawn(async move {
+                let mut backoff = Backoff::default();
+                while let Ok(Err(error)) = shard.run(count(&client, &shard)).await {
+                    eprintln!("shard {} failed: {error}", shard.number());
+                    backoff.wait().await;
+                }
+            });
         }
         eprintln!("{name} has {:?}", member.shards().map(Shard::number).collect::<Vec<_>>());
     }

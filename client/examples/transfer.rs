@@ -20,7 +20,8 @@ const BANK: &str = "CREATE TABLE IF NOT EXISTS account (balance INTEGER CHECK (b
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let client = Options::new([env::var("CONCLAVE").unwrap_or("http://127.0.0.1:2379".into())]).connect().await?;
-    let session = Session::begin(&client, SessionOptions::default()).await?;
+    // After a crash, the databases stay locked until this session ends.
+    let session = Session::begin(&client, SessionOptions::FAST_TAKEOVER).await?;
     let dir = env::args().nth(1).map_or_else(env::temp_dir, PathBuf::from);
     let mut banks = TwoPhase::declare(&client, NAME, TwoPhaseOptions::default()).await?;
     for bank in ["east.db", "west.db"] {

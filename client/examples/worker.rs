@@ -5,9 +5,9 @@
 //! cargo run -p conclave-client --example worker -- http://127.0.0.1:2379 bert
 //! ```
 
-use std::{env, time::Duration};
+use std::{env, sync::Arc, time::Duration};
 
-use conclave_client::{Client, Error, Leader, Options, Session, SessionOptions};
+use conclave_client::{Client, Error, Leader, Options};
 
 /// The number of the last report that is finished.
 const DONE: &str = "reports/done";
@@ -18,16 +18,11 @@ async fn main() -> Result<(), Error> {
     let url = args.next().unwrap_or_else(|| "http://127.0.0.1:2379".to_owned());
     let name = args.next().unwrap_or_else(|| std::process::id().to_string());
     let client = Options::new([url]).connect().await?;
-    loop {
-        let session = Session::begin(&client, SessionOptions::default()).await?;
-        let leader = session.election("reports/leader").campaign(name.clone()).await?;
-        // If the cluster is unreachable, the work is cancelled before another worker can start.
-        let end = leader.run(work(&client, &leader, &name)).await;
-        eprintln!("{name} stops: {end:?}");
-    }
+    // If the cluster is unreachable, the work is cancelled before another worker can start.
+    client.lead("reports/leader", name.clone(), |leader| work(&client, leader, &name)).await
 }
 
-async fn work(client: &Client, leader: &Leader, name: &str) -> Result<(), Error> {
+async fn work(client: &Client, leader: Arc<Leader>, name: &str) -> Result<(), Error> {
     let done = client.get(DONE).await?.map(|kv| String::from_utf8_lossy(&kv.value).into_owned());
     let mut report: u64 = done.and_then(|done| done.parse().ok()).unwrap_or(0);
     loop {
