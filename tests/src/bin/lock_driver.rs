@@ -1,14 +1,18 @@
 //! The Rust client under the lock conformance suite. `tests/tests/cluster/lock_conformance/driver.rs` has the protocol.
 
-use std::{fs::File, io::Write, time::Duration};
+use std::{fs::File, io::Write, path::Path, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use conclave_client::{Error, Guard, Mutex, Options, Session, SessionOptions};
 use futures::future::try_join_all;
-use tokio::task::JoinHandle;
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    task::JoinHandle,
+};
 
 const WORKERS: u64 = 8;
 const DEADLINES_MS: [u64; 5] = [0, 1, 4, 16, 64];
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 async fn take_turn(guard: Guard, mut journal: &File) -> Result<()> {
     journal.write_all(format!("enter {}\n", guard.token()).as_bytes())?;
@@ -65,9 +69,43 @@ impl Driver {
     }
 }
 
+fn block_while_exists(file: &str) {
+    while Path::new(file).exists() {
+        std::thread::park_timeout(POLL_INTERVAL);
+    }
+}
+
+/// Runs a candidate, as `lock_conformance/candidate.rs` describes.
+async fn lead(endpoints: &str, user: &str, election: &str) -> Result<()> {
+    tracing_subscriber::fmt().init();
+    let mut stop = signal(SignalKind::terminate())?;
+    let mut options = Options::new(endpoints.split(','));
+    if !user.is_empty() {
+        options = options.user_with(user, || std::fs::read_to_string("password").unwrap_or_default());
+    }
+
+    let client = options.connect().await?;
+    let candidate = client.lead_until(election, "", stop.recv(), |leader| async move {
+        println!("work began");
+        block_while_exists("block");
+        leader.stop_requested().await;
+        println!("work is ending");
+        tokio::task::spawn_blocking(|| block_while_exists("linger")).await?;
+        println!("work returned");
+        anyhow::Ok(())
+    });
+    candidate.await.map(drop)
+}
+
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let arguments: Vec<_> = std::env::args().skip(1).collect();
+    if let [mode, endpoints, user, election] = &arguments[..]
+        && mode == "lead"
+    {
+        return lead(endpoints, user, election).await;
+    }
+
     let [endpoints, user, password, namespace, ttl] = arguments.first_chunk().context("five arguments are needed")?;
     let mut options = Options::new(endpoints.split(',')).deadline(Duration::from_secs(60));
     if !user.is_empty() {

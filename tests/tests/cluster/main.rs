@@ -33,5 +33,6 @@ mod restore_origin;
 mod signs_of_life;
 mod skip_entry;
 mod storage_quota;
+mod testing_guide;
 mod tls_members;
 mod write_turns;

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use conclave_client::Options;
 use conclave_tests::{
     cluster::{Cluster, eventually},
@@ -81,6 +81,20 @@ async fn run_tests(python: Command, build: &Path, members: usize) -> Result<()> 
 #[tokio::test]
 async fn the_packages_pass_their_tests() -> Result<()> {
     Packages::current()?.test().await
+}
+
+#[test]
+fn the_testing_guides_go_and_python_tests_pass() -> Result<()> {
+    script("testing", &Packages::current()?.0, Kind::Conclave.program()?.to_str())
+}
+
+#[test]
+fn the_testing_guide_shows_the_rust_test_that_runs() -> Result<()> {
+    let page = std::fs::read_to_string(root().join("docs/clients/testing.md"))?;
+    let (_comment, code) = include_str!("testing_guide.rs").split_once("\n\n").context("the test is empty")?;
+    let shown = code.replace("conclave_tests::process::Kind::Conclave.program()?", "\"conclave\"");
+    ensure!(page.contains(&format!("```rust\n{shown}```")), "docs/clients/testing.md differs from testing_guide.rs");
+    Ok(())
 }
 
 fn releases_with_packages() -> impl Iterator<Item = Release> {

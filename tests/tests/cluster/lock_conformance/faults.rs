@@ -3,8 +3,7 @@
 use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 
 use anyhow::{Context, Result};
-use conclave_client::Options;
-use conclave_tests::{etcdctl::Bare, release::Release};
+use conclave_tests::release::Release;
 use rustix::process::Signal;
 
 use super::{Driver, LONG_TTL, Language, Settings, World, each, start_all, stay_protected, usage};
@@ -81,29 +80,18 @@ pub(super) async fn partition(world: &World) -> Result<()> {
 }
 
 pub(super) async fn changed_credentials(world: &mut World) -> Result<()> {
-    let ctl = Bare::conclavectl(world.cluster.members[0].client)?;
-    let as_root = |line: &str| {
-        ctl.succeed(line.split(' ').chain(["--user=root:root"]), "changed\n")?;
-        anyhow::Ok(())
-    };
-    for line in ["user add root:root", "role add app", "role grant-permission app --prefix readwrite locks/"] {
-        as_root(line)?;
-    }
-    as_root("auth enable")?;
-    world.client = Options::new(world.cluster.urls()).user("root", "root").connect().await?;
-
+    world.enable_auth().await?;
     let world = &*world;
     let changes = [("a", "user passwd a --interactive=false"), ("b", "user delete b"), ("c", "user revoke-role c app")];
     for (user, change) in changes {
-        as_root(&format!("user add {user}:{user}"))?;
-        as_root(&format!("user grant-role {user} app"))?;
+        world.add_user(user)?;
         let drivers = holders(&Settings { user, ..world.settings(SHORT_TTL) }).await?;
 
         // Neither another user's change nor the expiry of a token costs a lock.
-        as_root(&format!("user add other-{user}:other"))?;
+        world.as_root(&format!("user add other-{user}:other"))?;
         stay_protected(&drivers, SHORT_TTL / 2).await?;
 
-        as_root(change)?;
+        world.as_root(change)?;
         each(&drivers, async |driver| stops_before_the_lock_is_free(world, driver).await).await.context(change)?;
     }
     Ok(())

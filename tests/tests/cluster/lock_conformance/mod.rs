@@ -2,8 +2,10 @@
 //!
 //! The scenarios check that a lock has one protected holder, and that a lock that no client wants becomes free.
 
+mod candidate;
 mod driver;
 mod faults;
+mod leaders;
 mod usage;
 
 use std::time::Duration;
@@ -12,6 +14,7 @@ use anyhow::{Context, Result, ensure};
 use conclave_client::{Client, KeyValue, Keys, Options, Put};
 use conclave_tests::{
     cluster::{Cluster, eventually},
+    etcdctl::Bare,
     process::Kind,
     proxy::Proxy,
     release::Release,
@@ -23,6 +26,8 @@ use driver::{Driver, Language, Settings};
 
 /// Outlasts every wait, so expiry cannot hide a lock that was not released.
 const LONG_TTL: Duration = Duration::from_secs(120);
+/// The answer when a command asks for a password.
+const NEW_PASSWORD: &str = "changed";
 
 struct World {
     cluster: Cluster,
@@ -41,6 +46,26 @@ impl World {
         cluster.start_members(&Vec::from_iter(0..size))?;
         cluster.wait_for_feature_level(Release::Second.level()).await?;
         Ok(Self { client: Options::new(cluster.urls()).connect().await?, cluster })
+    }
+
+    fn as_root(&self, line: &str) -> Result<()> {
+        let ctl = Bare::conclavectl(self.cluster.members[0].client)?;
+        ctl.succeed(line.split(' ').chain(["--user=root:root"]), &format!("{NEW_PASSWORD}\n")).map(drop)
+    }
+
+    async fn enable_auth(&mut self) -> Result<()> {
+        for line in ["user add root:root", "role add app", "role grant-permission app --prefix readwrite locks/"] {
+            self.as_root(line)?;
+        }
+        self.as_root("auth enable")?;
+        self.client = Options::new(self.cluster.urls()).user("root", "root").connect().await?;
+        Ok(())
+    }
+
+    /// Adds a user that may take locks. Its name is also its password.
+    fn add_user(&self, user: &str) -> Result<()> {
+        self.as_root(&format!("user add {user}:{user}"))?;
+        self.as_root(&format!("user grant-role {user} app"))
     }
 
     fn settings(&self, ttl: Duration) -> Settings {
@@ -123,11 +148,11 @@ async fn sample() -> Result<()> {
     usage::proxy(&world).await
 }
 
-/// Defines a long test for each scenario, with its number of members and their release.
+/// Defines a test for each scenario, with its number of members and their release.
 macro_rules! scenarios {
-    ($($name:ident: $scenario:path, $size:literal, $release:expr;)*) => {$(
+    (#[$kind:meta] $($name:ident: $scenario:path, $size:literal, $release:expr;)*) => {$(
         #[tokio::test]
-        #[ignore = "long: waits for sessions to expire, or needs the last release"]
+        #[$kind]
         async fn $name() -> Result<()> {
             let world = &mut World::start($size, $release).await?;
             $scenario(world).await
@@ -136,6 +161,19 @@ macro_rules! scenarios {
 }
 
 scenarios! {
+    /// Short enough for CI.
+    blocked_work_keeps_the_leadership: leaders::blocked_work, 1, None;
+    a_stopped_leader_hands_over_once_its_work_returns: leaders::stop, 1, None;
+    a_deposed_leader_resumes_or_reports: leaders::deleted_key, 1, None;
+    a_wrong_first_password_fails: leaders::wrong_first_password, 1, None;
+    candidates_outlast_a_late_password_file: leaders::late_password_file, 1, None;
+}
+
+scenarios! {
+    #[ignore = "long: waits for sessions to expire, or needs the last release"]
+    a_prompt_password_file_keeps_the_leadership: leaders::prompt_password_file, 1, None;
+    a_paused_leader_resumes_or_reports: leaders::pause, 1, None;
+    default_timing_survives_a_silent_member: leaders::silent_member, 3, None;
     use_on_three_members: usage::one_session, 3, None;
     namespace: usage::namespace, 1, None;
     idle_clients: usage::idle, 1, None;

@@ -1,0 +1,113 @@
+//! Controls one process that runs `lead`, or `conclavectl lock`, with default timing.
+//!
+//! A candidate takes the arguments `ENDPOINTS USER ELECTION`, and reads its password from the file `password`. TERM asks
+//! it to stop. Whenever it leads, its work takes these steps:
+//!
+//! 1. It prints `work began`, and blocks its thread or event loop while the file `block` exists.
+//! 2. It waits until it is told to end, and prints `work is ending`.
+//! 3. It waits while the file `linger` exists, and prints `work returned`.
+
+use std::{
+    cell::RefCell,
+    fs::{self, File},
+    os::unix::process::CommandExt,
+    path::PathBuf,
+    process::{Child, Command, ExitStatus, Stdio},
+};
+
+use anyhow::{Context, Result, ensure};
+use conclave_tests::{cluster::eventually, process::conclavectl};
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+use super::Language;
+use crate::packages::Packages;
+
+const SHELL_WORK: &str = "
+    wait_while_exists() { while [ -e $1 ]; do sleep 0.1; done; }
+    trap 'echo work is ending; wait_while_exists linger; echo work returned; exit 0' TERM
+    echo work began
+    wait_while_exists block
+    while sleep 0.1; do :; done";
+
+pub(super) struct Candidate {
+    child: RefCell<Child>,
+    dir: TempDir,
+}
+
+impl Candidate {
+    /// `files` has the names and contents of the files that the candidate finds at its start.
+    pub(super) fn start(
+        language: Language,
+        urls: &[String],
+        user: &str,
+        election: &str,
+        files: &[(&str, &str)],
+    ) -> Result<Self> {
+        let dir = tempfile::tempdir()?;
+        files.iter().try_for_each(|(name, content)| fs::write(dir.path().join(name), content))?;
+
+        let packages = Packages::current()?;
+        let (mut command, mode) = match language {
+            Language::Rust => (Command::new(env!("CARGO_BIN_EXE_lock_driver")), "lead"),
+            Language::Go => (packages.program("go-driver"), "lead"),
+            Language::Threads => (packages.python("tests/candidate.py"), "Threads"),
+            Language::Asyncio => (packages.python("tests/candidate.py"), "Asyncio"),
+            Language::Shell => (Command::new(conclavectl()?), "lock"),
+        };
+        if language == Language::Shell {
+            command.env("CONCLAVECTL_CONFIG", write_context(&dir, urls, user)?);
+            command.args([mode, "--dial-timeout=30s", "--kill-after=10m", election, "--", "sh", "-c", SHELL_WORK]);
+        } else {
+            command.args([mode, &urls.join(","), user, election]);
+        }
+
+        let output = File::options().create(true).append(true).open(dir.path().join("output"))?;
+        command.current_dir(&dir).process_group(0).stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
+        Ok(Self { child: RefCell::new(command.spawn()?), dir })
+    }
+
+    pub(super) fn file(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    pub(super) fn output(&self) -> Result<String> {
+        Ok(fs::read_to_string(self.file("output"))?)
+    }
+
+    /// Waits until the candidate has printed or logged `text` at least this many times.
+    pub(super) async fn until(&self, text: &str, times: usize) -> Result<()> {
+        eventually(text, async || {
+            let output = self.output()?;
+            ensure!(output.matches(text).count() >= times, "the output is {output:?}");
+            Ok(())
+        })
+        .await
+    }
+
+    pub(super) async fn exit_status(&self) -> Result<ExitStatus> {
+        eventually("exit", async || self.child.borrow_mut().try_wait()?.context(self.output()?)).await
+    }
+
+    pub(super) fn signal(&self, signal: Signal) -> Result<()> {
+        Ok(kill_process(Pid::from_child(&self.child.borrow()), signal)?)
+    }
+}
+
+impl Drop for Candidate {
+    fn drop(&mut self) {
+        let _ = self.child.get_mut().kill();
+        let _ = self.child.get_mut().wait();
+    }
+}
+
+/// `conclavectl` gets a password file only from a context.
+fn write_context(dir: &TempDir, urls: &[String], user: &str) -> Result<PathBuf> {
+    let mut lines = vec![format!("current = 'test'\n[contexts.test]\nendpoints = {urls:?}")];
+    if !user.is_empty() {
+        lines.push(format!("user = '{user}'\npassword-file = '{}'", dir.path().join("password").display()));
+    }
+    let path = dir.path().join("contexts.toml");
+    fs::write(&path, lines.join("\n"))?;
+    Ok(path)
+}
