@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# Fails one machine of a deployed site in each way, and prints what its applications lost. Needs root.
+# Does planned work on a deployed site, then fails one machine in each way, and prints what the applications lost. Needs root.
+# PART=planned or PART=failures selects one half.
 # RELEASE=COMMIT tests the programs and packages of a release instead. For the arguments, see `scripts/site.sh --help`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+[[ ${PART:-} =~ ^(planned|failures)?$ ]] || { echo "site: PART must be planned or failures, not $PART" >&2; exit 2; }
 . scripts/env.sh
 scripts/setup.sh chaos
 # `make verify` has built the programs already, and sets BUILT to their directory.
@@ -21,11 +23,28 @@ else
   packages=$(scripts/clients.sh current)
 fi
 go=$(scripts/setup.sh oracle)
-CGO_ENABLED=0 "$go" -C "$packages/source/go" build -trimpath -o "$work/go" "$PWD/clients/go/internal/site/main.go"
 python=$(python3 -c 'import sys; print(sys.executable)')
 kazoo=$(scripts/zookeeper.sh kazoo)
 consul=$(scripts/applications.sh consul)
 
-# The site stands for five machines with real timeouts, so other work on the host must not starve it.
-CONCLAVE_BIN=$programs/conclave CONCLAVECTL_BIN=$programs/conclavectl PYTHONPATH=$packages/python \
-  nice -n -5 "$built/site" --go="$work/go" --python="$python" --kazoo="$kazoo" --consul="$consul" "$@"
+build_go() { CGO_ENABLED=0 "$go" -C "$packages/source/go" build -trimpath -ldflags=-s -o "$work/$1" "$PWD/$2/main.go"; }
+
+site() {
+  build_go go clients/go/internal/site
+  if [[ " $* " == *" planned "* ]]; then
+    build_go crowd clients/go/internal/crowd
+    build_go slow-sync tests/slow-sync
+  fi
+  # The site stands for five machines with real timeouts, so other work on the host must not starve it.
+  CONCLAVE_BIN=$programs/conclave CONCLAVECTL_BIN=$programs/conclavectl PYTHONPATH=$packages/python \
+    nice -n -5 "$built/site" --go="$work/go" --crowd="$work/crowd" --slow-sync="$work/slow-sync" \
+    --python="$python" --kazoo="$kazoo" --consul="$consul" "$@"
+}
+
+if [ "${PART:-}" = planned ]; then
+  site planned "$@"
+else
+  # Arguments select the rounds themselves. The packages of older releases cannot read renewed credentials.
+  [ -n "${PART:-}${RELEASE:-}$*" ] || site planned
+  site "$@"
+fi

@@ -26,12 +26,24 @@ def stand_by(session):
     report("took over")
 
 
-def main():
+def credentials():
+    if "PASSWORD_FILE" in os.environ:
+        return {
+            "ca_file": os.environ["ETCDCTL_CACERT"],
+            "cert_file": os.environ["ETCDCTL_CERT"],
+            "key_file": os.environ["ETCDCTL_KEY"],
+            "user": os.environ["ETCDCTL_USER"],
+            "password_file": os.environ["PASSWORD_FILE"],
+        }
     files = [Path(os.environ[f"ETCDCTL_{name}"]).read_bytes() for name in ("CACERT", "KEY", "CERT")]
     tls = grpc.ssl_channel_credentials(*files)
     user, _, password = os.environ.get("ETCDCTL_USER", "").partition(":")
+    return {"tls": tls, "user": user, "password": password}
+
+
+def main():
     with (
-        Client(os.environ["ETCDCTL_ENDPOINTS"].split(","), tls=tls, user=user, password=password) as client,
+        Client(os.environ["ETCDCTL_ENDPOINTS"].split(","), **credentials()) as client,
         Registration(client, os.environ["SERVICE"], Instance("app.test:80")),
         Session(client) as session,
     ):

@@ -9,16 +9,17 @@ use anyhow::{Result, ensure};
 
 use crate::process::root;
 
-/// A released commit. The first two report version 0.1.0, and the third 0.2.0.
+/// A released commit. The first two report version 0.1.0, the third 0.2.0, and the fourth 0.3.0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Release {
     First,
     Second,
     Third,
+    Fourth,
 }
 
 impl Release {
-    pub const ALL: [Self; 3] = [Self::First, Self::Second, Self::Third];
+    pub const ALL: [Self; 4] = [Self::First, Self::Second, Self::Third, Self::Fourth];
 
     #[must_use]
     pub fn commit(self) -> &'static str {
@@ -26,6 +27,7 @@ impl Release {
             Self::First => "d9c8979",
             Self::Second => "191e86dd",
             Self::Third => "a9a5c95f",
+            Self::Fourth => "5a85f827",
         }
     }
 
@@ -35,7 +37,7 @@ impl Release {
         match self {
             Self::First => 1,
             Self::Second => 3,
-            Self::Third => 4,
+            Self::Third | Self::Fourth => 4,
         }
     }
 

@@ -31,15 +31,15 @@ pub const FORBIDDEN_KEY: &str = "~";
 pub const NAMELESS: &str = "nameless";
 
 impl Cluster {
-    /// Enables TLS with a new CA. Its certificates are valid under every clock offset.
-    pub fn secure_with_new_authority(&mut self, hosts: Vec<&'static str>) -> Result<()> {
+    /// Enables TLS with a new CA, and returns it. Its certificates are valid under every clock offset.
+    pub fn secure_with_new_authority(&mut self, hosts: Vec<&'static str>) -> Result<CertificateAuthority> {
         let ca = CertificateAuthority::new(&self.dir, "authority", long_lived("").days)?;
         self.secure(&ca, &ca.issue("members", &CertOptions { hosts, ..long_lived("members") })?);
-        Ok(())
+        Ok(ca)
     }
 
-    /// Makes members require client certificates, and issues those of `root`, [`APP`] and [`NAMELESS`].
-    pub fn require_certificates(&mut self) -> Result<()> {
+    /// Makes members require client certificates, and issues those of `root`, [`APP`] and [`NAMELESS`]. Returns their CA.
+    pub fn require_certificates(&mut self) -> Result<CertificateAuthority> {
         if self.members[0].scheme != "https" {
             self.secure_with_new_authority(vec!["127.0.0.1"])?;
         }
@@ -52,7 +52,7 @@ impl Cluster {
         self.setting.certificates = Some(self.dir.clone());
         let root = self.certificate("root");
         self.members.iter_mut().for_each(|member| member.root_certificate.clone_from(&root));
-        Ok(())
+        Ok(ca)
     }
 
     fn certificate(&self, name: &str) -> Option<PathBuf> {

@@ -7,23 +7,25 @@
 //! - prints each state of the service `beacon`;
 //! - waits for the end of its input, then for `$STANDBY_LOCK`, and prints `took over` if it gets that.
 //!
-//! `consul lock` and kazoo only use locks.
+//! If `$PASSWORD_FILE` is set, each login reads that file. `consul lock` and kazoo do not watch, and only an agent
+//! lets the former register.
 
 use std::{
     env,
     ffi::OsStr,
-    path::Path,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use conclave_tests::{
-    cluster::{APP, NAMELESS, PASSWORD},
-    process::{conclavectl, root},
+    cluster::{APP, NAMELESS, PASSWORD, eventually},
+    process::{conclavectl, root, stdout_of},
 };
 
 use crate::{
     Args,
+    credentials::password_file,
     journal::SharedJournal,
     machines::{APPLICATIONS, Machines, Process},
     name,
@@ -32,6 +34,8 @@ use crate::{
     servers::{ETCD_PORT, System, ZOOKEEPER_PORT},
 };
 
+/// More would use up each other's connection timeouts on a small host.
+const CONCURRENT_STARTS: usize = 4;
 /// The work under a command's lock. It reports its own end, because the command may take longer to exit.
 const HOLDER_SCRIPT: &str = "trap 'echo lost; kill $!; exit' TERM; echo held; tail -f --pid=$PPID /dev/null & wait";
 /// A waiting `consul lock` exits on any error. It is started again, or it could never become a second holder.
@@ -60,14 +64,15 @@ impl Library {
         }
     }
 
-    pub(crate) fn registers_and_watches(self) -> bool {
+    pub(crate) fn watches(self) -> bool {
         !matches!(self, Self::ConsulLock | Self::Kazoo)
     }
 
     fn can_use(self, system: System, route: Route) -> bool {
         let has_route = match self {
             // It takes one address, where it expects an agent.
-            Self::ConsulLock => route == Route::Gateway,
+            Self::ConsulLock => route == Route::Gateway || (route == Route::Agent && system == System::Conclave),
+            _ if route == Route::Agent => false,
             Self::Kazoo => !matches!(route, Route::Gateway | Route::Proxy),
             // With authentication, etcd's proxy does not renew leases.
             _ => route != Route::Proxy || system == System::Conclave,
@@ -83,6 +88,8 @@ pub(crate) struct Application {
     pub name: String,
     pub twin: String,
     pub journal: SharedJournal,
+    /// The user whose password file it reads. Without one, it has the fixed credentials of [`APP`].
+    pub user: Option<String>,
     machine: usize,
     copy: usize,
     processes: Vec<Process>,
@@ -93,35 +100,54 @@ impl Application {
     pub(crate) fn plan(args: &Args, route: Route) -> Vec<Self> {
         let mut applications = Vec::new();
         for &library in args.libraries.iter().filter(|library| library.can_use(args.system, route)) {
-            for copy in 0..usize::from(args.copies) {
-                let name_on = |machine: usize| format!("{}-{}-{copy}-m{}", name(library), name(route), machine + 1);
-                applications.extend(APPLICATIONS.zip(APPLICATIONS.rev()).map(|(machine, other)| Self {
-                    library,
-                    route,
-                    name: name_on(machine),
-                    twin: name_on(other),
-                    journal: SharedJournal::default(),
-                    machine,
-                    copy,
-                    processes: Vec::new(),
-                }));
-            }
+            applications.extend((0..usize::from(args.copies)).flat_map(|copy| Self::twins(library, route, copy)));
         }
         applications
+    }
+
+    pub(crate) fn twins(library: Library, route: Route, copy: usize) -> impl Iterator<Item = Self> {
+        let name_on = move |machine: usize| format!("{}-{}-{copy}-m{}", name(library), name(route), machine + 1);
+        APPLICATIONS.zip(APPLICATIONS.rev()).map(move |(machine, other)| Self {
+            library,
+            route,
+            name: name_on(machine),
+            twin: name_on(other),
+            journal: SharedJournal::default(),
+            user: None,
+            machine,
+            copy,
+            processes: Vec::new(),
+        })
+    }
+
+    pub(crate) fn registers(&self) -> bool {
+        self.library.watches() || self.route == Route::Agent
     }
 
     pub(crate) fn service(&self) -> String {
         format!("service-{}", self.name)
     }
 
-    /// Starts the application. The first copy lists the member `victim` first.
-    pub(crate) fn start(&mut self, args: &Args, machines: &Machines, victim: usize, dir: &Path) -> Result<()> {
+    /// The first copy lists the member `victim` first.
+    pub(crate) fn endpoints(&self, victim: usize) -> String {
+        self.route.endpoints("https://", ETCD_PORT, victim + self.copy)
+    }
+
+    fn start(&mut self, args: &Args, machines: &Machines, victim: usize, dir: &Path) -> Result<()> {
+        let context = match (&self.user, self.library) {
+            (Some(user), Library::Conclavectl) => Some(self.write_context(user, victim, dir)?),
+            _ => None,
+        };
         for mut command in self.commands(args, machines, &dir.join(format!("{}.log", self.name)))? {
             command.env("SERVICE", self.service()).env("LOCK", &self.name).env("STANDBY_LOCK", &self.twin);
-            command.env("ETCDCTL_ENDPOINTS", self.route.endpoints("https://", ETCD_PORT, victim + self.copy));
-            command.env("ZOOKEEPER_HOSTS", self.route.endpoints("", ZOOKEEPER_PORT, victim + self.copy));
-            if matches!(args.system, System::Conclave | System::Etcd) {
-                self.add_credentials(&mut command);
+            if let Some(file) = &context {
+                command.env("CONCLAVECTL_CONFIG", file).env("CONCLAVECTL_CONTEXT", "site");
+            } else if self.route != Route::Agent {
+                command.env("ETCDCTL_ENDPOINTS", self.endpoints(victim));
+                command.env("ZOOKEEPER_HOSTS", self.route.endpoints("", ZOOKEEPER_PORT, victim + self.copy));
+                if matches!(args.system, System::Conclave | System::Etcd) {
+                    self.add_credentials(&mut command);
+                }
             }
 
             let mut process = Process::spawn(command.current_dir(dir).stdin(Stdio::piped()).stdout(Stdio::piped()))?;
@@ -131,16 +157,29 @@ impl Application {
         Ok(())
     }
 
+    /// `conclavectl` takes a password file from a context. Returns the file that holds the context.
+    fn write_context(&self, user: &str, victim: usize, dir: &Path) -> Result<PathBuf> {
+        let file = dir.join(format!("{}.toml", self.name));
+        let mut command = Command::new(conclavectl()?);
+        command.current_dir(dir).env("CONCLAVECTL_CONFIG", &file);
+        command.args(["context", "set", "site", "--endpoints", &self.endpoints(victim), "--cacert=authority.pem"]);
+        command.args([format!("--cert={NAMELESS}.pem"), format!("--key={NAMELESS}.key")]);
+        command.args(["--user", user, "--password-file", &password_file(user)]);
+        stdout_of(command).map(|_| file)
+    }
+
     /// Lets the application wait for its twin's lock.
-    pub(crate) fn stand_by(&mut self) {
+    fn stand_by(&mut self) {
         self.processes.iter_mut().for_each(|process| process.0.stdin = None);
     }
 
-    /// One machine logs in with passwords, and the other with certificates, which cannot pass a proxy.
+    /// As [`APP`], one machine logs in with passwords, and the other with certificates, which cannot pass a proxy.
     fn add_credentials(&self, command: &mut Command) {
-        let prefers_password = self.route == Route::Proxy || self.machine == APPLICATIONS.start;
+        let prefers_password = self.user.is_some() || self.route == Route::Proxy || self.machine == APPLICATIONS.start;
         let uses_password = prefers_password && self.library != Library::Kazoo;
-        if uses_password {
+        if let Some(user) = &self.user {
+            command.env("ETCDCTL_USER", user).env("PASSWORD_FILE", password_file(user));
+        } else if uses_password {
             command.env("ETCDCTL_USER", format!("{APP}:{PASSWORD}"));
         }
 
@@ -162,7 +201,7 @@ impl Application {
         };
 
         let programs = &args.programs;
-        Ok(match self.library {
+        let mut commands = match self.library {
             Library::Rust => vec![command(&env::current_exe()?, &[rust_application::ARGUMENT.as_ref()])?],
             Library::Go => vec![command(&programs.go, &[])?],
             Library::EtcdGo => vec![command(&programs.go, &["etcd".as_ref()])?],
@@ -178,6 +217,37 @@ impl Application {
                 shell(&programs.consul, r#"exec "$0" lock -shell=false "$LOCK" sh -c "$1""#)?,
                 shell(&programs.consul, CONSUL_STANDBY_SCRIPT)?,
             ],
-        })
+        };
+        if self.route == Route::Agent {
+            commands.push(shell(&programs.consul, r#"exec "$0" services register -name="$SERVICE" -port=80"#)?);
+        }
+        Ok(commands)
     }
+}
+
+/// Starts the applications, and waits until each holds its lock.
+pub(crate) async fn start_all(
+    applications: &mut [Application],
+    args: &Args,
+    machines: &Machines,
+    victim: usize,
+    dir: &Path,
+) -> Result<()> {
+    for batch in applications.chunks_mut(CONCURRENT_STARTS) {
+        batch.iter_mut().try_for_each(|application| application.start(args, machines, victim, dir))?;
+        wait_for_locks(batch).await?;
+        // Twins are next to each other, so both hold their locks now.
+        batch.iter_mut().for_each(Application::stand_by);
+    }
+    Ok(())
+}
+
+pub(crate) async fn wait_for_locks(applications: &[Application]) -> Result<()> {
+    eventually("lock", async || {
+        for application in applications {
+            ensure!(application.journal.lock().has_held, "{} does not hold its lock", application.name);
+        }
+        Ok(())
+    })
+    .await
 }

@@ -1,6 +1,7 @@
 //! What one application has reported, and when.
 
 use std::{
+    collections::HashMap,
     io::{BufRead, BufReader},
     process::ChildStdout,
     sync::{Arc, Mutex, MutexGuard},
@@ -78,6 +79,18 @@ impl SharedJournal {
             }
         });
     }
+}
+
+/// Records the output of a process with many applications, in which each line starts with a name.
+pub(crate) fn follow_many(journals: HashMap<String, SharedJournal>, output: ChildStdout) {
+    thread::spawn(move || {
+        for line in BufReader::new(output).lines().map_while(Result::ok) {
+            if let Some((name, report)) = line.split_once(' ') {
+                journals[name].lock().record(report, Instant::now());
+            }
+        }
+        journals.values().for_each(|journal| journal.lock().record("lost", Instant::now()));
+    });
 }
 
 #[cfg(test)]

@@ -24,6 +24,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 pub(crate) const MEMBERS: Range<usize> = 0..3;
 /// The numbers of the machines that run applications.
 pub(crate) const APPLICATIONS: Range<usize> = 3..5;
+/// The numbers of the machines that run further members during planned work.
+pub(crate) const SPARES: Range<usize> = APPLICATIONS;
 
 pub(crate) const MEMBER_NAMES: [&str; 3] = ["m1.site.test", "m2.site.test", "m3.site.test"];
 /// Has the addresses of all members.
@@ -68,10 +70,11 @@ impl Machines {
         Ok(Self { network, _resolver_settings: settings })
     }
 
-    pub(crate) fn addresses(&self) -> Vec<MemberAddresses> {
+    /// Returns how a member runs on each machine.
+    pub(crate) fn member_addresses(&self) -> Vec<MemberAddresses> {
         let mut machines = self.network.addresses();
         // A real member has its own processors, and does not take turns with each application.
-        for member in &mut machines[MEMBERS] {
+        for member in &mut machines {
             member.under.extend(["nice", "-n", "-10"].map(str::to_owned));
         }
         machines
@@ -79,7 +82,8 @@ impl Machines {
 
     /// Returns a command that runs on a machine, and appends its output to `log`.
     pub(crate) fn command(&self, machine: usize, program: impl AsRef<OsStr>, log: &Path) -> Result<Command> {
-        let prefix = &self.addresses()[machine].under;
+        let addresses = if MEMBERS.contains(&machine) { self.member_addresses() } else { self.network.addresses() };
+        let prefix = &addresses[machine].under;
         let log = File::options().create(true).append(true).open(log)?;
         let mut command = Command::new(&prefix[0]);
         command.args(&prefix[1..]).arg(program).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);

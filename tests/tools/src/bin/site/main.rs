@@ -1,4 +1,5 @@
-//! Deploys a site as the manual describes it, fails one member's machine, and counts what the applications lose.
+//! Deploys a site as the manual describes it, and counts what its applications lose when a member's machine fails,
+//! or during `planned` work.
 //!
 //! Three `machines` run the `servers`, and two run the `applications`. Each `round` deploys a new site with one of the
 //! `routes`, and applies one of the `events`. The `journal` holds what the applications reported, and the
@@ -10,16 +11,25 @@
 
 mod applications;
 mod beacon;
+mod credentials;
 mod events;
 mod journal;
+mod losses;
 mod machines;
+mod planned;
 mod round;
 mod routes;
 mod rust_application;
 mod servers;
+mod settings;
 mod verdict;
 
-use std::{env, path::PathBuf, process::ExitCode};
+use std::{
+    env,
+    fmt::Display,
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
@@ -47,7 +57,7 @@ struct Args {
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Victim::value_variants().to_vec())]
     victims: Vec<Victim>,
     /// The ways in which applications reach the members.
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Route::value_variants().to_vec())]
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Route::FOR_FAILURES)]
     routes: Vec<Route>,
     /// The clients that the applications use.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Library::value_variants().to_vec())]
@@ -63,6 +73,14 @@ struct Args {
     system: System,
     #[command(flatten)]
     programs: Programs,
+    #[command(subcommand)]
+    part: Option<Part>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Part {
+    /// Does planned work under a fleet of applications, instead of failing machines.
+    Planned(planned::Selection),
 }
 
 /// The programs that `scripts/site.sh` has installed.
@@ -70,6 +88,10 @@ struct Args {
 struct Programs {
     #[arg(long, hide = true)]
     go: PathBuf,
+    #[arg(long, hide = true)]
+    crowd: PathBuf,
+    #[arg(long, hide = true)]
+    slow_sync: PathBuf,
     #[arg(long, hide = true)]
     python: PathBuf,
     #[arg(long, hide = true)]
@@ -92,7 +114,18 @@ async fn main() -> Result<ExitCode> {
     let args = Args::parse();
     let network = Network::of_this_process();
     if let Network::Namespaces { .. } = network {
-        return run_rounds(&args, &Machines::connect(network)?).await.map(|()| ExitCode::SUCCESS);
+        let machines = Machines::connect(network)?;
+        match &args.part {
+            Some(Part::Planned(selection)) => {
+                let run = async |round: &planned::Round, dir: &Path| round.run(&args, &machines, dir).await;
+                run_rounds(&args, &machines, selection.rounds(), run).await?;
+            }
+            None => {
+                let run = async |round: &Round, dir: &Path| round::run(&args, &machines, *round, dir).await;
+                run_rounds(&args, &machines, Round::plan(&args), run).await?;
+            }
+        }
+        return Ok(ExitCode::SUCCESS);
     }
 
     if let Err(reason) = network::possible() {
@@ -100,20 +133,28 @@ async fn main() -> Result<ExitCode> {
         skip("no network namespaces: the loss of a machine is not tested");
         return Ok(ExitCode::SUCCESS);
     }
+    if let Some(Part::Planned(selection)) = &args.part {
+        ensure!(args.system == System::Conclave, "planned work follows Conclave's manual, so it takes no --system");
+        selection.install()?;
+    }
     args.system.install()?;
     let status = Namespaces::make(machines::APPLICATIONS.end)?.run_inside().await?;
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn run_rounds(args: &Args, machines: &Machines) -> Result<()> {
-    let rounds = Round::plan(args);
-    ensure!(!rounds.is_empty(), "no selected library can use the selected routes and system");
+async fn run_rounds<R: Display>(
+    args: &Args,
+    machines: &Machines,
+    rounds: Vec<R>,
+    run: impl AsyncFn(&R, &Path) -> Result<()>,
+) -> Result<()> {
+    ensure!(!rounds.is_empty(), "no round fits all of the selected values");
 
     let mut failed = Vec::new();
     for round in rounds {
         println!("{round}");
         let dir = tempfile::Builder::new().prefix("conclave-site-").tempdir()?;
-        let outcome = round::run(args, machines, round, dir.path()).await;
+        let outcome = run(&round, dir.path()).await;
         machines.heal().context("healing the network")?;
         if let Err(error) = outcome {
             println!("  FAILED, with logs in {}: {error:#}", dir.keep().display());

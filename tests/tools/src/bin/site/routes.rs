@@ -3,12 +3,19 @@
 use std::{fs, path::Path};
 
 use anyhow::{Result, ensure};
-use conclave_tests::cluster::{NAMELESS, eventually};
+use conclave_tests::{
+    chaos::network::ADDRESSES,
+    cluster::{APP, Cluster, NAMELESS, PASSWORD, eventually},
+    http1,
+    process::{conclavectl, succeed},
+};
+use serde_json::json;
 
 use crate::{
     Args,
+    credentials::{self, AGENT_TOKEN_FILE},
     machines::{APPLICATIONS, MEMBER_NAMES, Machines, Process, SERVICE_NAME, SHARED_NAME},
-    servers::{CONSUL_PORT, ETCD_PORT, Servers, System, consul_agent},
+    servers::{CONSUL_PORT, CONSUL_TLS_PORT, ETCD_PORT, Servers, System, consul_agent},
 };
 
 const PROXY_ADDRESS: &str = "127.0.0.1:23790";
@@ -25,9 +32,14 @@ pub(crate) enum Route {
     Gateway,
     /// A gRPC proxy on the application's machine.
     Proxy,
+    /// `conclavectl consul agent` on the application's machine.
+    Agent,
 }
 
 impl Route {
+    /// The test `through_agents` fails machines behind the agent.
+    pub(crate) const FOR_FAILURES: [Self; 5] = [Self::List, Self::Service, Self::Name, Self::Gateway, Self::Proxy];
+
     /// Returns the comma-separated endpoints for a port of the members. A list starts at the member `first`.
     pub(crate) fn endpoints(self, scheme: &str, port: u16, first: usize) -> String {
         match self {
@@ -38,7 +50,7 @@ impl Route {
             }
             Self::Service => format!("{scheme}{SERVICE_NAME}:{port}"),
             Self::Name => format!("{scheme}{SHARED_NAME}:{port}"),
-            Self::Gateway => format!("{scheme}127.0.0.1:{port}"),
+            Self::Gateway | Self::Agent => format!("{scheme}127.0.0.1:{port}"),
             Self::Proxy => format!("{scheme}{PROXY_ADDRESS}"),
         }
     }
@@ -54,6 +66,10 @@ pub(crate) async fn start_relays(
     victim: usize,
     dir: &Path,
 ) -> Result<Vec<Process>> {
+    if let (Route::Agent, Some(cluster)) = (route, servers.cluster()) {
+        return start_agents(machines, cluster, victim).await;
+    }
+
     let mut relays = Vec::new();
     for (machine, first) in APPLICATIONS.zip(victim..) {
         if args.system == System::Consul {
@@ -84,6 +100,38 @@ pub(crate) async fn start_relays(
         }
     }
     Ok(relays)
+}
+
+/// Starts Conclave's agent on both application machines, and waits until they serve.
+pub(crate) async fn start_agents(machines: &Machines, cluster: &Cluster, first: usize) -> Result<Vec<Process>> {
+    succeed(cluster.conclavectl(0, &format!("role grant-permission {APP} --prefix readwrite _nodes/"))?).await?;
+    credentials::create_agent_token(cluster).await?;
+
+    let mut agents = Vec::new();
+    for (machine, first) in APPLICATIONS.zip(first..) {
+        let node = format!("agent-m{}", machine + 1);
+        let settings = cluster.dir().join(&node).with_extension("json");
+        fs::write(&settings, json!({ "node_name": node, "data_dir": node }).to_string())?;
+
+        let mut agent = machines.command(machine, conclavectl()?, &settings.with_extension("log"))?;
+        agent.current_dir(cluster.dir()).args(["consul", "agent"]).arg(settings);
+        agent.args(["--to", &Route::List.endpoints("https://", CONSUL_TLS_PORT, first), "--cacert=authority.pem"]);
+        agent.args([format!("--cert={NAMELESS}.pem"), format!("--key={NAMELESS}.key")]);
+        agent.args(["--token-file", AGENT_TOKEN_FILE, "--default-token-file", AGENT_TOKEN_FILE]);
+        agents.push(Process::spawn(&mut agent)?);
+        wait_for_node(&node).await?;
+    }
+    Ok(agents)
+}
+
+async fn wait_for_node(node: &str) -> Result<()> {
+    let path = format!("/v1/health/node/{node}?token={APP}:{PASSWORD}");
+    eventually(&format!("registration of {node}"), async || {
+        let (_, checks) = http1::get(format!("{}:{CONSUL_PORT}", ADDRESSES[0]).parse()?, &path)?;
+        ensure!(checks.contains("passing"), "{checks}");
+        Ok(())
+    })
+    .await
 }
 
 async fn wait_for_log(path: &Path, text: &str) -> Result<()> {

@@ -1,6 +1,6 @@
 //! The application on the Rust library. `applications` describes its settings and output.
 
-use std::{env, future, io};
+use std::{env, fs, future, io};
 
 use anyhow::Result;
 use conclave_client::{Client, Discovery, Error, Options, Record, Registration, Session, SessionOptions};
@@ -14,7 +14,10 @@ pub(crate) async fn run() -> Result<()> {
         env::var("ETCDCTL_CERT")?,
         env::var("ETCDCTL_KEY")?,
     )?;
-    if let Some((user, password)) = env::var("ETCDCTL_USER").unwrap_or_default().split_once(':') {
+    if let Ok(file) = env::var("PASSWORD_FILE") {
+        let read_password = move || fs::read_to_string(&file).expect("the password file is replaced atomically");
+        options = options.user_with(env::var("ETCDCTL_USER")?, read_password);
+    } else if let Some((user, password)) = env::var("ETCDCTL_USER").unwrap_or_default().split_once(':') {
         options = options.user(user, password);
     }
     let client = options.connect().await?;
@@ -22,7 +25,6 @@ pub(crate) async fn run() -> Result<()> {
     let _registration = Registration::begin(&client, &env::var("SERVICE")?, Record::new("app.test:80")).await?;
     let session = Session::begin(&client, SessionOptions::default()).await?;
     let lock = env::var("LOCK")?;
-    // A default session has a short grace period, so a failover interrupts its protection. It must keep its lock.
     let guard = session.mutex(format!("{lock}-session")).lock().await?;
     let report_loss = async {
         guard.lost().await;

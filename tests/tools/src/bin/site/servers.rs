@@ -5,7 +5,7 @@ use std::{fs, net::TcpStream, path::Path, process::Command};
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     chaos::network::ADDRESSES,
-    cluster::{Cluster, Layout, eventually},
+    cluster::{Cluster, eventually},
     http1::send_request,
     process::{Kind, script},
     zookeeper,
@@ -13,11 +13,13 @@ use conclave_tests::{
 
 use crate::{
     Args,
-    machines::{MEMBER_NAMES, MEMBERS, Machines, Process, SERVICE_NAME, SHARED_NAME},
+    machines::{MEMBER_NAMES, MEMBERS, Machines, Process},
+    settings,
 };
 
 pub(crate) const ETCD_PORT: u16 = 2379;
 pub(crate) const CONSUL_PORT: u16 = 8500;
+pub(crate) const CONSUL_TLS_PORT: u16 = 8501;
 pub(crate) const ZOOKEEPER_PORT: u16 = 2181;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -62,26 +64,7 @@ impl Servers {
     }
 
     async fn deploy_cluster(kind: Kind, machines: &Machines, dir: &Path) -> Result<Self> {
-        // All machines share the host's cores, on which hundreds of full-cost logins would starve the members.
-        let flags = vec!["--auto-compaction-retention=1h".to_owned(), "--bcrypt-cost=4".to_owned()];
-        let addresses = machines.addresses();
-        let layout = Layout { kind, size: MEMBERS.len(), seed: 0, flags, dir: Some(dir.to_owned()), addresses };
-        let mut cluster = Cluster::configure(&layout)?;
-        let hosts = [&ADDRESSES[MEMBERS], &MEMBER_NAMES, &[SHARED_NAME, SERVICE_NAME, "127.0.0.1"]].concat();
-        cluster.secure_with_new_authority(hosts)?;
-        cluster.require_certificates()?;
-
-        let peer_url = |n: usize| format!("https://{}:2380", MEMBER_NAMES[n]);
-        let initial_cluster: Vec<_> = MEMBERS.map(|n| format!("{}={}", cluster.members[n].name, peer_url(n))).collect();
-        for (n, member) in cluster.members.iter_mut().enumerate() {
-            member.initial_cluster = initial_cluster.join(",");
-            member.flags.push(format!("--initial-advertise-peer-urls={}", peer_url(n)));
-            if kind == Kind::Conclave {
-                member.flags.push(format!("--listen-consul-urls=http://0.0.0.0:{CONSUL_PORT}"));
-                member.flags.push(format!("--listen-zookeeper-urls=zks://0.0.0.0:{ZOOKEEPER_PORT}"));
-            }
-        }
-
+        let (mut cluster, _) = settings::configure(kind, machines, dir)?;
         cluster.resume(MEMBERS).await?;
         cluster.enable_authentication().await?;
         Ok(Self::Cluster(Box::new(cluster)))

@@ -11,6 +11,7 @@ use crate::{
     routes::Route,
 };
 
+pub(crate) const COLUMNS: &str = "applications  locks lost  two holders  registrations lost  watcher lag";
 const MAX_WATCHER_LAG: Duration = Duration::from_secs(10);
 /// etcd's client looks for expired leases only once a second, so it is that late on any server.
 const ETCD_CLIENT_OVERLAP: Duration = Duration::from_secs(1);
@@ -30,14 +31,14 @@ pub(crate) struct Outcome<'a> {
 }
 
 impl Outcome<'_> {
-    fn violations(&self, event: Event) -> Vec<String> {
+    fn violations(&self, event: Option<Event>) -> Vec<String> {
         let library = self.application.library;
         let mut found = Vec::new();
         let allowed_overlap = if library == Library::EtcdGo { ETCD_CLIENT_OVERLAP } else { Duration::ZERO };
         if self.overlap > allowed_overlap {
             found.push(format!("its lock had two holders for {:.1?}", self.overlap));
         }
-        if loses_on_its_own_system(library, self.application.route, event) {
+        if event.is_some_and(|event| loses_on_its_own_system(library, self.application.route, event)) {
             return found;
         }
 
@@ -64,7 +65,8 @@ fn loses_on_its_own_system(library: Library, route: Route, event: Event) -> bool
         && matches!(event, Event::PowerLoss | Event::CutFromClients)
 }
 
-pub(crate) fn check(event: Event, outcomes: &[Outcome]) -> Result<()> {
+/// Without an event, as in planned work, no client may lose anything.
+pub(crate) fn check(event: Option<Event>, outcomes: &[Outcome]) -> Result<()> {
     let mut lines = Vec::new();
     for outcome in outcomes {
         let violations = outcome.violations(event);
@@ -84,15 +86,22 @@ pub(crate) fn print(outcomes: &[Outcome]) {
         rows.entry((name(library.system()), *route)).or_default().push(outcome);
     }
 
-    println!("  clients of  route    applications  locks lost  two holders  registrations lost  watcher lag");
+    println!("  clients of  route    {COLUMNS}");
     for ((system, route), row) in rows {
-        let locks = row.iter().filter(|outcome| outcome.lost_lock_after.is_some()).count();
-        let overlaps = row.iter().filter(|outcome| !outcome.overlap.is_zero()).count();
-        print!("  {system:<12}{:<9}{:>12}{locks:>12}{overlaps:>13}", name(route), row.len());
-        if let Some(lag) = row.iter().filter_map(|outcome| outcome.watcher_lag).max() {
-            let registrations = row.iter().filter(|outcome| outcome.lost_registration).count();
-            print!("{registrations:>20}{:>11.1} s", lag.as_secs_f64());
-        }
-        println!();
+        println!("  {system:<12}{:<9}{}", name(route), columns(&row));
     }
+}
+
+/// Formats the sums that belong under [`COLUMNS`].
+pub(crate) fn columns(outcomes: &[&Outcome]) -> String {
+    let locks = outcomes.iter().filter(|outcome| outcome.lost_lock_after.is_some() || outcome.lost_lock_key).count();
+    let overlaps = outcomes.iter().filter(|outcome| !outcome.overlap.is_zero()).count();
+    let mut text = format!("{:>12}{locks:>12}{overlaps:>13}", outcomes.len());
+    if outcomes.iter().any(|outcome| outcome.application.registers()) {
+        text += &format!("{:>20}", outcomes.iter().filter(|outcome| outcome.lost_registration).count());
+    }
+    if let Some(lag) = outcomes.iter().filter_map(|outcome| outcome.watcher_lag).max() {
+        text += &format!("{:>11.1} s", lag.as_secs_f64());
+    }
+    text
 }
