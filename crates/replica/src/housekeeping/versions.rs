@@ -94,8 +94,11 @@ impl Versions {
         // For each member: whether the cluster must respect its level, and its capabilities if it has published them.
         let parties: Vec<_> =
             members::all(view).iter().map(|member| (member.limits_level(), capabilities(member.id))).collect();
+        // The state machine ignores a level until this member has published too, and the retry would delay the start.
+        let have_all_published = version::member(view, self.member).is_some()
+            && parties.iter().all(|(_, capabilities)| capabilities.is_some());
         // `agreed.cluster` is etcd's cluster version, which is `None` until the first leader has decided it.
-        if agreed.cluster.is_none() && parties.iter().any(|(_, capabilities)| capabilities.is_none()) {
+        if agreed.cluster.is_none() && !have_all_published {
             let since_ms = *self.waits_since_ms.get_or_insert(now_ms);
             if now_ms - since_ms < FIRST_VERSION_WAIT_MS {
                 return None;

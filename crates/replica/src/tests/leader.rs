@@ -117,6 +117,25 @@ fn the_cluster_version_follows_published_capabilities() {
 }
 
 #[test]
+fn a_sole_member_proposes_its_level_as_soon_as_that_can_be_applied() {
+    let id = MemberId(1);
+    let (name, peer_urls, client_urls) = Default::default();
+    let member =
+        Member { id, name, peer_urls, client_urls, learner: false, read_replica: false, joined: Joined::Initial };
+    let engine = Engine::memory();
+    let mut batch = Batch::new(engine.view());
+    members::put(&mut batch, &member);
+    engine.write(batch);
+    let mut versions = Versions::new(id, 3, 0);
+    assert_eq!(versions.decide(0, &engine.view()), None);
+
+    let mut batch = Batch::new(engine.view());
+    version::put_member(&mut batch, id, Capabilities { level: 3, serves: ETCD });
+    engine.write(batch);
+    assert_eq!(versions.decide(1, &engine.view()), Some(Kind::AgreedLevel(AgreedLevel { level: 3 })));
+}
+
+#[test]
 fn a_split_vote_after_leader_loss_resolves_early() {
     let mut split = 0;
     for seed in 0..100 {
