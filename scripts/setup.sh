@@ -60,7 +60,12 @@ apt_install() {
       root=(sudo -n)
     fi
   fi
-  if ! has apt-get || { [ "$(id -u)" != 0 ] && [ ${#root[@]} = 0 ]; }; then
+  if ! has apt-get; then
+    say "$why is missing, and this system has no apt. Use Docker, as README.md shows."
+    say "On Linux, you can instead install the equivalents of these Debian packages: $*"
+    exit 1
+  fi
+  if [ "$(id -u)" != 0 ] && [ ${#root[@]} = 0 ]; then
     say "$why is missing, and may not be installed from here. Please run as root:"
     say "    apt-get install -y $*"
     exit 1
