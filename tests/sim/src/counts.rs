@@ -50,6 +50,7 @@ counts! {
     elections: "elections won", always;
     leader_changes: "leader changes with writes in flight", many;
     transfers: "leadership transfers", many;
+    slow_elections: "elections while disks stay slow", many;
     crashes: "crashes", always;
     crashes_in_calls: "crashes in the middle of a disk call", always;
     blackouts: "power losses of all members at once", many;

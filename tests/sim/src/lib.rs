@@ -12,8 +12,9 @@
 //! any member has applied, their effects according to an independent [`model`] (with [`table`] for members and [`permissions`]
 //! for users), and their effects on a state machine that never crashes (`oracle`).
 //!
-//! A run has two phases. While faults occur, only safety is required. Then all faults end, and within a time limit all
-//! requests must complete and all members must be equal (`liveness`, invariant R12).
+//! A run has three phases. While faults occur, only safety is required. Then all faults end, and within a time limit all
+//! requests must complete and all members must be equal (`liveness`, invariant R12). Finally, the cluster must replace its
+//! leader while its disks stay slow (`slow_election`).
 //!
 //! A run counts the states that it reached. [`Counts::missing`] lists those that a campaign should have reached and did not.
 //!
@@ -63,6 +64,7 @@ mod operator;
 mod origin;
 mod requests;
 mod shrink;
+mod slow_election;
 mod snapshots;
 mod steering;
 mod steps;

@@ -77,6 +77,8 @@ pub(super) struct Machine {
     pub(super) level: u32,
     pub(super) paused_until_us: u64,
     pub(super) slow_until_us: u64,
+    /// The duration of each write of the log, once the disk is slow for good.
+    pub(super) lasting_write_us: Option<u64>,
     pub(super) apply_stalled_until_us: u64,
     /// When its process began to listen for peers: in virtual time, and by its own clock.
     pub(super) listening_since_us: (u64, u64),
@@ -125,6 +127,7 @@ impl Machine {
             level: LEVEL,
             paused_until_us: 0,
             slow_until_us: 0,
+            lasting_write_us: None,
             apply_stalled_until_us: 0,
             listening_since_us: (0, 0),
             disk_failing: false,

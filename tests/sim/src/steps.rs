@@ -65,7 +65,9 @@ impl World {
             Thread::Watermark if node.queued().log > 0 => {}
             Thread::Log | Thread::Watermark => {
                 let (first, queued) = (node.log().first_index(), node.queued().log);
-                node.step_log(self.rng.random_range(queued.min(1)..=queued))?;
+                // A disk that stays slow keeps up only by merging all waiting batches, as the server's log does.
+                let fewest = if machine.lasting_write_us.is_some() { queued } else { queued.min(1) };
+                node.step_log(self.rng.random_range(fewest..=queued))?;
                 self.counts.log_cuts += u64::from(node.log().first_index() > first);
                 if queued > 0 {
                     self.wake_thread(index, Thread::Watermark);

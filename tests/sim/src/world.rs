@@ -162,6 +162,11 @@ impl World {
     }
 
     pub(super) fn run_for(&mut self, run_ms: u64) {
+        self.run_until_settled(run_ms);
+        self.elect_on_slow_disks();
+    }
+
+    fn run_until_settled(&mut self, run_ms: u64) {
         self.begin();
         let end_us = run_ms * 1_000;
         while self.schedule.now_us() < end_us {
@@ -173,14 +178,14 @@ impl World {
         self.summarize();
     }
 
-    /// Like [`World::run`], but returns all observations.
+    /// Like [`World::run`], but ends once the cluster has settled, and returns all observations.
     ///
     /// # Panics
     /// If an invariant is violated.
     #[must_use]
     pub fn record(mut self, run_ms: u64) -> Vec<Observation> {
         self.recorded = Some(Vec::new());
-        self.run_for(run_ms);
+        self.run_until_settled(run_ms);
         self.recorded.take().expect("it was just begun")
     }
 
@@ -351,6 +356,10 @@ impl World {
 
     /// Returns the delay until a thread's next step.
     fn delay_us(&mut self, member: usize, thread: Thread) -> u64 {
+        if let (Thread::Log, Some(write_us)) = (thread, self.machines[member].lasting_write_us) {
+            return write_us;
+        }
+
         let Options { step_delay_us, sync_us, stalls, .. } = self.options;
         let slow = self.machines[member].slow_until_us > self.schedule.now_us();
         let stalled = self.machines[member].apply_stalled_until_us > self.schedule.now_us();

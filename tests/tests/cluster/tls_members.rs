@@ -15,9 +15,11 @@ use anyhow::{Context, Result, ensure};
 use conclave_net::tls::{TlsFlags, TrustPolicy, client_config};
 use conclave_tests::{
     client::{Client, TIMEOUT, connect_tcp},
-    cluster::{eventually, wait_converged},
+    cluster::{Cluster, eventually, wait_converged},
+    drop_in::Started,
     pki::{CertOptions, CertificateAuthority, Issued},
     process::{Kind, Options, Server, free_ports},
+    secured::TestCerts,
     writers::Writers,
 };
 use conclave_wire::etcdserverpb as pb;
@@ -248,4 +250,24 @@ async fn a_handshake_flood_does_not_disturb_replication() -> Result<()> {
     ensure!(written.failures.is_empty(), "{:?}\n{}", written.failures, three.logs());
     drop((flood, silent));
     three.wait_converged().await
+}
+
+#[test]
+fn members_that_reject_each_others_names_log_both_reasons() -> Result<()> {
+    let certs = TestCerts::new()?;
+    let mut cluster = Cluster::plan(Kind::Conclave, 2, 1)?;
+    cluster.secure(&certs.ca, &certs.good);
+    let start = |n| {
+        let mut command = cluster.command(n)?;
+        command.arg("--peer-cert-allowed-cn=another");
+        Started::new(command)
+    };
+    let mut dialer = start(0)?;
+    let mut listener = start(1)?;
+
+    let dialed = dialer.until("remote error: tls: bad certificate")?;
+    ensure!(dialed.contains("each member rejects the other's certificate"), "{dialed}");
+    let accepted = listener.until("rejected connection on peer endpoint")?;
+    ensure!(accepted.contains("invalid peer certificate: client certificate authentication failed"), "{accepted}");
+    Ok(())
 }

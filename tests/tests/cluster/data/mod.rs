@@ -8,6 +8,7 @@ mod migration;
 mod mirror;
 mod point_in_time;
 mod replaced_source;
+mod slow_elections;
 mod throttle;
 mod znodes;
 
