@@ -1,6 +1,9 @@
 //! Leader election.
 
-use std::future::{Future, pending};
+use std::{
+    future::{Future, pending},
+    pin::pin,
+};
 
 use bytes::Bytes;
 use conclave_proto::{
@@ -111,7 +114,7 @@ impl Leader {
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
         let session = self.guard.session();
         let period = session.protected_period();
-        let done = cancel_on(self.guard.unprotected(), work).await;
+        let done = cancel_on(self.guard.unprotected(), pin!(work)).await;
 
         // Work that blocks cannot be cancelled. It may also have returned early because of a lapse that is over by now.
         let stayed_protected = self.guard.is_protected() && session.protected_period() == period;

@@ -1,4 +1,7 @@
 //! A candidate that stays in an election, and runs the application's work during each of its *terms* as the leader.
+//!
+//! The application's futures are boxed. Each async function that passes one on would otherwise hold several copies of it,
+//! which can overflow the stack in a debug build.
 
 use std::{
     pin::{Pin, pin},
@@ -49,7 +52,7 @@ impl Client {
         E: From<Error>,
         F: Future<Output = Result<T, E>>,
     {
-        self.lead(name, value, |leader| separate_login_failure(self, work(leader))).await?
+        self.lead(name, value, |leader| separate_login_failure(self, Box::pin(work(leader)))).await?
     }
 
     /// Like [`Client::try_lead`], until `stop` completes. [`LeaderLatch::run_until`] has the details.
@@ -67,7 +70,7 @@ impl Client {
         E: From<Error>,
         F: Future<Output = Result<T, E>>,
     {
-        self.leader_latch(name, value).run_until(stop, work).await
+        self.leader_latch(name, value).run_until(Box::pin(stop), work).await
     }
 
     /// Creates a candidate for the election `name`. Observers read `value` while it leads.
@@ -136,7 +139,7 @@ impl LeaderLatch {
         E: From<Error>,
         F: Future<Output = Result<T, E>>,
     {
-        let work = |leader| separate_login_failure(&self.client, work(leader));
+        let work = |leader| separate_login_failure(&self.client, Box::pin(work(leader)));
         let mut stop = pin!(stop);
         let mut backoff = Backoff::default();
         loop {
@@ -167,7 +170,7 @@ impl LeaderLatch {
             return Ok(None);
         };
 
-        let mut serving = pin!(serve(leader, work));
+        let mut serving = Box::pin(serve(leader, work));
         if let Some(outcome) = cancel_on(stop, serving.as_mut()).await {
             return outcome.map(Some);
         }
@@ -193,7 +196,7 @@ where
     F: Future<Output = Result<T, Error>>,
 {
     let leader = Arc::new(leader);
-    let outcome = leader.run(async { work(Arc::clone(&leader)).await }).await;
+    let outcome = leader.run(async { Box::pin(work(Arc::clone(&leader))).await }).await;
     // This resigns even if `work` kept a clone of the leader.
     leader.guard().session().clone().close().await;
     // The outer error reports lost leadership. The inner result is that of `work`.

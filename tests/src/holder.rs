@@ -90,7 +90,7 @@ pub fn hold(url: &str, lock: &str) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let client = Options::new([url]).connect().await?;
-        let session = Session::begin(&client, SessionOptions::default()).await?;
+        let session = Session::begin(&client, SessionOptions::FAST_TAKEOVER).await?;
         let guard = session.mutex(lock).lock().await?;
         println!("{}", guard.token());
         loop {

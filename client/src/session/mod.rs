@@ -158,7 +158,7 @@ impl Session {
         let closing = Arc::<Notify>::default();
         let opening =
             keep_alive::begin(client.clone(), options.effective(), Arc::clone(&shared), Arc::clone(&closing), dropped);
-        let id = client.in_background(opening).await?;
+        let id = client.in_background(Box::pin(opening)).await?;
 
         let inner = Arc::new(Inner {
             client: client.clone(),

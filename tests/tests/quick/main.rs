@@ -5,6 +5,7 @@
 
 mod failover;
 mod guides;
+mod interruptions;
 mod pre_auth;
 mod read_replicas;
 mod recipes;

@@ -82,7 +82,7 @@ async fn a_paused_holder_is_fenced() -> Result<()> {
     let mut sleeps = Holder::start(Path::new(PROGRAM), &server.url(), "a")?;
     ensure!(sleeps.write("owner")? == "written", "the holder's write was rejected");
     sleeps.pause(true)?;
-    // Its connection stays open, so the session ends only after the default TTL of 5 s.
+    // Its connection stays open, so the session ends only after its TTL of 5 s.
     let next = session(&server.url(), LONG).await?;
     let guard = in_time("lock for the next waiter", next.mutex("a").lock()).await??;
     ensure!(guard.token() > sleeps.token, "{guard:?}");

@@ -11,7 +11,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_tests::process::{Kind, Options, Server, free_ports};
+use conclave_tests::process::{Kind, Options, Server, free_ports, root, wait_for_end};
+use rustix::process::{Pid, Signal, kill_process};
 
 /// A generous timeout for each wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,6 +65,45 @@ impl Drop for Example {
 
 fn number(line: &str) -> Result<u64> {
     Ok(line.rsplit(' ').next().context("a number")?.parse()?)
+}
+
+#[test]
+fn the_rust_guide_shows_only_code_that_these_tests_run() -> Result<()> {
+    let read = |path| std::fs::read_to_string(root().join(path));
+    let sources = read("client/examples/leader.rs")? + &read("client/examples/tour.rs")?;
+    let guide = read("docs/clients/rust.md")?;
+
+    let blocks: Vec<_> = guide.split("```rust").skip(1).filter_map(|rest| rest.split("```").next()).collect();
+    ensure!(!blocks.is_empty(), "the guide shows no code");
+    for block in blocks {
+        ensure!(sources.contains(block), "no example contains:{block}");
+    }
+    Ok(())
+}
+
+#[test]
+fn the_leader_example_resigns_on_sigterm() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let mut first = Example::start("leader", &server, &[])?;
+    assert_eq!(first.line()?, "leading");
+    let second = Example::start("leader", &server, &[])?;
+
+    kill_process(Pid::from_child(&first.child), Signal::TERM)?;
+    assert_eq!(first.line()?, "handing over");
+    ensure!(wait_for_end(&mut first.child, TIMEOUT)?.success());
+    assert_eq!(second.line()?, "leading");
+    Ok(())
+}
+
+#[test]
+fn the_tour_example_completes_each_step() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let mut tour = Example::start("tour", &server, &[])?;
+    ensure!(wait_for_end(&mut tour.child, TIMEOUT)?.success());
+
+    let lines: Vec<_> = tour.lines.iter().collect();
+    assert_eq!(lines, ["exporting users", "exporting orders", "Put draft", "found 127.0.0.1:8080"]);
+    Ok(())
 }
 
 #[test]

@@ -112,7 +112,7 @@ async fn package_takeovers(plan: &Plan, url: &str, column: &mut Column) -> Resul
     python.arg(root().join("clients/python/examples/holder.py")).env("PYTHONPATH", packages.path().join("python"));
 
     for (language, mut command) in [("Go", go), ("Python", python)] {
-        command.args([url, LOCK, &SessionOptions::default().grace.as_secs_f64().to_string()]);
+        command.args([url, LOCK, &SessionOptions::FAST_TAKEOVER.grace.as_secs_f64().to_string()]);
         let gaps = kills(url, plan.kills, || Holder::spawn(&mut command)).await?;
         report_takeovers(plan, language, gaps, column);
     }

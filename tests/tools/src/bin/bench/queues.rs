@@ -33,7 +33,9 @@ const STUCK: Duration = Duration::from_secs(120);
 
 async fn begin(url: &str) -> Result<(Client, Session)> {
     let client = ClientOptions::new([url]).connect().await?;
-    let session = Session::begin(&client, SessionOptions { ttl: Duration::from_secs(2), ..Default::default() }).await?;
+    let session =
+        Session::begin(&client, SessionOptions { ttl: Duration::from_secs(2), ..SessionOptions::FAST_TAKEOVER })
+            .await?;
     Ok((client, session))
 }
 
