@@ -16,7 +16,7 @@ Examples:
 
 The program gets ETCD_LOCK_KEY, ETCD_LOCK_REV and the fencing token CONCLAVE_LOCK_TOKEN in its environment. Its exit
 code becomes this command's. Signals go to the program. The lock is released when it and its background processes,
-except for daemons, have exited.
+including daemons, have exited. The helpers of GnuPG and OpenSSH do not count.
 
 If the lock is lost or about to expire, all are stopped and the exit code is 75. If this command is killed, so are they.")]
 pub(crate) struct Lock {

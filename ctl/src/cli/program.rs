@@ -11,7 +11,10 @@ pub(crate) struct Supervision {
     /// Time from a forwarded SIGTERM, SIGINT or SIGQUIT until the program is killed; 0 waits indefinitely
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = value::duration)]
     pub(crate) kill_after: Duration,
-    /// After the program exits, also wait for the daemons that it started (processes that called setsid)
+    /// Wait for every daemon that the program started, even for helpers such as gpg-agent, and even if it failed
     #[arg(long)]
     pub(crate) wait_for_daemons: bool,
+    /// After the program succeeds, do not wait for the daemons that it started (processes that called setsid)
+    #[arg(long, conflicts_with = "wait_for_daemons")]
+    pub(crate) leave_daemons: bool,
 }

@@ -14,6 +14,7 @@
 //! - [`run`] runs every other program. The watchdog exits with the program, which may leave daemons behind.
 
 mod deadline;
+mod leftovers;
 mod processes;
 mod running;
 mod signals;
@@ -152,6 +153,18 @@ impl Tree {
             processes::kill_all().await;
         }
         exit_status(watchdog, &self.report)
+    }
+
+    /// Like [`Self::wait`], but does not wait for the processes that the program leaves behind.
+    pub(crate) async fn wait_for_program(&mut self) -> io::Result<ExitStatus> {
+        loop {
+            if let Some(Report::Outlived(status, _)) = self.report() {
+                return Ok(ExitStatus::from_raw(status));
+            }
+            if let Ok(exit) = tokio::time::timeout(POLL_INTERVAL, self.wait()).await {
+                return exit;
+            }
+        }
     }
 
     /// Sends a signal to every process of the tree.

@@ -12,7 +12,7 @@ use rustix::{
 pub(super) struct Process {
     pub(super) pid: i32,
     pub(super) name: String,
-    parent: i32,
+    pub(super) parent: i32,
     pub(super) group: i32,
     pub(super) session: i32,
     has_terminal: bool,
@@ -43,6 +43,12 @@ impl Process {
             session: field(3)?,
             has_terminal: field(4)? != 0,
         })
+    }
+
+    /// Returns the command line, which is empty once the process has exited.
+    pub(super) fn arguments(&self) -> Vec<String> {
+        let line = fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
+        String::from_utf8_lossy(&line).split_terminator('\0').map(str::to_owned).collect()
     }
 
     pub(super) fn signal(&self, signal: Signal) {

@@ -3,8 +3,9 @@
 //! The program should behave as it does alone, so it alone gets the signals, and manages its own children. An *orphan*
 //! is a process whose parent has exited. Orphans get signals only after the program has exited:
 //!
-//! - If it exited by itself, it was a launcher, and the orphans take its place. The run ends when only daemons remain.
-//!   They continue only after exit code 0, because a shell reports the crash of its command as an ordinary exit.
+//! - If it exited by itself, it was a launcher, and the orphans take its place. The run ends when only known
+//!   helpers remain. After an exit code other than 0, daemons and helpers are stopped once nothing else remains, because
+//!   a shell reports the crash of its command as an ordinary exit.
 //! - If it was asked to stop, or died of a signal, each orphan gets SIGTERM. The run ends when no process remains.
 
 use std::{
@@ -19,6 +20,7 @@ use tokio::time::sleep;
 
 use super::{
     Stop, Tree,
+    leftovers::{Leftovers, is_helper},
     processes::Process,
     signals::{Terminal, asks_to_stop},
     watchdog::Report,
@@ -31,8 +33,6 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time from the program's exit until its remaining processes are reported.
 const WARNING_DELAY: Duration = Duration::from_secs(1);
-/// The longest time between the SIGTERM for every process and the SIGKILL of `--kill-after`.
-const MAX_FINAL_NOTICE: Duration = Duration::from_secs(1);
 
 pub(crate) enum Event {
     /// A signal that asks the program to stop. The caller passes it to [`Running::forward`].
@@ -85,7 +85,7 @@ impl Running {
 
     /// If the program has exited with an error, makes the next steps stop what it left behind.
     pub(crate) fn stop_if_failed(&mut self) {
-        if let Some(Report::BackgroundOnly(status) | Report::DaemonsOnly(status)) = self.tree.report() {
+        if let Some(Report::Outlived(status, _)) = self.tree.report() {
             self.is_stopping |= !ExitStatus::from_raw(status).success();
         }
     }
@@ -93,16 +93,15 @@ impl Running {
     /// Supervises the program until the next event, or for a moment. Call it in a loop. Cancel safe.
     pub(crate) async fn step(&mut self, signals: &mut Stop) -> Option<Event> {
         let report = self.tree.report();
-        if let Some(Report::BackgroundOnly(status) | Report::DaemonsOnly(status)) = report {
+        if let Some(Report::Outlived(status, leftovers)) = report {
             let status = ExitStatus::from_raw(status);
-            self.is_stopping |= status.signal().is_some();
-            if !self.is_stopping && matches!(report, Some(Report::DaemonsOnly(_))) && !self.options.wait_for_daemons {
-                if status.success() {
-                    return Some(Event::Ended(self.leave_daemons().map(|()| self.outcome(status))));
-                }
-                self.is_stopping = true;
+            let has_abandoned_daemons =
+                !status.success() && leftovers != Leftovers::Background && !self.options.wait_for_daemons;
+            self.is_stopping |= status.signal().is_some() || has_abandoned_daemons;
+            if !self.is_stopping && !self.is_work(leftovers) {
+                return Some(Event::Ended(self.leave_daemons().map(|()| self.outcome(status))));
             }
-            self.wait_for_orphans();
+            self.wait_for_orphans(leftovers);
         }
         self.kill_if_overdue();
         self.tree.reap_as_init();
@@ -142,8 +141,7 @@ impl Running {
         }
 
         let has_background_work = match report {
-            Some(Report::BackgroundOnly(_)) => true,
-            Some(Report::DaemonsOnly(_)) => self.options.wait_for_daemons,
+            Some(Report::Outlived(_, leftovers)) => self.is_work(leftovers),
             _ => self.background_since.is_some(),
         };
         if has_background_work && signal != Signal::WINCH && self.interrupted_by != Some(Signal::KILL) {
@@ -160,8 +158,17 @@ impl Running {
         }
     }
 
+    /// Whether the run must wait for these processes.
+    fn is_work(&self, leftovers: Leftovers) -> bool {
+        match leftovers {
+            Leftovers::Background => true,
+            Leftovers::Daemons => !self.options.leave_daemons,
+            Leftovers::Helpers => self.options.wait_for_daemons,
+        }
+    }
+
     /// Handles the processes that remain after the program's exit.
-    fn wait_for_orphans(&mut self) {
+    fn wait_for_orphans(&mut self, leftovers: Leftovers) {
         if self.is_stopping && !self.has_asked_all {
             self.kill_timer_start.get_or_insert_with(Instant::now);
             let orphans = self.tree.top_processes();
@@ -174,7 +181,14 @@ impl Running {
         // Warn once, and not about processes that end right after the program.
         let since = *self.background_since.get_or_insert_with(Instant::now);
         if !self.has_warned && !self.options.wait_for_daemons && since.elapsed() >= WARNING_DELAY {
-            warn(format_args!("{} has exited; waiting for its background processes", self.name));
+            let work = self.tree.top_processes().into_iter().min_by_key(is_helper);
+            let example = work.map(|process| format!(", such as {}", describe(&process))).unwrap_or_default();
+            let advice = if leftovers == Leftovers::Daemons && !self.is_stopping {
+                "; add --leave-daemons if they are not part of the work"
+            } else {
+                ""
+            };
+            warn(format_args!("{} has exited; waiting for its background processes{example}{advice}", self.name));
             self.has_warned = true;
         }
     }
@@ -185,7 +199,7 @@ impl Running {
         let Some(start) = self.kill_timer_start.filter(|_| !limit.is_zero()) else { return };
         let remaining = limit.saturating_sub(start.elapsed());
         if !remaining.is_zero() {
-            if !self.has_asked_all && remaining <= MAX_FINAL_NOTICE.min(limit / 3) {
+            if !self.has_asked_all && remaining <= limit / 3 {
                 self.ask_all_to_stop();
             }
             return;
@@ -209,14 +223,15 @@ impl Running {
     }
 
     fn leave_daemons(&mut self) -> io::Result<()> {
-        // The daemon could be the real work, which now loses its lock or registration.
-        if let Some(daemon) = self.tree.top_processes().first() {
+        // Even a helper could be the real work, which now loses its lock or registration.
+        if !self.options.leave_daemons
+            && let Some(helper) = self.tree.top_processes().first()
+        {
             warn(format_args!(
-                "{} has exited, and its daemon {} (pid {}) continues unsupervised; add --wait-for-daemons if it is \
-                 part of the work",
+                "{} has exited, and its helper {} continues unsupervised; add --wait-for-daemons if it is part of the \
+                 work",
                 self.name,
-                quote(daemon.name.as_bytes()),
-                daemon.pid
+                describe(helper)
             ));
         }
         self.tree.detach()
@@ -228,4 +243,8 @@ impl Running {
             _ => status,
         }
     }
+}
+
+fn describe(process: &Process) -> String {
+    format!("{} (pid {})", quote(process.name.as_bytes()), process.pid)
 }

@@ -17,6 +17,7 @@ use tokio::signal::unix::{self, SignalKind};
 
 use super::{
     POLL_INTERVAL, Stop, deadline,
+    leftovers::Leftovers,
     processes::{self, Process},
 };
 use crate::failure::{Failure, code};
@@ -30,7 +31,7 @@ pub(super) const WAIT_FOR_TREE: &str = "tree";
 pub(super) const WAIT_FOR_PROGRAM: &str = "program";
 /// The time between SIGTERM and SIGKILL in the mode [`WAIT_FOR_PROGRAM`]. The other mode sends no SIGTERM.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// The longest time between two checks for whether the remaining processes have become daemons.
+/// The longest time between two checks for whether the remaining processes have become daemons or helpers.
 const MAX_DAEMON_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The state of the program. The watchdog's exit code could not tell the program's failure from its own.
@@ -45,9 +46,7 @@ pub(super) enum Report {
     /// With the raw wait status.
     Exited(i32),
     /// The program has exited with this status, and the watchdog waits for the processes that it left behind.
-    BackgroundOnly(i32),
-    /// The same, but all of those are *daemons*: they have left the program's session with `setsid`.
-    DaemonsOnly(i32),
+    Outlived(i32, Leftovers),
     /// The deadline has passed, so the watchdog kills the tree.
     TimedOut,
 }
@@ -59,9 +58,10 @@ impl Report {
             Self::NotStarted(errno) => (1, errno),
             Self::Exited(status) => (2, status),
             Self::Running(pid) => (3, pid),
-            Self::BackgroundOnly(status) => (4, status),
+            Self::Outlived(status, Leftovers::Background) => (4, status),
             Self::TimedOut => (5, 0),
-            Self::DaemonsOnly(status) => (6, status),
+            Self::Outlived(status, Leftovers::Daemons) => (6, status),
+            Self::Outlived(status, Leftovers::Helpers) => (7, status),
         };
         file.write_all_at(&[&[tag][..], &number.to_ne_bytes()].concat(), 0)
     }
@@ -86,9 +86,10 @@ impl Report {
             1 => Some(Self::NotStarted(number)),
             2 => Some(Self::Exited(number)),
             3 => Some(Self::Running(number)),
-            4 => Some(Self::BackgroundOnly(number)),
+            4 => Some(Self::Outlived(number, Leftovers::Background)),
             5 => Some(Self::TimedOut),
-            6 => Some(Self::DaemonsOnly(number)),
+            6 => Some(Self::Outlived(number, Leftovers::Daemons)),
+            7 => Some(Self::Outlived(number, Leftovers::Helpers)),
             _ => None,
         }
     }
@@ -140,8 +141,8 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
             Some(status) if !has_children || mode == WAIT_FOR_PROGRAM => {
                 return Report::Exited(status).write(&report_file);
             }
-            Some(status) if program.has_only_daemons() => Report::DaemonsOnly(status),
-            Some(status) => Report::BackgroundOnly(status),
+            // If the program itself has called `setsid`, its session has its process ID.
+            Some(status) => Report::Outlived(status, Leftovers::find(&[program.session, program.pid])),
         };
         report.write(&report_file)?;
 
@@ -151,8 +152,8 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
             Report::TimedOut.write(&report_file)?;
             break;
         }
-        // A daemon usually calls `setsid` just after its parent has exited, and no signal announces that.
-        if matches!(report, Report::BackgroundOnly(_)) {
+        // A daemon usually calls `setsid` and `exec` just after its parent has exited, and no signal announces that.
+        if matches!(report, Report::Outlived(..)) {
             pause = pause.min(daemon_poll_interval);
             daemon_poll_interval = (daemon_poll_interval * 2).min(MAX_DAEMON_POLL_INTERVAL);
         }
@@ -194,15 +195,6 @@ impl Program {
             setsid()?;
         }
         Ok(Self { pid, session })
-    }
-
-    /// A process that forks and exits during the search cannot hide its work: it stays listed until it is reaped.
-    fn has_only_daemons(&self) -> bool {
-        // If the program itself has called `setsid`, its session has its process ID.
-        let is_daemon = |process: &Process| process.session != self.session && process.session != self.pid;
-        let remaining = processes::descendants(getpid());
-        // The list is empty if `/proc` hides the processes of other users.
-        !remaining.is_empty() && remaining.iter().all(is_daemon)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reloads, daemons, limited waits, a schedule's last run, and services with a program.
+//! Reloads, limited waits, a schedule's last run, and services with a program.
 
 use std::{
     fs,
@@ -18,7 +18,7 @@ use conclave_tests::{
 };
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{IGNORES_SIGNALS, Running, exists, start};
+use super::{Running, start};
 
 /// Runs until the test calls `finish`, and then exits with 3.
 const SERVER: &str = r#"trap "echo reloaded >&2" USR1; trap "echo interrupted >&2" INT; echo started >&2
@@ -31,7 +31,7 @@ impl Running {
         Ok(kill_process(Pid::from_child(&self.child), signal)?)
     }
 
-    fn finish(&self) -> Result<()> {
+    pub(super) fn finish(&self) -> Result<()> {
         Ok(fs::write(self.dir.path().join("finish"), "")?)
     }
 }
@@ -41,9 +41,11 @@ async fn a_launchers_work_keeps_the_lock_and_gets_reloads() -> Result<()> {
     let (server, client, _) = start().await?;
     // `$0` is the launcher's process ID.
     let work = format!("sh -c 'while test -e /proc/$0; do sleep 0.1; done; {SERVER}' $$ & exit 4");
-    for (args, script) in
-        [(&["lock", "l"][..], work.clone()), (&["lock", "l", "--wait-for-daemons"], format!("setsid {work}"))]
-    {
+    for (args, script) in [
+        (&["lock", "l"][..], work.clone()),
+        (&["lock", "l", "--leave-daemons"], work.clone()),
+        (&["lock", "l", "--wait-for-daemons"], format!("setsid {work}")),
+    ] {
         let mut holder = Running::start(&server, args, &script)?;
         holder.wait_for_log("started").await?;
         holder.signal(Signal::USR1)?;
@@ -57,28 +59,10 @@ async fn a_launchers_work_keeps_the_lock_and_gets_reloads() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_daemon_outlives_only_a_successful_exit() -> Result<()> {
+async fn a_shell_that_waits_for_a_command_has_time_for_its_trap() -> Result<()> {
     let (server, ..) = start().await?;
-    for (ending, code, survives) in [("exit 0", 0, true), ("exit 1", 1, false), ("kill -KILL $$", 137, false)] {
-        let script =
-            IGNORES_SIGNALS.replace("; sleep 120", &format!("; until test -e pids; do sleep 0.1; done; {ending}"));
-        let mut holder = Running::start(&server, &["lock", "l"], &script)?;
-        assert_eq!(holder.exit_code()?, Some(code));
-        let (watchdog, daemon) = holder.watchdog_and_orphan().await?;
-        assert_eq!((exists(watchdog), exists(daemon)), (false, survives));
-        if survives {
-            kill_process(daemon, Signal::KILL)?;
-            holder.wait_for_log("--wait-for-daemons").await?;
-        }
-    }
-    Ok(())
-}
-
-#[tokio::test]
-async fn a_shell_that_waits_for_a_command_runs_its_trap() -> Result<()> {
-    let (server, ..) = start().await?;
-    let script = "trap 'exit 7' TERM; sh -c 'echo started >&2; exec sleep 120'; exit 1";
-    let mut holder = Running::spawn(&server, &["lock", "l", "--kill-after=3s", "--", "sh", "-c", script], "")?;
+    let script = "trap 'sleep 1.1; exit 7' TERM; sh -c 'echo started >&2; exec sleep 120'; exit 1";
+    let mut holder = Running::spawn(&server, &["lock", "l", "--kill-after=12s", "--", "sh", "-c", script], "")?;
     holder.wait_for_log("started").await?;
     holder.signal(Signal::TERM)?;
     assert_eq!(holder.exit_code()?, Some(7));

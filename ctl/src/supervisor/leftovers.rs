@@ -1,0 +1,98 @@
+//! Tells a program's work from the helpers that its tools leave running.
+//!
+//! Waiting for a helper would keep a lock forever, and not waiting for work would let it run on two machines. The
+//! second mistake is worse, so a process counts as work unless it is known to be a helper.
+
+use rustix::process::getpid;
+
+use super::processes::{self, Process};
+
+/// The daemons that GnuPG and OpenSSH keep for later commands.
+const AGENTS: [&str; 6] = ["gpg-agent", "dirmngr", "keyboxd", "scdaemon", "tpm2daemon", "ssh-agent"];
+const SSH_OPTIONS_WITH_VALUE: &str = "BDEFIJLOPQRSWbceilmopw";
+
+/// The processes that remain after a program has exited.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Leftovers {
+    /// Some are still in the program's session, as after `worker &`.
+    Background,
+    /// All are *daemons*: they have left that session with `setsid`.
+    Daemons,
+    /// All are helpers, or their descendants.
+    Helpers,
+}
+
+impl Leftovers {
+    /// Classifies the descendants of this process, which must be the one that reaps them. A process that forks and
+    /// exits during the search then cannot hide its work, because it stays listed.
+    pub(super) fn find(program_sessions: &[i32]) -> Self {
+        let own = getpid();
+        let remaining = processes::descendants(own);
+        let mut orphans = remaining.iter().filter(|process| process.parent == own.as_raw_nonzero().get());
+        // A shared SSH connection becomes a daemon, but its connection to a jump host stays in the old session.
+        let is_daemon =
+            |process: &Process| !program_sessions.contains(&process.session) || has_ssh_option(process, 'W');
+
+        // The list is empty if `/proc` hides the processes of other users.
+        if remaining.is_empty() || !remaining.iter().all(is_daemon) {
+            Self::Background
+        } else if orphans.all(is_helper) {
+            Self::Helpers
+        } else {
+            Self::Daemons
+        }
+    }
+}
+
+/// Whether `process` is a key agent, or an SSH connection that runs no command. `ssh -f HOST COMMAND` is work.
+pub(super) fn is_helper(process: &Process) -> bool {
+    // With `ControlPersist`, the process replaces its arguments with `ssh: SOCKET [mux]`.
+    let is_shared_connection =
+        process.name == "ssh" && process.arguments().first().is_some_and(|title| title.starts_with("ssh: "));
+    let is_tunnel = has_ssh_option(process, 'N') || has_ssh_option(process, 'W');
+    AGENTS.contains(&process.name.as_str()) || is_shared_connection || is_tunnel
+}
+
+fn has_ssh_option(process: &Process, letter: char) -> bool {
+    process.name == "ssh" && ssh_options(&process.arguments()).contains(letter)
+}
+
+/// Returns the option letters of an `ssh` command line, without those of the remote command.
+fn ssh_options(arguments: &[String]) -> String {
+    let mut options = String::new();
+    let mut has_host = false;
+    let mut words = arguments.iter().skip(1).take_while(|word| *word != "--");
+    while let Some(word) = words.next() {
+        match word.strip_prefix('-') {
+            Some(letters) => {
+                let value_start = letters.find(|letter: char| SSH_OPTIONS_WITH_VALUE.contains(letter)).map(|at| at + 1);
+                options.push_str(&letters[..value_start.unwrap_or(letters.len())]);
+                if value_start == Some(letters.len()) {
+                    words.next();
+                }
+            }
+            None if has_host => break,
+            None => has_host = true,
+        }
+    }
+    options
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ssh_options;
+
+    #[test]
+    fn values_and_remote_commands_are_not_options_of_ssh() {
+        for (line, options) in [
+            ("ssh -fNL 1:db:2 host", "fNL"),
+            ("ssh -p 22 host -f -N", "pfN"),
+            ("ssh -W [db]:22 jump", "W"),
+            ("ssh -f -oHostName=a host wget -N url", "fo"),
+            ("ssh -f -- host -N", "f"),
+        ] {
+            let arguments: Vec<_> = line.split(' ').map(str::to_owned).collect();
+            assert_eq!(ssh_options(&arguments), options, "{line}");
+        }
+    }
+}
