@@ -38,6 +38,8 @@ pub(crate) struct Failure {
     hints: Vec<String>,
     /// A long-running command can continue with a new session.
     pub(crate) is_retryable: bool,
+    /// It can also continue after this, if its password can change.
+    pub(crate) is_refused_login: bool,
     /// The process should die of this signal instead of exiting.
     pub(crate) signal: Option<i32>,
 }
@@ -46,7 +48,7 @@ impl Failure {
     pub(crate) fn new(code: i32, text: impl Into<String>) -> Self {
         let text = text.into();
         let hints = hint_for(&text).into_iter().map(str::to_owned).collect();
-        Self { code, text: Some(text), hints, is_retryable: false, signal: None }
+        Self { text: Some(text), hints, ..Self::silent(code) }
     }
 
     pub(crate) fn bad_args(text: impl Into<String>) -> Self {
@@ -55,7 +57,7 @@ impl Failure {
 
     /// Creates a failure that prints nothing.
     pub(crate) fn silent(code: i32) -> Self {
-        Self { code, text: None, hints: Vec::new(), is_retryable: false, signal: None }
+        Self { code, text: None, hints: Vec::new(), is_retryable: false, is_refused_login: false, signal: None }
     }
 
     /// Creates a failure that prints nothing, and ends the process with `signal`.
@@ -65,6 +67,11 @@ impl Failure {
 
     pub(crate) fn retryable(self, is_retryable: bool) -> Self {
         Self { is_retryable, ..self }
+    }
+
+    /// Makes the failure end even a long-running command.
+    pub(crate) fn permanent(self) -> Self {
+        Self { is_retryable: false, is_refused_login: false, ..self }
     }
 
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
@@ -92,7 +99,7 @@ impl From<BackupError> for Failure {
             ErrorKind::InvalidOption => code::BAD_ARGS,
             ErrorKind::Failed => code::ERROR,
         };
-        Self { code, text: Some(error.text().to_owned()), hints: error.hints, is_retryable: false, signal: None }
+        Self { text: Some(error.text().to_owned()), hints: error.hints, ..Self::silent(code) }
     }
 }
 

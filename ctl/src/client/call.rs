@@ -17,7 +17,7 @@ use tonic::{Code, Request, Response, Status, metadata::AsciiMetadataValue, trans
 use super::{Client, Credentials, MAX_ATTEMPTS};
 use crate::{
     failure::{Failure, code},
-    print::escaped,
+    print::{escaped, warn},
 };
 
 /// Initial delay after no endpoint could be connected to. Doubles up to `MAX_PAUSE`.
@@ -27,6 +27,9 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 const RESEND_PAUSE: Duration = Duration::from_millis(25);
 /// How long a broken stream waits for a healthy member, before it tries any member and reports why that fails.
 const REPLACEMENT_WAIT: Duration = Duration::from_secs(3);
+/// Further delay after a refused login, because each one costs the member a slow password check.
+const REFUSED_LOGIN_PAUSE: Duration = Duration::from_secs(1);
+const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
 /// The version of the API that this client was written for; etcd logs and counts it.
 const API_VERSION: &str = "3.7";
 
@@ -130,7 +133,8 @@ impl Fault {
     pub(crate) fn failure(&self, code: i32) -> Failure {
         // etcdctl treats a failed login as a connection error.
         let code = if matches!(self, Self::Login(_)) { code::BAD_CONNECTION } else { code };
-        let failure = Failure::new(code, self.text()).retryable(self.is_retryable());
+        let mut failure = Failure::new(code, self.text()).retryable(self.is_retryable());
+        failure.is_refused_login = self.is_refused_login();
         match self {
             Self::Deadline { connect_error: Some(ConnectError { endpoint, reason }) } => failure.hint(format!(
                 "No response from {endpoint}: {reason}. Check that a member is running there. Set the address with \
@@ -144,11 +148,20 @@ impl Fault {
         }
     }
 
+    /// Whether the cluster refused the password, or the token that it had just given for it.
+    pub(super) fn is_refused_login(&self) -> bool {
+        match self {
+            Self::Login(_) => true,
+            Self::Status(status) => status.code() == Code::Unauthenticated,
+            Self::Deadline { .. } | Self::Rejected(_) => false,
+        }
+    }
+
     /// Whether a long-running command can continue with a new session.
     fn is_retryable(&self) -> bool {
         // etcd's lock services report every error with the code `Unknown`, so only the text identifies these.
         const TRANSIENT_ERRORS: [&str; 5] = [
-            "etcdserver: too many requests",
+            TOO_MANY_REQUESTS,
             "etcdserver: requested lease not found",
             "mutex: session is expired",
             "election: not leader",
@@ -410,14 +423,23 @@ impl Client {
                 Err(Fault::Login(Status::unavailable("no response to the login")))
             }
         };
+        let failed = |status: &Status| {
+            let endpoint = config.targets[current].text.clone();
+            ConnectAttempt::Failed(ConnectError { endpoint, reason: status_text(status) })
+        };
         match login {
-            Err(Fault::Login(status)) if is_member_down(&status) => {
+            Err(Fault::Login(status)) if is_member_down(&status) || status.message().starts_with(TOO_MANY_REQUESTS) => {
                 self.disconnect();
-                let endpoint = config.targets[current].text.clone();
-                return Ok(ConnectAttempt::Failed(ConnectError { endpoint, reason: status_text(&status) }));
+                return Ok(failed(&status));
+            }
+            Err(Fault::Login(status)) if config.has_password_file() && config.has_logged_in.load(Relaxed) => {
+                warn(format_args!("login failed: {}; reading the password file again", status_text(&status)));
+                self.replacement = Some(connection);
+                deadline.limit(tokio::time::sleep(REFUSED_LOGIN_PAUSE)).await;
+                return Ok(failed(&status));
             }
             Err(fault) => return Err(fault),
-            Ok(()) => {}
+            Ok(()) => config.has_logged_in.store(true, Relaxed),
         }
 
         // Clients that are created later from this configuration try this endpoint first.

@@ -26,7 +26,7 @@ mod tls;
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -68,6 +68,8 @@ pub(crate) struct Config {
     pub(crate) debug: bool,
     /// The index of the target that was last connected to. New clients start there.
     preferred: Arc<AtomicUsize>,
+    /// Whether any [`Client`] of this command has connected with these credentials.
+    has_logged_in: Arc<AtomicBool>,
 }
 
 #[derive(Clone)]
@@ -124,6 +126,7 @@ impl Config {
             credentials: credentials(globals)?,
             debug: globals.debug,
             preferred: Arc::default(),
+            has_logged_in: Arc::default(),
         })
     }
 
@@ -136,9 +139,22 @@ impl Config {
             conclave_client::Options::new(endpoints).transport(self.transport.clone()).deadline(self.command_timeout);
         match self.credentials.clone() {
             None => options,
+            Some(Credentials::Password { user, password: Password { initial, file: None } }) => {
+                options.user(user, initial)
+            }
             Some(Credentials::Password { user, password }) => options.user_with(user, move || password.current()),
             Some(Credentials::Token(token)) => options.token(token),
         }
+    }
+
+    /// A file may get the new password some time after the cluster, so a running command retries a refused login.
+    pub(crate) fn has_password_file(&self) -> bool {
+        matches!(&self.credentials, Some(Credentials::Password { password, .. }) if password.file.is_some())
+    }
+
+    /// Whether a call can succeed later, for a library client that has connected with [`Self::options`].
+    pub(crate) fn can_retry(&self, error: &conclave_client::Error) -> bool {
+        error.is_transient() || (self.has_password_file() && Fault::from(error.clone()).is_refused_login())
     }
 
     pub(crate) fn tls(&self) -> Option<&rustls::ClientConfig> {

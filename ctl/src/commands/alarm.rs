@@ -2,7 +2,7 @@
 
 use conclave_wire::etcdserverpb::{self as pb, alarm_request::AlarmAction, maintenance_client::MaintenanceClient};
 
-use super::{Session, endpoint, rpc};
+use super::{Invocation, endpoint, rpc};
 use crate::{
     cli::{Alarm, Globals},
     client::{Client, Deadline, Fault, Repeat},
@@ -18,14 +18,14 @@ pub(super) async fn run(globals: &Globals, command: &Alarm) -> Result<(), Failur
     if !args.is_empty() {
         return Err(Failure::bad_args(format!("alarm {name} command accepts no arguments")));
     }
-    let session = Session::new(globals)?;
-    let mut client = session.client();
+    let invocation = Invocation::new(globals)?;
+    let mut client = invocation.client();
     let deadline = client.deadline();
     let response = match command {
         Alarm::List { .. } => endpoint::alarms(&mut client, deadline).await,
         Alarm::Disarm { .. } => disarm_all(&mut client, deadline).await,
     };
-    session.print(&Printable::Alarm(response?))
+    invocation.print(&Printable::Alarm(response?))
 }
 
 /// Clears each active alarm and returns those cleared.

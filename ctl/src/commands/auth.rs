@@ -2,7 +2,7 @@
 
 use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient};
 
-use super::{Session, rpc};
+use super::{Invocation, rpc};
 use crate::{
     cli::{Auth, Globals},
     client::{Client, Fault, Repeat},
@@ -19,8 +19,8 @@ pub(super) async fn run(globals: &Globals, command: &Auth) -> Result<(), Failure
     if !args.is_empty() {
         return Err(Failure::bad_args(format!("auth {name} command does not accept any arguments")));
     }
-    let session = Session::new(globals)?;
-    let mut client = session.client();
+    let invocation = Invocation::new(globals)?;
+    let mut client = invocation.client();
     match command {
         Auth::Enable { .. } => {
             enable(&mut client).await?;
@@ -32,7 +32,7 @@ pub(super) async fn run(globals: &Globals, command: &Auth) -> Result<(), Failure
         }
         Auth::Status { .. } => {
             let response = rpc!(client, Repeat::Yes, AuthClient.auth_status, pb::AuthStatusRequest {})?;
-            session.print(&Printable::Users(Users::Status(response)))
+            invocation.print(&Printable::Users(Users::Status(response)))
         }
     }
 }

@@ -11,7 +11,7 @@ use conclave_state::state;
 use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient, maintenance_client::MaintenanceClient};
 
 use super::{
-    Session,
+    Invocation,
     diagnose::{Page, metrics_endpoints},
     endpoint,
     load::{self, Load, Pacer, Worker},
@@ -48,10 +48,10 @@ const MAX_DEVIATION_S: f64 = 0.1;
 
 pub(super) async fn run(globals: &Globals, command: Check) -> Result<(), Failure> {
     match command {
-        Check::Perf { run, prefix, .. } => perf(&Session::new(globals)?, &run, &prefix).await,
+        Check::Perf { run, prefix, .. } => perf(&Invocation::new(globals)?, &run, &prefix).await,
         Check::Datascale { run, prefix, metrics, .. } => {
             let metrics_urls = metrics_endpoints(&metrics.metrics_urls)?;
-            datascale(&Session::new(globals)?, &run, &prefix, &metrics_urls).await
+            datascale(&Invocation::new(globals)?, &run, &prefix, &metrics_urls).await
         }
     }
 }
@@ -109,10 +109,10 @@ async fn require_empty_prefix(client: &mut Client, prefix: &str) -> Result<(), F
     Err(Failure::new(code::INVALID_INPUT, text))
 }
 
-async fn perf(session: &Session, run: &CheckRun, prefix: &str) -> Result<(), Failure> {
+async fn perf(invocation: &Invocation, run: &CheckRun, prefix: &str) -> Result<(), Failure> {
     let (rate, client_count) = find_load(PERF, &run.load)?;
     let mut stop = Stop::new()?;
-    let clients = load::connect_clients(session, client_count, client_count.min(MAX_CONNECTIONS)).await?;
+    let clients = load::connect_clients(invocation, client_count, client_count.min(MAX_CONNECTIONS)).await?;
     let mut client = clients[0].clone();
     require_empty_prefix(&mut client, prefix).await?;
 
@@ -121,7 +121,7 @@ async fn perf(session: &Session, run: &CheckRun, prefix: &str) -> Result<(), Fai
     let deleted = load::delete_prefix(&mut client, prefix.as_bytes()).await;
     let is_cleaned_up = deleted.is_ok();
     match deleted {
-        Ok(revision) => compact_and_defragment(session, &mut client, run, revision).await?,
+        Ok(revision) => compact_and_defragment(invocation, &mut client, run, revision).await?,
         Err(fault) => emit(format!("FAIL: Cleanup failed during key deletion: ERROR({})\n", fault.text()).as_bytes())?,
     }
     if load.stopped {
@@ -177,7 +177,7 @@ fn errors(load: &Load) -> String {
 
 /// Applies `--auto-compact` and `--auto-defrag`.
 async fn compact_and_defragment(
-    session: &Session,
+    invocation: &Invocation,
     client: &mut Client,
     run: &CheckRun,
     revision: i64,
@@ -190,10 +190,10 @@ async fn compact_and_defragment(
         emit(format!("Compacted with revision {revision}\n").as_bytes())?;
     }
     if run.auto_defrag {
-        for target in session.config.targets.clone() {
+        for target in invocation.config.targets.clone() {
             let name = quote(target.text.as_bytes());
             emit(format!("Defragmenting {name}\n").as_bytes())?;
-            let mut client = endpoint::member_client(session, target);
+            let mut client = endpoint::member_client(invocation, target);
             let deadline = Deadline::after(CLEANUP_TIMEOUT);
             rpc!(client, by deadline, Repeat::No, MaintenanceClient.defragment, pb::DefragmentRequest {})?;
             emit(format!("Defragmented {name}\n").as_bytes())?;
@@ -203,7 +203,7 @@ async fn compact_and_defragment(
 }
 
 async fn datascale(
-    session: &Session,
+    invocation: &Invocation,
     run: &CheckRun,
     prefix: &str,
     metrics_endpoints: &[Endpoint],
@@ -211,12 +211,12 @@ async fn datascale(
     let (keys, client_count) = find_load(DATASCALE, &run.load)?;
     let mut stop = Stop::new()?;
     // Measure one member: the first metrics URL, or else the first endpoint.
-    let endpoint = metrics_endpoints.first().unwrap_or(&session.config.targets[0]).clone();
-    let clients = load::connect_clients(session, client_count, client_count.min(MAX_CONNECTIONS)).await?;
+    let endpoint = metrics_endpoints.first().unwrap_or(&invocation.config.targets[0]).clone();
+    let clients = load::connect_clients(invocation, client_count, client_count.min(MAX_CONNECTIONS)).await?;
     let mut client = clients[0].clone();
     require_empty_prefix(&mut client, prefix).await?;
 
-    let before = memory(session, &endpoint, "before").await?;
+    let before = memory(invocation, &endpoint, "before").await?;
     let text = format!(
         "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, {client_count} concurrent \
          clients].\n"
@@ -225,14 +225,14 @@ async fn datascale(
     let writers = Writer::all(clients, prefix, DATASCALE_KEY_BYTES, DATASCALE_VALUE_BYTES);
     let load = load::run(Pacer::for_count(keys), writers, &mut stop).await;
     // Delete the keys even if this measurement fails.
-    let after = memory(session, &endpoint, "after").await;
+    let after = memory(invocation, &endpoint, "after").await;
     let revision = load::delete_prefix(&mut client, prefix.as_bytes()).await?;
     if load.stopped {
         return Err(interrupted());
     }
 
     let used_mib = (after? - before) / f64::from(1 << 20);
-    compact_and_defragment(session, &mut client, run, revision).await?;
+    compact_and_defragment(invocation, &mut client, run, revision).await?;
     if !load.errors.is_empty() {
         emit(errors(&load).as_bytes())?;
         return Err(Failure::silent(code::ERROR));
@@ -241,9 +241,9 @@ async fn datascale(
 }
 
 /// Returns the member's resident memory in bytes.
-async fn memory(session: &Session, endpoint: &Endpoint, when: &str) -> Result<f64, Failure> {
+async fn memory(invocation: &Invocation, endpoint: &Endpoint, when: &str) -> Result<f64, Failure> {
     const NAME: &str = "process_resident_memory_bytes";
-    let page = async { session.config.http_client(endpoint)?.get(METRICS).await };
+    let page = async { invocation.config.http_client(endpoint)?.get(METRICS).await };
     let reason = match page.await {
         Ok(response) => match Page::parse(&response.text).value(NAME) {
             Some(bytes) => return Ok(bytes),

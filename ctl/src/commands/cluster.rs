@@ -8,7 +8,7 @@ use conclave_wire::{
 };
 use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 
-use super::{Session, endpoint, member, rpc};
+use super::{Invocation, endpoint, member, rpc};
 use crate::{
     cli::{Cluster, Globals},
     client::{Client, Endpoint, Fault, Repeat},
@@ -18,11 +18,11 @@ use crate::{
 
 pub(super) async fn run(globals: &Globals, command: Cluster) -> Result<(), Failure> {
     match command {
-        Cluster::Progress => progress(&session(globals)?).await,
+        Cluster::Progress => progress(&invocation(globals)?).await,
         Cluster::CanRemove { args } => {
             let id = member::parse_id(&args)?;
-            let session = session(globals)?;
-            let mut leader = connect_to_leader(&session).await?;
+            let invocation = invocation(globals)?;
+            let mut leader = connect_to_leader(&invocation).await?;
             require_safe(
                 rpc!(leader, Repeat::Yes, AdminClient.can_remove, admin::CanRemoveRequest { id })?,
                 id,
@@ -31,9 +31,9 @@ pub(super) async fn run(globals: &Globals, command: Cluster) -> Result<(), Failu
         }
         Cluster::CanStop { args } => {
             let id = member::parse_id(&args)?;
-            let session = session(globals)?;
-            let mut leader = connect_to_leader(&session).await?;
-            let expiry = find_expired_certificate(&session, &mut leader, id).await?;
+            let invocation = invocation(globals)?;
+            let mut leader = connect_to_leader(&invocation).await?;
+            let expiry = find_expired_certificate(&invocation, &mut leader, id).await?;
             // The quorum changes faster than certificates, so it is checked last.
             let mut verdict = rpc!(leader, Repeat::Yes, AdminClient.can_stop, admin::CanStopRequest { id })?;
             if let Some(reason) = expiry.filter(|_| verdict.allowed) {
@@ -42,21 +42,21 @@ pub(super) async fn run(globals: &Globals, command: Cluster) -> Result<(), Failu
             require_safe(verdict, id, "stopped")
         }
         Cluster::Replace { args } => match args.as_slice() {
-            [name] => replace_in_place(&session(globals)?, name).await,
+            [name] => replace_in_place(&invocation(globals)?, name).await,
             _ => replace(globals, &args).await,
         },
-        Cluster::Certificates => certificates(&session(globals)?).await,
-        Cluster::Drain { undo } => drain(&session(globals)?, undo).await,
+        Cluster::Certificates => certificates(&invocation(globals)?).await,
+        Cluster::Drain { undo } => drain(&invocation(globals)?, undo).await,
     }
 }
 
-/// Opens a session for a command whose output is only for people.
-pub(super) fn session(globals: &Globals) -> Result<Session, Failure> {
-    let session = Session::new(globals)?;
-    if session.printer.format == Format::Simple {
-        return Ok(session);
+/// Reads the settings of a command whose output is only for people.
+pub(super) fn invocation(globals: &Globals) -> Result<Invocation, Failure> {
+    let invocation = Invocation::new(globals)?;
+    if invocation.printer.format == Format::Simple {
+        return Ok(invocation);
     }
-    Err(session.printer.format.not_supported())
+    Err(invocation.printer.format.not_supported())
 }
 
 /// How long to look for a leader: an election with etcd's timers takes a second or two.
@@ -64,14 +64,20 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Connects to the leader, found through any endpoint. Only the leader knows the followers' progress.
-async fn connect_to_leader(session: &Session) -> Result<Client, Failure> {
+async fn connect_to_leader(invocation: &Invocation) -> Result<Client, Failure> {
     let until = Instant::now() + ELECTION_TIMEOUT;
     loop {
         let whole_cluster = true;
-        let targets = endpoint::targets(session, whole_cluster).await?;
+        let mut targets = endpoint::targets(invocation, whole_cluster).await?;
+        // Behind forwarded ports, only the given endpoints are reachable.
+        for given in &invocation.config.targets {
+            if targets.iter().all(|listed| listed.place != given.place) {
+                targets.push(given.clone());
+            }
+        }
         // Ask all members at once, so that a failed one does not cost its timeout.
         let mut candidates: FuturesUnordered<_> =
-            targets.into_iter().map(|target| keep_if_leader(endpoint::member_client(session, target))).collect();
+            targets.into_iter().map(|target| keep_if_leader(endpoint::member_client(invocation, target))).collect();
         while let Some(candidate) = candidates.next().await {
             if let Some(leader) = candidate {
                 return Ok(leader);
@@ -79,7 +85,8 @@ async fn connect_to_leader(session: &Session) -> Result<Client, Failure> {
         }
         if Instant::now() >= until {
             return Err(Failure::new(code::ERROR, "no member reports being the leader")
-                .hint("`conclavectl status` shows the state of each member."));
+                .hint("`conclavectl status` shows the state of each member.")
+                .hint("If the leader is unreachable from here, add an address that reaches it to --endpoints."));
         }
         tokio::time::sleep(LEADER_POLL_INTERVAL).await;
     }
@@ -91,8 +98,8 @@ async fn keep_if_leader(mut client: Client) -> Option<Client> {
     (status.leader != 0 && status.header.unwrap_or_default().member_id == status.leader).then_some(client)
 }
 
-async fn progress(session: &Session) -> Result<(), Failure> {
-    let mut leader = connect_to_leader(session).await?;
+async fn progress(invocation: &Invocation) -> Result<(), Failure> {
+    let mut leader = connect_to_leader(invocation).await?;
     let response = rpc!(leader, Repeat::Yes, AdminClient.progress, admin::ProgressRequest {})?;
     let replicas = member::read_replicas(&mut leader).await?;
 
@@ -116,7 +123,11 @@ async fn progress(session: &Session) -> Result<(), Failure> {
 
 /// Describes a certificate that would keep the running member `id` from coming back: any of its own, or the peer
 /// certificate of a voter. The leader knows only its own, and open connections outlast their certificates.
-async fn find_expired_certificate(session: &Session, leader: &mut Client, id: u64) -> Result<Option<String>, Failure> {
+async fn find_expired_certificate(
+    invocation: &Invocation,
+    leader: &mut Client,
+    id: u64,
+) -> Result<Option<String>, Failure> {
     let progress = rpc!(*leader, Repeat::Yes, AdminClient.progress, admin::ProgressRequest {})?;
     let is_alive = |id: u64| progress.members.iter().any(|member| member.id == id && member.alive);
     if !is_alive(id) {
@@ -126,7 +137,7 @@ async fn find_expired_certificate(session: &Session, leader: &mut Client, id: u6
     let deadline = leader.deadline();
     let mut members = member::list(leader, deadline, /* linearizable */ false).await?.members;
     members.retain(|member| is_alive(member.id) && (member.id == id || !member.is_learner));
-    let expired = join_all(members.iter().map(|member| ports_with_expired_certificates(session, member))).await;
+    let expired = join_all(members.iter().map(|member| ports_with_expired_certificates(invocation, member))).await;
     Ok(members.iter().zip(expired).find_map(|(member, ports)| {
         let port = ports.into_iter().find(|port| member.id == id || matches!(port.as_str(), "peer" | "members"))?;
         Some(format!(
@@ -136,12 +147,12 @@ async fn find_expired_certificate(session: &Session, leader: &mut Client, id: u6
     }))
 }
 
-async fn ports_with_expired_certificates(session: &Session, member: &pb::Member) -> Vec<String> {
+async fn ports_with_expired_certificates(invocation: &Invocation, member: &pb::Member) -> Vec<String> {
     let targets: Vec<_> = member.client_ur_ls.iter().filter_map(|url| Endpoint::parse(url).ok()).collect();
     if targets.is_empty() {
         return Vec::new();
     }
-    let mut client = Client::new(session.config.with_targets(targets));
+    let mut client = Client::new(invocation.config.with_targets(targets));
     match rpc!(client, Repeat::Yes, AdminClient.info, admin::InfoRequest {}) {
         Ok(info) => info.expired_certificates,
         Err(fault) => {
@@ -168,9 +179,9 @@ async fn replace(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     };
     let old_id = member::parse_id(std::slice::from_ref(old))?;
     let new_id = member::parse_id(std::slice::from_ref(new))?;
-    let session = session(globals)?;
+    let invocation = invocation(globals)?;
     let request = admin::ReplaceRequest { old_id, new_id };
-    let response = rpc!(session.client(), Repeat::No, AdminClient.replace, request)?;
+    let response = rpc!(invocation.client(), Repeat::No, AdminClient.replace, request)?;
 
     let name = |member: &pb::Member| format!("{:x} {}\n", member.id, escaped(&member.name));
     let members: String = response.members.iter().map(name).collect();
@@ -178,11 +189,11 @@ async fn replace(globals: &Globals, args: &[String]) -> Result<(), Failure> {
 }
 
 /// Gives a voter that has lost its data a new ID at the same peer URLs. The new member votes only once it has joined.
-async fn replace_in_place(session: &Session, name: &str) -> Result<(), Failure> {
+async fn replace_in_place(invocation: &Invocation, name: &str) -> Result<(), Failure> {
     /// A member adds a voter only after its connections have been stable for five seconds.
     const ADD_TIMEOUT: Duration = Duration::from_secs(30);
 
-    let mut leader = connect_to_leader(session).await?;
+    let mut leader = connect_to_leader(invocation).await?;
     let deadline = leader.deadline();
     let members = member::list(&mut leader, deadline, /* linearizable */ true).await?.members;
     let named: Vec<_> = members.iter().filter(|member| member.name == name && !member.is_learner).collect();
@@ -214,11 +225,11 @@ async fn replace_in_place(session: &Session, name: &str) -> Result<(), Failure> 
     emit(format!("Member {name} was replaced, and can now join with an empty data directory\n").as_bytes())
 }
 
-async fn drain(session: &Session, undo: bool) -> Result<(), Failure> {
-    let [target] = session.config.targets.as_slice() else {
+async fn drain(invocation: &Invocation, undo: bool) -> Result<(), Failure> {
+    let [target] = invocation.config.targets.as_slice() else {
         return Err(Failure::bad_args("cluster drain needs one endpoint: the member to drain"));
     };
-    let mut client = endpoint::member_client(session, target.clone());
+    let mut client = endpoint::member_client(invocation, target.clone());
     let response = rpc!(client, Repeat::No, AdminClient.drain, admin::DrainRequest { undo })?;
 
     let id = response.header.unwrap_or_default().member_id;
@@ -246,11 +257,11 @@ async fn has_other_voters(client: &mut Client, id: u64) -> Result<bool, Fault> {
     Ok(members.iter().any(|member| member.id != id && !member.is_learner))
 }
 
-async fn certificates(session: &Session) -> Result<(), Failure> {
+async fn certificates(invocation: &Invocation) -> Result<(), Failure> {
     let mut rows = Vec::new();
     let mut warnings = String::new();
-    for target in session.config.targets.clone() {
-        let mut client = endpoint::member_client(session, target);
+    for target in invocation.config.targets.clone() {
+        let mut client = endpoint::member_client(invocation, target);
         let response = rpc!(client, Repeat::Yes, AdminClient.certificates, admin::CertificatesRequest {})?;
         for certificate in response.certificates {
             let expiry = chrono::DateTime::from_timestamp(certificate.not_after, 0);

@@ -2,7 +2,7 @@
 
 use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient};
 
-use super::{Session, defrag::rewrite_deadline, rpc};
+use super::{Invocation, defrag::rewrite_deadline, rpc};
 use crate::{
     cli::{Compaction, Globals, int64_in},
     client::Repeat,
@@ -15,7 +15,7 @@ pub(super) async fn run(globals: &Globals, args: &Compaction) -> Result<(), Fail
         return Err(Failure::bad_args("compaction command needs 1 argument"));
     };
     let revision = int64_in(revision, 10).map_err(|reason| Failure::new(code::ERROR, reason))?;
-    let mut client = Session::new(globals)?.client();
+    let mut client = Invocation::new(globals)?.client();
     let deadline = if args.physical { rewrite_deadline(globals, &mut client).await } else { client.deadline() };
     let request = pb::CompactionRequest { revision, physical: args.physical };
     rpc!(client, by deadline, Repeat::No, KvClient.compact, request)?;

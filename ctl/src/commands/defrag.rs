@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use conclave_wire::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
 
-use super::{Session, endpoint, rpc};
+use super::{Invocation, endpoint, rpc};
 use crate::{
     cli::{Defrag, Globals},
     client::{Client, Deadline, Repeat},
@@ -25,10 +25,10 @@ pub(super) async fn rewrite_deadline(globals: &Globals, client: &mut Client) -> 
 
 /// Defragments members one at a time, so that at most one is affected.
 pub(super) async fn run(globals: &Globals, args: &Defrag) -> Result<(), Failure> {
-    let session = Session::new(globals)?;
+    let invocation = Invocation::new(globals)?;
     let mut failed = false;
-    for target in endpoint::targets(&session, args.cluster).await? {
-        let mut client = endpoint::member_client(&session, target);
+    for target in endpoint::targets(&invocation, args.cluster).await? {
+        let mut client = endpoint::member_client(&invocation, target);
         let started = Instant::now();
         let deadline = rewrite_deadline(globals, &mut client).await;
         let response = rpc!(client, by deadline, Repeat::No, MaintenanceClient.defragment, pb::DefragmentRequest {});

@@ -4,7 +4,7 @@ use std::{os::unix::ffi::OsStrExt, time::Duration};
 
 use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient};
 
-use super::{Session, Span, rpc};
+use super::{Invocation, Span, rpc};
 use crate::{
     cli::{Del, Globals},
     client::Repeat,
@@ -17,9 +17,9 @@ const PAUSE: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(globals: &Globals, args: Del) -> Result<(), Failure> {
     let request = request(args)?;
-    let session = Session::new(globals)?;
-    let response = rpc!(session.client(), Repeat::No, KvClient.delete_range, request)?;
-    session.print(&Printable::Del(response))
+    let invocation = Invocation::new(globals)?;
+    let response = rpc!(invocation.client(), Repeat::No, KvClient.delete_range, request)?;
+    invocation.print(&Printable::Del(response))
 }
 
 /// Builds the request, validating arguments in etcdctl's order.

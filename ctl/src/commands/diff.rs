@@ -14,7 +14,7 @@ use conclave_wire::{
 use serde_json::{Value, json};
 use similar::TextDiff;
 
-use super::{Session, Span, pages::Pages, rpc};
+use super::{Invocation, Span, pages::Pages, rpc};
 use crate::{
     cli::{Diff, Globals, int64_in},
     client::{Client, Repeat},
@@ -27,18 +27,18 @@ const DIFF_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(globals: &Globals, args: Diff) -> Result<(), Failure> {
     let (old, new) = revisions(&args.args)?;
-    let session = Session::new(globals)?;
-    let format = session.printer.format;
-    let hex = session.printer.hex;
+    let invocation = Invocation::new(globals)?;
+    let format = invocation.printer.format;
+    let hex = invocation.printer.hex;
     if !matches!(format, Format::Simple | Format::Json) {
         return Err(format.not_supported());
     }
 
     let span = Span::Prefix.range(args.prefix, None)?;
     let keys_only = true;
-    let side = |revision| Pages::new(&session, span.clone(), revision, keys_only);
+    let side = |revision| Pages::new(&invocation, span.clone(), revision, keys_only);
     let mut sides = Sides::new(side(old), side(new)).await?;
-    let mut client = session.client();
+    let mut client = invocation.client();
     let palette = Palette::new();
     while let Some(mut change) = sides.next().await? {
         if !args.keys_only {

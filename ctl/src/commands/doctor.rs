@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::{
-    Session,
+    Invocation,
     diagnose::{ClusterReport, EndpointProbe, Finding, Severity, collect, findings, inspect_deeply, metrics_endpoints},
 };
 use crate::{
@@ -14,13 +14,13 @@ use crate::{
 };
 
 pub(super) async fn run(globals: &Globals, args: &Doctor) -> Result<(), Failure> {
-    let session = Session::new(globals)?;
-    if !matches!(session.printer.format, Format::Simple | Format::Json) {
-        return Err(session.printer.format.not_supported());
+    let invocation = Invocation::new(globals)?;
+    if !matches!(invocation.printer.format, Format::Simple | Format::Json) {
+        return Err(invocation.printer.format.not_supported());
     }
     let metrics_urls = metrics_endpoints(&args.metrics.metrics_urls)?;
 
-    let inspected = collect(&session).await;
+    let inspected = collect(&invocation).await;
     let (mut cluster_report, failure) = match inspected {
         Ok(cluster_report) => (cluster_report, None),
         // Authentication failed.
@@ -28,7 +28,7 @@ pub(super) async fn run(globals: &Globals, args: &Doctor) -> Result<(), Failure>
         // Only the endpoints themselves can be diagnosed.
         Err(failure) => (ClusterReport::default(), Some(failure)),
     };
-    inspect_deeply(&session, &contexts::applied(globals)?, &metrics_urls, &mut cluster_report).await;
+    inspect_deeply(&invocation, &contexts::applied(globals)?, &metrics_urls, &mut cluster_report).await;
 
     // If the member list failed although an endpoint is reachable, a report of "No member responds" would be wrong, so
     // return that failure. A member that rejects the probe, for example for lack of credentials, counts as reachable.
@@ -40,7 +40,7 @@ pub(super) async fn run(globals: &Globals, args: &Doctor) -> Result<(), Failure>
     }
 
     let findings = findings(&cluster_report);
-    let text = if session.printer.format == Format::Json {
+    let text = if invocation.printer.format == Format::Json {
         json(&cluster_report, &findings)
     } else {
         report(&cluster_report, &findings)
@@ -102,7 +102,7 @@ fn json(cluster_report: &ClusterReport, findings: &[Finding]) -> String {
         well: is_healthy(findings),
         cluster: format!("{:x}", cluster_report.cluster),
         members: cluster_report.members.len(),
-        answer: cluster_report.responding().count(),
+        answer: cluster_report.members.iter().filter(|member| member.is_running()).count(),
         findings,
         not_looked_at: &cluster_report.inspection.unseen,
     };

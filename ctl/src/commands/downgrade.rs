@@ -4,7 +4,7 @@ use conclave_wire::etcdserverpb::{
     self as pb, downgrade_request::DowngradeAction, maintenance_client::MaintenanceClient,
 };
 
-use super::{Session, rpc};
+use super::{Invocation, rpc};
 use crate::{
     cli::{Downgrade, Globals},
     client::Repeat,
@@ -25,8 +25,8 @@ pub(super) async fn run(globals: &Globals, command: Downgrade) -> Result<(), Fai
         ([version], _) => version.clone(),
         _ => return Err(Failure::bad_args("too many arguments")),
     };
-    let session = Session::new(globals)?;
+    let invocation = Invocation::new(globals)?;
     let request = pb::DowngradeRequest { action: action as i32, version };
-    let response = rpc!(session.client(), Repeat::No, MaintenanceClient.downgrade, request)?;
-    session.print(&Printable::Downgrade { action: name, response })
+    let response = rpc!(invocation.client(), Repeat::No, MaintenanceClient.downgrade, request)?;
+    invocation.print(&Printable::Downgrade { action: name, response })
 }

@@ -19,7 +19,7 @@ use conclave_wire::{
 use tempfile::NamedTempFile;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Session, bytes, rpc};
+use super::{Invocation, bytes, rpc};
 use crate::{
     cli::{Edit, Globals},
     client::{Client, Repeat},
@@ -36,11 +36,11 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
     };
 
     let key = bytes(key);
-    let session = Session::new(globals)?;
+    let invocation = Invocation::new(globals)?;
     let request = pb::RangeRequest { key: key.clone(), ..Default::default() };
-    let old = rpc!(session.client(), Repeat::Yes, KvClient.range, request)?.kvs.into_iter().next();
+    let old = rpc!(invocation.client(), Repeat::Yes, KvClient.range, request)?.kvs.into_iter().next();
     let value = old.as_ref().map(|kv| kv.value.clone()).unwrap_or_default();
-    let form = if session.printer.hex { Form::Hex } else { Form::Text { last_byte: value.last().copied() } };
+    let form = if invocation.printer.hex { Form::Hex } else { Form::Text { last_byte: value.last().copied() } };
     let name = display(&key, false);
     let text = form.encode(&value).ok_or_else(|| {
         Failure::new(code::ERROR, format!("the value of {name} is not text")).hint("--hex edits it in hexadecimal.")
@@ -61,8 +61,8 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
             .decode(written)
             .map_err(|reason| Failure::new(code::ERROR, format!("invalid hexadecimal: {reason}")))?;
         // Reconnect: the old connection may have closed during editing.
-        let response = put(&mut session.client(), key, old.as_ref(), new).await?;
-        session.print(&Printable::Put(response))
+        let response = put(&mut invocation.client(), key, old.as_ref(), new).await?;
+        invocation.print(&Printable::Put(response))
     };
 
     let Err(failure) = edited.await else { return Ok(()) };

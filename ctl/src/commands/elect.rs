@@ -9,7 +9,7 @@ use conclave_wire::{
 };
 
 use super::{
-    Session, bytes, rpc,
+    Invocation, bytes, rpc,
     session::{Holder, Stop, warn_if_foreign},
 };
 use crate::{
@@ -28,42 +28,41 @@ pub(super) async fn run(globals: &Globals, args: Elect) -> Result<(), Failure> {
     match (words.next(), words.next(), words.next()) {
         (Some(_), None, None) if !listen => Err(Failure::bad_args("no proposal argument but -l not set")),
         (Some(name), None, None) => {
-            let session = Session::new(globals)?;
+            let invocation = Invocation::new(globals)?;
             let mut stop = Stop::new()?;
             tokio::select! {
-                ended = observe(&session, name) => ended,
+                ended = observe(&invocation, name) => ended,
                 () = stop.requested() => Ok(()),
             }
         }
         (Some(_), Some(_), None) if listen => Err(Failure::bad_args("proposal given but -l is set")),
-        (Some(name), Some(proposal), None) => campaign(&Session::new(globals)?, name, proposal).await,
+        (Some(name), Some(proposal), None) => campaign(&Invocation::new(globals)?, name, proposal).await,
         _ => Err(Failure::bad_args("elect takes one election name argument and an optional proposal argument")),
     }
 }
 
-async fn campaign(session: &Session, name: OsString, proposal: OsString) -> Result<(), Failure> {
-    let mut holder = Holder::new(session, TTL_S).await?;
-    let done = lead(session, &mut holder, name, proposal).await;
+async fn campaign(invocation: &Invocation, name: OsString, proposal: OsString) -> Result<(), Failure> {
+    let mut holder = Holder::new(invocation, TTL_S).await?;
+    let done = lead(invocation, &mut holder, name, proposal).await;
     holder.close().await;
     done
 }
 
-/// Waits to be elected, prints the leader's key, and leads until a signal arrives or the key is lost. `holder` keeps
-/// the key's lease alive, whereas `session` has the command's connection and output settings.
-async fn lead(session: &Session, holder: &mut Holder, name: OsString, proposal: OsString) -> Result<(), Failure> {
-    let (guard, found) = holder.acquire(session, &bytes(name), bytes(proposal)).await?;
-    session.print(&Printable::Get(found))?;
+/// Waits to be elected, prints the leader's key, and leads until a signal arrives or the key is lost.
+async fn lead(invocation: &Invocation, holder: &mut Holder, name: OsString, proposal: OsString) -> Result<(), Failure> {
+    let (guard, found) = holder.acquire(invocation, &bytes(name), bytes(proposal)).await?;
+    invocation.print(&Printable::Get(found))?;
     holder.hold(&guard, "elect: session expired").await
 }
 
 /// Prints each leader until stopped, reconnecting as needed.
-async fn observe(session: &Session, name: OsString) -> Result<(), Failure> {
-    let mut client = session.client();
+async fn observe(invocation: &Invocation, name: OsString) -> Result<(), Failure> {
+    let mut client = invocation.client();
     let request = LeaderRequest { name: bytes(name) };
     let mut last = None;
     let mut backoff = Backoff::default();
     loop {
-        let fault = match follow(session, &mut client, &request, &mut last).await {
+        let fault = match follow(invocation, &mut client, &request, &mut last).await {
             Ok(()) => Fault::Status(tonic::Status::unavailable("the stream ended")),
             Err(ObserveError::Stream(fault)) => fault,
             Err(ObserveError::Output(failure)) => return Err(failure),
@@ -83,7 +82,7 @@ enum ObserveError {
 
 /// Prints the leaders of one stream. `last` holds the key and revision that were printed last.
 async fn follow(
-    session: &Session,
+    invocation: &Invocation,
     client: &mut Client,
     request: &LeaderRequest,
     last: &mut Option<(bytes::Bytes, i64)>,
@@ -103,7 +102,7 @@ async fn follow(
             // Every key under `NAME/` counts as a candidate. Warn if the leading key does not look like a candidate's.
             kv.iter().for_each(|kv| warn_if_foreign(&request.name, kv));
             let response = pb::RangeResponse { header, kvs: kv.into_iter().collect(), ..Default::default() };
-            session.print(&Printable::Get(response)).map_err(ObserveError::Output)?;
+            invocation.print(&Printable::Get(response)).map_err(ObserveError::Output)?;
         }
     }
     Ok(())

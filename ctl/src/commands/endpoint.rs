@@ -8,7 +8,7 @@ use conclave_wire::etcdserverpb::{
     self as pb, alarm_request::AlarmAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
 
-use super::{Session, member, rpc};
+use super::{Invocation, member, rpc};
 use crate::{
     cli::{EndpointArgs, EndpointCommand, Globals},
     client::{Client, Deadline, Endpoint, Fault, Repeat},
@@ -17,21 +17,21 @@ use crate::{
 };
 
 pub(super) async fn run(globals: &Globals, args: &EndpointArgs) -> Result<(), Failure> {
-    let session = Session::new(globals)?;
-    let targets = targets(&session, args.cluster).await?;
+    let invocation = Invocation::new(globals)?;
+    let targets = targets(&invocation, args.cluster).await?;
     match args.command {
-        EndpointCommand::Health => health(&session, targets).await,
-        EndpointCommand::Status => statuses(&session, targets).await,
-        EndpointCommand::HashKv { rev } => hashes(&session, targets, rev).await,
+        EndpointCommand::Health => health(&invocation, targets).await,
+        EndpointCommand::Status => statuses(&invocation, targets).await,
+        EndpointCommand::HashKv { rev } => hashes(&invocation, targets, rev).await,
     }
 }
 
 /// Returns the client URLs of all members if `cluster` is set, and otherwise those of `--endpoints`.
-pub(super) async fn targets(session: &Session, cluster: bool) -> Result<Vec<Endpoint>, Failure> {
+pub(super) async fn targets(invocation: &Invocation, cluster: bool) -> Result<Vec<Endpoint>, Failure> {
     if !cluster {
-        return Ok(session.config.targets.clone());
+        return Ok(invocation.config.targets.clone());
     }
-    let mut client = session.client();
+    let mut client = invocation.client();
     let deadline = client.deadline();
     let linearizable = true;
     let members = member::list(&mut client, deadline, linearizable).await.map_err(|fault| {
@@ -44,15 +44,15 @@ pub(super) async fn targets(session: &Session, cluster: bool) -> Result<Vec<Endp
 }
 
 /// Returns a client for a single member.
-pub(super) fn member_client(session: &Session, target: Endpoint) -> Client {
-    Client::new(session.config.with_targets(vec![target]))
+pub(super) fn member_client(invocation: &Invocation, target: Endpoint) -> Client {
+    Client::new(invocation.config.with_targets(vec![target]))
 }
 
 /// Checks endpoints concurrently, so that timeouts do not add up.
-async fn health(session: &Session, targets: Vec<Endpoint>) -> Result<(), Failure> {
+async fn health(invocation: &Invocation, targets: Vec<Endpoint>) -> Result<(), Failure> {
     let tasks: Vec<_> = targets
         .into_iter()
-        .map(|target| tokio::task::spawn_local(check_health(member_client(session, target))))
+        .map(|target| tokio::task::spawn_local(check_health(member_client(invocation, target))))
         .collect();
     let mut all = Vec::new();
     for task in tasks {
@@ -60,7 +60,7 @@ async fn health(session: &Session, targets: Vec<Endpoint>) -> Result<(), Failure
     }
 
     let unhealthy = all.iter().any(|health| !health.error.is_empty());
-    session.print(&Printable::Health(all))?;
+    invocation.print(&Printable::Health(all))?;
     if unhealthy {
         return Err(Failure::new(code::ERROR, "unhealthy cluster")
             .hint("`conclavectl status` shows what is wrong with each member, and what to do."));
@@ -114,11 +114,11 @@ pub(super) async fn status(client: &mut Client, deadline: Deadline) -> Result<pb
     rpc!(client, by deadline, Repeat::Yes, MaintenanceClient.status, pb::StatusRequest {})
 }
 
-async fn statuses(session: &Session, targets: Vec<Endpoint>) -> Result<(), Failure> {
+async fn statuses(invocation: &Invocation, targets: Vec<Endpoint>) -> Result<(), Failure> {
     let mut all = Vec::new();
     let mut failed = None;
     for target in targets {
-        let mut client = member_client(session, target);
+        let mut client = member_client(invocation, target);
         let deadline = client.deadline();
         match status(&mut client, deadline).await {
             Ok(response) => all.push((client.endpoint().to_owned(), response)),
@@ -129,15 +129,15 @@ async fn statuses(session: &Session, targets: Vec<Endpoint>) -> Result<(), Failu
         }
     }
 
-    session.print(&Printable::Status(all))?;
+    invocation.print(&Printable::Status(all))?;
     if failed.is_some() { Err(Failure::silent(code::ERROR)) } else { Ok(()) }
 }
 
-async fn hashes(session: &Session, targets: Vec<Endpoint>, revision: i64) -> Result<(), Failure> {
+async fn hashes(invocation: &Invocation, targets: Vec<Endpoint>, revision: i64) -> Result<(), Failure> {
     let mut all = Vec::new();
     let mut failed = None;
     for target in targets {
-        let mut client = member_client(session, target);
+        let mut client = member_client(invocation, target);
         let reply = rpc!(client, Repeat::Yes, MaintenanceClient.hash_kv, pb::HashKvRequest { revision });
         match reply {
             Ok(response) => all.push((client.endpoint().to_owned(), response)),
@@ -148,6 +148,6 @@ async fn hashes(session: &Session, targets: Vec<Endpoint>, revision: i64) -> Res
         }
     }
 
-    session.print(&Printable::HashKv(all))?;
+    invocation.print(&Printable::HashKv(all))?;
     failed.map_or(Ok(()), |fault| Err(fault.failure(code::ERROR)))
 }

@@ -8,7 +8,7 @@ use conclave_wire::etcdserverpb::{
     range_request::{SortOrder, SortTarget},
 };
 
-use super::{Session, Span, rpc, serializable};
+use super::{Invocation, Span, rpc, serializable};
 use crate::{
     cli::{Get, Globals},
     client::{Client, Deadline, Fault, Repeat},
@@ -19,8 +19,8 @@ use crate::{
 pub(super) async fn run(globals: &Globals, args: Get) -> Result<(), Failure> {
     let Get { stream, count_only, print_value_only: values_only, .. } = args;
     let request = request(args)?;
-    let mut session = Session::new(globals)?;
-    let mut client = session.client();
+    let mut invocation = Invocation::new(globals)?;
+    let mut client = invocation.client();
     let deadline = client.deadline();
     let sent = if stream {
         streamed(&mut client, deadline, request).await
@@ -30,16 +30,16 @@ pub(super) async fn run(globals: &Globals, args: Get) -> Result<(), Failure> {
     let response = sent?;
 
     // As in etcdctl, the output flags are checked only after the request has succeeded.
-    if count_only && session.printer.format != Format::Fields {
+    if count_only && invocation.printer.format != Format::Fields {
         return Err(Failure::bad_args("--count-only is only for `--write-out=fields`"));
     }
     if values_only {
-        if session.printer.format != Format::Simple {
+        if invocation.printer.format != Format::Simple {
             return Err(Failure::bad_args("print-value-only is only for `--write-out=simple`"));
         }
-        session.printer.values_only = true;
+        invocation.printer.values_only = true;
     }
-    session.print(&Printable::Get(response))
+    invocation.print(&Printable::Get(response))
 }
 
 async fn fetch_all(

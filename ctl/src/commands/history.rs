@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::{Session, bytes, rpc, stub};
+use super::{Invocation, bytes, rpc, stub};
 use crate::{
     cli::{Globals, History},
     client::{Client, Deadline, Fault, Repeat},
@@ -39,14 +39,14 @@ pub(super) async fn run(globals: &Globals, args: History) -> Result<(), Failure>
     if args.limit == 0 {
         return Err(Failure::bad_args("--limit must be at least 1"));
     }
-    let session = Session::new(globals)?;
-    let format = session.printer.format;
+    let invocation = Invocation::new(globals)?;
+    let format = invocation.printer.format;
     if !matches!(format, Format::Simple | Format::Json) {
         return Err(format.not_supported());
     }
 
-    let style = Style { is_json: format == Format::Json, hex: session.printer.hex, palette: Palette::new() };
-    let mut reader = HistoryReader { client: session.client(), key: bytes(key), remaining: args.limit };
+    let style = Style { is_json: format == Format::Json, hex: invocation.printer.hex, palette: Palette::new() };
+    let mut reader = HistoryReader { client: invocation.client(), key: bytes(key), remaining: args.limit };
     let end = match reader.print_since_creation(&style).await? {
         Reached::End(end) => end,
         Reached::Absent { until } => {

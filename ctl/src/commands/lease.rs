@@ -1,7 +1,7 @@
 //! `lease`: grants, revokes, lists and renews leases.
 //!
-//! A [`Session`] holds the command's connection settings and printer, and has nothing to do with leases. [`Repeat`]
-//! says whether a call with an unknown outcome may be retried. `Failure::within` wraps an error's text in context.
+//! [`Repeat`] says whether a call with an unknown outcome may be retried. `Failure::within` wraps an error's text in
+//! context.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use conclave_wire::etcdserverpb::{self as pb, lease_client::LeaseClient};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Session, rpc, stub};
+use super::{Invocation, rpc, stub};
 use crate::{
     cli::{Globals, Lease, int64_in},
     client::{Client, Deadline, Fault, Repeat},
@@ -44,48 +44,48 @@ async fn grant(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     let ttl = int64_in(ttl, 10)
         .or_else(|reason| with_unit.ok_or(reason))
         .map_err(|reason| Failure::bad_args(format!("bad TTL ({reason})")))?;
-    let session = Session::new(globals)?;
-    let response = rpc!(session.client(), Repeat::No, LeaseClient.lease_grant, pb::LeaseGrantRequest { ttl, id: 0 })
+    let invocation = Invocation::new(globals)?;
+    let response = rpc!(invocation.client(), Repeat::No, LeaseClient.lease_grant, pb::LeaseGrantRequest { ttl, id: 0 })
         .map_err(|fault| {
             fault.failure(code::ERROR).within(code::ERROR, |text| format!("failed to grant lease ({text})"))
         })?;
-    session.print(&Printable::Grant(response))
+    invocation.print(&Printable::Grant(response))
 }
 
 async fn revoke(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     let [text] = args else { return Err(Failure::bad_args("lease revoke command needs 1 argument")) };
     let id = parse_id(text)?;
-    let session = Session::new(globals)?;
+    let invocation = Invocation::new(globals)?;
     // Do not retry: a second revoke would fail with "not found".
-    let response = rpc!(session.client(), Repeat::No, LeaseClient.lease_revoke, pb::LeaseRevokeRequest { id })
+    let response = rpc!(invocation.client(), Repeat::No, LeaseClient.lease_revoke, pb::LeaseRevokeRequest { id })
         .map_err(|fault| {
             fault.failure(code::ERROR).within(code::ERROR, |text| format!("failed to revoke lease ({text})"))
         })?;
-    session.print(&Printable::Revoke(id, response))
+    invocation.print(&Printable::Revoke(id, response))
 }
 
 async fn time_to_live(globals: &Globals, args: &[String], keys: bool) -> Result<(), Failure> {
     let [text] = args else { return Err(Failure::bad_args("lease timetolive command needs lease ID as argument")) };
-    let session = Session::new(globals)?;
+    let invocation = Invocation::new(globals)?;
     let id = parse_id(text)?;
     let response =
-        rpc!(session.client(), Repeat::Yes, LeaseClient.lease_time_to_live, pb::LeaseTimeToLiveRequest { id, keys })
+        rpc!(invocation.client(), Repeat::Yes, LeaseClient.lease_time_to_live, pb::LeaseTimeToLiveRequest { id, keys })
             .map_err(|fault| fault.failure(code::BAD_CONNECTION))?;
-    session.print(&Printable::TimeToLive { response, keys })
+    invocation.print(&Printable::TimeToLive { response, keys })
 }
 
 async fn list(globals: &Globals) -> Result<(), Failure> {
-    let session = Session::new(globals)?;
-    let response = rpc!(session.client(), Repeat::Yes, LeaseClient.lease_leases, pb::LeaseLeasesRequest {})
+    let invocation = Invocation::new(globals)?;
+    let response = rpc!(invocation.client(), Repeat::Yes, LeaseClient.lease_leases, pb::LeaseLeasesRequest {})
         .map_err(|fault| fault.failure(code::BAD_CONNECTION))?;
-    session.print(&Printable::Leases(response))
+    invocation.print(&Printable::Leases(response))
 }
 
 async fn keep_alive(globals: &Globals, args: &[String], once: bool) -> Result<(), Failure> {
     let [text] = args else { return Err(Failure::bad_args("lease keep-alive command needs lease ID as argument")) };
     let id = parse_id(text)?;
-    let session = Session::new(globals)?;
-    let mut client = session.client();
+    let invocation = Invocation::new(globals)?;
+    let mut client = invocation.client();
     if once {
         let deadline = client.look_up(client.deadline()).await;
         let mut renewals = Renewals::open(&mut client, deadline).await.map_err(|f| f.failure(code::BAD_CONNECTION))?;
@@ -93,11 +93,11 @@ async fn keep_alive(globals: &Globals, args: &[String], once: bool) -> Result<()
         if response.ttl <= 0 {
             return Err(Failure::new(code::BAD_CONNECTION, "etcdserver: requested lease not found"));
         }
-        return session.print(&Printable::KeepAlive(response));
+        return invocation.print(&Printable::KeepAlive(response));
     }
 
-    renew_until_expired(&mut client, id, &mut |response| session.print(&Printable::KeepAlive(response))).await?;
-    if session.printer.format == Format::Simple {
+    renew_until_expired(&mut client, id, &mut |response| invocation.print(&Printable::KeepAlive(response))).await?;
+    if invocation.printer.format == Format::Simple {
         emit(format!("lease {id:016x} expired or revoked.\n").as_bytes())?;
     }
     Ok(())

@@ -13,7 +13,7 @@ use conclave_wire::etcdserverpb::RangeResponse;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    Session, bytes, program,
+    Invocation, bytes, program,
     session::{Holder, Holding, Stop},
 };
 use crate::{
@@ -28,22 +28,22 @@ pub(super) async fn run(globals: &Globals, args: Lock) -> Result<(), Failure> {
     let [name, words @ ..] = &args.args[..] else {
         return Err(Failure::bad_args("lock takes a lock name argument and an optional command to execute"));
     };
-    let session = Session::new(globals)?;
+    let invocation = Invocation::new(globals)?;
     let stop = Stop::for_command(/* has_program */ !words.is_empty())?;
-    let mut holder = Holder::with_stop(&session, args.ttl, stop.subscribe()?).await?;
-    let done = hold(&session, &mut holder, stop, bytes(name.clone()), words, &args).await;
+    let mut holder = Holder::with_stop(&invocation, args.ttl, stop.subscribe()?).await?;
+    let done = hold(&invocation, &mut holder, stop, bytes(name.clone()), words, &args).await;
     holder.close().await;
     done
 }
 
 /// Waits for the lock for at most `limit`, or indefinitely.
 async fn acquire(
-    session: &Session,
+    invocation: &Invocation,
     holder: &mut Holder,
     name: &Bytes,
     limit: Option<Duration>,
 ) -> Result<(Guard, RangeResponse), Failure> {
-    let Some(limit) = limit else { return holder.acquire(session, name, Bytes::new()).await };
+    let Some(limit) = limit else { return holder.acquire(invocation, name, Bytes::new()).await };
     let deadline = Instant::now() + limit;
     let text = str::from_utf8(name).map_err(|_| Failure::bad_args("--wait and --no-wait need a lock name in UTF-8"))?;
 
@@ -54,13 +54,13 @@ async fn acquire(
     if limit.is_zero() {
         return Err(Failure::new(code::BUSY, format!("the lock {} is held by another client", quote(name))));
     }
-    let waited = timeout_at(deadline, holder.acquire(session, name, Bytes::new())).await;
+    let waited = timeout_at(deadline, holder.acquire(invocation, name, Bytes::new())).await;
     waited
         .map_err(|_| Failure::new(code::BUSY, format!("the lock {} was not granted within {limit:?}", quote(name))))?
 }
 
 async fn hold(
-    session: &Session,
+    invocation: &Invocation,
     holder: &mut Holder,
     mut stop: Stop,
     name: Bytes,
@@ -74,10 +74,10 @@ async fn hold(
         signal = stop.next_request(), if !words.is_empty() => {
             return program::exit_like(ExitStatus::from_raw(signal.as_raw()));
         }
-        granted = acquire(session, holder, &name, limit) => granted?,
+        granted = acquire(invocation, holder, &name, limit) => granted?,
     };
     if words.is_empty() {
-        session.print(&Printable::Get(found))?;
+        invocation.print(&Printable::Get(found))?;
         return holder.hold(&guard, EXPIRED).await;
     }
 

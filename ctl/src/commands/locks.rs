@@ -12,7 +12,7 @@ use conclave_wire::conclave::admin::v1::{
 };
 use serde_json::{Value, json};
 
-use super::{Session, bytes, rpc, session::is_foreign};
+use super::{Invocation, bytes, rpc, session::is_foreign};
 use crate::{
     cli::{Globals, Locks},
     client::Repeat,
@@ -21,14 +21,14 @@ use crate::{
 };
 
 pub(super) async fn run(globals: &Globals, args: Locks) -> Result<(), Failure> {
-    let session = Session::new(globals)?;
-    let is_json = match session.printer.format {
+    let invocation = Invocation::new(globals)?;
+    let is_json = match invocation.printer.format {
         Format::Simple | Format::Table => false,
         Format::Json => true,
         format => return Err(format.not_supported()),
     };
     let name = args.name.map(bytes);
-    let locks = list(&session, name.as_deref()).await?;
+    let locks = list(&invocation, name.as_deref()).await?;
 
     let text = match (&locks[..], name) {
         _ if is_json => locks.iter().map(|lock| format!("{}\n", escaped_json(&to_json(lock).to_string()))).collect(),
@@ -41,17 +41,17 @@ pub(super) async fn run(globals: &Globals, args: Locks) -> Result<(), Failure> {
 }
 
 /// Returns a sentence about the holder with this fencing token, if the cluster knows its client.
-pub(super) async fn describe_holder(session: &Session, name: &[u8], token: i64) -> Option<String> {
-    let lock = list(session, Some(name)).await.ok()?.pop()?;
+pub(super) async fn describe_holder(invocation: &Invocation, name: &[u8], token: i64) -> Option<String> {
+    let lock = list(invocation, Some(name)).await.ok()?.pop()?;
     let client = lock.queue.first()?.client.as_ref().filter(|client| client.token == token && client.holds)?;
     let user = if client.user.is_empty() { String::new() } else { format!(" as {}", cell(&client.user)) };
     Some(format!("Held by {} on {}{user} since {}", process(client), cell(&client.host), since(client)))
 }
 
 /// Reads one lock with its queue, or all locks with their first entries.
-async fn list(session: &Session, name: Option<&[u8]>) -> Result<Vec<LockEntry>, Failure> {
+async fn list(invocation: &Invocation, name: Option<&[u8]>) -> Result<Vec<LockEntry>, Failure> {
     let prefix = name.map(|name| Bytes::from([name, b"/"].concat())).unwrap_or_default();
-    let mut client = session.client();
+    let mut client = invocation.client();
     let mut locks = BTreeMap::new();
     let mut from = None;
     loop {

@@ -5,7 +5,7 @@ use conclave_wire::{
     etcdserverpb::{self as pb, cluster_client::ClusterClient},
 };
 
-use super::{Session, rpc, serializable};
+use super::{Invocation, rpc, serializable};
 use crate::{
     cli::{Globals, Member, uint64_in},
     client::{Client, Deadline, Fault, Repeat},
@@ -22,11 +22,11 @@ pub(super) async fn run(globals: &Globals, command: Member) -> Result<(), Failur
         Member::Update { args, peer_urls } => update(globals, &args, &peer_urls).await,
         Member::List { consistency } => {
             let linearizable = !serializable(&consistency)?;
-            let session = Session::new(globals)?;
-            let mut client = session.client();
+            let invocation = Invocation::new(globals)?;
+            let mut client = invocation.client();
             let deadline = client.deadline();
             let response = list(&mut client, deadline, linearizable).await?;
-            session.print(&Printable::MemberList(response))
+            invocation.print(&Printable::MemberList(response))
         }
         Member::Promote { args } => promote(globals, &args).await,
     }
@@ -105,24 +105,24 @@ async fn add(
     }
 
     let request = pb::MemberAddRequest { peer_ur_ls: urls(peer_urls)?, is_learner: learner };
-    let session = Session::new(globals)?;
+    let invocation = Invocation::new(globals)?;
     request.peer_ur_ls.iter().try_for_each(|url| check_peer_url(url))?;
     let response = if read_replica {
         let request = admin::AddReadReplicaRequest { peer_urls: request.peer_ur_ls };
-        rpc!(session.client(), Repeat::No, AdminClient.add_read_replica, request)?
+        rpc!(invocation.client(), Repeat::No, AdminClient.add_read_replica, request)?
     } else {
-        rpc!(session.client(), Repeat::No, ClusterClient.member_add, request)?
+        rpc!(invocation.client(), Repeat::No, ClusterClient.member_add, request)?
     };
 
-    if session.printer.format != Format::Simple {
-        return session.print(&Printable::MemberAdd(response));
+    if invocation.printer.format != Format::Simple {
+        return invocation.print(&Printable::MemberAdd(response));
     }
     let id = response.member.as_ref().map_or(0, |member| member.id);
     if read_replica {
         let cluster = response.header.unwrap_or_default().cluster_id;
         emit(format!("Member {id:16x} added as read replica to cluster {cluster:16x}\n").as_bytes())?;
     } else {
-        session.print(&Printable::MemberAdd(response.clone()))?;
+        invocation.print(&Printable::MemberAdd(response.clone()))?;
     }
 
     // Print the settings for starting the new member.
@@ -146,22 +146,23 @@ async fn add(
 
 async fn remove(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     let id = parse_id(args)?;
-    let session = Session::new(globals)?;
-    let response = rpc!(session.client(), Repeat::No, ClusterClient.member_remove, pb::MemberRemoveRequest { id })?;
-    session.print(&Printable::MemberRemove(id, response))
+    let invocation = Invocation::new(globals)?;
+    let response = rpc!(invocation.client(), Repeat::No, ClusterClient.member_remove, pb::MemberRemoveRequest { id })?;
+    invocation.print(&Printable::MemberRemove(id, response))
 }
 
 async fn update(globals: &Globals, args: &[String], peer_urls: &str) -> Result<(), Failure> {
     let id = parse_id(args)?;
     let request = pb::MemberUpdateRequest { id, peer_ur_ls: urls(peer_urls)? };
-    let session = Session::new(globals)?;
-    let response = rpc!(session.client(), Repeat::No, ClusterClient.member_update, request)?;
-    session.print(&Printable::MemberUpdate(id, response))
+    let invocation = Invocation::new(globals)?;
+    let response = rpc!(invocation.client(), Repeat::No, ClusterClient.member_update, request)?;
+    invocation.print(&Printable::MemberUpdate(id, response))
 }
 
 async fn promote(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     let id = parse_id(args)?;
-    let session = Session::new(globals)?;
-    let response = rpc!(session.client(), Repeat::No, ClusterClient.member_promote, pb::MemberPromoteRequest { id })?;
-    session.print(&Printable::MemberPromote(id, response))
+    let invocation = Invocation::new(globals)?;
+    let response =
+        rpc!(invocation.client(), Repeat::No, ClusterClient.member_promote, pb::MemberPromoteRequest { id })?;
+    invocation.print(&Printable::MemberPromote(id, response))
 }

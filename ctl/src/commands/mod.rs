@@ -1,6 +1,6 @@
 //! Implements the commands, one per file.
 //!
-//! [`run`] dispatches to a command, which builds its request, creates a [`Session`] (validating the global flags),
+//! [`run`] dispatches to a command, which builds its request, creates an [`Invocation`] (validating the global flags),
 //! sends and prints. As in etcdctl, invalid arguments and output formats are reported before any request is sent.
 //!
 //! *Invariants*
@@ -173,12 +173,15 @@ async fn discover(globals: &mut Globals) -> Result<(), Failure> {
 }
 
 /// The connection settings and printer of a command.
-struct Session {
+struct Invocation {
     config: Config,
     printer: Printer,
 }
 
-impl Session {
+/// The name that the `consul` commands use.
+type Session = Invocation;
+
+impl Invocation {
     /// # Errors
     /// Fails if the global flags are invalid.
     fn new(globals: &Globals) -> Result<Self, Failure> {

@@ -10,7 +10,7 @@ use conclave_wire::{
     mvccpb::KeyValue,
 };
 
-use super::{Session, rpc};
+use super::{Invocation, rpc};
 use crate::{
     client::{Client, Repeat},
     failure::Failure,
@@ -34,11 +34,16 @@ pub(super) struct Pages {
 
 impl Pages {
     /// A `revision` of 0 uses the revision of the first page.
-    pub(super) fn new(session: &Session, (key, range_end): (Bytes, Bytes), revision: i64, keys_only: bool) -> Self {
+    pub(super) fn new(
+        invocation: &Invocation,
+        (key, range_end): (Bytes, Bytes),
+        revision: i64,
+        keys_only: bool,
+    ) -> Self {
         let limit = if keys_only { MAX_PAGE_KEYS } else { FIRST_PAGE_KEYS };
         let request =
             pb::RangeRequest { key, range_end, revision, keys_only, limit: limit as i64, ..Default::default() };
-        Self { client: session.client(), request, page: Vec::new().into_iter(), is_last: false }
+        Self { client: invocation.client(), request, page: Vec::new().into_iter(), is_last: false }
     }
 
     /// Returns the revision being read, or 0 if not yet known.

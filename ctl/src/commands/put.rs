@@ -5,7 +5,7 @@ use std::io::Read;
 use bytes::Bytes;
 use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient};
 
-use super::{Session, bytes, rpc};
+use super::{Invocation, bytes, rpc};
 use crate::{
     cli::{Globals, Put, int64_in},
     client::Repeat,
@@ -17,9 +17,9 @@ const USAGE: &str = "put command needs 1 argument and input from stdin or 2 argu
 
 pub(super) async fn run(globals: &Globals, args: Put) -> Result<(), Failure> {
     let request = request(args)?;
-    let session = Session::new(globals)?;
-    let response = rpc!(session.client(), Repeat::No, KvClient.put, request)?;
-    session.print(&Printable::Put(response))
+    let invocation = Invocation::new(globals)?;
+    let response = rpc!(invocation.client(), Repeat::No, KvClient.put, request)?;
+    invocation.print(&Printable::Put(response))
 }
 
 /// Builds the request, validating arguments in etcdctl's order.

@@ -3,7 +3,7 @@
 use conclave_wire::conclave::admin::v1::{self as admin, admin_client::AdminClient};
 use serde_json::json;
 
-use super::{Session, bytes, rpc};
+use super::{Invocation, bytes, rpc};
 use crate::{
     cli::{Globals, Quota, QuotaLimits},
     client::Repeat,
@@ -12,13 +12,13 @@ use crate::{
 };
 
 pub(super) async fn run(globals: &Globals, command: Quota) -> Result<(), Failure> {
-    let session = Session::new(globals)?;
-    let is_json = match session.printer.format {
+    let invocation = Invocation::new(globals)?;
+    let is_json = match invocation.printer.format {
         Format::Simple | Format::Table => false,
         Format::Json => true,
         format => return Err(format.not_supported()),
     };
-    let mut client = session.client();
+    let mut client = invocation.client();
     let (quota, remove) = match command {
         Quota::List => {
             let response = rpc!(client, Repeat::Yes, AdminClient.quotas, admin::QuotasRequest {})?;

@@ -12,7 +12,7 @@ use conclave_offline::restore::{RecoverFailed, Recovered, Recovery};
 use conclave_state::members::Member;
 use conclave_storage::types::{ClusterId, MemberId};
 
-use super::{Session, endpoint};
+use super::{Invocation, endpoint};
 use crate::{
     cli::{Globals, Recover},
     client::{Client, Endpoint},
@@ -114,7 +114,7 @@ async fn statuses(
     members: &[Member],
     local_id: MemberId,
 ) -> Result<BTreeMap<MemberId, PeerState>, Failure> {
-    let session = Session::new(globals)?;
+    let invocation = Invocation::new(globals)?;
     let mut tasks = tokio::task::JoinSet::new();
     for member in members.iter().filter(|member| member.id != local_id) {
         let targets: Vec<_> = member.client_urls.iter().filter_map(|url| Endpoint::parse(url).ok()).collect();
@@ -123,7 +123,7 @@ async fn statuses(
         }
 
         let id = member.id;
-        let config = session.config.clone();
+        let config = invocation.config.clone();
         tasks.spawn_local(async move {
             let mut client = Client::new(config.with_targets(targets));
             let deadline = client.deadline();

@@ -9,7 +9,7 @@ use conclave_wire::{
     etcdserverpb::{self as pb, auth_client::AuthClient},
 };
 
-use super::{Session, bytes, rpc, user::single_argument};
+use super::{Invocation, bytes, rpc, user::single_argument};
 use crate::{
     cli::{Globals, Role, RoleSpan},
     client::Repeat,
@@ -18,44 +18,44 @@ use crate::{
 };
 
 pub(super) async fn run(globals: &Globals, command: Role) -> Result<(), Failure> {
-    let (session, output) = match command {
+    let (invocation, output) = match command {
         Role::Add { args } => {
             let name = single_argument(args, "role add command requires role name as its argument")?;
-            let session = Session::new(globals)?;
+            let invocation = Invocation::new(globals)?;
             let message = format!("Role {name} created");
-            let response = rpc!(session.client(), Repeat::No, AuthClient.role_add, pb::AuthRoleAddRequest { name })?;
-            (session, Users::Changed(response.header, message))
+            let response = rpc!(invocation.client(), Repeat::No, AuthClient.role_add, pb::AuthRoleAddRequest { name })?;
+            (invocation, Users::Changed(response.header, message))
         }
         Role::Delete { args } => {
             let role = single_argument(args, "role delete command requires role name as its argument")?;
-            let session = Session::new(globals)?;
+            let invocation = Invocation::new(globals)?;
             let message = format!("Role {role} deleted");
             let request = pb::AuthRoleDeleteRequest { role };
-            let response = rpc!(session.client(), Repeat::No, AuthClient.role_delete, request)?;
-            (session, Users::Changed(response.header, message))
+            let response = rpc!(invocation.client(), Repeat::No, AuthClient.role_delete, request)?;
+            (invocation, Users::Changed(response.header, message))
         }
         Role::Get { args } => {
             let role = single_argument(args, "role get command requires role name as its argument")?;
-            let session = Session::new(globals)?;
+            let invocation = Invocation::new(globals)?;
             let request = pb::AuthRoleGetRequest { role: role.clone() };
-            let response = rpc!(session.client(), Repeat::Yes, AuthClient.role_get, request)?;
-            (session, Users::Role(role, response))
+            let response = rpc!(invocation.client(), Repeat::Yes, AuthClient.role_get, request)?;
+            (invocation, Users::Role(role, response))
         }
         Role::List { args } => {
             if !args.is_empty() {
                 return Err(Failure::bad_args("role list command requires no arguments"));
             }
-            let session = Session::new(globals)?;
-            let response = rpc!(session.client(), Repeat::Yes, AuthClient.role_list, pb::AuthRoleListRequest {})?;
-            (session, Users::RoleList(response))
+            let invocation = Invocation::new(globals)?;
+            let response = rpc!(invocation.client(), Repeat::Yes, AuthClient.role_list, pb::AuthRoleListRequest {})?;
+            (invocation, Users::RoleList(response))
         }
         Role::GrantPermission { args, span } => grant(globals, args, span).await?,
         Role::RevokePermission { args, span } => revoke(globals, args, span).await?,
     };
-    session.print(&Printable::Users(output))
+    invocation.print(&Printable::Users(output))
 }
 
-async fn grant(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Result<(Session, Users), Failure> {
+async fn grant(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Result<(Invocation, Users), Failure> {
     if args.len() < 3 {
         return Err(Failure::bad_args(
             "role grant command requires role name, permission type, and key [endkey] as its argument",
@@ -73,15 +73,15 @@ async fn grant(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Result
     };
     let (key, range_end) = range(words.collect(), span)?;
 
-    let session = Session::new(globals)?;
+    let invocation = Invocation::new(globals)?;
     let message = format!("Role {name} updated");
     let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
     let request = pb::AuthRoleGrantPermissionRequest { name, perm };
-    let response = rpc!(session.client(), Repeat::No, AuthClient.role_grant_permission, request)?;
-    Ok((session, Users::Changed(response.header, message)))
+    let response = rpc!(invocation.client(), Repeat::No, AuthClient.role_grant_permission, request)?;
+    Ok((invocation, Users::Changed(response.header, message)))
 }
 
-async fn revoke(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Result<(Session, Users), Failure> {
+async fn revoke(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Result<(Invocation, Users), Failure> {
     if args.len() < 2 {
         return Err(Failure::bad_args(
             "role revoke-permission command requires role name and key [endkey] as its argument",
@@ -100,10 +100,10 @@ async fn revoke(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Resul
         end => format!("Permission of range [{key_text}, {}) is revoked from role {role}", text(end)),
     };
 
-    let session = Session::new(globals)?;
+    let invocation = Invocation::new(globals)?;
     let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
-    let response = rpc!(session.client(), Repeat::No, AuthClient.role_revoke_permission, request)?;
-    Ok((session, Users::Changed(response.header, message)))
+    let response = rpc!(invocation.client(), Repeat::No, AuthClient.role_revoke_permission, request)?;
+    Ok((invocation, Users::Changed(response.header, message)))
 }
 
 fn text(bytes: &[u8]) -> String {

@@ -1,10 +1,7 @@
 //! The session of a command that holds a lock, a job or leadership, and the loop that replaces a lost session.
 //!
-//! "Session" here means the client library's: a lease that heartbeats keep alive. The `Session` of the parent module
-//! holds only the command's settings.
-//!
-//! A session is *protected* for as long as the last heartbeat's response guarantees that it has not expired. After
-//! that, another client may hold its locks.
+//! A session is a lease that heartbeats keep alive. It is *protected* for as long as the last heartbeat's response
+//! guarantees that it has not expired. After that, another client may hold its locks.
 
 use std::time::Duration;
 
@@ -15,11 +12,11 @@ use conclave_client::{
 use conclave_wire::etcdserverpb as pb;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Session, locks, program::SIGTERM_TTL_DIVISOR};
+use super::{Invocation, locks, program::SIGTERM_TTL_DIVISOR};
 pub(super) use crate::supervisor::Stop;
 use crate::{
     failure::{Failure, code},
-    print::{display, notice, notices, warn},
+    print::{display, library_log, notice, warn},
 };
 
 /// The default of etcd's client.
@@ -37,6 +34,7 @@ const PROTECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct Holder {
     pub(super) current: OpenSession,
     pub(super) stop: Stop,
+    has_password_file: bool,
 }
 
 /// One session, from its start until it is lost or closed.
@@ -133,7 +131,7 @@ impl OpenSession {
     /// because only keys that already exist can block this waiter.
     ///
     /// Never completes: it runs beside the wait for the lock, and is dropped when that ends.
-    async fn explain_wait(&self, command: &Session, name: &[u8]) -> std::convert::Infallible {
+    async fn explain_wait(&self, invocation: &Invocation, name: &[u8]) -> std::convert::Infallible {
         sleep(NOTICE_DELAY).await;
         let queue = self.client.participants(&String::from_utf8_lossy(name), CHECKED_KEYS).await.unwrap_or_default();
         let ahead = || queue.iter().take_while(|kv| kv.lease != self.session.id());
@@ -143,7 +141,7 @@ impl OpenSession {
             if let Some(foreign) = ahead().find(|kv| is_foreign(name, &kv.key, kv.lease)) {
                 warn_if_foreign(name, foreign);
             }
-            if let Some(holder) = locks::describe_holder(command, name, first.create_revision).await {
+            if let Some(holder) = locks::describe_holder(invocation, name, first.create_revision).await {
                 notice(holder);
             }
         }
@@ -176,18 +174,16 @@ fn session_lost() -> Failure {
 
 impl Holder {
     /// Opens a session that ends at most `ttl` seconds after this process. Zero or less means [`DEFAULT_TTL`].
-    pub(super) async fn new(command: &Session, ttl: i64) -> Result<Self, Failure> {
-        Self::with_stop(command, ttl, Stop::new()?).await
+    pub(super) async fn new(invocation: &Invocation, ttl: i64) -> Result<Self, Failure> {
+        Self::with_stop(invocation, ttl, Stop::new()?).await
     }
 
     /// `stop` exists before the session, so that no signal can end the process before it has closed the session.
-    pub(super) async fn with_stop(command: &Session, ttl: i64, stop: Stop) -> Result<Self, Failure> {
-        notices::write_in_background()?;
+    pub(super) async fn with_stop(invocation: &Invocation, ttl: i64, stop: Stop) -> Result<Self, Failure> {
         let ttl = u64::try_from(ttl).ok().filter(|ttl| *ttl > 0).map_or(DEFAULT_TTL, Duration::from_secs);
-        Ok(Self {
-            current: OpenSession::begin(command.config.options().connect().await?, ttl.min(MAX_TTL)).await?,
-            stop,
-        })
+        let current = OpenSession::begin(invocation.config.options().connect().await?, ttl.min(MAX_TTL)).await?;
+        library_log::show()?;
+        Ok(Self { current, stop, has_password_file: invocation.config.has_password_file() })
     }
 
     pub(super) fn session(&self) -> &conclave_client::Session {
@@ -210,7 +206,8 @@ impl Holder {
 
             // Opening the new session can fail too, so retry that in the same way.
             self.current = loop {
-                if !failure.is_retryable {
+                let can_rejoin = failure.is_retryable || (failure.is_refused_login && self.has_password_file);
+                if !can_rejoin {
                     return Err(failure);
                 }
                 let reopen = async {
@@ -236,11 +233,11 @@ impl Holder {
     /// new one and joins the end of the queue again. A signal ends the wait with an error.
     pub(super) async fn acquire(
         &mut self,
-        command: &Session,
+        invocation: &Invocation,
         name: &Bytes,
         value: Bytes,
     ) -> Result<(Guard, pb::RangeResponse), Failure> {
-        let attempt = async |Self { current, stop }: &mut Self| {
+        let attempt = async |Self { current, stop, .. }: &mut Self| {
             let granted = async {
                 let guard = match current.session.lock_with_etcd_key(name.clone(), value.clone()).await {
                     Err(Error::SessionLost) => return Err(session_lost()),
@@ -253,7 +250,7 @@ impl Holder {
                 () = stop.requested() => Ok(None),
                 () = current.session.ended() => Err(session_lost()),
                 granted = granted => granted,
-                never = current.explain_wait(command, name) => match never {},
+                never = current.explain_wait(invocation, name) => match never {},
             }
         };
         // Either `None` means that a signal arrived: during an attempt, or between two.

@@ -15,7 +15,7 @@ use conclave_wire::{
 };
 use ring::digest::{Context, SHA256};
 
-use super::{Session, restore, rpc};
+use super::{Invocation, restore, rpc};
 use crate::{
     cli::{Globals, Snapshot},
     client::{Deadline, Repeat},
@@ -83,9 +83,9 @@ impl Drop for AtomicFile<'_> {
 }
 
 async fn save(globals: &Globals, path: &Path, as_archive: bool) -> Result<(), Failure> {
-    let session = Session::new(globals)?;
-    if session.config.targets.len() != 1 {
-        let endpoints: Vec<_> = session.config.targets.iter().map(|target| target.text.as_str()).collect();
+    let invocation = Invocation::new(globals)?;
+    if invocation.config.targets.len() != 1 {
+        let endpoints: Vec<_> = invocation.config.targets.iter().map(|target| target.text.as_str()).collect();
         let endpoints = endpoints.join(" ");
         return Err(failed(format!("snapshot must be requested to one selected node, not multiple [{endpoints}]"))
             .hint("Pass one member in --endpoints, preferably a follower to avoid loading the leader."));
@@ -94,7 +94,7 @@ async fn save(globals: &Globals, path: &Path, as_archive: bool) -> Result<(), Fa
     let mut part = AtomicFile::begin(path)?;
     // Yield the CPU: this often runs next to a member, and hashing uses a full core.
     lower_priority();
-    let version = fetch(&session, as_archive, &mut part.file).await?;
+    let version = fetch(&invocation, as_archive, &mut part.file).await?;
     part.finish()?;
 
     let mut text = format!("Snapshot saved at {}\n", path.display());
@@ -105,8 +105,8 @@ async fn save(globals: &Globals, path: &Path, as_archive: bool) -> Result<(), Fa
 }
 
 /// Downloads the snapshot into `file`, checks its digest, and returns the server's version.
-async fn fetch(session: &Session, as_archive: bool, file: &mut File) -> Result<String, Failure> {
-    let mut client = session.client();
+async fn fetch(invocation: &Invocation, as_archive: bool, file: &mut File) -> Result<String, Failure> {
+    let mut client = invocation.client();
     // The command timeout covers connecting, but not the download.
     let deadline = client.deadline();
     client.connected(deadline).await.map_err(|fault| fault.failure(code::INTERRUPTED))?;

@@ -1,7 +1,7 @@
 //! `status`: summarizes the cluster on one screen, with its problems and their remedies.
 
 use super::{
-    Session,
+    Invocation,
     diagnose::{ClusterReport, Finding, MemberReport, Severity, collect, findings, name},
 };
 use crate::{
@@ -11,15 +11,15 @@ use crate::{
 };
 
 pub(super) async fn run(globals: &Globals) -> Result<(), Failure> {
-    let session = Session::new(globals)?;
-    if session.printer.format != Format::Simple {
-        return Err(session
+    let invocation = Invocation::new(globals)?;
+    if invocation.printer.format != Format::Simple {
+        return Err(invocation
             .printer
             .format
             .not_supported()
             .hint("`conclavectl endpoint status --cluster` has all formats, `conclavectl doctor` has json."));
     }
-    let report = collect(&session).await?;
+    let report = collect(&invocation).await?;
 
     let findings = findings(&report);
     emit(screen(&report, &findings).as_bytes())?;
@@ -61,6 +61,7 @@ fn row(report: &ClusterReport, member_report: &MemberReport) -> Vec<String> {
             size(status.db_size),
             size(status.db_size_in_use),
         ],
+        Err(_) if member_report.is_running() => ["unknown", "", "", "", "", ""].map(str::to_owned),
         Err(_) => ["no response", "", "", "", "", ""].map(str::to_owned),
     };
     let head = [name(member), format!("{:x}", member.id), report.role(member).to_owned()];

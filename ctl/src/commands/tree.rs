@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::json;
 
-use super::{Session, Span, bytes, pages::Pages};
+use super::{Invocation, Span, bytes, pages::Pages};
 use crate::{
     cli::{Globals, Tree},
     failure::Failure,
@@ -26,8 +26,8 @@ pub(super) async fn run(globals: &Globals, args: Tree) -> Result<(), Failure> {
     if separator.is_empty() {
         return Err(Failure::bad_args("--separator must not be empty"));
     }
-    let session = Session::new(globals)?;
-    let format = session.printer.format;
+    let invocation = Invocation::new(globals)?;
+    let format = invocation.printer.format;
     if !matches!(format, Format::Simple | Format::Json) {
         return Err(format.not_supported());
     }
@@ -36,7 +36,7 @@ pub(super) async fn run(globals: &Globals, args: Tree) -> Result<(), Failure> {
     let mut builder = TreeBuilder::new(depth, args.limit);
     let keys_only = !args.sizes;
     let mut pages =
-        Pages::new(&session, Span::Prefix.range(prefix.clone(), None::<OsString>)?, args.rev.max(0), keys_only);
+        Pages::new(&invocation, Span::Prefix.range(prefix.clone(), None::<OsString>)?, args.rev.max(0), keys_only);
     let prefix = bytes(prefix);
     while let Some(kv) = pages.next().await? {
         builder.add(&kv.key[prefix.len()..], &separator, kv.value.len() as u64);
@@ -48,7 +48,7 @@ pub(super) async fn run(globals: &Globals, args: Tree) -> Result<(), Failure> {
         tree["revision"] = pages.revision().into();
         return emit(format!("{tree}\n").as_bytes());
     }
-    let style = Style { palette: Palette::new(), hex: session.printer.hex, sizes: args.sizes };
+    let style = Style { palette: Palette::new(), hex: invocation.printer.hex, sizes: args.sizes };
     let name = if prefix.is_empty() { "all keys".to_owned() } else { display(&prefix, style.hex) };
     emit(style.draw(&name, &builder.root).as_bytes())?;
     if builder.is_truncated {

@@ -13,7 +13,7 @@ use conclave_wire::etcdserverpb::{
     request_op::Request,
 };
 
-use super::{Session, del, get, put, rpc, words};
+use super::{Invocation, del, get, put, rpc, words};
 use crate::{
     cli::{Globals, Txn, TxnLine, TxnRequest, int64_in, read_line},
     client::Repeat,
@@ -26,7 +26,7 @@ pub(super) async fn run(globals: &Globals, args: &Txn) -> Result<(), Failure> {
         return Err(Failure::bad_args("txn command does not accept argument"));
     }
 
-    let session = Session::new(globals)?;
+    let invocation = Invocation::new(globals)?;
     let prompt = |text: &str| if args.interactive { emit(format!("{text}\n").as_bytes()) } else { Ok(()) };
     let mut input = io::stdin().lock();
     prompt("compares:")?;
@@ -42,8 +42,8 @@ pub(super) async fn run(globals: &Globals, args: &Txn) -> Result<(), Failure> {
         |ops: &[pb::RequestOp]| ops.iter().all(|op| matches!(op.request, Some(Request::RequestRange(_))));
     let repeat =
         if is_read_only(&request.success) && is_read_only(&request.failure) { Repeat::Yes } else { Repeat::No };
-    let response = rpc!(session.client(), repeat, KvClient.txn, request)?;
-    session.print(&Printable::Txn(response))
+    let response = rpc!(invocation.client(), repeat, KvClient.txn, request)?;
+    invocation.print(&Printable::Txn(response))
 }
 
 fn invalid(text: impl Into<String>) -> Failure {

@@ -12,10 +12,10 @@ use crate::{
 
 pub(super) async fn run(globals: &Globals, command: Upgrade) -> Result<(), Failure> {
     let Upgrade::Finalize { voters_only } = command;
-    let session = cluster::session(globals)?;
+    let invocation = cluster::invocation(globals)?;
 
     let request = admin::FinalizeUpgradeRequest { voters_only };
-    let response = match rpc!(session.client(), Repeat::Yes, AdminClient.finalize_upgrade, request) {
+    let response = match rpc!(invocation.client(), Repeat::Yes, AdminClient.finalize_upgrade, request) {
         Err(Fault::Status(status)) if status.code() == tonic::Code::Unimplemented => {
             let failure = Failure::from(Fault::Status(status));
             return Err(failure.hint("This member runs an earlier version. Upgrade every member first."));

@@ -6,7 +6,7 @@ use conclave_wire::{
     etcdserverpb::{self as pb, auth_client::AuthClient},
 };
 
-use super::{Session, rpc};
+use super::{Invocation, rpc};
 use crate::{
     cli::{Globals, User},
     client::{Client, Fault, Repeat, prompt_password},
@@ -15,20 +15,20 @@ use crate::{
 };
 
 pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure> {
-    let (session, output) = match command {
+    let (invocation, output) = match command {
         User::Add { args, interactive, new_user_password, no_password } => {
             let request = new_user(args, interactive, new_user_password, no_password)?;
-            let session = Session::new(globals)?;
+            let invocation = Invocation::new(globals)?;
             let name = request.name.clone();
-            let response = rpc!(session.client(), Repeat::No, AuthClient.user_add, request)?;
-            (session, Users::Changed(response.header, format!("User {name} created")))
+            let response = rpc!(invocation.client(), Repeat::No, AuthClient.user_add, request)?;
+            (invocation, Users::Changed(response.header, format!("User {name} created")))
         }
         User::Delete { args } => {
             let name = single_argument(args, "user delete command requires user name as its argument")?;
-            let session = Session::new(globals)?;
+            let invocation = Invocation::new(globals)?;
             let request = pb::AuthUserDeleteRequest { name: name.clone() };
-            let response = rpc!(session.client(), Repeat::No, AuthClient.user_delete, request)?;
-            (session, Users::Changed(response.header, format!("User {name} deleted")))
+            let response = rpc!(invocation.client(), Repeat::No, AuthClient.user_delete, request)?;
+            (invocation, Users::Changed(response.header, format!("User {name} deleted")))
         }
         User::Get { args, detail } => {
             let name = single_argument(args, "user get command requires user name as its argument")?;
@@ -38,40 +38,40 @@ pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure>
             if !args.is_empty() {
                 return Err(Failure::bad_args("user list command requires no arguments"));
             }
-            let session = Session::new(globals)?;
-            let response = rpc!(session.client(), Repeat::Yes, AuthClient.user_list, pb::AuthUserListRequest {})?;
-            (session, Users::UserList(response))
+            let invocation = Invocation::new(globals)?;
+            let response = rpc!(invocation.client(), Repeat::Yes, AuthClient.user_list, pb::AuthUserListRequest {})?;
+            (invocation, Users::UserList(response))
         }
         User::Passwd { args, interactive } => {
             let name = single_argument(args, "user passwd command requires user name as its argument")?;
             let password = read_password(&name, interactive)?;
-            let session = Session::new(globals)?;
-            let mut client = session.client();
+            let invocation = Invocation::new(globals)?;
+            let mut client = invocation.client();
             ensure_accepts_password(&mut client, &name).await?;
             let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
             let response = rpc!(client, Repeat::No, AuthClient.user_change_password, request)?;
-            (session, Users::Changed(response.header, "Password updated".to_owned()))
+            (invocation, Users::Changed(response.header, "Password updated".to_owned()))
         }
         User::GrantRole { args } => {
             let usage = "user grant command requires user name and role name as its argument";
             let [user, role] = args.try_into().map_err(|_| Failure::bad_args(usage))?;
             let message = format!("Role {role} is granted to user {user}");
-            let session = Session::new(globals)?;
+            let invocation = Invocation::new(globals)?;
             let request = pb::AuthUserGrantRoleRequest { user, role };
-            let response = rpc!(session.client(), Repeat::No, AuthClient.user_grant_role, request)?;
-            (session, Users::Changed(response.header, message))
+            let response = rpc!(invocation.client(), Repeat::No, AuthClient.user_grant_role, request)?;
+            (invocation, Users::Changed(response.header, message))
         }
         User::RevokeRole { args } => {
             let usage = "user revoke-role requires user name and role name as its argument";
             let [name, role] = args.try_into().map_err(|_| Failure::bad_args(usage))?;
             let message = format!("Role {role} is revoked from user {name}");
-            let session = Session::new(globals)?;
+            let invocation = Invocation::new(globals)?;
             let request = pb::AuthUserRevokeRoleRequest { name, role };
-            let response = rpc!(session.client(), Repeat::No, AuthClient.user_revoke_role, request)?;
-            (session, Users::Changed(response.header, message))
+            let response = rpc!(invocation.client(), Repeat::No, AuthClient.user_revoke_role, request)?;
+            (invocation, Users::Changed(response.header, message))
         }
     };
-    session.print(&Printable::Users(output))
+    invocation.print(&Printable::Users(output))
 }
 
 /// Fails for a user that was added with `--no-password`. As in etcd, the server would report a change of that user's
@@ -139,11 +139,11 @@ fn read_password(name: &str, interactive: bool) -> Result<String, Failure> {
 }
 
 async fn get(globals: &Globals, name: String, detail: bool) -> Result<(), Failure> {
-    let session = Session::new(globals)?;
-    let mut client = session.client();
+    let invocation = Invocation::new(globals)?;
+    let mut client = invocation.client();
     let response = rpc!(client, Repeat::Yes, AuthClient.user_get, pb::AuthUserGetRequest { name: name.clone() })?;
     if !detail {
-        return session.print(&Printable::Users(Users::User(name, response)));
+        return invocation.print(&Printable::Users(Users::User(name, response)));
     }
 
     emit(format!("User: {name}\n").as_bytes())?;
@@ -151,7 +151,7 @@ async fn get(globals: &Globals, name: String, detail: bool) -> Result<(), Failur
         emit(b"\n")?;
         let request = pb::AuthRoleGetRequest { role: role.clone() };
         let response = rpc!(client, Repeat::Yes, AuthClient.role_get, request)?;
-        session.print(&Printable::Users(Users::Role(role, response)))?;
+        invocation.print(&Printable::Users(Users::Role(role, response)))?;
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use std::{
 use tokio::sync::mpsc;
 
 use super::{
-    Session, Span,
+    Invocation, Span,
     watcher::{self, WatchCommand, WatchOptions},
     words,
 };
@@ -26,20 +26,20 @@ const QUEUED_COMMANDS: usize = 16;
 pub(super) async fn run(globals: &Globals, args: Watch) -> Result<(), Failure> {
     let environment = Environment::read()?;
     if args.interactive {
-        let session = Session::new(globals)?;
+        let invocation = Invocation::new(globals)?;
         let (commands, queue) = mpsc::channel(QUEUED_COMMANDS);
         thread::spawn(move || read_commands(&environment, &commands));
-        return watcher::run_until_cancelled(&session, queue).await;
+        return watcher::run_until_cancelled(&invocation, queue).await;
     }
 
     // etcdctl rejects a `--` with no command after it, which the parsed arguments do not show.
     let ends_with_separator = std::env::args_os().next_back().is_some_and(|last| last == "--");
     let options = watch_options(args, &environment, ends_with_separator).map_err(Failure::bad_args)?;
-    let session = Session::new(globals)?;
+    let invocation = Invocation::new(globals)?;
     let (commands, queue) = mpsc::channel(1);
     commands.send(WatchCommand::Watch(Box::new(options))).await.expect("the queue has capacity for one request");
     drop(commands);
-    watcher::run_until_cancelled(&session, queue).await?;
+    watcher::run_until_cancelled(&invocation, queue).await?;
     Err(Failure::new(code::INTERRUPTED, "watch is canceled by the server"))
 }
 

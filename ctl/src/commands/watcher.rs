@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming, metadata::AsciiMetadataValue};
 
-use super::{Session, stub};
+use super::{Invocation, stub};
 use crate::{
     client::{Client, Deadline, Fault},
     failure::{Failure, code},
@@ -59,12 +59,12 @@ pub(super) enum WatchCommand {
 
 /// Runs until all watches have ended and no more can be requested.
 pub(super) async fn run_until_cancelled(
-    session: &Session,
+    invocation: &Invocation,
     mut commands: mpsc::Receiver<WatchCommand>,
 ) -> Result<(), Failure> {
     let mut state = WatchSession {
-        session,
-        client: session.client(),
+        invocation,
+        client: invocation.client(),
         watches: Vec::new(),
         stream: None,
         backoff: Backoff::default(),
@@ -101,7 +101,7 @@ pub(super) async fn run_until_cancelled(
 }
 
 struct WatchSession<'a> {
-    session: &'a Session,
+    invocation: &'a Invocation,
     client: Client,
     watches: Vec<Watch>,
     stream: Option<Stream>,
@@ -231,7 +231,7 @@ impl WatchSession<'_> {
             if response.canceled {
                 self.remove_cancelled(index, &cancel_reason(&response), &watched)?;
             } else {
-                self.session.print(&Printable::Watch(watched))?;
+                self.invocation.print(&Printable::Watch(watched))?;
                 for event in &response.events {
                     run_event_command(&self.watches[index].options.exec, header.revision, event).await?;
                 }
@@ -269,7 +269,7 @@ impl WatchSession<'_> {
             // The watches after the removed one have moved down by one place.
             stream.pending_creates.iter_mut().filter(|later| **later > index).for_each(|later| *later -= 1);
         }
-        self.session.print(&Printable::Watch(watched.clone()))
+        self.invocation.print(&Printable::Watch(watched.clone()))
     }
 
     /// Handles a broken stream. After a transient error, backs off, and leaves it to `open` to reconnect. After any

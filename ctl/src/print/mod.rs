@@ -20,6 +20,7 @@ mod simple;
 mod table;
 mod users;
 
+pub(crate) mod library_log;
 pub(crate) mod notices;
 mod paint;
 mod progress;

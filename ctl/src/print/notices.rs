@@ -1,7 +1,7 @@
 //! Prints warnings and progress lines on standard error, without blocking a command that holds a lock.
 //!
 //! A write to a full pipe blocks, as under a pager or a stalled log collector. A command runs on one thread, which also
-//! sends its heartbeats, so a blocked warning would cost it the lock. Before it opens a session, a command therefore
+//! supervises its program, so a blocked warning would get that killed. Once it has a session, a command therefore
 //! calls [`write_in_background`], and a second thread does the writing from then on.
 
 use std::{

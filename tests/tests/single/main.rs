@@ -7,6 +7,7 @@ mod bad_input;
 mod certificates;
 mod client_failures;
 mod costs;
+mod dev;
 mod drain;
 mod examples;
 mod extensions;

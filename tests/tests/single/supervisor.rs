@@ -1,6 +1,8 @@
 //! The commands that hold something: their programs never outlive it, and they rejoin after losing a session.
 
+mod daemons;
 mod everyday;
+mod passwords;
 
 use std::{
     cell::RefCell,
@@ -41,9 +43,12 @@ impl Running {
 
     /// Also makes `script` the editor, and the password command of the context `c`.
     fn spawn(server: &Server, args: &[&str], script: &str) -> Result<Self> {
+        Self::with_context(server, args, script, &format!("user = 'root'\npassword-command = {script:?}"))
+    }
+
+    fn with_context(server: &Server, args: &[&str], script: &str, credentials: &str) -> Result<Self> {
         let dir = tempfile::tempdir()?;
-        let context =
-            format!("[contexts.c]\nendpoints = [{:?}]\nuser = 'root'\npassword-command = {script:?}\n", server.url());
+        let context = format!("[contexts.c]\nendpoints = [{:?}]\n{credentials}\n", server.url());
         fs::write(dir.path().join("config"), context)?;
         let mut command = Command::new(conclavectl()?);
         if !args[0].starts_with("--endpoints") {

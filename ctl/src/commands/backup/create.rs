@@ -19,7 +19,7 @@ use super::list;
 use crate::{
     cli,
     client::{Client, Deadline, Endpoint, Repeat},
-    commands::{Session, endpoint, rpc, serializable, stub},
+    commands::{Invocation, endpoint, rpc, serializable, stub},
     failure::{Failure, code},
     print::{Progress, humanize},
 };
@@ -81,7 +81,7 @@ impl CompletedBackup {
 ///
 /// In a continuous backup, `chain` names the series of increments (batches of later log entries) that continues it.
 pub(super) async fn create(
-    session: &Session,
+    invocation: &Invocation,
     location: &Location,
     snapshot_args: &cli::SnapshotArgs,
     chain: Option<String>,
@@ -90,7 +90,7 @@ pub(super) async fn create(
     let allow_stale = serializable(&snapshot_args.consistency)?;
     let started = Instant::now();
     let mut stream = tokio::select! {
-        stream = open_snapshot_stream(session, allow_stale) => stream?,
+        stream = open_snapshot_stream(invocation, allow_stale) => stream?,
         () = stop.requested() => return Err(interrupted()),
     };
 
@@ -153,11 +153,11 @@ async fn upload_stream(
 }
 
 /// Opens a snapshot stream on the best available member.
-async fn open_snapshot_stream(session: &Session, allow_stale: bool) -> Result<SnapshotStream, Failure> {
-    let targets = ranked_endpoints(session).await;
+async fn open_snapshot_stream(invocation: &Invocation, allow_stale: bool) -> Result<SnapshotStream, Failure> {
+    let targets = ranked_endpoints(invocation).await;
     let mut failure = None;
     for target in targets {
-        match open_on_member(session, target, allow_stale).await {
+        match open_on_member(invocation, target, allow_stale).await {
             Ok(stream) => return Ok(stream),
             Err(error) => failure = Some(error),
         }
@@ -183,15 +183,15 @@ enum Role {
 
 /// Orders --endpoints by `Role`, and within a role puts the most up-to-date member first. Unresponsive members stay in
 /// the list, so that there is an error to report if no member responds.
-async fn ranked_endpoints(session: &Session) -> Vec<Endpoint> {
-    let targets = session.config.targets.clone();
+async fn ranked_endpoints(invocation: &Invocation) -> Vec<Endpoint> {
+    let targets = invocation.config.targets.clone();
     if targets.len() < 2 {
         return targets;
     }
     let tasks: Vec<_> = targets
         .into_iter()
         .map(|target| {
-            let mut client = endpoint::member_client(session, target.clone());
+            let mut client = endpoint::member_client(invocation, target.clone());
             tokio::task::spawn_local(async move {
                 let deadline = client.deadline();
                 (target, endpoint::status(&mut client, deadline).await.ok())
@@ -222,8 +222,12 @@ async fn ranked_endpoints(session: &Session) -> Vec<Endpoint> {
     ranked.into_iter().map(|(_, target)| target).collect()
 }
 
-async fn open_on_member(session: &Session, target: Endpoint, allow_stale: bool) -> Result<SnapshotStream, Failure> {
-    let mut client = endpoint::member_client(session, target);
+async fn open_on_member(
+    invocation: &Invocation,
+    target: Endpoint,
+    allow_stale: bool,
+) -> Result<SnapshotStream, Failure> {
+    let mut client = endpoint::member_client(invocation, target);
     let endpoint = client.endpoint().to_owned();
     let deadline = client.deadline();
     let failed = |failure: Failure| failure.within(code::INTERRUPTED, |text| format!("{endpoint}: {text}"));

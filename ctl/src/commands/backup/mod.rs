@@ -20,7 +20,7 @@ use self::{
     prune::prune,
     verify::verify,
 };
-use super::Session;
+use super::Invocation;
 use crate::{
     cli::{self, Backup, Globals},
     failure::Failure,
@@ -32,10 +32,10 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
         Backup::Create { args, to, snapshot_args, manifest } => {
             require_no_args("create", &args)?;
             let location = open_location("create", "--to", &to.to, &to.store)?;
-            let session = Session::new(globals)?;
+            let invocation = Invocation::new(globals)?;
             // Create the file first, so that a bad path cannot fail a backup that is already stored.
             let manifest_file = if manifest.is_empty() { None } else { Some(File::create(&manifest)?) };
-            let created = create(&session, &location, &snapshot_args, /* chain */ None, &mut Stop::new()?).await?;
+            let created = create(&invocation, &location, &snapshot_args, /* chain */ None, &mut Stop::new()?).await?;
             if let Some(mut manifest_file) = manifest_file {
                 manifest_file.write_all(&created.manifest.encode())?;
             }
@@ -45,7 +45,7 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
             require_no_args("run", &args)?;
             let rules = rules(&keep)?;
             let location = open_location("run", "--to", &to.to, &to.store)?;
-            run::run(&Session::new(globals)?, &location, &snapshot_args, &schedule, rules).await
+            run::run(&Invocation::new(globals)?, &location, &snapshot_args, &schedule, rules).await
         }
         Backup::List { args, from } => {
             require_no_args("list", &args)?;

@@ -6,7 +6,7 @@ use conclave_backup::{Increment, Inventory, Manifest};
 
 use crate::{
     cli::Schedule,
-    commands::{Session, endpoint},
+    commands::{Invocation, endpoint},
 };
 
 /// Returns the stored backup that this run continues from, and the last increment of its chain.
@@ -16,7 +16,7 @@ use crate::{
 /// log, the new cluster would have no backup until `--every` had passed. So this uses the last history that has the
 /// cluster's ID and is not ahead of the cluster. If no member responds, it uses the last history.
 pub(super) async fn resume_point(
-    session: &Session,
+    invocation: &Invocation,
     inventory: &Inventory,
     schedule: &Schedule,
 ) -> Option<(Manifest, Option<Increment>)> {
@@ -26,8 +26,8 @@ pub(super) async fn resume_point(
 
     // The first member that responds supplies the cluster's ID, revision and commit index.
     let mut position = None;
-    for target in &session.config.targets {
-        let mut client = endpoint::member_client(session, target.clone());
+    for target in &invocation.config.targets {
+        let mut client = endpoint::member_client(invocation, target.clone());
         let deadline = client.deadline();
         if let Ok(status) = endpoint::status(&mut client, deadline).await {
             position = status.header.map(|header| (header, status.raft_index));

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     cli::{Schedule, SnapshotArgs},
-    commands::{Session, serializable},
+    commands::{Invocation, serializable},
     failure::{Failure, code},
     print::emit,
 };
@@ -59,7 +59,7 @@ fn one_line(failure: &Failure) -> String {
 ///   so that a failed backup is not repeated at once. `record_backup` resets it again, because the old base may have
 ///   been lost while the new one was being stored.
 struct Runner<'r> {
-    session: &'r Session,
+    invocation: &'r Invocation,
     location: &'r Location,
     snapshot_args: &'r SnapshotArgs,
     schedule: &'r Schedule,
@@ -96,7 +96,7 @@ fn check_flags(snapshot_args: &SnapshotArgs, schedule: &Schedule) -> Result<(), 
 }
 
 pub(super) async fn run(
-    session: &Session,
+    invocation: &Invocation,
     location: &Location,
     snapshot_args: &SnapshotArgs,
     schedule: &Schedule,
@@ -109,7 +109,7 @@ pub(super) async fn run(
     // Full backups also work with credentials that may not list the location. The first backup is then due at once.
     let inventory = Inventory::read(location).await.map_err(Failure::from);
     let inventory = inventory.inspect_err(|reason| log(&format!("cannot list existing backups: {}", one_line(reason))));
-    let resumed = if let Ok(found) = inventory { resume_point(session, &found, schedule).await } else { None };
+    let resumed = if let Ok(found) = inventory { resume_point(invocation, &found, schedule).await } else { None };
     let (newest, chain_end) = match resumed {
         Some((backup, chain_end)) if is_readable(location, &backup, chain_end).await => (Some(backup), chain_end),
         _ => (None, None),
@@ -122,7 +122,7 @@ pub(super) async fn run(
     });
 
     let runner = Runner {
-        session,
+        invocation,
         location,
         snapshot_args,
         schedule,
@@ -144,7 +144,7 @@ pub(super) async fn run(
     if let Some(backup) = &newest {
         runner.publish_oldest_base(backup).await;
     }
-    let mut shipper = Shipper::new(session, location, chain_end);
+    let mut shipper = Shipper::new(invocation, location, chain_end);
     runner.ship(&mut shipper).await?;
 
     let increments = async {
@@ -342,7 +342,7 @@ impl Runner<'_> {
         loop {
             self.reload_store_files();
             let chain = self.chain.borrow().clone();
-            let failure = match create(self.session, self.location, self.snapshot_args, chain, stop).await {
+            let failure = match create(self.invocation, self.location, self.snapshot_args, chain, stop).await {
                 Ok(created) => return Ok(created),
                 Err(failure) => failure,
             };

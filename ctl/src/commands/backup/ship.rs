@@ -10,13 +10,13 @@ use conclave_wire::conclave::admin::v1::{LogRequest, LogResponse, admin_client::
 
 use crate::{
     client::{Client, Fault, Repeat},
-    commands::{Session, endpoint, rpc},
+    commands::{Invocation, endpoint, rpc},
     failure::{Failure, code},
 };
 
 /// Copies the cluster's log to a backup location, one increment at a time.
 pub(super) struct Shipper<'s> {
-    session: &'s Session,
+    invocation: &'s Invocation,
     location: &'s Location,
     /// The member that responded last. It retains its log for the next request.
     client: Option<Client>,
@@ -29,8 +29,8 @@ pub(super) struct Shipper<'s> {
 }
 
 impl<'s> Shipper<'s> {
-    pub(super) fn new(session: &'s Session, location: &'s Location, end: Option<Increment>) -> Self {
-        Self { session, location, client: None, end, stored: end }
+    pub(super) fn new(invocation: &'s Invocation, location: &'s Location, end: Option<Increment>) -> Self {
+        Self { invocation, location, client: None, end, stored: end }
     }
 
     /// Stores all acknowledged writes, starting a new chain if this one cannot continue.
@@ -72,8 +72,12 @@ impl<'s> Shipper<'s> {
     ///
     /// Returns `None` if members responded but none can continue it. Fails if no member responded.
     async fn fetch_increment(&mut self) -> Result<Option<(Increment, LogResponse)>, Failure> {
-        let others =
-            self.session.config.targets.iter().map(|target| endpoint::member_client(self.session, target.clone()));
+        let others = self
+            .invocation
+            .config
+            .targets
+            .iter()
+            .map(|target| endpoint::member_client(self.invocation, target.clone()));
         let mut responded = false;
         let mut failure = None;
         for mut client in self.client.take().into_iter().chain(others) {

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use self::workload::{BenchClient, Fill, Kind, Shared};
 use super::{
-    Session,
+    Invocation,
     load::{self, Load, Pacer, Times},
     serializable,
     session::Stop,
@@ -28,13 +28,13 @@ const MAX_VALUE_BYTES: usize = 1 << 30;
 
 pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> {
     let kind = check(args)?;
-    let session = Session::new(globals)?;
-    if !matches!(session.printer.format, Format::Simple | Format::Json) {
-        return Err(session.printer.format.not_supported());
+    let invocation = Invocation::new(globals)?;
+    if !matches!(invocation.printer.format, Format::Simple | Format::Json) {
+        return Err(invocation.printer.format.not_supported());
     }
     let shared = Shared::new(args, serializable(&args.consistency)?);
     let mut stop = Stop::new()?;
-    let clients = load::connect_clients(&session, args.clients, args.connections).await?;
+    let clients = load::connect_clients(&invocation, args.clients, args.connections).await?;
     let mut cleaner = clients[0].clone();
     eprintln!("Test keys are written under {} and deleted at the end.", shared.prefix);
 
@@ -63,7 +63,7 @@ pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> 
     });
     let load = load?;
     let report = Report::new(args, &load);
-    emit(if session.printer.format == Format::Json { report.json() } else { report.text() }.as_bytes())?;
+    emit(if invocation.printer.format == Format::Json { report.json() } else { report.text() }.as_bytes())?;
     cleaned?;
     revoked?;
     let successful_requests = load.service_time.count();

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     cli::Globals,
     client::{Client, Endpoint, Fault, Repeat},
-    commands::{Session, endpoint, rpc},
+    commands::{Invocation, endpoint, rpc},
 };
 
 /// How long changes are followed.
@@ -37,26 +37,26 @@ const LARGEST_VALUES: usize = 3;
 /// A check can fail, for example because the user may not read all keys. It is then listed with the reason in
 /// `report.inspection.unseen`, which `doctor` prints under "Not checked".
 pub(in crate::commands) async fn inspect_deeply(
-    session: &Session,
+    invocation: &Invocation,
     globals: &Globals,
     metrics_endpoints: &[Endpoint],
     report: &mut ClusterReport,
 ) {
     if report.members.is_empty() {
         // No member responded.
-        report.inspection.probes = probe_endpoints(session, globals).await;
+        report.inspection.probes = probe_endpoints(invocation, globals).await;
         return;
     }
 
     let revision = report.revision();
-    let scraper = MetricsScraper::new(&session.config, metrics_endpoints, &report.members);
+    let scraper = MetricsScraper::new(&invocation.config, metrics_endpoints, &report.members);
     let (probes, metrics_pages, old, users, keys, changes) = tokio::join!(
-        probe_endpoints(session, globals),
+        probe_endpoints(invocation, globals),
         scraper.scrape(),
-        old_revision(session, revision),
-        list_users(session),
-        sample_value_sizes(session),
-        count_changes(session),
+        old_revision(invocation, revision),
+        list_users(invocation),
+        sample_value_sizes(invocation),
+        count_changes(invocation),
     );
 
     report.inspection.now = chrono::Utc::now().timestamp();
@@ -75,11 +75,11 @@ fn or_note_failure<T>(unseen: &mut Vec<String>, description: &str, result: Resul
 }
 
 /// Probes each of `--endpoints` separately, as given.
-async fn probe_endpoints(session: &Session, globals: &Globals) -> Vec<EndpointProbe> {
+async fn probe_endpoints(invocation: &Invocation, globals: &Globals) -> Vec<EndpointProbe> {
     let has_certificates = !globals.cacert.is_empty() || !globals.cert.is_empty();
     let mut tasks = Vec::new();
-    for target in session.config.targets.clone() {
-        let config = session.config.with_targets(vec![target.clone()]);
+    for target in invocation.config.targets.clone() {
+        let config = invocation.config.with_targets(vec![target.clone()]);
         tasks.push(tokio::task::spawn_local(async move {
             let mut client = Client::new(config.clone());
             let deadline = client.deadline();
@@ -103,26 +103,26 @@ async fn probe_endpoints(session: &Session, globals: &Globals) -> Vec<EndpointPr
 }
 
 /// Returns the revision that is `LONG_HISTORY` before `newest`, or `None` if it has been compacted.
-async fn old_revision(session: &Session, newest: i64) -> Result<Option<i64>, Fault> {
+async fn old_revision(invocation: &Invocation, newest: i64) -> Result<Option<i64>, Fault> {
     let revision = (newest - LONG_HISTORY).max(1);
     let request = pb::RangeRequest { key: "\0".into(), revision, serializable: true, ..Default::default() };
-    match rpc!(session.client(), Repeat::Yes, KvClient.range, request) {
+    match rpc!(invocation.client(), Repeat::Yes, KvClient.range, request) {
         Ok(_) => Ok(Some(revision)),
         Err(fault) if fault.text().contains("has been compacted") => Ok(None),
         Err(fault) => Err(fault),
     }
 }
 
-async fn list_users(session: &Session) -> Result<Users, Fault> {
-    let mut client = session.client();
+async fn list_users(invocation: &Invocation) -> Result<Users, Fault> {
+    let mut client = invocation.client();
     let status = rpc!(client, Repeat::Yes, AuthClient.auth_status, pb::AuthStatusRequest {})?;
     let list = rpc!(client, Repeat::Yes, AuthClient.user_list, pb::AuthUserListRequest {})?;
     Ok(Users { enabled: status.enabled, names: list.users })
 }
 
 /// Samples keys from the start, sizing each page by the average entry size so far.
-async fn sample_value_sizes(session: &Session) -> Result<Keys, Fault> {
-    let mut client = session.client();
+async fn sample_value_sizes(invocation: &Invocation) -> Result<Keys, Fault> {
+    let mut client = invocation.client();
     let mut keys = Keys::default();
     let mut bytes = 0;
     let mut from = Bytes::from_static(b"\0");
@@ -156,8 +156,8 @@ async fn sample_value_sizes(session: &Session) -> Result<Keys, Fault> {
     Ok(keys)
 }
 
-async fn count_changes(session: &Session) -> Result<Tally, Fault> {
-    let mut client = session.client();
+async fn count_changes(invocation: &Invocation) -> Result<Tally, Fault> {
+    let mut client = invocation.client();
     let deadline = client.deadline();
     let mut stream = ChangeStream::open(&mut client, ALL_KEYS, deadline).await?;
     let mut tally = Tally::default();

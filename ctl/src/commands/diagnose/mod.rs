@@ -5,13 +5,15 @@
 //!
 //! *Invariants*
 //!
-//! - Requests run concurrently and are not repeated, so a hung member costs one `--command-timeout`.
+//! - Requests run concurrently and are not repeated, so a hung member costs one `--command-timeout`, and then the two
+//!   seconds for which another member waits for it (`hidden`).
 //! - Collection is read-only, and bounded in keys, bytes and watch time (`collect`).
 //! - Each finding has evidence, a consequence and a remedy (`tests`).
 
 mod caller_rules;
 mod collect;
 mod deep;
+mod hidden;
 mod pages;
 mod traffic;
 
@@ -19,7 +21,7 @@ pub(super) use collect::{ClusterPoller, collect};
 pub(super) use conclave_diagnosis::{
     ClusterReport, EndpointProbe, Finding, MemberReport, Page, ProbeError, Severity, Tally, name,
 };
-use conclave_diagnosis::{DeepInspection, Keys, LONG_HISTORY, Users, Validity};
+use conclave_diagnosis::{DeepInspection, Keys, LONG_HISTORY, Reach, Users, Validity};
 pub(super) use deep::inspect_deeply;
 pub(super) use pages::{MetricsScraper, attach_pages, metrics_endpoints};
 pub(super) use traffic::{ALL_KEYS, ChangeStream};

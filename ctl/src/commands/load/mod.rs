@@ -24,7 +24,7 @@ use bytes::Bytes;
 use conclave_state::state;
 use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient};
 
-use super::{Session, rpc, session::Stop};
+use super::{Invocation, rpc, session::Stop};
 use crate::{
     client::{Client, Deadline, Fault, Repeat},
     failure::Failure,
@@ -155,16 +155,16 @@ async fn run_worker<W: Worker>(mut worker: W, pacer: Rc<RefCell<Pacer>>, load: R
 /// # Errors
 /// If one of the connections cannot be made.
 pub(super) async fn connect_clients(
-    session: &Session,
+    invocation: &Invocation,
     clients: usize,
     connections: usize,
 ) -> Result<Vec<Client>, Failure> {
     let mut created: Vec<Client> = Vec::new();
     for number in 0..connections.min(clients) {
-        let mut targets = session.config.targets.clone();
+        let mut targets = invocation.config.targets.clone();
         let first = number % targets.len();
         targets.rotate_left(first);
-        let mut client = Client::new(session.config.with_targets(targets));
+        let mut client = Client::new(invocation.config.with_targets(targets));
         let deadline = client.deadline();
         client.connected(deadline).await?;
         created.push(client);

@@ -21,7 +21,10 @@ use super::{
     destination::{Changes, Destination, Put},
     error::MirrorError,
 };
-use crate::print::{Progress, emit};
+use crate::{
+    client::Config,
+    print::{Progress, emit},
+};
 
 /// Progress report interval, as in etcdctl.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
@@ -35,6 +38,7 @@ const MIN_PROGRESS: i64 = 100;
 
 pub(super) struct Mirror {
     pub(super) source: Client,
+    pub(super) source_config: Config,
     pub(super) destination: Destination,
     pub(super) prefix: Bytes,
     /// The prefix at the destination.
@@ -135,7 +139,7 @@ impl Mirror {
     /// Whether to repeat the step that failed with `error`. Only `make-mirror` does. For `mirror`, the error goes to
     /// the caller, which checks that the source has not been restored or replaced, and compares all keys again.
     fn retries_in_place(&self, error: &Error) -> bool {
-        error.is_transient() && !self.destination.has_checkpoint()
+        self.source_config.can_retry(error) && !self.destination.has_checkpoint()
     }
 
     fn destination_key(&self, key: &[u8]) -> Bytes {

@@ -32,7 +32,7 @@ use conclave_wire::{
     etcdserverpb::{RangeRequest, ResponseHeader},
 };
 
-use super::{Session, bytes, rpc, session::Stop};
+use super::{Invocation, bytes, rpc, session::Stop};
 use crate::{
     cli::{self, Globals},
     client::{Client, Config, Fault, Repeat},
@@ -57,7 +57,7 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<Mi
     let [destination] = &ends.args[..] else {
         return Err(Failure::bad_args(format!("{command} takes one destination argument")));
     };
-    let source_config = Session::new(globals)?.config;
+    let source_config = Invocation::new(globals)?.config;
     let source = source_config.options().connect().await.map_err(Fault::from)?;
     let destination_config = Config::new(&Globals {
         endpoints: destination.split(',').map(str::to_owned).collect(),
@@ -82,8 +82,8 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<Mi
         (false, given) => given,
     };
 
-    warn_of_znodes(&mut Client::new(source_config)).await;
-    Ok(Mirror { source, destination, prefix, dest_prefix })
+    warn_of_znodes(&mut Client::new(source_config.clone())).await;
+    Ok(Mirror { source, source_config, destination, prefix, dest_prefix })
 }
 
 /// Warns if the source holds ZooKeeper data, which is not mirrored. Errors are ignored: the request fails if the source
@@ -236,9 +236,10 @@ async fn mirror_until_error(mirror: &mut Mirror) -> Result<Infallible, Failure> 
                 is_compacted = true;
                 backoff.wait().await;
             }
-            MirrorError::Source(error) | MirrorError::Destination(error) if error.is_transient() => {
-                back_off(&mut backoff, &error).await;
+            MirrorError::Source(error) if mirror.source_config.can_retry(&error) => {
+                back_off(&mut backoff, &error).await
             }
+            MirrorError::Destination(error) if error.is_transient() => back_off(&mut backoff, &error).await,
             _ => return Err(error.into()),
         }
     }

@@ -24,7 +24,7 @@ use conclave_client::{
 };
 use serde_json::{Value, json};
 
-use super::{Session, bytes};
+use super::{Invocation, bytes};
 use crate::{
     cli::{Globals, recipes::Recipe},
     client::Fault,
@@ -42,16 +42,16 @@ impl From<Error> for Failure {
 }
 
 struct RecipeContext {
-    session: Session,
+    invocation: Invocation,
     client: Client,
 }
 
 pub(super) async fn run(globals: &Globals, command: Recipe) -> Result<(), Failure> {
-    let session = Session::new(globals)?;
-    if !matches!(session.printer.format, Format::Simple | Format::Json) {
-        return Err(session.printer.format.not_supported());
+    let invocation = Invocation::new(globals)?;
+    if !matches!(invocation.printer.format, Format::Simple | Format::Json) {
+        return Err(invocation.printer.format.not_supported());
     }
-    let context = RecipeContext { client: session.config.options().connect().await?, session };
+    let context = RecipeContext { client: invocation.config.options().connect().await?, invocation };
     let client = &context.client;
     match command {
         Recipe::Queue(command) => queue::run(&context, command).await,
@@ -141,7 +141,7 @@ impl RecipeContext {
             }
             _ => Some(format!("{name}={value}")),
         };
-        let line = match self.session.printer.format {
+        let line = match self.invocation.printer.format {
             Format::Json => fields.iter().cloned().collect::<Value>().to_string(),
             _ => fields.iter().filter_map(plain).collect::<Vec<_>>().join(" "),
         };

@@ -1,7 +1,7 @@
 //! `queue work` and `cron`, which run a program repeatedly and rejoin after an outage.
 //!
-//! Both work under a *session*: a lease that a `Holder` owns and renews. (`context.session` is unrelated, and holds the
-//! connection settings.) In each round they wait for a job or a scheduled time, and pass the program to `supervise`.
+//! Both work under a *session*: a lease that a `Holder` owns and renews. In each round they wait for a job or a
+//! scheduled time, and pass the program to `supervise`.
 //! `supervise` stops the program if the job's claim, the schedule's leadership or the session is about to be lost.
 //! `run_in_session` then opens a new session and continues.
 
@@ -24,6 +24,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use super::RecipeContext;
 use crate::{
     cli::recipes::Program,
+    client::Config,
     commands::{
         program::{check_executable, check_status, supervise},
         session::{Holder, Holding, Stop},
@@ -35,12 +36,12 @@ use crate::{
 /// A claim is extended this many times per visibility timeout, so that it survives a failed extension.
 const EXTENSIONS_PER_TIMEOUT: u32 = 4;
 
-/// Whether the same request can succeed later: the cluster is unreachable or busy, or a quota is used up.
-fn can_retry(error: &Error) -> bool {
-    error.is_transient() || is_quota_error(&error.to_string())
+/// Whether the same request can succeed later: after an outage, with a new password, or once a quota allows it.
+fn can_retry(config: &Config, error: &Error) -> bool {
+    config.can_retry(error) || is_quota_error(&error.to_string())
 }
 
-/// Reports an error that will be retried. Pauses after a quota error, which a member returns without any delay.
+/// Reports an error that will be retried. Pauses after a refusal, which a member returns without any delay.
 async fn prepare_retry(error: &Error, backoff: &mut Backoff) {
     warn(format_args!("{error}; retrying"));
     if !error.is_transient() {
@@ -48,8 +49,9 @@ async fn prepare_retry(error: &Error, backoff: &mut Backoff) {
     }
 }
 
-/// Retries `wait` through outages and quota errors. Returns `None` if a signal arrives.
+/// Retries `wait` while it can succeed later. Returns `None` if a signal arrives.
 pub(super) async fn retry_until_stopped<T>(
+    config: &Config,
     stop: &mut Stop,
     mut wait: impl AsyncFnMut() -> Result<T, Error>,
 ) -> Result<Option<T>, Error> {
@@ -59,7 +61,7 @@ pub(super) async fn retry_until_stopped<T>(
             biased;
             () = stop.requested() => return Ok(None),
             result = wait() => match result {
-                Err(error) if can_retry(&error) => error,
+                Err(error) if can_retry(config, &error) => error,
                 result => return result.map(Some),
             },
         };
@@ -83,11 +85,11 @@ pub(super) async fn run_in_session(
 ) -> Result<(), Failure> {
     // `supervise` takes signals from the holder's own `Stop`, and forwards them to the program. `stop`
     // still has the signal afterwards, so `work` ends instead of starting another run.
-    let mut holder = Holder::with_stop(&context.session, ttl, stop.subscribe()?).await?;
+    let mut holder = Holder::with_stop(&context.invocation, ttl, stop.subscribe()?).await?;
     let mut remaining = count.unwrap_or(u64::MAX);
     let attempt = async |holder: &mut Holder| match work(holder, &mut stop, &mut remaining).await {
         // No run is left, so a new session would have nothing to do.
-        Err(failure) if remaining == 0 => Err(failure.retryable(false)),
+        Err(failure) if remaining == 0 => Err(failure.permanent()),
         Err(failure) if is_quota_error(failure.text()) => Err(failure.retryable(true)),
         outcome => outcome,
     };
@@ -110,7 +112,7 @@ pub(super) async fn work(
     run_in_session(context, program.ttl, program.count, stop, async |holder, stop, remaining| {
         let mut worker = queue.worker(holder.session());
         while *remaining > 0 {
-            let claims = retry_until_stopped(stop, async || worker.claim(1).await).await?;
+            let claims = retry_until_stopped(&context.invocation.config, stop, async || worker.claim(1).await).await?;
             let Some(claim) = claims.and_then(|mut claims| claims.pop()) else { break };
             *remaining -= 1;
 
@@ -141,7 +143,7 @@ pub(super) async fn work(
                 ended => ended?,
             };
             match check_status(status) {
-                Ok(()) => complete(queue, &claim).await?,
+                Ok(()) => complete(&context.invocation.config, queue, &claim).await?,
                 Err(failure) => {
                     warn(format_args!("attempt {} of job {} failed: {}", claim.attempt(), claim.id(), failure.text()));
                     claim.fail(failure.text(), retry_in).await?;
@@ -154,11 +156,13 @@ pub(super) async fn work(
 }
 
 /// Marks the job as done. Retries while the claim lasts, because the job would otherwise run again.
-async fn complete(queue: &Queue, claim: &Claim) -> Result<(), Error> {
+async fn complete(config: &Config, queue: &Queue, claim: &Claim) -> Result<(), Error> {
     let mut backoff = Backoff::default();
     loop {
         match queue.done(slice::from_ref(claim)).await {
-            Err(error) if can_retry(&error) && claim.is_protected() => prepare_retry(&error, &mut backoff).await,
+            Err(error) if can_retry(config, &error) && claim.is_protected() => {
+                prepare_retry(&error, &mut backoff).await
+            }
             outcome => return outcome,
         }
     }
@@ -186,7 +190,11 @@ pub(super) async fn cron(
     run_in_session(context, program.ttl, program.count, stop, async |holder, stop, remaining| {
         let mut scheduler = Scheduler::join(&context.client, holder.session(), name, schedule.clone()).await?;
         while *remaining > 0 {
-            let Some(run) = retry_until_stopped(stop, async || scheduler.next().await).await? else { break };
+            let Some(run) =
+                retry_until_stopped(&context.invocation.config, stop, async || scheduler.next().await).await?
+            else {
+                break;
+            };
             *remaining -= 1;
             // The previous run was never marked as done.
             if let Some(time_s) = run.interrupted {

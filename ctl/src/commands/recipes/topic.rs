@@ -70,7 +70,11 @@ async fn consume(context: &RecipeContext, topic: &Topic, group: &str, count: Opt
             topic.consumer(holder.session(), group, &format!("conclavectl-{}", std::process::id())).await?;
         while *remaining > 0 {
             let max = usize::try_from(*remaining).unwrap_or(MAX_BATCH).min(MAX_BATCH);
-            let Some(batch) = retry_until_stopped(stop, async || consumer.poll(max).await).await? else { break };
+            let Some(batch) =
+                retry_until_stopped(&context.invocation.config, stop, async || consumer.poll(max).await).await?
+            else {
+                break;
+            };
             for (offset, Record { key, value }) in (batch.offset..).zip(&batch.records) {
                 show!(
                     context,

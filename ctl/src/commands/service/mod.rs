@@ -15,29 +15,29 @@ use std::{collections::BTreeMap, time::Duration};
 use conclave_client::{Client, DiscoveredInstance, Discovery, Error, Record, Registration};
 use serde_json::json;
 
-use super::{Session, session::Stop};
+use super::{Invocation, session::Stop};
 use crate::{
     cli::{Globals, Service, ServiceInstance},
-    client::Fault,
+    client::{Config, Fault},
     failure::{Failure, code},
-    print::{Format, emit, escaped, escaped_json, warn},
+    print::{Format, emit, escaped, escaped_json, library_log, warn},
 };
 
 const DEFAULT_WITHDRAW_AFTER: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failure> {
-    let session = Session::new(globals)?;
-    let is_json = match session.printer.format {
+    let invocation = Invocation::new(globals)?;
+    let is_json = match invocation.printer.format {
         Format::Simple => false,
         Format::Json => true,
         format => return Err(format.not_supported()),
     };
     let has_program = matches!(&command, Service::Register(instance) if !instance.program.words.is_empty());
     let mut stop = Stop::for_command(has_program)?;
-    let client = session.config.options().connect().await.map_err(Fault::from)?;
+    let client = invocation.config.options().connect().await.map_err(Fault::from)?;
 
     match command {
-        Service::Register(instance) => register(&client, *instance, stop, is_json).await?,
+        Service::Register(instance) => register(&invocation.config, &client, *instance, stop, is_json).await?,
         Service::Deregister(instance) => {
             let outcome = managed::deregister(&client, &instance).await;
             managed::explain_if_plain(&client, &instance, outcome).await?;
@@ -68,6 +68,7 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
         }
         Service::Watch { service } => {
             let service = Discovery::begin(&client, &service).await.map_err(Fault::from)?;
+            library_log::show()?;
             watch(&service, &mut stop, is_json).await?;
         }
     }
@@ -95,7 +96,13 @@ async fn watch(service: &Discovery, stop: &mut Stop, is_json: bool) -> Result<()
     }
 }
 
-async fn register(client: &Client, args: ServiceInstance, mut stop: Stop, is_json: bool) -> Result<(), Failure> {
+async fn register(
+    config: &Config,
+    client: &Client,
+    args: ServiceInstance,
+    mut stop: Stop,
+    is_json: bool,
+) -> Result<(), Failure> {
     // A record has no field for tags, so the server reads them from this label.
     let tags = (!args.tags.is_empty()).then(|| ("tags".to_owned(), args.tags.join(",")));
     let labels = args.labels.iter().cloned().chain(tags).collect();
@@ -124,7 +131,7 @@ async fn register(client: &Client, args: ServiceInstance, mut stop: Stop, is_jso
     }
     warning.iter().for_each(warn);
     if has_program {
-        return serving::run(client, &args, &instance.record, stop).await;
+        return serving::run(config, client, &args, &instance.record, stop).await;
     }
     if let Some(check) = &args.check {
         managed::check_target(client, &args).await?;
@@ -144,6 +151,7 @@ async fn register(client: &Client, args: ServiceInstance, mut stop: Stop, is_jso
     let registration =
         Registration::begin(client, &args.service, instance.record.clone()).await.map_err(Fault::from)?;
     show("+", &instance, is_json)?;
+    library_log::show()?;
     stop.requested().await;
     registration.leave().await;
     Ok(())

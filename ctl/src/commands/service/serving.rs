@@ -15,9 +15,10 @@ use tokio::{
 
 use crate::{
     cli::ServiceInstance,
+    client::Config,
     commands::program,
     failure::Failure,
-    print::{escaped, notice, notices, warn},
+    print::{escaped, library_log, notice, notices, warn},
     supervisor::{Event, Running, Stop},
 };
 
@@ -29,6 +30,7 @@ const NOTICE_DELAY: Duration = Duration::from_secs(3);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(
+    config: &Config,
     client: &Client,
     args: &ServiceInstance,
     record: &Record,
@@ -43,10 +45,11 @@ pub(super) async fn run(
 
     let mut registration = None;
     let mut refusal = None;
+    let published = async { publish(config, client, args, record).await.map(|begun| registration = Some(begun)) };
     let event = tokio::select! {
         event = serve(&mut running, &mut signals) => event,
         // After a success, the pattern does not match, so only `serve` continues.
-        Err(failure) = async { publish(client, args, record).await.map(|begun| registration = Some(begun)) } => {
+        Err(failure) = published => {
             refusal = Some(failure);
             Some(Event::StopSignal(Signal::TERM))
         }
@@ -92,8 +95,13 @@ async fn finish(running: &mut Running, signals: &mut Stop, mut event: Option<Eve
     }
 }
 
-/// Registers the instance once it listens. Retries through outages and quota errors.
-async fn publish(client: &Client, args: &ServiceInstance, record: &Record) -> Result<Registration, Failure> {
+/// Registers the instance once it listens. Retries through outages, password changes and quota errors.
+async fn publish(
+    config: &Config,
+    client: &Client,
+    args: &ServiceInstance,
+    record: &Record,
+) -> Result<Registration, Failure> {
     if !args.program.no_wait {
         wait_until_listening(&record.address).await;
     }
@@ -104,9 +112,10 @@ async fn publish(client: &Client, args: &ServiceInstance, record: &Record) -> Re
             Ok(registration) => {
                 // Standard output belongs to the program.
                 notice(escaped(&format!("Registered {} as an instance of {}", record.address, args.service)));
+                library_log::show()?;
                 return Ok(registration);
             }
-            Err(error) if error.can_rejoin() || is_quota_error(&error.to_string()) => {
+            Err(error) if error.can_rejoin() || config.can_retry(&error) || is_quota_error(&error.to_string()) => {
                 warn(format_args!("cannot register the instance: {error}; retrying"));
                 backoff.wait().await;
             }

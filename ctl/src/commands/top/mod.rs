@@ -23,7 +23,7 @@ use self::{
     view::{Sample, View},
 };
 use super::{
-    Session,
+    Invocation,
     diagnose::{ALL_KEYS, ChangeStream, ClusterPoller, MetricsScraper, Tally, attach_pages, metrics_endpoints},
     rpc,
     session::Stop,
@@ -42,8 +42,8 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 const DEFAULT_SORT_COLUMN: usize = 0;
 
 pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
-    let session = Session::new(globals)?;
-    let json = match session.printer.format {
+    let invocation = Invocation::new(globals)?;
+    let json = match invocation.printer.format {
         Format::Simple => false,
         Format::Json => true,
         other => return Err(other.not_supported()),
@@ -54,7 +54,7 @@ pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
 
     let metrics_urls = metrics_endpoints(&args.metrics.metrics_urls)?;
     let mut stop = Stop::new()?;
-    let mut config = session.config.clone();
+    let mut config = invocation.config.clone();
     config.command_timeout = config.command_timeout.min(TIMEOUT);
     let mut changes = ChangeCounter::new(&config, args.keys);
     let mut samples = spawn_poller(

@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 use super::json_line;
 use crate::{
     client::{Client, Repeat},
-    commands::{Session, rpc},
+    commands::{Invocation, rpc},
     failure::{Failure, code},
     print::{Format, display, emit, escaped},
 };
 
 /// Prints each page as it arrives, so the listing is not a snapshot.
-pub(super) async fn list(session: &Session, top: String, recursive: bool) -> Result<(), Failure> {
-    let mut client = session.client();
+pub(super) async fn list(invocation: &Invocation, top: String, recursive: bool) -> Result<(), Failure> {
+    let mut client = invocation.client();
     let mut requests = vec![ZnodesRequest { path: top.clone(), ..Default::default() }];
     while let Some(request) = requests.pop() {
         let page = fetch(&mut client, request.clone()).await?;
@@ -25,7 +25,7 @@ pub(super) async fn list(session: &Session, top: String, recursive: bool) -> Res
         }
 
         let path = |child: &Znode| child_path(&request.path, &child.name);
-        let line = |child: &Znode| match session.printer.format {
+        let line = |child: &Znode| match invocation.printer.format {
             Format::Json => json_line(&stat_json(&path(child), child)),
             _ if recursive => escaped(&path(child)) + "\n",
             _ => escaped(&child.name) + "\n",
@@ -44,20 +44,20 @@ pub(super) async fn list(session: &Session, top: String, recursive: bool) -> Res
     Ok(())
 }
 
-pub(super) async fn get(session: &Session, path: &str) -> Result<(), Failure> {
-    let (node, ZnodesResponse { data, .. }) = fetch_node(session, path).await?;
-    if session.printer.format == Format::Json {
+pub(super) async fn get(invocation: &Invocation, path: &str) -> Result<(), Failure> {
+    let (node, ZnodesResponse { data, .. }) = fetch_node(invocation, path).await?;
+    if invocation.printer.format == Format::Json {
         let mut object = stat_json(path, &node);
         object["data"] = STANDARD.encode(data).into();
         return emit(json_line(&object).as_bytes());
     }
-    let data = if session.printer.hex { display(&data, true).into() } else { data };
+    let data = if invocation.printer.hex { display(&data, true).into() } else { data };
     emit(&[&data[..], b"\n"].concat())
 }
 
-pub(super) async fn stat(session: &Session, path: &str) -> Result<(), Failure> {
-    let (node, ZnodesResponse { acl, .. }) = fetch_node(session, path).await?;
-    if session.printer.format == Format::Json {
+pub(super) async fn stat(invocation: &Invocation, path: &str) -> Result<(), Failure> {
+    let (node, ZnodesResponse { acl, .. }) = fetch_node(invocation, path).await?;
+    if invocation.printer.format == Format::Json {
         let mut object = stat_json(path, &node);
         object["acl"] = acl
             .iter()
@@ -91,10 +91,10 @@ async fn fetch(mut client: &mut Client, request: ZnodesRequest) -> Result<Znodes
     Ok(rpc!(client, Repeat::Yes, AdminClient.znodes, request)?)
 }
 
-async fn fetch_node(session: &Session, path: &str) -> Result<(Znode, ZnodesResponse), Failure> {
+async fn fetch_node(invocation: &Invocation, path: &str) -> Result<(Znode, ZnodesResponse), Failure> {
     // The response also lists children. They are not needed here, so ask for the smallest page.
     let request = ZnodesRequest { path: path.to_owned(), after: String::new(), limit: 1 };
-    let mut page = fetch(&mut session.client(), request).await?;
+    let mut page = fetch(&mut invocation.client(), request).await?;
     Ok((page.node.take().ok_or_else(|| not_found(path))?, page))
 }
 

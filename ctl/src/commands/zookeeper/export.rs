@@ -19,7 +19,7 @@ use serde_json::json;
 use super::json_line;
 use crate::{
     client::{Deadline, Repeat, status_text},
-    commands::{Session, rpc, snapshot::AtomicFile},
+    commands::{Invocation, rpc, snapshot::AtomicFile},
     failure::{Failure, code},
     print::{Format, emit, warn},
     zookeeper::{files::VERSION_DIR, snapshot},
@@ -30,13 +30,13 @@ const COUNTER_BITS: u32 = 32;
 /// ZooKeeper cannot load a larger znode by default.
 const DEFAULT_MAX_BUFFER: usize = 0xf_ffff;
 
-pub(super) async fn run(session: &Session, data_dir: &Path) -> Result<(), Failure> {
+pub(super) async fn run(invocation: &Invocation, data_dir: &Path) -> Result<(), Failure> {
     let dir = data_dir.join(VERSION_DIR);
     if fs::read_dir(&dir).is_ok_and(|mut files| files.next().is_some()) {
         return Err(failed(format_args!("{} is not empty", dir.display()))
             .hint("ZooKeeper would mix those files with the export. Name a new directory."));
     }
-    let (summary, records) = download(session).await?;
+    let (summary, records) = download(invocation).await?;
 
     // Give the snapshot the first zxid of the next epoch, which has its whole counter left.
     let zxid = ((summary.zxid >> COUNTER_BITS) + 1) << COUNTER_BITS;
@@ -51,7 +51,7 @@ pub(super) async fn run(session: &Session, data_dir: &Path) -> Result<(), Failur
     let znodes = records.len();
     let ephemerals = summary.ephemerals;
     let file = path.display().to_string();
-    let report = if session.printer.format == Format::Json {
+    let report = if invocation.printer.format == Format::Json {
         json_line(
             &json!({ "file": file, "znodes": znodes, "ephemerals_skipped": ephemerals, "source_zxid": summary.zxid }),
         )
@@ -65,8 +65,8 @@ fn failed(reason: impl Display) -> Failure {
     Failure::new(code::ERROR, format!("cannot export the tree: {reason}"))
 }
 
-async fn download(session: &Session) -> Result<(Summary, Vec<Record>), Failure> {
-    let mut client = session.client();
+async fn download(invocation: &Invocation) -> Result<(Summary, Vec<Record>), Failure> {
+    let mut client = invocation.client();
     // This read is linearizable, so its zxid covers every acknowledged write. The snapshot comes from one member's
     // local state, and is rejected below if its zxid is lower.
     let root = ZnodesRequest { limit: 1, ..ZnodesRequest::default() };

@@ -26,7 +26,7 @@ use super::json_line;
 use crate::{
     cli::zookeeper::ZookeeperImport,
     client::{Client, Repeat, prompt_password},
-    commands::{Session, rpc},
+    commands::{Invocation, rpc},
     failure::{Failure, code},
     print::{Format, Progress, emit, humanize, warn},
     zookeeper::{SourceTree, files, live},
@@ -40,7 +40,7 @@ const NODE_OVERHEAD_BYTES: usize = 128;
 /// therefore allowed one retry for each multiple of this many znodes.
 const ZNODES_PER_RETRY: u64 = 20_000;
 
-pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(), Failure> {
+pub(super) async fn run(invocation: &Invocation, args: &ZookeeperImport) -> Result<(), Failure> {
     if args.chroot.is_some() && (args.replace || args.abort) {
         return Err(Failure::bad_args("--chroot cannot be combined with --replace or --abort"));
     }
@@ -57,11 +57,11 @@ pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(),
     };
     tree.warnings.iter().for_each(warn);
     warn_about_acls(&tree);
-    let report = report(&tree, args, session.printer.format);
+    let report = report(&tree, args, invocation.printer.format);
 
     if !args.dry_run {
         // The cluster rejects ID 0, which stands for no import.
-        let mut upload = Upload { client: session.client(), id: rand::random_range(1..=u64::MAX) };
+        let mut upload = Upload { client: invocation.client(), id: rand::random_range(1..=u64::MAX) };
         let has_protected_nodes = tree.nodes.values().any(is_protected);
         if args.abort {
             upload.abort().await?;

@@ -7,7 +7,7 @@ mod import;
 
 use serde_json::Value;
 
-use super::Session;
+use super::Invocation;
 use crate::{
     cli::{Globals, zookeeper::Zookeeper},
     failure::Failure,
@@ -15,17 +15,17 @@ use crate::{
 };
 
 pub(super) async fn run(globals: &Globals, command: Zookeeper) -> Result<(), Failure> {
-    let session = Session::new(globals)?;
-    if !matches!(session.printer.format, Format::Simple | Format::Json) {
-        return Err(session.printer.format.not_supported());
+    let invocation = Invocation::new(globals)?;
+    if !matches!(invocation.printer.format, Format::Simple | Format::Json) {
+        return Err(invocation.printer.format.not_supported());
     }
     match command {
-        Zookeeper::Ls { path, recursive } => browse::list(&session, path, recursive).await,
-        Zookeeper::Get { path } => browse::get(&session, &path).await,
-        Zookeeper::Stat { path } => browse::stat(&session, &path).await,
-        Zookeeper::Import(args) => import::run(&session, &args).await,
-        Zookeeper::Export { dir } => export::run(&session, &dir).await,
-        Zookeeper::Config { file } => config::run(&file, session.printer.format),
+        Zookeeper::Ls { path, recursive } => browse::list(&invocation, path, recursive).await,
+        Zookeeper::Get { path } => browse::get(&invocation, &path).await,
+        Zookeeper::Stat { path } => browse::stat(&invocation, &path).await,
+        Zookeeper::Import(args) => import::run(&invocation, &args).await,
+        Zookeeper::Export { dir } => export::run(&invocation, &dir).await,
+        Zookeeper::Config { file } => config::run(&file, invocation.printer.format),
     }
 }
 

@@ -121,12 +121,6 @@ async fn status_explains_errors_of_an_unhealthy_cluster() -> Result<()> {
     ] {
         explain(command, error, "1 of 3 voters respond").await?;
     }
-
-    // This leader advertises a port on which nothing listens.
-    let flags = vec![format!("--advertise-client-urls=http://{}", free_ports()?.0)];
-    let misconfigured = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
-    shell.connect_to(&misconfigured.url());
-    explain("cluster progress", "no member reports being the leader", "does not respond").await?;
     shell.finish("status_explains_errors_of_an_unhealthy_cluster")
 }
 

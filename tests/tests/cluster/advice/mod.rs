@@ -4,5 +4,6 @@ mod backups;
 mod data;
 mod inventory;
 mod members;
+mod outside;
 mod shell;
 mod usage;
