@@ -55,7 +55,11 @@ fn compare(
 /// A new field breaks struct literals, and a new variant breaks matches. Add a new message instead.
 #[test]
 fn published_rust_types_are_unchanged() -> Result<()> {
-    for fixture in [Release::Second.fixture("descriptors.bin"), Release::Third.fixture("published.bin")] {
+    for fixture in [
+        Release::Second.fixture("descriptors.bin"),
+        Release::Third.fixture("published.bin"),
+        Release::Fourth.fixture("published.bin"),
+    ] {
         compare(&fixture, conclave_proto::DESCRIPTORS, BTreeSet::eq)?;
         let of_server = compare(&fixture, conclave_wire::DESCRIPTORS, BTreeSet::eq);
         ensure!(of_server.is_err(), "the server's own messages have new fields");
@@ -65,7 +69,7 @@ fn published_rust_types_are_unchanged() -> Result<()> {
 
 #[test]
 fn the_server_keeps_every_released_field() -> Result<()> {
-    for release in [Release::Second, Release::Third] {
+    for release in [Release::Second, Release::Third, Release::Fourth] {
         compare(&release.fixture("descriptors.bin"), conclave_wire::DESCRIPTORS, BTreeSet::is_subset)?;
     }
     Ok(())

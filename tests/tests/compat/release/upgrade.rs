@@ -90,6 +90,15 @@ impl Upgrade {
         Ok(())
     }
 
+    /// Restarts each member as a version of the same feature level, which leaves nothing to finalize.
+    async fn restart_all_at_level(&mut self, program: Option<PathBuf>, level: u32) -> Result<()> {
+        for member in 0..3 {
+            self.restart(member, program.clone()).await?;
+        }
+        self.expect_metric("conclave_feature_level", level).await?;
+        self.expect_metric("conclave_upgrade_finalization_pending", 0).await
+    }
+
     async fn expect_metric(&self, name: &str, expected: u32) -> Result<()> {
         eventually(name, async || {
             for member in &self.cluster.members {
@@ -166,14 +175,20 @@ async fn all_members_roll_back_until_the_upgrade_is_finalized() -> Result<()> {
 #[tokio::test]
 #[ignore = "long: builds the released commit once"]
 async fn a_release_of_the_same_level_upgrades_and_rolls_back_without_finalizing() -> Result<()> {
-    let mut upgrade = Upgrade::from(Release::Third).await?;
-    for program in [None, Some(upgrade.released.clone()), None] {
-        for member in 0..3 {
-            upgrade.restart(member, program.clone()).await?;
+    for release in [Release::Third, Release::Fourth] {
+        let mut upgrade = Upgrade::from(release).await?;
+        for program in [None, Some(upgrade.released.clone()), None] {
+            upgrade.restart_all_at_level(program, release.level()).await?;
         }
-        upgrade.expect_metric("conclave_feature_level", Release::Third.level()).await?;
-        upgrade.expect_metric("conclave_upgrade_finalization_pending", 0).await?;
+        upgrade.check_writes().await?;
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_upgrade_from_the_latest_release_loses_no_write() -> Result<()> {
+    let mut upgrade = Upgrade::from(Release::Fourth).await?;
+    upgrade.restart_all_at_level(None, Release::Fourth.level()).await?;
     upgrade.check_writes().await
 }
 
