@@ -10,30 +10,14 @@ use std::{
 };
 
 use conclave_net::lookup;
-use conclave_registry::{Catalog, Check, CheckKind, Host, Instance};
+use conclave_registry::{Catalog, Host};
 use http::{HeaderMap, StatusCode};
 use percent_encoding::percent_decode;
 use tokio::{sync::OnceCell, time::timeout};
 
-use crate::{Options, reply::Error};
+use crate::{Options, for_agents::NODE_HEADER, reply::Error};
 
-const NODE_HEADER: &str = "x-conclave-node";
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The check with which `conclavectl consul agent` or `register` shows that a node is alive.
-pub(crate) fn liveness(node: &Instance) -> Option<&Check> {
-    node.checks.iter().find(|check| &*check.id == "serfHealth" && matches!(check.kind, CheckKind::Ttl { .. }))
-}
-
-/// Like [`liveness`], but also finds the check that `conclavectl consul register` leaves behind when it is stopped.
-fn presence(node: &Instance) -> Option<&Check> {
-    liveness(node).or_else(|| node.checks.iter().find(|check| check.name.starts_with("Registration from ")))
-}
-
-/// `conclavectl consul register` gives its check another name.
-pub(crate) fn has_agent(node: &Instance) -> bool {
-    liveness(node).is_some_and(|check| &*check.name == "Serf Health Status")
-}
 
 /// What a request shows about its machine.
 pub(crate) struct Source<'a> {
@@ -126,7 +110,7 @@ impl Caller {
 
     /// Returns the name of the node that `consul register` or an import has put at the caller's address.
     fn node_at_address(&self, catalog: &Catalog) -> Option<String> {
-        let has_presence = || catalog.node_record(&self.address).is_some_and(|node| presence(&node).is_some());
+        let has_presence = || catalog.node_record(&self.address).is_some_and(|node| node.presence().is_some());
         if catalog.has_node_exact_case(&self.address) && !has_presence() {
             // The caller already has registrations under its address, and would lose them under another name.
             return None;
@@ -139,10 +123,10 @@ impl Caller {
 
         // Addresses are reused. A running machine comes before a dead one, and then the later before the earlier.
         let ranked =
-            nodes.iter().filter_map(|node| Some(((presence(node)?.status.is_healthy(), node.create_revision), node)));
+            nodes.iter().filter_map(|node| Some(((node.presence()?.status.is_healthy(), node.create_revision), node)));
         if let Some((_, node)) = ranked.max_by_key(|(rank, _)| *rank) {
             // An agent removes from its node what it has not registered itself.
-            return (!has_agent(node)).then(|| node.node.to_string());
+            return (!node.has_agent()).then(|| node.node.to_string());
         }
 
         // Only a machine's node has an ID, unlike that of an external service. Of several, none is chosen.

@@ -131,7 +131,7 @@ impl Writer<'_> {
             return Err(node_denied("write", &request.node));
         }
 
-        let on_node = in_removal_order(catalog, &request.node);
+        let on_node = catalog.in_removal_order(&request.node);
         let steps = on_node.iter().filter_map(|instance| removal_step(&request, instance));
         self.apply_all(steps.map(|step| (step, Right::OwnOrNode)).collect()).await?;
 
@@ -211,17 +211,6 @@ fn add_to_stored_owner(catalog: &Catalog, node: &str, service_id: &str, check: C
     Ok((owner, change))
 }
 
-/// A node's managed instances, and then its record.
-///
-/// The record's maintenance or failing checks may be keeping the instances out of service. If it were removed first,
-/// they would appear healthy until their own removal.
-fn in_removal_order(catalog: &Catalog, node: &str) -> Vec<Arc<Instance>> {
-    let mut found = catalog.on_node(node);
-    found.retain(|instance| instance.managed);
-    found.sort_by_key(|instance| instance.is_node());
-    found
-}
-
 /// Changes the request's node name to the capitalization that the catalog already has.
 ///
 /// The key of an instance contains its node's name, so another spelling would add a second instance with the same ID.
@@ -244,7 +233,7 @@ fn keep_known_spelling(catalog: &Catalog, request: &mut Registration) {
 fn under_former_name(catalog: &Catalog, node: &Instance) -> Vec<Arc<Instance>> {
     let same_id = node.node_uuid().map(|id| catalog.nodes_with_id(id)).unwrap_or_default();
     let former = same_id.iter().filter(|other| other.suffix != node.suffix);
-    former.flat_map(|other| in_removal_order(catalog, &other.node)).collect()
+    former.flat_map(|other| catalog.in_removal_order(&other.node)).collect()
 }
 
 /// Consul represents maintenance as a check with a reserved ID. Returns whether this is that ID for `owner`.

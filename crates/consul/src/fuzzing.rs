@@ -14,7 +14,8 @@ use crate::{
 
 /// Passes the input to every parser. Errors must explain themselves, and an accepted instance must be listed as it was sent.
 pub fn request(input: &[u8]) {
-    let options = Options { datacenter: "dc1".to_owned(), id_scope: IdScope::Address, advertised_host: None };
+    let options =
+        Options { datacenter: "dc1".to_owned(), id_scope: IdScope::Address, advertised_host: None, dns_port: None };
     let (caller, text) = (Caller::new(Some([192, 0, 2, 1].into()), &options), String::from_utf8_lossy(input));
     caller.resolve_localhost(&mut text.to_string(), "");
     let round_trip = |instance: Instance| {

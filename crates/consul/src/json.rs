@@ -6,17 +6,15 @@
 
 use std::{borrow::Cow, collections::BTreeMap, net::IpAddr};
 
-use conclave_registry::{CheckKind, Health, Instance, MEMBERS_SERVICE};
+use conclave_registry::{CheckKind, Health, Instance, MEMBERS_SERVICE, liveness};
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 use twox_hash::XxHash3_128;
 
-use crate::caller::has_agent;
-
 /// The ID of the extra check that shows a node to be in maintenance.
-pub(crate) const NODE_MAINTENANCE: &str = "_node_maintenance";
+pub const NODE_MAINTENANCE: &str = "_node_maintenance";
 /// Followed by an instance's ID, the ID of the extra check that shows the instance to be in maintenance.
-pub(crate) const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
+pub const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
 
 /// Serializes an iterator as an array, without collecting it.
 pub(crate) struct Array<I>(pub(crate) I);
@@ -65,7 +63,11 @@ fn address(instance: &Instance) -> String {
 fn service_address(instance: &Instance) -> String {
     let is_omitted =
         instance.consul.as_ref().is_some_and(|fields| fields.uses_node_address && fields.address.is_empty());
-    if is_omitted && instance.node_record.as_deref().is_some_and(has_agent) { String::new() } else { address(instance) }
+    if is_omitted && instance.node_record.as_deref().is_some_and(Instance::has_agent) {
+        String::new()
+    } else {
+        address(instance)
+    }
 }
 
 /// Derives a UUID from a node's name. Traefik tells instances apart by node ID and service ID.
@@ -314,7 +316,8 @@ impl<'a> Check<'a> {
             Self { notes: reason, kind: "maintenance", ..Self::new(instance, id, name, Health::Critical) }
         });
         maintenance.chain(instance.checks.iter().map(|check| Self {
-            notes: &check.notes,
+            // An agent's notes hold only the digest for `agent/alive`.
+            notes: if *check.id == *liveness::CHECK_ID && instance.has_agent() { "" } else { &check.notes },
             output: &check.output,
             kind: check.kind.as_str(),
             definition: match &check.kind {

@@ -6,7 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - Services are read from the catalog, and written by calls of the `Registry` service.
+//! - Services are read from the catalog, and written by calls of the `Registry` service. Only `agent/alive` has no
+//!   user, and it can only renew a passing liveness check.
 //! - A route, field or parameter that would change the result but is not implemented is rejected by name.
 //! - A failure is an error status, never an empty list, so clients keep their last targets. As in Consul, a missing
 //!   permission is no failure: lists omit what the caller may not read.
@@ -17,8 +18,10 @@ mod caller;
 mod catalog;
 mod catalog_entry;
 mod catalog_write;
+mod failed_nodes;
 mod fields;
 mod filter;
+pub mod for_agents;
 mod freshness;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
@@ -46,7 +49,7 @@ mod write_rights;
 use std::{pin::pin, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use conclave_api::{Admitted, Credentials, Gate, Operation, Protocol};
+use conclave_api::{Admitted, Credentials, Gate, Operation, Protocol, Status};
 use conclave_state::{
     error::Code,
     memory::{Backlog, Charge, attach},
@@ -80,6 +83,8 @@ pub struct Options {
     pub id_scope: IdScope,
     /// The name or address by which other machines know this one, if they can reach it.
     pub advertised_host: Option<String>,
+    /// The port to which agents relay DNS queries.
+    pub dns_port: Option<u16>,
 }
 
 /// Serves the requests of one thread.
@@ -209,6 +214,10 @@ impl Consul {
             Route::Members(route) => self.members(route, &caller(), &principal),
             Route::Agent(route) => Box::pin(self.agent(route, &argument, params, caller(), principal)).await,
             Route::Store(route) => self.serve_store((route, argument), (uri, params), caller, read_body).await,
+            Route::Alive => {
+                let (secret, _charge) = read_body().await?;
+                Box::pin(self.renew_liveness(caller().node_name, secret)).await
+            }
             Route::Write(route) => {
                 let (body, _charge) = read_body().await?;
                 let writer = write::Writer { consul: self, principal, caller: caller() };
@@ -216,6 +225,15 @@ impl Consul {
                 Box::pin(writer.run(route, &argument, params, &body)).await
             }
         }
+    }
+
+    /// Lets an agent whose token was deleted show that its node is still alive.
+    async fn renew_liveness(&self, node: String, secret: Vec<u8>) -> Reply {
+        // A member that is not ready must not answer with a denial.
+        self.access.catalog()?;
+        let notes = for_agents::liveness_notes(&secret);
+        self.access.registry().renew_liveness(self.access.handle(), &node, &notes).await.map_err(Status::from)?;
+        Ok(Response::default())
     }
 
     /// Returns the request body, and its charge to the memory budget. Keep the charge while the body is in use.

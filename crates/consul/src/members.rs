@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::{
     Consul,
-    caller::{Caller, IdScope, liveness},
+    caller::{Caller, IdScope},
     catalog::denied,
     json::{Node, node_id},
     reply::{self, Error, Reply},
@@ -55,7 +55,7 @@ impl Consul {
         let Some(nodes) = self.access.catalog()?.node_records() else { return Ok(Vec::new()) };
         let is_listed = |name: &str| principal.may_read_node(name) && voters.iter().all(|voter| voter.node != name);
         let described = nodes.instances().iter().filter(|node| is_listed(&node.node)).filter_map(|node| {
-            let is_connected = liveness(node)?.status.is_healthy();
+            let is_connected = node.liveness()?.status.is_healthy();
             let machine = Voter {
                 name: String::new(),
                 node: node.node.to_string(),

@@ -46,14 +46,12 @@ pub(crate) fn agent_service(body: &[u8], caller: &Caller) -> Result<Instance, Er
     // A check without an ID is named `service:ID`, or `service:ID:NUMBER` if there are several.
     let numbered = checks.len() > 1;
     let mut built: Vec<Check> = Vec::new();
-    for (number, mut fields) in (1..).zip(checks) {
+    for (number, fields) in (1..).zip(checks) {
         let suffix = if numbered { format!(":{number}") } else { String::new() };
-        let id = check_id(&mut fields, &format!("service:{}{suffix}", instance.id))?;
+        let default_id = format!("service:{}{suffix}", instance.id);
+        let check = AgentCheck::in_service(fields, &default_id, &instance.service)?;
         // Of two checks with one ID, the later counts.
-        built.retain(|other| *other.id != id);
-        let name = fields.text_or("Name", &format!("Service '{}' check", instance.service))?;
-        fields.ignore(&["ServiceID"]);
-        let check = AgentCheck::parse(fields, id, name, "Status for checks must 'passing', 'warning', 'critical'")?;
+        built.retain(|other| *other.id != check.common.id);
         built.push(check.build(caller, &instance.host)?);
     }
     instance.checks = built.into();
@@ -242,6 +240,13 @@ pub(crate) struct AgentCheck {
 }
 
 impl AgentCheck {
+    pub(crate) fn in_service(mut fields: Fields, default_id: &str, service: &str) -> Result<Self, Error> {
+        let id = check_id(&mut fields, default_id)?;
+        let name = fields.text_or("Name", &format!("Service '{service}' check"))?;
+        fields.ignore(&["ServiceID"]);
+        Self::parse(fields, id, name, "Status for checks must 'passing', 'warning', 'critical'")
+    }
+
     /// `bad_status` is the error text for an invalid status, which differs between Consul's routes.
     fn parse(mut fields: Fields, id: String, name: String, bad_status: &str) -> Result<Self, Error> {
         reject_script(&mut fields)?;
@@ -323,17 +328,24 @@ impl AgentCheck {
 
     /// Points a check of `localhost` at the caller's machine, and validates it.
     pub(crate) fn build(&self, caller: &Caller, instance_host: &Host) -> Result<Check, Error> {
+        self.build_with(caller.node(), |target| caller.resolve_localhost(target, &instance_host.to_string()))
+    }
+
+    pub(crate) fn build_with(
+        &self,
+        own_node: &str,
+        resolve_localhost: impl Fn(&mut String) -> Option<String>,
+    ) -> Result<Check, Error> {
         let mut given = self.common.clone();
         // An HTTP, TCP or gRPC target takes precedence over `H2PING`.
         let mut h2ping = if self.has_common_target() { String::new() } else { self.h2ping.clone() };
         let targets = [&mut given.http, &mut given.tcp, &mut given.grpc, &mut h2ping];
         // At most one target is set. If it names the local host, it is rewritten in place, and that name is kept.
-        let local_name =
-            targets.into_iter().find_map(|target| caller.resolve_localhost(target, &instance_host.to_string()));
+        let local_name = targets.into_iter().find_map(resolve_localhost);
 
         let tls = if given.tls_skip_verify { Tls::SkipVerify } else { Tls::Verify };
         let built = if self.is_alias() {
-            let node = if self.alias_node.is_empty() { caller.node() } else { self.alias_node.as_str() };
+            let node = if self.alias_node.is_empty() { own_node } else { self.alias_node.as_str() };
             Check::alias(&given, node, &self.alias_service)
         } else if h2ping.is_empty() {
             Check::try_from(&given)

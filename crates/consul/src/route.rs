@@ -24,6 +24,8 @@ pub(crate) enum Route {
     Agent(AgentRoute),
     Write(WriteRoute),
     Store(StoreRoute),
+    /// A heartbeat that carries its own proof instead of a token.
+    Alive,
 }
 
 impl Route {
@@ -32,7 +34,7 @@ impl Route {
         match self {
             Self::Service(_) | Self::Agent(AgentRoute::HealthByName) => "service name",
             Self::List(List::ChecksInState) => "check state",
-            Self::List(_) => "node name",
+            Self::List(_) | Self::Write(WriteRoute::ForceLeave) => "node name",
             Self::Write(WriteRoute::RemoveCheck | WriteRoute::SetCheck(_) | WriteRoute::UpdateCheck) => "check ID",
             _ => "service ID",
         }
@@ -41,7 +43,7 @@ impl Route {
     /// Classifies the route for admission. A *sign of life* is a request that keeps a lease, session or check alive.
     pub(crate) fn kind(self) -> OperationKind {
         match self {
-            Self::Status(_) => OperationKind::Public,
+            Self::Status(_) | Self::Alive => OperationKind::Public,
             Self::Service(_) | Self::List(_) | Self::Members(_) | Self::Agent(_) => OperationKind::Read,
             Self::Write(WriteRoute::SetCheck(_) | WriteRoute::UpdateCheck) => OperationKind::SignOfLife,
             Self::Write(_) => OperationKind::Write,
@@ -52,7 +54,7 @@ impl Route {
     pub(crate) fn method(self) -> Method {
         match self {
             Self::Store(route) => route.method(),
-            Self::Write(_) => Method::PUT,
+            Self::Write(_) | Self::Alive => Method::PUT,
             _ => Method::GET,
         }
     }
@@ -94,6 +96,8 @@ pub(crate) const ROUTES: &[(&str, Route)] = &[
     ("agent/check/warn/", Route::Write(WriteRoute::SetCheck(Health::Warning))),
     ("agent/check/fail/", Route::Write(WriteRoute::SetCheck(Health::Critical))),
     ("agent/check/update/", Route::Write(WriteRoute::UpdateCheck)),
+    ("agent/force-leave/", Route::Write(WriteRoute::ForceLeave)),
+    ("agent/alive", Route::Alive),
     ("agent/self", Route::Members(MembersRoute::Identity)),
     ("agent/members", Route::Members(MembersRoute::List)),
     ("operator/raft/configuration", Route::Members(MembersRoute::Raft)),
@@ -121,15 +125,7 @@ const OUT_OF_SCOPE: &[(&[&str], &str)] = &[
         "The service mesh is out of scope",
     ),
     (
-        &[
-            "agent/join",
-            "agent/leave",
-            "agent/force-leave",
-            "coordinate/",
-            "event/",
-            "operator/keyring",
-            "operator/segment",
-        ],
+        &["agent/join", "agent/leave", "coordinate/", "event/", "operator/keyring", "operator/segment"],
         "Gossip is out of scope",
     ),
     (&["peering", "exported-services", "operator/area", "acl/replication"], "Federation is out of scope"),

@@ -5,7 +5,7 @@ use conclave_state::members::{self, Member};
 use http::Response;
 use serde_json::{Value, json};
 
-use crate::{Consul, reply};
+use crate::{Consul, for_agents::DNS_PORT_HEADER, reply};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StatusRoute {
@@ -24,7 +24,9 @@ impl Consul {
             StatusRoute::Peers => members.iter().filter(|member| !member.learner).map(address).collect(),
             StatusRoute::Datacenters => json!([self.options.datacenter]),
         };
-        reply::json(value.to_string())
+        let mut response = reply::json(value.to_string());
+        response.headers_mut().insert(DNS_PORT_HEADER, self.options.dns_port.unwrap_or(0).into());
+        response
     }
 }
 

@@ -19,7 +19,8 @@ const FULL: &str = r#"{"Name":"web","ID":"a","Port":80,"Tags":["x"],"Meta":{"Som
     "Check":{"TTL":"1m30s"},"Checks":[{"GRPC":"localhost:81/x","GRPCUseTLS":true,"Interval":"5s"}]}"#;
 
 fn caller(source: &str, id_scope: IdScope) -> Caller {
-    let options = Options { datacenter: "dc1".into(), id_scope, advertised_host: Some("member.example".into()) };
+    let options =
+        Options { datacenter: "dc1".into(), id_scope, advertised_host: Some("member.example".into()), dns_port: None };
     Caller::new(source.parse().ok(), &options)
 }
 

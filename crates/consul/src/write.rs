@@ -36,6 +36,7 @@ pub(crate) enum WriteRoute {
     UpdateCheck,
     CatalogRegister,
     CatalogDeregister,
+    ForceLeave,
 }
 
 pub(crate) struct Writer<'a> {
@@ -45,7 +46,7 @@ pub(crate) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// Serves a write. `id` is the service ID or check ID in the path, if the route has one.
+    /// Serves a write. `id` is the service ID, check ID or node name in the path, if the route has one.
     pub(crate) async fn run(mut self, route: WriteRoute, id: &str, params: &Params, body: &[u8]) -> Reply {
         let catalog = self.catalog_for(route, id).await?;
         // Fail if this member was cut off from the leader during the request. The client may have continued at
@@ -73,6 +74,11 @@ impl<'a> Writer<'a> {
             WriteRoute::UpdateCheck => {
                 let (status, output) = registration::check_update(body)?;
                 self.change_by_id(catalog, id, heartbeat(status, &output)).await?;
+            }
+            WriteRoute::ForceLeave => {
+                let whole_node =
+                    Deregistration { node: id.to_owned(), service_id: String::new(), check_id: String::new() };
+                self.catalog_deregister(catalog, whole_node).await?;
             }
             WriteRoute::CatalogRegister => {
                 self.catalog_register(catalog, Registration::parse(body, datacenter)?).await?;

@@ -121,13 +121,7 @@ impl Change {
             }
         }
 
-        if next.checks.len() > MAX_CHECKS {
-            let subject = if next.is_node() { "a node" } else { "an instance" };
-            return Err(invalid(format!("{subject} may have at most {MAX_CHECKS} checks")));
-        }
-        if next.text_bytes() > MAX_TEXT_BYTES {
-            return Err(invalid(format!("the tags, metadata and checks of an instance exceed {MAX_TEXT_BYTES} bytes")));
-        }
+        next.check_size()?;
         Ok(Some(next))
     }
 
@@ -160,6 +154,19 @@ impl Change {
 }
 
 impl Instance {
+    /// # Errors
+    /// Fails if the instance is too large to be registered.
+    pub fn check_size(&self) -> Result<(), RegistryError> {
+        if self.checks.len() > MAX_CHECKS {
+            let subject = if self.is_node() { "a node" } else { "an instance" };
+            return Err(invalid(format!("{subject} may have at most {MAX_CHECKS} checks")));
+        }
+        if self.text_bytes() > MAX_TEXT_BYTES {
+            return Err(invalid(format!("the tags, metadata and checks of an instance exceed {MAX_TEXT_BYTES} bytes")));
+        }
+        Ok(())
+    }
+
     /// Whether a check that stays critical may remove the instance.
     ///
     /// An instance is `withdrawn` if a check failed while the store had no space to record which. All its checks then

@@ -11,7 +11,7 @@ use conclave_node::handle::Handle;
 use conclave_state::members;
 use conclave_wire::conclave::v1 as pb;
 
-use crate::{Catalog, Check, Instance, NODES, Service};
+use crate::{Catalog, Check, Host, Instance, NODES, Service, liveness, model::Pairs};
 
 pub const MEMBERS_SERVICE: &str = "consul";
 /// How often [`Catalog::members`] is brought up to date.
@@ -59,8 +59,18 @@ impl Voter {
         voters
     }
 
+    /// The metadata of the node with the voter's name, or else of the only agent that is running at its address.
+    fn node_meta(&self, catalog: &Catalog) -> Pairs {
+        let at_address = || {
+            let mut nodes = catalog.nodes_at(&Host::parse(&self.host)?);
+            nodes.retain(|node| node.liveness().is_some_and(|check| check.status.is_healthy()));
+            if nodes.len() == 1 { nodes.pop() } else { None }
+        };
+        catalog.node_record(&self.node).or_else(at_address).map(|node| node.meta.clone()).unwrap_or_default()
+    }
+
     /// The voter as an instance, on a node whose check imitates Consul's `serfHealth`.
-    fn instance(&self) -> Option<Arc<Instance>> {
+    fn instance(&self, node_meta: Pairs) -> Option<Arc<Instance>> {
         let node = &self.node;
         let on_node = |service: &str, id: &str| {
             let given = pb::ServiceInstance {
@@ -75,19 +85,19 @@ impl Voter {
         };
 
         let (status, output) = if self.is_connected {
-            (pb::Health::Passing, "Agent alive and reachable")
+            (pb::Health::Passing, liveness::ALIVE_OUTPUT)
         } else {
             (pb::Health::Critical, "Agent not live or unreachable")
         };
         let liveness = pb::InstanceCheck {
-            id: "serfHealth".to_owned(),
-            name: "Serf Health Status".to_owned(),
+            id: liveness::CHECK_ID.to_owned(),
+            name: liveness::AGENT_CHECK_NAME.to_owned(),
             status: status.into(),
             output: output.to_owned(),
             ..Default::default()
         };
         let check = Check::reported(&liveness, /* definition */ "").ok()?;
-        let record = Instance { checks: [check].into(), ..on_node(NODES, node)? };
+        let record = Instance { checks: [check].into(), meta: node_meta, ..on_node(NODES, node)? };
         Some(Arc::new(Instance {
             node_record: Some(Arc::new(record)),
             meta: [("member".into(), self.name.as_str().into())].into(),
@@ -103,13 +113,13 @@ pub(crate) async fn follow(catalog: &Catalog, handle: &Handle) {
 
     let mut published_checksum = 0;
     loop {
-        let voters = Voter::all(handle);
+        let voters: Vec<_> = Voter::all(handle).into_iter().map(|voter| (voter.node_meta(catalog), voter)).collect();
         // Clients detect a change of a service by its index, which must be positive. This service is not stored and has
         // no revision, so its index is 30 bits of the voters' hash, plus 1.
         let checksum = (BuildHasherDefault::<DefaultHasher>::default().hash_one(&voters) >> 34).cast_signed() + 1;
         if checksum != published_checksum {
             published_checksum = checksum;
-            let instances = voters.iter().filter_map(Voter::instance).collect();
+            let instances = voters.into_iter().filter_map(|(node_meta, voter)| voter.instance(node_meta)).collect();
             catalog.set_members(Service::new(MEMBERS_SERVICE.into(), checksum, instances));
         }
 

@@ -19,8 +19,8 @@ Examples:
   conclavectl consul agent /etc/consul.d --to=m1:8500,m2:8500,m3:8500
   conclavectl consul agent /etc/consul.d --to=https://m1:8501 --cacert=ca.pem --token-file=agent.token
 
-It serves Consul's HTTP API through a working member, runs this machine's checks, and keeps its node and services
-registered. Flags override the files' settings. SIGHUP reloads the files.")]
+It serves Consul's HTTP API and DNS through a working member, runs this machine's checks, and keeps its node and
+services registered. Flags override the files' settings. SIGHUP reloads the files. SIGUSR2 removes the node and exits.")]
     Agent(Box<ConsulAgent>),
     /// Copy the keys, nodes and services of a running Consul
     #[command(after_help = "\
@@ -133,6 +133,9 @@ pub(crate) struct ConsulAgent {
     /// Addresses for programs; by default client_addr and ports.http, or 127.0.0.1:8500
     #[arg(long, value_name = "IP:PORT", value_delimiter = ',')]
     pub(crate) listen: Vec<SocketAddr>,
+    /// Where to relay DNS queries; by default the hosts of --to, at the ports of their --listen-dns
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+    pub(crate) dns_to: Vec<String>,
     /// The node's name; by default node_name, or the host name
     #[arg(long, value_name = "NAME")]
     pub(crate) node: Option<String>,

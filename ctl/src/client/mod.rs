@@ -41,7 +41,6 @@ use conclave_client::{
 };
 pub(crate) use http_client::{HttpClient, METRICS, http_builder, innermost};
 pub(crate) use password::prompt as prompt_password;
-pub(crate) use tls::skip_verification;
 
 use crate::{
     cli::Globals,

@@ -1,7 +1,7 @@
 //! Reads the services and checks of a Consul agent's configuration or of a request, as bodies for the `agent/*` routes.
 //!
-//! Field names lose their case and underscores, which neither Consul nor Conclave distinguishes. The Conclave member
-//! that receives a body validates its values.
+//! Field names lose their case and underscores, which neither Consul nor Conclave distinguishes. `spec` validates
+//! the values.
 
 use std::{
     collections::BTreeMap,
@@ -94,6 +94,8 @@ pub(crate) struct Definitions {
     pub(crate) allows_scripts: bool,
     /// Read only for an agent.
     pub(crate) settings: Settings,
+    /// The ID in each unknown block that looks like a service or check, and an error for it.
+    pub(super) mistyped_blocks: Vec<(String, String)>,
     /// Describes the parts of the files that have no effect.
     pub(crate) warnings: Vec<String>,
 }
@@ -133,6 +135,12 @@ impl Definitions {
                 }
                 "nodemeta" => self.node_meta.extend(object(simplified(value), "node_meta")?),
                 "enablescriptchecks" | "enablelocalscriptchecks" => self.allows_scripts |= value == true,
+                // These are the only other blocks of Consul that have a name.
+                "watches" | "segments" => ignored.push(name),
+                _ if !defined_ids(&value).is_empty() => {
+                    let reason = format!("{}: unknown block {name:?}; expected service or check", file.display());
+                    self.mistyped_blocks.extend(defined_ids(&value).into_iter().map(|id| (id, reason.clone())));
+                }
                 _ if mode == Mode::Agent => self.settings.add(&name, value, &mut ignored)?,
                 _ => ignored.push(name),
             }
@@ -150,8 +158,10 @@ impl Definitions {
             self.warn(file, &format!("ignoring service {id:?}, which is part of the service mesh"));
             return Ok(());
         }
-        if !remove(&mut service, "connect").is_null() {
-            self.warn(file, &format!("ignoring connect in service {id:?}: there is no service mesh"));
+        for field in ["connect", "proxy"] {
+            if !remove(&mut service, field).is_null() {
+                self.warn(file, &format!("ignoring {field} in service {id:?}: there is no service mesh"));
+            }
         }
 
         gather_checks(&mut service, ["checks", "check"])?;
@@ -187,6 +197,12 @@ impl Definitions {
     fn warn(&mut self, file: &Path, warning: &str) {
         self.warnings.push(format!("{}: {warning}", file.display()));
     }
+}
+
+/// The IDs that the blocks in `value` would have as services or checks.
+fn defined_ids(value: &Value) -> Vec<String> {
+    let id = |block| id_of(&normalized_fields(block, "a block").ok()?, Kind::Check).ok();
+    as_list(value.clone()).into_iter().filter_map(id).collect()
 }
 
 /// Moves all of a service's checks to its field `checks`, and gives each an ID.

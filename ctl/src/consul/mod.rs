@@ -4,11 +4,14 @@ mod acl_rules;
 pub(crate) mod agent;
 mod api;
 mod definitions;
+pub(crate) mod dns_relay;
 pub(crate) mod hcl;
+mod interfaces;
 mod json;
 mod local_check;
 pub(crate) mod machine;
 mod settings;
+mod spec;
 
 pub(crate) use acl_rules::Rules;
 pub(crate) use api::{Api, ApiError, encoded};

@@ -1,16 +1,19 @@
-//! The settings in a Consul agent's files that say where it listens, what it stores, and which tokens it has.
+//! The settings in a Consul agent's files that say where it listens, whom it serves, what it stores, and which tokens it has.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     path::PathBuf,
 };
 
+use conclave_net::{network::Network, value::boolean};
+use rustix::process::Signal;
 use serde_json::Value;
 
-use super::{definitions::normalized_name, hcl::as_list};
+use super::{definitions::normalized_name, hcl::as_list, interfaces::evaluate_templates};
 use crate::print::warn;
 
-const DEFAULT_PORT: u16 = 8500;
+const DEFAULT_HTTP_PORT: u16 = 8500;
+pub(super) const DEFAULT_DNS_PORT: u16 = 8600;
 
 /// An empty text means that no file has the setting.
 #[derive(Debug, Default)]
@@ -23,41 +26,112 @@ pub(crate) struct Settings {
     client_addr: String,
     http_addr: String,
     http_port: String,
+    dns_addr: String,
+    dns_port: String,
+    leaves_on_terminate: bool,
+    leaves_on_interrupt: bool,
+
+    /// The networks that may send writes. If there are none, all may.
+    pub(super) writers: Vec<Network>,
+    /// The prefixes of the paths that are refused.
+    pub(super) blocked_endpoints: Vec<String>,
+    pub(super) max_connections_per_client: Option<usize>,
+    acl_enabled: Option<bool>,
+    acl_default_policy: String,
+    verifies_clients: bool,
+    /// An unknown field of `http_config`, which may be a mistyped restriction.
+    unknown_http_setting: Option<String>,
 }
 
 impl Settings {
     /// Reads a setting or a block. Adds the dotted names of those without effect to `ignored`.
     pub(super) fn add(&mut self, name: &str, value: Value, ignored: &mut Vec<String>) -> Result<(), String> {
-        let field = match normalized_name(name).as_str() {
-            "acl" | "acl.tokens" | "addresses" | "ports" => {
+        let text = || scalar(&value).ok_or_else(|| format!("{name} must be a string or a number"));
+        let switch = || {
+            value.as_bool().or_else(|| boolean(&scalar(&value)?)).ok_or_else(|| format!("{name} must be true or false"))
+        };
+        let list = || {
+            let items: Option<Vec<_>> = as_list(value.clone()).iter().map(scalar).collect();
+            items.ok_or_else(|| format!("{name} must be a list of strings"))
+        };
+
+        match normalized_name(name).as_str() {
+            _ if value.is_null() => {}
+            "acl" | "acl.tokens" | "addresses" | "ports" | "httpconfig" | "limits" | "tls" | "tls.defaults"
+            | "tls.https" => {
                 for block in as_list(value) {
                     let Value::Object(fields) = block else { return Err(format!("{name} must be an object")) };
                     for (inner, value) in fields {
                         self.add(&format!("{name}.{inner}"), value, ignored)?;
                     }
                 }
-                return Ok(());
             }
-            "acl.tokens.agent" | "aclagenttoken" => &mut self.agent_token,
-            "acl.tokens.default" | "acltoken" => &mut self.default_token,
-            "datadir" => &mut self.data_dir,
-            "advertiseaddr" => &mut self.advertise_addr,
-            "bindaddr" => &mut self.bind_addr,
-            "clientaddr" => &mut self.client_addr,
-            "addresses.http" => &mut self.http_addr,
-            "ports.http" => &mut self.http_port,
-            _ => {
+            "acl.tokens.agent" | "aclagenttoken" => self.agent_token = text()?,
+            "acl.tokens.default" | "acltoken" => self.default_token = text()?,
+            "datadir" => self.data_dir = text()?,
+            "advertiseaddr" => self.advertise_addr = text()?,
+            "bindaddr" => self.bind_addr = text()?,
+            "clientaddr" => self.client_addr = text()?,
+            "addresses.http" => self.http_addr = text()?,
+            "addresses.dns" => self.dns_addr = text()?,
+            "ports.http" => self.http_port = text()?,
+            "ports.dns" => self.dns_port = text()?,
+            "leaveonterminate" => self.leaves_on_terminate = switch()?,
+            "skipleaveoninterrupt" => self.leaves_on_interrupt = !switch()?,
+
+            "httpconfig.allowwritehttpfrom" => {
+                for network in list()? {
+                    self.writers.push(network.parse().map_err(|error| format!("{name}: {error}"))?);
+                }
+            }
+            "httpconfig.blockendpoints" => self.blocked_endpoints.extend(list()?),
+            "limits.httpmaxconnsperclient" => {
+                let limit: i64 = text()?.parse().map_err(|_| format!("{name} must be a whole number"))?;
+                self.max_connections_per_client = usize::try_from(limit).ok().filter(|limit| *limit > 0);
+            }
+            "acl.enabled" => self.acl_enabled = Some(switch()?),
+            "acl.defaultpolicy" | "acldefaultpolicy" => self.acl_default_policy = text()?,
+            "verifyincoming" | "verifyincominghttps" | "tls.defaults.verifyincoming" | "tls.https.verifyincoming" => {
+                self.verifies_clients |= switch()?;
                 ignored.push(name.to_owned());
-                return Ok(());
             }
-        };
-        match value {
-            Value::Null => {}
-            Value::String(text) => text.trim().clone_into(field),
-            Value::Number(number) => number.to_string().trim_end_matches(".0").clone_into(field),
-            _ => return Err(format!("{name} must be a string or a number")),
+            other => {
+                let is_harmless = |field: &str| {
+                    matches!(field, "responseheaders" | "usecache" | "maxheaderbytes") || field.ends_with("timeout")
+                };
+                if other.strip_prefix("httpconfig.").is_some_and(|field| !is_harmless(field)) {
+                    self.unknown_http_setting = Some(name.to_owned());
+                }
+                ignored.push(name.to_owned());
+            }
         }
         Ok(())
+    }
+
+    /// Whether the files rely on tokens to keep callers out. Without a policy here, Consul's servers may have had one.
+    pub(super) fn expect_tokens(&self) -> bool {
+        self.acl_enabled.unwrap_or(self.acl_default_policy == "deny") && self.acl_default_policy != "allow"
+    }
+
+    /// Describes a protection of the HTTP port that the files ask for, and that is not in effect.
+    pub(super) fn missing_protection(&self, cluster_checks_tokens: bool) -> Option<String> {
+        // Consul asks for certificates only on its HTTPS port, so they protect nothing if its HTTP port is as open.
+        let has_public_http =
+            || self.listen_addresses().is_ok_and(|all| all.iter().any(|address| !address.ip().is_loopback()));
+        if self.verifies_clients && !has_public_http() {
+            return Some("the files set verify_incoming, but this port has no TLS".to_owned());
+        }
+        if self.expect_tokens() && !cluster_checks_tokens {
+            return Some("the files enable ACLs, but the cluster is not known to have authentication".to_owned());
+        }
+        self.unknown_http_setting.as_ref().map(|name| format!("the files have the unknown setting {name}"))
+    }
+
+    /// Whether the agent removes its node when this signal stops it.
+    pub(super) fn leave_on(&self, signal: Signal) -> bool {
+        signal == Signal::USR2
+            || (signal == Signal::TERM && self.leaves_on_terminate)
+            || (signal == Signal::INT && self.leaves_on_interrupt)
     }
 
     pub(crate) fn data_dir(&self) -> Option<PathBuf> {
@@ -77,26 +151,78 @@ impl Settings {
             warn("ignoring the template in bind_addr; the node has the address that the members see, or --advertise");
             return Ok(None);
         }
-        let ip = parse_ip(text).ok_or_else(|| format!("{name} {text:?} is not an IP address; set --advertise"))?;
+        let evaluated = evaluate_templates(text).map_err(|reason| format!("{name}: {reason}; set --advertise"))?;
+        let ip =
+            parse_ip(&evaluated).ok_or_else(|| format!("{name} {text:?} is not an IP address; set --advertise"))?;
         Ok((!ip.is_unspecified()).then_some(ip))
     }
 
     pub(crate) fn listen_addresses(&self) -> Result<Vec<SocketAddr>, String> {
         let port = match self.http_port.as_str() {
-            "" => DEFAULT_PORT,
+            "" => DEFAULT_HTTP_PORT,
             text => text.parse().map_err(|_| format!("ports.http {text:?} is not a port; set --listen"))?,
         };
-        let given = [("addresses.http", &self.http_addr), ("client_addr", &self.client_addr)];
-        let Some((name, list)) = given.into_iter().find(|(_, list)| !list.is_empty()) else {
-            return Ok(vec![(Ipv4Addr::LOCALHOST, port).into()]);
+        let given = [("addresses.http", &*self.http_addr), ("client_addr", &*self.client_addr)];
+        socket_addresses(given, port).map_err(|reason| format!("{reason}; set --listen"))
+    }
+
+    /// `--listen` replaces `client_addr`, so that does not apply to DNS either.
+    pub(crate) fn dns_addresses(&self, uses_client_addr: bool) -> Result<Vec<SocketAddr>, String> {
+        let port = match self.dns_port.as_str() {
+            "" => DEFAULT_DNS_PORT,
+            text if text.parse().is_ok_and(|port: i64| port <= 0) => return Ok(Vec::new()),
+            text => text.parse().map_err(|_| format!("ports.dns {text:?} is not a port"))?,
         };
-        let addresses = list.split_whitespace().map(|text| Some(SocketAddr::new(parse_ip(text)?, port)));
-        addresses
-            .collect::<Option<_>>()
-            .ok_or_else(|| format!("{name} {list:?} is not a list of IP addresses; set --listen"))
+        let client_addr = if uses_client_addr { &*self.client_addr } else { "" };
+        socket_addresses([("addresses.dns", &*self.dns_addr), ("client_addr", client_addr)], port)
+    }
+}
+
+/// Reads the first of the named lists that is set. The default is the loopback address.
+fn socket_addresses(given: [(&str, &str); 2], port: u16) -> Result<Vec<SocketAddr>, String> {
+    let Some((name, list)) = given.into_iter().find(|(_, list)| !list.is_empty()) else {
+        return Ok(vec![(Ipv4Addr::LOCALHOST, port).into()]);
+    };
+    let evaluated = evaluate_templates(list).map_err(|reason| format!("{name}: {reason}"))?;
+    let addresses = evaluated.split_whitespace().map(|text| Some(SocketAddr::new(parse_ip(text)?, port)));
+    addresses.collect::<Option<_>>().ok_or_else(|| format!("{name} {list:?} is not a list of IP addresses"))
+}
+
+fn scalar(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text.trim().to_owned()),
+        Value::Number(number) => Some(number.to_string().trim_end_matches(".0").to_owned()),
+        _ => None,
     }
 }
 
 fn parse_ip(text: &str) -> Option<IpAddr> {
     text.trim_matches(['[', ']']).parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consul::hcl;
+
+    #[test]
+    fn a_protection_that_is_not_in_effect_is_named() -> Result<(), String> {
+        for (source, cluster_checks_tokens, is_missing) in [
+            ("acl { enabled = true }", false, true),
+            ("acl { enabled = true }", true, false),
+            ("acl_default_policy = \"deny\"", false, true),
+            ("acl { enabled = true, default_policy = \"allow\" }", false, false),
+            ("tls { https { verify_incoming = true } } ports { http = -1 }", true, true),
+            ("verify_incoming = true, client_addr = \"0.0.0.0\"", true, false),
+            ("http_config { allow_write_http_form = [] }", true, true),
+            ("http_config { use_cache = true }", false, false),
+        ] {
+            let mut settings = Settings::default();
+            for (name, value) in hcl::parse(source)?.as_object().into_iter().flatten() {
+                settings.add(name, value.clone(), &mut Vec::new())?;
+            }
+            assert_eq!(settings.missing_protection(cluster_checks_tokens).is_some(), is_missing, "{source}");
+        }
+        Ok(())
+    }
 }

@@ -1,6 +1,6 @@
 //! The settings of the registry's DNS, Prometheus and Consul front ends.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, time::Duration};
 
 use conclave_consul::IdScope;
 use conclave_net::url::{Endpoint, Url};
@@ -16,6 +16,8 @@ pub struct FrontEndConfig {
     pub dns: conclave_dns::Options,
     pub listen_consul: Vec<Endpoint>,
     pub consul: conclave_consul::Options,
+    /// How long a failed node stays in the catalog. Zero means for ever.
+    pub reconnect_timeout: Duration,
     pub http_sd: bool,
 }
 
@@ -30,7 +32,9 @@ pub(super) fn check(values: &Values<'_>, advertise_peer: &[Endpoint]) -> Result<
     let listen_consul = values.endpoints("listen-consul-urls")?;
     listen_consul.iter().filter_map(Endpoint::network).try_for_each(Url::check_bindable)?;
     let is_reachable = |url: &&Url| !url.is_loopback() && !url.host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+    let listen_dns = list(values, "listen-dns", listen_address)?;
     let consul = conclave_consul::Options {
+        dns_port: listen_dns.iter().min_by_key(|url| url.is_loopback()).map(|url| url.port),
         datacenter: datacenter.clone(),
         id_scope: if values.text("consul-id-scope") == "cluster" { IdScope::Cluster } else { IdScope::Address },
         advertised_host: advertise_peer
@@ -41,7 +45,8 @@ pub(super) fn check(values: &Values<'_>, advertise_peer: &[Endpoint]) -> Result<
     };
 
     Ok(FrontEndConfig {
-        listen_dns: list(values, "listen-dns", listen_address)?,
+        listen_dns,
+        reconnect_timeout: values.duration("consul-reconnect-timeout"),
         dns: dns(values, datacenter)?,
         listen_consul,
         consul,

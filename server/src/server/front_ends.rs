@@ -140,12 +140,13 @@ pub(super) fn start(
     threads.serve_dns(bind_dns(config)?, config.front_ends.dns.clone())?;
 
     let registry = services.registry();
+    let reconnect_timeout = config.front_ends.reconnect_timeout;
     let check_counters = services.check_counters();
     let mut stopping = services.stopping();
-    threads.started.push(spawn_runtime("registry", node, |handle| async move {
+    threads.started.push(spawn_runtime("registry", node, move |handle| async move {
         tokio::select! {
             // Ends Consul sessions. It runs even without a Consul port, because any member may become the leader.
-            () = conclave_consul::run_reaper(&registry, &handle) => {}
+            () = conclave_consul::run_reaper(&registry, &handle, reconnect_timeout) => {}
             () = Arc::clone(&registry).run(handle.clone(), check_counters.unwrap_or_default()) => {}
             _ = stopping.wait_for(|stopping| *stopping) => {}
         }

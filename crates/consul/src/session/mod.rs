@@ -10,7 +10,7 @@
 //! - No renewal is acknowledged after a key of the session was released, because the lease is revoked first.
 //! - The session's record is deleted last, so any leader can finish an interrupted ending. A late one only delays the next holder.
 
-mod checks;
+pub(crate) mod checks;
 mod ending;
 pub(crate) mod id;
 pub(crate) mod json;

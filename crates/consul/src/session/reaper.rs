@@ -1,4 +1,4 @@
-//! The leader's work: it ends sessions that expired or failed a check, and removes old tombstones.
+//! The leader's work: it ends sessions that expired or failed a check, and removes old tombstones and failed nodes.
 //!
 //! An expired session still has its row in [`Table::Sessions`], but its row in [`Table::Alive`] has gone with its lease.
 //! A tombstone records the revision of a deletion, so that blocking queries notice it.
@@ -20,9 +20,12 @@ use tokio::{
 };
 
 use super::{checks, ending};
-use crate::kv::{
-    batch::{Batch, Quotas, propose},
-    commit::REQUIRED_LEVEL,
+use crate::{
+    failed_nodes::FailureTimes,
+    kv::{
+        batch::{Batch, Quotas, propose},
+        commit::REQUIRED_LEVEL,
+    },
 };
 
 /// The shortest pause between two passes over the sessions.
@@ -40,14 +43,16 @@ const TOMBSTONE_AGE: Duration = Duration::from_secs(15 * 60);
 const CHUNK_BYTES: usize = 8 << 10;
 
 /// Runs on every member, since the leader may have no Consul port. Needs a `LocalSet`, and never completes.
-pub async fn run_reaper(registry: &Registry, handle: &Handle) {
+///
+/// A node is removed once it has been failing for `reconnect_timeout`, unless that is zero.
+pub async fn run_reaper(registry: &Registry, handle: &Handle, reconnect_timeout: Duration) {
     let reaper = Reaper {
         registry,
         handle,
         ending_ids: Rc::default(),
         ending_permits: Semaphore::new(MAX_CONCURRENT_ENDINGS).into(),
     };
-    tokio::join!(reaper.end_sessions(), reaper.remove_tombstones());
+    tokio::join!(reaper.end_sessions(), reaper.remove_tombstones(), reaper.remove_failed_nodes(reconnect_timeout));
 }
 
 struct Reaper<'a> {
@@ -154,6 +159,53 @@ impl Reaper<'_> {
             ids.borrow_mut().remove(&session.id);
             drop(permit);
         });
+    }
+
+    async fn remove_failed_nodes(&self, reconnect_timeout: Duration) {
+        if reconnect_timeout.is_zero() {
+            return;
+        }
+        let mut times = FailureTimes::new(reconnect_timeout);
+        loop {
+            sleep(times.tick()).await;
+            // Without a leader no machine can return, so that time does not count.
+            if self.handle.status().leader.is_none() {
+                continue;
+            }
+            let overdue = times.advance(self.registry.failed_nodes(self.handle));
+            if overdue.is_empty() || !self.is_responsible().await {
+                continue;
+            }
+
+            // Later sessions would be those of a machine that has returned.
+            let view = self.handle.read_view();
+            let mut removed = HashSet::new();
+            for failed in overdue {
+                match self.registry.remove_failed_node(self.handle, &failed).await {
+                    Ok(()) => {
+                        tracing::info!(node = &*failed.name, "removed failed node");
+                        removed.insert(failed.name.to_ascii_lowercase());
+                    }
+                    Err(error) => {
+                        tracing::warn!(node = &*failed.name, %error, "cannot remove failed node");
+                        break;
+                    }
+                }
+            }
+            self.end_sessions_of(&removed, &view).await;
+        }
+    }
+
+    /// Starts ending the sessions of `nodes`, whose names are in lower case.
+    async fn end_sessions_of(&self, nodes: &HashSet<String>, view: &ReadView) {
+        let mut rows = Rows::of(Table::Sessions);
+        while let Some(ids) = rows.next_names(view).await {
+            for session in ids.iter().filter_map(|id| Session::read(view, &String::from_utf8_lossy(id))) {
+                if nodes.contains(&session.node.to_ascii_lowercase()) {
+                    self.start_ending(session).await;
+                }
+            }
+        }
     }
 
     /// Repeatedly notes the revision, waits for [`TOMBSTONE_AGE`], and removes the tombstones up to that revision. Only

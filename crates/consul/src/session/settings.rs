@@ -3,10 +3,12 @@
 use std::{ops::RangeInclusive, time::Duration};
 
 use conclave_net::value;
-use conclave_registry::consul_records::{Behavior, Session};
+use conclave_registry::{
+    consul_records::{Behavior, Session},
+    liveness,
+};
 use serde_json::Value;
 
-use super::checks::AGENT_CHECK;
 use crate::{fields::Fields, reply::Error};
 
 const DEFAULT_LOCK_DELAY: Duration = Duration::from_secs(15);
@@ -41,7 +43,7 @@ fn decode(body: &[u8], own_node: &str) -> Result<(Session, String), Error> {
         Some(given) => given,
         // An empty `Checks` also turns the default check off.
         None if checks.as_ref().is_some_and(Vec::is_empty) => Vec::new(),
-        None => vec![AGENT_CHECK.to_owned()],
+        None => vec![liveness::CHECK_ID.to_owned()],
     };
     let service_checks = match fields.take::<Option<Vec<Fields>>>("ServiceChecks")? {
         Some(checks) => {

@@ -72,6 +72,18 @@ impl Catalog {
             .find(&Term::Node(name.to_ascii_lowercase()), |instance| instance.node_name().eq_ignore_ascii_case(name))
     }
 
+    /// A node's managed instances, and then its record.
+    ///
+    /// The record's maintenance or failing checks may be keeping the instances out of service. If it were removed first,
+    /// they would appear healthy until their own removal.
+    #[must_use]
+    pub fn in_removal_order(&self, node: &str) -> Vec<Arc<Instance>> {
+        let mut found = self.on_node(node);
+        found.retain(|instance| instance.managed);
+        found.sort_by_key(|instance| instance.is_node());
+        found
+    }
+
     /// The name of a node as its record has it, or else its first instance.
     #[must_use]
     pub fn node_spelling(&self, name: &str) -> Option<String> {

@@ -250,7 +250,8 @@ impl Job {
                 && let Some(check) = instance.as_ref().and_then(|instance| instance.check(&self.check))
             {
                 // The status changes only after as many consecutive results as `spec` requires.
-                let status = streak.record(spec, check.status, &outcome);
+                streak.record(outcome.health());
+                let status = streak.status_after(check.status, spec.thresholds());
                 let now = Instant::now();
                 reachability.record_outcome(&outcome, check.status, now);
 

@@ -1,33 +1,53 @@
 //! Turns consecutive probe results into a status.
 
-use crate::{Health, ProbeSpec, probe::Outcome};
+use crate::{Health, ProbeSpec};
 
-/// The current run of successes or failures of one check.
-#[derive(Default)]
-pub(crate) struct Streak {
-    successes: u32,
-    failures: u32,
+/// The numbers of results in a row that change a check's status.
+#[derive(Clone, Copy, Debug)]
+pub struct Thresholds {
+    passing: u32,
+    warning: u32,
+    critical: u32,
+}
+
+impl ProbeSpec {
+    #[must_use]
+    pub fn thresholds(&self) -> Thresholds {
+        Thresholds {
+            passing: self.success_before_passing,
+            warning: self.failures_before_warning,
+            critical: self.failures_before_critical,
+        }
+    }
+}
+
+/// The current run of successes or failures of one check. A warning counts as a success.
+#[derive(Clone, Copy, Default)]
+pub struct Streak {
+    latest: Option<Health>,
+    length: u32,
 }
 
 impl Streak {
-    /// Counts a result and returns the status that follows `current`. A failure never improves the status.
-    pub(crate) fn record(&mut self, spec: &ProbeSpec, current: Health, outcome: &Outcome) -> Health {
-        let reported = match outcome {
-            Outcome::Passed => Health::Passing,
-            Outcome::Warned(_) => Health::Warning,
-            Outcome::Failed(_) | Outcome::Unanswered(_) | Outcome::Unreachable(_) => Health::Critical,
-        };
-        if reported.is_healthy() {
-            *self = Self { successes: self.successes.saturating_add(1), failures: 0 };
-            return if self.successes >= spec.success_before_passing { reported } else { current.max(reported) };
-        }
-        *self = Self { successes: 0, failures: self.failures.saturating_add(1) };
-        if self.failures >= spec.failures_before_critical {
-            Health::Critical
-        } else if self.failures >= spec.failures_before_warning {
-            current.max(Health::Warning)
-        } else {
-            current
+    pub fn record(&mut self, result: Health) {
+        let continues = self.latest.is_some_and(|latest| latest.is_healthy() == result.is_healthy());
+        *self = Self { latest: Some(result), length: if continues { self.length.saturating_add(1) } else { 1 } };
+    }
+
+    #[must_use]
+    pub fn latest(&self) -> Option<Health> {
+        self.latest
+    }
+
+    /// Returns the status that follows `current`. A failure never improves the status.
+    #[must_use]
+    pub fn status_after(&self, current: Health, thresholds: Thresholds) -> Health {
+        match self.latest {
+            Some(result) if result.is_healthy() && self.length >= thresholds.passing => result,
+            Some(result) if result.is_healthy() => current.max(result),
+            Some(_) if self.length >= thresholds.critical => Health::Critical,
+            Some(_) if self.length >= thresholds.warning => current.max(Health::Warning),
+            _ => current,
         }
     }
 }

@@ -11,13 +11,12 @@
 use std::{
     net::{IpAddr, SocketAddr},
     str::FromStr,
-    time::Duration,
 };
 
 use conclave_net::{network::Network, url::Url};
 use conclave_state::{members, mvcc::ReadView};
 
-use super::{InvalidTargets, Outcome, Probe, ProbeOptions, error::GuardError};
+use super::{InvalidTargets, Probe, ProbeOptions, error::GuardError};
 use crate::{Host, Options};
 
 /// An entry of `--health-checks-targets`: a network, optionally restricted to one port.
@@ -44,15 +43,6 @@ impl Targets {
     #[must_use]
     pub fn allow(&self, address: SocketAddr) -> bool {
         self.network.contains(address.ip()) && self.port.is_none_or(|port| port == address.port())
-    }
-}
-
-impl Probe {
-    /// Runs the probe against any address. This is for an agent on the instance's own machine, and not for a member.
-    pub async fn run_unguarded(&self, options: &ProbeOptions, time_limit: Duration) -> Outcome {
-        let targets = ["0.0.0.0/0", "::/0"].iter().filter_map(|network| network.parse().ok()).collect();
-        let everywhere = Options { targets, ..Options::default() };
-        self.run(options, &Guard::listed(&everywhere), time_limit).await
     }
 }
 

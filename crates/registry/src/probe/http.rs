@@ -84,12 +84,12 @@ struct Hop<'a> {
 }
 
 impl Hop<'_> {
-    fn request(&self) -> http::Result<Request<Full<Bytes>>> {
+    fn request(&self, user_agent: &str) -> http::Result<Request<Full<Bytes>>> {
         let mut request = Request::builder()
             .method(self.method)
             .uri(&self.url[Position::BeforePath..Position::AfterQuery])
             .header(header::HOST, &self.url[Position::BeforeHost..Position::AfterPort])
-            .header(header::USER_AGENT, "conclave")
+            .header(header::USER_AGENT, user_agent)
             .header(header::ACCEPT, "text/plain, text/*, */*")
             .body(Full::new(self.body.clone()))?;
 
@@ -153,7 +153,7 @@ pub(super) async fn probe(
         let is_instance = hop.url.host() == request_url.host();
         let dialled = if is_instance { machine_url.host_str().unwrap_or_default() } else { host };
         let address = format!("{dialled}:{}", hop.url.port_or_known_default().unwrap_or_default());
-        let request = hop.request().map_err(|error| Outcome::Failed(error.to_string()))?;
+        let request = hop.request(attempt.user_agent).map_err(|error| Outcome::Failed(error.to_string()))?;
         let opened = attempt.open(&address, host, (hop.url.scheme() == "https").then_some(tls), Some("http/1.1")).await;
         // A connection error may name the host. After a redirect, that name comes from the target's response, which a
         // probe must not relay. So a fixed text replaces the error.
@@ -165,15 +165,14 @@ pub(super) async fn probe(
         let stream = opened.map_err(|outcome| if is_instance { outcome } else { redirect_failed() })?;
 
         let response = exchange(attempt, stream, request).await?;
-        match response.status {
-            status if status.is_success() => return Ok(()),
-            StatusCode::TOO_MANY_REQUESTS => return Err(Outcome::throttled()),
-            _ => {}
-        }
-
         let is_redirected = if options.disable_redirects { false } else { hop.follow(&response) };
         if !is_redirected {
-            return Err(Outcome::Failed(format!("HTTP status {}", response.status.as_u16())));
+            attempt.http_status.get_or_init(|| response.status);
+            return match response.status {
+                status if status.is_success() => Ok(()),
+                StatusCode::TOO_MANY_REQUESTS => Err(Outcome::throttled()),
+                status => Err(Outcome::Failed(format!("HTTP status {}", status.as_u16()))),
+            };
         }
     }
     Err(Outcome::Failed(format!("more than {MAX_REDIRECTS} redirects")))
@@ -220,8 +219,6 @@ async fn exchange(
 mod tests {
     use std::time::Duration;
 
-    use tokio::time::Instant;
-
     use super::*;
     use crate::{
         Options,
@@ -231,13 +228,9 @@ mod tests {
     #[tokio::test]
     async fn a_response_may_precede_the_request_and_end_after_its_status() {
         let options = Options::default();
-        let time_limit = Duration::from_secs(60);
-        let attempt = Attempt {
-            options: &ProbeOptions::default(),
-            guard: &Guard::listed(&options),
-            time_limit,
-            deadline: Instant::now() + time_limit,
-        };
+        let probe_options = ProbeOptions::default();
+        let guard = Guard::listed(&options);
+        let attempt = Attempt::new(&probe_options, &guard, Duration::from_secs(60));
         for (response, expected) in [
             ("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", Some(200)),
             ("HTTP/1.1 200 OK\r\nContent-Length: 40\r\n\r\nshort", Some(200)),

@@ -11,6 +11,7 @@ mod dial;
 mod error;
 mod guard;
 mod http;
+mod local;
 mod tolerant;
 
 use std::{
@@ -38,7 +39,7 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 use crate::{
-    Host,
+    Health, Host,
     model::{Pairs, is_default},
 };
 use error::ExchangeError;
@@ -126,6 +127,15 @@ impl Outcome {
         Self::Warned("HTTP status 429".to_owned())
     }
 
+    #[must_use]
+    pub fn health(&self) -> Health {
+        match self {
+            Self::Passed => Health::Passing,
+            Self::Warned(_) => Health::Warning,
+            Self::Failed(_) | Self::Unanswered(_) | Self::Unreachable(_) => Health::Critical,
+        }
+    }
+
     /// Whether another member could get a better result.
     #[must_use]
     pub fn may_be_local(&self) -> bool {
@@ -159,7 +169,8 @@ trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
 impl Probe {
-    pub(crate) fn protocol(&self) -> &'static str {
+    #[must_use]
+    pub fn protocol(&self) -> &'static str {
         match self {
             Self::Http { .. } => "http",
             Self::Tcp { .. } => "tcp",
@@ -205,8 +216,7 @@ impl Probe {
     }
 
     pub(crate) async fn run(&self, options: &ProbeOptions, guard: &Guard<'_>, time_limit: Duration) -> Outcome {
-        let attempt = Attempt { options, guard, time_limit, deadline: Instant::now() + time_limit };
-        self.exchange(&attempt).await.err().unwrap_or(Outcome::Passed)
+        self.exchange(&Attempt::new(options, guard, time_limit)).await.err().unwrap_or(Outcome::Passed)
     }
 
     /// Returns every outcome other than `Passed` as an error.
@@ -238,9 +248,17 @@ struct Attempt<'a> {
     guard: &'a Guard<'a>,
     time_limit: Duration,
     deadline: Instant,
+    user_agent: &'static str,
+    /// The status that ended an HTTP probe.
+    http_status: OnceLock<::http::StatusCode>,
 }
 
-impl Attempt<'_> {
+impl<'a> Attempt<'a> {
+    fn new(options: &'a ProbeOptions, guard: &'a Guard<'a>, time_limit: Duration) -> Self {
+        let deadline = Instant::now() + time_limit;
+        Self { options, guard, time_limit, deadline, user_agent: "conclave", http_status: OnceLock::new() }
+    }
+
     fn timed_out(&self) -> ExchangeError {
         ExchangeError::Timeout(self.time_limit)
     }

@@ -32,8 +32,8 @@ fn thresholds_count_consecutive_results() {
     let CheckKind::Probe(spec) = instance([check]).checks[0].kind.clone() else { panic!("not a probe") };
     let (mut streak, mut status) = (Streak::default(), Critical);
     let statuses = "--+-++-+---++".chars().map(|result| {
-        status =
-            streak.record(&spec, status, &if result == '+' { Outcome::Passed } else { Outcome::Failed(String::new()) });
+        streak.record(if result == '+' { Passing } else { Critical });
+        status = streak.status_after(status, spec.thresholds());
         &status.as_str()[..1]
     });
     assert_eq!(statuses.collect::<String>(), "cccccppppwccp");

@@ -9,11 +9,11 @@ use super::{Session, register::print_definitions};
 use crate::{
     cli::{Globals, consul::ConsulAgent},
     consul::{
-        Definitions, agent,
+        Definitions, agent, dns_relay,
         machine::{Link, Machine, Mode, Options, default_data_dir, host_name},
     },
     failure::{Failure, code},
-    print::{emit, escaped, escaped_json},
+    print::{emit, escaped, escaped_json, warn},
 };
 
 pub(super) async fn run(globals: &Globals, session: &Session, args: &ConsulAgent) -> Result<(), Failure> {
@@ -25,6 +25,10 @@ pub(super) async fn run(globals: &Globals, session: &Session, args: &ConsulAgent
     }
     let addresses =
         if args.listen.is_empty() { files.settings.listen_addresses().map_err(invalid)? } else { args.listen.clone() };
+    let dns_addresses = files.settings.dns_addresses(args.listen.is_empty()).unwrap_or_else(|reason| {
+        warn(format_args!("serving no DNS: {reason}"));
+        Vec::new()
+    });
     let data_dir = args.data_dir.clone().or_else(|| files.settings.data_dir());
     let data_dir = data_dir.or_else(|| default_data_dir(&format!("agent {node}"), &args.paths));
     let options = Options {
@@ -56,6 +60,9 @@ pub(super) async fn run(globals: &Globals, session: &Session, args: &ConsulAgent
         emit(format!("serving the node {} on {}\n", escaped(&node), listener.local_addr()?).as_bytes())?;
     }
     agent::serve(listeners, &machine);
+    if !dns_addresses.is_empty() {
+        tokio::task::spawn_local(dns_relay::serve(dns_addresses, args.dns_to.clone(), Rc::clone(&machine.link)));
+    }
     machine.run().await
 }
 

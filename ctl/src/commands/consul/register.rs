@@ -39,7 +39,7 @@ pub(super) async fn run(session: &Session, args: &ConsulRegister) -> Result<(), 
     if !args.once {
         return machine.run().await;
     }
-    match machine.synchronize().await? {
+    match machine.synchronize().await?.len() + machine.mistake_count() {
         0 if is_empty => Err(Failure::new(code::INVALID_INPUT, NO_DEFINITIONS)),
         0 => Ok(()),
         refused => Err(Failure::new(code::ERROR, format!("the cluster refused {refused} of the definitions"))),
@@ -47,11 +47,14 @@ pub(super) async fn run(session: &Session, args: &ConsulRegister) -> Result<(), 
 }
 
 pub(super) fn print_definitions(options: &Options, files: &Definitions) -> Result<(), Failure> {
-    files.warnings.iter().for_each(warn);
-    options.entries_of(files)?;
+    let (_, mistakes) = options.parse(files)?;
     for definition in files.entries.values() {
         let line = json!({ definition.kind.name(): definition.body }).to_string();
         emit((escaped_json(&line) + "\n").as_bytes())?;
     }
-    Ok(())
+    if mistakes.reasons.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::new(code::INVALID_INPUT, mistakes.reasons.join("; ")))
+    }
 }

@@ -5,6 +5,8 @@
 //!
 //! - A request reaches a member with its own token or the default one, and with none of its other headers.
 
+mod access;
+mod health;
 mod routes;
 
 use std::{convert::Infallible, io, rc::Rc, sync::Arc, time::Duration};
@@ -30,6 +32,7 @@ use super::{
     machine::{Machine, Token},
 };
 use crate::print::warn;
+use access::{ConnectionCounts, Peer};
 
 /// The members' limit.
 const MAX_BODY_BYTES: usize = 512 << 10;
@@ -82,19 +85,25 @@ pub(crate) fn serve(listeners: Vec<TcpListener>, machine: &Rc<Machine>) {
     // Each connection may need another to a member.
     let connections = (files.saturating_sub(RESERVED_FILES) / 2).clamp(16, MAX_CONNECTIONS);
     let permits = Arc::new(Semaphore::new(connections as usize));
+    let counts = ConnectionCounts::default();
     for listener in listeners {
-        spawn_local(accept(listener, Rc::clone(machine), Arc::clone(&permits)));
+        spawn_local(accept(listener, Rc::clone(machine), Arc::clone(&permits), counts.clone()));
     }
 }
 
-async fn accept(listener: TcpListener, machine: Rc<Machine>, permits: Arc<Semaphore>) {
+async fn accept(listener: TcpListener, machine: Rc<Machine>, permits: Arc<Semaphore>, counts: ConnectionCounts) {
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         match listener.accept().await {
-            Ok((stream, _)) => {
+            Ok((stream, source)) => {
+                if !counts.try_add(source.ip(), machine.settings.borrow().max_connections_per_client) {
+                    continue;
+                }
+                let counts = counts.clone();
                 let machine = Rc::clone(&machine);
                 spawn_local(async move {
                     // Clients close connections at any time, to cancel a blocking query.
                     let _ = serve_connection(stream, machine).await;
+                    counts.remove(source.ip());
                     drop(permit);
                 });
             }
@@ -108,10 +117,12 @@ async fn accept(listener: TcpListener, machine: Rc<Machine>, permits: Arc<Semaph
 
 async fn serve_connection(stream: TcpStream, machine: Rc<Machine>) -> io::Result<()> {
     stream.set_nodelay(true)?;
+    let ip = stream.peer_addr()?.ip();
+    let peer = Peer { ip, is_on_this_machine: ip.to_canonical().is_loopback() || ip == stream.local_addr()?.ip() };
     let service = service_fn(move |request| {
         let machine = Rc::clone(&machine);
         async move {
-            let mut response = answer(machine, request).await.unwrap_or_else(Refusal::into_response);
+            let mut response = answer(machine, peer, request).await.unwrap_or_else(Refusal::into_response);
             // These describe the connection to the member.
             for name in [header::CONNECTION, header::CONTENT_LENGTH, header::TRANSFER_ENCODING] {
                 response.headers_mut().remove(name);
@@ -124,7 +135,7 @@ async fn serve_connection(stream: TcpStream, machine: Rc<Machine>) -> io::Result
     builder.serve_connection(TokioIo::new(stream), service).await.map_err(io::Error::other)
 }
 
-async fn answer(machine: Rc<Machine>, request: http::Request<Incoming>) -> Reply {
+async fn answer(machine: Rc<Machine>, peer: Peer, request: http::Request<Incoming>) -> Reply {
     let (parts, body) = request.into_parts();
     let timed_out =
         |_| Refusal(StatusCode::REQUEST_TIMEOUT, format!("the request body took more than {BODY_TIMEOUT:?}"));
@@ -152,6 +163,7 @@ async fn answer(machine: Rc<Machine>, request: http::Request<Incoming>) -> Reply
 
     let mut has_tried_node = machine.has_tried_node.subscribe();
     let _ = timeout(START_TIMEOUT, has_tried_node.wait_for(|has_tried| *has_tried)).await;
+    access::admit(&machine, peer, &parts)?;
     routes::dispatch(machine, request, token).await
 }
 

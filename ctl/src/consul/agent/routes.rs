@@ -1,7 +1,7 @@
 //! The routes whose effect the agent must remember, or whose reply it completes.
 //!
-//! A member decides about each request first. If none can, a deregistration or a report still counts when it has the
-//! token of the registration, and reaches the cluster in a later round.
+//! A member decides about each request first. If none can, a deregistration, a report or a repeated registration still
+//! counts when it has the token of the registration, and reaches the cluster in a later round.
 
 use std::{
     rc::Rc,
@@ -9,10 +9,12 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_consul::for_agents::NODE_MAINTENANCE;
 use conclave_net::value::boolean;
+use conclave_registry::{Health, liveness};
 use http::{Method, Response, StatusCode};
 use percent_encoding::percent_decode_str;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use tokio::{task::spawn_local, time::timeout};
 
 use super::{Refusal, Reply};
@@ -20,15 +22,13 @@ use crate::consul::{
     Definition, Kind,
     api::Request,
     definitions::normalized_fields,
-    local_check::{CRITICAL, PASSING, Runnable, WARNING, is_script},
-    machine::{Entry, Key, LIVENESS_CHECK, Machine, Maintenance, NODE_MAINTENANCE, Report, Token, maintenance_id},
+    machine::{Key, Machine, Maintenance, NO_LIVENESS, Report, Services, Token, maintenance_id},
+    spec::{Runnable, Spec, SpecError, is_script},
     text,
 };
 
 /// How long a change waits for earlier ones, and for a round.
 const TURN_TIMEOUT: Duration = Duration::from_secs(60);
-/// A member without a leader answers `agent/health` after one second.
-const HEALTH_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 enum Change {
     Register(Kind),
@@ -37,9 +37,9 @@ enum Change {
     Maintenance(String),
 }
 
-struct Call {
-    machine: Rc<Machine>,
-    request: Request,
+pub(super) struct Call {
+    pub(super) machine: Rc<Machine>,
+    pub(super) request: Request,
     token: Token,
 }
 
@@ -53,7 +53,7 @@ pub(super) async fn dispatch(machine: Rc<Machine>, request: Request, token: Toke
         && let Some((field @ ("id" | "name"), value)) =
             route.strip_prefix("agent/health/service/").and_then(|rest| rest.split_once('/'))
     {
-        return call.health(field, &decoded(value)).await;
+        return call.health(field == "id", &decoded(value)).await;
     }
     if call.request.method != Method::PUT {
         return call.forward().await;
@@ -61,14 +61,17 @@ pub(super) async fn dispatch(machine: Rc<Machine>, request: Request, token: Toke
     if call.machine.is_name_taken() && (route.starts_with("agent/") || route == "session/create") {
         return Err(Refusal::internal("another running machine has this agent's node name; set node_name or --node"));
     }
+    if route == "session/create" && call.machine.session_would_outlive_machine(&call.request.body) {
+        return Err(Refusal::internal(NO_LIVENESS));
+    }
 
     let segments: Vec<_> = route.splitn(4, '/').collect();
     let change = match segments[..] {
         ["agent", "service", "register"] => Change::Register(Kind::Service),
         ["agent", "check", "register"] => Change::Register(Kind::Check),
         ["agent", "service", "deregister", id] => Change::Deregister((Kind::Service, decoded(id))),
-        ["agent", "check", "deregister", LIVENESS_CHECK] => {
-            return Err(Refusal::invalid(format!("{LIVENESS_CHECK} is the agent's own check")));
+        ["agent", "check", "deregister", id @ liveness::CHECK_ID] => {
+            return Err(Refusal::invalid(format!("{id} is the agent's own check")));
         }
         ["agent", "check", "deregister", id] => Change::Deregister((Kind::Check, decoded(id))),
         ["agent", "service", "maintenance", id] => Change::Maintenance(maintenance_id(&decoded(id))),
@@ -95,12 +98,12 @@ fn is_accepted(reply: &Reply) -> bool {
 }
 
 /// Whether the cluster is unavailable, or has lost the registration.
-fn is_undecided(reply: &Reply) -> bool {
+pub(super) fn is_undecided(reply: &Reply) -> bool {
     reply.as_ref().ok().is_none_or(|response| matches!(response.status().as_u16(), 404 | 500))
 }
 
 impl Call {
-    async fn forward(&self) -> Reply {
+    pub(super) async fn forward(&self) -> Reply {
         self.send(self.request.clone()).await
     }
 
@@ -117,6 +120,9 @@ impl Call {
     async fn change(self, change: Change) -> Reply {
         let turn = timeout(TURN_TIMEOUT, self.machine.turn.lock()).await;
         let _turn = turn.map_err(|_| Refusal::internal("earlier registrations are still waiting for the cluster"))?;
+        if self.machine.is_leaving() {
+            return Err(Refusal::internal("the agent is leaving the cluster"));
+        }
         let reply = match change {
             Change::Register(kind) => self.register(kind).await,
             Change::Deregister(key) => self.deregister(&key).await,
@@ -135,32 +141,37 @@ impl Call {
                 "Scripts are disabled on this agent from remote calls; define the check in a file",
             ));
         }
-        let is_reserved =
-            |id: &&str| [LIVENESS_CHECK, NODE_MAINTENANCE].contains(id) || id.starts_with(&maintenance_id(""));
-        if let Some(id) = definition.checks().iter().map(|check| text(check, "id")).find(is_reserved) {
-            return Err(Refusal::invalid(format!("Invalid check: the ID {id:?} is reserved")));
-        }
-        let entry = Entry::new(definition, self.token.clone(), Runnable::FOR_PROGRAMS)
-            .map_err(|reason| Refusal::invalid(format!("Invalid check: {reason}")))?;
-        if let Some(id) = self.machine.contested_id(&entry) {
+        let spec = Spec::parse(definition, Runnable::FOR_PROGRAMS).map_err(|error| match error {
+            SpecError::CannotRun(reason) => Refusal::invalid(format!("Invalid check: {reason}")),
+            SpecError::Rejected(reason) => Refusal::invalid(reason),
+        })?;
+        if let Some(id) = self.machine.contested_id(&spec, &self.token) {
             let reason = format!("Permission denied: another token has registered the ID {id:?}; deregister it first");
             return Err(Refusal(StatusCode::FORBIDDEN, reason));
         }
-        let reply = self.send(Request { body: entry.first_body().to_string().into(), ..self.request.clone() }).await;
-        if !is_accepted(&reply) {
-            return reply;
-        }
 
-        // Without this listing, the next round only registers the entry once more.
-        let services = self.list(Kind::Service, &self.token).await.ok();
+        let reply = if self.machine.would_outlive_machine(&spec) {
+            Err(Refusal::internal(NO_LIVENESS))
+        } else {
+            self.send(Request { body: spec.first_body().to_string().into(), ..self.request.clone() }).await
+        };
+        let services = if is_accepted(&reply) {
+            self.list(Kind::Service, &self.token).await.ok()
+        } else if is_undecided(&reply) && self.machine.was_accepted(&spec, &self.token) {
+            self.machine.round_due.notify_one();
+            None
+        } else {
+            return reply;
+        };
+
         let replaces_checks =
             self.request.parameter("replace-existing-checks").is_some_and(|value| boolean(&value) != Some(false));
-        self.machine.adopt(entry, replaces_checks, &services.unwrap_or_default());
-        reply
+        self.machine.adopt(spec, self.token.clone(), replaces_checks, services.as_ref());
+        Ok(Response::default())
     }
 
-    /// The node's services or checks by ID, or null if the token is no longer valid.
-    async fn list(&self, kind: Kind, token: &Token) -> Result<Value, Refusal> {
+    /// The node's services or checks by ID. There are none if the token is no longer valid.
+    async fn list(&self, kind: Kind, token: &Token) -> Result<Services, Refusal> {
         let path = format!("agent/{}s", kind.name());
         let response = self.send(self.machine.link.request(Method::GET, &path, token, Bytes::new())).await?;
         if response.status().is_server_error() {
@@ -169,7 +180,7 @@ impl Call {
         Ok(serde_json::from_slice(response.body()).unwrap_or_default())
     }
 
-    fn has_token(&self, token: &Token) -> bool {
+    pub(super) fn has_token(&self, token: &Token) -> bool {
         self.machine.link.is_same(token, &self.token)
     }
 
@@ -181,7 +192,7 @@ impl Call {
         if is_accepted(&reply) {
             // Of several entries with one ID, the member has removed only those that the caller may write.
             for token in &others {
-                if self.list(*kind, token).await?.get(id).is_some() {
+                if self.list(*kind, token).await?.contains_key(id) {
                     return reply;
                 }
             }
@@ -207,14 +218,16 @@ impl Call {
     }
 
     /// The status and output of a report, or `None` if it is invalid.
-    fn reported(&self, verb: &str) -> Option<(&'static str, String)> {
+    fn reported(&self, verb: &str) -> Option<(Health, String)> {
         let status = match verb {
-            "pass" => PASSING,
-            "warn" => WARNING,
-            "fail" => CRITICAL,
+            "pass" => Health::Passing,
+            "warn" => Health::Warning,
+            "fail" => Health::Critical,
             "update" => {
                 let fields = normalized_fields(self.json_body().ok()?, "a report").ok()?;
-                let status = [PASSING, WARNING, CRITICAL].into_iter().find(|status| fields["status"] == *status)?;
+                let status = [Health::Passing, Health::Warning, Health::Critical]
+                    .into_iter()
+                    .find(|status| fields["status"] == status.as_str())?;
                 return Some((status, text(&fields, "output").to_owned()));
             }
             _ => return None,
@@ -224,24 +237,24 @@ impl Call {
 
     async fn report(self, verb: String, id: String) -> Reply {
         let checks = self.machine.checks_named(&id);
-        if id == LIVENESS_CHECK || checks.iter().any(|check| check.local.is_some()) {
+        if id == liveness::CHECK_ID || checks.iter().any(|check| check.spec.local().is_some()) {
             return Err(Refusal::internal(format!("CheckID {id:?} does not have associated TTL")));
         }
 
         let (checks, others): (Vec<_>, Vec<_>) =
             checks.into_iter().partition(|check| self.has_token(&check.token.borrow()));
-        let _suspensions: Vec<_> = checks.iter().map(|check| check.suspend_expiry()).collect();
+        let _pending: Vec<_> = checks.iter().map(|check| check.begin_report()).collect();
         let at = Instant::now();
         let reply = self.forward().await;
 
         // If several services have the check, the member may have applied the report to only some of them.
         if is_accepted(&reply) {
-            others.iter().for_each(|check| check.forget_status());
+            others.iter().for_each(|check| check.forget_health());
         }
         let counts = !checks.is_empty() && (is_accepted(&reply) || is_undecided(&reply));
-        let Some((status, output)) = self.reported(&verb).filter(|_| counts) else { return reply };
-        for check in checks {
-            check.record(Report { status: status.to_owned(), output: output.clone(), at });
+        let Some((health, output)) = self.reported(&verb).filter(|_| counts) else { return reply };
+        for check in &checks {
+            check.record(Report { health, output: output.clone(), at });
         }
         if !is_accepted(&reply) {
             self.machine.round_due.notify_one();
@@ -253,8 +266,7 @@ impl Call {
         // A heartbeat changes nothing, and tells whether the caller may write the node.
         let reply = self.send(self.machine.heartbeat(&self.token)).await;
         if is_accepted(&reply) {
-            self.machine.reload().await.map_err(|failure| Refusal::internal(failure.text()))?;
-            self.machine.synchronize().await?;
+            self.machine.reload().await.map_err(Refusal::internal)?;
         }
         reply
     }
@@ -263,41 +275,18 @@ impl Call {
         let _turn = self.machine.turn.lock().await;
         let reply = self.send(self.machine.departure(&self.token)).await;
         if is_accepted(&reply) {
-            self.machine.has_left.notify_one();
+            self.machine.mark_as_left();
         }
         reply
-    }
-
-    /// Load balancers poll this route, and would take the loss of all members for the failure of every instance.
-    async fn health(&self, field: &str, value: &str) -> Reply {
-        let Some(status) = self.machine.local_health(field, value, &self.token) else { return self.forward().await };
-        let reply = timeout(HEALTH_TIMEOUT, self.forward()).await;
-        if let Some(reply) = reply.ok().filter(|reply| !is_undecided(reply)) {
-            return reply;
-        }
-
-        let summary = json!({ "AggregatedStatus": status });
-        let body = match self.request.parameter("format").as_deref() {
-            Some("text") => status.to_owned(),
-            _ if field == "id" => summary.to_string(),
-            _ => json!([summary]).to_string(),
-        };
-        let mut response = Response::new(Bytes::from(body));
-        *response.status_mut() = match status {
-            PASSING => StatusCode::OK,
-            WARNING => StatusCode::TOO_MANY_REQUESTS,
-            _ => StatusCode::SERVICE_UNAVAILABLE,
-        };
-        Ok(response)
     }
 
     /// The members know every check that runs here as a TTL check.
     async fn list_checks(&self) -> Reply {
         let response = self.forward().await?;
         let Ok(mut listed) = serde_json::from_slice::<Map<String, Value>>(response.body()) else { return Ok(response) };
-        listed.remove(LIVENESS_CHECK);
+        listed.remove(liveness::CHECK_ID);
         for (id, fields) in &mut listed {
-            let kind = self.machine.checks_named(id).iter().find_map(|check| Some(check.local.as_ref()?.kind));
+            let kind = self.machine.checks_named(id).iter().find_map(|check| Some(check.spec.local()?.kind()));
             if let Some((field, kind)) = fields.get_mut("Type").zip(kind) {
                 *field = kind.into();
             }

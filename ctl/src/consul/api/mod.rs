@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_consul::for_agents::{DNS_PORT_HEADER, NODE_HEADER};
 use conclave_net::{
     lookup,
     tls::{self, File, Pair, TlsFlags, TrustPolicy},
@@ -69,6 +70,10 @@ impl ApiError {
         matches!(self, Self::Unreachable { .. } | Self::Refused { status: 408 | 429 | 500 | 502..=504, .. })
     }
 
+    pub(super) fn has_status(&self, wanted: u16) -> bool {
+        matches!(self, Self::Refused { status, .. } if *status == wanted)
+    }
+
     /// Whether other requests to the same member would fail too.
     pub(super) fn is_members_fault(&self) -> bool {
         match self {
@@ -87,7 +92,7 @@ impl From<ApiError> for Failure {
 }
 
 /// reqwest counts a lookup towards the connect timeout. This resolver keeps a late answer for the next attempt.
-pub(super) struct Resolver;
+struct Resolver;
 
 impl dns::Resolve for Resolver {
     fn resolve(&self, name: dns::Name) -> dns::Resolving {
@@ -232,6 +237,42 @@ impl Api {
         }
     }
 
+    /// Sends a write to the current member only.
+    pub(super) async fn call_once(&self, request: &Request) -> Result<(), ApiError> {
+        let member = self.current_member();
+        let outcome = self.attempt::<Value>(member, request, self.read_timeout).await;
+        if outcome.as_ref().is_err_and(ApiError::is_members_fault) {
+            self.give_up(member);
+        }
+        outcome.map(drop)
+    }
+
+    pub(super) fn current_member(&self) -> usize {
+        *self.current.borrow()
+    }
+
+    /// The host of each member.
+    pub(super) fn hosts(&self) -> Vec<String> {
+        let host = |origin: &String| Some(Url::parse(origin).ok()?.host_str()?.trim_matches(['[', ']']).to_owned());
+        self.origins.iter().map(|origin| host(origin).unwrap_or_default()).collect()
+    }
+
+    /// Asks a member for its DNS port, which is 0 if it has none. Returns `None` if it is too old to tell.
+    pub(super) async fn dns_port(&self, member: usize) -> Result<Option<u16>, ApiError> {
+        let path = "status/leader".to_owned();
+        let request = Request { method: Method::GET, path, token: None, node: None, body: Bytes::new() };
+        let response = self.exchange(member, &request, self.read_timeout).await?;
+        if !response.status().is_success() {
+            let body = String::from_utf8_lossy(response.body()).into_owned();
+            return Err(ApiError::Refused {
+                url: self.url(member, &request),
+                status: response.status().as_u16(),
+                body,
+            });
+        }
+        Ok(response.headers().get(DNS_PORT_HEADER).and_then(|port| port.to_str().ok()?.parse().ok()))
+    }
+
     /// Moves all requests to the next member, unless they have left this one already.
     fn give_up(&self, member: usize) {
         let current = *self.current.borrow();
@@ -265,7 +306,7 @@ impl Api {
             builder = builder.header("X-Consul-Token", token);
         }
         if let Some(node) = &request.node {
-            builder = builder.header("X-Conclave-Node", encoded(node).to_string());
+            builder = builder.header(NODE_HEADER, encoded(node).to_string());
         }
         let mut incoming = timeout(max_silence, builder.send()).await.map_err(silent)?.map_err(failed)?;
 

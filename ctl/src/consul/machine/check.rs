@@ -1,202 +1,269 @@
-//! One check of a machine, and the latest result that the machine knows.
+//! One check of a machine, the latest result that the machine knows, and the task that keeps both current.
 
 use std::{
     cell::{Cell, RefCell},
-    rc::{Rc, Weak},
+    rc::Rc,
     time::{Duration, Instant},
 };
 
-use serde_json::{Value, json};
-use tokio::{sync::Notify, time::timeout};
+use conclave_registry::{Health, Streak};
+use http::Method;
+use serde_json::json;
+use tokio::{
+    sync::{Mutex, MutexGuard, Notify, watch},
+    task::{AbortHandle, spawn_local},
+    time::{sleep, timeout},
+};
 
 use super::{Link, Token};
 use crate::{
     consul::{
         ApiError, encoded,
-        local_check::{CRITICAL, LocalCheck, REPORT_ALLOWANCE, Runnable, duration},
-        text,
+        local_check::LocalCheck,
+        spec::{CheckSpec, Source},
     },
     print::warn,
 };
 
-/// The members raise a shorter `DeregisterCriticalServiceAfter` to this, as Consul does.
-const MIN_DEREGISTER_AFTER: Duration = Duration::from_secs(60);
 /// The leader writes a log entry for a lease that goes without renewal for half its TTL, or for five minutes.
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(120);
-/// An agent times a program's TTL itself if it is shorter than this. A longer one is left to the leader.
-const LONG_TTL: Duration = Duration::from_secs(3600);
+const REPORT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_EXPIRY_WAIT: Duration = Duration::from_millis(100);
 
+#[derive(Clone)]
 pub(crate) struct Report {
-    pub(crate) status: String,
+    pub(crate) health: Health,
     pub(crate) output: String,
     pub(crate) at: Instant,
 }
 
+impl Report {
+    pub(super) fn now(health: Health, output: &str) -> Self {
+        Self { health, output: output.to_owned(), at: Instant::now() }
+    }
+}
+
+/// The runs of a local check so far.
+#[derive(Default)]
+struct Runs {
+    streak: Streak,
+    latest_output: String,
+}
+
 pub(crate) struct Check {
-    pub(super) given: Value,
-    /// The definition for the members. It is a TTL check if the check runs here.
-    pub(super) body: Value,
-    pub(crate) local: Option<LocalCheck>,
-    /// The TTL within which a program must report to this agent. The members get a longer one, because a report that
-    /// is in time here is late there if its member has died.
-    program_ttl: Option<Duration>,
-    /// Has another reference for each report whose program is waiting for the reply.
-    pending_reports: Rc<()>,
+    pub(crate) spec: Rc<CheckSpec>,
     /// Shared with the check's entry.
     pub(crate) token: Rc<RefCell<Token>>,
+    runs: watch::Sender<Runs>,
     latest: RefCell<Option<Report>>,
     /// When the check became critical, or will without a further report.
     critical_from: Cell<Instant>,
-    /// Makes a local check run at once.
-    pub(super) wake: Rc<Notify>,
+    /// The number of reports whose program is waiting for the reply.
+    pending_reports: Cell<usize>,
+    /// False while the cluster may have another check under this ID, from before an edit.
+    may_report: Cell<bool>,
+    report_due: Notify,
+    /// Held while a report is on its way, so that it cannot overtake a later one.
+    sending: Mutex<()>,
+}
+
+/// A check that is run or timed until this is dropped.
+pub(super) struct RunningCheck {
+    pub(super) check: Rc<Check>,
+    task: AbortHandle,
+}
+
+impl RunningCheck {
+    pub(super) fn start(spec: &Rc<CheckSpec>, token: &Rc<RefCell<Token>>, link: &Rc<Link>) -> Self {
+        let check = Rc::new(Check {
+            spec: Rc::clone(spec),
+            token: Rc::clone(token),
+            runs: watch::Sender::default(),
+            latest: RefCell::default(),
+            critical_from: Cell::new(Instant::now()),
+            pending_reports: Cell::new(0),
+            may_report: Cell::new(false),
+            report_due: Notify::new(),
+            sending: Mutex::default(),
+        });
+        Self { task: spawn_local(Rc::clone(&check).run(Rc::clone(link))).abort_handle(), check }
+    }
+}
+
+impl Drop for RunningCheck {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Keeps a TTL from expiring here until it is dropped. A program that waits for a reply cannot report.
+pub(crate) struct PendingReport<'a>(&'a Check);
+
+impl Drop for PendingReport<'_> {
+    fn drop(&mut self) {
+        self.0.pending_reports.update(|count| count - 1);
+    }
 }
 
 impl Check {
-    pub(super) fn new(given: Value, token: Rc<RefCell<Token>>, runnable: Runnable) -> Result<Self, String> {
-        let mut body = given.clone();
-        let local = LocalCheck::extract(&mut body, runnable)?;
-        let is_timed_here = local.is_none() && matches!(runnable, Runnable::All { .. });
-        let program_ttl = duration(&given["ttl"]).filter(|ttl| is_timed_here && !ttl.is_zero() && *ttl < LONG_TTL);
-        if let Some(ttl) = program_ttl {
-            body["ttl"] = format!("{}s", (ttl + REPORT_ALLOWANCE).as_secs()).into();
-        }
-
-        Ok(Self {
-            given,
-            body,
-            local,
-            program_ttl,
-            pending_reports: Rc::default(),
-            token,
-            latest: RefCell::default(),
-            critical_from: Cell::new(Instant::now()),
-            wake: Rc::default(),
-        })
-    }
-
-    /// Keeps the TTL from expiring here until the result is dropped. A program that waits for a reply cannot report.
-    pub(crate) fn suspend_expiry(&self) -> Rc<()> {
-        Rc::clone(&self.pending_reports)
-    }
-
     pub(crate) fn id(&self) -> &str {
-        text(&self.body, "id")
+        &self.spec.id
     }
 
-    fn time(&self, field: &str) -> Option<Duration> {
-        duration(&self.body[field]).filter(|time| !time.is_zero())
+    pub(crate) fn begin_report(&self) -> PendingReport<'_> {
+        self.pending_reports.update(|count| count + 1);
+        PendingReport(self)
     }
 
     /// Ignores a report that a later one has overtaken, and any for a check that the leader evaluates.
     pub(crate) fn record(&self, report: Report) {
-        let Some(ttl) = self.program_ttl.or_else(|| self.time("ttl")) else { return };
+        let Some(ttl) = self.spec.ttl() else { return };
         if self.latest.borrow().as_ref().is_some_and(|latest| latest.at > report.at) {
             return;
         }
-        let is_critical = report.status == CRITICAL;
-        self.critical_from.update(|from| if is_critical { from.min(report.at) } else { Instant::now() + ttl });
+        let is_healthy = report.health.is_healthy();
+        self.critical_from.update(|from| if is_healthy { Instant::now() + ttl } else { from.min(report.at) });
         self.latest.replace(Some(report));
     }
 
+    /// Gives a check that has no status yet the one from which its runs count.
+    pub(super) fn start_from(&self, health: Health) {
+        if self.latest.borrow().is_none() {
+            let runs = self.runs.borrow();
+            let health = self.spec.local().map_or(health, |local| runs.streak.status_after(health, local.thresholds));
+            self.record(Report::now(health, &runs.latest_output));
+        }
+    }
+
     /// Leaves the status to the cluster, after a report that may or may not have applied to this check.
-    pub(crate) fn forget_status(&self) {
+    pub(crate) fn forget_health(&self) {
         self.latest.take();
-        self.critical_from.set(Instant::now() + self.time("ttl").unwrap_or_default());
+        self.critical_from.set(Instant::now() + self.spec.ttl_in_cluster().unwrap_or_default());
     }
 
     /// `None` if there is no report, or it has expired.
-    pub(super) fn status(&self) -> Option<String> {
-        let status = self.latest.borrow().as_ref()?.status.clone();
-        (status == CRITICAL || Instant::now() < self.critical_from.get()).then_some(status)
+    pub(super) fn health(&self) -> Option<Health> {
+        let health = self.latest.borrow().as_ref()?.health;
+        (health == Health::Critical || Instant::now() < self.critical_from.get()).then_some(health)
+    }
+
+    /// The result of a local check's latest run, before its thresholds apply.
+    pub(super) fn latest_result(&self) -> Option<Health> {
+        self.runs.borrow().streak.latest()
+    }
+
+    pub(super) async fn wait_for_first_result(&self) {
+        if self.spec.local().is_some() {
+            let _ = self.runs.subscribe().wait_for(|runs| runs.streak.latest().is_some()).await;
+        }
     }
 
     /// Whether the check has been critical here for so long that its service is to be removed.
     pub(super) fn has_outlasted_its_service(&self) -> bool {
-        self.time("deregistercriticalserviceafter")
-            .is_some_and(|after| self.critical_from.get().elapsed() >= after.max(MIN_DEREGISTER_AFTER))
+        self.spec.deregister_after.is_some_and(|after| self.critical_from.get().elapsed() >= after)
     }
 
+    pub(super) fn allow_reports(&self) {
+        if !self.may_report.replace(true) {
+            self.report_soon();
+        }
+    }
+
+    pub(super) fn report_soon(&self) {
+        self.report_due.notify_one();
+    }
+
+    /// Waits for the report that is on its way, and holds back further ones until the result is dropped.
+    pub(super) async fn pause_reports(&self) -> MutexGuard<'_, ()> {
+        self.sending.lock().await
+    }
+
+    /// Makes one attempt, because a repeated request could deliver a status that is out of date.
     pub(super) async fn send_latest(&self, link: &Link) -> Result<(), ApiError> {
-        let body =
-            self.latest.borrow().as_ref().map(|latest| json!({ "Status": latest.status, "Output": latest.output }));
-        let Some(body) = body.filter(|_| link.may_report.get()) else { return Ok(()) };
+        let _sending = self.sending.lock().await;
+        let Some(report) = self.latest.borrow().clone().filter(|_| link.may_report.get()) else { return Ok(()) };
         let token = self.token.borrow().clone();
-        let path = format!("agent/check/update/{}", encoded(self.id()));
-        match link.put(&path, &token, &body).await {
+        match send_report(link, self.id(), &report, Some(&token)).await {
             // As in Consul, a healthy service stays healthy when the token of its registration is revoked.
-            Err(ApiError::Refused { status: 403, .. }) if self.local.is_some() && link.node.is_some() => {
-                link.put(&format!("{path}?as-node"), &Token::Own, &body).await
+            Err(ApiError::Refused { status: 403, .. }) if self.spec.local().is_some() && link.node.is_some() => {
+                send_report(link, self.id(), &report, None).await
             }
             outcome => outcome,
         }
     }
 
-    /// Starts to run a local check or to time a program's TTL, until the check is dropped.
-    pub(super) fn start(self: &Rc<Self>, link: &Rc<Link>) {
-        if let Some(ttl) = self.program_ttl {
-            tokio::task::spawn_local(report_expiry(Rc::clone(link), Rc::downgrade(self), Rc::clone(&self.wake), ttl));
-        }
-        if let Some(local) = &self.local {
-            let pause = (self.time("ttl").unwrap_or_default() * 2 / 5).min(MAX_REPORT_INTERVAL).min(local.interval);
-            let task = run_and_report(Rc::clone(link), Rc::downgrade(self), Rc::clone(&self.wake), pause);
-            tokio::task::spawn_local(task);
-        }
-    }
-}
-
-impl Drop for Check {
-    fn drop(&mut self) {
-        // The task would otherwise stay for the rest of its interval.
-        self.wake.notify_one();
-    }
-}
-
-/// Fails a check whenever its program's latest report expires.
-async fn report_expiry(link: Rc<Link>, check: Weak<Check>, wake: Rc<Notify>, ttl: Duration) {
-    let mut wait = ttl;
-    loop {
-        let _ = timeout(wait.max(MIN_EXPIRY_WAIT), wake.notified()).await;
-        let Some(check) = check.upgrade() else { return };
-        let can_expire = check.latest.borrow().as_ref().is_some_and(|latest| latest.status != CRITICAL);
-        wait = if can_expire { check.critical_from.get().saturating_duration_since(Instant::now()) } else { ttl };
-
-        if wait.is_zero() && Rc::strong_count(&check.pending_reports) == 1 {
-            check.record(Report { status: CRITICAL.to_owned(), output: "TTL expired".to_owned(), at: Instant::now() });
-            // After a failure, the next round sends the status.
-            let _ = check.send_latest(&link).await;
-        }
-    }
-}
-
-/// Between the runs of a check with a long interval, repeats the latest report after each `pause`.
-async fn run_and_report(link: Rc<Link>, check: Weak<Check>, wake: Rc<Notify>, pause: Duration) {
-    let mut has_warned = false;
-    let mut next_run = Instant::now() + pause;
-    loop {
-        let wait = next_run.saturating_duration_since(Instant::now()).min(pause);
-        let is_woken = timeout(wait, wake.notified()).await.is_ok();
-        let Some(check) = check.upgrade() else { return };
-        let Some(local) = &check.local else { return };
-        if is_woken || Instant::now() >= next_run {
-            if let Some((status, output)) = local.run().await {
-                check.record(Report { status: status.to_owned(), output, at: Instant::now() });
+    async fn run(self: Rc<Self>, link: Rc<Link>) {
+        match &self.spec.source {
+            // The two are independent, so that the machine knows its health while no member answers.
+            Source::Local(local) => {
+                tokio::join!(self.repeat_runs(local), self.repeat_reports(&link));
             }
-            next_run = Instant::now() + local.interval;
+            Source::Program { ttl, is_timed_here: true } => self.report_expiry(&link, *ttl).await,
+            Source::Program { .. } | Source::Leader => {}
         }
+    }
 
-        // The entry holds another reference, unless it was dropped during the run.
-        if Rc::strong_count(&check) == 1 {
-            return;
+    async fn repeat_runs(&self, local: &LocalCheck) {
+        loop {
+            let (result, output) = local.run().await;
+            let mut streak = self.runs.borrow().streak;
+            streak.record(result);
+
+            let after = |health| streak.status_after(health, local.thresholds);
+            // Without an earlier status, the check has none until it reaches a threshold.
+            let has_reached_threshold = after(Health::Passing) == after(Health::Critical);
+            let current = self.latest.borrow().as_ref().map(|latest| latest.health);
+            if let Some(health) = current.map(after).or(has_reached_threshold.then_some(result)) {
+                self.record(Report::now(health, &output));
+                self.report_soon();
+            }
+            self.runs.send_replace(Runs { streak, latest_output: output });
+            sleep(local.interval).await;
         }
-        match check.send_latest(&link).await {
+    }
+
+    /// Sends each result, and repeats it between the runs of a check with a long interval.
+    async fn repeat_reports(&self, link: &Link) {
+        let renewal_interval = (self.spec.ttl().unwrap_or_default() / 5 * 2).min(MAX_REPORT_INTERVAL);
+        let mut failure: Option<ApiError> = None;
+        loop {
+            let should_retry = failure.as_ref().is_some_and(ApiError::is_transient);
+            let pause = if should_retry { REPORT_RETRY_INTERVAL } else { renewal_interval };
+            let _ = timeout(pause, self.report_due.notified()).await;
+            if !self.may_report.get() {
+                continue;
+            }
+
             // The next round registers a missing check.
-            Ok(()) | Err(ApiError::Refused { status: 404, .. }) => has_warned = false,
-            Err(_) if has_warned => {}
-            Err(error) => {
-                warn(format_args!("cannot report check {:?}: {error}", check.id()));
-                has_warned = true;
+            let latest_failure = self.send_latest(link).await.err().filter(|error| !error.has_status(404));
+            if let (None, Some(error)) = (&failure, &latest_failure) {
+                warn(format_args!("cannot report check {:?}: {error}", self.id()));
             }
+            failure = latest_failure;
         }
     }
+
+    /// Fails the check whenever its program's latest report expires.
+    async fn report_expiry(&self, link: &Link, ttl: Duration) {
+        loop {
+            let can_expire = self.latest.borrow().as_ref().is_some_and(|latest| latest.health.is_healthy());
+            let wait =
+                if can_expire { self.critical_from.get().saturating_duration_since(Instant::now()) } else { ttl };
+            if wait.is_zero() && self.pending_reports.get() == 0 {
+                self.record(Report::now(Health::Critical, "TTL expired"));
+                if self.may_report.get() {
+                    // After a failure, the next round sends the status.
+                    let _ = self.send_latest(link).await;
+                }
+            }
+            sleep(wait.max(MIN_EXPIRY_WAIT)).await;
+        }
+    }
+}
+
+/// Without a `token`, uses the agent's right to its node. That can keep or worsen a status, but not improve it.
+pub(super) async fn send_report(link: &Link, id: &str, report: &Report, token: Option<&Token>) -> Result<(), ApiError> {
+    let path = format!("agent/check/update/{}{}", encoded(id), if token.is_none() { "?as-node" } else { "" });
+    let body = json!({ "Status": report.health, "Output": report.output }).to_string();
+    link.api.call_once(&link.request(Method::PUT, &path, token.unwrap_or(&Token::Own), body.into())).await
 }

@@ -3,87 +3,89 @@
 use std::{
     cell::{Cell, RefCell},
     rc::Rc,
-    time::Instant,
 };
 
 use serde_json::Value;
+use tokio::time::{Instant, timeout_at};
 
-use super::{Check, Link, Report, Token};
-use crate::consul::{Definition, Kind, local_check::Runnable, text};
+use super::{Check, Link, Token, check::RunningCheck, listing::Services};
+use crate::consul::{Kind, spec::Spec};
 
 /// The kind and ID of an entry.
 pub(crate) type Key = (Kind, String);
 
 pub(crate) struct Entry {
-    pub(super) definition: Definition,
-    pub(crate) token: Rc<RefCell<Token>>,
-    /// Those of the definition, as programs have changed them since.
-    pub(super) checks: RefCell<Vec<Rc<Check>>>,
-    /// The result of `listing` after the last registration, or `None` before the first.
+    pub(super) spec: Spec,
+    pub(super) token: Rc<RefCell<Token>>,
+    /// The checks of the definition, as programs have changed them since.
+    pub(super) running: RefCell<Vec<RunningCheck>>,
+    /// The result of `listed_fields` after the last registration, or `None` before the first.
     pub(super) registered: RefCell<Option<Value>>,
     /// Whether the definition's initial statuses have yet to be sent. An instance that was removed because its checks
     /// fail must not pass when it is registered again.
     pub(super) is_new: Cell<bool>,
+    /// Whether the cluster may still have the instance that a program deregistered before it registered this one.
+    pub(super) follows_deregistration: Cell<bool>,
 }
 
 impl Entry {
-    pub(crate) fn new(definition: Definition, token: Token, runnable: Runnable) -> Result<Self, String> {
+    /// Starts the checks. They report nothing until they are allowed to.
+    pub(super) fn start(spec: Spec, token: Token, link: &Rc<Link>) -> Rc<Self> {
         let token = Rc::new(RefCell::new(token));
-        let checks =
-            definition.checks().iter().map(|given| Check::new(given.clone(), Rc::clone(&token), runnable).map(Rc::new));
-        let checks = RefCell::new(checks.collect::<Result<_, _>>()?);
-        Ok(Self { definition, token, checks, registered: RefCell::default(), is_new: Cell::new(true) })
+        Rc::new(Self {
+            running: RefCell::new(spec.checks.iter().map(|check| RunningCheck::start(check, &token, link)).collect()),
+            registered: RefCell::default(),
+            is_new: Cell::new(spec.definition.file.is_some()),
+            follows_deregistration: Cell::new(false),
+            spec,
+            token,
+        })
     }
 
-    pub(super) fn start(&self, link: &Rc<Link>) {
-        self.checks.borrow().iter().for_each(|check| check.start(link));
+    pub(super) fn id(&self) -> &str {
+        &self.spec.definition.id
     }
 
-    pub(crate) fn key(&self) -> Key {
-        (self.definition.kind, self.definition.id.clone())
+    pub(super) fn is_service(&self) -> bool {
+        self.spec.definition.kind == Kind::Service
+    }
+
+    pub(super) fn is_node_check(&self) -> bool {
+        self.spec.subject.is_none()
     }
 
     pub(super) fn is_from_file(&self) -> bool {
-        self.definition.file.is_some()
+        self.spec.definition.file.is_some()
     }
 
-    /// The ID of the service that a separate check belongs to.
-    pub(super) fn owner(&self) -> Option<&str> {
-        Some(text(&self.definition.body, "serviceid"))
-            .filter(|id| self.definition.kind == Kind::Check && !id.is_empty())
+    pub(super) fn token(&self) -> Token {
+        self.token.borrow().clone()
     }
 
-    /// The body for the members, with the initial statuses.
-    pub(crate) fn first_body(&self) -> Value {
-        self.body_with(self.checks.borrow().iter().map(|check| check.body.clone()).collect())
+    pub(super) fn checks(&self) -> Vec<Rc<Check>> {
+        self.running.borrow().iter().map(|running| Rc::clone(&running.check)).collect()
     }
 
-    pub(super) fn body_with(&self, mut checks: Vec<Value>) -> Value {
-        if self.definition.kind == Kind::Check {
-            return checks.pop().unwrap_or_default();
-        }
-        let mut body = self.definition.body.clone();
-        body["checks"] = checks.into();
-        body
+    pub(super) fn remove_check(&self, id: &str) {
+        self.running.borrow_mut().retain(|running| running.check.id() != id);
     }
 
-    /// Returns this service's main fields from the reply to `agent/services`, or null for a separate check. They change
-    /// if the cluster loses the registration, or is restored from a backup with an older one.
-    pub(super) fn listing(&self, services: &Value) -> Option<Value> {
-        if self.definition.kind == Kind::Check {
+    /// Returns this service's main fields as the cluster lists them, or null for a separate check. They change if the
+    /// cluster loses the registration, or is restored from a backup with an older one.
+    pub(super) fn listed_fields(&self, services: &Services) -> Option<Value> {
+        if !self.is_service() {
             return Some(Value::Null);
         }
-        let service = services.get(&self.definition.id)?;
-        // With tag override, other clients may change the tags.
-        let tags = (self.definition.body["enabletagoverride"] != true).then_some("Tags");
+        let service = services.get(self.id())?;
+        let tags = (!self.spec.has_tag_override).then_some("Tags");
         let fields = ["Service", "Address", "Port", "Meta", "Weights"].into_iter().chain(tags);
         Some(fields.map(|field| service[field].clone()).collect())
     }
 }
 
-/// A registration with a healthy status counts as a report.
-pub(super) fn record_initial_status(check: &Check) {
-    if let status @ ("passing" | "warning") = text(&check.body, "status") {
-        check.record(Report { status: status.to_owned(), output: String::new(), at: Instant::now() });
+/// Waits until each local check has run once, or until the deadline.
+pub(super) async fn wait_for_first_results(entries: &[Rc<Entry>], deadline: Instant) {
+    for check in entries.iter().flat_map(|entry| entry.checks()) {
+        let _ = timeout_at(deadline, check.wait_for_first_result()).await;
     }
 }

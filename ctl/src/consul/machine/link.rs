@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use conclave_net::reload::Live;
 use http::Method;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use crate::{
@@ -119,11 +119,20 @@ impl Link {
         match token {
             Token::Given(secret) => Some(secret.clone()),
             Token::Default => default().or_else(|| self.has_certificate.then(|| ANONYMOUS.to_owned())),
-            Token::Own => {
-                let from_flags = self.own.in_file().or_else(|| self.config.consul_token());
-                from_flags.or_else(|| self.own.configured()).or_else(default)
-            }
+            Token::Own => self.own_token_in_flags().or_else(|| self.own.configured()).or_else(default),
         }
+    }
+
+    fn own_token_in_flags(&self) -> Option<String> {
+        self.own.in_file().or_else(|| self.config.consul_token())
+    }
+
+    /// The token with which `settings` would replace the agent's own, if any.
+    pub(super) fn next_own_token(&self, settings: &Settings) -> Option<Token> {
+        let next = &settings.agent_token;
+        let is_replaced =
+            self.own_token_in_flags().is_none() && !next.is_empty() && *next != *self.own.configured.borrow();
+        is_replaced.then(|| Token::Given(next.clone()))
     }
 
     pub(crate) fn is_same(&self, one: &Token, other: &Token) -> bool {
@@ -134,7 +143,7 @@ impl Link {
         Request { method, path: path.to_owned(), token: self.secret(token), node: self.node.clone(), body }
     }
 
-    pub(super) async fn get(&self, path: &str, token: &Token) -> Result<Value, ApiError> {
+    pub(super) async fn get<T: DeserializeOwned + Default>(&self, path: &str, token: &Token) -> Result<T, ApiError> {
         self.api.call(&self.request(Method::GET, path, token, Bytes::new())).await
     }
 

@@ -1,7 +1,4 @@
-//! Registers a machine's node, and keeps its `serfHealth` check alive.
-//!
-//! That is a TTL check, so a heartbeat only renews a lease and writes nothing to the log. A new leader restarts the TTL,
-//! so time without a quorum does not count.
+//! Registers a machine's node, and *claims* it by adding the check that `heartbeat` keeps alive.
 
 use std::{
     cell::{Cell, RefCell},
@@ -10,25 +7,29 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_consul::for_agents::liveness_notes;
+use conclave_registry::{
+    Health,
+    liveness::{self, AGENT_CHECK_NAME, REGISTER_CHECK_PREFIX},
+};
 use http::Method;
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::timeout;
 
-use super::{Machine, Mode, Token};
+use super::{
+    Machine, Mode, Report, Token,
+    check::send_report,
+    heartbeat::LIVENESS_TTL,
+    listing::{ListedKind, Listing},
+    round::warn_if_refused,
+    saved::Identity,
+};
 use crate::{
     consul::{ApiError, api::Request, encoded, text},
     print::warn,
 };
 
-pub(crate) const LIVENESS_CHECK: &str = "serfHealth";
-/// Consul's name for the check. The members recognize an agent's node by it.
-const AGENT_CHECK_NAME: &str = "Serf Health Status";
-/// Followed by the host name, which tells a new machine from the former one at its address.
-const REGISTER_CHECK_NAME: &str = "Registration from ";
-/// Outlasts a restart, or two silent members in a row.
-const LIVENESS_TTL: &str = "11s";
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
-const HEARTBEAT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -38,9 +39,18 @@ pub(super) struct Node {
     /// An agent's address, once it is known.
     pub(super) address: RefCell<Option<String>>,
     /// The node whose check this process keeps alive.
-    claimed: RefCell<Option<String>>,
+    pub(super) claimed: RefCell<Option<String>>,
+    /// Only an agent has one.
+    pub(super) identity: RefCell<Option<Identity>>,
+    /// Whether heartbeats must use the identity's secret.
+    pub(super) is_token_denied: Cell<bool>,
+    /// Whether the members have refused both the token and the secret, so that the claim protects nothing.
+    pub(super) has_claim_lapsed: Cell<bool>,
+    pub(super) is_leaving: Cell<bool>,
+    /// Whether the cluster is known to have authentication. It is asked only if the files enable ACLs.
+    cluster_checks_tokens: Cell<bool>,
     /// Whether a running machine at another address has the node's name.
-    pub(super) is_taken: Cell<bool>,
+    is_taken: Cell<bool>,
     last_warning: RefCell<String>,
 }
 
@@ -52,49 +62,68 @@ impl Node {
     }
 }
 
-/// What the cluster has under a node's name.
-#[derive(Default)]
-pub(super) struct NodeListing {
-    /// The reply to `catalog/node`.
-    pub(super) catalog: Value,
-    /// The reply to `agent/checks`.
-    pub(super) checks: Value,
-}
-
-impl NodeListing {
-    fn is_alive_elsewhere(&self, address: &str) -> bool {
-        let check = &self.checks[LIVENESS_CHECK];
-        let listed = text(&self.catalog["Node"], "Address");
-        check["Type"] == "ttl" && check["Status"] == "passing" && !listed.is_empty() && listed != address
-    }
-}
-
 pub(crate) fn host_name() -> String {
     hostname::get().unwrap_or_default().to_string_lossy().into_owned()
 }
 
 impl Machine {
+    pub(crate) fn is_name_taken(&self) -> bool {
+        self.node.is_taken.get()
+    }
+
+    pub(super) fn has_claimed_node(&self) -> bool {
+        self.node.claimed.borrow().is_some() && !self.node.has_claim_lapsed.get()
+    }
+
+    pub(crate) fn cluster_checks_tokens(&self) -> bool {
+        self.node.cluster_checks_tokens.get()
+    }
+
     fn node_request(&self, node: Option<&str>, method: Method, path: &str, body: Bytes) -> Request {
         Request { node: node.map(str::to_owned), ..self.link.request(method, path, &Token::Own, body) }
     }
 
-    async fn read_as(&self, node: Option<&str>, path: &str) -> Result<Value, ApiError> {
+    async fn read_as<T: DeserializeOwned + Default>(&self, node: Option<&str>, path: &str) -> Result<T, ApiError> {
         self.link.api.call(&self.node_request(node, Method::GET, path, Bytes::new())).await
     }
 
-    async fn list_node(&self, name: &str) -> Result<NodeListing, ApiError> {
-        Ok(NodeListing {
-            catalog: self.read_as(None, &format!("catalog/node/{}", encoded(name))).await?,
-            checks: self.read_as(Some(name), "agent/checks").await?,
-        })
+    /// How a member sees this machine.
+    async fn read_self(&self, node: Option<&str>) -> Result<Value, ApiError> {
+        self.read_as(node, "agent/self").await
     }
 
-    /// Registers an agent's node. Returns what the node had before.
-    pub(super) async fn register_named_node(&self, name: &str) -> Result<NodeListing, ApiError> {
+    pub(super) async fn list_node(&self, name: &str) -> Result<Listing, ApiError> {
+        let listing = self.read_as(None, &format!("catalog/node/{}", encoded(name))).await?;
+        Ok(Listing { checks: self.read_as(Some(name), "agent/checks").await?, ..listing })
+    }
+
+    /// Registers and claims the node. Returns what an agent's node had before.
+    pub(super) async fn register_node(&self) -> Result<Listing, ApiError> {
+        let Some(name) = &self.link.node else {
+            return self.register_node_at_address().await.map(|()| Listing::default());
+        };
+        let outcome = self.register_named_node(name).await;
+        match &outcome {
+            Ok(_) => self.node.is_token_denied.set(false),
+            Err(error) if error.has_status(403) => {
+                self.node.is_token_denied.set(true);
+                self.node.cluster_checks_tokens.set(true);
+            }
+            Err(_) => {}
+        }
+        self.has_tried_node.send_replace(true);
+        outcome
+    }
+
+    async fn register_named_node(&self, name: &str) -> Result<Listing, ApiError> {
+        if self.settings.borrow().expect_tokens() {
+            self.node.cluster_checks_tokens.set(self.read_self(None).await?["Member"]["Tags"]["acls"] == "1");
+        }
+
         let known = self.node.address.borrow().clone();
         let address = match known {
             Some(address) => address,
-            None => text(&self.read_as(None, "agent/self").await?["Member"], "Addr").to_owned(),
+            None => text(&self.read_self(None).await?["Member"], "Addr").to_owned(),
         };
         self.node.address.replace(Some(address.clone()));
 
@@ -106,14 +135,14 @@ impl Machine {
         let mut meta = self.node.meta.borrow().clone();
         meta.insert("consul-network-segment".to_owned(), "".into());
         let tagged = tagged_addresses(&address);
-        let listed = &listing.catalog["Node"];
+        let listed = &listing.node;
         if listed["Address"] != address
             || listed["Meta"].as_object() != Some(&meta)
             || listed["TaggedAddresses"] != tagged
         {
             let node = json!({ "ID": node_id(listed), "Node": name, "Address": address, "NodeMeta": meta, "TaggedAddresses": tagged });
             self.link.put("catalog/register", &Token::Own, &node).await?;
-            let found = self.read_as(Some(name), "agent/self").await?;
+            let found = self.read_self(Some(name)).await?;
             let found = text(&found["Config"], "NodeName");
             if !found.eq_ignore_ascii_case(name) {
                 self.node
@@ -125,12 +154,11 @@ impl Machine {
     }
 
     /// Registers the node that the members derive from this machine's address, for `consul register`.
-    pub(super) async fn register_node_at_address(&self) -> Result<(), ApiError> {
+    async fn register_node_at_address(&self) -> Result<(), ApiError> {
         // Read the node before its registrations, because the cluster may lose both between two requests. In the
         // opposite order, this could see the old services and then a node without a name, and take that to be in use.
-        let caller = self.read_as(None, "agent/self").await?;
-        let services = self.read_as(None, "agent/services").await?;
-        let checks = self.read_as(None, "agent/checks").await?;
+        let caller = self.read_self(None).await?;
+        let Listing { services, checks, .. } = Listing::read(&self.link, &Token::Own).await?;
         let address = text(&caller["Member"], "Addr");
         let current = text(&caller["Config"], "NodeName");
         // With IDs that all callers share, instances have no node, and the address may be a proxy's.
@@ -138,9 +166,10 @@ impl Machine {
 
         let host = host_name();
         let configured = self.node.configured_name.borrow().clone();
-        let former_host = text(&checks[LIVENESS_CHECK], "Name").strip_prefix(REGISTER_CHECK_NAME);
+        let former_host =
+            checks.get(liveness::CHECK_ID).and_then(|check| check.name.strip_prefix(REGISTER_CHECK_PREFIX));
         // A node in use keeps its name, because its registrations would stay behind. An unnamed one goes by its address.
-        let is_unused = current == address && services == json!({}) && checks == json!({});
+        let is_unused = current == address && services.is_empty() && checks.is_empty();
         let is_other_machine =
             former_host.is_some_and(|former| former != host) || (current != address && configured.is_some());
         let may_name = is_unused || (keeps_alive && is_other_machine);
@@ -160,16 +189,16 @@ impl Machine {
             return Ok(());
         }
         let meta = self.node.meta.borrow().clone();
-        let listed = &listing.catalog["Node"];
+        let listed = &listing.node;
         if name != current || meta.iter().any(|(key, value)| listed["Meta"][key] != *value) {
             let node = json!({ "ID": node_id(listed), "Node": name, "Address": address, "NodeMeta": meta });
             self.link.put("catalog/register", &Token::Own, &node).await?;
         }
         if keeps_alive {
-            self.claim(name, &format!("{REGISTER_CHECK_NAME}{host}"), &listing).await?;
+            self.claim(name, &format!("{REGISTER_CHECK_PREFIX}{host}"), &listing).await?;
             if name != current && former_host.is_some() && listed.is_null() {
                 // Until its check expired, the former machine's instances would pass the leader's probes of this one.
-                let path = format!("agent/check/fail/{LIVENESS_CHECK}?note=Another+machine+has+this+address");
+                let path = format!("agent/check/fail/{}?note=Another+machine+has+this+address", liveness::CHECK_ID);
                 self.link
                     .api
                     .call::<Value>(&self.node_request(Some(current), Method::PUT, &path, Bytes::new()))
@@ -184,95 +213,83 @@ impl Machine {
             return Ok(false);
         }
         let listing = self.list_node(host).await?;
-        let check = &listing.checks[LIVENESS_CHECK];
-        let has_agent = check["Name"] == AGENT_CHECK_NAME && check["Status"] == "passing";
+        let check = listing.checks.get(liveness::CHECK_ID);
+        let has_agent = check.is_some_and(|check| check.name == AGENT_CHECK_NAME && check.status == Health::Passing);
         Ok(!has_agent && !listing.is_alive_elsewhere(address))
     }
 
     /// Two machines with one name would replace each other's registrations, so the later one waits.
-    fn yields_name(&self, name: &str, address: &str, listing: &NodeListing) -> bool {
+    fn yields_name(&self, name: &str, address: &str, listing: &Listing) -> bool {
         let is_taken = listing.is_alive_elsewhere(address);
         self.node.is_taken.set(is_taken);
         if is_taken {
             self.node.claimed.take();
-            let other = text(&listing.catalog["Node"], "Address");
+            let other = listing.address();
             self.node.warn_once(&format!("the node {name:?} is running at {other}; waiting until it stops"));
         }
         is_taken
     }
 
-    async fn claim(&self, name: &str, check_name: &str, listing: &NodeListing) -> Result<(), ApiError> {
-        let listed = &listing.checks[LIVENESS_CHECK];
+    async fn claim(&self, name: &str, check_name: &str, listing: &Listing) -> Result<(), ApiError> {
         let is_claimed = self.node.claimed.borrow().as_deref() == Some(name);
-        if is_claimed && listed["Type"] == "ttl" {
-            return Ok(());
+        match listing.liveness() {
+            Some(_) if is_claimed && !self.node.has_claim_lapsed.get() => return Ok(()),
+            Some(Health::Critical) => self.discard_old_health(listing).await?,
+            _ => {}
         }
 
-        let check = json!({ "ID": LIVENESS_CHECK, "Name": check_name, "TTL": LIVENESS_TTL, "Status": "passing" });
+        let notes = self.node.identity.borrow().as_ref().map(|identity| liveness_notes(identity.secret.as_bytes()));
+        let ttl = format!("{}s", LIVENESS_TTL.as_secs());
+        let check =
+            json!({ "ID": liveness::CHECK_ID, "Name": check_name, "TTL": ttl, "Status": "passing", "Notes": notes });
         let request = self.node_request(Some(name), Method::PUT, "agent/check/register", check.to_string().into());
         self.link.api.call::<Value>(&request).await?;
         self.node.claimed.replace(Some(name.to_owned()));
+        self.node.has_claim_lapsed.set(false);
         self.link.api.call::<Value>(&self.heartbeat(&Token::Own)).await.map(drop)
+    }
+
+    /// Prepares the return of a node that has failed, as in a reboot. The reports from before may not have expired yet.
+    async fn discard_old_health(&self, listing: &Listing) -> Result<(), ApiError> {
+        let mut outdated = Vec::new();
+        for check in self.all_checks().iter().filter(|check| check.spec.local().is_some()) {
+            outdated.push(check.id().to_owned());
+        }
+        if self.options.mode == Mode::Agent {
+            self.remove_dropped_services(listing).await?;
+            // An edit may have given the checks other IDs.
+            let unknown = listing.checks.iter().filter(|(id, check)| {
+                check.kind == ListedKind::Ttl
+                    && !listing.is_foreign(&check.service_id)
+                    && self.checks_named(id).is_empty()
+            });
+            outdated.extend(unknown.map(|(id, _)| id.clone()));
+        }
+
+        let failure = Report::now(Health::Critical, "the machine has restarted");
+        let token = (self.options.mode != Mode::Agent).then_some(&Token::Own);
+        for id in outdated.iter().filter(|id| listing.health_of(id) != Some(Health::Critical)) {
+            let outcome = send_report(&self.link, id, &failure, token).await;
+            if !outcome.as_ref().is_err_and(|error| error.has_status(404)) {
+                warn_if_refused(outcome, id)?;
+            }
+        }
+        Ok(())
     }
 
     /// Replaces the node's check with one that does not expire. Programs that share the node keep working without
     /// `consul register`, and the check's name still tells this machine from the next one at its address.
     pub(super) async fn suspend_liveness(&self) {
         let Some(name) = self.node.claimed.take() else { return };
-        let check_name = format!("{REGISTER_CHECK_NAME}{}", host_name());
-        let check = json!({ "CheckID": LIVENESS_CHECK, "Name": check_name, "Status": "passing" });
+        let check_name = format!("{REGISTER_CHECK_PREFIX}{}", host_name());
+        let check = json!({ "CheckID": liveness::CHECK_ID, "Name": check_name, "Status": "passing" });
         let body = json!({ "Node": name, "SkipNodeUpdate": true, "Check": check });
         let outcome = timeout(STOP_TIMEOUT, self.link.put("catalog/register", &Token::Own, &body)).await;
         if !matches!(outcome, Ok(Ok(()))) {
             warn(format_args!(
-                "cannot suspend {LIVENESS_CHECK}; the node {name:?} fails until this command runs again"
+                "cannot suspend {}; the node {name:?} fails until this command runs again",
+                liveness::CHECK_ID
             ));
-        }
-    }
-
-    /// The request that removes an agent's node with its instances and sessions.
-    pub(crate) fn departure(&self, token: &Token) -> Request {
-        self.link.request(
-            Method::PUT,
-            "catalog/deregister",
-            token,
-            json!({ "Node": self.link.node }).to_string().into(),
-        )
-    }
-
-    /// The request that shows the machine to be alive. It needs write permission on the node.
-    pub(crate) fn heartbeat(&self, token: &Token) -> Request {
-        let path = format!("agent/check/pass/{LIVENESS_CHECK}?note=Agent+alive+and+reachable");
-        let request = self.link.request(Method::PUT, &path, token, Bytes::new());
-        Request { node: self.link.node.clone().or_else(|| self.node.claimed.borrow().clone()), ..request }
-    }
-
-    /// Sends heartbeats, which also find out whether the current member works. Never completes.
-    pub(super) async fn stay_alive(&self) {
-        let mut was_cut_off = false;
-        loop {
-            let started = Instant::now();
-            let is_claimed = self.node.claimed.borrow().is_some();
-            let request = if is_claimed {
-                self.heartbeat(&Token::Own)
-            } else {
-                self.link.request(Method::GET, "health/checks/consul", &Token::Own, Bytes::new())
-            };
-            let outcome = self.link.api.test_contact(&request).await;
-
-            let is_cut_off = outcome.as_ref().is_err_and(ApiError::is_transient);
-            match outcome {
-                Err(error) if is_cut_off && !was_cut_off => warn(format_args!("{error}; trying the next member")),
-                // In both cases, the cluster may have lost registrations.
-                Err(ApiError::Refused { status: 404, .. }) => self.round_due.notify_one(),
-                _ if was_cut_off && !is_cut_off => self.round_due.notify_one(),
-                Err(ApiError::Refused { status: 403, body, .. }) if is_claimed => {
-                    self.node.warn_once(&format!("cannot keep this machine's node alive: {body}"));
-                }
-                _ => {}
-            }
-            was_cut_off = is_cut_off;
-            sleep_until(started + if is_cut_off { HEARTBEAT_RETRY_INTERVAL } else { HEARTBEAT_INTERVAL }).await;
         }
     }
 }

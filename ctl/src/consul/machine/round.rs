@@ -1,61 +1,102 @@
 //! A *round* compares a machine's entries with the cluster's listing, and corrects the cluster.
+//!
+//! Its order keeps failing instances out of service: the node's maintenance and checks are registered before the
+//! services, and a check is removed only after its successors are registered.
 
-use std::{collections::BTreeMap, rc::Rc};
-
-use serde_json::{Value, json};
-
-use super::{
-    Check, Entry, Key, LIVENESS_CHECK, Machine, Mode, NODE_MAINTENANCE, Token, entry::record_initial_status,
-    maintenance_id, node::NodeListing,
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    time::Duration,
 };
+
+use conclave_consul::for_agents::NODE_MAINTENANCE;
+use conclave_registry::liveness;
+use serde_json::json;
+
+use super::{Entry, Machine, Mode, NO_LIVENESS, Token, entry::wait_for_first_results, listing::Listing};
 use crate::{
-    consul::{ApiError, Kind, encoded, text},
-    print::{emit, escaped, warn},
+    consul::{ApiError, Kind, encoded},
+    print::warn,
 };
 
-/// The replies to `agent/services` and `agent/checks`. They show only the entries that their token may read.
-struct Listing {
-    services: Value,
-    checks: Value,
+/// How long after the start a round waits for the checks to run. The reports of the previous process are still valid then.
+const FIRST_RESULT_TIMEOUT: Duration = Duration::from_secs(3);
+
+struct Round<'a> {
+    machine: &'a Machine,
+    /// What an agent's node had when the round began.
+    node: Listing,
+    /// What each token may read of the node, until the next registration.
+    listings: BTreeMap<Token, Rc<Listing>>,
+    refusals: Vec<String>,
 }
 
 impl Machine {
-    /// Runs one round, and returns the number of registrations that the cluster refused.
-    pub(crate) async fn synchronize(&self) -> Result<usize, ApiError> {
+    /// Runs one round, and describes each registration that the cluster refused.
+    pub(crate) async fn synchronize(&self) -> Result<Vec<String>, ApiError> {
         let _turn = self.turn.lock().await;
-        let outcome = match &self.link.node {
-            Some(name) => self.register_named_node(name).await,
-            None => self.register_node_at_address().await.map(|()| NodeListing::default()),
-        };
-        self.has_tried_node.send_replace(true);
-        let mut refused = 0;
-        let node = match outcome {
+        if self.is_leaving() {
+            return Ok(Vec::new());
+        }
+        let mut round =
+            Round { machine: self, node: Listing::default(), listings: BTreeMap::new(), refusals: Vec::new() };
+        match self.register_node().await {
             Err(error @ ApiError::Refused { .. }) if !error.is_members_fault() => {
-                self.node.warn_once(&format!("cannot register this machine's node: {error}"));
-                refused += 1;
-                NodeListing::default()
+                let refusal = format!("cannot register this machine's node: {error}");
+                self.node.warn_once(&refusal);
+                round.refusals.push(refusal);
             }
-            outcome => outcome?,
-        };
-        self.link.may_report.set(!self.node.is_taken.get());
-        if self.node.is_taken.get() {
-            return Ok(1);
+            outcome => round.node = outcome?,
+        }
+        self.link.may_report.set(!self.is_name_taken());
+        if self.is_name_taken() {
+            return Ok(vec!["another running machine has this node name".to_owned()]);
         }
 
-        // A drained machine must be drained again before its services return.
-        warn_if_refused(self.restore_maintenance(NODE_MAINTENANCE, &node.checks).await, "maintenance")?;
-        self.remove_dropped(&node).await?;
-
-        let mut listings = BTreeMap::new();
-        let keys: Vec<Key> = self.entries.borrow().keys().cloned().collect();
-        for entry in keys.iter().filter_map(|key| self.entry(key)) {
-            let mut outcome = self.synchronize_entry(&entry, &mut listings).await;
-            if matches!(outcome, Err(ApiError::Refused { status: 403, .. })) && self.switch_token(&entry) {
-                outcome = self.synchronize_entry(&entry, &mut listings).await;
-            }
-            refused += usize::from(warn_if_refused(outcome, &entry.definition.label())?);
+        wait_for_first_results(&self.all_entries(), self.started_at + FIRST_RESULT_TIMEOUT).await;
+        self.inherit_from_former_name().await?;
+        round.run().await?;
+        if round.refusals.is_empty() {
+            self.remove_former_name().await?;
         }
-        Ok(refused)
+        Ok(round.refusals)
+    }
+
+    /// Deregisters the services that the machine no longer has.
+    pub(super) async fn remove_dropped_services(&self, node: &Listing) -> Result<(), ApiError> {
+        self.remove_dropped(Kind::Service, node.services.keys().filter(|id| !node.is_foreign(id))).await
+    }
+
+    /// Deregisters those of the `listed` and the known entries of one kind that the machine no longer has.
+    async fn remove_dropped(&self, kind: Kind, listed: impl Iterator<Item = &String>) -> Result<(), ApiError> {
+        let mut dropped: BTreeSet<_> = listed.map(|id| (kind, id.clone())).collect();
+        dropped.extend(self.known.borrow().iter().filter(|key| key.0 == kind).cloned());
+        dropped.retain(|key| match key {
+            key if self.mistakes.borrow().keys.contains(key) => false,
+            (Kind::Check, id) => self.checks_named(id).is_empty(),
+            key => self.entry(key).is_none(),
+        });
+
+        for key @ (_, id) in &dropped {
+            let field = if kind == Kind::Service { "ServiceID" } else { "CheckID" };
+            let (path, body) = match &self.link.node {
+                // On this route, write permission on the node is enough.
+                Some(name) => ("catalog/deregister".to_owned(), json!({ "Node": name, field: id })),
+                None => (format!("agent/{}/deregister/{}", kind.name(), encoded(id)), json!({})),
+            };
+            let outcome = self.link.put(&path, &Token::Own, &body).await;
+            if outcome.is_ok() && !self.known.borrow().contains(key) {
+                warn(format_args!("removed {} {id:?}, which was not registered through this agent", kind.name()));
+            }
+            if !outcome.as_ref().is_err_and(ApiError::is_transient) {
+                self.mark_deregistered(key);
+            }
+            warn_if_refused(outcome, id)?;
+        }
+        if !dropped.is_empty() {
+            self.save().await.unwrap_or_else(warn);
+        }
+        Ok(())
     }
 
     /// A file's definition without a token may use the agent's own or, as in Consul, the default one.
@@ -71,158 +112,133 @@ impl Machine {
         };
         true
     }
+}
 
-    /// Deregisters the entries that the machine no longer has.
-    async fn remove_dropped(&self, node: &NodeListing) -> Result<(), ApiError> {
-        let mut dropped = self.known.borrow().clone();
-        dropped.extend(owned_by_agent(node));
-        dropped.retain(|key| match key {
-            (Kind::Check, id) if self.options.mode == Mode::Agent => self.checks_named(id).is_empty(),
-            key => self.entry(key).is_none(),
-        });
+impl Round<'_> {
+    async fn run(&mut self) -> Result<(), ApiError> {
+        let machine = self.machine;
+        warn_if_refused(machine.restore_maintenance(NODE_MAINTENANCE, &self.node).await, "maintenance")?;
+        let has_node_checks = self.synchronize_entries(Entry::is_node_check).await?;
+        self.apply_edit().await?;
+        machine.remove_dropped_services(&self.node).await?;
+        self.synchronize_entries(|entry| !entry.is_node_check()).await?;
 
-        // Services come first. Without its failing check, one would appear healthy.
-        for key in &dropped {
-            let (kind, id) = key;
-            let (path, body) = match (&self.link.node, kind) {
-                // On this route, write permission on the node is enough.
-                (Some(name), Kind::Service) => {
-                    ("catalog/deregister".to_owned(), json!({ "Node": name, "ServiceID": id }))
-                }
-                (Some(name), Kind::Check) => ("catalog/deregister".to_owned(), json!({ "Node": name, "CheckID": id })),
-                (None, _) => (format!("agent/{}/deregister/{}", kind.name(), encoded(id)), json!({})),
-            };
-            let outcome = self.link.put(&path, &Token::Own, &body).await;
-            if !outcome.as_ref().is_err_and(ApiError::is_transient) {
-                self.known.borrow_mut().remove(key);
-            }
-            warn_if_refused(outcome, id)?;
-        }
-        if !dropped.is_empty() {
-            self.save().await.unwrap_or_else(warn);
+        if has_node_checks {
+            // A service loses checks only with its registration, which replaces them in one step.
+            let of_node =
+                self.node.checks_of(None).filter(|(id, check)| *id != liveness::CHECK_ID && check.may_be_an_agents());
+            machine.remove_dropped(Kind::Check, of_node.map(|(id, _)| id)).await?;
         }
         Ok(())
     }
 
-    async fn synchronize_entry(&self, entry: &Entry, listings: &mut BTreeMap<Token, Listing>) -> Result<(), ApiError> {
-        let token = entry.token.borrow().clone();
-        if !listings.contains_key(&token) {
-            let services = self.link.get("agent/services", &token).await?;
-            let checks = self.link.get("agent/checks", &token).await?;
-            listings.insert(token.clone(), Listing { services, checks });
+    /// Returns whether the cluster has accepted all of the selected entries.
+    async fn synchronize_entries(&mut self, is_selected: fn(&Entry) -> bool) -> Result<bool, ApiError> {
+        let mut are_accepted = true;
+        for entry in self.machine.all_entries() {
+            // A separate check may have gone with its service during this round.
+            if is_selected(&entry) && self.machine.entry(&entry.spec.key()).is_some() {
+                are_accepted &= self.synchronize(&entry).await?;
+                // After a refusal too: the cluster may have the entry from before its token was revoked.
+                entry.checks().iter().for_each(|check| check.allow_reports());
+            }
         }
-        let listing = &listings[&token];
-        let checks = self.checks_of(entry);
-        let listed = entry.listing(&listing.services);
+        Ok(are_accepted)
+    }
+
+    async fn apply_edit(&mut self) -> Result<(), ApiError> {
+        let machine = self.machine;
+        let changed = machine.edit.borrow().changed.clone();
+        for entry in changed {
+            if self.synchronize(&entry).await? {
+                machine.edit.borrow_mut().changed.retain(|other| !Rc::ptr_eq(other, &entry));
+                machine.save().await.unwrap_or_else(warn);
+            }
+        }
+
+        if machine.edit.borrow().changed.is_empty() {
+            for key in machine.edit.take().removed {
+                // A program may have taken the ID since.
+                if machine.entry(&key).is_none_or(|entry| entry.is_from_file()) {
+                    machine.remove_entry(&key);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the cluster has accepted the entry.
+    async fn synchronize(&mut self, entry: &Rc<Entry>) -> Result<bool, ApiError> {
+        let label = entry.spec.definition.label();
+        let refusal = if self.machine.would_outlive_machine(&entry.spec) {
+            let refusal = format!("{label}: {NO_LIVENESS}");
+            warn(&refusal);
+            Some(refusal)
+        } else {
+            let mut outcome = self.correct(entry).await;
+            if outcome.as_ref().is_err_and(|error| error.has_status(403)) && self.machine.switch_token(entry) {
+                outcome = self.correct(entry).await;
+            }
+            warn_if_refused(outcome, &label)?
+        };
+
+        let is_accepted = refusal.is_none();
+        self.refusals.extend(refusal);
+        Ok(is_accepted)
+    }
+
+    async fn correct(&mut self, entry: &Rc<Entry>) -> Result<(), ApiError> {
+        let machine = self.machine;
+        let mut listing = self.listing_for(entry).await?;
+        let checks = machine.checks_of(entry);
 
         // The leader also removes an instance whose reports cannot reach it. Only this machine knows the difference.
-        if listed.is_none() && !entry.is_from_file() && checks.iter().any(|check| check.has_outlasted_its_service()) {
-            self.remove(&entry.key());
-            self.save().await.unwrap_or_else(warn);
+        let is_listed = entry.listed_fields(&listing.services).is_some();
+        if !is_listed && !entry.is_from_file() && checks.iter().any(|check| check.has_outlasted_its_service()) {
+            machine.remove(&entry.spec.key());
+            machine.save().await.unwrap_or_else(warn);
             return Ok(());
         }
 
         // A registration restarts the timer of a TTL check, so registering in every round would keep an instance
         // healthy after it has stopped sending heartbeats.
-        let is_registered = listed.is_some()
-            && *entry.registered.borrow() == listed
-            && checks.iter().all(|check| is_active(&listing.checks[check.id()]));
-        if !is_registered {
-            self.register(entry, &checks, listing).await?;
+        if !machine.is_registered(entry, &listing) {
+            machine.register(entry, &listing).await?;
+            self.listings.clear();
+            listing = self.listing_for(entry).await?;
+            entry.registered.replace(entry.listed_fields(&listing.services));
         }
-        if entry.definition.kind == Kind::Service {
-            self.restore_maintenance(&maintenance_id(&entry.definition.id), &listing.checks).await?;
+        if entry.is_service() {
+            machine.correct_maintenance(entry, &listing).await?;
         }
         for check in checks {
-            if check.status().is_some_and(|status| listing.checks[check.id()]["Status"] != status) {
-                check.send_latest(&self.link).await?;
+            if check.health().is_some_and(|health| listing.health_of(check.id()) != Some(health)) {
+                check.send_latest(&machine.link).await?;
             }
         }
         Ok(())
     }
 
-    async fn register(&self, entry: &Entry, checks: &[Rc<Check>], listing: &Listing) -> Result<(), ApiError> {
-        // After a reload or restart, the initial status must not replace the current one.
-        let uses_initial_status = |check: &Check| entry.is_new.get() && !is_active(&listing.checks[check.id()]);
-        let bodies = checks.iter().map(|check| {
-            let mut body = check.body.clone();
-            if !uses_initial_status(check) {
-                body["status"] = Value::Null;
-            }
-            body
-        });
-        let mut body = entry.body_with(bodies.collect());
-        if body["enabletagoverride"] == true
-            && let Some(listed) = listing.services.get(&entry.definition.id)
-        {
-            body["tags"] = listed["Tags"].clone();
+    async fn listing_for(&mut self, entry: &Entry) -> Result<Rc<Listing>, ApiError> {
+        let token = entry.token();
+        if !self.listings.contains_key(&token) {
+            self.listings.insert(token.clone(), Rc::new(Listing::read(&self.machine.link, &token).await?));
         }
-        let path = format!("agent/{}/register?replace-existing-checks=true", entry.definition.kind.name());
-        let token = entry.token.borrow().clone();
-        self.link.put(&path, &token, &body).await?;
-
-        for check in checks {
-            // Only an agent sees the later reports of programs.
-            if self.options.mode == Mode::Agent && uses_initial_status(check) {
-                record_initial_status(check);
-            }
-            check.wake.notify_one();
-        }
-        entry.is_new.set(false);
-        let services = self.link.get("agent/services", &token).await?;
-        entry.registered.replace(entry.listing(&services));
-        // A closed output is no reason to stop the checks.
-        let _ = emit(format!("{} registered\n", escaped(&entry.definition.label())).as_bytes());
-        Ok(())
+        Ok(Rc::clone(&self.listings[&token]))
     }
-
-    async fn restore_maintenance(&self, id: &str, listed_checks: &Value) -> Result<(), ApiError> {
-        let wanted = self.maintenance.borrow().get(id).cloned();
-        match wanted {
-            Some(wanted) if listed_checks[id].is_null() => self.link.put(&wanted.path, &wanted.token, &json!({})).await,
-            _ => Ok(()),
-        }
-    }
-}
-
-/// The services and checks on an agent's node that must be its own. That leaves out imported copies and instances that
-/// the leader probes, whose programs were running before the agent and will not register again.
-fn owned_by_agent(node: &NodeListing) -> Vec<Key> {
-    let checks = || node.checks.as_object().into_iter().flatten();
-    let is_probed = |check: &Value| matches!(text(check, "Type"), "http" | "tcp" | "grpc" | "h2ping");
-    let is_foreign = |id: &str| {
-        let service = &node.catalog["Services"][id];
-        service["Imported"] == true
-            || service["Service"] == "consul"
-            || (!id.is_empty() && checks().any(|(_, check)| check["ServiceID"] == id && is_probed(check)))
-    };
-
-    let services = node.catalog["Services"].as_object().into_iter().flatten().filter(|(id, _)| !is_foreign(id));
-    let own_checks = checks().filter(|(id, check)| {
-        *id != LIVENESS_CHECK && matches!(text(check, "Type"), "ttl" | "alias") && !is_foreign(text(check, "ServiceID"))
-    });
-    services
-        .map(|(id, _)| (Kind::Service, id.clone()))
-        .chain(own_checks.map(|(id, _)| (Kind::Check, id.clone())))
-        .collect()
 }
 
 /// Turns a refused request into a warning, so that one bad definition does not keep the others out of service. Returns
-/// whether the request was refused.
-fn warn_if_refused(outcome: Result<(), ApiError>, label: &str) -> Result<bool, ApiError> {
+/// that warning.
+pub(super) fn warn_if_refused(outcome: Result<(), ApiError>, label: &str) -> Result<Option<String>, ApiError> {
     match outcome {
-        Ok(()) => Ok(false),
+        Ok(()) => Ok(None),
         Err(error) if error.is_members_fault() => Err(error),
         Err(ApiError::Refused { body, .. }) => {
-            warn(format_args!("{label}: {body}"));
-            Ok(true)
+            let refusal = format!("{label}: {body}");
+            warn(&refusal);
+            Ok(Some(refusal))
         }
         Err(error) => Err(error),
     }
-}
-
-/// Whether the cluster lists this check as an active one. `consul import` copies only the last status of a check, and
-/// such a copy has no `Type`.
-fn is_active(check: &Value) -> bool {
-    !text(check, "Type").is_empty()
 }

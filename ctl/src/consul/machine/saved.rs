@@ -23,6 +23,32 @@ pub(super) struct Saved {
     pub(super) known: BTreeSet<Key>,
     pub(super) from_programs: Vec<Registration>,
     pub(super) maintenance: BTreeMap<String, Maintenance>,
+    /// Older releases neither write nor need this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) identity: Option<Identity>,
+}
+
+/// An agent's node.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Identity {
+    pub(super) name: String,
+    /// Proves that the node is alive, if the agent's token is deleted.
+    pub(super) secret: String,
+    /// The node's name before a rename, until that node is removed.
+    pub(super) former_name: Option<String>,
+}
+
+impl Identity {
+    pub(super) fn for_node(name: &str, saved: Option<Self>) -> Self {
+        match saved {
+            Some(saved) if saved.name.eq_ignore_ascii_case(name) => Self { name: name.to_owned(), ..saved },
+            saved => Self {
+                name: name.to_owned(),
+                secret: format!("{:032x}", rand::random::<u128>()),
+                former_name: saved.map(|saved| saved.name),
+            },
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -37,6 +63,13 @@ pub(super) struct Registration {
 pub(crate) struct Maintenance {
     pub(crate) path: String,
     pub(crate) token: Token,
+}
+
+impl Maintenance {
+    pub(super) fn reason(&self) -> String {
+        let mut query = form_urlencoded::parse(self.path.split_once('?').unwrap_or_default().1.as_bytes());
+        query.find(|(name, _)| name == "reason").unwrap_or_default().1.into_owned()
+    }
 }
 
 impl Saved {

@@ -11,6 +11,7 @@ use std::{
     net::IpAddr,
 };
 
+use conclave_registry::liveness;
 use futures::future::try_join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -24,8 +25,6 @@ use crate::{
 const CONCURRENT_NODES: usize = 16;
 /// The service that lists the servers, on both sides.
 const SERVERS_SERVICE: &str = "consul";
-/// The check with which Consul reports whether a node's agent is alive.
-const AGENT_CHECK: &str = "serfHealth";
 /// The instance ID that stands for the node itself, whose own checks have an empty `ServiceID`.
 const NODE_ITSELF: &str = "";
 /// The field that marks a copy. Any other registration of the instance removes it.
@@ -68,7 +67,7 @@ impl Node {
         let checks = earlier.into_iter().chain(later).map(|check| (text(&check, "CheckID").to_owned(), check));
         // A member lists a placeholder check, `_registered:ID`, for an instance that has none.
         let mut checks: BTreeMap<_, _> = checks.filter(|(id, _)| !id.starts_with("_registered:")).collect();
-        node.has_failed_agent = checks.remove(AGENT_CHECK).is_some_and(|check| check["Status"] == "critical");
+        node.has_failed_agent = checks.remove(liveness::CHECK_ID).is_some_and(|check| check["Status"] == "critical");
         node.checks = checks.into_values().collect();
 
         // The servers' own service is not copied.

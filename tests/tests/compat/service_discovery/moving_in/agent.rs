@@ -14,7 +14,7 @@ use std::{
 use anyhow::Result;
 use conclave_tests::{
     cluster::Cluster,
-    consul::{Connection, Ports},
+    consul::{Connection, Ports, Reply},
     consul_keys::KeyClient,
     delay::delay,
     drop_in::{Started, retry_until_ok},
@@ -27,45 +27,54 @@ use serde_json::{Value, json};
 use super::{Member, await_value, columns, lock};
 
 /// A machine with Consul's files, on which an agent can be started.
-struct Machine {
-    dir: tempfile::TempDir,
-    ports: Ports,
+pub(super) struct Machine {
+    pub(super) dir: tempfile::TempDir,
+    pub(super) ports: Ports,
     flags: String,
 }
 
 impl Machine {
-    fn new(flags: String, files: &str) -> Result<Self> {
+    pub(super) fn new(flags: String, files: &str) -> Result<Self> {
         let machine = Self { dir: tempfile::tempdir()?, ports: Ports::free()?, flags };
         machine.write_files(files).map(|()| machine)
     }
 
-    fn named(member: &Member, node: &str, files: &str) -> Result<Self> {
+    pub(super) fn named(member: &Member, node: &str, files: &str) -> Result<Self> {
         Self::new(format!("--to={} --node={node}", member.ports.http), files)
     }
 
-    fn write_files(&self, content: &str) -> Result<()> {
-        let settings = format!("data_dir = \"data\"\nports {{ http = {} }}\n", self.ports.http.port());
+    pub(super) fn write_files(&self, content: &str) -> Result<()> {
+        let settings = format!(
+            "data_dir = \"data\"\nports {{ http = {}, dns = {} }}\n",
+            self.ports.http.port(),
+            self.ports.dns.port()
+        );
         let address = format!("client_addr = \"{}\"\n", self.ports.http.ip());
         Ok(fs::write(self.dir.path().join("consul.hcl"), settings + &address + content)?)
     }
 
-    fn start(&self) -> Result<Started> {
+    pub(super) fn start(&self) -> Result<Started> {
         let mut agent =
             Started::new(ctl_command(self.dir.path(), &format!("consul agent . --interval=300ms {}", self.flags))?)?;
         agent.until("serving the node")?;
         Ok(agent)
     }
 
-    fn register(&self, service: &Value) -> Result<()> {
+    pub(super) fn reload(&self, content: &str) -> Result<Reply> {
+        self.write_files(content)?;
+        self.ports.call("PUT", "agent/reload", "")
+    }
+
+    pub(super) fn register(&self, service: &Value) -> Result<()> {
         self.ports.put("agent/service/register", &service.to_string())
     }
 
-    fn await_status(&self, check: &str, status: &str) -> Result<()> {
+    pub(super) fn await_status(&self, check: &str, status: &str) -> Result<()> {
         await_value(self.ports, "agent/checks", &format!("/{check}/Status"), &json!(status))
     }
 }
 
-fn ctl_command(dir: &Path, line: &str) -> Result<Command> {
+pub(super) fn ctl_command(dir: &Path, line: &str) -> Result<Command> {
     let mut command = Command::new(conclavectl()?);
     command.current_dir(dir).args(line.split_whitespace());
     Ok(command)

@@ -1,6 +1,10 @@
 //! `conclavectl consul import`, `register` and `agent`.
 
 mod agent;
+mod agent_changes;
+mod agent_ports;
+mod life_cycle;
+mod retirement;
 
 use std::{fs, net::TcpListener, path::Path, process::Command};
 
