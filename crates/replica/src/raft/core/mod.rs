@@ -330,7 +330,7 @@ impl<Io: LogIo> Core<Io> {
             MessageKind::ReadIndex => self.step_read_index(message),
             MessageKind::Append if message.entries.is_empty() => self.step_empty_append(message),
             // A new term would discard the vote that is being synced (see `slow_votes`).
-            MessageKind::RequestPreVote if self.is_syncing_vote() => {}
+            MessageKind::RequestPreVote if self.awaits_vote_sync() => {}
             MessageKind::RequestVote | MessageKind::RequestVoteResponse => self.step_vote(message),
             _ => self.step_raft(message),
         }

@@ -8,6 +8,9 @@
 //! 2. A member ignores PreVote requests during that sync. A new term therefore needs a quorum with no vote in flight.
 //! 3. A candidate that has timed out still counts the votes of its term, until its PreVote succeeds.
 //!
+//! A candidate keeps the first two rules for as long again as its own sync took, because its voters' disks may be as
+//! slow. Otherwise two rival candidates could start a new term while the deciding vote is being synced, time after time.
+//!
 //! The third rule is safe because a PreVote changes neither the term, the vote nor the log. To its peers, the member
 //! is a candidate with a longer timeout.
 //!
@@ -26,6 +29,8 @@ use crate::raft::message::{Message, MessageKind};
 
 /// Without PreVote, election timeouts grow to at most this multiple.
 const MAX_SLOWDOWN: u64 = 8;
+/// The longest that a candidate allows for its voters' syncs, in election timeouts.
+const MAX_ALLOWANCE_ELECTIONS: usize = 2;
 
 #[derive(Debug)]
 pub(super) struct SlowVotes {
@@ -35,6 +40,8 @@ pub(super) struct SlowVotes {
     unsynced_step: Option<u64>,
     /// The peers that voted for this member in its current term. `None` unless it can still win that term.
     supporters: Option<BTreeSet<MemberId>>,
+    /// How much longer this candidate allows for its voters' syncs.
+    allowance_ticks: usize,
     /// The peers that took part in an election since `slowdown` last changed.
     participants: BTreeSet<MemberId>,
     /// The election clock advances once in this many ticks.
@@ -49,6 +56,7 @@ impl SlowVotes {
             submitted: (term, vote),
             unsynced_step: None,
             supporters: None,
+            allowance_ticks: 0,
             participants: BTreeSet::new(),
             slowdown: 1,
             ticks: 0,
@@ -80,6 +88,11 @@ impl<Io: LogIo> Core<Io> {
         self.raw.raft.state == StateRole::Candidate && self.is_syncing_vote()
     }
 
+    /// Whether a new term would probably discard a vote: this member's own, or one that it has asked for.
+    pub(super) fn awaits_vote_sync(&self) -> bool {
+        self.is_syncing_vote() || self.slow_votes.allowance_ticks > 0
+    }
+
     /// Whether this member and `peers` together are a quorum.
     pub(crate) fn has_quorum_with(&self, peers: impl Iterator<Item = MemberId>) -> bool {
         let raft = &self.raw.raft;
@@ -94,12 +107,20 @@ impl<Io: LogIo> Core<Io> {
             return true;
         }
 
+        let allowance_ticks = self.slow_votes.allowance_ticks;
+        self.slow_votes.allowance_ticks = if self.is_syncing_candidacy() {
+            (allowance_ticks + 1).min(MAX_ALLOWANCE_ELECTIONS * self.raw.raft.election_timeout())
+        } else {
+            allowance_ticks.saturating_sub(1)
+        };
+
         self.slow_votes.ticks += 1;
-        !self.is_syncing_vote() && self.slow_votes.ticks.is_multiple_of(self.slow_votes.slowdown)
+        !self.awaits_vote_sync() && self.slow_votes.ticks.is_multiple_of(self.slow_votes.slowdown)
     }
 
     /// Starts or ends the count of this member's votes. Call after each change of term or role.
     pub(super) fn track_candidacy(&mut self) {
+        self.slow_votes.allowance_ticks = 0;
         match self.raw.raft.state {
             StateRole::Candidate => {
                 self.slow_votes.supporters = Some(BTreeSet::new());
