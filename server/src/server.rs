@@ -70,7 +70,7 @@ mod zookeeper;
 use std::{process::ExitCode, sync::Arc, thread, time::Duration};
 
 use clap::CommandFactory;
-use conclave_api::Signals;
+use conclave_api::{Departures, Signals};
 use conclave_disk::RocksDb;
 use conclave_net::{
     connection_limits::ConnectionLimits,
@@ -365,7 +365,7 @@ impl Server {
         let node = prepared.start()?;
         let (leader_lost, lost) = watch::channel(false);
         let (stopping, stop) = watch::channel(false);
-        let signals = Signals { leader_lost: lost, stopping: stop };
+        let signals = Signals { leader_lost: lost, stopping: stop, departures: Arc::default() };
         Ok(Some(Self {
             config,
             sockets,
@@ -442,7 +442,10 @@ impl Server {
             accept_until_stopped(listeners, &self.node, &self.peers, &mut stop_signals).await
         }))?;
 
-        let stopped = shut_down(self.main_runtime, self.node, self.peers, self.stopping, joins, stop_signals);
+        // A removed member cannot renew sessions while they wait for their turn.
+        let departures = removed.is_none().then_some(self.signals.departures);
+        let stopped =
+            shut_down(self.main_runtime, self.node, self.peers, departures, self.stopping, joins, stop_signals);
         match removed {
             // A removed member stops gracefully too, but exits with an error code.
             Some(failure) => Err(failure),
@@ -521,12 +524,19 @@ fn shut_down(
     main_runtime: runtime::Runtime,
     node: Node,
     peers: Peers,
+    departures: Option<Arc<Departures>>,
     stopping: watch::Sender<bool>,
     workers: Vec<thread::JoinHandle<()>>,
     mut stop_signals: StopSignals,
 ) -> Result<(), Failure> {
     let stopped = thread::spawn(move || {
         node.transfer_leadership();
+        let status = node.status();
+        let has_other_leader = status.leader.is_some_and(|leader| leader != status.member);
+        if has_other_leader && let Some(departures) = departures {
+            departures.send_away(thread::sleep);
+        }
+
         stopping.send_replace(true);
         let panicked = workers.into_iter().filter_map(|worker| worker.join().err()).count();
         node.stop();

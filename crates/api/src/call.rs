@@ -498,7 +498,7 @@ impl Api {
 
 /// Completes when the member stops or, with `require_leader`, has been without a leader for too long.
 async fn stopped_or_leaderless(signals: crate::Signals, require_leader: bool) -> Status {
-    let crate::Signals { mut leader_lost, mut stopping } = signals;
+    let crate::Signals { mut leader_lost, mut stopping, .. } = signals;
     tokio::select! {
         biased;
         // A dropped sender means that the member has stopped.

@@ -81,6 +81,7 @@ pub use policy::prefix_rates::Rates;
 pub use policy::readers::{PoolLoad, Readers, take_jobs_ahead};
 pub use policy::request_charge::{CONNECTION_WINDOW, RequestCharge, STREAM_WINDOW};
 pub use policy::stall::stalled;
+pub use services::departures::Departures;
 pub use services::health::Busy;
 pub use services::maintenance::member_status;
 pub use services::znode_edit::ZnodeRules;
@@ -121,6 +122,8 @@ pub struct Signals {
     pub leader_lost: Receiver<bool>,
     /// True once the member stops serving.
     pub stopping: Receiver<bool>,
+    /// Moves sessions to other members before that.
+    pub departures: Arc<Departures>,
 }
 
 /// The services of one runtime. [`Common`] describes the fields that all runtimes share.

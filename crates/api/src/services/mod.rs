@@ -9,6 +9,7 @@ pub(crate) mod alarm;
 pub(crate) mod auth;
 mod chunk_pool;
 pub(crate) mod cluster;
+pub(crate) mod departures;
 pub(crate) mod downgrade;
 pub(crate) mod election;
 pub(crate) mod fenced_lock;

@@ -20,7 +20,7 @@ use conclave_wire::conclave::v1::{HoldRequest, HoldResponse, Open, hold_request:
 use futures::future::OptionFuture;
 use tokio::time::{Interval, MissedTickBehavior, timeout};
 
-use super::lease;
+use super::{departures::Turn, lease};
 use crate::{
     Api,
     pipeline::{
@@ -103,6 +103,8 @@ pub(crate) struct HeldSession {
     /// that lags may not have applied the grant yet.
     has_seen_lease: bool,
     phase: Phase,
+    /// `None` if the client needs no login at a restarted member, because it has a certificate or a signed token.
+    departure: Option<Turn>,
 }
 
 impl HeldSession {
@@ -134,6 +136,10 @@ impl HeldSession {
             }
         };
 
+        let has_simple_token = metadata.token.is_some() && api.jwt.is_none();
+        let password_user = metadata.caller.as_ref().filter(|_| has_simple_token);
+        let departure = password_user.map(|caller| api.signals.departures.join(&caller.user));
+
         let mut revocation_checks = tokio::time::interval(REVOCATION_CHECK);
         revocation_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut held = Self {
@@ -147,6 +153,7 @@ impl HeldSession {
             revocation_checks,
             has_seen_lease: has_lease(api, id),
             phase,
+            departure,
         };
         held.renew_if_due();
         Ok(held)
@@ -194,6 +201,9 @@ impl HeldSession {
                     } else if self.has_seen_lease {
                         return Ok(self.end());
                     }
+                }
+                Some(()) = OptionFuture::from(self.departure.as_mut().map(Turn::begins)) => {
+                    return Err(self.detach(Error::Stopped));
                 }
                 Some(renewed) = OptionFuture::from(self.renewal.as_mut()) => {
                     self.renewal = None;

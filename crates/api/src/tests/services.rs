@@ -196,7 +196,7 @@ pub(super) fn on_a_watched_member<F: Future>(
         let calls = Arc::new(Calls::new(Method::ALL.len()));
         let (leader_lost, lost) = watch::channel(false);
         let (stopping, stop) = watch::channel(false);
-        let signals = Signals { leader_lost: lost, stopping: stop };
+        let signals = Signals { leader_lost: lost, stopping: stop, departures: Arc::default() };
         let (readers, passwords) = (Arc::new(Readers::start(1).unwrap()), Arc::new(Passwords::start(4, 1).unwrap()));
         let memory = conclave_state::memory::Budget::unlimited();
         let common = Common {
