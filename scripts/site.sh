@@ -30,14 +30,17 @@ consul=$(scripts/applications.sh consul)
 build_go() { CGO_ENABLED=0 "$go" -C "$packages/source/go" build -trimpath -ldflags=-s -o "$work/$1" "$PWD/$2/main.go"; }
 
 site() {
+  # The site stands for five machines with real timeouts, so other work on the host must not starve it.
+  local niceness=-5
   build_go go clients/go/internal/site
   if [[ " $* " == *" planned "* ]]; then
     build_go crowd clients/go/internal/crowd
     build_go slow-sync tests/slow-sync
+    # One process stands for hundreds of machines. At the highest priority, not even the members get ahead of it.
+    niceness=-20
   fi
-  # The site stands for five machines with real timeouts, so other work on the host must not starve it.
   CONCLAVE_BIN=$programs/conclave CONCLAVECTL_BIN=$programs/conclavectl PYTHONPATH=$packages/python \
-    nice -n -5 "$built/site" --go="$work/go" --crowd="$work/crowd" --slow-sync="$work/slow-sync" \
+    nice -n "$niceness" "$built/site" --go="$work/go" --crowd="$work/crowd" --slow-sync="$work/slow-sync" \
     --python="$python" --kazoo="$kazoo" --consul="$consul" "$@"
 }
 

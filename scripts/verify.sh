@@ -92,7 +92,8 @@ prove_site_sample() {
   command -v micromamba >/dev/null || { echo "skipped: no micromamba for Consul: the loss of a machine is not tested"; return; }
   use_programs_of site_sample
   BUILT=$(dirname "$(program site)") scripts/site.sh \
-    --routes=service,gateway --events=power-loss --victims=follower --copies=1 --seconds=12
+    --routes=service,gateway --events=power-loss --victims=follower --copies=1 --seconds=12 &&
+    BUILT=$(dirname "$(program site)") scripts/site.sh planned --conditions=limited-cpu
 }
 
 prove_charts() {

@@ -105,6 +105,11 @@ impl CertOptions {
     }
 }
 
+/// Uses P-256, as the manual does. The default is P-384, whose handshakes cost several times as much.
+fn new_key() -> Result<KeyPair> {
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
+}
+
 /// Returns a random serial that no tool reads as negative.
 fn serial() -> Vec<u8> {
     let mut serial: [u8; 8] = rand::random();
@@ -119,7 +124,7 @@ impl CertificateAuthority {
     /// If a file cannot be written.
     pub fn new(dir: &Path, name: &'static str, days: (i32, i32)) -> Result<Self> {
         let options = CertOptions { common_name: name, hosts: Vec::new(), days, usages: Vec::new(), is_ca: true };
-        let (params, key) = (options.params(&serial())?, KeyPair::generate()?);
+        let (params, key) = (options.params(&serial())?, new_key()?);
         let file = dir.join(format!("{name}.pem"));
         fs::write(&file, params.self_signed(&key)?.pem())?;
         Ok(Self { file, dir: dir.to_owned(), issuer: Issuer::new(params, key) })
@@ -138,7 +143,7 @@ impl CertificateAuthority {
     /// # Errors
     /// If a file cannot be written.
     pub fn issue_until(&self, name: &str, options: &CertOptions, expiry: SystemTime) -> Result<Issued> {
-        let (serial, key) = (serial(), KeyPair::generate()?);
+        let (serial, key) = (serial(), new_key()?);
         let mut params = options.params(&serial)?;
         params.not_after = expiry.into();
         let certificate = params.signed_by(&key, &self.issuer)?;

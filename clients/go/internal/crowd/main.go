@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"runtime/debug"
 	"strings"
 
 	conclave "github.com/conclave-dev/conclave/clients/go"
@@ -21,6 +22,9 @@ type application struct {
 }
 
 func main() {
+	// Each collection scans the stacks of all applications.
+	debug.SetGCPercent(400)
+
 	allStarted := make(chan struct{})
 	for input := bufio.NewScanner(os.Stdin); input.Scan(); {
 		var app application
@@ -33,12 +37,27 @@ func main() {
 	select {}
 }
 
-func (a application) run(ctx context.Context, allStarted <-chan struct{}) error {
+// connect returns a client that only Conclave's package can use. That package has its own connection and login.
+// Those of etcd's client would stay unused, and take most of the CPU time that all applications here share.
+func (a application) connect() (*clientv3.Client, error) {
 	config := clientv3.Config{Endpoints: strings.Split(a.Endpoints, ","), Username: a.User}
 	if err := a.Files.Apply(&config); err != nil {
-		return err
+		return nil, err
 	}
-	client, err := clientv3.New(config)
+
+	withoutLogin := config
+	withoutLogin.Username = ""
+	client, err := clientv3.New(withoutLogin)
+	if err != nil {
+		return nil, err
+	}
+	client.Username = config.Username
+	client.Password = config.Password
+	return client, client.ActiveConnection().Close()
+}
+
+func (a application) run(ctx context.Context, allStarted <-chan struct{}) error {
+	client, err := a.connect()
 	if err != nil {
 		return err
 	}

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use conclave_tests::process::cpu_seconds;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal, setpriority_process};
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 const PERIOD: Duration = Duration::from_millis(100);
 const SHARE: Duration = Duration::from_millis(25);
@@ -27,8 +27,6 @@ pub(super) fn apply(pid: u32) -> Result<()> {
 
 /// Fails once the process is gone.
 fn enforce(pid: u32, process: &OwnedFd, mut allowed_seconds: f64) -> Result<()> {
-    // This thread must get ahead of the member. Where that is not permitted, the member has no priority either.
-    let _ = setpriority_process(None, -20);
     loop {
         let period_end = Instant::now() + PERIOD;
         let time_left = || period_end.saturating_duration_since(Instant::now());

@@ -6,13 +6,15 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     cluster::{Cluster, eventually},
     delay::delay,
-    process::succeed,
+    process::{run_within, succeed},
 };
 
 use super::cpu_limit;
 use crate::{machines::MEMBERS, settings::peer_url};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
+/// Each column family takes several syncs.
+const DEFRAG_TIMEOUT: Duration = Duration::from_secs(120);
 const REMOVED_EXIT_CODE: i32 = 79;
 
 pub(super) struct Members {
@@ -70,6 +72,13 @@ impl Members {
     pub(super) async fn make_leader(&self, member: usize) -> Result<()> {
         self.run_when_safe(self.cluster.leader().await?, &format!("move-leader {}", self.id(member).await?)).await?;
         ensure!(self.cluster.leader().await? == member, "the leadership did not move");
+        Ok(())
+    }
+
+    pub(super) async fn defragment(&self, member: usize) -> Result<()> {
+        let command = self.cluster.conclavectl(member, &format!("defrag --command-timeout={DEFRAG_TIMEOUT:?}"))?;
+        let ended = tokio::task::spawn_blocking(|| run_within(command, DEFRAG_TIMEOUT)).await??;
+        ensure!(ended.status.success(), "{ended:?}");
         Ok(())
     }
 

@@ -1,9 +1,13 @@
 //! The procedures of `docs/operations`. Each leaves three members on their original machines.
 
-use std::fs;
+use std::{fs, time::Duration};
 
 use anyhow::{Result, ensure};
-use conclave_tests::pki::{self, Issued};
+use conclave_tests::{
+    delay::delay,
+    pki::{self, Issued},
+};
+use futures::future::try_join_all;
 
 use super::members::Members;
 use crate::{
@@ -11,6 +15,8 @@ use crate::{
     machines::{MEMBERS, SPARES},
     settings::Authorities,
 };
+
+const UPGRADE_PAUSE: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Work {
@@ -28,7 +34,7 @@ pub(super) enum Work {
     ReplaceMember,
     /// Two voters join, one of them leads, and both are removed.
     GrowAndShrink,
-    /// A verified backup is taken, and all members are defragmented.
+    /// A verified backup is taken, and all members are defragmented at once.
     BackupAndDefrag,
 }
 
@@ -43,6 +49,7 @@ impl Work {
                 members.cluster.members.iter_mut().for_each(|member| member.program = None);
                 for member in leader_last {
                     members.restart(member).await?;
+                    delay(UPGRADE_PAUSE, "the manual lets clients settle before the next member stops").await;
                 }
                 members.run(follower, "upgrade finalize").await?;
             }
@@ -73,7 +80,7 @@ impl Work {
             }
             Self::BackupAndDefrag => {
                 back_up(members, follower).await?;
-                members.run(follower, "defrag --cluster").await?;
+                try_join_all(MEMBERS.map(|member| members.defragment(member))).await?;
             }
         }
         Ok(())
