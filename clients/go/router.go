@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net"
+	"runtime"
 	"slices"
 	"sync"
 	"time"
@@ -26,6 +27,8 @@ const (
 	dialTimeout      = 10 * time.Second
 	// A call is overdue after this time. Its member then has as long again to pass a probe.
 	callOverdue = time.Second
+	// A dial waits for the scheduler about this often: for its lookup, connection, handshakes and probe.
+	stepsPerDial = 20
 )
 
 // routers maps each open *clientv3.Client to its *router.
@@ -65,6 +68,8 @@ type search struct {
 	fastFrom time.Time
 	dials    int
 	lastDial time.Time
+	// pending counts the candidates that have neither passed nor failed their probe.
+	pending  int
 	nextDial *time.Timer
 	failure  error
 }
@@ -164,7 +169,7 @@ func (r *router) connect(ctx context.Context) (*connection, error) {
 		select {
 		case <-running.ctx.Done():
 		case <-running.nextDial.C:
-			if err := r.startDial(running); err != nil {
+			if err := r.startDial(running, schedulingDelay()); err != nil {
 				return nil, err
 			}
 		case <-ctx.Done():
@@ -213,6 +218,7 @@ func (r *router) doubtIfChosenBefore(moment time.Time) {
 	}
 	if isInUse {
 		go r.compete(r.search, r.current, r.turn-1)
+		r.search.pending++
 		r.current = nil
 	}
 }
@@ -226,10 +232,27 @@ func (r *router) leaveIfChosenBefore(moment time.Time) {
 	}
 }
 
+// schedulingDelay measures how long a goroutine of this process waits for a CPU.
+func schedulingDelay() time.Duration {
+	yielded := time.Now()
+	runtime.Gosched()
+	return time.Since(yielded)
+}
+
 // startDial fails only if the client's settings are unusable.
-func (r *router) startDial(running *search) error {
+func (r *router) startDial(running *search, stepDelay time.Duration) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	if r.search != running {
+		return nil
+	}
+	// If this process is too busy to have finished the last dial, another would only slow that one down.
+	expected := min(stepsPerDial*stepDelay, maxDialInterval)
+	if remaining := expected - time.Since(running.lastDial); running.pending > 0 && remaining > 0 {
+		running.nextDial.Reset(remaining)
+		return nil
+	}
+
 	endpoints := r.client.Endpoints()
 	// A list usually names each member, so its second round finds no new one.
 	mayFindAnother := len(endpoints) == 1 || running.dials+1 < len(endpoints)
@@ -250,6 +273,7 @@ func (r *router) startDial(running *search) error {
 	go r.compete(running, newConnection(dialed, &r.login), r.turn)
 	r.turn++
 	running.dials++
+	running.pending++
 	running.lastDial = time.Now()
 	return nil
 }
@@ -262,6 +286,7 @@ func (r *router) compete(running *search, candidate *connection, turn int) {
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	running.pending--
 	switch {
 	case r.search != running:
 		candidate.leave()
@@ -283,7 +308,8 @@ func (r *router) compete(running *search, candidate *connection, turn int) {
 		}
 		candidate.chosen = time.Now()
 		r.current = candidate
-		r.turn = turn + 1
+		// The next search starts at any other endpoint. With a fixed order, a rolling restart would herd all clients.
+		r.turn = turn + 1 + rand.IntN(max(1, len(r.client.Endpoints())-1))
 		r.search = nil
 		running.end()
 	}

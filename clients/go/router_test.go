@@ -107,6 +107,22 @@ func TestALateHeartbeatNeedsNoNewConnection(t *testing.T) {
 	must(session.router.connect(ctx)).release()
 }
 
+func TestABusyProcessWaitsForItsDialBeforeItStartsAnother(t *testing.T) {
+	t.Parallel()
+	front := startBalancer(t, listen("127.0.0.1:0"))
+	r := routerOf(connectTo(t, front.Addr().String()))
+	front.silence(10)
+	_, running := r.currentOrSearch()
+
+	dialsAfter := func(stepDelay time.Duration) int {
+		must(0, r.startDial(running, stepDelay))
+		return running.dials
+	}
+	if dials := [3]int{dialsAfter(time.Second), dialsAfter(time.Second), dialsAfter(0)}; dials != [3]int{1, 1, 2} {
+		t.Fatal(dials)
+	}
+}
+
 func TestAllNamesAreLookedUpBeforeAMemberFails(t *testing.T) {
 	t.Parallel()
 	ctx := withinAMinute(t)
