@@ -31,3 +31,5 @@ mod restarts;
 mod scripts;
 #[cfg(test)]
 mod sessions;
+#[cfg(test)]
+mod slow_disks;
