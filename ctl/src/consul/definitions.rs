@@ -119,6 +119,7 @@ impl Definitions {
         let mut ignored = Vec::new();
         for (name, value) in object(settings, "the file")? {
             match normalized_name(&name).as_str() {
+                _ if value.is_null() => {}
                 "service" | "services" => {
                     for service in as_list(value) {
                         self.add_service(file, service)?;
@@ -302,6 +303,9 @@ fn simplified(value: Value) -> Value {
     match value {
         Value::Array(blocks) if !blocks.is_empty() && blocks.iter().all(Value::is_object) => {
             Value::Object(blocks.iter().filter_map(Value::as_object).flat_map(Map::clone).collect())
+        }
+        Value::Object(fields) => {
+            Value::Object(fields.into_iter().map(|(name, value)| (name, simplified(value))).collect())
         }
         Value::Number(number) => number.to_string().trim_end_matches(".0").parse().unwrap_or(Value::Number(number)),
         other => other,

@@ -104,7 +104,16 @@ pub(super) fn is_undecided(reply: &Reply) -> bool {
 
 impl Call {
     pub(super) async fn forward(&self) -> Reply {
-        self.send(self.request.clone()).await
+        let response = self.send(self.request.clone()).await?;
+        let token = self.machine.link.secret(&self.token);
+        if response.status() != StatusCode::FORBIDDEN || token == self.request.token {
+            return Ok(response);
+        }
+
+        // The default token was rotated while this query was blocked.
+        let mut request = Request { token, ..self.request.clone() };
+        request.stop_blocking();
+        self.send(request).await
     }
 
     async fn send(&self, request: Request) -> Reply {

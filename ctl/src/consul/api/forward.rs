@@ -42,6 +42,12 @@ impl Request {
         self.query().filter(|(given, _)| given == name).last().map(|(_, value)| value.into_owned())
     }
 
+    /// Prepares a repetition. A blocking query may return early, but blocking again could exceed its client's timeout.
+    pub(crate) fn stop_blocking(&mut self) {
+        self.take_parameter("index");
+        self.take_parameter("hash");
+    }
+
     pub(crate) fn take_parameter(&mut self, name: &str) -> Option<String> {
         let value = self.parameter(name)?;
         let others = self.query().filter(|(given, _)| given != name);
@@ -94,9 +100,7 @@ impl Api {
                 return outcome;
             }
 
-            // A blocking query may return early. Blocking again could exceed the time that its client allows.
-            request.take_parameter("index");
-            request.take_parameter("hash");
+            request.stop_blocking();
             sleep(RETRY_PAUSE).await;
         }
     }

@@ -114,7 +114,7 @@ impl Link {
         self.default.configured.replace(settings.default_token.clone());
     }
 
-    fn secret(&self, token: &Token) -> Option<String> {
+    pub(crate) fn secret(&self, token: &Token) -> Option<String> {
         let default = || self.default.in_file().or_else(|| self.default.configured());
         match token {
             Token::Given(secret) => Some(secret.clone()),

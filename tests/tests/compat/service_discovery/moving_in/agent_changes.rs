@@ -7,6 +7,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 use conclave_tests::{
+    consul::Connection,
     drop_in::retry_until_ok,
     http1::send_request,
     process::{ctl, run_to_end},
@@ -69,6 +70,7 @@ fn usual_files_work_and_checks_keep_consuls_outputs() -> Result<()> {
         enable_local_script_checks = true
         node_meta { rack = "r1" }
         service { name = "web", proxy { local_service_port = 1 }, check { http = "URL/version", interval = "1h" } }
+        service { name = "db", weights { passing = 2.0 } }
         check { name = "forks", args = ["sh", "-c", "tail -f /dev/null & printf fine"], interval = "1h", timeout = "1h" }"#;
     let machine = Machine::named(&member, "a", &files.replace("URL", &member.server.url()))?;
     member.ports.put("catalog/register", r#"{"Node":"a","Address":"127.0.0.1","Service":{"Service":"direct"}}"#)?;
@@ -76,6 +78,7 @@ fn usual_files_work_and_checks_keep_consuls_outputs() -> Result<()> {
 
     agent.until("removed service \"direct\"")?;
     await_value(machine.ports, "agent/checks", "/service:web/Output", &json!("HTTP 200 OK"))?;
+    await_value(machine.ports, "agent/services", "/db/Weights/Passing", &json!(2))?;
     await_value(machine.ports, "agent/checks", "/forks/Output", &json!("fine"))?;
     await_value(member.ports, "health/service/web?passing", "/0/Node/Address", &json!("127.0.0.1"))?;
     await_value(member.ports, "catalog/service/consul", "/0/NodeMeta/rack", &json!("r1"))
@@ -153,4 +156,21 @@ fn the_agent_reports_a_failure_that_the_member_has_not_learned() -> Result<()> {
     })?;
     assert_eq!(member.ports.get("health/checks/db?token=root:pw")?[0]["Status"], "passing");
     Ok(())
+}
+
+#[test]
+fn a_blocked_query_outlasts_a_rotation_of_the_default_token() -> Result<()> {
+    let member = start_with_authentication()?;
+    let machine = Machine::named(&member, "a --user=root:pw", r#"acl_token = "agent:pw""#)?;
+    let _agent = machine.start()?;
+    machine.ports.put("kv/k", "before")?;
+    let index = machine.ports.call("GET", "kv/k", "")?.index;
+    let mut query = Connection::open(machine.ports.http)?;
+    query.send("GET", &format!("kv/k?raw&index={index}"), "")?;
+    member.wait_for_metric("conclave_consul_blocked_queries", 1.0)?;
+
+    machine.reload(r#"acl_token = "root:pw""#)?.ok()?;
+    as_root(&member, "user delete agent")?;
+    machine.ports.put("kv/k", "after")?;
+    query.receive()?.ok().map(drop)
 }
