@@ -178,9 +178,6 @@ struct Invocation {
     printer: Printer,
 }
 
-/// The name that the `consul` commands use.
-type Session = Invocation;
-
 impl Invocation {
     /// # Errors
     /// Fails if the global flags are invalid.

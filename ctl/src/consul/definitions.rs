@@ -68,6 +68,8 @@ impl Definition {
         if kind == Kind::Service {
             gather_checks(&mut body, ["check", "checks"]).map_err(undecodable)?;
         }
+        // Only the token of the request counts.
+        remove(&mut body, "token");
         Self::new(kind, None, body).map_err(undecodable)
     }
 

@@ -32,9 +32,9 @@ pub(super) fn check(values: &Values<'_>, advertise_peer: &[Endpoint]) -> Result<
     let listen_consul = values.endpoints("listen-consul-urls")?;
     listen_consul.iter().filter_map(Endpoint::network).try_for_each(Url::check_bindable)?;
     let is_reachable = |url: &&Url| !url.is_loopback() && !url.host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
-    let listen_dns = list(values, "listen-dns", listen_address)?;
     let consul = conclave_consul::Options {
-        dns_port: listen_dns.iter().min_by_key(|url| url.is_loopback()).map(|url| url.port),
+        // Set at the start, when port 0 has been replaced.
+        dns_port: None,
         datacenter: datacenter.clone(),
         id_scope: if values.text("consul-id-scope") == "cluster" { IdScope::Cluster } else { IdScope::Address },
         advertised_host: advertise_peer
@@ -45,7 +45,7 @@ pub(super) fn check(values: &Values<'_>, advertise_peer: &[Endpoint]) -> Result<
     };
 
     Ok(FrontEndConfig {
-        listen_dns,
+        listen_dns: list(values, "listen-dns", listen_address)?,
         reconnect_timeout: values.duration("consul-reconnect-timeout"),
         dns: dns(values, datacenter)?,
         listen_consul,

@@ -79,22 +79,8 @@ fn registry_options(config: &Config) -> Result<Options, String> {
         max_watchers: config.registry.max_watchers,
         max_leases: config.limits.leases as u64,
         targets: config.health_checks.clone(),
-        own_ports: own_ports(config),
+        own_ports: config.listen_urls().map(|url| url.port).collect(),
     })
-}
-
-/// Returns the ports of all this member's listeners. The registry uses them to keep health checks, whose targets
-/// clients choose, from connecting to the cluster itself.
-fn own_ports(config: &Config) -> Vec<u16> {
-    let listeners = [
-        &config.listen_client,
-        &config.listen_client_http,
-        &config.listen_peer,
-        &config.listen_metrics,
-        &config.zookeeper.listen,
-    ];
-    let endpoints = listeners.into_iter().flatten().chain(urls(config));
-    endpoints.filter_map(Endpoint::network).chain(&config.front_ends.listen_dns).map(|url| url.port).collect()
 }
 
 /// The ports of the front ends, which [`start`] opens.
@@ -136,7 +122,9 @@ pub(super) fn start(
             "Consul's clients never compact, so history will fill the quota; set --auto-compaction-retention"
         );
     }
-    threads.serve_consul(sockets.consul.open()?, config.front_ends.consul.clone())?;
+    let dns_port = config.front_ends.listen_dns.iter().min_by_key(|url| url.is_loopback()).map(|url| url.port);
+    let consul = conclave_consul::Options { dns_port, ..config.front_ends.consul.clone() };
+    threads.serve_consul(sockets.consul.open()?, consul)?;
     threads.serve_dns(bind_dns(config)?, config.front_ends.dns.clone())?;
 
     let registry = services.registry();

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, rc::Rc};
 use serde_json::json;
 use tokio::net::TcpListener;
 
-use super::{Session, register::print_definitions};
+use super::{Invocation, register::print_definitions};
 use crate::{
     cli::{Globals, consul::ConsulAgent},
     consul::{
@@ -16,7 +16,7 @@ use crate::{
     print::{emit, escaped, escaped_json, warn},
 };
 
-pub(super) async fn run(globals: &Globals, session: &Session, args: &ConsulAgent) -> Result<(), Failure> {
+pub(super) async fn run(globals: &Globals, invocation: &Invocation, args: &ConsulAgent) -> Result<(), Failure> {
     let invalid = |reason: String| Failure::new(code::INVALID_INPUT, reason);
     let files = Definitions::read(&args.paths, Mode::Agent)?;
     let node = args.node.clone().or_else(|| files.node_name.clone()).unwrap_or_else(host_name);
@@ -49,7 +49,7 @@ pub(super) async fn run(globals: &Globals, session: &Session, args: &ConsulAgent
         return print_definitions(&options, &files);
     }
 
-    let link = Link::for_agent(args, &session.config, node.clone(), !globals.cert.is_empty())?;
+    let link = Link::for_agent(args, &invocation.config, node.clone(), !globals.cert.is_empty())?;
     // Bind first, so that a second agent fails before it touches the saved registrations.
     let mut listeners = Vec::new();
     for address in &addresses {

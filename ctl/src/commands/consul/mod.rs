@@ -5,7 +5,7 @@ mod import;
 mod register;
 mod token;
 
-use super::Session;
+use super::Invocation;
 use crate::{
     cli::{Globals, consul::Consul},
     failure::Failure,
@@ -13,14 +13,14 @@ use crate::{
 };
 
 pub(super) async fn run(globals: &Globals, command: Consul) -> Result<(), Failure> {
-    let session = Session::new(globals)?;
-    if !matches!(session.printer.format, Format::Simple | Format::Json) {
-        return Err(session.printer.format.not_supported());
+    let invocation = Invocation::new(globals)?;
+    if !matches!(invocation.printer.format, Format::Simple | Format::Json) {
+        return Err(invocation.printer.format.not_supported());
     }
     match command {
-        Consul::Agent(args) => Box::pin(agent::run(globals, &session, &args)).await,
-        Consul::Import(args) => import::run(&session, &args).await,
-        Consul::Token(command) => token::run(&session, command).await,
-        Consul::Register(args) => register::run(&session, &args).await,
+        Consul::Agent(args) => Box::pin(agent::run(globals, &invocation, &args)).await,
+        Consul::Import(args) => import::run(&invocation, &args).await,
+        Consul::Token(command) => token::run(&invocation, command).await,
+        Consul::Register(args) => register::run(&invocation, &args).await,
     }
 }

@@ -5,7 +5,7 @@
 
 use serde_json::json;
 
-use super::Session;
+use super::Invocation;
 use crate::{
     cli::consul::ConsulRegister,
     consul::{
@@ -18,7 +18,7 @@ use crate::{
 
 const NO_DEFINITIONS: &str = "the files define no service or check";
 
-pub(super) async fn run(session: &Session, args: &ConsulRegister) -> Result<(), Failure> {
+pub(super) async fn run(invocation: &Invocation, args: &ConsulRegister) -> Result<(), Failure> {
     let options = Options {
         mode: if args.once { Mode::Once } else { Mode::Register },
         paths: args.paths.clone(),
@@ -27,7 +27,7 @@ pub(super) async fn run(session: &Session, args: &ConsulRegister) -> Result<(), 
         data_dir: default_data_dir(&host_name(), &args.paths).filter(|_| !args.once),
         address: None,
     };
-    let link = (!args.dry_run).then(|| Link::new(&args.to, &session.config)).transpose()?;
+    let link = (!args.dry_run).then(|| Link::new(&args.to, &invocation.config)).transpose()?;
     let files = Definitions::read(&args.paths, options.mode)?;
     let is_empty = files.entries.is_empty();
     if is_empty && (args.dry_run || !args.once) {

@@ -19,17 +19,17 @@ use serde_json::{Value, json};
 use crate::{
     cli::consul::{ConsulToken, TokenUser},
     client::{Client, Repeat, prompt_password},
-    commands::{Session, rpc},
+    commands::{Invocation, rpc},
     consul::{Api, Rules, encoded, text},
     failure::{Failure, code},
     print::{Format, draw, emit, quote},
 };
 
-pub(super) async fn run(session: &Session, command: ConsulToken) -> Result<(), Failure> {
-    let is_json = matches!(session.printer.format, Format::Json);
+pub(super) async fn run(invocation: &Invocation, command: ConsulToken) -> Result<(), Failure> {
+    let is_json = matches!(invocation.printer.format, Format::Json);
     let print = |json: Value, plain: String| emit(if is_json { format!("{json}\n") } else { plain }.as_bytes());
     let describe = |token: &FixedToken| json!({ "id": token.accessor_id(), "user": token.user });
-    let mut tokens = Tokens { client: session.client() };
+    let mut tokens = Tokens { client: invocation.client() };
     match command {
         ConsulToken::Create(TokenUser { name, rules }) => {
             let secret = random_secret();

@@ -19,7 +19,7 @@ use std::{
 use report::{Item, Outcome, Report};
 use serde_json::Value;
 
-use super::Session;
+use super::Invocation;
 use crate::{
     cli::consul::ConsulImport,
     consul::{Api, ApiError, text},
@@ -76,14 +76,14 @@ struct Import<'a> {
     report: RefCell<Report>,
 }
 
-pub(super) async fn run(session: &Session, args: &ConsulImport) -> Result<(), Failure> {
+pub(super) async fn run(invocation: &Invocation, args: &ConsulImport) -> Result<(), Failure> {
     if args.catalog_only && args.key_prefix.is_some() {
         return Err(Failure::bad_args("--catalog-only and --key-prefix exclude each other"));
     }
     let import = Import {
         args,
-        source: Api::consul(&args.source, session.config.command_timeout.max(MIN_SOURCE_TIMEOUT))?,
-        cluster: Api::cluster(&args.to, &session.config)?,
+        source: Api::consul(&args.source, invocation.config.command_timeout.max(MIN_SOURCE_TIMEOUT))?,
+        cluster: Api::cluster(&args.to, &invocation.config)?,
         sees_whole_source: Cell::new(true),
         report: RefCell::default(),
     };
@@ -95,7 +95,7 @@ pub(super) async fn run(session: &Session, args: &ConsulImport) -> Result<(), Fa
 
     let outcome = import.copy().await;
     let report = import.report.into_inner();
-    report.print(session.printer.format, args.dry_run)?;
+    report.print(invocation.printer.format, args.dry_run)?;
     outcome.map_err(|failure| failure.hint("The import is incomplete. Repeat it to continue."))?;
     match report.failures() {
         0 => Ok(()),
