@@ -114,14 +114,20 @@ func (n *nameCache) dial(ctx context.Context, address string, lap int) (net.Conn
 	return new(net.Dialer).DialContext(ctx, "tcp", address)
 }
 
-// prefetch starts to look up the names of endpoints, so that no failover waits for a name server.
+// prefetch starts to look up the unknown names of endpoints, so that no failover waits for a name server.
 func (n *nameCache) prefetch(endpoints []string) {
 	for _, endpoint := range endpoints {
 		host, _, _ := net.SplitHostPort(authorityOf(endpoint))
-		if host != "" && net.ParseIP(host) == nil && isDirectTCP(endpoint) {
+		if host != "" && net.ParseIP(host) == nil && isDirectTCP(endpoint) && !n.isKnown(host) {
 			n.refresh(host)
 		}
 	}
+}
+
+func (n *nameCache) isKnown(host string) bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.hosts[host] != nil && len(n.hosts[host].addresses) > 0
 }
 
 func (n *nameCache) addresses(host string) ([]string, error) {
