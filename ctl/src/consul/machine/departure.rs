@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use conclave_registry::Health;
+use conclave_registry::{Health, liveness};
 use http::Method;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{Machine, Token, listing::Listing, registration::carried_over, round::warn_if_refused};
 use crate::{
@@ -15,6 +15,9 @@ use crate::{
 
 /// An outage of the cluster must not hold up a shutdown.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a renamed machine keeps its former node alive at most, and how often it renews it.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
+const HANDOVER_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Machine {
     /// The request that removes an agent's node with its instances and sessions.
@@ -56,18 +59,37 @@ impl Machine {
     }
 
     fn former_name(&self) -> Option<String> {
-        self.node.identity.borrow().as_ref()?.former_name.clone().filter(|_| self.has_claimed_node())
+        self.node.identity.borrow().as_ref()?.former_name.clone()
+    }
+
+    /// Keeps the instances in service under the former name until they are registered under the new one. With many
+    /// services or a slow cluster, that takes longer than a node lives without heartbeats.
+    pub(super) async fn keep_former_name_alive(&self) {
+        // Unlike a heartbeat, this report cannot revive a failed node.
+        let path = format!("agent/check/update/{}?as-node", liveness::CHECK_ID);
+        let body = json!({ "Status": Health::Passing }).to_string();
+        while let Some(name) = self.former_name().filter(|_| self.started_at.elapsed() < HANDOVER_TIMEOUT) {
+            if self.list_node(&name).await.is_ok_and(|former| self.is_this_machine(&former)) {
+                let request = self.link.request(Method::PUT, &path, &Token::Own, body.clone().into());
+                let _ = self.link.api.call_once(&Request { node: Some(name), ..request }).await;
+            }
+            sleep(HANDOVER_INTERVAL).await;
+        }
+    }
+
+    /// At another address, the former node is the machine from which this one's disk was cloned.
+    fn is_this_machine(&self, former: &Listing) -> bool {
+        self.node.address.borrow().as_deref() == Some(former.address())
     }
 
     /// After a rename, lets the checks continue from their statuses under the former name.
     pub(super) async fn inherit_from_former_name(&self) -> Result<(), ApiError> {
-        let Some(name) = self.former_name() else { return Ok(()) };
+        let Some(name) = self.former_name().filter(|_| self.has_claimed_node()) else { return Ok(()) };
         let former = match self.list_node(&name).await {
             Err(error) if error.has_status(403) => Listing::default(),
             outcome => outcome?,
         };
-        // At another address, it is the machine from which this one's disk was cloned.
-        if self.node.address.borrow().as_deref() != Some(former.address()) {
+        if !self.is_this_machine(&former) {
             self.forget_former_name().await;
         } else if former.liveness() == Some(Health::Passing) {
             for entry in self.all_entries() {
@@ -83,7 +105,7 @@ impl Machine {
     }
 
     pub(super) async fn remove_former_name(&self) -> Result<(), ApiError> {
-        let Some(name) = self.former_name() else { return Ok(()) };
+        let Some(name) = self.former_name().filter(|_| self.has_claimed_node()) else { return Ok(()) };
         let outcome = self.link.put("catalog/deregister", &Token::Own, &json!({ "Node": name })).await;
         warn_if_refused(outcome, &format!("cannot remove the former node {name:?}"))?;
         self.forget_former_name().await;

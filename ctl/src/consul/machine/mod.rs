@@ -34,6 +34,7 @@ use std::{
 };
 
 use conclave_consul::for_agents::SERVICE_MAINTENANCE;
+use futures::future::join;
 use rustix::process::Signal;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -177,7 +178,7 @@ impl Machine {
             () = stopping => {}
             () = reloads => {}
             () = self.repeat_rounds() => {}
-            () = self.stay_alive() => {}
+            _ = join(self.stay_alive(), self.keep_former_name_alive()) => {}
             // The pause lets the reply to `consul leave` go out.
             () = self.has_left.notified() => tokio::time::sleep(MIN_INTERVAL).await,
         }

@@ -174,3 +174,21 @@ fn a_blocked_query_outlasts_a_rotation_of_the_default_token() -> Result<()> {
     machine.ports.put("kv/k", "after")?;
     query.receive()?.ok().map(drop)
 }
+
+#[test]
+fn a_renamed_machine_stays_in_service_while_its_registration_is_delayed() -> Result<()> {
+    let member = start_with_authentication()?;
+    let files = r#"node_name = "old", acl_token = "root:pw", service { name = "web", token = "agent:pw" }"#;
+    let machine = Machine::new(format!("--to={} --user=root:pw", member.ports.http), files)?;
+    machine.start()?.until("registered")?;
+    machine.write_files(&files.replace("old", "new").replace("agent:pw", "late"))?;
+    let _agent = machine.start()?;
+
+    // This node falls silent later than the former one.
+    Machine::named(&member, "b --user=root:pw", r#"service { name = "db" }"#)?.start()?.until("registered")?;
+    await_value(member.ports, "health/node/b?token=root:pw", "/0/Status", &json!("critical"))?;
+    assert_eq!(member.ports.get("health/service/web?passing&token=root:pw")?[0]["Node"]["Node"], "old");
+
+    machine.reload(&files.replace("old", "new"))?.ok()?;
+    await_value(member.ports, "catalog/node/old?token=root:pw", "", &Value::Null)
+}
