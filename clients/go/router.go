@@ -132,7 +132,8 @@ func (r *router) attempt(ctx context.Context, overdue time.Duration, call func(c
 // replaceIfSilent returns true if conn fails a probe, and then loses a search.
 func (r *router) replaceIfSilent(ctx context.Context, conn *connection, timeout time.Duration) bool {
 	sent := time.Now()
-	probing, stop := context.WithTimeout(ctx, timeout)
+	// gRPC can report the caller's deadline before ctx does, which would look like a silent member.
+	probing, stop := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	defer stop()
 	if conn.probe(probing) == nil || ctx.Err() != nil {
 		return false
