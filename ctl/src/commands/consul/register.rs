@@ -47,7 +47,8 @@ pub(super) async fn run(invocation: &Invocation, args: &ConsulRegister) -> Resul
 }
 
 pub(super) fn print_definitions(options: &Options, files: &Definitions) -> Result<(), Failure> {
-    let (_, mistakes) = options.parse(files)?;
+    let (specs, mut mistakes) = options.parse(files)?;
+    mistakes.reasons.extend(options.misplaced_checks(&specs));
     for definition in files.entries.values() {
         let line = json!({ definition.kind.name(): definition.body }).to_string();
         emit((escaped_json(&line) + "\n").as_bytes())?;

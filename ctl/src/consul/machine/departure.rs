@@ -104,6 +104,20 @@ impl Machine {
         Ok(())
     }
 
+    /// Removes the former node's instances that have a successor, because their checks get no more reports.
+    pub(super) async fn remove_former_instances(&self) -> Result<(), ApiError> {
+        let Some(name) = self.former_name().filter(|_| self.has_claimed_node()) else { return Ok(()) };
+        let former = self.list_node(&name).await?;
+        for entry in self.all_entries() {
+            if entry.is_service() && entry.registered.borrow().is_some() && former.services.contains_key(entry.id()) {
+                let body = json!({ "Node": name, "ServiceID": entry.id() });
+                let outcome = self.link.put("catalog/deregister", &Token::Own, &body).await;
+                warn_if_refused(outcome, &format!("cannot remove {:?} from the former node {name:?}", entry.id()))?;
+            }
+        }
+        Ok(())
+    }
+
     pub(super) async fn remove_former_name(&self) -> Result<(), ApiError> {
         let Some(name) = self.former_name().filter(|_| self.has_claimed_node()) else { return Ok(()) };
         let outcome = self.link.put("catalog/deregister", &Token::Own, &json!({ "Node": name })).await;

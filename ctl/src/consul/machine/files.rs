@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, rc::Rc, time::Duration};
 use conclave_consul::for_agents::validate_node_meta;
 use tokio::time::Instant;
 
-use super::{Entry, Key, Machine, Mode, Options, Token, entry::wait_for_first_results};
+use super::{Entry, Key, Machine, Mode, Options, Saved, Token, entry::wait_for_first_results};
 use crate::{
     consul::{
         Definitions, Kind,
@@ -71,6 +71,23 @@ impl Options {
             .extend(validate_node_meta(&files.node_meta).err().map(|reason| format!("node_meta: {reason}")));
         Ok((specs, mistakes))
     }
+
+    /// Describes each of an agent's checks whose service is neither in the files nor saved for a program.
+    pub(crate) fn misplaced_checks(&self, specs: &[Spec]) -> Vec<String> {
+        let mut separate: Vec<_> = specs.iter().filter(|spec| spec.owner().is_some()).collect();
+        let Some(dir) = self.data_dir.as_ref().filter(|_| self.mode == Mode::Agent && !separate.is_empty()) else {
+            return Vec::new();
+        };
+        let saved = Saved::read(dir).map_err(warn).unwrap_or_default();
+        for service in saved.from_programs.iter().filter(|registration| registration.kind == Kind::Service) {
+            separate.retain(|spec| spec.owner() != service.body["id"].as_str());
+        }
+        separate.into_iter().map(describe_misplaced).collect()
+    }
+}
+
+fn describe_misplaced(spec: &Spec) -> String {
+    format!("{}: this machine has no service with its service_id", spec.definition.label())
 }
 
 impl Machine {
@@ -130,7 +147,7 @@ impl Machine {
             })
         });
         if let Some(spec) = specs.iter().find(|spec| self.options.mode == Mode::Agent && self.lacks_owner(spec)) {
-            return Err(format!("{}: this machine has no service with its service_id", spec.definition.label()));
+            return Err(describe_misplaced(spec));
         }
 
         let mut changed: Vec<_> = specs.into_iter().map(|spec| self.start_file_entry(spec)).collect();
@@ -172,6 +189,7 @@ impl Machine {
 
     fn use_settings(&self, files: Definitions, mistakes: Mistakes) {
         self.mistakes.replace(mistakes);
+        self.track_lost_checks(&files);
         self.link.use_tokens_of(&files.settings);
         self.node.configured_name.replace(files.node_name);
         if validate_node_meta(&files.node_meta).is_ok() {

@@ -17,6 +17,7 @@ mod files;
 mod heartbeat;
 mod link;
 mod listing;
+mod lost_checks;
 mod node;
 mod programs;
 mod queries;
@@ -102,6 +103,7 @@ pub(crate) struct Machine {
     entries: RefCell<BTreeMap<Key, Rc<Entry>>>,
     edit: RefCell<files::Edit>,
     mistakes: RefCell<files::Mistakes>,
+    lost_checks: RefCell<lost_checks::LostChecks>,
     /// Held during a reload, so that older files cannot replace newer ones.
     reloading: Mutex<()>,
     /// The definitions that programs have deregistered, the latest first.
@@ -130,6 +132,7 @@ impl Machine {
             entries: RefCell::default(),
             edit: RefCell::default(),
             mistakes: RefCell::default(),
+            lost_checks: RefCell::default(),
             reloading: Mutex::default(),
             deregistered: RefCell::default(),
             known: RefCell::default(),
@@ -204,6 +207,7 @@ impl Machine {
         let Some(dir) = &self.options.data_dir else { return Ok(()) };
         let saved = Saved::read(dir)?;
         self.known.replace(saved.known);
+        self.lost_checks.borrow_mut().owners = saved.check_owners;
         self.maintenance.replace(saved.maintenance);
         self.node.identity.replace(self.link.node.as_ref().map(|name| Identity::for_node(name, saved.identity)));
         for Registration { kind, body, token } in saved.from_programs {
@@ -228,6 +232,7 @@ impl Machine {
         };
         let saved = Saved {
             known: self.known.borrow().clone(),
+            check_owners: self.lost_checks.borrow().owners.clone(),
             identity: self.node.identity.borrow().clone(),
             from_programs: self.all_entries().iter().filter(|entry| !entry.is_from_file()).map(registration).collect(),
             maintenance: self.maintenance.borrow().clone(),

@@ -15,7 +15,7 @@ use super::{
     maintenance_id,
 };
 use crate::{
-    consul::{ApiError, Kind, encoded},
+    consul::{ApiError, encoded},
     print::{emit, escaped},
 };
 
@@ -56,9 +56,7 @@ impl Machine {
         let mut replaced = Vec::new();
         for (id, check) in listing.checks_of(Some(entry.id())) {
             if entry.is_service() && check.may_be_an_agents() && own.iter().all(|own| own.id() != id) {
-                let key = (Kind::Check, id.clone());
-                let is_misplaced = self.entry(&key).is_some_and(|separate| self.lacks_owner(&separate.spec));
-                if is_misplaced || self.mistakes.borrow().keys.contains(&key) {
+                if self.is_lost(id) {
                     return None;
                 }
                 replaced.push(check);

@@ -58,6 +58,8 @@ impl Machine {
         round.run().await?;
         if round.refusals.is_empty() {
             self.remove_former_name().await?;
+        } else {
+            self.remove_former_instances().await?;
         }
         Ok(round.refusals)
     }
@@ -73,7 +75,7 @@ impl Machine {
         dropped.extend(self.known.borrow().iter().filter(|key| key.0 == kind).cloned());
         dropped.retain(|key| match key {
             key if self.mistakes.borrow().keys.contains(key) => false,
-            (Kind::Check, id) => self.checks_named(id).is_empty(),
+            (Kind::Check, id) => self.checks_named(id).is_empty() && !self.needs_placeholder(id),
             key => self.entry(key).is_none(),
         });
 
@@ -118,6 +120,7 @@ impl Round<'_> {
     async fn run(&mut self) -> Result<(), ApiError> {
         let machine = self.machine;
         warn_if_refused(machine.restore_maintenance(NODE_MAINTENANCE, &self.node).await, "maintenance")?;
+        warn_if_refused(machine.register_placeholders(&self.node).await, "the placeholder of an invalid check")?;
         let has_node_checks = self.synchronize_entries(Entry::is_node_check).await?;
         self.apply_edit().await?;
         machine.remove_dropped_services(&self.node).await?;
@@ -172,6 +175,10 @@ impl Round<'_> {
         let label = entry.spec.definition.label();
         let refusal = if self.machine.would_outlive_machine(&entry.spec) {
             let refusal = format!("{label}: {NO_LIVENESS}");
+            warn(&refusal);
+            Some(refusal)
+        } else if let Some(check) = self.machine.missing_check(entry, &self.node) {
+            let refusal = format!("{label}: not registered until its check {check:?} is corrected or deleted");
             warn(&refusal);
             Some(refusal)
         } else {

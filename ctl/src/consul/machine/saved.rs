@@ -21,6 +21,9 @@ const FILE_NAME: &str = "conclave-registrations.json";
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Saved {
     pub(super) known: BTreeSet<Key>,
+    /// The ID of the service that last had each of the files' checks.
+    #[serde(default)]
+    pub(super) check_owners: BTreeMap<String, String>,
     pub(super) from_programs: Vec<Registration>,
     pub(super) maintenance: BTreeMap<String, Maintenance>,
     /// Older releases neither write nor need this.

@@ -41,16 +41,16 @@ fn no_mistake_separates_a_failing_check_from_its_service() -> Result<()> {
     let mut agent = machine.start()?;
     machine.await_status("role", "critical")?;
 
-    for (right, wrong, cause, is_found_offline) in [
-        ("ttl", "tll", "unknown field", true),
-        ("service_id", "servce_id", "unknown field", true),
-        ("check", "chek", "unknown block", true),
-        ("id = \"db\"", "id = \"bd\"", "no service", false),
+    for (right, wrong, cause) in [
+        ("ttl", "tll", "unknown field"),
+        ("service_id", "servce_id", "unknown field"),
+        ("check", "chek", "unknown block"),
+        ("id = \"db\"", "id = \"bd\"", "no service"),
     ] {
         let reply = machine.reload(&FILES.replace(right, wrong))?;
         assert!(reply.status == 500 && reply.body.contains(cause), "{reply:?}");
         let dry_run = run_to_end(ctl_command(machine.dir.path(), "consul agent . --dry-run")?)?;
-        assert_eq!(dry_run.status.code() == Some(3), is_found_offline, "{dry_run:?}");
+        assert_eq!(dry_run.status.code(), Some(3), "{dry_run:?}");
 
         drop(agent);
         agent = machine.start()?;
@@ -191,4 +191,63 @@ fn a_renamed_machine_stays_in_service_while_its_registration_is_delayed() -> Res
 
     machine.reload(&files.replace("old", "new"))?.ok()?;
     await_value(member.ports, "catalog/node/old?token=root:pw", "", &Value::Null)
+}
+
+#[test]
+fn a_mistyped_check_keeps_its_instance_out_of_service_after_a_reboot() -> Result<()> {
+    let member = Member::start(&[])?;
+    for (scope, right, wrong) in [(r#"service_id = "db","#, r#"id = "db""#, r#"id = "bd""#), ("", "1h", "1 hour")] {
+        let files = format!(r#"service {{ name = "db" }} check {{ name = "role", {scope} ttl = "1h" }}"#);
+        let machine = Machine::named(&member, "a", &files)?;
+        let mut agent = machine.start()?;
+        machine.await_status("role", "critical")?;
+
+        // Services are registered in the order of their IDs, so `web` comes after `db`.
+        machine.write_files(&(files.replace(right, wrong) + r#" service { name = "web" }"#))?;
+        for _ in 0..2 {
+            drop(agent);
+            member.ports.put("catalog/deregister", r#"{"Node":"a"}"#)?;
+            agent = machine.start()?;
+            agent.until("\"web\" registered")?;
+            assert_eq!(member.ports.get("health/service/db?passing")?, json!([]), "{wrong}");
+        }
+
+        machine.reload(&files)?.ok()?;
+        machine.ports.put("agent/check/pass/role", "")?;
+        await_value(member.ports, "health/service/db?passing", "/0/Node/Node", &json!("a"))?;
+        machine.ports.put("agent/leave", "")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_dry_run_accepts_a_check_once_a_program_has_registered_its_service() -> Result<()> {
+    let member = Member::start(&[])?;
+    let files = r#"service { name = "web" } check { name = "role", service_id = "db", ttl = "1h" }"#;
+    let machine = Machine::named(&member, "a", files)?;
+    let dry_run = || run_to_end(ctl_command(machine.dir.path(), "consul agent . --dry-run")?);
+    let _agent = machine.start()?;
+    await_value(member.ports, "health/service/web?passing", "/0/Node/Node", &json!("a"))?;
+    assert_eq!(dry_run()?.status.code(), Some(3));
+
+    machine.register(&json!({ "Name": "db" }))?;
+    machine.await_status("role", "critical")?;
+    assert_eq!(dry_run()?.status.code(), Some(0));
+    Ok(())
+}
+
+#[test]
+fn a_refused_definition_keeps_no_other_instance_under_the_former_name() -> Result<()> {
+    let member = Member::start(&[])?;
+    let files = r#"node_name = "old", service { name = "web" } check { name = "role", service_id = "db", ttl = "1h" }"#;
+    let machine = Machine::new(format!("--to={}", member.ports.http), files)?;
+    machine.start()?.until("\"web\" registered")?;
+
+    machine.write_files(&files.replace("old", "new"))?;
+    let _agent = machine.start()?;
+    retry_until_ok(|| {
+        let instances = member.ports.get("catalog/service/web")?;
+        ensure!(instances[0]["Node"] == "new" && instances[1].is_null(), "{instances}");
+        Ok(())
+    })
 }
