@@ -95,6 +95,7 @@ async fn a_frozen_replica_blocks_no_commit_and_then_reads_nothing_stale() -> Res
 }
 
 #[tokio::test]
+#[ignore = "needs etcdctl"]
 async fn replicas_never_vote_and_have_their_own_limit() -> Result<()> {
     let mut cluster = start().await?;
     let (voter, replica) = (cluster.id(VOTER, "m1").await?, cluster.id(VOTER, "m2").await?);
