@@ -5,7 +5,7 @@
 
 use rustix::process::getpid;
 
-use super::processes::{self, Process};
+use super::processes::{self, PipeEnd, Process};
 
 /// The daemons that GnuPG and OpenSSH keep for later commands.
 const AGENTS: [&str; 6] = ["gpg-agent", "dirmngr", "keyboxd", "scdaemon", "tpm2daemon", "ssh-agent"];
@@ -27,7 +27,7 @@ impl Leftovers {
     /// exits during the search then cannot hide its work, because it stays listed.
     pub(super) fn find(program_sessions: &[i32]) -> Self {
         let own = getpid();
-        let remaining = processes::descendants(own);
+        let remaining = without_ssh_proxies(processes::descendants(own));
         let mut orphans = remaining.iter().filter(|process| process.parent == own.as_raw_nonzero().get());
         // A shared SSH connection becomes a daemon, but its connection to a jump host stays in the old session.
         let is_daemon =
@@ -42,6 +42,33 @@ impl Leftovers {
             Self::Daemons
         }
     }
+}
+
+/// Removes the `ProxyCommand` of each SSH helper, with its descendants. It stays in the program's session when its
+/// `ssh` becomes a daemon, and can be any program, so only the two pipes between them identify it.
+fn without_ssh_proxies(mut processes: Vec<Process>) -> Vec<Process> {
+    // `ssh -W` is the other way round: it is the proxy of the process at the far end of its pipes, which may be work.
+    let is_lasting = |process: &Process| process.name == "ssh" && is_helper(process) && !has_ssh_option(process, 'W');
+    let connections: Vec<_> = processes.iter().filter(|process| is_lasting(process)).map(Process::pipe_ends).collect();
+    if connections.is_empty() {
+        return processes;
+    }
+
+    let mut removed = Vec::new();
+    processes.retain(|process| {
+        let ends = process.pipe_ends();
+        let is_proxy =
+            !is_lasting(process) && connections.iter().any(|ssh| writes_to(ssh, &ends) && writes_to(&ends, ssh));
+        let is_removed = is_proxy || removed.contains(&process.parent);
+        removed.extend(is_removed.then_some(process.pid));
+        !is_removed
+    });
+    processes
+}
+
+fn writes_to(from: &[PipeEnd], to: &[PipeEnd]) -> bool {
+    from.iter()
+        .any(|writer| writer.is_writer && to.iter().any(|reader| !reader.is_writer && reader.pipe == writer.pipe))
 }
 
 /// Whether `process` is a key agent, or an SSH connection that runs no command. `ssh -f HOST COMMAND` is work.

@@ -1,6 +1,11 @@
 //! Finds, signals and reaps descendant processes.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{
+    collections::BTreeMap,
+    fs,
+    os::unix::fs::{FileTypeExt, MetadataExt},
+    path::Path,
+};
 
 use rustix::{
     io::Errno,
@@ -16,6 +21,13 @@ pub(super) struct Process {
     pub(super) group: i32,
     pub(super) session: i32,
     has_terminal: bool,
+}
+
+/// One end of a pipe that a process has open.
+pub(super) struct PipeEnd {
+    /// The pipe's device and inode.
+    pub(super) pipe: (u64, u64),
+    pub(super) is_writer: bool,
 }
 
 impl Process {
@@ -49,6 +61,16 @@ impl Process {
     pub(super) fn arguments(&self) -> Vec<String> {
         let line = fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
         String::from_utf8_lossy(&line).split_terminator('\0').map(str::to_owned).collect()
+    }
+
+    pub(super) fn pipe_ends(&self) -> Vec<PipeEnd> {
+        let pipe_end = |link: fs::DirEntry| {
+            let file = fs::metadata(link.path()).ok().filter(|file| file.file_type().is_fifo())?;
+            // The permissions of the link show how the file was opened.
+            let is_writer = !link.metadata().ok()?.permissions().readonly();
+            Some(PipeEnd { pipe: (file.dev(), file.ino()), is_writer })
+        };
+        fs::read_dir(format!("/proc/{}/fd", self.pid)).into_iter().flatten().flatten().filter_map(pipe_end).collect()
     }
 
     pub(super) fn signal(&self, signal: Signal) {

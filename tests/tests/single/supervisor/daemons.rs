@@ -67,3 +67,18 @@ async fn a_daemon_outlives_the_lock_only_on_request_and_after_a_success() -> Res
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn the_proxy_command_of_a_tunnel_is_not_work() -> Result<()> {
+    // As with `ssh -fN`, the tunnel becomes a daemon, and its proxy stays in the program's session.
+    const TUNNEL: &str = "mkfifo up down; ln -s /bin/sh ssh; echo 'read line <&4' >host
+        (cat | cat) <up >down & setsid ./ssh host -N 3>up 4<down & echo $! >agent";
+    let (server, ..) = start().await?;
+    let work = "until test -e finish; do sleep 0.1; done &";
+    let mut command = Running::start(&server, &["lock", "l"], &format!("{TUNNEL}; {work} true"))?;
+    command.wait_for_log("waiting for its background processes").await?;
+
+    command.finish()?;
+    assert_eq!(command.exit_code()?, Some(0));
+    stop_agent(&command)
+}
