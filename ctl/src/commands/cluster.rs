@@ -163,7 +163,9 @@ async fn ports_with_expired_certificates(invocation: &Invocation, member: &pb::M
 }
 
 fn require_safe(response: admin::Verdict, id: u64, action: &str) -> Result<(), Failure> {
-    let voters = format!("{} voters would be healthy, {} are needed", response.healthy, response.needed);
+    let noun = if response.healthy == 1 { "voter" } else { "voters" };
+    let verb = if response.needed == 1 { "is" } else { "are" };
+    let voters = format!("{} {noun} would be healthy, {} {verb} needed", response.healthy, response.needed);
     if response.allowed {
         return emit(format!("Member {id:16x} may be {action}: {voters}\n").as_bytes());
     }

@@ -168,7 +168,7 @@ pub(super) fn lag(report: &ClusterReport) -> Vec<Finding> {
             return Some(finding(
                 "lag",
                 if awaits_promotion { Severity::Note } else { Severity::Error },
-                format!("{member_name} is {lag} entries behind"),
+                format!("{member_name} is {lag} {} behind", if lag == 1 { "entry" } else { "entries" }),
                 if awaits_promotion { "it cannot be promoted yet" } else { "its serializable reads return stale data" },
                 "wait if it has just started; otherwise check its disk, network and log",
             ));
