@@ -34,13 +34,13 @@ site() {
   local niceness=-5
   build_go go clients/go/internal/site
   if [[ " $* " == *" planned "* ]]; then
-    build_go crowd clients/go/internal/crowd
+    build_go pool clients/go/internal/pool
     build_go slow-sync tests/slow-sync
     # One process stands for hundreds of machines. At the highest priority, not even the members get ahead of it.
     niceness=-20
   fi
   CONCLAVE_BIN=$programs/conclave CONCLAVECTL_BIN=$programs/conclavectl PYTHONPATH=$packages/python \
-    nice -n "$niceness" "$built/site" --go="$work/go" --crowd="$work/crowd" --slow-sync="$work/slow-sync" \
+    nice -n "$niceness" "$built/site" --go="$work/go" --pool="$work/pool" --slow-sync="$work/slow-sync" \
     --python="$python" --kazoo="$kazoo" --consul="$consul" "$@"
 }
 

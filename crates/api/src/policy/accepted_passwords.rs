@@ -1,4 +1,4 @@
-//! Remembers each user's last accepted password, so that a crowd of logins costs one bcrypt check.
+//! Remembers each user's last accepted password, so that many logins cost one bcrypt check.
 //!
 //! Only a [`Fingerprint`] is kept, and only in memory. It covers the stored hash, so it matches nothing once the
 //! password has changed or the user is deleted.

@@ -89,7 +89,7 @@ struct Programs {
     #[arg(long, hide = true)]
     go: PathBuf,
     #[arg(long, hide = true)]
-    crowd: PathBuf,
+    pool: PathBuf,
     #[arg(long, hide = true)]
     slow_sync: PathBuf,
     #[arg(long, hide = true)]

@@ -1,6 +1,6 @@
-//! Starts a fleet: a pair of applications on each client, and a *crowd* of Go applications in one process.
+//! Starts a fleet: a pair of applications on each client, and a *pool* of Go applications in one process.
 //!
-//! The crowd starts an application for each line of its input. They act and report as `applications` describes, and
+//! The pool starts an application for each line of its input. They act and report as `applications` describes, and
 //! put their name before each report.
 
 use std::{io::Write, path::Path, process::Stdio};
@@ -28,11 +28,11 @@ const SEPARATE_PAIRS: [(Library, Route); 6] = [
     (Library::ConsulLock, Route::Agent),
 ];
 /// Before an upgrade, the members check the password of every login, so more would time out.
-const CONCURRENT_CROWD_STARTS: usize = 12;
+const CONCURRENT_POOL_STARTS: usize = 12;
 
 pub(super) struct Fleet {
     pub applications: Vec<Application>,
-    _crowd: Process,
+    _pool: Process,
     _agents: Vec<Process>,
 }
 
@@ -47,24 +47,24 @@ impl Fleet {
             application.user = (application.library.system() == System::Conclave).then(|| credentials::user(number));
         }
 
-        let (separate, in_crowd) = applications.split_at_mut(2 * SEPARATE_PAIRS.len());
-        let crowd = start_crowd(in_crowd, args, machines, cluster.dir()).await?;
+        let (separate, in_pool) = applications.split_at_mut(2 * SEPARATE_PAIRS.len());
+        let pool = start_pool(in_pool, args, machines, cluster.dir()).await?;
         let agents = start_agents(machines, cluster, 0).await?;
         start_all(separate, args, machines, 0, cluster.dir()).await?;
-        Ok(Self { applications, _crowd: crowd, _agents: agents })
+        Ok(Self { applications, _pool: pool, _agents: agents })
     }
 }
 
-async fn start_crowd(applications: &[Application], args: &Args, machines: &Machines, dir: &Path) -> Result<Process> {
-    let mut command = machines.command(APPLICATIONS.start, &args.programs.crowd, &dir.join("crowd.log"))?;
-    let mut crowd = Process::spawn(command.current_dir(dir).stdin(Stdio::piped()).stdout(Stdio::piped()))?;
+async fn start_pool(applications: &[Application], args: &Args, machines: &Machines, dir: &Path) -> Result<Process> {
+    let mut command = machines.command(APPLICATIONS.start, &args.programs.pool, &dir.join("pool.log"))?;
+    let mut pool = Process::spawn(command.current_dir(dir).stdin(Stdio::piped()).stdout(Stdio::piped()))?;
     let journals = applications.iter().map(|application| (application.name.clone(), application.journal.clone()));
-    journal::follow_many(journals.collect(), crowd.0.stdout.take().expect("the output is piped"));
+    journal::follow_many(journals.collect(), pool.0.stdout.take().expect("the output is piped"));
 
-    let mut input = crowd.0.stdin.take().expect("the input is piped");
-    for batch in applications.chunks(CONCURRENT_CROWD_STARTS) {
+    let mut input = pool.0.stdin.take().expect("the input is piped");
+    for batch in applications.chunks(CONCURRENT_POOL_STARTS) {
         for application in batch {
-            let user = application.user.as_ref().context("an application of the crowd has no user")?;
+            let user = application.user.as_ref().context("an application of the pool has no user")?;
             let settings = json!({
                 "name": application.name,
                 "twin": application.twin,
@@ -82,5 +82,5 @@ async fn start_crowd(applications: &[Application], args: &Args, machines: &Machi
         }
         wait_for_locks(batch).await?;
     }
-    Ok(crowd)
+    Ok(pool)
 }

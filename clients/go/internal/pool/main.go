@@ -1,4 +1,4 @@
-// Crowd runs many applications of the site test in one process, each with its own client and connections.
+// Pool runs many applications of the site test in one process, each with its own client and connections.
 // tests/tools/src/bin/site/planned/fleet.rs describes its input and output.
 package main
 
