@@ -25,6 +25,7 @@ use crate::{
     call::{AttemptOutcome, classify, is_broken, unary},
     dial::{Activity, lookup},
     locked,
+    session::HeartbeatGroup,
     store::cancel_on,
 };
 use search::{Pace, Search};
@@ -123,6 +124,7 @@ pub struct Connection {
     /// The index of its endpoint.
     pub index: usize,
     pub(crate) opened: Instant,
+    pub(crate) heartbeats: HeartbeatGroup,
     route: Arc<Route>,
     activity: Arc<Activity>,
     /// The result of the last search.
@@ -141,6 +143,7 @@ impl Connection {
             channel,
             index,
             opened: Instant::now(),
+            heartbeats: HeartbeatGroup::default(),
             route,
             activity,
             successor: StdMutex::default(),

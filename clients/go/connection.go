@@ -37,8 +37,9 @@ type connection struct {
 	leave  context.CancelFunc
 	chosen time.Time
 	// users counts the callers, and one more until the connection is left. The last one closes it.
-	users   atomic.Int64
-	watches atomic.Int64
+	users      atomic.Int64
+	watches    atomic.Int64
+	heartbeats heartbeatGroup
 	// suspect asks for a probe.
 	suspect chan struct{}
 }
@@ -152,15 +153,20 @@ func (c *connection) awaitLeader(ctx context.Context) error {
 	}
 }
 
-// monitor probes the member after a timeout, and regularly for watches, which have no heartbeats.
+// monitor probes the member after a timeout, and regularly for watches, unless a session's heartbeats prove it.
 func (c *connection) monitor() {
 	for {
+		wait := probeInterval
+		if silence := c.heartbeats.silence(); silence < probeInterval {
+			wait -= silence
+		}
+
 		select {
 		case <-c.inUse.Done():
 			return
 		case <-c.suspect:
-		case <-time.After(probeInterval):
-			if c.watches.Load() == 0 {
+		case <-time.After(wait):
+			if c.watches.Load() == 0 || c.heartbeats.silence() < probeInterval {
 				continue
 			}
 		}

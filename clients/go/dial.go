@@ -24,6 +24,8 @@ const (
 	// Pings end a slow call whose member has fallen silent. gRPC allows no shorter interval.
 	pingInterval = 10 * time.Second
 	pingTimeout  = 5 * time.Second
+	// Without a fixed window, gRPC measures the link with a ping after each response, which doubles the cost of a heartbeat.
+	windowBytes = 4 << 20
 )
 
 // dial returns a client for one endpoint, with the transport settings of parent, but without its login and retries.
@@ -38,7 +40,7 @@ func dial(parent *clientv3.Client, names *nameCache, endpoint string, lap int) (
 		settings.DialKeepAliveTimeout = pingTimeout
 	}
 
-	var options []grpc.DialOption
+	options := []grpc.DialOption{grpc.WithStaticStreamWindowSize(windowBytes), grpc.WithStaticConnWindowSize(windowBytes)}
 	if isDirectTCP(endpoint) {
 		options = append(options, grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
 			return names.dial(ctx, address, lap)

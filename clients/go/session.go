@@ -156,6 +156,7 @@ func (s *Session) openOn(attempt context.Context, conn *connection) (*stream, er
 
 func (s *Session) start(attempt context.Context, conn *connection, useAdapter bool) (*stream, error) {
 	opened := newStream(s.ctx, s.table)
+	opened.heartbeats = &participant{group: &conn.heartbeats, table: s.table, interval: min(s.options.Grace/4, time.Second)}
 	conn.retain()
 	context.AfterFunc(opened.ctx, conn.release)
 
@@ -213,13 +214,43 @@ func (s *Session) keep(current *stream) error {
 	}
 }
 
+// catchUp advances lastHeard if another session's heartbeat has brought a newer promise, and returns whether it has.
+func (s *Session) catchUp(on *stream) bool {
+	promised := on.heartbeats.promisedAt()
+	isNewer := promised.After(s.lastHeard)
+	if isNewer {
+		s.lastHeard = promised
+	}
+	return isNewer
+}
+
 func (s *Session) sendHeartbeats(on *stream) error {
-	interval := min(s.options.Grace/4, time.Second)
+	on.heartbeats.join(&pb.SessionStream{Session: s.id, Stream: s.streams}, s.lastHeard)
+	defer s.catchUp(on)
+	defer on.heartbeats.leave()
+
+	interval := on.heartbeats.interval
 	for number := uint64(1); pause(on.ctx, interval-time.Since(s.lastHeard)); number++ {
 		s.router.login.renewIfDue(s.router)
+		if s.catchUp(on) {
+			continue
+		}
+
 		sent := time.Now()
-		on.requests.push(&pb.LockSessionRequest{Request: &pb.LockSessionRequest_Beat{Beat: &pb.Beat{Number: number}}})
-		attempt, cancel := context.WithTimeout(s.ctx, s.responseTimeout())
+		timeout := s.responseTimeout()
+		others, isNamed := on.heartbeats.beginHeartbeat(s.lastHeard, sent)
+		if isNamed {
+			// The wait for the promise comes out of the timeout, so a silent member is noticed no later.
+			delay := interval / 4
+			if !pause(on.ctx, interval+delay-time.Since(s.lastHeard)) || s.catchUp(on) {
+				continue
+			}
+			sent = time.Now()
+			timeout -= delay
+		}
+
+		on.requests.push(&pb.LockSessionRequest{Request: &pb.LockSessionRequest_Beat{Beat: &pb.Beat{Number: number}}, Others: others})
+		attempt, cancel := context.WithTimeout(s.ctx, timeout)
 		err := s.awaitStatus(attempt, on, sent)
 		cancel()
 		if err == errSilent {

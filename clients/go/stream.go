@@ -20,11 +20,13 @@ type stream struct {
 	table    *lockTable
 	requests *queue[*pb.LockSessionRequest]
 	statuses chan *pb.HoldResponse
+	// heartbeats is set before the stream runs.
+	heartbeats *participant
 }
 
 func newStream(session context.Context, table *lockTable) *stream {
 	ctx, cancel := context.WithCancelCause(session)
-	return &stream{ctx, cancel, table, newQueue[*pb.LockSessionRequest](), make(chan *pb.HoldResponse)}
+	return &stream{ctx: ctx, close: cancel, table: table, requests: newQueue[*pb.LockSessionRequest](), statuses: make(chan *pb.HoldResponse)}
 }
 
 // run calls LockSession/Run until it fails.
@@ -58,6 +60,7 @@ func (s *stream) receive(next func() (*pb.LockSessionResponse, error)) error {
 			return ErrLost
 		}
 		if response.Status != nil {
+			s.heartbeats.distribute(response.OthersSafeMs)
 			select {
 			case s.statuses <- response.Status:
 			case <-s.ctx.Done():

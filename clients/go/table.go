@@ -138,6 +138,12 @@ func (t *lockTable) handle(from *stream, response *pb.LockSessionResponse) {
 	}
 }
 
+func (t *lockTable) isProtected() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return time.Now().Before(t.safeUntil)
+}
+
 // extend records a heartbeat's promise, and grants the locks that waited for one.
 func (t *lockTable) extend(safeUntil time.Time) {
 	t.mu.Lock()

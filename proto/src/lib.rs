@@ -8,11 +8,14 @@
 //! # Stability
 //!
 //! A new field breaks struct literals, and a new variant breaks matches. A released message therefore never changes
-//! here: `conclave::v1` grows by new messages and methods, and `conclave::{admin, peer, raft}` are generated from the
-//! copies in `frozen/`. Servers still accept the frozen admin messages. To use newer admin fields, generate stubs from
-//! `proto/conclave/admin`.
+//! here: `conclave::v1` grows by new messages and methods, and `LockSession` and `conclave::{admin, peer, raft}` are
+//! generated from the copies in `frozen/`. Servers still accept the frozen messages. To use newer fields, generate stubs
+//! from `proto/conclave`.
 
 #![allow(clippy::doc_markdown, clippy::large_enum_variant, unreachable_pub)]
+
+#[doc(hidden)]
+pub mod lock_stream;
 
 pub mod authpb {
     include!(concat!(env!("OUT_DIR"), "/authpb.rs"));

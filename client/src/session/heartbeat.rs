@@ -59,8 +59,7 @@ impl Heartbeat {
         // Older heartbeats are discarded on the way, because this response supersedes theirs.
         while let Some((sent_number, sent_ms)) = self.sent.pop_front() {
             if sent_number == number {
-                self.safe_until_ms = self.safe_until_ms.max(sent_ms + safe_ms);
-                self.last_contact_ms = self.last_contact_ms.max(sent_ms);
+                self.extend(sent_ms, safe_ms);
                 return;
             }
             if sent_number > number {
@@ -69,6 +68,12 @@ impl Heartbeat {
                 return;
             }
         }
+    }
+
+    /// Records that a heartbeat sent at `sent_ms`, by this session or another, was granted `safe_ms`.
+    pub(super) fn extend(&mut self, sent_ms: u64, safe_ms: u64) {
+        self.safe_until_ms = self.safe_until_ms.max(sent_ms + safe_ms);
+        self.last_contact_ms = self.last_contact_ms.max(sent_ms);
     }
 
     /// Marks the session as permanently lost.

@@ -17,14 +17,13 @@ use std::{
 };
 
 use conclave_proto::{
-    conclave::v1::{
-        Beat, ClientProcess, Close, LockSessionResponse, Open, StartSession, lock_session_request::Request,
-    },
+    conclave::v1::{ClientProcess, Close, Open, StartSession, lock_session_request::Request},
     etcdserverpb as pb,
+    lock_stream::{LockSessionResponse, SessionStream},
 };
 use tokio::{
     sync::{Notify, oneshot},
-    time::{Instant, MissedTickBehavior, sleep, sleep_until, timeout, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 use tonic::{Code, Status};
 
@@ -246,13 +245,14 @@ impl KeepAliveTask {
         link: &Link,
         dropped: &mut oneshot::Receiver<()>,
     ) -> StreamEnd {
-        let Timing { interval, response_timeout, min_promise, .. } = Timing::new(self.options, self.is_lease);
+        let timing = Timing::new(self.options, self.is_lease);
 
         // The start of the stream counts as the first heartbeat.
         let since_start =
             Duration::from_millis(self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.silent_ms(now_ms)));
-        let mut heartbeats = tokio::time::interval_at(Instant::now() + interval.saturating_sub(since_start), interval);
-        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let name = SessionStream { session: self.session, stream: self.stream_number };
+        let mut participant =
+            link.heartbeats.join(name, Arc::clone(&self.shared), timing, Instant::now() - since_start);
         let closing = Arc::clone(&self.closing);
 
         // Heartbeats go on during the search for a replacement, because the member may only be slow.
@@ -260,23 +260,32 @@ impl KeepAliveTask {
         let mut response_due = Instant::now();
         let mut replacement = pin!(replacement_after(None, link));
         loop {
+            let (heartbeat_due, _) = participant.next_heartbeat();
             tokio::select! {
                 biased;
                 _ = &mut *dropped => return StreamEnd::Closed,
                 () = closing.notified() => return StreamEnd::Closed,
-                _ = heartbeats.tick() => {
+                () = sleep_until(heartbeat_due) => {
+                    // Another session's heartbeat may have named this stream meanwhile.
+                    let (due, delay) = participant.next_heartbeat();
+                    if due > Instant::now() {
+                        continue;
+                    }
+
                     let number = self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.beat(now_ms));
-                    stream.send(Request::Beat(Beat { number }));
+                    stream.send_heartbeat(number, participant.begin_heartbeat(number));
                     if !is_waiting {
                         is_waiting = true;
-                        response_due = Instant::now() + response_timeout;
+                        response_due = Instant::now() + timing.response_timeout.saturating_sub(delay);
                         replacement.set(replacement_after(Some(response_due), link));
                     }
                 }
                 response = stream.next_response() => match response {
                     Ok(response) => {
-                        if self.shows_member_serves(&response, min_promise) {
+                        participant.distribute(&response);
+                        if self.shows_member_serves(&response, timing.min_promise) {
                             is_waiting = false;
+                            participant.end_wait();
                             replacement.set(replacement_after(None, link));
                         }
                         let has_ended = reports_session_end(&response);

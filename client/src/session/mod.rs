@@ -2,6 +2,7 @@
 //! remain.
 
 mod fallback;
+mod group;
 mod heartbeat;
 mod keep_alive;
 mod retired;
@@ -17,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+pub(crate) use group::HeartbeatGroup;
 pub use heartbeat::{Heartbeat, State};
 pub(crate) use table::{Events, LockTable};
 use tokio::{
@@ -131,6 +133,21 @@ impl SessionShared {
             }
         });
         self.changed.send_replace(());
+    }
+
+    /// Accepts the promise for another session's heartbeat, and returns whether it did. A session leaves jeopardy only
+    /// by its own stream, where the loss of a lock comes before the status.
+    fn extend_if_alive(&self, sent: Instant, safe_ms: u64) -> bool {
+        let sent_ms = sent.saturating_duration_since(self.started).as_millis() as u64;
+        let mut heartbeat = locked(&self.heartbeat);
+        if heartbeat.state(self.now_ms()) != State::Alive {
+            return false;
+        }
+
+        heartbeat.extend(sent_ms, safe_ms);
+        drop(heartbeat);
+        self.changed.send_replace(());
+        true
     }
 
     async fn ended(&self) {

@@ -1,6 +1,9 @@
 //! One stream of a session: `LockSession.Run`, or its emulation for servers that lack it.
 
-use conclave_proto::conclave::v1::{LockSessionRequest, LockSessionResponse, lock_session_request::Request};
+use conclave_proto::{
+    conclave::v1::{Beat, lock_session_request::Request},
+    lock_stream::{LockSessionRequest, LockSessionResponse, SessionStream},
+};
 use tokio::sync::mpsc;
 use tokio_stream::{StreamExt, wrappers::UnboundedReceiverStream};
 use tonic::{Status, Streaming};
@@ -10,6 +13,8 @@ use crate::{Client, link::Link};
 
 pub(super) struct Stream {
     requests: mpsc::UnboundedSender<Request>,
+    /// Takes the heartbeats of a native stream, which can name other streams.
+    heartbeats: Option<mpsc::UnboundedSender<LockSessionRequest>>,
     responses: Responses,
 }
 
@@ -20,10 +25,16 @@ enum Responses {
 
 impl Stream {
     pub(super) async fn native(client: &Client, link: &Link, requests: Requests) -> Result<Self, Status> {
+        let (heartbeats, queued_heartbeats) = mpsc::unbounded_channel();
         let messages = UnboundedReceiverStream::new(requests.receiver)
-            .map(|request| LockSessionRequest { request: Some(request) });
+            .map(|request| LockSessionRequest { request: Some(request), others: Vec::new() })
+            .merge(UnboundedReceiverStream::new(queued_heartbeats));
         let responses = client.stream_at(link, "/conclave.v1.LockSession/Run", messages).await?;
-        Ok(Self { requests: requests.sender, responses: Responses::Native(Box::new(responses)) })
+        Ok(Self {
+            requests: requests.sender,
+            heartbeats: Some(heartbeats),
+            responses: Responses::Native(Box::new(responses)),
+        })
     }
 
     /// `is_lease` selects lease keep-alives instead of `Session.Hold`.
@@ -35,12 +46,20 @@ impl Stream {
     ) -> Result<Self, Status> {
         let sender = requests.sender.clone();
         let fallback = Box::pin(Fallback::open(client, link, requests, is_lease)).await?;
-        Ok(Self { requests: sender, responses: Responses::Emulated(Box::new(fallback)) })
+        Ok(Self { requests: sender, heartbeats: None, responses: Responses::Emulated(Box::new(fallback)) })
     }
 
     pub(super) fn send(&self, request: Request) {
         // The next response reports a failed stream.
         let _ = self.requests.send(request);
+    }
+
+    pub(super) fn send_heartbeat(&self, number: u64, others: Vec<SessionStream>) {
+        let beat = Request::Beat(Beat { number });
+        match &self.heartbeats {
+            Some(heartbeats) => drop(heartbeats.send(LockSessionRequest { request: Some(beat), others })),
+            None => self.send(beat),
+        }
     }
 
     /// It is safe to cancel.

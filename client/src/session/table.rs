@@ -6,9 +6,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use conclave_proto::conclave::v1::{
-    AcquireLock, LockEvent, LockSessionResponse, ReleaseLock, StartSession, lock_event::State,
-    lock_session_request::Request,
+use conclave_proto::{
+    conclave::v1::{
+        AcquireLock, LockEvent, ReleaseLock, StartSession, lock_event::State, lock_session_request::Request,
+    },
+    lock_stream::LockSessionResponse,
 };
 use tokio::sync::{mpsc, watch};
 use tonic::Code;

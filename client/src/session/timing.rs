@@ -20,6 +20,7 @@ const MIN_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// etcd's proxy responds only after its own next renewal: a third of the TTL, and up to half a second more.
 const ETCD_PROXY_DELAY: Duration = Duration::from_millis(600);
 
+#[derive(Clone, Copy)]
 pub(super) struct Timing {
     pub(super) interval: Duration,
     /// After this wait for a response, the search for another member begins.

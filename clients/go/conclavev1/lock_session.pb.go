@@ -85,7 +85,7 @@ func (x LockEvent_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use LockEvent_State.Descriptor instead.
 func (LockEvent_State) EnumDescriptor() ([]byte, []int) {
-	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{6, 0}
+	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{7, 0}
 }
 
 type LockSessionRequest struct {
@@ -97,7 +97,9 @@ type LockSessionRequest struct {
 	//	*LockSessionRequest_Close
 	//	*LockSessionRequest_Acquire
 	//	*LockSessionRequest_Release
-	Request       isLockSessionRequest_Request `protobuf_oneof:"request"`
+	Request isLockSessionRequest_Request `protobuf_oneof:"request"`
+	// With a Beat: up to 256 other streams of the same connection and user, for which the heartbeat counts too.
+	Others        []*SessionStream `protobuf:"bytes,6,rep,name=others,proto3" json:"others,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -184,6 +186,13 @@ func (x *LockSessionRequest) GetRelease() *ReleaseLock {
 	return nil
 }
 
+func (x *LockSessionRequest) GetOthers() []*SessionStream {
+	if x != nil {
+		return x.Others
+	}
+	return nil
+}
+
 type isLockSessionRequest_Request interface {
 	isLockSessionRequest_Request()
 }
@@ -218,6 +227,59 @@ func (*LockSessionRequest_Acquire) isLockSessionRequest_Request() {}
 
 func (*LockSessionRequest_Release) isLockSessionRequest_Request() {}
 
+type SessionStream struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Session int64                  `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
+	// The number that the stream's Open had.
+	Stream        uint64 `protobuf:"varint,2,opt,name=stream,proto3" json:"stream,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SessionStream) Reset() {
+	*x = SessionStream{}
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SessionStream) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SessionStream) ProtoMessage() {}
+
+func (x *SessionStream) ProtoReflect() protoreflect.Message {
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SessionStream.ProtoReflect.Descriptor instead.
+func (*SessionStream) Descriptor() ([]byte, []int) {
+	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *SessionStream) GetSession() int64 {
+	if x != nil {
+		return x.Session
+	}
+	return 0
+}
+
+func (x *SessionStream) GetStream() uint64 {
+	if x != nil {
+		return x.Stream
+	}
+	return 0
+}
+
 type StartSession struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// `open.stream` must be below 2^32.
@@ -234,7 +296,7 @@ type StartSession struct {
 
 func (x *StartSession) Reset() {
 	*x = StartSession{}
-	mi := &file_conclave_v1_lock_session_proto_msgTypes[1]
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -246,7 +308,7 @@ func (x *StartSession) String() string {
 func (*StartSession) ProtoMessage() {}
 
 func (x *StartSession) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_lock_session_proto_msgTypes[1]
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -259,7 +321,7 @@ func (x *StartSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartSession.ProtoReflect.Descriptor instead.
 func (*StartSession) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{1}
+	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *StartSession) GetOpen() *Open {
@@ -303,7 +365,7 @@ type ClientProcess struct {
 
 func (x *ClientProcess) Reset() {
 	*x = ClientProcess{}
-	mi := &file_conclave_v1_lock_session_proto_msgTypes[2]
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -315,7 +377,7 @@ func (x *ClientProcess) String() string {
 func (*ClientProcess) ProtoMessage() {}
 
 func (x *ClientProcess) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_lock_session_proto_msgTypes[2]
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -328,7 +390,7 @@ func (x *ClientProcess) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientProcess.ProtoReflect.Descriptor instead.
 func (*ClientProcess) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{2}
+	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ClientProcess) GetHost() string {
@@ -377,7 +439,7 @@ type AcquireLock struct {
 
 func (x *AcquireLock) Reset() {
 	*x = AcquireLock{}
-	mi := &file_conclave_v1_lock_session_proto_msgTypes[3]
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -389,7 +451,7 @@ func (x *AcquireLock) String() string {
 func (*AcquireLock) ProtoMessage() {}
 
 func (x *AcquireLock) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_lock_session_proto_msgTypes[3]
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -402,7 +464,7 @@ func (x *AcquireLock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcquireLock.ProtoReflect.Descriptor instead.
 func (*AcquireLock) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{3}
+	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *AcquireLock) GetId() uint64 {
@@ -474,7 +536,7 @@ type ReleaseLock struct {
 
 func (x *ReleaseLock) Reset() {
 	*x = ReleaseLock{}
-	mi := &file_conclave_v1_lock_session_proto_msgTypes[4]
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -486,7 +548,7 @@ func (x *ReleaseLock) String() string {
 func (*ReleaseLock) ProtoMessage() {}
 
 func (x *ReleaseLock) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_lock_session_proto_msgTypes[4]
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -499,7 +561,7 @@ func (x *ReleaseLock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseLock.ProtoReflect.Descriptor instead.
 func (*ReleaseLock) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{4}
+	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ReleaseLock) GetId() uint64 {
@@ -525,14 +587,16 @@ type LockSessionResponse struct {
 	// In the first response: the size of the largest request that the member reads. A larger one breaks the stream.
 	MaxRequestBytes uint64 `protobuf:"varint,3,opt,name=max_request_bytes,json=maxRequestBytes,proto3" json:"max_request_bytes,omitempty"`
 	// In the first response: the key prefix in effect, including what proxies added.
-	KeyPrefix     []byte `protobuf:"bytes,4,opt,name=key_prefix,json=keyPrefix,proto3" json:"key_prefix,omitempty"`
+	KeyPrefix []byte `protobuf:"bytes,4,opt,name=key_prefix,json=keyPrefix,proto3" json:"key_prefix,omitempty"`
+	// In the response to a Beat: the `safe_ms` of each of its `others`. If that is 0 or missing, the stream needs its own heartbeats.
+	OthersSafeMs  []int64 `protobuf:"varint,5,rep,packed,name=others_safe_ms,json=othersSafeMs,proto3" json:"others_safe_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LockSessionResponse) Reset() {
 	*x = LockSessionResponse{}
-	mi := &file_conclave_v1_lock_session_proto_msgTypes[5]
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -544,7 +608,7 @@ func (x *LockSessionResponse) String() string {
 func (*LockSessionResponse) ProtoMessage() {}
 
 func (x *LockSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_lock_session_proto_msgTypes[5]
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -557,7 +621,7 @@ func (x *LockSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockSessionResponse.ProtoReflect.Descriptor instead.
 func (*LockSessionResponse) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{5}
+	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *LockSessionResponse) GetEvents() []*LockEvent {
@@ -588,6 +652,13 @@ func (x *LockSessionResponse) GetKeyPrefix() []byte {
 	return nil
 }
 
+func (x *LockSessionResponse) GetOthersSafeMs() []int64 {
+	if x != nil {
+		return x.OthersSafeMs
+	}
+	return nil
+}
+
 type LockEvent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -609,7 +680,7 @@ type LockEvent struct {
 
 func (x *LockEvent) Reset() {
 	*x = LockEvent{}
-	mi := &file_conclave_v1_lock_session_proto_msgTypes[6]
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -621,7 +692,7 @@ func (x *LockEvent) String() string {
 func (*LockEvent) ProtoMessage() {}
 
 func (x *LockEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_lock_session_proto_msgTypes[6]
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -634,7 +705,7 @@ func (x *LockEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockEvent.ProtoReflect.Descriptor instead.
 func (*LockEvent) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{6}
+	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *LockEvent) GetId() uint64 {
@@ -697,14 +768,18 @@ var File_conclave_v1_lock_session_proto protoreflect.FileDescriptor
 
 const file_conclave_v1_lock_session_proto_rawDesc = "" +
 	"\n" +
-	"\x1econclave/v1/lock_session.proto\x12\vconclave.v1\x1a\x19conclave/v1/session.proto\"\x93\x02\n" +
+	"\x1econclave/v1/lock_session.proto\x12\vconclave.v1\x1a\x19conclave/v1/session.proto\"\xc7\x02\n" +
 	"\x12LockSessionRequest\x121\n" +
 	"\x05start\x18\x01 \x01(\v2\x19.conclave.v1.StartSessionH\x00R\x05start\x12'\n" +
 	"\x04beat\x18\x02 \x01(\v2\x11.conclave.v1.BeatH\x00R\x04beat\x12*\n" +
 	"\x05close\x18\x03 \x01(\v2\x12.conclave.v1.CloseH\x00R\x05close\x124\n" +
 	"\aacquire\x18\x04 \x01(\v2\x18.conclave.v1.AcquireLockH\x00R\aacquire\x124\n" +
-	"\arelease\x18\x05 \x01(\v2\x18.conclave.v1.ReleaseLockH\x00R\areleaseB\t\n" +
-	"\arequest\"\xa4\x01\n" +
+	"\arelease\x18\x05 \x01(\v2\x18.conclave.v1.ReleaseLockH\x00R\arelease\x122\n" +
+	"\x06others\x18\x06 \x03(\v2\x1a.conclave.v1.SessionStreamR\x06othersB\t\n" +
+	"\arequest\"A\n" +
+	"\rSessionStream\x12\x18\n" +
+	"\asession\x18\x01 \x01(\x03R\asession\x12\x16\n" +
+	"\x06stream\x18\x02 \x01(\x04R\x06stream\"\xa4\x01\n" +
 	"\fStartSession\x12%\n" +
 	"\x04open\x18\x01 \x01(\v2\x11.conclave.v1.OpenR\x04open\x12\x1d\n" +
 	"\n" +
@@ -726,13 +801,14 @@ const file_conclave_v1_lock_session_proto_rawDesc = "" +
 	"\betcd_key\x18\b \x01(\bR\aetcdKey\"H\n" +
 	"\vReleaseLock\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12)\n" +
-	"\x10writes_completed\x18\x02 \x01(\bR\x0fwritesCompleted\"\xc3\x01\n" +
+	"\x10writes_completed\x18\x02 \x01(\bR\x0fwritesCompleted\"\xe9\x01\n" +
 	"\x13LockSessionResponse\x12.\n" +
 	"\x06events\x18\x01 \x03(\v2\x16.conclave.v1.LockEventR\x06events\x121\n" +
 	"\x06status\x18\x02 \x01(\v2\x19.conclave.v1.HoldResponseR\x06status\x12*\n" +
 	"\x11max_request_bytes\x18\x03 \x01(\x04R\x0fmaxRequestBytes\x12\x1d\n" +
 	"\n" +
-	"key_prefix\x18\x04 \x01(\fR\tkeyPrefix\"\xc6\x02\n" +
+	"key_prefix\x18\x04 \x01(\fR\tkeyPrefix\x12$\n" +
+	"\x0eothers_safe_ms\x18\x05 \x03(\x03R\fothersSafeMs\"\xc6\x02\n" +
 	"\tLockEvent\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x122\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x1c.conclave.v1.LockEvent.StateR\x05state\x12\x10\n" +
@@ -767,40 +843,42 @@ func file_conclave_v1_lock_session_proto_rawDescGZIP() []byte {
 }
 
 var file_conclave_v1_lock_session_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_conclave_v1_lock_session_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_conclave_v1_lock_session_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_conclave_v1_lock_session_proto_goTypes = []any{
 	(LockEvent_State)(0),        // 0: conclave.v1.LockEvent.State
 	(*LockSessionRequest)(nil),  // 1: conclave.v1.LockSessionRequest
-	(*StartSession)(nil),        // 2: conclave.v1.StartSession
-	(*ClientProcess)(nil),       // 3: conclave.v1.ClientProcess
-	(*AcquireLock)(nil),         // 4: conclave.v1.AcquireLock
-	(*ReleaseLock)(nil),         // 5: conclave.v1.ReleaseLock
-	(*LockSessionResponse)(nil), // 6: conclave.v1.LockSessionResponse
-	(*LockEvent)(nil),           // 7: conclave.v1.LockEvent
-	(*Beat)(nil),                // 8: conclave.v1.Beat
-	(*Close)(nil),               // 9: conclave.v1.Close
-	(*Open)(nil),                // 10: conclave.v1.Open
-	(*HoldResponse)(nil),        // 11: conclave.v1.HoldResponse
+	(*SessionStream)(nil),       // 2: conclave.v1.SessionStream
+	(*StartSession)(nil),        // 3: conclave.v1.StartSession
+	(*ClientProcess)(nil),       // 4: conclave.v1.ClientProcess
+	(*AcquireLock)(nil),         // 5: conclave.v1.AcquireLock
+	(*ReleaseLock)(nil),         // 6: conclave.v1.ReleaseLock
+	(*LockSessionResponse)(nil), // 7: conclave.v1.LockSessionResponse
+	(*LockEvent)(nil),           // 8: conclave.v1.LockEvent
+	(*Beat)(nil),                // 9: conclave.v1.Beat
+	(*Close)(nil),               // 10: conclave.v1.Close
+	(*Open)(nil),                // 11: conclave.v1.Open
+	(*HoldResponse)(nil),        // 12: conclave.v1.HoldResponse
 }
 var file_conclave_v1_lock_session_proto_depIdxs = []int32{
-	2,  // 0: conclave.v1.LockSessionRequest.start:type_name -> conclave.v1.StartSession
-	8,  // 1: conclave.v1.LockSessionRequest.beat:type_name -> conclave.v1.Beat
-	9,  // 2: conclave.v1.LockSessionRequest.close:type_name -> conclave.v1.Close
-	4,  // 3: conclave.v1.LockSessionRequest.acquire:type_name -> conclave.v1.AcquireLock
-	5,  // 4: conclave.v1.LockSessionRequest.release:type_name -> conclave.v1.ReleaseLock
-	10, // 5: conclave.v1.StartSession.open:type_name -> conclave.v1.Open
-	3,  // 6: conclave.v1.StartSession.process:type_name -> conclave.v1.ClientProcess
-	7,  // 7: conclave.v1.AcquireLock.last:type_name -> conclave.v1.LockEvent
-	7,  // 8: conclave.v1.LockSessionResponse.events:type_name -> conclave.v1.LockEvent
-	11, // 9: conclave.v1.LockSessionResponse.status:type_name -> conclave.v1.HoldResponse
-	0,  // 10: conclave.v1.LockEvent.state:type_name -> conclave.v1.LockEvent.State
-	1,  // 11: conclave.v1.LockSession.Run:input_type -> conclave.v1.LockSessionRequest
-	6,  // 12: conclave.v1.LockSession.Run:output_type -> conclave.v1.LockSessionResponse
-	12, // [12:13] is the sub-list for method output_type
-	11, // [11:12] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	3,  // 0: conclave.v1.LockSessionRequest.start:type_name -> conclave.v1.StartSession
+	9,  // 1: conclave.v1.LockSessionRequest.beat:type_name -> conclave.v1.Beat
+	10, // 2: conclave.v1.LockSessionRequest.close:type_name -> conclave.v1.Close
+	5,  // 3: conclave.v1.LockSessionRequest.acquire:type_name -> conclave.v1.AcquireLock
+	6,  // 4: conclave.v1.LockSessionRequest.release:type_name -> conclave.v1.ReleaseLock
+	2,  // 5: conclave.v1.LockSessionRequest.others:type_name -> conclave.v1.SessionStream
+	11, // 6: conclave.v1.StartSession.open:type_name -> conclave.v1.Open
+	4,  // 7: conclave.v1.StartSession.process:type_name -> conclave.v1.ClientProcess
+	8,  // 8: conclave.v1.AcquireLock.last:type_name -> conclave.v1.LockEvent
+	8,  // 9: conclave.v1.LockSessionResponse.events:type_name -> conclave.v1.LockEvent
+	12, // 10: conclave.v1.LockSessionResponse.status:type_name -> conclave.v1.HoldResponse
+	0,  // 11: conclave.v1.LockEvent.state:type_name -> conclave.v1.LockEvent.State
+	1,  // 12: conclave.v1.LockSession.Run:input_type -> conclave.v1.LockSessionRequest
+	7,  // 13: conclave.v1.LockSession.Run:output_type -> conclave.v1.LockSessionResponse
+	13, // [13:14] is the sub-list for method output_type
+	12, // [12:13] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_conclave_v1_lock_session_proto_init() }
@@ -822,7 +900,7 @@ func file_conclave_v1_lock_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_conclave_v1_lock_session_proto_rawDesc), len(file_conclave_v1_lock_session_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   7,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

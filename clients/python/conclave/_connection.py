@@ -8,6 +8,7 @@ import grpc
 from google.protobuf.message import Message
 
 from ._errors import is_transient, reason_of
+from ._heartbeats import HeartbeatGroup
 from ._threads import spawn
 
 Metadata = tuple[tuple[str, str], ...]
@@ -85,6 +86,7 @@ class Connection:
     def __init__(self, address: str, authority: str, tls: grpc.ChannelCredentials | None) -> None:
         # The latest login, which yields a token.
         self.login: Future[str] | None = None
+        self.heartbeats = HeartbeatGroup()
         options = [*_CHANNEL_OPTIONS, ("grpc.default_authority", authority)]
         self.channel = grpc.secure_channel(address, tls, options) if tls else grpc.insecure_channel(address, options)
 

@@ -40,7 +40,7 @@ _DIAL_TIMEOUT_S = 10.0
 # A dial that finds a member without a leader waits for the election.
 _ELECTION_PROBES = 8
 _ELECTION_PROBE_PAUSE_S = 0.2
-# Watches have no heartbeats, so their member is probed.
+# Watches have no heartbeats, so their member is probed unless a session's heartbeats prove it.
 _WATCH_PROBE_INTERVAL_S = 3.0
 _WATCH_PROBE_TIMEOUT_S = 3.0
 _NO_RESPONSE = "no connection was answered"
@@ -172,12 +172,18 @@ class Router:
         return True
 
     def _probe_while_watched(self, connection: Connection) -> None:
+        wait = _WATCH_PROBE_INTERVAL_S
         while True:
-            time.sleep(_WATCH_PROBE_INTERVAL_S)
+            time.sleep(wait)
             with self._mutex:
                 if not self._watches[connection]:
                     del self._watches[connection]
                     return
+            wait = connection.heartbeats.last_status + _WATCH_PROBE_INTERVAL_S - time.monotonic()
+            if wait > 0:
+                continue
+
+            wait = _WATCH_PROBE_INTERVAL_S
             try:
                 connection.probe(_WATCH_PROBE_TIMEOUT_S)
             except ConnectionError:

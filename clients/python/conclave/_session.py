@@ -24,11 +24,12 @@ from ._adapter import Adapter
 from ._client import RETRY_PAUSE_S, Client
 from ._connection import ATTEMPT_TIMEOUT_S, Connection
 from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, UnavailableError, log
+from ._heartbeats import Participant
 from ._router import CALL_OVERDUE_S
 from ._stream import RunStream, Stream
 from ._table import LockTable
 from ._threads import spawn
-from .v1.lock_session_pb2 import ClientProcess, LockSessionRequest, StartSession
+from .v1.lock_session_pb2 import ClientProcess, LockSessionRequest, SessionStream, StartSession
 from .v1.session_pb2 import Beat, Open
 
 # A response may have to wait behind a message for each lock.
@@ -56,6 +57,7 @@ class Session:
             raise ValueError("ttl must be 1 to 86400 seconds, and grace 0.1 seconds to ttl")
 
         self.id = 0
+        self._interval = min(self._grace / 4, 1.0)
         self._client = client
         self._table = LockTable()
         self._stream_numbers = itertools.count(1)
@@ -119,9 +121,10 @@ class Session:
         return self._start(adapter, deadline, overdue)
 
     def _start(self, stream: Stream, deadline: float, overdue: float) -> Stream:
+        stream.number = next(self._stream_numbers)
         request = Open(
             session=self.id,
-            stream=next(self._stream_numbers),
+            stream=stream.number,
             ttl_ms=round(self._ttl * 1000),
             grace_ms=round(self._grace * 1000),
         )
@@ -146,13 +149,23 @@ class Session:
         self._is_connected = True
         self._table.extend(sent + status.safe_ms / 1000)
 
+    def _accept(self, sent: float, safe_ms: int) -> None:
+        """Take the promise that another session's heartbeat has brought."""
+        # Protection returns only by the session's own stream, where the loss of a lock comes before the status.
+        if self._table.protected:
+            self._last_heard = max(self._last_heard, sent)
+            self._table.extend(sent + safe_ms / 1000)
+
     def _keep(self) -> None:
         reason = "its thread failed"
         try:
             while not self.ended:
                 stream = self._stream
+                name = SessionStream(session=self.id, stream=stream.number)
+                stream.heartbeats = Participant(stream.connection.heartbeats, name, self._interval, self._accept)
                 try:
-                    self._send_heartbeats(stream)
+                    with stream.heartbeats as participant:
+                        self._send_heartbeats(stream, participant)
                 except (TimeoutError, ConnectionError, grpc.RpcError) as failure:
                     self._is_connected = False
                     if not isinstance(failure, TimeoutError):
@@ -170,18 +183,35 @@ class Session:
             self._table.end(reason)
             self._stream.close()
 
-    def _send_heartbeats(self, stream: Stream) -> None:
-        for number in itertools.count(1):
-            # Pause until the next heartbeat is due. Unlike a sleep, this raises at once if the stream or session ends.
-            with suppress(TimeoutError):
-                stream.next_status(max(0, self._last_heard + min(self._grace / 4, 1.0) - time.monotonic()))
-            if self.ended:
-                return
+    def _is_unconfirmed_after(self, stream: Stream, last_heard: float, seconds: float) -> bool:
+        """Pause until `seconds` after `last_heard`, and return whether no promise has come since then."""
+        # Unlike a sleep, this raises at once if the stream or session ends.
+        with suppress(TimeoutError):
+            stream.next_status(max(0, last_heard + seconds - time.monotonic()))
+        return self._last_heard == last_heard and not self.ended
+
+    def _send_heartbeats(self, stream: Stream, participant: Participant) -> None:
+        numbers = itertools.count(1)
+        while not self.ended:
+            last_heard = self._last_heard
+            if not self._is_unconfirmed_after(stream, last_heard, self._interval):
+                continue
+
             self._client._renew_token_if_due()
             sent = time.monotonic()
-            stream.send(LockSessionRequest(beat=Beat(number=number)))
+            timeout = self._time_to_respond()
+            others = participant.begin_heartbeat(last_heard, sent)
+            if others is None:
+                # The wait for the promise comes out of the timeout, so a silent member is noticed no later.
+                delay = self._interval / 4
+                if not self._is_unconfirmed_after(stream, last_heard, self._interval + delay):
+                    continue
+                sent = time.monotonic()
+                timeout -= delay
+
+            stream.send(LockSessionRequest(beat=Beat(number=next(numbers)), others=others))
             try:
-                self._await_status(stream, sent, self._time_to_respond())
+                self._await_status(stream, sent, timeout)
             except TimeoutError:
                 self._await_late_status(stream, sent)
 

@@ -8,6 +8,7 @@ import grpc
 
 from ._connection import Connection, Metadata
 from ._errors import LostError
+from ._heartbeats import Participant
 from ._threads import spawn
 from .v1.lock_session_pb2 import LockSessionRequest, LockSessionResponse
 from .v1.session_pb2 import HoldResponse
@@ -20,6 +21,9 @@ class Stream(ABC):
 
     def __init__(self, connection: Connection, handle: Handler) -> None:
         self.connection = connection
+        # The session sets these when it starts the stream, and when it begins to send heartbeats.
+        self.number = 0
+        self.heartbeats: Participant | None = None
         self._handle = handle
         self._statuses: SimpleQueue[HoldResponse | Exception] = SimpleQueue()
 
@@ -47,6 +51,8 @@ class Stream(ABC):
             for response in responses:
                 self._handle(self, response)
                 if response.HasField("status"):
+                    if self.heartbeats and not response.status.ended:
+                        self.heartbeats.distribute(response.others_safe_ms)
                     self._statuses.put(response.status)
             self._statuses.put(ConnectionError("the member ended the stream"))
         except grpc.RpcError as error:

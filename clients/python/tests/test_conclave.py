@@ -50,9 +50,10 @@ from conclave import (
     watch_prefix,
 )
 from conclave._adapter import Adapter
-from conclave._connection import Endpoint
+from conclave._connection import Connection, Endpoint
 from conclave._etcd_pb2 import LeaseTimeToLiveResponse
 from conclave._record import encode
+from conclave._stream import RunStream
 from conclave.v1.lock_session_pb2 import AcquireLock, LockEvent, LockSessionResponse
 
 ENDPOINTS = os.environ["CONCLAVE_ENDPOINTS"]
@@ -77,6 +78,23 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
             while len(found := [revision for revision in watch.next(TIMEOUT_S) if revision > after]) != count:
                 pass
         return max(found, default=0)
+
+    def test_a_resting_client_sends_one_heartbeat_for_all_sessions_and_no_probe(self) -> None:
+        sessions = [self.enterContext(Session(self.client)) for _ in range(10)]
+        self.enterContext(self.watch_keys("lock")).next(TIMEOUT_S)
+        send = self.enterContext(patch.object(RunStream, "send", autospec=True, side_effect=RunStream.send))
+        probe = self.enterContext(patch.object(Connection, "probe", autospec=True, side_effect=Connection.probe))
+
+        # The heartbeats take a few rounds to join. A period is longer than a promise, and than the interval of probes.
+        for _ in range(TIMEOUT_S // 6):
+            send.reset_mock()
+            probe.reset_mock()
+            time.sleep(6)
+            if 0 < send.call_count <= 7 and not probe.called:
+                break
+        else:
+            self.fail(f"{send.call_count} heartbeats and {probe.call_count} probes")
+        self.assertTrue(all(session.protected for session in sessions))
 
     def test_a_block_that_lost_its_lock_raises(self) -> None:
         with self.assertRaisesRegex(LostError, "deleted"), self.lock:

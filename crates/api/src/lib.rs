@@ -52,7 +52,10 @@ use conclave_storage::types::{ClusterId, MemberId, Revision, Term};
 use conclave_wire::etcdserverpb as pb;
 use tokio::sync::{Semaphore, watch::Receiver};
 
-use self::{services::inline_reads::InlineReads, traces::Traces};
+use self::{
+    services::{inline_reads::InlineReads, session_streams::SessionStreams},
+    traces::Traces,
+};
 
 pub use admission::{
     Admission, Admitted, Completed, Cost, Credentials, Gate, JsonReply, KeyChange, KeyFeed, Operation, OperationKind,
@@ -79,6 +82,7 @@ pub use policy::passwords::Passwords;
 pub use policy::pre_auth::PreAuth;
 pub use policy::prefix_rates::Rates;
 pub use policy::readers::{PoolLoad, Readers, take_jobs_ahead};
+pub use policy::renewal_history::RenewalHistory;
 pub use policy::request_charge::{CONNECTION_WINDOW, RequestCharge, STREAM_WINDOW};
 pub use policy::stall::stalled;
 pub use services::departures::Departures;
@@ -153,6 +157,7 @@ pub struct Api {
     /// Limits the number of lock and election waiters.
     waiter_permits: Arc<Semaphore>,
     wait_queues: wait_queue::registry::WaitQueues,
+    session_streams: SessionStreams,
     queue_watchers: Arc<QueueWatchers>,
     registry: Arc<Registry>,
     certificates: Arc<Certificates>,
@@ -211,6 +216,7 @@ impl Api {
             inspector: common.inspector,
             waiter_permits: common.waiter_permits,
             wait_queues: wait_queue::registry::WaitQueues::default(),
+            session_streams: SessionStreams::default(),
             queue_watchers: common.queue_watchers,
             registry: common.registry,
             certificates: common.certificates,

@@ -46,7 +46,7 @@ mod tests;
 mod write;
 mod write_rights;
 
-use std::{pin::pin, rc::Rc, sync::Arc, time::Duration};
+use std::{net::SocketAddr, pin::pin, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use conclave_api::{Admitted, Credentials, Gate, Operation, Protocol, Status};
@@ -65,6 +65,7 @@ use list_query::PendingLists;
 use params::Params;
 use reply::{Error, Reply};
 use route::Route;
+use session::renewers::Renewers;
 
 pub use caller::IdScope;
 pub use metrics::Metrics;
@@ -97,6 +98,7 @@ pub struct Frontend {
     pending_lists: Rc<PendingLists>,
     /// Wakes the queries that wait for a key to change.
     changes: Rc<Changes>,
+    renewers: Rc<Renewers>,
     metrics: Arc<Metrics>,
 }
 
@@ -108,6 +110,9 @@ struct Consul {
     cache: Rc<ReplyCache>,
     pending_lists: Rc<PendingLists>,
     changes: Rc<Changes>,
+    renewers: Rc<Renewers>,
+    /// The client's end of the connection.
+    origin: Option<SocketAddr>,
     metrics: Arc<Metrics>,
 }
 
@@ -118,6 +123,7 @@ impl Frontend {
             cache: Rc::new(ReplyCache::new(gate.memory().clone())),
             pending_lists: Rc::default(),
             changes: Rc::default(),
+            renewers: Rc::default(),
             gate,
             own_addresses: OwnAddresses::default(),
             options: Rc::new(options),
@@ -176,6 +182,8 @@ impl Frontend {
             cache: Rc::clone(&self.cache),
             pending_lists: Rc::clone(&self.pending_lists),
             changes: Rc::clone(&self.changes),
+            renewers: Rc::clone(&self.renewers),
+            origin: credentials.origin,
             metrics: Arc::clone(&self.metrics),
         };
 

@@ -97,6 +97,10 @@ pub enum Mutant {
     RenewalOvertakesRevoke,
     /// A member accepts a renewal from an earlier leader, although it has since learned of a later term.
     DeposedLeaderRenews,
+    /// A renewal that waited for others is acknowledged without extending its lease.
+    DeferredRenewalSkipped,
+    /// The report of a broken stream overtakes a renewal that waits for others.
+    BreakOvertakesRenewal,
     /// A restart loses active alarms.
     AlarmForgotten,
     /// A restarted ReadIndex round reuses the previous round's ID and accepts its response (20418).
@@ -238,6 +242,8 @@ impl Mutant {
         Self::NoteStays,
         Self::RenewalOvertakesRevoke,
         Self::DeposedLeaderRenews,
+        Self::DeferredRenewalSkipped,
+        Self::BreakOvertakesRenewal,
         Self::AlarmForgotten,
         Self::RoundNamedAgain,
         Self::OldTermCommits,
@@ -355,6 +361,9 @@ impl Mutant {
             Self::RoundNamedAgain => Finder::Test("tests::waiting::a_late_response_confirms_no_later_round"),
             Self::DeposedLeaderRenews => {
                 Finder::Test("lease::forward::tests::a_response_from_an_earlier_leader_is_ignored")
+            }
+            Self::BreakOvertakesRenewal => {
+                Finder::Test("lease::deferred::tests::an_urgent_query_takes_earlier_renewals_along")
             }
             _ => Finder::Simulator,
         }

@@ -9,7 +9,7 @@
 
 #![allow(clippy::doc_markdown, clippy::large_enum_variant, unreachable_pub)]
 
-pub use conclave_proto::{authpb, etcdserverpb, grpc, mvccpb, otlp, v3electionpb, v3lockpb};
+pub use conclave_proto::{authpb, etcdserverpb, grpc, lock_stream, mvccpb, otlp, v3electionpb, v3lockpb};
 
 pub mod conclave {
     pub use conclave_proto::conclave::v1;

@@ -132,6 +132,7 @@ fn lease_query_to_proto(query: LeaseQuery) -> pb::LeaseAsk {
         stream,
         left_ms: remaining_ms,
         zookeeper: query.op == LeaseOp::RenewZooKeeper,
+        waited_ms: query.waited_ms,
     }
 }
 
@@ -206,7 +207,7 @@ fn snapshot_meta_from_proto(meta: pb::ArchiveMeta) -> SnapshotMeta {
 }
 
 fn lease_query_from_proto(query: pb::LeaseAsk) -> LeaseQuery {
-    let pb::LeaseAsk { ticket, lease, renew, stream, left_ms: remaining_ms, zookeeper } = query;
+    let pb::LeaseAsk { ticket, lease, renew, stream, left_ms: remaining_ms, zookeeper, waited_ms } = query;
     // `stream` numbers a session's client stream, from 1. Without `renew`, it means that this stream broke.
     let op = match (renew, stream) {
         _ if zookeeper => LeaseOp::RenewZooKeeper,
@@ -214,7 +215,7 @@ fn lease_query_from_proto(query: pb::LeaseAsk) -> LeaseQuery {
         (false, 0) => LeaseOp::Nothing,
         (false, stream) => LeaseOp::Shorten { stream, remaining_ms },
     };
-    LeaseQuery { token: RequestToken(ticket), id: LeaseId(lease), op }
+    LeaseQuery { token: RequestToken(ticket), id: LeaseId(lease), op, waited_ms }
 }
 
 fn lease_response_from_proto(response: pb::LeaseAnswer) -> LeaseQueryResponse {

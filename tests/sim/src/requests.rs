@@ -8,7 +8,7 @@ use std::{
 
 use conclave_node::{handle::Handle, startup::join::JoinResponse};
 use conclave_replica::raft::message::LeaseOp;
-use conclave_state::{error::Error, members, mvcc::ReadView, state::Applied};
+use conclave_state::{error::Error, lease::Pace, members, mvcc::ReadView, state::Applied};
 use conclave_storage::types::{LogIndex, Revision};
 use conclave_wire::conclave::raft::v1::Entry;
 use rand::RngExt;
@@ -42,7 +42,7 @@ pub(super) struct Request {
     applied: Option<(LogIndex, Revision, Option<Error>)>,
 }
 
-async fn handle(handle: Handle, request: ClientRequest) -> Result<Response, Error> {
+async fn handle(handle: Handle, request: ClientRequest, pace: Pace) -> Result<Response, Error> {
     Ok(match request {
         ClientRequest::Write(write) => {
             Response::Write(handle.propose_for(write.caller, write.command, write.idempotency).await?)
@@ -53,7 +53,7 @@ async fn handle(handle: Handle, request: ClientRequest) -> Result<Response, Erro
             Response::View(handle.read_view())
         }
         ClientRequest::Lease { lease, op, .. } => Response::Lease(match op {
-            LeaseOp::Renew { stream } => handle.session_renew(lease, stream).await?,
+            LeaseOp::Renew { stream } => handle.session_renew(lease, stream, pace).await?,
             LeaseOp::Shorten { stream, remaining_ms } => {
                 handle.session_broke(lease, stream, remaining_ms).await.map(|()| None)?
             }
@@ -69,9 +69,12 @@ impl World {
         if let Requester::Client(client) = pending.by {
             self.clients[client].busy = true;
         }
-        let member = self.machines[pending.member].member.as_ref().expect("it serves");
-        let handler = Box::pin(handle(member.handle.clone(), pending.query.clone()));
         let id = self.number();
+        // Waiting must be safe for any renewal. Saved seeds have no situation, and keep their meaning.
+        let may_wait = self.options.situation.is_some() && !matches!(pending.by, Requester::Nobody);
+        let pace = if may_wait && id.is_multiple_of(2) { Pace::Shared } else { Pace::Urgent };
+        let member = self.machines[pending.member].member.as_ref().expect("it serves");
+        let handler = Box::pin(handle(member.handle.clone(), pending.query.clone(), pace));
         if let ClientRequest::Lease { lease, op: LeaseOp::Renew { .. }, .. } = pending.query {
             self.observe(&Observation::RenewalBegan(id, lease));
         }

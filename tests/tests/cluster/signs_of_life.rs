@@ -1,4 +1,4 @@
-//! Signs of life keep leases, sessions and checks alive while the leader applies nothing.
+//! Signs of life keep leases, sessions and checks alive while the leader applies nothing, and share their rounds.
 
 use std::time::{Duration, Instant};
 
@@ -7,6 +7,7 @@ use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, eventually},
     consul::Ports,
+    delay::delay,
     process::{Kind, Tracer, free_ports},
     zookeeper::{Session, request},
 };
@@ -95,4 +96,49 @@ async fn one_stream_has_thousands_of_renewals_in_flight() -> Result<()> {
         Ok(())
     })
     .await
+}
+
+#[tokio::test]
+async fn routine_renewals_of_many_clients_share_their_rounds() -> Result<()> {
+    let cluster = Cluster::unproxied(Kind::Conclave, 2, Vec::new())?;
+    let leader = cluster.leader().await?;
+    let bytes_to_follower = || -> Result<f64> {
+        let (_, metrics) = conclave_tests::http1::get(cluster.members[leader].client, "/metrics")?;
+        let lines = metrics.lines().filter(|line| line.starts_with("etcd_network_peer_sent_bytes_total"));
+        lines.map(|line| Ok(line.rsplit(' ').next().unwrap_or_default().parse::<f64>()?)).sum()
+    };
+    let mut clients = Vec::new();
+    for id in 1..=100 {
+        let mut client = cluster.client(leader).await?;
+        client.lease.lease_grant(pb::LeaseGrantRequest { id, ttl: 60 }).await?;
+        clients.push((id, client));
+    }
+
+    // The first renewal on a stream never waits, so each has its own round.
+    let before = bytes_to_follower()?;
+    let mut streams = Vec::new();
+    for (id, client) in &mut clients {
+        let request = pb::LeaseKeepAliveRequest { id: *id };
+        let (requests, mut queued) = tokio::sync::mpsc::unbounded_channel();
+        requests.send(request)?;
+        let call = client.lease.lease_keep_alive(stream::poll_fn(move |cx| queued.poll_recv(cx)));
+        let mut responses = call.await?.into_inner();
+        in_time("renewal", responses.message()).await??;
+        streams.push((request, requests, responses));
+    }
+    let alone = bytes_to_follower()? - before;
+
+    delay(Duration::from_secs(10), "a routine renewal comes after a sixth of the TTL or more").await;
+    let before = bytes_to_follower()?;
+    let mut arrivals = tokio::time::interval(Duration::from_millis(5));
+    for (request, requests, _) in &streams {
+        arrivals.tick().await;
+        requests.send(*request)?;
+    }
+    for (_, _, responses) in &mut streams {
+        ensure!(in_time("renewal", responses.message()).await??.is_some_and(|renewed| renewed.ttl > 0));
+    }
+    let together = bytes_to_follower()? - before;
+    ensure!(together < alone / 2.0, "{together} bytes together, and {alone} alone");
+    Ok(())
 }

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from conclave.v1 import session_pb2 as conclave_dot_v1_dot_session__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1e\x63onclave/v1/lock_session.proto\x12\x0b\x63onclave.v1\x1a\x19\x63onclave/v1/session.proto\"\xed\x01\n\x12LockSessionRequest\x12*\n\x05start\x18\x01 \x01(\x0b\x32\x19.conclave.v1.StartSessionH\x00\x12!\n\x04\x62\x65\x61t\x18\x02 \x01(\x0b\x32\x11.conclave.v1.BeatH\x00\x12#\n\x05\x63lose\x18\x03 \x01(\x0b\x32\x12.conclave.v1.CloseH\x00\x12+\n\x07\x61\x63quire\x18\x04 \x01(\x0b\x32\x18.conclave.v1.AcquireLockH\x00\x12+\n\x07release\x18\x05 \x01(\x0b\x32\x18.conclave.v1.ReleaseLockH\x00\x42\t\n\x07request\"\x81\x01\n\x0cStartSession\x12\x1f\n\x04open\x18\x01 \x01(\x0b\x32\x11.conclave.v1.Open\x12\x12\n\nkey_prefix\x18\x02 \x01(\x0c\x12+\n\x07process\x18\x03 \x01(\x0b\x32\x1a.conclave.v1.ClientProcess\x12\x0f\n\x07resumed\x18\x04 \x01(\r\";\n\rClientProcess\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x0b\n\x03pid\x18\x02 \x01(\r\x12\x0f\n\x07program\x18\x03 \x01(\t\"\xa0\x01\n\x0b\x41\x63quireLock\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\x0c\x12\r\n\x05value\x18\x03 \x01(\x0c\x12\x0f\n\x07permits\x18\x04 \x01(\r\x12\x0e\n\x06shared\x18\x05 \x01(\x08\x12\x0f\n\x07no_wait\x18\x06 \x01(\x08\x12$\n\x04last\x18\x07 \x01(\x0b\x32\x16.conclave.v1.LockEvent\x12\x10\n\x08\x65tcd_key\x18\x08 \x01(\x08\"3\n\x0bReleaseLock\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x18\n\x10writes_completed\x18\x02 \x01(\x08\"\x97\x01\n\x13LockSessionResponse\x12&\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x16.conclave.v1.LockEvent\x12)\n\x06status\x18\x02 \x01(\x0b\x32\x19.conclave.v1.HoldResponse\x12\x19\n\x11max_request_bytes\x18\x03 \x01(\x04\x12\x12\n\nkey_prefix\x18\x04 \x01(\x0c\"\x89\x02\n\tLockEvent\x12\n\n\x02id\x18\x01 \x01(\x04\x12+\n\x05state\x18\x02 \x01(\x0e\x32\x1c.conclave.v1.LockEvent.State\x12\x0b\n\x03key\x18\x03 \x01(\x0c\x12\r\n\x05token\x18\x04 \x01(\x03\x12\x10\n\x08revision\x18\x05 \x01(\x03\x12\x15\n\rsince_unix_ms\x18\x06 \x01(\x03\x12\x0c\n\x04\x63ode\x18\x07 \x01(\x05\x12\x0f\n\x07message\x18\x08 \x01(\t\"_\n\x05State\x12\x0f\n\x0bUNSPECIFIED\x10\x00\x12\x0b\n\x07WAITING\x10\x01\x12\x08\n\x04HELD\x10\x02\x12\x0c\n\x08RELEASED\x10\x03\x12\x08\n\x04LOST\x10\x04\x12\x08\n\x04\x42USY\x10\x05\x12\x0c\n\x08REJECTED\x10\x06\x32[\n\x0bLockSession\x12L\n\x03Run\x12\x1f.conclave.v1.LockSessionRequest\x1a .conclave.v1.LockSessionResponse(\x01\x30\x01\x42k\n\x0f\x64\x65v.conclave.v1B\x10LockSessionProtoP\x01Z6github.com/conclave-dev/conclave/clients/go/conclavev1\xaa\x02\x0b\x43onclave.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1e\x63onclave/v1/lock_session.proto\x12\x0b\x63onclave.v1\x1a\x19\x63onclave/v1/session.proto\"\x99\x02\n\x12LockSessionRequest\x12*\n\x05start\x18\x01 \x01(\x0b\x32\x19.conclave.v1.StartSessionH\x00\x12!\n\x04\x62\x65\x61t\x18\x02 \x01(\x0b\x32\x11.conclave.v1.BeatH\x00\x12#\n\x05\x63lose\x18\x03 \x01(\x0b\x32\x12.conclave.v1.CloseH\x00\x12+\n\x07\x61\x63quire\x18\x04 \x01(\x0b\x32\x18.conclave.v1.AcquireLockH\x00\x12+\n\x07release\x18\x05 \x01(\x0b\x32\x18.conclave.v1.ReleaseLockH\x00\x12*\n\x06others\x18\x06 \x03(\x0b\x32\x1a.conclave.v1.SessionStreamB\t\n\x07request\"0\n\rSessionStream\x12\x0f\n\x07session\x18\x01 \x01(\x03\x12\x0e\n\x06stream\x18\x02 \x01(\x04\"\x81\x01\n\x0cStartSession\x12\x1f\n\x04open\x18\x01 \x01(\x0b\x32\x11.conclave.v1.Open\x12\x12\n\nkey_prefix\x18\x02 \x01(\x0c\x12+\n\x07process\x18\x03 \x01(\x0b\x32\x1a.conclave.v1.ClientProcess\x12\x0f\n\x07resumed\x18\x04 \x01(\r\";\n\rClientProcess\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x0b\n\x03pid\x18\x02 \x01(\r\x12\x0f\n\x07program\x18\x03 \x01(\t\"\xa0\x01\n\x0b\x41\x63quireLock\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\x0c\x12\r\n\x05value\x18\x03 \x01(\x0c\x12\x0f\n\x07permits\x18\x04 \x01(\r\x12\x0e\n\x06shared\x18\x05 \x01(\x08\x12\x0f\n\x07no_wait\x18\x06 \x01(\x08\x12$\n\x04last\x18\x07 \x01(\x0b\x32\x16.conclave.v1.LockEvent\x12\x10\n\x08\x65tcd_key\x18\x08 \x01(\x08\"3\n\x0bReleaseLock\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x18\n\x10writes_completed\x18\x02 \x01(\x08\"\xaf\x01\n\x13LockSessionResponse\x12&\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x16.conclave.v1.LockEvent\x12)\n\x06status\x18\x02 \x01(\x0b\x32\x19.conclave.v1.HoldResponse\x12\x19\n\x11max_request_bytes\x18\x03 \x01(\x04\x12\x12\n\nkey_prefix\x18\x04 \x01(\x0c\x12\x16\n\x0eothers_safe_ms\x18\x05 \x03(\x03\"\x89\x02\n\tLockEvent\x12\n\n\x02id\x18\x01 \x01(\x04\x12+\n\x05state\x18\x02 \x01(\x0e\x32\x1c.conclave.v1.LockEvent.State\x12\x0b\n\x03key\x18\x03 \x01(\x0c\x12\r\n\x05token\x18\x04 \x01(\x03\x12\x10\n\x08revision\x18\x05 \x01(\x03\x12\x15\n\rsince_unix_ms\x18\x06 \x01(\x03\x12\x0c\n\x04\x63ode\x18\x07 \x01(\x05\x12\x0f\n\x07message\x18\x08 \x01(\t\"_\n\x05State\x12\x0f\n\x0bUNSPECIFIED\x10\x00\x12\x0b\n\x07WAITING\x10\x01\x12\x08\n\x04HELD\x10\x02\x12\x0c\n\x08RELEASED\x10\x03\x12\x08\n\x04LOST\x10\x04\x12\x08\n\x04\x42USY\x10\x05\x12\x0c\n\x08REJECTED\x10\x06\x32[\n\x0bLockSession\x12L\n\x03Run\x12\x1f.conclave.v1.LockSessionRequest\x1a .conclave.v1.LockSessionResponse(\x01\x30\x01\x42k\n\x0f\x64\x65v.conclave.v1B\x10LockSessionProtoP\x01Z6github.com/conclave-dev/conclave/clients/go/conclavev1\xaa\x02\x0b\x43onclave.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,21 +34,23 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\017dev.conclave.v1B\020LockSessionProtoP\001Z6github.com/conclave-dev/conclave/clients/go/conclavev1\252\002\013Conclave.V1'
   _globals['_LOCKSESSIONREQUEST']._serialized_start=75
-  _globals['_LOCKSESSIONREQUEST']._serialized_end=312
-  _globals['_STARTSESSION']._serialized_start=315
-  _globals['_STARTSESSION']._serialized_end=444
-  _globals['_CLIENTPROCESS']._serialized_start=446
-  _globals['_CLIENTPROCESS']._serialized_end=505
-  _globals['_ACQUIRELOCK']._serialized_start=508
-  _globals['_ACQUIRELOCK']._serialized_end=668
-  _globals['_RELEASELOCK']._serialized_start=670
-  _globals['_RELEASELOCK']._serialized_end=721
-  _globals['_LOCKSESSIONRESPONSE']._serialized_start=724
-  _globals['_LOCKSESSIONRESPONSE']._serialized_end=875
-  _globals['_LOCKEVENT']._serialized_start=878
-  _globals['_LOCKEVENT']._serialized_end=1143
-  _globals['_LOCKEVENT_STATE']._serialized_start=1048
-  _globals['_LOCKEVENT_STATE']._serialized_end=1143
-  _globals['_LOCKSESSION']._serialized_start=1145
-  _globals['_LOCKSESSION']._serialized_end=1236
+  _globals['_LOCKSESSIONREQUEST']._serialized_end=356
+  _globals['_SESSIONSTREAM']._serialized_start=358
+  _globals['_SESSIONSTREAM']._serialized_end=406
+  _globals['_STARTSESSION']._serialized_start=409
+  _globals['_STARTSESSION']._serialized_end=538
+  _globals['_CLIENTPROCESS']._serialized_start=540
+  _globals['_CLIENTPROCESS']._serialized_end=599
+  _globals['_ACQUIRELOCK']._serialized_start=602
+  _globals['_ACQUIRELOCK']._serialized_end=762
+  _globals['_RELEASELOCK']._serialized_start=764
+  _globals['_RELEASELOCK']._serialized_end=815
+  _globals['_LOCKSESSIONRESPONSE']._serialized_start=818
+  _globals['_LOCKSESSIONRESPONSE']._serialized_end=993
+  _globals['_LOCKEVENT']._serialized_start=996
+  _globals['_LOCKEVENT']._serialized_end=1261
+  _globals['_LOCKEVENT_STATE']._serialized_start=1166
+  _globals['_LOCKEVENT_STATE']._serialized_end=1261
+  _globals['_LOCKSESSION']._serialized_start=1263
+  _globals['_LOCKSESSION']._serialized_end=1354
 # @@protoc_insertion_point(module_scope)

@@ -8,18 +8,28 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class LockSessionRequest(_message.Message):
-    __slots__ = ("start", "beat", "close", "acquire", "release")
+    __slots__ = ("start", "beat", "close", "acquire", "release", "others")
     START_FIELD_NUMBER: _ClassVar[int]
     BEAT_FIELD_NUMBER: _ClassVar[int]
     CLOSE_FIELD_NUMBER: _ClassVar[int]
     ACQUIRE_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
+    OTHERS_FIELD_NUMBER: _ClassVar[int]
     start: StartSession
     beat: _session_pb2.Beat
     close: _session_pb2.Close
     acquire: AcquireLock
     release: ReleaseLock
-    def __init__(self, start: _Optional[_Union[StartSession, _Mapping]] = ..., beat: _Optional[_Union[_session_pb2.Beat, _Mapping]] = ..., close: _Optional[_Union[_session_pb2.Close, _Mapping]] = ..., acquire: _Optional[_Union[AcquireLock, _Mapping]] = ..., release: _Optional[_Union[ReleaseLock, _Mapping]] = ...) -> None: ...
+    others: _containers.RepeatedCompositeFieldContainer[SessionStream]
+    def __init__(self, start: _Optional[_Union[StartSession, _Mapping]] = ..., beat: _Optional[_Union[_session_pb2.Beat, _Mapping]] = ..., close: _Optional[_Union[_session_pb2.Close, _Mapping]] = ..., acquire: _Optional[_Union[AcquireLock, _Mapping]] = ..., release: _Optional[_Union[ReleaseLock, _Mapping]] = ..., others: _Optional[_Iterable[_Union[SessionStream, _Mapping]]] = ...) -> None: ...
+
+class SessionStream(_message.Message):
+    __slots__ = ("session", "stream")
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    session: int
+    stream: int
+    def __init__(self, session: _Optional[int] = ..., stream: _Optional[int] = ...) -> None: ...
 
 class StartSession(_message.Message):
     __slots__ = ("open", "key_prefix", "process", "resumed")
@@ -72,16 +82,18 @@ class ReleaseLock(_message.Message):
     def __init__(self, id: _Optional[int] = ..., writes_completed: bool = ...) -> None: ...
 
 class LockSessionResponse(_message.Message):
-    __slots__ = ("events", "status", "max_request_bytes", "key_prefix")
+    __slots__ = ("events", "status", "max_request_bytes", "key_prefix", "others_safe_ms")
     EVENTS_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     MAX_REQUEST_BYTES_FIELD_NUMBER: _ClassVar[int]
     KEY_PREFIX_FIELD_NUMBER: _ClassVar[int]
+    OTHERS_SAFE_MS_FIELD_NUMBER: _ClassVar[int]
     events: _containers.RepeatedCompositeFieldContainer[LockEvent]
     status: _session_pb2.HoldResponse
     max_request_bytes: int
     key_prefix: bytes
-    def __init__(self, events: _Optional[_Iterable[_Union[LockEvent, _Mapping]]] = ..., status: _Optional[_Union[_session_pb2.HoldResponse, _Mapping]] = ..., max_request_bytes: _Optional[int] = ..., key_prefix: _Optional[bytes] = ...) -> None: ...
+    others_safe_ms: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, events: _Optional[_Iterable[_Union[LockEvent, _Mapping]]] = ..., status: _Optional[_Union[_session_pb2.HoldResponse, _Mapping]] = ..., max_request_bytes: _Optional[int] = ..., key_prefix: _Optional[bytes] = ..., others_safe_ms: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class LockEvent(_message.Message):
     __slots__ = ("id", "state", "key", "token", "revision", "since_unix_ms", "code", "message")

@@ -23,13 +23,15 @@ mod acquisition;
 mod context;
 mod sweep;
 mod table;
+mod timer;
 
 use std::rc::Rc;
 
 use bytes::Bytes;
 use conclave_state::error::{Code, Error};
-use conclave_wire::conclave::v1::{
-    AcquireLock, HoldResponse, LockEvent, LockSessionRequest, LockSessionResponse, lock_session_request::Request,
+use conclave_wire::{
+    conclave::v1::{AcquireLock, HoldResponse, LockEvent, lock_event::State, lock_session_request::Request},
+    lock_stream::{LockSessionRequest, LockSessionResponse, MAX_OTHERS},
 };
 
 use self::table::{MAX_ACQUISITIONS, MAX_TABLE_BYTES, Table};
@@ -57,6 +59,8 @@ const OUT_OF_ORDER: Status = Status::new(
 );
 const BAD_STREAM_NUMBER: Status =
     Status::new(Code::InvalidArgument, "conclave: open.stream must be between 1 and 4294967295");
+const TOO_MANY_OTHERS: Status =
+    Status::new(Code::InvalidArgument, "conclave: a heartbeat can name at most 256 other streams");
 
 /// Serves one stream until it or its session ends.
 ///
@@ -89,6 +93,7 @@ pub(crate) async fn run(
         status: Some(session.status(NO_HEARTBEAT)),
         max_request_bytes: api.max_message_bytes() as u64,
         key_prefix: start.key_prefix,
+        ..Default::default()
     };
     out.send(codec::encode(&first)).await;
 
@@ -97,10 +102,16 @@ pub(crate) async fn run(
             biased;
             // Drives the lease's renewals, and completes only if the session ends or fails.
             ended = session.run() => Some(with_status(ended?)),
-            event = table.next_event() => Some(with_event(event.map_err(|error| session.detach(error))?)),
+            event = table.next_event() => {
+                let event = event.map_err(|error| session.detach(error))?;
+                if event.state() == State::Lost {
+                    session.record_lost_lock();
+                }
+                Some(with_event(event))
+            }
             message = messages.next() => {
                 let Some(message) = message? else { return Ok(()) };
-                handle(decode(message)?, &mut session, &mut table).await?
+                handle(codec::decode_streamed(message)?, &mut session, &mut table).await?
             }
         };
         if let Some(response) = response {
@@ -114,18 +125,19 @@ pub(crate) async fn run(
 
 /// Handles one request, and returns its response if that is known at once.
 async fn handle(
-    request: Request,
+    LockSessionRequest { request, others }: LockSessionRequest,
     session: &mut HeldSession,
     table: &mut Table,
 ) -> Result<Option<LockSessionResponse>, Status> {
-    Ok(match request {
+    Ok(match request.ok_or(OUT_OF_ORDER)? {
+        Request::Beat(_) if others.len() > MAX_OTHERS => return Err(TOO_MANY_OTHERS),
         Request::Beat(beat) => {
             let status = session.heartbeat(beat.number);
             if status.safe_ms == 0 && !table.is_empty() {
                 // No renewal has completed for a whole TTL. Another member may do better.
                 return Err(session.detach(Error::Timeout));
             }
-            Some(with_status(status))
+            Some(LockSessionResponse { others_safe_ms: session.share_heartbeat(&others), ..with_status(status) })
         }
         Request::Acquire(acquire) => table.acquire(acquire)?.map(with_event),
         Request::Release(release) => table.release(release)?.map(with_event),

@@ -16,7 +16,10 @@ use conclave_storage::types::LeaseId;
 use conclave_wire::conclave::v1::ReleaseRequest;
 use tokio::task::JoinSet;
 
-use super::context::{Context, FIRST_SWEEP, PLACE_BITS};
+use super::{
+    context::{Context, FIRST_SWEEP, PLACE_BITS},
+    timer::sleep_aligned,
+};
 use crate::wait_queue::{errors::retry_transient, waiter_key::hexadecimal};
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,10 +56,10 @@ pub(super) async fn run(context: &Rc<Context>) -> Result<Infallible, Error> {
 
         // Scan again once the store has changed or an acquisition asks for it, but at most once per interval.
         let interval = MIN_INTERVAL.max(INTERVAL_PER_KEY * examined);
-        tokio::time::sleep(interval).await;
+        sleep_aligned(interval).await;
         while handle.read_view().position.revision == revision {
             tokio::select! {
-                () = tokio::time::sleep(interval) => {}
+                () = sleep_aligned(interval) => {}
                 () = context.sweep_needed.notified() => break,
             }
         }

@@ -20,6 +20,7 @@ use super::{
     acquisition::{Acquisition, final_event, rejection},
     context::{Context, FIRST_SWEEP},
     sweep,
+    timer::sleep_aligned,
 };
 use crate::{Api, pipeline::status::Status, services::session::HeldSession, wait_queue::errors::retry_transient};
 
@@ -224,7 +225,7 @@ impl Table {
 async fn fail_if_stale(context: Rc<Context>, ttl: Duration) -> Result<LockEvent, Error> {
     let max_lag = MIN_TOLERATED_LAG.max(ttl * MAX_LAG_TTLS);
     loop {
-        tokio::time::sleep(ttl).await;
+        sleep_aligned(ttl).await;
         if !context.keys_in_use.borrow().is_empty() {
             let caught_up = retry_transient(async || context.api.handle.linearizable().await);
             tokio::time::timeout(max_lag, caught_up).await.map_err(|_| Error::Timeout)??;

@@ -9,12 +9,14 @@ use std::{cell::Cell, net::SocketAddr, rc::Rc};
 use conclave_node::handle::mailbox::Load;
 use conclave_state::{error::Error, memory::Backlog};
 
+use super::renewal_history::RenewalHistory;
+
 /// A connection may hold up to this many times the member's free capacity. With room for 1,000 writes, a lone
 /// connection stops at 800, when 200 are free.
 const TIMES_FREE: usize = 4;
 
-/// The state that all calls of one connection share: its in-flight writes, its client's address, and its *backlog*, the
-/// memory that only the client can free by reading responses or finishing requests.
+/// The state that all calls of one connection share: its in-flight writes, its renewals, its client's address, and its
+/// *backlog*, the memory that only the client can free by reading responses or finishing requests.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionState(Rc<Usage>);
 
@@ -23,6 +25,7 @@ struct Usage {
     writes: Cell<Load>,
     backlog: Backlog,
     origin: Option<SocketAddr>,
+    renewals: RenewalHistory,
 }
 
 /// Counts one in-flight write until dropped.
@@ -34,7 +37,7 @@ pub(crate) struct Portion {
 impl ConnectionState {
     #[must_use]
     pub fn new(backlog: Backlog) -> Self {
-        Self(Rc::new(Usage { writes: Cell::default(), backlog, origin: None }))
+        Self(Rc::new(Usage { backlog, ..Usage::default() }))
     }
 
     #[must_use]
@@ -50,6 +53,14 @@ impl ConnectionState {
     #[must_use]
     pub fn backlog(&self) -> &Backlog {
         &self.0.backlog
+    }
+
+    pub(crate) fn renewals(&self) -> &RenewalHistory {
+        &self.0.renewals
+    }
+
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Rc::ptr_eq(&self.0, &other.0)
     }
 
     /// Admits a write, or returns `RequestTooManyRequests` if the connection has used its share.

@@ -18,6 +18,7 @@ pub(crate) mod passwords;
 pub(crate) mod pre_auth;
 pub(crate) mod prefix_rates;
 pub(crate) mod readers;
+pub(crate) mod renewal_history;
 pub(crate) mod request_charge;
 pub(crate) mod stall;
 pub(crate) mod tokens;

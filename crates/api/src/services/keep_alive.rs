@@ -13,13 +13,13 @@ use std::{
 
 use bytes::Bytes;
 use conclave_node::handle::leases::StartedQuery;
-use conclave_state::{error::Error, state::Request};
+use conclave_state::{error::Error, lease::Pace, state::Request};
 use conclave_storage::types::LeaseId;
 use conclave_wire::etcdserverpb as pb;
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    Api,
+    Api, RenewalHistory,
     pipeline::{
         codec,
         metadata::Metadata,
@@ -45,6 +45,8 @@ pub(crate) async fn serve(
     metadata: &Metadata,
     out: &Outgoing,
 ) -> Result<(), Status> {
+    let connection = metadata.connection_state.clone().unwrap_or_default();
+    let mut is_first = true;
     let mut in_flight = InFlight::default();
     // Set when reading stops. It is returned once the renewals in flight are answered.
     let mut final_status = None;
@@ -55,8 +57,11 @@ pub(crate) async fn serve(
         tokio::select! {
             biased;
             message = messages.next(), if may_read => match message {
-                Ok(Some(message)) => match Renewal::start(api, metadata, message).await {
-                    Ok(renewal) => in_flight.ordered.push_back(renewal),
+                Ok(Some(message)) => match Renewal::start(api, metadata, connection.renewals(), message, is_first).await {
+                    Ok(renewal) => {
+                        is_first = false;
+                        in_flight.ordered.push_back(renewal);
+                    }
                     Err(status) => final_status = Some(Err(status)),
                 },
                 Ok(None) => final_status = Some(Ok(())),
@@ -81,24 +86,40 @@ struct Renewal<'a> {
     header: pb::ResponseHeader,
     started: Instant,
     query: StartedQuery<'a>,
+    history: &'a RenewalHistory,
 }
 
 impl<'a> Renewal<'a> {
-    async fn start(api: &'a Api, metadata: &Metadata, message: Bytes) -> Result<Self, Status> {
+    async fn start(
+        api: &'a Api,
+        metadata: &Metadata,
+        history: &'a RenewalHistory,
+        message: Bytes,
+        is_first: bool,
+    ) -> Result<Self, Status> {
         let pb::LeaseKeepAliveRequest { id } = codec::decode_streamed(message)?;
         api.permit(metadata, &Request::WriteLease(LeaseId(id))).await?;
+
+        let started = Instant::now();
+        let routine_pace = history.begin(LeaseId(id), started.into_std());
+        // A caller that opens a stream for each renewal, as `KeepAliveOnce` does, waits for the response.
+        let pace = if is_first { Pace::Urgent } else { routine_pace };
         Ok(Self {
             id,
             header: api.current_header(),
-            started: Instant::now(),
-            query: api.handle.start_renewal(LeaseId(id)),
+            started,
+            query: api.handle.start_renewal(LeaseId(id), pace),
+            history,
         })
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Response> {
         let lease = ready!(Pin::new(&mut self.query).poll(cx))?;
+        let ttl_ms = lease.map(|lease| lease.granted_ms);
+        self.history.finish(LeaseId(self.id), self.started.into_std(), Instant::now().into_std(), ttl_ms);
+
         // A TTL of 0 means that the lease does not exist.
-        let ttl = lease.map_or(0, |lease| lease.granted_ms / 1000);
+        let ttl = ttl_ms.unwrap_or(0) / 1000;
         Poll::Ready(Ok(pb::LeaseKeepAliveResponse { header: Some(self.header), id: self.id, ttl }))
     }
 }

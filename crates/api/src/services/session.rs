@@ -12,15 +12,23 @@ use std::{
 
 use conclave_state::{
     error::{Code, Error},
+    lease::Pace,
     session::{Hold, Terms},
     state,
 };
 use conclave_storage::types::LeaseId;
-use conclave_wire::conclave::v1::{HoldRequest, HoldResponse, Open, hold_request::Request};
+use conclave_wire::{
+    conclave::v1::{HoldRequest, HoldResponse, Open, hold_request::Request},
+    lock_stream::SessionStream,
+};
 use futures::future::OptionFuture;
-use tokio::time::{Interval, MissedTickBehavior, timeout};
+use tokio::time::timeout;
 
-use super::{departures::Turn, lease};
+use super::{
+    departures::Turn,
+    lease,
+    session_streams::{Phase, StreamState},
+};
 use crate::{
     Api,
     pipeline::{
@@ -30,9 +38,6 @@ use crate::{
         streams::{Outgoing, Requests},
     },
 };
-
-/// How often a stream checks whether its lease was revoked. The check is one local read.
-const REVOCATION_CHECK: Duration = Duration::from_millis(500);
 
 /// A renewal may wait for this many election timeouts, or for a third of the TTL if that is longer. The client then
 /// needs the remaining time to resume at another member.
@@ -76,14 +81,6 @@ pub(crate) async fn hold(
 /// Yields the extended hold, or `None` if the lease has ended.
 type Renewal = Pin<Box<dyn Future<Output = Result<Option<Hold>, Error>>>>;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    Held,
-    /// This member is ending the stream although the client is alive, so the grace period must not start.
-    Detached,
-    Ended,
-}
-
 /// A session that a stream holds. Dropping it counts as a broken stream, and starts the grace period.
 pub(crate) struct HeldSession {
     api: Rc<Api>,
@@ -92,17 +89,10 @@ pub(crate) struct HeldSession {
     pub(crate) id: LeaseId,
     /// The client numbers a session's streams from 1. Only the end of the newest one starts the grace period.
     pub(crate) stream: u64,
-    started: Instant,
-    /// Until when the leader keeps the session, and when to renew it, in milliseconds since `started`.
-    hold: Hold,
+    state: Rc<StreamState>,
     /// The renewal in progress. `renew_if_due` only creates it, and it advances only while `run` is polled. It is kept
     /// here so that cancelling `run`, as each incoming message does, does not cancel the renewal.
     renewal: Option<Renewal>,
-    revocation_checks: Interval,
-    /// The lease has appeared in the local store. Only then does its absence mean that it has ended, because a member
-    /// that lags may not have applied the grant yet.
-    has_seen_lease: bool,
-    phase: Phase,
     /// `None` if the client needs no login at a restarted member, because it has a certificate or a signed token.
     departure: Option<Turn>,
 }
@@ -130,7 +120,7 @@ impl HeldSession {
         } else {
             let id = LeaseId(session);
             api.authorize_session(&metadata, id).await?;
-            match api.handle.session_renew(id, stream).await? {
+            match api.handle.session_renew(id, stream, Pace::Urgent).await? {
                 Some(ttl_ms) => (id, Hold::renewed(terms, requested_ms, ttl_ms), Phase::Held),
                 None => (id, Hold::renewed(terms, requested_ms, 0), Phase::Ended),
             }
@@ -140,44 +130,43 @@ impl HeldSession {
         let password_user = metadata.caller.as_ref().filter(|_| has_simple_token);
         let departure = password_user.map(|caller| api.signals.departures.join(&caller.user));
 
-        let mut revocation_checks = tokio::time::interval(REVOCATION_CHECK);
-        revocation_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut held = Self {
-            api: Rc::clone(api),
-            metadata,
-            id,
-            stream,
-            started,
-            hold,
-            renewal: None,
-            revocation_checks,
-            has_seen_lease: has_lease(api, id),
-            phase,
-            departure,
-        };
+        let state = Rc::new(StreamState::new(SessionStream { session: id.0, stream }, &metadata, started, hold, phase));
+        api.session_streams.insert(api, &state);
+        let mut held = Self { api: Rc::clone(api), metadata, id, stream, state, renewal: None, departure };
         held.renew_if_due();
         Ok(held)
     }
 
     pub(crate) fn lease_ttl(&self) -> Duration {
-        Duration::from_millis(self.hold.terms().lease_ttl_ms().unsigned_abs())
+        Duration::from_millis(self.state.hold.get().terms().lease_ttl_ms().unsigned_abs())
     }
 
     pub(crate) fn has_ended(&self) -> bool {
-        self.phase == Phase::Ended
+        self.state.phase.get() == Phase::Ended
     }
 
     /// `beat` is the number of the heartbeat that this responds to, or [`NO_BEAT`].
     pub(crate) fn status(&self, beat: u64) -> HoldResponse {
         let ended = self.has_ended();
-        let safe_ms = if ended { 0 } else { self.hold.safe_ms(self.now_ms()).cast_signed() };
+        let safe_ms = self.state.safe_ms();
         HoldResponse { header: Some(self.api.current_header()), session: self.id.0, beat, safe_ms, ended }
     }
 
     /// Responds to a heartbeat. Only heartbeats renew the session, because a suspended client may keep its stream open.
     pub(crate) fn heartbeat(&mut self, number: u64) -> HoldResponse {
+        self.state.has_reported_loss.set(false);
         self.renew_if_due();
         self.status(number)
+    }
+
+    /// Makes the session's next promise follow the report of a lost lock on this stream.
+    pub(crate) fn record_lost_lock(&self) {
+        self.state.has_reported_loss.set(true);
+    }
+
+    /// Counts a heartbeat for the other streams that it names, and returns the `safe_ms` of each.
+    pub(crate) fn share_heartbeat(&self, others: &[SessionStream]) -> Vec<i64> {
+        others.iter().map(|name| self.api.session_streams.share_heartbeat(&self.state, *name)).collect()
     }
 
     pub(crate) async fn close(&mut self) -> Result<HoldResponse, Error> {
@@ -187,7 +176,7 @@ impl HeldSession {
 
     /// Leaves the client the rest of the TTL, not only the grace period, to log in again or find another member.
     pub(crate) fn detach(&mut self, cause: Error) -> Status {
-        self.phase = Phase::Detached;
+        self.state.phase.set(Phase::Detached);
         cause.into()
     }
 
@@ -195,12 +184,11 @@ impl HeldSession {
     pub(crate) async fn run(&mut self) -> Result<HoldResponse, Status> {
         loop {
             tokio::select! {
-                _ = self.revocation_checks.tick() => {
-                    if has_lease(&self.api, self.id) {
-                        self.has_seen_lease = true;
-                    } else if self.has_seen_lease {
+                () = self.state.attention.notified() => {
+                    if self.state.is_revoked.get() {
                         return Ok(self.end());
                     }
+                    self.renew_if_due();
                 }
                 Some(()) = OptionFuture::from(self.departure.as_mut().map(Turn::begins)) => {
                     return Err(self.detach(Error::Stopped));
@@ -208,7 +196,7 @@ impl HeldSession {
                 Some(renewed) = OptionFuture::from(self.renewal.as_mut()) => {
                     self.renewal = None;
                     match renewed {
-                        Ok(Some(hold)) => self.hold = hold,
+                        Ok(Some(hold)) => self.state.hold.set(hold),
                         Ok(None) => return Ok(self.end()),
                         // A cluster that is busy now may recover by the next heartbeat.
                         Err(Error::RequestTooManyRequests) => {}
@@ -220,44 +208,46 @@ impl HeldSession {
     }
 
     fn renew_if_due(&mut self) {
-        let requested_ms = self.now_ms();
-        if self.renewal.is_some() || requested_ms < self.hold.renew_ms() {
+        if self.renewal.is_some() || !self.state.is_renewal_due() {
             return;
         }
 
-        let Self { id, stream, hold, .. } = *self;
+        let requested_ms = self.state.now_ms();
+        let Self { id, stream, .. } = *self;
+        let hold = self.state.hold.get();
         let api = Rc::clone(&self.api);
         let metadata = self.metadata.clone();
         let patience = (self.lease_ttl() / 3).max(api.limits.election_timeout * RENEWAL_ELECTIONS);
         let renewal = async move {
             api.authorize_session(&metadata, id).await?;
-            let Some(ttl_ms) = api.handle.session_renew(id, stream).await? else { return Ok(None) };
+            let Some(ttl_ms) = api.handle.session_renew(id, stream, hold.pace(requested_ms)).await? else {
+                return Ok(None);
+            };
             Ok(Some(Hold::renewed(hold.terms(), requested_ms, ttl_ms)))
         };
         self.renewal = Some(Box::pin(async move { timeout(patience, renewal).await.unwrap_or(Err(Error::Timeout)) }));
     }
 
     fn end(&mut self) -> HoldResponse {
-        self.phase = Phase::Ended;
+        self.state.phase.set(Phase::Ended);
         self.status(NO_BEAT)
-    }
-
-    fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).expect("a stream's age in milliseconds fits in u64")
     }
 }
 
 impl Drop for HeldSession {
     fn drop(&mut self) {
+        self.api.session_streams.remove(&self.state);
+
         // If this member ends the stream, the client is still alive and will reconnect elsewhere.
         let handle = &self.api.handle;
         let is_sent_away =
             *self.api.signals.stopping.borrow() || handle.is_draining() || handle.readiness().get().sheds_sessions();
-        if self.phase != Phase::Held || is_sent_away {
+        if self.state.phase.get() != Phase::Held || is_sent_away {
             return;
         }
 
-        let Self { id, stream, hold, .. } = *self;
+        let Self { id, stream, .. } = *self;
+        let hold = self.state.hold.get();
         let api = Rc::clone(&self.api);
         tokio::task::spawn_local(async move {
             if let Err(error) = api.handle.session_broke(id, stream, hold.terms().remaining_after_break_ms()).await {
@@ -265,8 +255,4 @@ impl Drop for HeldSession {
             }
         });
     }
-}
-
-fn has_lease(api: &Api, id: LeaseId) -> bool {
-    conclave_state::lease::get(&api.handle.read_view().view, id).is_some()
 }

@@ -15,5 +15,6 @@ mod ending;
 pub(crate) mod id;
 pub(crate) mod json;
 pub(crate) mod reaper;
+pub(crate) mod renewers;
 mod routes;
 pub(crate) mod settings;

@@ -151,8 +151,8 @@ impl Consul {
 
         let session = permitted_session(&view, id, principal)?.ok_or_else(not_found)?;
         let lease = lease_in(&view).ok_or_else(not_found)?;
-        if lease != NO_LEASE {
-            handle.lease_renew(LeaseId(lease)).await?.ok_or_else(not_found)?;
+        if lease != NO_LEASE && !self.renewers.renew(handle, self.origin, LeaseId(lease)).await? {
+            return Err(not_found());
         }
         Ok(reply::json(serde_json::to_vec(&[SessionJson::of(&session)]).expect("a session contains no maps")))
     }

@@ -13,9 +13,9 @@ use std::{
 
 use conclave_replica::{
     lease::pending_queries,
-    raft::message::{LeaseOp, LeaseTime},
+    raft::message::{LeaseOp, LeaseQuery, LeaseTime},
 };
-use conclave_state::error::Error;
+use conclave_state::{error::Error, lease::Pace};
 use conclave_storage::types::LeaseId;
 
 use super::{
@@ -65,7 +65,7 @@ impl Handle {
     /// `NoLeader` or `Timeout` if no leader was confirmed in time, `RequestTooManyRequests` or `Stopped`.
     pub async fn lease_renew(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         // Stream 0 stands for a lease that is not a session.
-        self.session_renew(id, 0).await
+        self.session_renew(id, 0, Pace::Urgent).await
     }
 
     /// As [`Handle::lease_renew`], for a session. A session's client streams are numbered from 1, and `stream` is the
@@ -73,8 +73,8 @@ impl Handle {
     ///
     /// # Errors
     /// As for [`Handle::lease_renew`].
-    pub async fn session_renew(&self, id: LeaseId, stream: u64) -> Result<Option<i64>, Error> {
-        Ok(self.lease(id, LeaseOp::Renew { stream }).await?.map(|lease| lease.granted_ms))
+    pub async fn session_renew(&self, id: LeaseId, stream: u64, pace: Pace) -> Result<Option<i64>, Error> {
+        Ok(self.lease(id, LeaseOp::Renew { stream }, pace).await?.map(|lease| lease.granted_ms))
     }
 
     /// Reports that a session's stream broke. The holder has `remaining_ms` to renew on another stream.
@@ -82,7 +82,7 @@ impl Handle {
     /// # Errors
     /// As for [`Handle::lease_renew`]. The session then lasts until its lease expires.
     pub async fn session_broke(&self, id: LeaseId, stream: u64, remaining_ms: u64) -> Result<(), Error> {
-        self.lease(id, LeaseOp::Shorten { stream, remaining_ms }).await.map(|_| ())
+        self.lease(id, LeaseOp::Shorten { stream, remaining_ms }, Pace::Urgent).await.map(|_| ())
     }
 
     /// Returns a lease's remaining and granted time, or `None` if it does not exist.
@@ -90,7 +90,7 @@ impl Handle {
     /// # Errors
     /// As for [`Handle::lease_renew`].
     pub async fn lease_remaining(&self, id: LeaseId) -> Result<Option<LeaseTime>, Error> {
-        self.lease(id, LeaseOp::Nothing).await
+        self.lease(id, LeaseOp::Nothing, Pace::Urgent).await
     }
 
     /// Returns the leases ordered by remaining time, or `None` if this member is not the leader.
@@ -102,16 +102,16 @@ impl Handle {
 
     /// Starts a renewal, for a caller that keeps many in flight. It fails as [`Handle::lease_renew`] does.
     #[must_use]
-    pub fn start_renewal(&self, id: LeaseId) -> StartedQuery<'_> {
-        self.lease(id, LeaseOp::Renew { stream: 0 })
+    pub fn start_renewal(&self, id: LeaseId, pace: Pace) -> StartedQuery<'_> {
+        self.lease(id, LeaseOp::Renew { stream: 0 }, pace)
     }
 
-    pub(super) fn lease(&self, id: LeaseId, op: LeaseOp) -> StartedQuery<'_> {
-        let progress = self.start_query(id, op).unwrap_or_else(|error| Progress::Answered(Err(error)));
+    pub(super) fn lease(&self, id: LeaseId, op: LeaseOp, pace: Pace) -> StartedQuery<'_> {
+        let progress = self.start_query(id, op, pace).unwrap_or_else(|error| Progress::Answered(Err(error)));
         StartedQuery { handle: self, progress }
     }
 
-    fn start_query(&self, id: LeaseId, op: LeaseOp) -> Result<Progress, Error> {
+    fn start_query(&self, id: LeaseId, op: LeaseOp, pace: Pace) -> Result<Progress, Error> {
         let shared = &self.shared;
         if shared.is_stopping() {
             return Err(Error::Stopped);
@@ -133,6 +133,12 @@ impl Handle {
             if let Ok(Some(lease)) = found {
                 return Ok(Progress::Answered(Ok(lease)));
             }
+        }
+
+        if pace == Pace::Shared {
+            let (token, waiting) = self.mailbox.await_renewal(self.deadline_ms())?;
+            shared.deferred_renewals.add(shared.now_ms(), LeaseQuery { token, id, op, waited_ms: 0 });
+            return Ok(Progress::Queued(waiting));
         }
         self.mailbox.query_lease(id, op, self.deadline_ms()).map(Progress::Queued)
     }

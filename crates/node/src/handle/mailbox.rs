@@ -277,9 +277,17 @@ impl Mailbox {
         let urgency = if only_reads_ttl { Urgency::Bulk } else { Urgency::Urgent };
         let token =
             waiters.take_slot(self.runtime, Kind::Lease, urgency, deadline_ms).ok_or(Error::RequestTooManyRequests)?;
-        waiters.lease_queries.push(LeaseQuery { token, id, op });
+        waiters.lease_queries.push(LeaseQuery { token, id, op, waited_ms: 0 });
         waiters.wake_dispatcher();
         Ok(Waiting { mailbox: Arc::clone(self), token })
+    }
+
+    /// Takes a slot for a renewal that the caller passes on itself, under the returned token.
+    pub(crate) fn await_renewal(self: &Arc<Self>, deadline_ms: u64) -> Result<(RequestToken, Waiting), Error> {
+        let token = lock(&self.waiters)
+            .take_slot(self.runtime, Kind::Lease, Urgency::Urgent, deadline_ms)
+            .ok_or(Error::RequestTooManyRequests)?;
+        Ok((token, Waiting { mailbox: Arc::clone(self), token }))
     }
 
     /// Returns whether more than half of the slots are free.

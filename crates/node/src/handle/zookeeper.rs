@@ -15,6 +15,7 @@ use bytes::Bytes;
 use conclave_replica::raft::{call::Interest, message::LeaseOp};
 use conclave_state::{
     error::Error,
+    lease::Pace,
     state,
     znode::{self, Attached, Identity, Op, Order, Reply, SessionId, Tree, WriteOutcome},
 };
@@ -109,8 +110,8 @@ impl Handle {
     ///
     /// # Errors
     /// As for [`Handle::lease_renew`].
-    pub async fn zk_renew(&self, session: SessionId) -> Result<bool, Error> {
-        Ok(self.lease(LeaseId(session), LeaseOp::RenewZooKeeper).await?.is_some())
+    pub async fn zk_renew(&self, session: SessionId, pace: Pace) -> Result<bool, Error> {
+        Ok(self.lease(LeaseId(session), LeaseOp::RenewZooKeeper, pace).await?.is_some())
     }
 
     /// Submits operations that succeed or fail together. Writes are proposed in the order of the calls.

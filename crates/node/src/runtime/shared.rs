@@ -27,6 +27,7 @@ use conclave_replica::{
     host::Host,
     housekeeping::quota::Quota,
     lease::{
+        deferred::DeferredRenewals,
         lessor::Lessor,
         pending_queries::{AddressedResponse, PendingLeaseQueries},
     },
@@ -104,6 +105,7 @@ pub(crate) struct Shared {
     // Requests that wait for a result.
     mailboxes: RwLock<Vec<Arc<Mailbox>>>,
     pub(crate) in_flight: Arc<InFlight>,
+    pub(crate) deferred_renewals: DeferredRenewals,
     pub(crate) pending_queries: PendingLeaseQueries,
     /// Confirmed reads whose index is not applied yet.
     read_waits: Mutex<Vec<ConfirmedReads>>,
@@ -207,6 +209,7 @@ impl Shared {
             stats: Arc::clone(transport.stats()),
             lessor,
             znode_subscriber: OnceLock::new(),
+            deferred_renewals: DeferredRenewals::default(),
             pending_queries: PendingLeaseQueries::default(),
             raft_events: Arc::clone(transport.events()),
             in_flight: Arc::new(InFlight::new(max_writes)),

@@ -24,7 +24,7 @@ use std::{
 
 use conclave_replica::{
     housekeeping::proposer::Housekeeping,
-    lease::lessor::Lessor,
+    lease::{deferred::BatchTimer, lessor::Lessor},
     raft::{
         core::Fetch,
         driver::{Driver, Effects, Health, Input, Persist, Proposal, Replay},
@@ -122,6 +122,7 @@ enum StepThread {
 pub(crate) struct Timers {
     ticks: TickClock,
     rest: Rest,
+    renewals: BatchTimer,
     leader_link: LeaderLink,
     last_poll_ms: Option<u64>,
     next_sweep_ms: u64,
@@ -137,6 +138,7 @@ impl Timers {
         Self {
             ticks: TickClock::new(now, election_ms),
             rest: Rest::new(heartbeat_ms, election_ms),
+            renewals: BatchTimer::new(election_ms),
             leader_link: LeaderLink::new(election_ms),
             last_poll_ms: None,
             next_sweep_ms: 0,
@@ -214,6 +216,7 @@ impl<Io: LogIo> RaftStage<Io> {
         let ends_rest = self.timers.ticks.is_resting() && !self.timers.rest.is_idle(now_ms);
 
         let more_leases_expired = events.iter().any(|event| matches!(event, Event::MoreLeasesExpired));
+        inputs.extend(self.release_renewals(now_ms, events));
         for event in events.drain(..) {
             inputs.extend(self.translate_event(now_ms, event));
         }
@@ -257,6 +260,19 @@ impl<Io: LogIo> RaftStage<Io> {
         next_step_ms.map(|ms| self.shared.instant(ms))
     }
 
+    /// Returns the deferred renewals if their batch is due.
+    fn release_renewals(&mut self, now_ms: u64, events: &[Event]) -> Option<Input> {
+        let is_heartbeat =
+            |event: &Event| matches!(event, Event::Message(message) if message.kind == MessageKind::Heartbeat);
+        let is_convenient = self.timers.rest.is_idle(now_ms) || events.iter().any(is_heartbeat);
+        if !self.timers.renewals.take_due(now_ms, is_convenient) {
+            return None;
+        }
+
+        let renewals = self.shared.deferred_renewals.take_before(now_ms, Vec::new());
+        (!renewals.is_empty()).then_some(Input::LeaseQueries(renewals))
+    }
+
     /// Returns the driver's judgement, together with what only the transport knows.
     fn health(&self) -> Health {
         let health = self.driver.health();
@@ -293,7 +309,9 @@ impl<Io: LogIo> RaftStage<Io> {
                 // Forwarded ZooKeeper commands take their time from the leader's clock.
                 Input::Message(leader_clock::stamp(message, || self.shared.host.wall_clock_ms()))
             }
-            Event::LeaseQueries(queries) => Input::LeaseQueries(queries),
+            Event::LeaseQueries(queries) => {
+                Input::LeaseQueries(self.shared.deferred_renewals.take_before(now_ms, queries))
+            }
             Event::LeaseResponses(responses) => Input::LeaseResponses(responses),
             // `step` handles these events.
             Event::MoreLeasesExpired | Event::Applied => return None,

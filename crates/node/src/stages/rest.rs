@@ -34,7 +34,12 @@ impl Rest {
         let kind = if let Event::Message(message) = event { Some(message.kind) } else { None };
         match kind {
             Some(MessageKind::Heartbeat) => self.heartbeat_received_ms = now_ms,
-            Some(MessageKind::HeartbeatResponse | MessageKind::CompareRequest | MessageKind::CompareResponse) => {}
+            Some(
+                MessageKind::HeartbeatResponse
+                | MessageKind::LeaseQueryResponse
+                | MessageKind::CompareRequest
+                | MessageKind::CompareResponse,
+            ) => {}
             _ => self.last_work_ms = now_ms,
         }
     }

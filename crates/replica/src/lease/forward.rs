@@ -137,11 +137,14 @@ impl LeaseQueries {
         {
             // The query may have been answered or timed out since it was queued.
             let Some(waiting) = self.waiting.get_mut(&key) else { continue };
+            // The leader deducts the wait from the TTL, so it counts towards the age of the response. The limit leaves
+            // time for that response, and a retry has its full time.
+            let waited_ms = std::mem::take(&mut waiting.query.waited_ms).min(self.fresh_ms / 4);
             if waiting.sent_times_ms.len() as u64 <= ATTEMPT_MASK {
-                waiting.sent_times_ms.push(now_ms);
+                waiting.sent_times_ms.push(now_ms.saturating_sub(waited_ms));
             }
             let attempt = waiting.sent_times_ms.len() as u64 - 1;
-            due.push(LeaseQuery { token: RequestToken(key + attempt), ..waiting.query });
+            due.push(LeaseQuery { token: RequestToken(key + attempt), waited_ms, ..waiting.query });
             self.retries.push_back(Retry { at_ms: now_ms + self.fresh_ms.max(1), key });
         }
         (!due.is_empty()).then_some((to, due))
@@ -200,7 +203,7 @@ mod tests {
     use conclave_storage::types::LeaseId;
 
     fn query(token: u64) -> LeaseQuery {
-        LeaseQuery { token: RequestToken(token), id: LeaseId(7), op: LeaseOp::Renew { stream: 0 } }
+        LeaseQuery { token: RequestToken(token), id: LeaseId(7), op: LeaseOp::Renew { stream: 0 }, waited_ms: 0 }
     }
 
     /// Returns the recipient and the token of each query. The token 0x201 is attempt 1 of query 2.
@@ -261,6 +264,16 @@ mod tests {
         assert_eq!(tokens(queries.take_due(500, LEADER)), [(1, 0x101)]);
         assert_eq!(respond(&mut queries, 501, 0x100), None);
         assert_eq!(respond(&mut queries, 1_000, 0x101), Some(3_000));
+    }
+
+    #[test]
+    fn the_wait_for_a_batch_counts_towards_the_age_of_the_response() {
+        for (now_ms, ttl_ms) in [(500, Some(3_000)), (501, None)] {
+            let mut queries = LeaseQueries::new(0, TIMEOUT_MS, FRESH_MS);
+            queries.add(100, vec![LeaseQuery { waited_ms: 100, ..query(1) }]);
+            assert_eq!(queries.take_due(100, LEADER).map(|(_, sent)| sent[0].waited_ms), Some(100));
+            assert_eq!(respond(&mut queries, now_ms, 0x100), ttl_ms);
+        }
     }
 
     #[test]

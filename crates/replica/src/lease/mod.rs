@@ -6,6 +6,7 @@
 //!   (`pending_queries`, `tests::leases`).
 //! - A renewal waits for apply only if an unapplied entry concerns its lease (`unapplied`).
 
+pub mod deferred;
 pub(crate) mod forward;
 pub mod lessor;
 pub mod pending_queries;

@@ -177,10 +177,8 @@ impl PendingLeaseQueries {
     pub(crate) fn start(&self, lessor: &Lessor, term: Term, now_ms: u64, queries: Vec<(RequestToken, ReceivedQuery)>) {
         let mut inner = self.lock();
         for (token, received) in queries {
-            let LeaseQuery { id, op, .. } = received.query;
-            let executed = lessor.with_deadlines_for(op, term, |expiry| {
-                op.execute(expiry, id, now_ms);
-            });
+            let query = received.query;
+            let executed = lessor.with_deadlines_for(query.op, term, |expiry| query.execute(expiry, now_ms));
             if executed.is_ok() && inner.rounds.len() < MAX_PENDING {
                 inner.rounds.insert(token, Pending { received, term });
             }
@@ -225,7 +223,7 @@ impl PendingLeaseQueries {
 /// Returns `false` if the query must keep waiting for its lease's checkpoint to be cleared. Otherwise the query is
 /// finished: its response was added to `responses`, or it was dropped because leadership was lost.
 fn try_respond(lessor: &Lessor, now_ms: u64, pending: Pending, responses: &mut Vec<AddressedResponse>) -> bool {
-    let LeaseQuery { token, id, op } = pending.received.query;
+    let LeaseQuery { token, id, op, .. } = pending.received.query;
     let renew = op.renews();
     let found = lessor.with_deadlines_for(op, pending.term, |expiry| {
         // If the session exists but has seen no renewal on this stream or a later one, then step 1 ran before the grant

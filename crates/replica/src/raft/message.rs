@@ -227,6 +227,18 @@ pub struct LeaseQuery {
     pub token: RequestToken,
     pub id: LeaseId,
     pub op: LeaseOp,
+    /// How long a renewal waited for others (`lease::deferred`). Its TTL counts from before that wait.
+    pub waited_ms: u64,
+}
+
+impl LeaseQuery {
+    /// Performs the operation as of the time before the wait.
+    pub(crate) fn execute(self, expiry: &mut Expiry, now_ms: u64) {
+        // A lease that has expired during the wait must stay expired.
+        let is_alive = || expiry.remaining(self.id, now_ms).is_some_and(|(remaining_ms, _)| remaining_ms > 0);
+        let waited_ms = if self.waited_ms > 0 && is_alive() { self.waited_ms } else { 0 };
+        self.op.execute(expiry, self.id, now_ms.saturating_sub(waited_ms));
+    }
 }
 
 /// The operation to perform on a lease before reporting its time.

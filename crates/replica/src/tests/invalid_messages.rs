@@ -199,6 +199,7 @@ fn random_message(rng: &mut ChaCha8Rng, to: u64) -> Message {
                 token,
                 id: LeaseId(1),
                 op: LeaseOp::Shorten { stream: rng.random(), remaining_ms: rng.random() },
+                waited_ms: u64::MAX,
             }]))),
             2 => Some(Box::new(Extension::LeaseResponses(vec![LeaseQueryResponse { token, lease: Some(lease) }]))),
             _ => Some(Box::new(Extension::Forward(Forward { boot: number(rng), number: number(rng) }))),

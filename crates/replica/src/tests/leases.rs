@@ -121,8 +121,12 @@ impl World {
             return;
         }
         self.requests.insert(self.tokens, (lease, self.group.now_ms));
-        let query =
-            LeaseQuery { token: RequestToken(self.tokens << 8), id: LeaseId(lease), op: LeaseOp::Renew { stream: 0 } };
+        let query = LeaseQuery {
+            token: RequestToken(self.tokens << 8),
+            id: LeaseId(lease),
+            op: LeaseOp::Renew { stream: 0 },
+            waited_ms: 0,
+        };
         self.group.drive(id, vec![Input::LeaseQueries(vec![query])]);
     }
 
@@ -296,8 +300,12 @@ fn an_isolated_leader_acknowledges_no_renewal() {
     for (a, b) in [(1, 2), (1, 3)] {
         group.cut.extend([(a, b), (b, a)]);
     }
-    let send =
-        |token: u64| LeaseQuery { token: RequestToken(token << 8), id: LeaseId(1), op: LeaseOp::Renew { stream: 0 } };
+    let send = |token: u64| LeaseQuery {
+        token: RequestToken(token << 8),
+        id: LeaseId(1),
+        op: LeaseOp::Renew { stream: 0 },
+        waited_ms: 0,
+    };
     group.drive(1, vec![Input::LeaseQueries(vec![send(1)])]);
     while group.running(2).driver.raft_status().leader.is_none_or(|leader| leader == MemberId(1)) {
         group.now_ms += 10;
@@ -333,7 +341,8 @@ fn a_renewal_waits_until_the_checkpoint_is_cleared() {
 }
 
 fn renewal() -> Vec<Input> {
-    let query = LeaseQuery { token: RequestToken(1 << 8), id: LeaseId(1), op: LeaseOp::Renew { stream: 0 } };
+    let query =
+        LeaseQuery { token: RequestToken(1 << 8), id: LeaseId(1), op: LeaseOp::Renew { stream: 0 }, waited_ms: 0 };
     vec![Input::LeaseQueries(vec![query])]
 }
 

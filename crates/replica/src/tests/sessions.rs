@@ -45,7 +45,7 @@ impl Leader {
     }
 
     fn handle_query(&self, token: RequestToken, op: LeaseOp) {
-        let request = ReceivedQuery { by: MemberId(4), query: LeaseQuery { token, id: SESSION, op } };
+        let request = ReceivedQuery { by: MemberId(4), query: LeaseQuery { token, id: SESSION, op, waited_ms: 0 } };
         self.pending_queries.start(&self.lessor, OWN, 0, vec![(token, request)]);
     }
 

@@ -29,11 +29,13 @@
 //!   lease.
 
 mod expiry;
+mod pace;
 mod table;
 #[cfg(test)]
 mod tests;
 mod ttl;
 
 pub use expiry::{EXPIRY_BATCH, Expiry, TtlCheckpoint};
+pub use pace::{MAX_RENEWAL_WAIT_MS, Pace};
 pub use table::*;
 pub use ttl::{MAX_TTL_SECONDS, clamp_ttl};

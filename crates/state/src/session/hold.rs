@@ -7,6 +7,8 @@
 //! If the stream breaks, the leader shortens the lease to the *grace period*, so that the locks pass on quickly. A
 //! stream can break at any moment, so no answer promises more than that period.
 
+use crate::lease::Pace;
+
 /// Member clocks drift apart by less than one part in this many, as `lease` assumes.
 const DRIFT: u64 = 1_000;
 
@@ -80,6 +82,8 @@ pub struct Hold {
     /// Local time before which the leader does not expire the session, unless notified that the stream broke.
     until_ms: u64,
     renew_ms: u64,
+    /// When the stream's last renewal was requested, if it has had one.
+    renewed_ms: Option<u64>,
 }
 
 impl Hold {
@@ -87,7 +91,7 @@ impl Hold {
     /// learns of the stream.
     #[must_use]
     pub fn granted(terms: Terms, requested_ms: u64) -> Self {
-        Self { renew_ms: requested_ms, ..Self::renewed(terms, requested_ms, terms.lease_ttl_ms()) }
+        Self { renew_ms: requested_ms, renewed_ms: None, ..Self::renewed(terms, requested_ms, terms.lease_ttl_ms()) }
     }
 
     /// Creates a hold for a renewal to the full TTL, requested at `requested_ms`.
@@ -97,7 +101,7 @@ impl Hold {
         // neither the lock delay nor the time by which the leader's clock may run fast, so subtract both.
         let ttl_ms = u64::try_from(lease_ttl_ms).unwrap_or(0).saturating_sub(terms.delay_ms);
         let until_ms = requested_ms + ttl_ms - ttl_ms / DRIFT;
-        Self { terms, until_ms, renew_ms: requested_ms + ttl_ms / 6 }
+        Self { terms, until_ms, renew_ms: requested_ms + ttl_ms / 6, renewed_ms: Some(requested_ms) }
     }
 
     #[must_use]
@@ -109,6 +113,13 @@ impl Hold {
     #[must_use]
     pub fn renew_ms(&self) -> u64 {
         self.renew_ms
+    }
+
+    /// Returns the pace of a renewal that starts now.
+    #[must_use]
+    pub fn pace(&self, now_ms: u64) -> Pace {
+        let Some(renewed_ms) = self.renewed_ms else { return Pace::Urgent };
+        Pace::after(now_ms.saturating_sub(renewed_ms), self.until_ms - renewed_ms)
     }
 
     /// Returns for how many milliseconds no other client can acquire the session's locks: the grace period, capped by

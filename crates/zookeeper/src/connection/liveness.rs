@@ -13,7 +13,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use conclave_state::{error::Error, znode::Attached};
+use conclave_state::{error::Error, lease::Pace, znode::Attached};
 use conclave_storage::mutants::{self, Mutant};
 
 use super::{Operation, RETRY_MS};
@@ -22,6 +22,16 @@ use crate::{Close, Worker};
 /// A renewal can start up to one interval after the client's last request, which delays the session's expiry as much.
 /// ZooKeeper has a similar delay: it rounds expiry times up to its `tickTime`, which is usually this long.
 const MAX_RENEWAL_INTERVAL_MS: u64 = 2_000;
+
+/// What the client is waiting for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Awaited {
+    Nothing,
+    /// Only the reply to a ping, which holds up no caller.
+    Ping,
+    /// Any other reply, or an event behind a ping.
+    Reply,
+}
 
 pub(super) struct Liveness {
     session: Attached,
@@ -34,12 +44,15 @@ pub(super) struct Liveness {
     is_owed: bool,
     /// When the renewal in flight started, and its result: whether the session still exists.
     renewal: Option<(u64, Operation<Result<bool, Error>>)>,
+    /// The pace of that renewal.
+    pace: Pace,
 }
 
 impl Liveness {
     /// The handshake counts as a renewal.
     pub(super) fn new(session: Attached, handshake_started_ms: u64) -> Self {
-        let mut liveness = Self { session, confirmed_ms: 0, next_renewal_ms: 0, is_owed: false, renewal: None };
+        let mut liveness =
+            Self { session, confirmed_ms: 0, next_renewal_ms: 0, is_owed: false, renewal: None, pace: Pace::Urgent };
         liveness.confirm(handshake_started_ms);
         liveness
     }
@@ -77,18 +90,25 @@ impl Liveness {
         (self.is_owed && self.renewal.is_none()).then_some(self.next_renewal_ms)
     }
 
-    /// Starts and completes renewals. `is_waiting` is set if the client is waiting for a reply.
+    /// Starts and completes renewals.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
         worker: &Rc<Worker>,
         now_ms: u64,
-        is_waiting: bool,
+        awaited: Awaited,
     ) -> Result<(), Close> {
         loop {
+            let holds_up_caller = awaited == Awaited::Reply && !self.may_reply(now_ms);
             if let Some((started_ms, renewal)) = &mut self.renewal {
                 let started_ms = *started_ms;
-                let Poll::Ready(result) = renewal.as_mut().poll(cx) else { return Ok(()) };
+                let Poll::Ready(result) = renewal.as_mut().poll(cx) else {
+                    if !holds_up_caller || self.pace == Pace::Urgent {
+                        return Ok(());
+                    }
+                    self.start_renewal(worker, now_ms, Pace::Urgent);
+                    continue;
+                };
                 self.renewal = None;
                 match result {
                     Ok(true) => self.confirm(started_ms),
@@ -102,17 +122,23 @@ impl Liveness {
             }
 
             // A reply that is held back needs a renewal, even if the client sends nothing more.
-            if is_waiting && !self.may_reply(now_ms) {
+            if awaited != Awaited::Nothing && !self.may_reply(now_ms) {
                 self.is_owed = true;
             }
             if !self.is_owed || now_ms < self.next_renewal_ms {
                 return Ok(());
             }
 
-            let worker = Rc::clone(worker);
-            let session = self.session.session;
-            self.renewal = Some((now_ms, Box::pin(async move { worker.handle.zk_renew(session).await })));
-            self.is_owed = false;
+            let routine_pace = Pace::after(now_ms.saturating_sub(self.confirmed_ms), self.timeout_ms());
+            self.start_renewal(worker, now_ms, if holds_up_caller { Pace::Urgent } else { routine_pace });
         }
+    }
+
+    fn start_renewal(&mut self, worker: &Rc<Worker>, now_ms: u64, pace: Pace) {
+        let worker = Rc::clone(worker);
+        let session = self.session.session;
+        self.renewal = Some((now_ms, Box::pin(async move { worker.handle.zk_renew(session, pace).await })));
+        self.pace = pace;
+        self.is_owed = false;
     }
 }

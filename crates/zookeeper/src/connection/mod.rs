@@ -38,7 +38,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use conclave_state::{memory::Charge, znode::Attached};
+use conclave_state::{lease::Pace, memory::Charge, znode::Attached};
 
 use crate::{
     Close, Peer, Worker,
@@ -242,7 +242,7 @@ impl Connection {
         {
             // The client's last requests have not renewed the session yet. A failure to do so now is harmless, because
             // the previous renewal already covers every reply that the client has seen.
-            let _ = worker.handle.zk_renew(session).await;
+            let _ = worker.handle.zk_renew(session, Pace::Urgent).await;
         }
     }
 

@@ -1,7 +1,10 @@
 //! Writes a session's replies and watch events in zxid order, and counts them.
 
 use bytes::Bytes;
-use conclave_state::znode::{Code, EventKind, Zxid, perms};
+use conclave_state::{
+    lease::MAX_RENEWAL_WAIT_MS,
+    znode::{Code, EventKind, Zxid, perms},
+};
 use conclave_storage::mutants::{self, Mutant};
 
 use super::output::Output;
@@ -118,7 +121,9 @@ impl Responder<'_> {
     }
 
     fn count(&mut self, call: Call, zxid: Zxid) {
-        let latency_ms = self.now_ms - call.received_ms;
+        // A ping may wait for a batch of renewals, which must not make an idle member look slow.
+        let allowed_ms = if call.opcode == Opcode::Ping { MAX_RENEWAL_WAIT_MS } else { 0 };
+        let latency_ms = (self.now_ms - call.received_ms).saturating_sub(allowed_ms);
         let activity = &mut *self.activity;
         activity.traffic.add_reply(latency_ms);
         activity.last_opcode = Some(call.opcode);

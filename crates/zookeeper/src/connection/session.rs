@@ -33,7 +33,7 @@ use conclave_storage::mutants::{self, Mutant};
 use super::{
     Operation, RETRY_MS,
     buffer::Buffer,
-    liveness::Liveness,
+    liveness::{Awaited, Liveness},
     output::Output,
     queue::{Queue, Queued},
     reads::{Answer, watch_change},
@@ -246,8 +246,8 @@ impl Session {
         while self.finished_login().is_none() {
             self.take_request(input)?;
             if !self.writes.is_closing() && !self.registration.client.awaits_login() {
-                let is_waiting = (!self.is_idle() || self.paused_since_ms.is_some()) && !output.is_full();
-                self.liveness.poll(cx, &self.worker, self.now_ms, is_waiting)?;
+                let awaited = self.awaited(input, output);
+                self.liveness.poll(cx, &self.worker, self.now_ms, awaited)?;
                 // No reply may be sent until the session has been renewed.
                 if !self.is_idle() && !self.liveness.may_reply(self.now_ms) {
                     return Ok(());
@@ -278,6 +278,17 @@ impl Session {
             self.send_events(output)?;
         }
         Ok(())
+    }
+
+    fn awaited(&self, input: &Buffer, output: &Output) -> Awaited {
+        if output.is_full() || (self.is_idle() && self.paused_since_ms.is_none()) {
+            return Awaited::Nothing;
+        }
+
+        let is_ping_next = self.next_request.as_ref().is_some_and(|(call, _)| call.opcode == Opcode::Ping);
+        let is_alone = self.handshake.is_none() && self.oldest_started().is_none() && input.bytes().is_empty();
+        // Events are held back with the reply, because the client would take them as proof of its session too.
+        if is_ping_next && is_alone && !self.registration.client.has_events() { Awaited::Ping } else { Awaited::Reply }
     }
 
     fn answer_handshake(&mut self, output: &mut Output) {

@@ -112,6 +112,10 @@ impl Client {
         inbox.closed
     }
 
+    pub(crate) fn has_events(&self) -> bool {
+        !lock(&self.inbox).events.is_empty()
+    }
+
     /// Takes the next event, unless it is later than `zxid`. Fails if any event was lost.
     pub(crate) fn next_event(&self, zxid: Zxid) -> Result<Option<Arc<Event>>, Close> {
         let mut inbox = lock(&self.inbox);

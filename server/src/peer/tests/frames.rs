@@ -99,7 +99,7 @@ fn lease_query(n: u64) -> LeaseQuery {
         2 => LeaseOp::Renew { stream: u64::MAX },
         _ => LeaseOp::Shorten { stream: n, remaining_ms: 601 },
     };
-    LeaseQuery { token: RequestToken(n << 50), id: LeaseId(-1), op }
+    LeaseQuery { token: RequestToken(n << 50), id: LeaseId(-1), op, waited_ms: n % 100 }
 }
 
 fn message(rng: &mut ChaCha8Rng) -> Message {

@@ -3,6 +3,7 @@
 mod commands;
 mod protocol;
 mod rights;
+mod shared_heartbeats;
 mod upgrade;
 
 use std::time::Duration;

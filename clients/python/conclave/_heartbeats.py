@@ -1,0 +1,88 @@
+"""Lets the sessions of one connection share their heartbeats.
+
+A heartbeat *names* the other streams that have used half of their interval, and the member's response has a promise for
+each. A named stream sends no heartbeat of its own, unless that promise is late or missing.
+"""
+
+import math
+import threading
+import time
+from collections.abc import Callable, Sequence
+from itertools import zip_longest
+from typing import Self
+
+from .v1.lock_session_pb2 import SessionStream
+
+# The most streams that one heartbeat may name.
+_MAX_OTHERS = 256
+# How long a stream stays out of its group after a refusal. Earlier releases always refuse, and so can the members
+# behind a balancer.
+_TIME_ALONE_S = 60.0
+
+
+class HeartbeatGroup:
+    """The session streams of one connection."""
+
+    def __init__(self) -> None:
+        self.mutex = threading.Lock()
+        self.participants: set[Participant] = set()
+        # When the member last sent a status to any of them.
+        self.last_status = -math.inf
+
+
+class Participant:
+    """One stream's place in a group, during a `with` block.
+
+    `accept` gets each promise for the stream: when its heartbeat was sent, and the milliseconds that it grants.
+    """
+
+    def __init__(
+        self, group: HeartbeatGroup, name: SessionStream, interval: float, accept: Callable[[float, int], None]
+    ) -> None:
+        self._group = group
+        self._name = name
+        self._interval = interval
+        self._accept = accept
+        # When the latest heartbeat of this stream, or that names it, was sent.
+        self._last_sent = -math.inf
+        self._alone_until = -math.inf
+        # The streams that this one's unanswered heartbeat names, and when it was sent.
+        self._named: list[Participant] = []
+        self._named_at = 0.0
+
+    def __enter__(self) -> Self:
+        with self._group.mutex:
+            self._group.participants.add(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with self._group.mutex:
+            self._group.participants.discard(self)
+
+    def begin_heartbeat(self, last_heard: float, now: float) -> list[SessionStream] | None:
+        """Return the streams that a heartbeat must name, or None if another has named this one after `last_heard`."""
+        with self._group.mutex:
+            if now < self._alone_until:
+                return []
+            if self._last_sent > last_heard:
+                return None
+
+            self._last_sent = self._named_at = now
+            self._named = [other for other in self._group.participants if other._is_due(now)][:_MAX_OTHERS]
+            for other in self._named:
+                other._last_sent = now
+            return [other._name for other in self._named]
+
+    def distribute(self, promises: Sequence[int]) -> None:
+        """Pass the promises that came with a status to the sessions that the heartbeat named."""
+        with self._group.mutex:
+            self._group.last_status = time.monotonic()
+            for other, safe_ms in zip_longest(self._named, promises):
+                if not safe_ms:
+                    other._alone_until = time.monotonic() + _TIME_ALONE_S
+                elif other in self._group.participants:
+                    other._accept(self._named_at, safe_ms)
+            self._named = []
+
+    def _is_due(self, now: float) -> bool:
+        return now >= max(self._alone_until, self._last_sent + self._interval / 2)

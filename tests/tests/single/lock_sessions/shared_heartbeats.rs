@@ -1,0 +1,101 @@
+//! One heartbeat serves all sessions of a connection, and no others.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use conclave_client::{Session, SessionOptions, State};
+use conclave_tests::{client::in_time, cluster::eventually, delay::delay, http1::get, process::Server};
+use conclave_wire::{
+    conclave::v1::{Beat, Open, StartSession, lock_session_request::Request},
+    lock_stream::{LockSessionRequest, LockSessionResponse, MAX_OTHERS, SessionStream},
+};
+use futures::future::try_join_all;
+use tokio::sync::mpsc;
+use tonic::{Streaming, client::Grpc, transport::Channel};
+use tonic_prost::ProstCodec;
+
+use super::start;
+
+fn session_messages(server: &Server) -> Result<u64> {
+    let metrics = get(server.client, "/metrics")?.1;
+    let line = metrics.lines().find(|line| line.starts_with(r#"grpc_server_msg_received_total{grpc_method="Run""#));
+    Ok(line.and_then(|line| line.rsplit(' ').next()).context("no such metric")?.parse()?)
+}
+
+#[tokio::test]
+async fn many_sessions_send_the_heartbeats_of_one() -> Result<()> {
+    let (server, client) = start(&[]).await?;
+    let options = SessionOptions::default();
+    let sessions = try_join_all((0..50).map(|_| Session::begin(&client, options))).await?;
+    delay(options.ttl, "only renewals keep the sessions alive for longer").await;
+
+    eventually("joined heartbeats", async || {
+        let before = session_messages(&server)?;
+        delay(Duration::from_secs(2), "one session sends five heartbeats in this time").await;
+        let sent = session_messages(&server)? - before;
+        ensure!((1..=7).contains(&sent), "{sent} heartbeats");
+        Ok(())
+    })
+    .await?;
+    ensure!(sessions.iter().all(|session| session.state() == State::Alive));
+
+    client.revoke_lease(sessions[7].id()).await?;
+    in_time("the end of a revoked session", sessions[7].ended()).await
+}
+
+struct Stream {
+    name: SessionStream,
+    requests: mpsc::UnboundedSender<LockSessionRequest>,
+    responses: Streaming<LockSessionResponse>,
+}
+
+impl Stream {
+    async fn open(channel: &Channel) -> Result<Self> {
+        let open = Open { session: 0, stream: 1, ttl_ms: 900_000, grace_ms: 600_000, delay_ms: 0 };
+        let start = Request::Start(StartSession { open: Some(open), ..Default::default() });
+        let (requests, mut receiver) = mpsc::unbounded_channel();
+        requests.send(LockSessionRequest { request: Some(start), others: Vec::new() })?;
+
+        let mut grpc = Grpc::new(channel.clone());
+        grpc.ready().await?;
+        let messages = tonic::Request::new(futures::stream::poll_fn(move |cx| receiver.poll_recv(cx)));
+        let call = grpc.streaming(messages, "/conclave.v1.LockSession/Run".parse()?, ProstCodec::default()).await?;
+        let mut responses: Streaming<LockSessionResponse> = call.into_inner();
+        let session = responses.message().await?.and_then(|first| first.status).context("no status")?.session;
+        Ok(Self { name: SessionStream { session, stream: 1 }, requests, responses })
+    }
+
+    async fn promises_for(&mut self, others: &[SessionStream]) -> Result<Vec<i64>> {
+        let request = Some(Request::Beat(Beat { number: 1 }));
+        self.requests.send(LockSessionRequest { request, others: others.to_vec() })?;
+        Ok(in_time("response", self.responses.message()).await??.context("the stream ended")?.others_safe_ms)
+    }
+}
+
+#[tokio::test]
+async fn a_heartbeat_counts_only_for_open_streams_of_its_connection() -> Result<()> {
+    let (server, _) = start(&[]).await?;
+    let endpoint = Channel::from_shared(server.url())?;
+    let channel = endpoint.connect().await?;
+    let mut sender = Stream::open(&channel).await?;
+    let neighbour = Stream::open(&channel).await?;
+    let name = neighbour.name;
+    assert_eq!(sender.promises_for(&[SessionStream { stream: 2, ..name }, name]).await?, [0, 600_000]);
+
+    // Some of these connections share the sender's thread.
+    for _ in 0..2 * std::thread::available_parallelism()?.get() {
+        let stranger = Stream::open(&endpoint.connect().await?).await?;
+        assert_eq!(sender.promises_for(&[stranger.name]).await?, [0]);
+    }
+
+    drop(neighbour);
+    eventually("the end of the promises", async || {
+        ensure!(Stream::open(&channel).await?.promises_for(&[name]).await? == [0]);
+        Ok(())
+    })
+    .await?;
+
+    let refusal = sender.promises_for(&[name; MAX_OTHERS + 1]).await.err().context("too many were accepted")?;
+    ensure!(refusal.to_string().contains("at most 256"), "{refusal}");
+    Ok(())
+}
