@@ -46,7 +46,7 @@ impl Leftovers {
 
 /// Removes the `ProxyCommand` of each SSH helper, with its descendants. It stays in the program's session when its
 /// `ssh` becomes a daemon, and can be any program, so only the two pipes between them identify it.
-fn without_ssh_proxies(mut processes: Vec<Process>) -> Vec<Process> {
+pub(super) fn without_ssh_proxies(mut processes: Vec<Process>) -> Vec<Process> {
     // `ssh -W` is the other way round: it is the proxy of the process at the far end of its pipes, which may be work.
     let is_lasting = |process: &Process| process.name == "ssh" && is_helper(process) && !has_ssh_option(process, 'W');
     let connections: Vec<_> = processes.iter().filter(|process| is_lasting(process)).map(Process::pipe_ends).collect();
@@ -56,7 +56,9 @@ fn without_ssh_proxies(mut processes: Vec<Process>) -> Vec<Process> {
 
     let mut removed = Vec::new();
     processes.retain(|process| {
-        let ends = process.pipe_ends();
+        // Work that runs `ssh` through a shared connection has two pipes to it too, but not as its standard input.
+        let mut ends = process.pipe_ends();
+        ends.retain(|end| end.is_writer || end.is_standard_input);
         let is_proxy =
             !is_lasting(process) && connections.iter().any(|ssh| writes_to(ssh, &ends) && writes_to(&ends, ssh));
         let is_removed = is_proxy || removed.contains(&process.parent);

@@ -28,6 +28,7 @@ pub(super) struct PipeEnd {
     /// The pipe's device and inode.
     pub(super) pipe: (u64, u64),
     pub(super) is_writer: bool,
+    pub(super) is_standard_input: bool,
 }
 
 impl Process {
@@ -68,7 +69,7 @@ impl Process {
             let file = fs::metadata(link.path()).ok().filter(|file| file.file_type().is_fifo())?;
             // The permissions of the link show how the file was opened.
             let is_writer = !link.metadata().ok()?.permissions().readonly();
-            Some(PipeEnd { pipe: (file.dev(), file.ino()), is_writer })
+            Some(PipeEnd { pipe: (file.dev(), file.ino()), is_writer, is_standard_input: link.file_name() == "0" })
         };
         fs::read_dir(format!("/proc/{}/fd", self.pid)).into_iter().flatten().flatten().filter_map(pipe_end).collect()
     }

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use super::{
     Stop, Tree,
-    leftovers::{Leftovers, is_helper},
+    leftovers::{Leftovers, is_helper, without_ssh_proxies},
     processes::Process,
     signals::{Terminal, asks_to_stop},
     watchdog::Report,
@@ -181,7 +181,7 @@ impl Running {
         // Warn once, and not about processes that end right after the program.
         let since = *self.background_since.get_or_insert_with(Instant::now);
         if !self.has_warned && !self.options.wait_for_daemons && since.elapsed() >= WARNING_DELAY {
-            let work = self.tree.top_processes().into_iter().min_by_key(is_helper);
+            let work = without_ssh_proxies(self.tree.top_processes()).into_iter().min_by_key(is_helper);
             let example = work.map(|process| format!(", such as {}", describe(&process))).unwrap_or_default();
             let advice = if leftovers == Leftovers::Daemons && !self.is_stopping {
                 "; add --leave-daemons if they are not part of the work"

@@ -71,10 +71,11 @@ async fn a_daemon_outlives_the_lock_only_on_request_and_after_a_success() -> Res
 #[tokio::test]
 async fn the_proxy_command_of_a_tunnel_is_not_work() -> Result<()> {
     // As with `ssh -fN`, the tunnel becomes a daemon, and its proxy stays in the program's session.
-    const TUNNEL: &str = "mkfifo up down; ln -s /bin/sh ssh; echo 'read line <&4' >host
-        (cat | cat) <up >down & setsid ./ssh host -N 3>up 4<down & echo $! >agent";
+    const TUNNEL: &str = "mkfifo up down in out; ln -s /bin/sh ssh; echo 'read line <&4' >host
+        (cat | cat) <up >down & setsid ./ssh host -N 3>up 4<down 5>in 6<out & echo $! >agent";
     let (server, ..) = start().await?;
-    let work = "until test -e finish; do sleep 0.1; done &";
+    // The work has pipes to the tunnel too, as `ssh` has to a shared connection to its jump host.
+    let work = "sh -c 'until test -e finish; do sleep 0.1; done' 4<in 5>out &";
     let mut command = Running::start(&server, &["lock", "l"], &format!("{TUNNEL}; {work} true"))?;
     command.wait_for_log("waiting for its background processes").await?;
 
