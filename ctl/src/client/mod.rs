@@ -172,6 +172,12 @@ impl Config {
     pub(crate) fn with_targets(&self, targets: Vec<Endpoint>) -> Self {
         Self { targets, preferred: Arc::default(), ..self.clone() }
     }
+
+    /// Returns the same settings without the login, or `None` if they have no password.
+    pub(crate) fn without_password(&self) -> Option<Self> {
+        let has_password = matches!(self.credentials, Some(Credentials::Password { .. }));
+        has_password.then(|| Self { credentials: None, has_logged_in: Arc::default(), ..self.clone() })
+    }
 }
 
 fn credentials(globals: &Globals) -> Result<Option<Credentials>, Failure> {

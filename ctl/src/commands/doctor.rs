@@ -1,5 +1,7 @@
 //! `doctor`: reports a cluster's problems, each with its evidence, consequence and remedy.
 
+use conclave_wire::grpc::health::v1::{HealthCheckRequest, health_client::HealthClient};
+use futures::future::join_all;
 use serde::Serialize;
 
 use super::{
@@ -8,6 +10,7 @@ use super::{
 };
 use crate::{
     cli::{Doctor, Globals},
+    client::{Client, Config, Endpoint},
     contexts,
     failure::{Failure, code},
     print::{Format, emit, escaped},
@@ -33,10 +36,16 @@ pub(super) async fn run(globals: &Globals, args: &Doctor) -> Result<(), Failure>
     // If the member list failed although an endpoint is reachable, a report of "No member responds" would be wrong, so
     // return that failure. A member that rejects the probe, for example for lack of credentials, counts as reachable.
     let is_reachable = |probe: &EndpointProbe| probe.response.as_ref().err().is_none_or(|error| error.is_rejection());
-    if let Some(failure) = failure
-        && cluster_report.inspection.probes.iter().any(is_reachable)
-    {
-        return Err(failure);
+    if let Some(failure) = failure {
+        if cluster_report.inspection.probes.iter().any(is_reachable) {
+            return Err(failure);
+        }
+        if let Some(endpoint) = first_that_responds_without_login(&invocation.config).await {
+            return Err(failure.replace_hints(format!(
+                "A member runs at {endpoint}, but could not check the password. That needs a quorum, so start the other \
+                 members. A client certificate works without a quorum."
+            )));
+        }
     }
 
     let findings = findings(&cluster_report);
@@ -47,6 +56,19 @@ pub(super) async fn run(globals: &Globals, args: &Doctor) -> Result<(), Failure>
     };
     emit(text.as_bytes())?;
     if is_healthy(&findings) { Ok(()) } else { Err(Failure::silent(code::ERROR)) }
+}
+
+/// Returns `None` at once if the command has no password.
+async fn first_that_responds_without_login(config: &Config) -> Option<String> {
+    let config = config.without_password()?;
+    let probe = async |target: &Endpoint| {
+        let mut client = Client::new(config.with_targets(vec![target.clone()]));
+        let deadline = client.deadline();
+        let channel = client.connected(deadline).await.ok()?;
+        deadline.limit(HealthClient::new(channel).check(HealthCheckRequest::default())).await?.ok()?;
+        Some(target.text.clone())
+    };
+    join_all(config.targets.iter().map(probe)).await.into_iter().flatten().next()
 }
 
 /// Returns whether no finding requires action.

@@ -248,3 +248,13 @@ async fn advice_ends_a_drain() -> Result<()> {
     shell.follow(&shell.remedy("status", "is drained").await?, "cluster drain", "serves clients again")?;
     shell.finish("advice_ends_a_drain")
 }
+
+#[tokio::test]
+async fn a_survivor_that_cannot_check_a_password_is_not_called_dead() -> Result<()> {
+    let mut cluster = Cluster::unproxied(Kind::Conclave, 2, Vec::new())?;
+    let shell = Shell::new(&cluster.urls()[0])?;
+    shell.run("conclavectl user add root:pw; conclavectl auth enable")?;
+    cluster.kill(1)?;
+
+    shell.fails("conclavectl doctor --user=root:pw --command-timeout=2s", "That needs a quorum").map(drop)
+}
