@@ -81,6 +81,7 @@ case ${1:-} in
     else
       cp -RT clients "$out/source"
       "$go" -C "$out/source/go" build -trimpath -o "$out/go-driver" ./internal/driver
+      "$go" -C "$out/source/go" build -trimpath -ldflags=-s -o "$out/go-fleet" ./internal/fleet
       build_testing_guide "$out"
       for archive in clients/released/*.tar.gz; do
         build_released "$archive" "$out/released/$(basename "$archive" .tar.gz)"

@@ -46,7 +46,6 @@ var loads = map[string]load{
 	"keepalive":     {measure: keepalive},
 	"lock":          {measure: lock},
 	"mutex":         {measure: mutex},
-	"registry":      {measure: registry},
 	"kubernetes":    {fill: fillCluster, measure: kubernetes},
 }
 

@@ -38,23 +38,21 @@ type options struct {
 
 // result is the JSON on stdout. Latencies are in milliseconds.
 type result struct {
-	Load      string  `json:"load"`
-	Clients   int     `json:"clients"`
-	Rate      int     `json:"rate,omitempty"`
-	Ops       int     `json:"ops"`
-	Errors    int     `json:"errors"`
-	Seconds   float64 `json:"seconds"`
-	OpsPerSec float64 `json:"ops_per_s"`
-	P50       float64 `json:"p50_ms"`
-	P99       float64 `json:"p99_ms"`
-	P999      float64 `json:"p999_ms"`
-	Max       float64 `json:"max_ms"`
-	CPUMicros float64 `json:"server_cpu_us"`
-	OwnMicros float64 `json:"client_cpu_us"`
-	Written   float64 `json:"written_per_op,omitempty"`
-	// The resident memory of all servers at the end of the measurement.
-	ResidentMB float64   `json:"resident_mb"`
-	Timeline   []request `json:"timeline,omitempty"`
+	Load      string    `json:"load"`
+	Clients   int       `json:"clients"`
+	Rate      int       `json:"rate,omitempty"`
+	Ops       int       `json:"ops"`
+	Errors    int       `json:"errors"`
+	Seconds   float64   `json:"seconds"`
+	OpsPerSec float64   `json:"ops_per_s"`
+	P50       float64   `json:"p50_ms"`
+	P99       float64   `json:"p99_ms"`
+	P999      float64   `json:"p999_ms"`
+	Max       float64   `json:"max_ms"`
+	CPUMicros float64   `json:"server_cpu_us"`
+	OwnMicros float64   `json:"client_cpu_us"`
+	Written   float64   `json:"written_per_op,omitempty"`
+	Timeline  []request `json:"timeline,omitempty"`
 }
 
 func main() {

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -200,7 +199,6 @@ func everySecond(work func() error) (stop func() error) {
 type usage struct {
 	servers, own time.Duration
 	written      int
-	resident     int
 }
 
 func soFar(o options) usage {
@@ -210,20 +208,12 @@ func soFar(o options) usage {
 		sectors, _ := strconv.Atoi(strings.Fields(string(text))[6])
 		u.written = 512 * sectors
 	}
-	for _, stat := range strings.Split(o.statFile, ",") {
-		// The second figure of /proc/PID/statm, in pages.
-		if text, err := os.ReadFile(filepath.Join(filepath.Dir(stat), "statm")); err == nil {
-			pages, _ := strconv.Atoi(strings.Fields(string(text))[1])
-			u.resident += pages * os.Getpagesize()
-		}
-	}
 	return u
 }
 
 func (r *result) charge(before, after usage) {
 	r.CPUMicros = float64((after.servers - before.servers).Microseconds()) / float64(r.Ops)
 	r.OwnMicros = float64((after.own - before.own).Microseconds()) / float64(r.Ops)
-	r.ResidentMB = float64(after.resident) / (1 << 20)
 	r.Written = float64(after.written-before.written) / float64(r.Ops)
 }
 

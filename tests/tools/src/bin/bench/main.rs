@@ -23,6 +23,7 @@ mod discovery;
 mod distant;
 mod failover;
 mod fan_out;
+mod fleet;
 mod flood;
 mod floors;
 mod goals;
@@ -61,6 +62,7 @@ use page::Page;
 
 /// The comparisons, by section name.
 const PAGES: &[(&str, Measure)] = &[
+    ("fleet", fleet::run),
     ("deployed", deployed::run),
     ("distant", distant::run),
     ("small-calls", one::small_calls),
@@ -106,8 +108,8 @@ struct Plan {
 // An option of both `compare` and `publish`.
 #[derive(Clone, Copy, Debug, clap::Args)]
 struct Steady {
-    /// Seconds of each of the two loads of registrations and locks on the page `deployed`.
-    #[arg(long, default_value_t = 1_800, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Seconds of each sample of a resting fleet.
+    #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..))]
     steady_seconds: u32,
 }
 

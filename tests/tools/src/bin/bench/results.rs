@@ -1,6 +1,6 @@
 //! Measures the figures in the docs, stores their samples in `docs/benchmarks/SECTION.json`, and renders them.
 //!
-//! Only the text between `<!-- results: NAME -->` and `<!-- end -->` is generated. All figures are from one commit.
+//! Only the text between `<!-- results: NAME -->` and `<!-- end -->` is generated. The page names each section's commit.
 
 use std::{
     collections::BTreeMap,
@@ -9,13 +9,13 @@ use std::{
     time::Instant,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use clap::builder::PossibleValuesParser;
 use conclave_tests::process::root;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Measure, Page, Plan, Steady, consul_keys, deployed, discovery, flood, history, machine, many, middle, one,
+    Measure, Page, Plan, Steady, consul_keys, deployed, discovery, fleet, flood, history, machine, many, middle, one,
     report::{self, table},
     summary::Summary,
     threads, three, zookeeper,
@@ -25,7 +25,8 @@ const START: &str = "<!-- results: ";
 const END: &str = "<!-- end -->";
 
 /// Each section's name, its comparison, and its loads if it does not show them all.
-const SECTIONS: [(&str, Measure, &[&str]); 10] = [
+const SECTIONS: [(&str, Measure, &[&str]); 11] = [
+    ("fleet", fleet::run, &[]),
     // The headline figures get more and longer samples.
     ("deployed", |plan| deployed::run(&Plan { seconds: 2 * plan.seconds, rounds: 2, ..plan.clone() }), &[]),
     ("history", history::run, &[]),
@@ -65,7 +66,7 @@ const ZOOKEEPER: &[&str] = &[
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Selection {
-    /// Measure only these sections, to complete an interrupted run at the same commit.
+    /// Measure only these sections, and keep the samples of the others.
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(SECTIONS.map(|(name, ..)| name)))]
     section: Vec<String>,
     /// The commit that the server was built from, if it is not the current one.
@@ -89,7 +90,7 @@ pub(super) fn publish(Selection { section: chosen, commit, trial, steady }: &Sel
     let commit = commit.clone().unwrap_or_else(super::commit);
     let output_dir = trial.as_deref().unwrap_or(root());
     let (seconds, shrink) = if trial.is_some() { (1, 50) } else { (2, 1) };
-    let steady = if trial.is_some() { Steady { steady_seconds: 2 } } else { *steady };
+    let steady = if trial.is_some() { Steady { steady_seconds: 1 } } else { *steady };
 
     let is_chosen = |name: &str| chosen.is_empty() || chosen.iter().any(|one| one == name);
     for (name, measure, names) in SECTIONS.into_iter().filter(|(name, ..)| is_chosen(name)) {
@@ -126,23 +127,24 @@ fn load(dir: &Path, section: &str) -> Result<Run> {
 /// Renders the pages and the chart from the stored samples. Returns each file's path in the repository and its content.
 ///
 /// # Errors
-/// Fails if a page's markers are invalid, or a section is missing or from another commit or machine.
+/// Fails if a page's markers are invalid, or a section is missing.
 fn generate_from(dir: &Path) -> Result<[(&'static str, String); 3]> {
     // `fill_in` rejects a page that shows a section without samples.
     let measured: Vec<_> = SECTIONS.iter().map(|(name, ..)| *name).filter(|name| path_of(dir, name).exists()).collect();
-    let Run { commit, machine, .. } = load(dir, measured.first().context("there are no samples")?)?;
     let mut pages = BTreeMap::new();
+    let mut sources: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for name in measured {
-        let run = load(dir, name)?;
-        ensure!(run.commit == commit && run.machine == machine, "{name} was not measured at {commit} on {machine}");
-        pages.insert(name, run.page);
+        let Run { commit, machine, page } = load(dir, name)?;
+        sources.entry((commit, machine)).or_default().push(format!("`{name}`"));
+        pages.insert(name, page);
     }
 
     let summary = Summary::of(&pages)?;
     let mut texts: BTreeMap<_, _> = pages.iter().map(|(name, page)| (*name, report::markdown(page))).collect();
     texts.insert("summary", summary.table());
     texts.extend(pages.get("threads").map(|page| ("threads", thread_costs(page))));
-    texts.insert("source", format!("\nMeasured with `make bench` at commit {commit} on {machine}.\n"));
+    let sources = sources.into_iter().map(|((commit, machine), names)| vec![names.join(", "), commit, machine]);
+    texts.insert("source", table(&["Sections of `make bench`", "Commit", "Machine"], sources));
     Ok([
         fill_in("docs/benchmarks.md", &texts)?,
         fill_in("docs/operations/sizing.md", &texts)?,

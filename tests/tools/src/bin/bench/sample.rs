@@ -110,9 +110,6 @@ pub(super) struct Sample {
     /// Bytes; 0 if the data is not on a block device.
     #[serde(default)]
     pub written_per_op: f64,
-    /// The memory of all servers at the end.
-    #[serde(default, skip_serializing)]
-    pub resident_mb: f64,
     pub errors: f64,
 }
 

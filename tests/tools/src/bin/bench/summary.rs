@@ -11,20 +11,21 @@ use super::{
 };
 
 /// A label, a unit, the section and name of the samples, and their field if they are of a load.
-///
-/// The name of a figure may go on with a duration, which is then appended to the label.
 type Source = (&'static str, &'static str, &'static str, &'static str, Option<Field>);
 
 const KUBERNETES: &str = "modelled Kubernetes, 5,000 nodes";
+const FLEET: &str = "fleet";
 const DEPLOYED: &str = "deployed";
 const SOURCES: &[Source] = &[
+    ("Fleet on Conclave's package: CPU", "ms/s", FLEET, "1,000 applications on Conclave's package: CPU, ms/s", None),
+    ("Fleet on Conclave's package: memory", "MB", FLEET, "1,000 applications on Conclave's package: memory, MB", None),
+    ("Fleet on etcd's client: CPU", "ms/s", FLEET, "1,000 applications on etcd's client: CPU, ms/s", None),
+    ("Fleet on etcd's client: memory", "MB", FLEET, "1,000 applications on etcd's client: memory, MB", None),
     ("Deployed: CPU per put", "µs", DEPLOYED, "secured: put 256 B, 64 clients, to all members", Some(CPU)),
     ("Deployed: CPU per put to the leader", "µs", DEPLOYED, "secured: put 256 B, 64 clients, to the leader", Some(CPU)),
     ("Deployed: CPU per get", "µs", DEPLOYED, "secured: get, 64 clients, to all members", Some(CPU)),
     ("Deployed: CPU per mutex handover", "µs", DEPLOYED, "secured: mutex handover, 16 contenders", Some(CPU)),
-    ("Deployed: peak memory under puts", "MB", DEPLOYED, "secured: peak memory under the puts, MB", None),
-    ("Deployed registry: CPU per change", "µs", DEPLOYED, "secured: registrations and locks", Some(CPU)),
-    ("Deployed registry: memory", "MB", DEPLOYED, "secured: registrations and locks: memory", None),
+    ("Deployed: peak memory after puts", "MB", DEPLOYED, "secured: peak memory after 50,000 puts, MB", None),
     ("CPU per put, 64 clients", "µs", "one-member", "put 256 B, 64 clients", Some(CPU)),
     ("CPU per get, 64 clients", "µs", "one-member", "get, 64 clients", Some(CPU)),
     ("CPU per watch event", "µs", "one-member", "events, 1,000 watchers of one prefix", Some(CPU)),
@@ -43,14 +44,14 @@ const SOURCES: &[Source] = &[
 ];
 
 struct Line {
-    label: String,
+    label: &'static str,
     section: &'static str,
     /// Conclave's and etcd's, with the unit.
     medians: [String; 2],
     ratio: f64,
 }
 
-/// Conclave's costs relative to etcd's: the deployed shape and then the rest, each from the lowest to the highest.
+/// Conclave's costs relative to etcd's: the fleet, the deployed shape and then the rest, each from the lowest to the highest.
 pub(super) struct Summary(Vec<Line>);
 
 impl Summary {
@@ -59,21 +60,17 @@ impl Summary {
         for &(label, unit, section, name, field) in SOURCES {
             let Some(page) = pages.get(section) else { continue };
             let found = match field {
-                Some(field) => page.rows.iter().find(|row| row.name == name).map(|row| ("", row.values(field))),
-                None => page
-                    .figures
-                    .iter()
-                    .find_map(|figure| Some((figure.name.strip_prefix(name)?, figure.values.clone()))),
+                Some(field) => page.rows.iter().find(|row| row.name == name).map(|row| row.values(field)),
+                None => page.figures.iter().find(|figure| figure.name == name).map(|figure| figure.values.clone()),
             };
-            let (rest_of_name, values) = found.with_context(|| format!("{section} has no samples of {name:?}"))?;
+            let values = found.with_context(|| format!("{section} has no samples of {name:?}"))?;
 
-            let label = label.to_owned() + rest_of_name.trim_end_matches(&format!(", {unit}"));
             let ratio = Ratio::of(&values).median;
             let medians = values.map(|mut side| format!("{} {unit}", digits(middle(&mut side))));
             lines.push(Line { label, section, medians, ratio });
         }
         lines.sort_by(|left, right| left.ratio.total_cmp(&right.ratio));
-        lines.sort_by_key(|line| line.section != DEPLOYED);
+        lines.sort_by_key(|line| (line.section != FLEET, line.section != DEPLOYED));
         Ok(Self(lines))
     }
 

@@ -1,0 +1,159 @@
+//! Measures what resting applications cost three members with mutual TLS.
+//!
+//! `clients/go/internal/fleet` runs the applications. Each fleet has a new cluster and the machine to itself, because
+//! resting costs are mostly wake-ups, which are cheaper on a busy machine.
+
+use std::{
+    io::{BufRead, BufReader, Lines, Write},
+    process::{Child, ChildStdout, Command, Stdio},
+    time::Instant,
+};
+
+use anyhow::{Context, Result, ensure};
+use conclave_tests::{
+    cluster::Cluster,
+    process::{ETCD_STAND_IN, Kind, script},
+};
+
+use super::{
+    Plan,
+    background::wait_one_period,
+    cpu,
+    deployed::{certificate_flags, start_with_tls},
+    discovery::resident_mb,
+    middle,
+    page::Page,
+    sample::Target,
+};
+
+/// The name and size of each fleet of applications, and whether its CPU time has goals.
+const APPLICATIONS: [(&str, u32, bool); 2] = [("100 applications", 100, false), ("1,000 applications", 1_000, true)];
+const PACKAGE_CPU_GOAL: f64 = 0.8;
+const ETCD_CLIENT_CPU_GOAL: f64 = 0.4;
+const ON_PACKAGE: &[&str] = &["-package"];
+
+const REGISTRATIONS: (&str, u32) = ("3,000 registrations", 3_000);
+const WITHOUT_LOCKS: &[&str] = &["-locks=false", "-ttl=15s"];
+const REGISTRATIONS_CPU_GOAL: f64 = 0.33;
+const CHANGES: u32 = 1_000;
+
+const SAMPLES: usize = 3;
+
+pub(super) fn run(plan: &Plan) -> Result<Page> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(compare(plan))
+}
+
+async fn compare(plan: &Plan) -> Result<Page> {
+    let mut page = Page::against_etcd()?;
+    for (name, size, has_goals) in APPLICATIONS.into_iter().filter(|(name, ..)| plan.has(name)) {
+        let rest = async |kind, flags| Fleet::start(plan, kind, size, flags).await?.rest(plan).await;
+        let on_package = rest(Kind::Conclave, ON_PACKAGE).await?;
+        let etcd = rest(Kind::Etcd, &[]).await?;
+        let on_etcd_client = rest(Kind::Conclave, &[]).await?;
+        // Unlike etcd, another build of Conclave can serve the package.
+        let rival = if ETCD_STAND_IN.get().is_some() { &rest(Kind::Etcd, ON_PACKAGE).await? } else { &etcd };
+
+        let goal = |ratio| has_goals.then_some(ratio);
+        add_costs(&mut page, &format!("{name} on Conclave's package"), goal(PACKAGE_CPU_GOAL), [&on_package, rival]);
+        add_costs(&mut page, &format!("{name} on etcd's client"), goal(ETCD_CLIENT_CPU_GOAL), [&on_etcd_client, &etcd]);
+    }
+
+    let (name, size) = REGISTRATIONS;
+    if plan.has(name) {
+        let rest_and_change = async |kind| {
+            let mut fleet = Fleet::start(plan, kind, size, WITHOUT_LOCKS).await?;
+            let costs = fleet.rest(plan).await?;
+            anyhow::Ok((vec![fleet.cpu_us_per_change(CHANGES / plan.shrink, &costs)?], costs))
+        };
+        let (our_changes, ours) = rest_and_change(Kind::Conclave).await?;
+        let (their_changes, theirs) = rest_and_change(Kind::Etcd).await?;
+        add_costs(&mut page, name, Some(REGISTRATIONS_CPU_GOAL), [&ours, &theirs]);
+        page.measurement(&format!("{name}: CPU per change, µs"), [our_changes, their_changes]);
+    }
+    Ok(page)
+}
+
+fn add_costs(page: &mut Page, name: &str, cpu_goal: Option<f64>, sides: [&RestingCosts; 2]) {
+    page.measurement_with_goal(&format!("{name}: CPU, ms/s"), cpu_goal, sides.map(|side| side.cpu_ms_per_s.clone()));
+    page.measurement(&format!("{name}: memory, MB"), sides.map(|side| vec![side.resident_mb]));
+}
+
+/// The totals of all members.
+struct RestingCosts {
+    cpu_ms_per_s: Vec<f64>,
+    resident_mb: f64,
+}
+
+struct Fleet {
+    applications: Child,
+    reports: Lines<BufReader<ChildStdout>>,
+    cluster: Cluster,
+}
+
+impl Fleet {
+    async fn start(plan: &Plan, kind: Kind, size: u32, flags: &[&str]) -> Result<Self> {
+        let mut command = Command::new(script("scripts/clients.sh", &["current"])?.join("go-fleet"));
+        let cluster = start_with_tls(kind)?;
+        command.args(flags).args(certificate_flags(&cluster));
+        command.arg(format!("-size={}", (size / plan.shrink).next_multiple_of(10)));
+        command.arg(format!("-endpoints={}", Target::all(&cluster).endpoints.join(",")));
+
+        let mut applications = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let reports = BufReader::new(applications.stdout.take().context("the output is piped")?).lines();
+        let mut fleet = Self { applications, reports, cluster };
+        fleet.wait_for_step()?;
+        Ok(fleet)
+    }
+
+    fn wait_for_step(&mut self) -> Result<()> {
+        ensure!(self.reports.next().transpose()?.is_some_and(|line| line == "ok"), "the applications have failed");
+        Ok(())
+    }
+
+    fn change(&mut self, count: u32) -> Result<()> {
+        let input = self.applications.stdin.as_mut().context("the input is piped")?;
+        writeln!(input, "{count}").context("the applications have failed")?;
+        self.wait_for_step()
+    }
+
+    fn cpu_us(&self) -> Result<f64> {
+        Target::all(&self.cluster).servers.iter().map(|server| cpu::threads_us(server.pid(), "")).sum()
+    }
+
+    async fn rest(&mut self, plan: &Plan) -> Result<RestingCosts> {
+        let seconds = plan.steady.steady_seconds;
+        // The work of the start must not count.
+        wait_one_period(seconds).await;
+
+        let mut cpu_ms_per_s = Vec::new();
+        for _ in 0..SAMPLES {
+            let before_us = self.cpu_us()?;
+            wait_one_period(seconds).await;
+            cpu_ms_per_s.push((self.cpu_us()? - before_us) / 1e3 / f64::from(seconds));
+        }
+        let members = Target::all(&self.cluster).servers;
+        let resident_mb = members.iter().map(|server| resident_mb(server.pid())).sum::<Result<_>>()?;
+
+        // The applications answer only if they have lost nothing.
+        self.change(0)?;
+        Ok(RestingCosts { cpu_ms_per_s, resident_mb })
+    }
+
+    /// Returns the CPU time beyond that of resting.
+    fn cpu_us_per_change(&mut self, count: u32, resting: &RestingCosts) -> Result<f64> {
+        let started = Instant::now();
+        let before_us = self.cpu_us()?;
+        self.change(count)?;
+
+        let resting_us = middle(&mut resting.cpu_ms_per_s.clone()) * 1e3 * started.elapsed().as_secs_f64();
+        Ok((self.cpu_us()? - before_us - resting_us) / f64::from(count))
+    }
+}
+
+impl Drop for Fleet {
+    fn drop(&mut self) {
+        // The process may have exited already.
+        let _ = self.applications.kill();
+        let _ = self.applications.wait();
+    }
+}
