@@ -149,7 +149,9 @@ prove_semver() {
   local checker release
   checker=$(scripts/setup.sh semver)
   for release in 191e86dd a9a5c95f 5a85f827; do
-    "$checker" semver-checks --baseline-rev "$release" --release-type minor -p conclave-client -p conclave-proto
+    # Otherwise each version of each library would compile the same dependencies again.
+    CARGO_BUILD_BUILD_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}/semver-build") \
+      "$checker" semver-checks --baseline-rev "$release" --release-type minor -p conclave-client -p conclave-proto
   done
 }
 
