@@ -296,77 +296,52 @@ impl Mutant {
 
     #[must_use]
     pub fn found_by(self) -> Finder {
-        match self {
-            Self::ShortLogRead => Finder::Test("raft::core::storage::tests::storage_matches_mem_storage"),
-            Self::ServesBeforeReplay => Finder::Test("tests::restarts::a_restarted_member_never_serves_an_older_state"),
-            Self::BootstrapsAgain => {
-                Finder::Test("tests::threads::a_directory_that_never_ran_listens_for_former_peers")
-            }
+        let test = match self {
+            Self::ShortLogRead => "raft::core::storage::tests::storage_matches_mem_storage",
+            Self::ServesBeforeReplay => "tests::restarts::a_restarted_member_never_serves_an_older_state",
+            Self::BootstrapsAgain => "tests::threads::a_directory_that_never_ran_listens_for_former_peers",
             Self::RefusalCountsAsAbsence => {
-                Finder::Test("peer::tests::bootstrap::any_refusal_by_a_member_with_data_stops_a_first_start")
+                "peer::tests::bootstrap::any_refusal_by_a_member_with_data_stops_a_first_start"
             }
-            Self::SilentLeaderIsKept => {
-                Finder::Test("tests::failover::a_member_that_does_not_campaign_forgets_a_silent_leader")
-            }
+            Self::SilentLeaderIsKept => "tests::failover::a_member_that_does_not_campaign_forgets_a_silent_leader",
             Self::LostProposalWaits => {
-                Finder::Test("tests::failover::a_write_forwarded_to_a_dead_leader_commits_once_after_the_election")
+                "tests::failover::a_write_forwarded_to_a_dead_leader_commits_once_after_the_election"
             }
-            Self::OneFullDiskStopsAll => Finder::Test("tests::failover::only_a_quorum_without_disk_space_stops_writes"),
-            Self::DivergedMemberServes => {
-                Finder::Test("runtime::readiness::tests::nothing_reopens_the_gate_of_a_diverged_member")
-            }
-            Self::DivergedMemberLeads => {
-                Finder::Test("tests::failover::a_diverged_member_resigns_and_votes_but_never_leads")
-            }
-            Self::NonVotersOutvote => {
-                Finder::Test("server::corruption::decision::tests::replicas_are_judged_but_never_decide")
-            }
-            Self::FenceLostAfterSnapshot => Finder::Test("tests::replace::markers_last_as_long_as_their_store"),
-            Self::NonVotersKeepSnapshotSlots => {
-                Finder::Test("tests::snapshot_slots::a_voter_never_waits_for_other_roles")
-            }
+            Self::OneFullDiskStopsAll => "tests::failover::only_a_quorum_without_disk_space_stops_writes",
+            Self::DivergedMemberServes => "runtime::readiness::tests::nothing_reopens_the_gate_of_a_diverged_member",
+            Self::DivergedMemberLeads => "tests::failover::a_diverged_member_resigns_and_votes_but_never_leads",
+            Self::NonVotersOutvote => "server::corruption::decision::tests::replicas_are_judged_but_never_decide",
+            Self::FenceLostAfterSnapshot => "tests::replace::markers_last_as_long_as_their_store",
+            Self::NonVotersKeepSnapshotSlots => "tests::snapshot_slots::a_voter_never_waits_for_other_roles",
             Self::RecoversBesideLiveCluster => {
-                Finder::Test("startup::survivors::tests::an_open_peer_port_blocks_recovery_unless_it_hangs_up")
+                "startup::survivors::tests::an_open_peer_port_blocks_recovery_unless_it_hangs_up"
             }
-            Self::TransferToStopped => {
-                Finder::Test("tests::failover::a_closed_connection_rules_a_successor_out_at_once")
-            }
-            Self::AuthForgotten => Finder::Test("state::tests::install::install_updates_authentication_state"),
-            Self::AlarmDropsAuth | Self::NestedUnasked | Self::PrevKvUnasked => {
-                Finder::Test("state::tests::scripts::rights")
-            }
-            Self::WeakFingerprint => Finder::Test("state::tests::idempotency::colliding_requests_are_refused"),
-            Self::ReplyOnEveryMember => Finder::Test("state::tests::replies::only_the_proposer_builds_a_reply"),
-            Self::DeepTxnUnreadable => Finder::Test("state::tests::nesting::every_decodable_txn_replays"),
-            Self::EntryExceedsSegment => Finder::Test("log::tests::entries_larger_than_a_segment_are_stored"),
-            Self::FromKeyUnasked => Finder::Test("tests::services::a_watch_needs_permission_for_its_entire_range"),
-            Self::RestoreSkipsIncrements => {
-                Finder::Test("tests::histories::restore_uses_increments_past_a_manual_backup")
-            }
-            Self::PruneDeletesChainBase => Finder::Test("tests::histories::prune_keeps_the_base_of_a_live_chain"),
-            Self::ClusterIdIsHistory => Finder::Test("tests::histories::a_new_bootstrap_displaces_nothing"),
-            Self::ManifestBeforeVerify => Finder::Test("tests::stores::failed_verification_writes_no_manifest"),
-            Self::EnvironmentEndpointWins => Finder::Test("tests::stores::the_endpoint_flag_overrides_the_environment"),
-            Self::StoreRetriesEndEarly => Finder::Test("tests::stores::retries_outlast_throttling"),
-            Self::ForeignKeyBreaksListing => Finder::Test("tests::stores::listings_ignore_foreign_keys"),
-            Self::NonUtf8EnvironmentPanics => Finder::Test("tests::stores::non_utf8_variables_are_ignored"),
-            Self::WatchIgnoresRestore => Finder::Test("watch::continuity::tests::a_different_history_is_detected"),
-            Self::LockOfTheDead => {
-                Finder::Test("tests::wait_queue::a_waiter_with_a_revoked_lease_is_not_granted_the_lock")
-            }
-            Self::CleanupDeletesGrantedKey => {
-                Finder::Test("tests::attempts::a_late_cancelled_attempt_keeps_the_holders_key")
-            }
-            Self::WriteSentAgain => Finder::Test("call::tests::a_write_with_an_unknown_outcome_is_not_retried"),
-            Self::RoundNamedAgain => Finder::Test("tests::waiting::a_late_response_confirms_no_later_round"),
-            Self::DeposedLeaderRenews => {
-                Finder::Test("lease::forward::tests::a_response_from_an_earlier_leader_is_ignored")
-            }
-            Self::BreakOvertakesRenewal => {
-                Finder::Test("lease::deferred::tests::an_urgent_query_takes_earlier_renewals_along")
-            }
-            _ => Finder::Simulator,
-        }
+            Self::TransferToStopped => "tests::failover::a_closed_connection_rules_a_successor_out_at_once",
+            Self::AuthForgotten => "state::tests::install::install_updates_authentication_state",
+            Self::AlarmDropsAuth | Self::NestedUnasked | Self::PrevKvUnasked => "state::tests::scripts::rights",
+            Self::WeakFingerprint => "state::tests::idempotency::colliding_requests_are_refused",
+            Self::ReplyOnEveryMember => "state::tests::replies::only_the_proposer_builds_a_reply",
+            Self::DeepTxnUnreadable => "state::tests::nesting::every_decodable_txn_replays",
+            Self::EntryExceedsSegment => "log::tests::entries_larger_than_a_segment_are_stored",
+            Self::FromKeyUnasked => "tests::services::a_watch_needs_permission_for_its_entire_range",
+            Self::RestoreSkipsIncrements => "tests::histories::restore_uses_increments_past_a_manual_backup",
+            Self::PruneDeletesChainBase => "tests::histories::prune_keeps_the_base_of_a_live_chain",
+            Self::ClusterIdIsHistory => "tests::histories::a_new_bootstrap_displaces_nothing",
+            Self::ManifestBeforeVerify => "tests::stores::failed_verification_writes_no_manifest",
+            Self::EnvironmentEndpointWins => "tests::stores::the_endpoint_flag_overrides_the_environment",
+            Self::StoreRetriesEndEarly => "tests::stores::retries_outlast_throttling",
+            Self::ForeignKeyBreaksListing => "tests::stores::listings_ignore_foreign_keys",
+            Self::NonUtf8EnvironmentPanics => "tests::stores::non_utf8_variables_are_ignored",
+            Self::WatchIgnoresRestore => "watch::continuity::tests::a_different_history_is_detected",
+            Self::LockOfTheDead => "tests::wait_queue::a_waiter_with_a_revoked_lease_is_not_granted_the_lock",
+            Self::CleanupDeletesGrantedKey => "tests::attempts::a_late_cancelled_attempt_keeps_the_holders_key",
+            Self::WriteSentAgain => "call::tests::a_write_with_an_unknown_outcome_is_not_retried",
+            Self::RoundNamedAgain => "tests::waiting::a_late_response_confirms_no_later_round",
+            Self::DeposedLeaderRenews => "lease::forward::tests::a_response_from_an_earlier_leader_is_ignored",
+            Self::BreakOvertakesRenewal => "lease::deferred::tests::an_urgent_query_takes_earlier_renewals_along",
+            _ => return Finder::Simulator,
+        };
+        Finder::Test(test)
     }
 }
 
