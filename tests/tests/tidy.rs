@@ -161,6 +161,11 @@ fn all_suites_use_the_same_features() {
         let different: Vec<_> = features(selection).difference(&workspace).cloned().collect();
         none(&format!("`{selection}` lacks features of these packages"), &different);
     }
+
+    // A macro's copy of a package has its own features, which would hide a difference above.
+    let linked = features("--workspace --edges=normal,dev,no-proc-macro");
+    let different: Vec<_> = features("--edges=normal,no-proc-macro").difference(&linked).cloned().collect();
+    none("the default members lack features of these packages", &different);
 }
 
 #[test]
