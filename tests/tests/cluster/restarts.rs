@@ -74,7 +74,13 @@ async fn no_front_end_opens_before_the_initial_root_password_applies() -> Result
     }
 
     cluster.spawn(1)?;
-    let (status, page) = eventually("Consul's port", async || http1::get(consul, "/v1/kv/k")).await?;
+    let (status, page) = eventually("a response from a member that serves clients", async || {
+        let (status, page) = http1::get(consul, "/v1/kv/k")?;
+        // The port opens while the member still compares its data with the other's, and so refuses every request.
+        ensure!(status != 500, "{page}");
+        Ok((status, page))
+    })
+    .await?;
     ensure!(status == 403, "{status}: {page}");
     Ok(())
 }
