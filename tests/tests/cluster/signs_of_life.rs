@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use conclave_client::{Options, SessionOptions, State};
 use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, eventually},
@@ -140,5 +141,32 @@ async fn routine_renewals_of_many_clients_share_their_rounds() -> Result<()> {
     }
     let together = bytes_to_follower()? - before;
     ensure!(together < alone / 2.0, "{together} bytes together, and {alone} alone");
+    Ok(())
+}
+
+#[tokio::test]
+async fn resting_sessions_stay_alive_on_a_read_replica_of_a_full_cluster() -> Result<()> {
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, &[]).await?;
+    let replica = cluster.plan_read_replica(0).await?;
+    cluster.resume([replica]).await?;
+    let client = Options::new([cluster.members[replica].url()]).connect().await?;
+    let options = SessionOptions::default();
+    let mut sessions = Vec::new();
+    for _ in 0..5 {
+        sessions.push(conclave_client::Session::begin(&client, options).await?);
+    }
+
+    let mut voter = cluster.client(0).await?;
+    let alarm = pb::AlarmRequest {
+        action: pb::alarm_request::AlarmAction::Activate.into(),
+        member_id: cluster.status(0).await?.leader,
+        alarm: pb::AlarmType::Nospace.into(),
+    };
+    voter.maintenance.alarm(alarm).await?;
+    delay(options.ttl * 3 / 2, "only renewals keep the sessions alive for this long").await;
+
+    ensure!(cluster.ctl(0, &["put", "k", "v"]).is_err(), "the cluster accepts writes");
+    assert_eq!(voter.lease.lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner().leases.len(), sessions.len());
+    ensure!(sessions.iter().all(|session| session.state() == State::Alive));
     Ok(())
 }

@@ -30,8 +30,13 @@ async fn log_in(server: &Server, user: &str) -> Result<Client> {
     Ok(Options::new([server.url()]).user(user, "secret").connect().await?)
 }
 
+pub(super) async fn token_of(channel: &Channel, user: &str) -> Result<String> {
+    let login = AuthenticateRequest { name: user.to_owned(), password: "secret".to_owned() };
+    Ok(AuthClient::new(channel.clone()).authenticate(login).await?.into_inner().token)
+}
+
 /// Each user may use the lock of its own name.
-async fn add_users(client: &Client, users: &[&str]) -> Result<()> {
+pub(super) async fn add_users(client: &Client, users: &[&str]) -> Result<()> {
     let admin = client.admin();
     for user in [&["root"], users].concat() {
         admin.add_user(user, Some("secret")).await?;
@@ -49,8 +54,7 @@ async fn hold(client: &Client, name: &str) -> Result<Guard> {
 /// Keeps a key alive with `Session.Hold`, as clients of version 0.1.0 do. The task returns the code that ends the stream.
 async fn hold_as_old_client(server: &Server, root: &Client, user: &str) -> Result<JoinHandle<Code>> {
     let channel = Channel::from_shared(server.url())?.connect().await?;
-    let login = AuthenticateRequest { name: user.to_owned(), password: "secret".to_owned() };
-    let token = AuthClient::new(channel.clone()).authenticate(login).await?.into_inner().token;
+    let token = token_of(&channel, user).await?;
 
     let mut ticks = tokio::time::interval(Duration::from_millis(200));
     let beats = stream::poll_fn(move |cx| ticks.poll_tick(cx).map(|_| Some(Request::Beat(Beat { number: 1 }))));

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use conclave_client::{Session, SessionOptions, State};
+use conclave_client::{Keys, Session, SessionOptions, State};
 use conclave_tests::{client::in_time, cluster::eventually, delay::delay, http1::get, process::Server};
 use conclave_wire::{
-    conclave::v1::{Beat, Open, StartSession, lock_session_request::Request},
+    conclave::v1::{AcquireLock, Beat, LockEvent, Open, StartSession, lock_event, lock_session_request::Request},
     lock_stream::{LockSessionRequest, LockSessionResponse, MAX_OTHERS, SessionStream},
 };
 use futures::future::try_join_all;
@@ -14,7 +14,10 @@ use tokio::sync::mpsc;
 use tonic::{Streaming, client::Grpc, transport::Channel};
 use tonic_prost::ProstCodec;
 
-use super::start;
+use super::{
+    rights::{add_users, token_of},
+    start,
+};
 
 fn session_messages(server: &Server) -> Result<u64> {
     let metrics = get(server.client, "/metrics")?.1;
@@ -51,6 +54,10 @@ struct Stream {
 
 impl Stream {
     async fn open(channel: &Channel) -> Result<Self> {
+        Self::open_as(channel, None).await
+    }
+
+    async fn open_as(channel: &Channel, user: Option<&str>) -> Result<Self> {
         let open = Open { session: 0, stream: 1, ttl_ms: 900_000, grace_ms: 600_000, delay_ms: 0 };
         let start = Request::Start(StartSession { open: Some(open), ..Default::default() });
         let (requests, mut receiver) = mpsc::unbounded_channel();
@@ -58,11 +65,26 @@ impl Stream {
 
         let mut grpc = Grpc::new(channel.clone());
         grpc.ready().await?;
-        let messages = tonic::Request::new(futures::stream::poll_fn(move |cx| receiver.poll_recv(cx)));
+        let mut messages = tonic::Request::new(futures::stream::poll_fn(move |cx| receiver.poll_recv(cx)));
+        if let Some(user) = user {
+            messages.metadata_mut().insert("token", token_of(channel, user).await?.parse()?);
+        }
         let call = grpc.streaming(messages, "/conclave.v1.LockSession/Run".parse()?, ProstCodec::default()).await?;
         let mut responses: Streaming<LockSessionResponse> = call.into_inner();
         let session = responses.message().await?.and_then(|first| first.status).context("no status")?.session;
         Ok(Self { name: SessionStream { session, stream: 1 }, requests, responses })
+    }
+
+    async fn wait_for_event(&mut self, state: lock_event::State) -> Result<LockEvent> {
+        in_time("lock event", async {
+            loop {
+                let response = self.responses.message().await?.context("the stream ended")?;
+                if let Some(event) = response.events.into_iter().find(|event| event.state() == state) {
+                    return Ok(event);
+                }
+            }
+        })
+        .await?
     }
 
     async fn promises_for(&mut self, others: &[SessionStream]) -> Result<Vec<i64>> {
@@ -97,5 +119,39 @@ async fn a_heartbeat_counts_only_for_open_streams_of_its_connection() -> Result<
 
     let refusal = sender.promises_for(&[name; MAX_OTHERS + 1]).await.err().context("too many were accepted")?;
     ensure!(refusal.to_string().contains("at most 256"), "{refusal}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_heartbeat_does_not_count_for_another_user() -> Result<()> {
+    let (server, client) = start(&[]).await?;
+    add_users(&client, &["billing", "search"]).await?;
+    client.admin().enable_auth().await?;
+
+    let channel = Channel::from_shared(server.url())?.connect().await?;
+    let mut sender = Stream::open_as(&channel, Some("billing")).await?;
+    let same_user = Stream::open_as(&channel, Some("billing")).await?;
+    let other_user = Stream::open_as(&channel, Some("search")).await?;
+    assert_eq!(sender.promises_for(&[same_user.name, other_user.name]).await?, [600_000, 0]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_promise_on_another_stream_can_overtake_the_report_of_a_lost_lock() -> Result<()> {
+    let (server, client) = start(&[]).await?;
+    let channel = Channel::from_shared(server.url())?.connect().await?;
+    let mut sender = Stream::open(&channel).await?;
+    let mut holder = Stream::open(&channel).await?;
+    let acquire = Request::Acquire(AcquireLock { id: 1, name: "jobs".into(), ..Default::default() });
+    holder.requests.send(LockSessionRequest { request: Some(acquire), others: Vec::new() })?;
+    let held = holder.wait_for_event(lock_event::State::Held).await?;
+    assert_eq!(sender.promises_for(&[holder.name]).await?, [600_000]);
+
+    client.delete(&Keys::one(held.key)).await?;
+    holder.wait_for_event(lock_event::State::Lost).await?;
+    assert_eq!(sender.promises_for(&[holder.name]).await?, [0]);
+
+    holder.promises_for(&[]).await?;
+    assert_eq!(sender.promises_for(&[holder.name]).await?, [600_000]);
     Ok(())
 }
