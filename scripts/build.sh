@@ -17,9 +17,7 @@ case ${PROFILE:-release} in
     # Cargo keeps these artifacts apart from those of a plain release build, which optimizes every program at link time.
     [ -n "${RUSTC_WRAPPER:-}" ] || export CARGO_PROFILE_RELEASE_LTO=false RUSTC_WRAPPER=$PWD/scripts/rustc-for-release.sh
     # Always the same packages, and programs only: for any other choice cargo would build the server once more.
-    packages=(-p conclave-server -p conclavectl -p conclave-operator)
-    [ "$*" != bench ] || packages+=(-p conclave-test-tools)
-    cargo build --release --locked "${packages[@]}" "${@/#/--bin=}" >&2
+    cargo build --release --locked -p conclave-server -p conclavectl -p conclave-operator "${@/#/--bin=}" >&2
     folder=$target/release
     ;;
   *)

@@ -1,11 +1,17 @@
 # Sourced by the other scripts: what cargo needs to link RocksDB from the cache instead of compiling it.
 #
 # A folder that the caller chose (ROCKSDB_LIB_DIR) is kept. CONCLAVE_ROCKSDB=source compiles RocksDB even if it can be
-# downloaded, as releases, benchmarks and the long suites do.
+# downloaded, as releases, benchmarks and the long suites do. Once it is compiled, all builds use that archive, because
+# each change of archive makes Cargo compile the server again. CONCLAVE_ROCKSDB=download still prefers the download.
 scripts/setup.sh build
+if [[ ${CONCLAVE_ROCKSDB:-} == source && ${ROCKSDB_LIB_DIR:-} == */rocksdb-download-* ]]; then
+  unset ROCKSDB_LIB_DIR
+fi
 if [ -z "${ROCKSDB_LIB_DIR:-}" ]; then
   if [ "${CONCLAVE_ROCKSDB:-}" = source ]; then
     ROCKSDB_LIB_DIR=$(scripts/rocksdb.sh)
+  elif [ "${CONCLAVE_ROCKSDB:-}" != download ] && compiled=$(scripts/rocksdb.sh --cached); then
+    ROCKSDB_LIB_DIR=$compiled
   elif download=$(scripts/rocksdb-download.sh); then
     ROCKSDB_LIB_DIR=$download
   else
@@ -13,7 +19,7 @@ if [ -z "${ROCKSDB_LIB_DIR:-}" ]; then
     ROCKSDB_LIB_DIR=$(scripts/rocksdb.sh)
   fi
   export ROCKSDB_LIB_DIR
-  [ "${CONCLAVE_ROCKSDB:-}" = source ] || [ ! -w . ] || scripts/cargo-config.sh "$ROCKSDB_LIB_DIR"
+  [ ! -w . ] || scripts/cargo-config.sh "$ROCKSDB_LIB_DIR"
 fi
 export ROCKSDB_STATIC=1
 

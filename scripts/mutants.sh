@@ -28,6 +28,10 @@ cargo build --quiet --locked --config "$built_with" --profile simulator -p concl
 # The general scenarios must also find the defects that show only where features meet.
 cargo build --quiet --locked --workspace --config "$built_with" --features conclave-tests/mutants \
   --bin conclave --bin conclavectl --bin situations
+# Users have target/debug on their PATH, so programs with planted defects must not stay there.
+programs=$(realpath -m "${CARGO_TARGET_DIR:-target}/mutants")
+rm -rf "$programs"
+mkdir "$programs"
+mv "$programs"/../debug/{conclave,conclavectl,situations} "$programs"
 scripts/setup.sh chaos
-programs=$(realpath "${CARGO_TARGET_DIR:-target}/debug")
 CONCLAVE_BIN=$programs/conclave CONCLAVECTL_BIN=$programs/conclavectl "$programs/situations" --mutants

@@ -18,7 +18,8 @@ fail() {
 
 # Each step runs in a temporary directory.
 download() {
-  timeout 600 micromamba create --quiet --yes --no-deps --prefix "$PWD/packages" \
+  # Without --foreground, Ctrl-C would not reach micromamba.
+  timeout --foreground 600 micromamba create --quiet --yes --no-deps --prefix "$PWD/packages" \
     --override-channels --channel conda-forge "${packages[@]}"
 }
 
@@ -55,7 +56,7 @@ mkdir -p "$cache"
 exec 9>"$cache/rocksdb-download.lock"
 flock 9
 
-if [ ! -d "$out" ]; then
+if [ ! -f "$out/librocksdb.a" ] || [ ! -f "$out/libstdc++.a" ]; then
   command -v micromamba >/dev/null || fail "micromamba is not installed"
   [ "$(uname -sm)" = "Linux x86_64" ] || fail "there is no download for $(uname -sm)"
   # Another attempt would delay every build, and its success would make Cargo compile the server again.
@@ -63,12 +64,14 @@ if [ ! -d "$out" ]; then
   crates=$(scripts/crates.sh librocksdb-sys lz4-sys) || fail "Cargo could not fetch the crate"
   { read -r crate && read -r lz4; } <<<"$crates"
 
+  echo "rocksdb: downloading from conda-forge (once; kept in $out)" >&2
   work=$(mktemp -d "$cache/rocksdb-download.XXXXXX")
   trap 'rm -rf "$work"' EXIT
   if ! (cd "$work" && download && merge && try_out) >"$work/log" 2>&1; then
     mv "$work/log" "$out.failed"
     fail "the download failed or does not link; see $out.failed"
   fi
+  rm -rf "$out"
   mv -T "$work/lib" "$out"
 fi
 echo "$out"

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Compiles RocksDB once into a user cache and prints the folder of the archive on stdout.
+# With --cached, it fails instead of compiling.
 #
 # The crate's own build script compiles 341 files one by one, about 25 CPU minutes. The same sources, with the same
 # defines, in a few unity units take about 5. The result is linked by ROCKSDB_LIB_DIR.
@@ -32,6 +33,7 @@ if [ -f "$out/librocksdb.a" ]; then
   echo "$out"
   exit 0
 fi
+[ "${1:-}" != --cached ] || exit 1
 
 mkdir -p "$cache"
 # Two builds at once would need twice the memory for the same archive: the second waits and finds it.
