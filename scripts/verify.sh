@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 
 test=(quick unit)
 verify=(quick_ignored cluster single compat faults tools situation_sample console site_sample other_tests doc_tests charts dependencies lint)
-soak=(long_tests situations site ageing schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages semver fuzz sanitize)
+soak=(long_tests situations site ageing schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver benchmarks packages semver fuzz sanitize)
 # These use the CPU while the other suites wait for their servers.
 busy=(unit other_tests doc_tests charts dependencies lint)
 
@@ -43,6 +43,7 @@ programs_of() {
     quick | quick_ignored | charts | console) once programs build "${product[@]}" --test quick ;;
     cluster | single) once cluster-and-single build "${product[@]}" --test cluster --test single --examples ;;
     compat | faults) once "$1" build "${product[@]}" --test "$1" ;;
+    benchmarks) once "$1" build "${product[@]}" --bin bench ;;
     tools | situation_sample | site_sample) once tools build "${product[@]}" --test tools --bin situations --bin site ;;
   esac
 }
@@ -158,7 +159,7 @@ prove_semver() {
 # A short run must notice a planted leak. Then nothing may grow in an hour without it.
 prove_ageing() {
   cargo build --quiet --locked --workspace --features conclave-tests/mutants --bin conclave
-  cp "${CARGO_TARGET_DIR:-target}/debug/conclave" "$results/conclave"
+  mv "${CARGO_TARGET_DIR:-target}/debug/conclave" "$results/conclave"
   CONCLAVE_BIN=$results/conclave scripts/proof.sh ageing --minutes=15 --plant-leak >"$results/leak" 2>&1 || true
   if ! grep -E '^\| member memory .* GREW' "$results/leak"; then
     cat "$results/leak"
@@ -230,6 +231,40 @@ prove_apiserver() {
   cargo build --quiet --locked --bin conclave
   CONCLAVE_BIN=${CARGO_TARGET_DIR:-$PWD/target}/debug/conclave \
     scripts/proof.sh bench apiserver --kubernetes 1.37 --objects 1000 --workers 10
+}
+
+# Every other benchmark runs to its end. At these sizes, and on the development build, a missed limit means nothing.
+prove_benchmarks() {
+  local arguments failed=0 missed_limits=3
+  scripts/setup.sh perf
+  use_programs_of benchmarks
+
+  while read -ra arguments; do
+    echo "bench ${arguments[*]}"
+    if "$(program bench)" "${arguments[@]}" </dev/null || (($? == missed_limits)); then
+      echo "step passed: bench ${arguments[*]}"
+    else
+      echo "FAILED: bench ${arguments[*]}"
+      failed=1
+    fi
+  done <<BENCHMARKS
+profile --seconds=1
+queues --jobs=2000
+agents --agents=3 --consul-agents=2 --nodes=10 --seconds=2
+availability --times=1 --seconds=1 --state-mb=4
+catch-up --entries=80000 --state-mb=16 --rounds=1 --seconds=1
+changes --moves=2 --state-mb=4 --rounds=1 --seconds=1
+changes --moves=2 --state-mb=4 --rounds=1 --seconds=1 --etcd
+changes --state-mb=4 --rounds=1 --seconds=1 --mixed --only=add-member,backup
+fan-out --watchers=100 --streams=2 --puts=2
+leases --leases=500 --ttl=30 --rounds=1
+locks --contenders=2 --seconds=1 --rounds=1 --kills=1
+scale --keys=20000 --seconds=1 --rounds=1
+size --gib=0.01
+compare --page=distant,goals,slow-disk --shrink=100 --seconds=1 --rounds=1
+publish --trial=$results/benchmarks
+BENCHMARKS
+  return "$failed"
 }
 
 # What people install: packages and image, in a machine of their own.

@@ -23,7 +23,7 @@ use super::{
     discovery::{raise_file_limit, resident_mb},
     middle,
     page::first_line,
-    report::table,
+    report::{MissedLimits, table},
 };
 
 const SERVICES: usize = 20;
@@ -92,18 +92,18 @@ pub(super) async fn report(plan: &Plan) -> Result<()> {
     let version = first_line(Command::new(&consul).arg("version"))?;
 
     let mut rows = Vec::new();
-    let mut missed: Vec<&Figure> = Vec::new();
+    let mut missed = Vec::new();
     for figure in &plan.figure {
         let ours = figure.measure(plan, System::conclave()?).await.with_context(|| format!("{figure:?}"))?;
         let theirs =
             figure.measure(plan, System::consul(&consul)?).await.with_context(|| format!("Consul: {figure:?}"))?;
         let (name, goal) = figure.goal(plan, theirs);
-        missed.extend((ours > goal).then_some(figure));
+        missed.extend((ours > goal).then(|| name.clone()));
         rows.push(vec![name, format!("{ours:.1}"), format!("{theirs:.1}"), format!("{goal:.1}")]);
     }
 
     println!("{}", table(&["Measure", "Conclave", &version, "Goal, at most"], rows.into_iter()));
-    ensure!(missed.is_empty(), "missed goals: {missed:?}");
+    ensure!(missed.is_empty(), MissedLimits(missed));
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
-    client::{Client, TIMEOUT},
+    client::Client,
     cluster::{Cluster, eventually},
 };
 use conclave_wire::etcdserverpb as pb;
@@ -21,6 +21,8 @@ use super::{
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// Probe timeout, longer than any election. Lost probes are ignored.
 const LOST: Duration = Duration::from_secs(10);
+/// etcd can need more than half a minute to replay its log on a small machine.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Acknowledgements to wait for before and after the kill.
 const STEADY: usize = 200;
 /// Writes per second while a member is down. Fixed, so that both stores miss the same amount and neither is saturated.
@@ -110,6 +112,6 @@ async fn rejoin(cluster: &mut Cluster, n: usize) -> Result<f64> {
     };
     let server = cluster.members[n].server.as_ref().context("it was started")?;
     let late = || format!("{} does not catch up; its log:\n{}", server.kind.name(), server.log());
-    tokio::time::timeout(TIMEOUT, caught_up).await.with_context(late)?;
+    tokio::time::timeout(REJOIN_TIMEOUT, caught_up).await.with_context(late)?;
     Ok(started.elapsed().as_secs_f64() * 1_000.0)
 }

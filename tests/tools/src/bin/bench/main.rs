@@ -53,7 +53,10 @@ mod threads;
 mod three;
 mod zookeeper;
 
-use std::{fs, process::Command};
+use std::{
+    fs,
+    process::{Command, ExitCode},
+};
 
 use anyhow::Result;
 use conclave_tests::process::root;
@@ -79,6 +82,9 @@ const PAGES: &[(&str, Measure)] = &[
 ];
 
 type Measure = fn(&Plan) -> Result<Page>;
+
+/// Lets a script tell a slow result from a benchmark that failed.
+const MISSED_LIMITS_STATUS: u8 = 3;
 
 /// A quota that no load here reaches.
 const LARGE_QUOTA: &str = "--quota-backend-bytes=17179869184";
@@ -120,8 +126,14 @@ impl Plan {
     }
 }
 
-fn main() -> Result<()> {
-    program::run()
+fn main() -> Result<ExitCode> {
+    match program::run() {
+        Err(error) if error.is::<report::MissedLimits>() => {
+            eprintln!("{error:#}");
+            Ok(ExitCode::from(MISSED_LIMITS_STATUS))
+        }
+        result => result.map(|()| ExitCode::SUCCESS),
+    }
 }
 
 /// Returns a program that only benchmarks need, and builds it on first use.

@@ -120,6 +120,16 @@ pub(super) fn table(headers: &[&str], rows: impl Iterator<Item = Vec<String>>) -
     format!("\n| {} |\n|{}\n| {} |\n", headers.join(" | "), "---|".repeat(headers.len()), rows.join(" |\n| "))
 }
 
+/// The error of a benchmark that ran to its end, but had these results over their limits.
+#[derive(Debug)]
+pub(super) struct MissedLimits(pub Vec<String>);
+
+impl std::fmt::Display for MissedLimits {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "limits were missed:\n{}", self.0.join("\n"))
+    }
+}
+
 /// A table with a row for each measure, and a column for each case.
 #[derive(Default)]
 pub(super) struct Report {
@@ -169,7 +179,7 @@ impl Report {
             [measure.clone()].into_iter().chain(cells.map(|cell| cell.map_or("–".to_owned(), Cell::text))).collect()
         });
         println!("{title}\n{}", table(&headers, rows));
-        ensure!(missed.is_empty(), "limits were missed:\n{}", missed.join("\n"));
+        ensure!(missed.is_empty(), MissedLimits(missed));
         Ok(())
     }
 }
@@ -219,7 +229,7 @@ mod tests {
             let mut report = Report::default();
             let column = report.add_column("case");
             samples.iter().for_each(|sample| column.add_limited("ratio", *sample, 2.0));
-            report.finish("test").is_ok()
+            report.finish("test").inspect_err(|error| assert!(error.is::<MissedLimits>())).is_ok()
         };
         assert!(passes(&[9.0, 1.0, 2.0]));
         assert!(!passes(&[1.0, 9.0, 3.0]));

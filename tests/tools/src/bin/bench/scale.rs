@@ -13,6 +13,7 @@ use serde_json::json;
 use super::{
     background::wait_one_period,
     impact::{OPEN, Traffic},
+    report::MissedLimits,
     sample::Load,
     store::{MAX_MEMORY_MB, MAX_RESTART_SECONDS, Store, key},
 };
@@ -92,8 +93,15 @@ pub(super) async fn report(plan: Plan) -> Result<()> {
         "compaction_p99": ratios, "compaction_p99_median": ratios[ratios.len() / 2],
     });
     println!("{report:#}");
-    ensure!(high <= plan.max_memory_mb, "resident memory reached {high} MB");
-    ensure!(stopped + back <= MAX_RESTART_SECONDS, "stop and restart took {:.1} s", stopped + back);
+
+    let mut missed = Vec::new();
+    if high > plan.max_memory_mb {
+        missed.push(format!("resident memory reached {high} MB"));
+    }
+    if stopped + back > MAX_RESTART_SECONDS {
+        missed.push(format!("stop and restart took {:.1} s", stopped + back));
+    }
+    ensure!(missed.is_empty(), MissedLimits(missed));
     Ok(())
 }
 

@@ -7,19 +7,20 @@ use super::{
     Plan, failover,
     one::{GET, PUT},
     page::{Goal, Page, interleaved},
-    sample::{Load, Target, idle_cpu, measure},
+    sample::{Load, Target, idle_cpu, load, measure},
 };
 
 const QUARTER: &[Goal] = &[Goal::CpuAtMost(0.25)];
 
 /// Every row, in the order of the table, and whether it goes to all members or to the leader only.
-const ROWS: [(&str, Load, bool, &[Goal]); 6] = [
+const ROWS: [(&str, Load, bool, &[Goal]); 7] = [
     ("put 256 B, 1 client, to the leader", Load { clients: 1, ..PUT }, false, &[]),
     ("put 256 B, 64 clients, to the leader", PUT, false, QUARTER),
     ("put 256 B, 64 clients, to all members", PUT, true, QUARTER),
     ("put 256 B, 1,000 clients, to the leader", Load { clients: 1_000, ..PUT }, false, QUARTER),
     ("put 256 B, 1,000 clients, to all members", Load { clients: 1_000, ..PUT }, true, QUARTER),
     ("get, 64 clients, to all members", GET, true, &[]),
+    ("lease keepalive, 1 client, to the leader", load("keepalive", 1, 1, 1), false, &[]),
 ];
 pub(super) const IDLE: &str = "CPU of all members while idle, ms/s";
 pub(super) const GAP: &str = "write gap after the leader is killed, ms";
