@@ -1,6 +1,6 @@
 //! Measures the figures in the docs, stores their samples in `docs/benchmarks/SECTION.json`, and renders them.
 //!
-//! Only the text between `<!-- results: NAME -->` and `<!-- end -->` is generated. The page names each section's commit.
+//! Only the text between `<!-- results: NAME -->` and `<!-- end -->` is generated. All figures are from one commit.
 
 use std::{
     collections::BTreeMap,
@@ -9,7 +9,7 @@ use std::{
     time::Instant,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::builder::PossibleValuesParser;
 use conclave_tests::process::root;
 use serde::{Deserialize, Serialize};
@@ -66,7 +66,7 @@ const ZOOKEEPER: &[&str] = &[
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Selection {
-    /// Measure only these sections, and keep the samples of the others.
+    /// Measure only these sections, to complete an interrupted run at the same commit.
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(SECTIONS.map(|(name, ..)| name)))]
     section: Vec<String>,
     /// The commit that the server was built from, if it is not the current one.
@@ -127,24 +127,23 @@ fn load(dir: &Path, section: &str) -> Result<Run> {
 /// Renders the pages and the chart from the stored samples. Returns each file's path in the repository and its content.
 ///
 /// # Errors
-/// Fails if a page's markers are invalid, or a section is missing.
+/// Fails if a page's markers are invalid, or a section is missing or from another commit or machine.
 fn generate_from(dir: &Path) -> Result<[(&'static str, String); 3]> {
     // `fill_in` rejects a page that shows a section without samples.
     let measured: Vec<_> = SECTIONS.iter().map(|(name, ..)| *name).filter(|name| path_of(dir, name).exists()).collect();
+    let Run { commit, machine, .. } = load(dir, measured.first().context("there are no samples")?)?;
     let mut pages = BTreeMap::new();
-    let mut sources: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for name in measured {
-        let Run { commit, machine, page } = load(dir, name)?;
-        sources.entry((commit, machine)).or_default().push(format!("`{name}`"));
-        pages.insert(name, page);
+        let run = load(dir, name)?;
+        ensure!(run.commit == commit && run.machine == machine, "{name} was not measured at {commit} on {machine}");
+        pages.insert(name, run.page);
     }
 
     let summary = Summary::of(&pages)?;
     let mut texts: BTreeMap<_, _> = pages.iter().map(|(name, page)| (*name, report::markdown(page))).collect();
     texts.insert("summary", summary.table());
     texts.extend(pages.get("threads").map(|page| ("threads", thread_costs(page))));
-    let sources = sources.into_iter().map(|((commit, machine), names)| vec![names.join(", "), commit, machine]);
-    texts.insert("source", table(&["Sections of `make bench`", "Commit", "Machine"], sources));
+    texts.insert("source", format!("\nMeasured with `make bench` at commit {commit} on {machine}.\n"));
     Ok([
         fill_in("docs/benchmarks.md", &texts)?,
         fill_in("docs/operations/sizing.md", &texts)?,
