@@ -120,7 +120,9 @@ prove_other_tests() {
     sed -nE 's/^"kind":\["(bin|test|example|bench)"\].*"name":"([^"]+)".*"test":true.*/--\1=\2/p' |
     grep -vxE -- '--test=(quick|tools|tidy)|--bin=conclavectl')
   mapfile -t targets <<<"$listed"
-  cargo_tests --workspace "${targets[@]}" || status=$?
+  # Plain `cargo test` runs most of these, so they must pass with an empty cache.
+  CONCLAVE_CACHE=$results/empty cargo_tests --workspace "${targets[@]}" || status=$?
+  cargo_tests --workspace --test peers -- --ignored || status=$?
   cargo_tests -p conclave-operator -p conclave-test-tools -p conclavectl --lib && return "$status"
 }
 

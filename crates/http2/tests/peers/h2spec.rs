@@ -5,6 +5,7 @@ use tokio::{net::TcpListener, task::spawn_blocking};
 use super::*;
 
 #[test]
+#[ignore = "needs h2spec"]
 fn all_of_h2spec_passes() {
     let installer = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/peers.sh");
     let peers = Command::new(installer).env("CONCLAVE_FIND_ONLY", "1").output().unwrap();
