@@ -3,6 +3,10 @@
 # A folder that the caller chose (ROCKSDB_LIB_DIR) is kept. CONCLAVE_ROCKSDB=source compiles RocksDB even if it can be
 # downloaded, as releases, benchmarks and the long suites do. Once it is compiled, all builds use that archive, because
 # each change of archive makes Cargo compile the server again. CONCLAVE_ROCKSDB=download still prefers the download.
+if ! [[ ${CONCLAVE_ROCKSDB:-} =~ ^(source|download)?$ ]]; then
+  echo "rocksdb: CONCLAVE_ROCKSDB is '$CONCLAVE_ROCKSDB', but must be source or download" >&2
+  exit 2
+fi
 scripts/setup.sh build
 if [[ ${CONCLAVE_ROCKSDB:-} == source && ${ROCKSDB_LIB_DIR:-} == */rocksdb-download-* ]]; then
   unset ROCKSDB_LIB_DIR

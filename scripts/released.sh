@@ -9,6 +9,8 @@ cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
 out=$cache/released-$commit
 programs=(conclave conclavectl conclave-operator)
 
+rocksdb_version() { grep -A 1 -x 'name = "librocksdb-sys"' "$1"; }
+
 # Tests that run in parallel ask for the same release. One builds it, and the others wait.
 mkdir -p "$cache"
 exec 9>"$out.lock"
@@ -24,12 +26,19 @@ if [ ! -x "$out/conclave-operator" ]; then
   mkdir "$work/source" "$work/bin"
   git archive "$commit" | tar -x -C "$work/source"
   echo "released: building $commit (once; kept in $out)" >&2
+
+  # The release may use another version of RocksDB than this checkout.
+  if [ "$(rocksdb_version Cargo.lock)" = "$(rocksdb_version "$work/source/Cargo.lock")" ]; then
+    . scripts/env.sh >&2
+  else
+    ROCKSDB_LIB_DIR=$("$work/source/scripts/rocksdb.sh")
+    export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1
+  fi
   (
     cd "$work/source"
-    # The release may use another version of RocksDB than this checkout.
-    rocksdb=$(scripts/rocksdb.sh)
-    ROCKSDB_LIB_DIR=$rocksdb ROCKSDB_STATIC=1 CARGO_TARGET_DIR=$work/target CARGO_INCREMENTAL=0 \
-      cargo build --quiet --locked -p conclave-server -p conclavectl -p conclave-operator "${programs[@]/#/--bin=}" >&2
+    # Tests with timeouts may run beside this build.
+    CARGO_TARGET_DIR=$work/target CARGO_INCREMENTAL=0 \
+      nice cargo build --quiet --locked -p conclave-server -p conclavectl -p conclave-operator "${programs[@]/#/--bin=}" >&2
   )
   cp "${programs[@]/#/$work/target/debug/}" "$work/bin"
   # The last program marks the directory as complete.
