@@ -3,7 +3,13 @@
 //! A token is `USER:PASSWORD`, a token from etcd's `Authenticate`, or a *fixed* token, which never expires. A client
 //! certificate counts only if there is no token.
 
-use std::{cell::RefCell, collections::HashMap, net::SocketAddr, rc::Rc, sync::Arc};
+use std::{
+    cell::RefCell,
+    collections::HashMap,
+    net::{IpAddr, SocketAddr},
+    rc::Rc,
+    sync::Arc,
+};
 
 use conclave_net::tls::PresentedCertificate;
 use conclave_node::handle::Handle;
@@ -37,8 +43,9 @@ const BAD_CREDENTIALS: Status =
 pub(super) struct Identities {
     api: Rc<Api>,
     principals: RefCell<PrincipalCache>,
-    /// Each accepted `USER:PASSWORD`, and the auth revision at which it was checked.
-    verified: RefCell<HashMap<Fingerprint, u64>>,
+    /// Each accepted `USER:PASSWORD` with its sender, and the auth revision at which it was checked. If any sender got
+    /// this quick answer, it could tell a wrong guess from the lack of one, without waiting for bcrypt.
+    verified: RefCell<HashMap<(Fingerprint, Option<IpAddr>), u64>>,
 }
 
 impl Identities {
@@ -175,8 +182,8 @@ impl Identities {
         }
     }
 
-    /// Checks a password. It comes with every request, and only the first counts as a login, which needs a fresh view
-    /// and an audit record. Later requests are accepted until the user changes the password.
+    /// Checks a password. It comes with every request, and only a machine's first counts as a login, which needs a
+    /// fresh view and an audit record. Later requests are accepted until the user changes the password.
     async fn by_password(
         &self,
         user: &str,
@@ -184,7 +191,7 @@ impl Identities {
         origin: Option<SocketAddr>,
         kind: OperationKind,
     ) -> Result<Principal, Status> {
-        let key = self.api.passwords.fingerprint(user, password);
+        let key = (self.api.passwords.fingerprint(user, password), origin.map(|origin| origin.ip()));
         let verified_at = self.verified.borrow().get(&key).copied();
         if let Some(principal) = verified_at.and_then(|revision| self.principal(user, Some(revision))) {
             return Ok(principal);

@@ -5,6 +5,7 @@
 //!
 //! A caller can tell that a guess is wrong from the lack of a quick answer, and hang up before bcrypt runs. So after one
 //! wrong guess, a user's logins get no answer ahead of the queue until bcrypt has run for that user again.
+//! Repeating the password that bcrypt last refused is no new guess. Clients do that after every change of password.
 
 use std::{
     collections::HashMap,
@@ -25,6 +26,7 @@ pub(crate) struct Fingerprint(Vec<u8>);
 struct Accepted {
     fingerprint: Fingerprint,
     has_unchecked_guess: bool,
+    last_refused: Option<Fingerprint>,
 }
 
 #[derive(Default)]
@@ -57,8 +59,12 @@ impl AcceptedPasswords {
     pub(super) fn accepts_at_once(&self, user: &str, fingerprint: &Fingerprint) -> bool {
         let mut state = lock(&self.state);
         let Some(accepted) = state.by_user.get_mut(user) else { return false };
-        accepted.has_unchecked_guess |= accepted.fingerprint != *fingerprint;
-        !accepted.has_unchecked_guess
+        if accepted.fingerprint == *fingerprint {
+            return !accepted.has_unchecked_guess;
+        }
+
+        accepted.has_unchecked_guess |= accepted.last_refused.as_ref() != Some(fingerprint);
+        false
     }
 
     /// Returns whether the login is correct. Runs `slow_check`, unless the same login was accepted before or another
@@ -85,6 +91,7 @@ impl State {
         if !is_correct {
             if let Some(accepted) = self.by_user.get_mut(user) {
                 accepted.has_unchecked_guess = false;
+                accepted.last_refused = Some(fingerprint.clone());
             }
             return;
         }
@@ -94,7 +101,8 @@ impl State {
         {
             self.by_user.remove(&evicted);
         }
-        self.by_user.insert(user.to_owned(), Accepted { fingerprint: fingerprint.clone(), has_unchecked_guess: false });
+        let accepted = Accepted { fingerprint: fingerprint.clone(), has_unchecked_guess: false, last_refused: None };
+        self.by_user.insert(user.to_owned(), accepted);
     }
 }
 
@@ -131,11 +139,11 @@ mod tests {
     fn each_wrong_guess_costs_a_check() {
         let accepted = AcceptedPasswords::new();
         let right = accepted.fingerprint(&[b"right"]);
-        let wrong = accepted.fingerprint(&[b"wrong"]);
         assert!(accepted.check("app", &right, || true));
 
         let mut checks = 0;
-        for _ in 0..3 {
+        for guess in 0..3 {
+            let wrong = accepted.fingerprint(&[&[guess]]);
             assert!(accepted.accepts_at_once("app", &right));
             assert!(!accepted.accepts_at_once("app", &wrong));
             assert!(accepted.check("app", &right, || unreachable!("the password is still known")));
@@ -144,6 +152,25 @@ mod tests {
                 checks += 1;
                 false
             }));
+        }
+        assert_eq!(checks, 3);
+    }
+
+    #[test]
+    fn an_outdated_password_stays_slow_but_delays_no_correct_login() {
+        let accepted = AcceptedPasswords::new();
+        let current = accepted.fingerprint(&[b"current"]);
+        let outdated = accepted.fingerprint(&[b"outdated"]);
+        assert!(accepted.check("app", &current, || true));
+
+        let mut checks = 0;
+        for _ in 0..3 {
+            assert!(!accepted.check("app", &outdated, || {
+                checks += 1;
+                false
+            }));
+            assert!(!accepted.accepts_at_once("app", &outdated));
+            assert!(accepted.accepts_at_once("app", &current));
         }
         assert_eq!(checks, 3);
     }

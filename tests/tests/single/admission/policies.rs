@@ -2,7 +2,13 @@
 
 use anyhow::{Result, ensure};
 use conclave_api::Protocol;
-use conclave_tests::{cluster::eventually, http1::post, process::metric, zookeeper::request};
+use conclave_tests::{
+    client::TIMEOUT,
+    cluster::eventually,
+    http1::{post, send_request},
+    process::metric,
+    zookeeper::request,
+};
 use conclave_wire::{
     conclave::v1::{DeregisterRequest, Health, ListInstancesRequest, SetCheckRequest},
     etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest},
@@ -10,7 +16,11 @@ use conclave_wire::{
 use conclave_zookeeper::codec::Opcode;
 use futures::future::try_join_all;
 use serde_json::{Value, json};
-use tokio::{io::AsyncWriteExt, net::TcpStream, task::spawn_blocking};
+use tokio::{
+    io::AsyncWriteExt,
+    net::{TcpSocket, TcpStream},
+    task::spawn_blocking,
+};
 
 use super::{
     Login, Member,
@@ -125,6 +135,30 @@ async fn every_front_end_identifies_and_records_its_clients() -> Result<()> {
     }
     member.ctl("--user=root:pw user delete app").await?;
     member.expect_recorded(Protocol::Dns, &wrong, Answer::Refused).await
+}
+
+/// Otherwise any machine would get a quick answer to a correct guess.
+#[tokio::test]
+async fn each_machine_logs_in_with_a_password_that_another_has_used() -> Result<()> {
+    let member = Member::start(&[]).await?;
+    let path = format!("/v1/catalog/services?token={}", member.enable_auth("read").await?.pair);
+    for machine in ["127.0.0.2:0", "127.0.0.2:0", "127.0.0.3:0"] {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind(machine.parse()?)?;
+        let stream = socket.connect(member.ports.http).await?.into_std()?;
+        stream.set_nonblocking(false)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        ensure!(send_request(stream, "GET", &path, &[], "")?.status == 200);
+    }
+
+    eventually("one login of each machine", async || {
+        let audit = std::fs::read_to_string(member.dir.path().join("audit"))?;
+        let logins = Vec::from_iter(json_lines(&audit).filter(|line| line["call"] == "etcdserverpb.Auth/Authenticate"));
+        let machines = Vec::from_iter(logins.iter().filter_map(|line| line["from"].as_str()?.split(':').next()));
+        ensure!(machines.ends_with(&["127.0.0.1", "127.0.0.2", "127.0.0.3"]), "{audit}");
+        Ok(())
+    })
+    .await
 }
 
 #[tokio::test]
