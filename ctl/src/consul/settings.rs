@@ -39,7 +39,7 @@ pub(crate) struct Settings {
     acl_enabled: Option<bool>,
     acl_default_policy: String,
     verifies_clients: bool,
-    /// An unknown field of `http_config`, which may be a mistyped restriction.
+    /// An ignored setting that may be a mistyped or misplaced restriction.
     unknown_http_setting: Option<String>,
 }
 
@@ -96,10 +96,7 @@ impl Settings {
                 ignored.push(name.to_owned());
             }
             other => {
-                let is_harmless = |field: &str| {
-                    matches!(field, "responseheaders" | "usecache" | "maxheaderbytes") || field.ends_with("timeout")
-                };
-                if other.strip_prefix("httpconfig.").is_some_and(|field| !is_harmless(field)) {
+                if may_be_restriction(other, &value) {
                     self.unknown_http_setting = Some(name.to_owned());
                 }
                 ignored.push(name.to_owned());
@@ -200,6 +197,23 @@ fn parse_ip(text: &str) -> Option<IpAddr> {
     text.trim_matches(['[', ']']).parse().ok()
 }
 
+/// Whether an ignored setting, with this normalized name, may have been meant to keep callers out.
+fn may_be_restriction(name: &str, value: &Value) -> bool {
+    let is_restriction = |field: &str| matches!(field, "allowwritehttpfrom" | "blockendpoints");
+    match name.rsplit_once('.') {
+        Some(("httpconfig", field)) => {
+            !(matches!(field, "responseheaders" | "usecache" | "maxheaderbytes") || field.ends_with("timeout"))
+        }
+        Some(("addresses", field)) => !matches!(field, "https" | "grpc" | "grpctls" | "rpc"),
+        Some((_, field)) => is_restriction(field),
+        None => {
+            let blocks = as_list(value.clone());
+            let mut fields = blocks.iter().filter_map(Value::as_object).flat_map(|block| block.keys());
+            is_restriction(name) || fields.any(|field| is_restriction(&normalized_name(field)))
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -216,6 +230,11 @@ mod tests {
             ("verify_incoming = true, client_addr = \"0.0.0.0\"", true, false),
             ("http_config { allow_write_http_form = [] }", true, true),
             ("http_config { use_cache = true }", false, false),
+            ("block_endpoints = [\"/v1/kv\"]", true, true),
+            ("limits { allow_write_http_from = [] }", true, true),
+            ("http_confg { allow_write_http_from = [] }", true, true),
+            ("addresses { htp = \"127.0.0.1\" }", true, true),
+            ("addresses { grpc = \"127.0.0.1\" } telemetry { disable_hostname = true }", true, false),
         ] {
             let mut settings = Settings::default();
             for (name, value) in hcl::parse(source)?.as_object().into_iter().flatten() {
