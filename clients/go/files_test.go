@@ -8,6 +8,7 @@ import (
 	"crypto/x509"
 	"encoding/pem"
 	"errors"
+	"fmt"
 	"iter"
 	"net"
 	"os"
@@ -64,16 +65,22 @@ func TestRenewedFilesAreReadAgain(t *testing.T) {
 	}
 }
 
+// connectWith stores root's password in the password file, and logs in with it.
+func connectWith(t *testing.T, files CredentialFiles) *clientv3.Client {
+	must(0, os.WriteFile(files.Password, []byte("secret"), 0o600))
+	config := clientv3.Config{Endpoints: []string{startBalancer(t, listen("127.0.0.1:0")).Addr().String()}, Username: "root"}
+	must(0, files.Apply(&config))
+	client := eventually(t, func(context.Context) (*clientv3.Client, error) { return clientv3.New(config) })
+	t.Cleanup(func() { client.Close() })
+	return client
+}
+
 func TestASessionAWatchAndARegistrationWaitForANewPassword(t *testing.T) {
 	t.Parallel()
 	ctx := withinAMinute(t)
 	files := CredentialFiles{Password: filepath.Join(t.TempDir(), "password")}
 	store := func(password string) { must(0, os.WriteFile(files.Password, []byte(password), 0o600)) }
-	store("secret")
-	config := clientv3.Config{Endpoints: []string{startBalancer(t, listen("127.0.0.1:0")).Addr().String()}, Username: "root"}
-	must(0, files.Apply(&config))
-	client := eventually(t, func(context.Context) (*clientv3.Client, error) { return clientv3.New(config) })
-	defer client.Close()
+	client := connectWith(t, files)
 
 	refuseNextLogin := func() {
 		store("outdated")
@@ -101,4 +108,24 @@ func TestASessionAWatchAndARegistrationWaitForANewPassword(t *testing.T) {
 
 	refuseNextLogin()
 	must(0, must(NewRegistration(ctx, client, t.Name(), Instance{Address: "a:1"}, Options{TTL: time.Minute})).Close())
+}
+
+func TestLeadRejoinsIfTheWorkHidesARefusedLogin(t *testing.T) {
+	t.Parallel()
+	files := CredentialFiles{Password: filepath.Join(t.TempDir(), "password")}
+	client := connectWith(t, files)
+
+	terms := 0
+	work := func(ctx context.Context, _ *Lock) error {
+		if terms++; terms > 1 {
+			return nil
+		}
+		must(0, os.WriteFile(files.Password, []byte("outdated"), 0o600))
+		_, refusal := client.Authenticate(ctx, "root", "secret")
+		must(0, os.WriteFile(files.Password, []byte("secret"), 0o600))
+		return fmt.Errorf("not saved: %v", refusal)
+	}
+	if err := Lead(withinAMinute(t), client, t.Name(), "one", Options{TTL: time.Minute}, work); err != nil || terms != 2 {
+		t.Fatal(terms, err)
+	}
 }

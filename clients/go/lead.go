@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
@@ -62,6 +63,10 @@ func leadOnce(ctx context.Context, client *clientv3.Client, name, value string, 
 	err = work(leading, lock)
 	if lock.Context().Err() != nil || errors.Is(err, ErrLost) {
 		return true, errors.Join(ErrLost, err)
+	}
+	// The work may have turned a refused login into an error of its own.
+	if file := passwordFileOf(client); err != nil && file != nil && file.refused.Load() != nil {
+		return true, errors.Join(rpctypes.ErrAuthFailed, err)
 	}
 	return false, err
 }

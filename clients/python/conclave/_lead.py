@@ -1,6 +1,7 @@
 """Runs a function whenever this process leads an election."""
 
 import asyncio
+import inspect
 import random
 import threading
 import time
@@ -10,6 +11,7 @@ from typing import TypeVar, overload
 from ._client import MAX_REJOIN_PAUSE_S, RETRY_PAUSE_S, Client
 from ._errors import AlarmError, ConclaveError, LostError, OutdatedLoginError, UnavailableError, log
 from ._lock import Guard, Lock
+from ._lock_base import LockBase
 from ._session import Session
 from ._threads import spawn
 
@@ -17,6 +19,8 @@ T = TypeVar("T")
 PASSING_ERRORS = (LostError, UnavailableError, AlarmError, OutdatedLoginError)
 # How long the thread that waits for `stop` can outlive its term.
 _STOP_WAIT_S = 1.0
+# A chain of causes can be a cycle.
+_MAX_WRAPPERS = 16
 
 
 class Backoff:
@@ -86,6 +90,8 @@ def lead(
     """
     if isinstance(stop, asyncio.Event):
         raise TypeError("conclave.lead needs a threading.Event; conclave.aio has `lead` for asyncio")
+    if inspect.iscoroutinefunction(work):
+        raise TypeError("conclave.lead cannot await its work; conclave.aio has `lead` for asyncio")
     stop = stop or threading.Event()
     backoff = Backoff(election)
     while not stop.is_set():
@@ -116,7 +122,34 @@ def _lead_once(lock: Lock, work: Callable[[Guard], T], stop: threading.Event) ->
         return None
 
     guard = Guard(lock, entry)
-    result = work(guard)
+    try:
+        result = work(guard)
+    except Exception as failure:
+        if not stop.is_set():
+            raise_interruption(guard, failure)
+        raise
     if not (stop.is_set() and guard.protected):
         guard._check_never_lost()
     return result
+
+
+def raise_interruption(guard: LockBase, failure: Exception) -> None:
+    """If a loss or a refused login may have made the work fail, raise that instead, so that the candidate rejoins."""
+    if isinstance(failure, PASSING_ERRORS):
+        return
+    interruption = _wrapped_interruption(failure, _MAX_WRAPPERS)
+    try:
+        guard._check_never_lost()
+    except LostError as loss:
+        interruption = loss
+    if interruption:
+        raise type(interruption)(f"{interruption}; the work raised {failure!r}") from failure
+
+
+def _wrapped_interruption(error: BaseException | None, depth: int) -> LostError | OutdatedLoginError | None:
+    if error is None or depth == 0:
+        return None
+    if isinstance(error, LostError | OutdatedLoginError):
+        return error
+    inner = error.exceptions if isinstance(error, BaseExceptionGroup) else [error.__cause__]
+    return next(filter(None, (_wrapped_interruption(cause, depth - 1) for cause in inner)), None)

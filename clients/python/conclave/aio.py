@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 
 from . import _client, _keys, _lock, _service, _session, _watch
 from ._errors import log
-from ._lead import PASSING_ERRORS, Backoff
+from ._lead import PASSING_ERRORS, Backoff, raise_interruption
 from ._lock_base import Changes, LockBase
 from ._record import Instance
 from ._table import Acquisition
@@ -410,8 +410,11 @@ async def _run_until_lost(work: Callable[[Guard], Awaitable[T]], guard: Guard, s
         async with _until(lapsed):
             with _when_set(stop, guard.lost.set):
                 result = await work(guard)
-    except (_InterruptedError, TimeoutError):
+    except _InterruptedError:
         guard._check_never_lost()
+        raise
+    except Exception as failure:
+        raise_interruption(guard, failure)
         raise
     guard._check_never_lost()
     return result

@@ -51,6 +51,7 @@ from conclave import (
 )
 from conclave._adapter import Adapter
 from conclave._connection import Connection, Endpoint
+from conclave._errors import OutdatedLoginError
 from conclave._etcd_pb2 import LeaseTimeToLiveResponse
 from conclave._record import encode
 from conclave._stream import RunStream
@@ -407,6 +408,31 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
             self.assertEqual(lead(self.client, "lock", work, value=b"one", ttl=60), b"one")
         self.assertRaises(KeyError, lead, self.client, "lock", Mock(side_effect=KeyError), ttl=60)
         self.assertIsNone(leader(self.client, "lock"))
+
+    async def test_lead_rejoins_if_the_work_reports_an_interruption_as_its_own_error(self) -> None:
+        def after_a_loss(guard) -> None:
+            guard._table.end("it expired")
+            raise KeyError("stale token")
+
+        def with_a_cause(guard) -> None:
+            raise KeyError("not saved") from OutdatedLoginError("refused")
+
+        def in_a_group(guard) -> None:
+            raise ExceptionGroup("tasks", [LostError("nothing was written")])
+
+        def work(guard) -> str:
+            return failures.pop()(guard) if failures else "done"
+
+        async def async_work(guard) -> str:
+            return work(guard)
+
+        with self.assertLogs("conclave") as logs:
+            failures = [after_a_loss, with_a_cause, in_a_group]
+            self.assertEqual(lead(self.client, "lock", work, ttl=60), "done")
+        self.assertIn("stale token", "".join(logs.output))
+        failures = [after_a_loss, with_a_cause, in_a_group]
+        self.assertEqual(await aio.lead(self.client, "lock", async_work, ttl=60), "done")
+        self.assertRaises(TypeError, lead, self.client, "lock", async_work)
 
     async def test_async_lead_cancels_its_work_and_resigns_after_the_clean_up(self) -> None:
         terms: asyncio.Queue[aio.Guard] = asyncio.Queue()
