@@ -25,7 +25,8 @@ const (
 	pingInterval = 10 * time.Second
 	pingTimeout  = 5 * time.Second
 	// Without a fixed window, gRPC measures the link with a ping after each response, which doubles the cost of a heartbeat.
-	windowBytes = 4 << 20
+	// It is small because a heartbeat's response can queue behind a full window of a list, which takes long on a slow link.
+	windowBytes = 64 << 10
 )
 
 // dial returns a client for one endpoint, with the transport settings of parent, but without its login and retries.

@@ -3,6 +3,7 @@ package conclave
 import (
 	"context"
 	"fmt"
+	"net"
 	"os"
 	"strings"
 	"sync/atomic"
@@ -59,5 +60,50 @@ func TestARestingClientSendsOneHeartbeatForAllSessionsAndNoProbe(t *testing.T) {
 	})
 	for _, lock := range locks {
 		must(0, lock.Context().Err())
+	}
+}
+
+// burstListener records the most bytes that a client has received without sending anything.
+type burstListener struct {
+	net.Listener
+	longest atomic.Int64
+}
+
+type burstConn struct {
+	net.Conn
+	current atomic.Int64
+	longest *atomic.Int64
+}
+
+func (l *burstListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	return &burstConn{Conn: conn, longest: &l.longest}, err
+}
+
+func (c *burstConn) Read(data []byte) (int, error) {
+	defer c.current.Store(0)
+	return c.Conn.Read(data)
+}
+
+func (c *burstConn) Write(data []byte) (int, error) {
+	c.longest.Store(max(c.longest.Load(), c.current.Add(int64(len(data)))))
+	return c.Conn.Write(data)
+}
+
+func TestLittleOfALargeResponseQueuesAheadOfAHeartbeat(t *testing.T) {
+	t.Parallel()
+	writer, session := connect(t)
+	must(session.Campaign(withinAMinute(t), t.Name(), "small"))
+	leader := eventually(t, func(ctx context.Context) (*clientv3.GetResponse, error) {
+		return writer.Get(ctx, t.Name()+"/", clientv3.WithPrefix())
+	}).Kvs[0]
+	eventually(t, func(ctx context.Context) (*clientv3.PutResponse, error) {
+		return writer.Put(ctx, string(leader.Key), strings.Repeat("x", 1<<20), clientv3.WithIgnoreLease())
+	})
+
+	link := &burstListener{Listener: listen("127.0.0.1:0")}
+	value, _, err := Leader(withinAMinute(t), connectTo(t, startBalancer(t, link).Addr().String()), t.Name())
+	if err != nil || len(value) != 1<<20 || link.longest.Load() > 128<<10 {
+		t.Fatal(err, len(value), link.longest.Load())
 	}
 }
