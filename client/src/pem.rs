@@ -1,4 +1,5 @@
 //! TLS settings from PEM files.
+#![allow(deprecated, reason = "applications may resolve a later rustls 0.23, which deprecates `default_provider`")]
 
 use std::{fmt::Display, fs, path::Path, sync::Arc};
 
