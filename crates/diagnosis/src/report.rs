@@ -249,10 +249,11 @@ impl ClusterReport {
         let has_own_address = |member: &pb::Member| {
             self.members.iter().filter(|other| other.member.client_ur_ls == member.client_ur_ls).count() == 1
         };
-        !self
-            .members
-            .iter()
-            .any(|seen| seen.reach == Reach::Direct && seen.status.is_ok() && has_own_address(&seen.member))
+        let may_be_inside = |seen: &MemberReport| {
+            // A member that has not published its address yet can only be reached at another.
+            seen.member.client_ur_ls.is_empty() || (seen.reach == Reach::Direct && has_own_address(&seen.member))
+        };
+        !self.members.iter().any(|seen| seen.status.is_ok() && may_be_inside(seen))
     }
 
     pub(crate) fn voters(&self) -> impl Iterator<Item = &MemberReport> {

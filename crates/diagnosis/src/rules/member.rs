@@ -102,7 +102,10 @@ pub(super) fn unreachable(report: &ClusterReport) -> Vec<Finding> {
             Reach::Indirect(reason) => ("is running", reason),
             Reach::Unknown => ("may be running", member.status.as_ref().err()?),
         };
-        let (severity, remedy) = if reason.is_about_certificate() {
+        let urls = member.member.client_ur_ls.join(",");
+        let (severity, remedy) = if urls.is_empty() {
+            (Severity::Note, "wait: a member publishes them soon after it starts, if the cluster has a quorum")
+        } else if reason.is_about_certificate() {
             (Severity::Error, CERTIFICATE_REMEDY)
         } else if reason.is_rejection() {
             (Severity::Warning, "check --user, and the member's log")
@@ -117,8 +120,8 @@ pub(super) fn unreachable(report: &ClusterReport) -> Vec<Finding> {
             (Severity::Warning, "check its --advertise-client-urls, and any firewall on the way")
         };
 
-        let urls = member.member.client_ur_ls.join(",");
-        let description = format!("{member_name} {state}, but is unreachable from here at {urls}: {reason}");
+        let place = if urls.is_empty() { urls } else { format!(" at {urls}") };
+        let description = format!("{member_name} {state}, but is unreachable from here{place}: {reason}");
         Some(finding("unreachable", severity, description, "clients on this machine cannot use that address", remedy))
     })
 }

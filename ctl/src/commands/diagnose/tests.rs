@@ -111,6 +111,20 @@ fn a_missing_leader_is_reported_first() {
 }
 
 #[test]
+fn a_survivor_without_a_published_address_gets_the_advice_for_a_lost_quorum() {
+    let mut all: Vec<_> = (1..=3).map(|id| member_report(id, Err(ProbeError::new("connection refused")))).collect();
+    all[0].status = status(1, 0, 5);
+    all[0].member.client_ur_ls.clear();
+    all[0].reach = Reach::Indirect(ProbeError::new("it has not published its client URLs"));
+    let mut report = report_of(all);
+    report.is_linearizable = false;
+
+    let found = findings(&report);
+    assert!(found[0].remedy.contains("conclavectl recover"), "{found:?}");
+    assert!(found.iter().any(|note| note.rule == "unreachable" && note.remedy.starts_with("wait")), "{found:?}");
+}
+
+#[test]
 fn membership_problems_are_reported() {
     let register = |learner| {
         after(|report| {
