@@ -23,7 +23,7 @@ use conclave_wire::etcdserverpb::AuthenticateRequest;
 
 use super::{
     credentials::Credentials,
-    principal::{MAX_CACHED, Principal, PrincipalCache},
+    principal::{Principal, PrincipalCache},
     request::{Operation, OperationKind, Protocol},
 };
 use crate::{
@@ -31,6 +31,9 @@ use crate::{
     pipeline::{codec, metadata::Metadata},
     policy::{accepted_passwords::Fingerprint, audit::Record, pre_auth::AUTH_IS_OFF},
 };
+
+/// A whole fleet must fit, or each of its requests would count as a login.
+const MAX_VERIFIED: usize = 65_536;
 
 const NO_CREDENTIALS: Status = Status::new(
     Code::Unauthenticated,
@@ -217,7 +220,7 @@ impl Identities {
         let (principal, revision) = outcome?;
 
         let mut verified = self.verified.borrow_mut();
-        if verified.len() >= MAX_CACHED {
+        if verified.len() >= MAX_VERIFIED {
             verified.clear();
         }
         verified.insert(key, revision);

@@ -15,8 +15,8 @@ use conclave_wire::conclave::raft::v1::Caller;
 
 use crate::policy::{all_services::WideGrants, consul_rules::ConsulRules};
 
-/// The most users and passwords that one thread remembers.
-pub(super) const MAX_CACHED: usize = 4_096;
+/// The most users that one thread remembers.
+const MAX_CACHED: usize = 4_096;
 
 /// A user's permissions at one auth revision.
 #[derive(Default)]
