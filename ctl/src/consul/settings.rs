@@ -199,17 +199,16 @@ fn parse_ip(text: &str) -> Option<IpAddr> {
 
 /// Whether an ignored setting, with this normalized name, may have been meant to keep callers out.
 fn may_be_restriction(name: &str, value: &Value) -> bool {
-    let is_restriction = |field: &str| matches!(field, "allowwritehttpfrom" | "blockendpoints");
-    match name.rsplit_once('.') {
-        Some(("httpconfig", field)) => {
+    match name.rsplit_once('.').unwrap_or(("", name)) {
+        ("httpconfig", field) => {
             !(matches!(field, "responseheaders" | "usecache" | "maxheaderbytes") || field.ends_with("timeout"))
         }
-        Some(("addresses", field)) => !matches!(field, "https" | "grpc" | "grpctls" | "rpc"),
-        Some((_, field)) => is_restriction(field),
-        None => {
+        ("addresses", field) => !matches!(field, "https" | "grpc" | "grpctls" | "rpc"),
+        (_, "allowwritehttpfrom" | "blockendpoints") => true,
+        _ => {
             let blocks = as_list(value.clone());
-            let mut fields = blocks.iter().filter_map(Value::as_object).flat_map(|block| block.keys());
-            is_restriction(name) || fields.any(|field| is_restriction(&normalized_name(field)))
+            let mut fields = blocks.iter().filter_map(Value::as_object).flatten();
+            fields.any(|(field, value)| may_be_restriction(&normalized_name(field), value))
         }
     }
 }
@@ -231,7 +230,7 @@ mod tests {
             ("http_config { allow_write_http_form = [] }", true, true),
             ("http_config { use_cache = true }", false, false),
             ("block_endpoints = [\"/v1/kv\"]", true, true),
-            ("limits { allow_write_http_from = [] }", true, true),
+            ("limits { http_config { allow_write_http_from = [] } }", true, true),
             ("http_confg { allow_write_http_from = [] }", true, true),
             ("addresses { htp = \"127.0.0.1\" }", true, true),
             ("addresses { grpc = \"127.0.0.1\" } telemetry { disable_hostname = true }", true, false),
