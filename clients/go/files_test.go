@@ -116,16 +116,17 @@ func TestLeadRejoinsIfTheWorkHidesARefusedLogin(t *testing.T) {
 	client := connectWith(t, files)
 
 	terms := 0
+	bug := errors.New("a bug in the work")
 	work := func(ctx context.Context, _ *Lock) error {
 		if terms++; terms > 1 {
-			return nil
+			return bug
 		}
 		must(0, os.WriteFile(files.Password, []byte("outdated"), 0o600))
 		_, refusal := client.Authenticate(ctx, "root", "secret")
 		must(0, os.WriteFile(files.Password, []byte("secret"), 0o600))
 		return fmt.Errorf("not saved: %v", refusal)
 	}
-	if err := Lead(withinAMinute(t), client, t.Name(), "one", Options{TTL: time.Minute}, work); err != nil || terms != 2 {
+	if err := Lead(withinAMinute(t), client, t.Name(), "one", Options{TTL: time.Minute}, work); err != bug || terms != 2 {
 		t.Fatal(terms, err)
 	}
 }

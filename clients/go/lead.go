@@ -60,12 +60,13 @@ func leadOnce(ctx context.Context, client *clientv3.Client, name, value string, 
 	leading, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(lock.Context(), func() { cancel(ErrLost) })()
+	earlierRefusal := refusedPassword(client)
 	err = work(leading, lock)
 	if lock.Context().Err() != nil || errors.Is(err, ErrLost) {
 		return true, errors.Join(ErrLost, err)
 	}
-	// The work may have turned a refused login into an error of its own.
-	if file := passwordFileOf(client); err != nil && file != nil && file.refused.Load() != nil {
+	// The work may have turned a refused login into an error of its own. An earlier refusal is not the cause.
+	if refusal := refusedPassword(client); err != nil && refusal != nil && refusal != earlierRefusal {
 		return true, errors.Join(rpctypes.ErrAuthFailed, err)
 	}
 	return false, err

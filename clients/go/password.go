@@ -43,6 +43,14 @@ func passwordFileOf(client *clientv3.Client) *passwordFile {
 	return nil
 }
 
+// refusedPassword returns nil unless the latest login with a password file was refused. Each refusal has its own pointer.
+func refusedPassword(client *clientv3.Client) *string {
+	if file := passwordFileOf(client); file != nil {
+		return file.refused.Load()
+	}
+	return nil
+}
+
 func (f *passwordFile) intercept(ctx context.Context, method string, request, response any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
 	login, ok := request.(*etcdserverpb.AuthenticateRequest)
 	if !ok || login.Name != f.user || login.Password != f.original {

@@ -134,10 +134,10 @@ def _lead_once(lock: Lock, work: Callable[[Guard], T], stop: threading.Event) ->
 
 
 def raise_interruption(guard: LockBase, failure: Exception) -> None:
-    """If a loss or a refused login may have made the work fail, raise that instead, so that the candidate rejoins."""
+    """If a loss or a passing error may have made the work fail, raise that instead, so that the candidate rejoins."""
     if isinstance(failure, PASSING_ERRORS):
         return
-    interruption = _wrapped_interruption(failure, _MAX_WRAPPERS)
+    interruption = _wrapped_interruption(failure, PASSING_ERRORS, _MAX_WRAPPERS)
     try:
         guard._check_never_lost()
     except LostError as loss:
@@ -146,10 +146,14 @@ def raise_interruption(guard: LockBase, failure: Exception) -> None:
         raise type(interruption)(f"{interruption}; the work raised {failure!r}") from failure
 
 
-def _wrapped_interruption(error: BaseException | None, depth: int) -> LostError | OutdatedLoginError | None:
+def _wrapped_interruption(
+    error: BaseException | None, kinds: tuple[type[ConclaveError], ...], depth: int
+) -> ConclaveError | None:
     if error is None or depth == 0:
         return None
-    if isinstance(error, LostError | OutdatedLoginError):
+    if isinstance(error, kinds):
         return error
-    inner = error.exceptions if isinstance(error, BaseExceptionGroup) else [error.__cause__]
-    return next(filter(None, (_wrapped_interruption(cause, depth - 1) for cause in inner)), None)
+    if isinstance(error, BaseExceptionGroup):
+        return next(filter(None, (_wrapped_interruption(inner, kinds, depth - 1) for inner in error.exceptions)), None)
+    # Work that turns an outage or an alarm into an error of its own has chosen to give up.
+    return _wrapped_interruption(error.__cause__, (LostError, OutdatedLoginError), depth - 1)

@@ -418,7 +418,7 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
             raise KeyError("not saved") from OutdatedLoginError("refused")
 
         def in_a_group(guard) -> None:
-            raise ExceptionGroup("tasks", [LostError("nothing was written")])
+            raise ExceptionGroup("tasks", [UnavailableError("no member responded")])
 
         def work(guard) -> str:
             return failures.pop()(guard) if failures else "done"
