@@ -143,7 +143,7 @@ fn generate_from(dir: &Path) -> Result<[(&'static str, String); 3]> {
     let mut texts: BTreeMap<_, _> = pages.iter().map(|(name, page)| (*name, report::markdown(page))).collect();
     texts.insert("summary", summary.table());
     texts.extend(pages.get("threads").map(|page| ("threads", thread_costs(page))));
-    texts.insert("source", format!("\nMeasured with `make bench` at commit {commit} on {machine}.\n"));
+    texts.insert("source", format!("\nMeasured with `make bench` on the server of commit {commit} on {machine}.\n"));
     Ok([
         fill_in("docs/benchmarks.md", &texts)?,
         fill_in("docs/operations/sizing.md", &texts)?,
