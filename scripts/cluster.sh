@@ -34,7 +34,8 @@ for n in 1 2 3; do
   else
     dns[n]=127.0.0.1:$own_port
   fi
-  "$conclave" --name=m$n --data-dir="$data-$n" ${dns[n]:+"--listen-dns=${dns[n]}"} \
+  # A second signal ends a member at once, so Ctrl-C must reach it only through `stop`. It still ends with this script.
+  setsid setpriv --pdeathsig=TERM "$conclave" --name=m$n --data-dir="$data-$n" ${dns[n]:+"--listen-dns=${dns[n]}"} \
     --listen-client-urls="$(client $n)" --advertise-client-urls="$(client $n)" \
     --listen-peer-urls="$(peer $n)" --initial-advertise-peer-urls="$(peer $n)" \
     --initial-cluster="$members" --log-format=console "$@" 2>"$data-$n.log" &

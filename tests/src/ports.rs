@@ -22,6 +22,8 @@ const BLOCKS: u16 = (PORTS.end - PORTS.start) / BLOCK_PORTS;
 /// Beyond this, a process releases its oldest block.
 const MAX_RESERVED_BLOCKS: usize = 20;
 
+static ALL: Mutex<Ports> = Mutex::new(Ports::new());
+
 struct Ports {
     unused: Range<u16>,
     /// Each block is reserved by an abstract socket name, which the kernel frees when the process ends.
@@ -71,9 +73,27 @@ impl Ports {
 /// # Errors
 /// Fails if no port is free.
 pub fn free_ports() -> Result<(SocketAddr, SocketAddr)> {
-    static ALL: Mutex<Ports> = Mutex::new(Ports::new());
     let mut ports = lock(&ALL);
     Ok((ports.take()?, ports.take()?))
+}
+
+/// Returns the first of `count` unused ports in a row, for a program that derives its ports from one.
+///
+/// # Errors
+/// Fails if there is no such range.
+pub fn consecutive_ports(count: usize) -> Result<u16> {
+    let mut ports = lock(&ALL);
+    let mut taken = 0..0;
+
+    for _ in PORTS {
+        let port = ports.take()?.port();
+        let start = if port == taken.end { taken.start } else { port };
+        taken = start..port + 1;
+        if taken.len() == count {
+            return Ok(start);
+        }
+    }
+    bail!("no {count} consecutive ports of {PORTS:?} are free")
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
-pub use crate::ports::free_ports;
+pub use crate::ports::{consecutive_ports, free_ports};
 pub use programs::{Kubernetes, cargo, conclavectl, installed, kubernetes, peers, root, script, stores};
 pub(crate) use tracer::end_tracer;
 pub use tracer::{SlowDisk, Tracer};
