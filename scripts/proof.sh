@@ -3,6 +3,9 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
-. scripts/env-oracle.sh
-cargo build --quiet --locked --workspace --bin "${1:?which program?}"
+case ${1:?which program?} in
+  mutate | power | rot) ;;
+  *) . scripts/env-oracle.sh ;;
+esac
+cargo build --quiet --locked --workspace --bin "$1"
 exec "${CARGO_TARGET_DIR:-target}/debug/$1" "${@:2}"

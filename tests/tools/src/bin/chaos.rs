@@ -57,6 +57,16 @@ struct Args {
     short: bool,
 }
 
+impl Args {
+    /// Returns whether a round can have the origin `upgraded`, whose release takes minutes to build.
+    fn may_start_upgraded(&self) -> bool {
+        match self.situation {
+            Some(situation) => situation.origin == Origin::Upgraded,
+            None => !self.etcd && self.previous.is_none(),
+        }
+    }
+}
+
 fn main() -> Result<()> {
     let args = Args::parse();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -69,7 +79,9 @@ fn main() -> Result<()> {
                 kind.program()?;
                 Kind::Etcd.program()?;
                 conclavectl()?;
-                Release::Second.programs()?;
+                if args.may_start_upgraded() {
+                    Release::Second.programs()?;
+                }
                 let namespaces = Namespaces::make(MAX_MEMBERS)?;
                 let status = runtime.block_on(namespaces.run_inside())?;
                 drop(namespaces);
