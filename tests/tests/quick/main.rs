@@ -1,7 +1,7 @@
 //! The tests with real servers that `cargo test` runs: failover, locks, recipes, discovery and the README.
 //!
-//! They need no root, and no program but ours, Bash, coreutils and util-linux. A test that needs more is marked as ignored, and
-//! `make verify` runs it.
+//! They need no root, and no program but ours, Bash, coreutils and util-linux. A test that needs more is marked as
+//! ignored, and `make verify` runs it.
 
 mod failover;
 mod guides;

@@ -32,7 +32,10 @@ impl Script {
         let output = directory.path().join("output");
         let port = consecutive_ports(PORT_COUNT)?;
 
-        let process = Command::new(root().join("scripts/cluster.sh"))
+        // Tests that run as a background job ignore SIGINT, and Bash cannot trap a signal that it starts with ignored.
+        let process = Command::new("env")
+            .arg("--default-signal=INT")
+            .arg(root().join("scripts/cluster.sh"))
             .env("CONCLAVE_BIN", Kind::Conclave.program()?)
             .env("CONCLAVE_DATA", directory.path().join("data"))
             .env("CONCLAVE_PORT", port.to_string())
