@@ -2,7 +2,7 @@
 #
 # A folder that the caller chose (ROCKSDB_LIB_DIR) is kept. CONCLAVE_ROCKSDB=source compiles RocksDB even if it can be
 # downloaded, as releases, benchmarks and the long suites do. Once it is compiled, all builds use that archive, because
-# each change of archive makes Cargo compile the server again. CONCLAVE_ROCKSDB=download still prefers the download.
+# each change of archive makes Cargo compile the server again. CONCLAVE_ROCKSDB=download uses the download, or fails.
 if ! [[ ${CONCLAVE_ROCKSDB:-} =~ ^(source|download)?$ ]]; then
   echo "rocksdb: CONCLAVE_ROCKSDB is '$CONCLAVE_ROCKSDB', but must be source or download" >&2
   exit 2
@@ -18,6 +18,9 @@ if [ -z "${ROCKSDB_LIB_DIR:-}" ]; then
     ROCKSDB_LIB_DIR=$compiled
   elif download=$(scripts/rocksdb-download.sh); then
     ROCKSDB_LIB_DIR=$download
+  elif [ "${CONCLAVE_ROCKSDB:-}" = download ]; then
+    echo "rocksdb: $download. To compile it instead, set CONCLAVE_ROCKSDB=source" >&2
+    exit 1
   else
     echo "rocksdb: using a build from source, because $download" >&2
     ROCKSDB_LIB_DIR=$(scripts/rocksdb.sh)

@@ -46,13 +46,13 @@ try_out() {
       return !rocksdb_open(options, "store", &error);
     }' >probe.c &&
     "$cxx" -w -I"$crate/rocksdb/include" -x c probe.c "$lz4"/liblz4/lib/lz4{,hc}.c -Llib -lrocksdb -pthread -ldl -o probe &&
-    ./probe
+    { ./probe || ! echo "the test program could not open a store"; }
 }
 
 locked=$(sed -n '/^name = "librocksdb-sys"/ { n; s/.*+\(.*\)"/\1/p }' Cargo.lock)
 [ "$locked" = "$version" ] || fail "Cargo.lock needs version $locked, but the download is $version"
 
-mkdir -p "$cache"
+mkdir -p "$cache" || fail "$cache cannot be created"
 exec 9>"$cache/rocksdb-download.lock"
 flock 9
 
@@ -60,18 +60,22 @@ if [ ! -f "$out/librocksdb.a" ] || [ ! -f "$out/libstdc++.a" ]; then
   command -v micromamba >/dev/null || fail "micromamba is not installed"
   [ "$(uname -sm)" = "Linux x86_64" ] || fail "there is no download for $(uname -sm)"
   # Another attempt would delay every build, and its success would make Cargo compile the server again.
-  [ ! -e "$out.failed" ] || fail "the download failed earlier; to try again, delete $out.failed"
+  if [ -e "$out.failed" ] && [ "${CONCLAVE_ROCKSDB:-}" != download ]; then
+    fail "the download failed earlier; to try again, set CONCLAVE_ROCKSDB=download"
+  fi
   crates=$(scripts/crates.sh librocksdb-sys lz4-sys) || fail "Cargo could not fetch the crate"
   { read -r crate && read -r lz4; } <<<"$crates"
 
   echo "rocksdb: downloading from conda-forge (once; kept in $out)" >&2
   work=$(mktemp -d "$cache/rocksdb-download.XXXXXX")
   trap 'rm -rf "$work"' EXIT
+  # micromamba exits with 0 after Ctrl-C. Bash would then continue, and record a failed download.
+  trap 'trap - INT && kill -INT $$' INT
   if ! (cd "$work" && download && merge && try_out) >"$work/log" 2>&1; then
     mv "$work/log" "$out.failed"
     fail "the download failed or does not link; see $out.failed"
   fi
-  rm -rf "$out"
+  rm -rf "$out" "$out.failed"
   mv -T "$work/lib" "$out"
 fi
 echo "$out"

@@ -1,4 +1,4 @@
-//! The tests with real servers that `cargo test` runs: failover, locks, recipes, discovery and the README.
+//! The tests with real servers that `cargo test` runs: failover, locks, recipes, discovery, the README and its scripts.
 //!
 //! They need no root, and no program but ours, Bash, coreutils and util-linux. A test that needs more is marked as
 //! ignored, and `make verify` runs it.
@@ -12,4 +12,5 @@ mod read_replicas;
 mod recipes;
 mod registry;
 mod retries;
+mod rocksdb_download;
 mod sessions;
