@@ -148,6 +148,9 @@ func summary(o options, c *clock, recorders []recorder) (result, error) {
 			first = rec.first
 		}
 	}
+	if len(all) == 0 && first == nil {
+		return r, fmt.Errorf("no request ended within the measurement of %v", o.duration)
+	}
 	if len(all) == 0 {
 		return r, fmt.Errorf("not one request succeeded: %w", first)
 	}
