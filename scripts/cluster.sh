@@ -25,6 +25,8 @@ stop() {
   wait
 }
 trap stop EXIT
+# Without this, Bash drops a Ctrl-C that arrives just as a command ends.
+trap 'exit 130' INT
 
 mkdir -p "$(dirname "$data")"
 # A second start would overwrite the logs of the running members.
