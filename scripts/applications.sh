@@ -8,6 +8,8 @@
 # Consul, CoreDNS, Prometheus, Terraform, Traefik, Vault and PostgreSQL come from conda-forge and need micromamba.
 # Vault's licence (BUSL 1.1) permits testing. Nothing here is distributed with Conclave.
 set -euo pipefail
+# micromamba exits with 0 after Ctrl-C, and its unfinished installation must not count as complete.
+trap 'exit 130' INT
 cd "$(dirname "$0")/.."
 
 name=${1:?name a program}

@@ -5,6 +5,8 @@
 #   scripts/kubernetes.sh                 the 1.36 control plane, built from tests/lab with frequent cache consistency checks
 #   scripts/kubernetes.sh control-plane   the same for 1.37
 set -euo pipefail
+# micromamba exits with 0 after Ctrl-C, and its unfinished installation must not count as complete.
+trap 'exit 130' INT
 cd "$(dirname "$0")/.."
 
 cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}

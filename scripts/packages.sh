@@ -4,6 +4,8 @@
 #
 #   scripts/packages.sh FOLDER     of built programs, for example $CARGO_TARGET_DIR/debug
 set -euo pipefail
+# micromamba exits with 0 after Ctrl-C, and its unfinished installation must not count as complete.
+trap 'exit 130' INT
 cd "$(dirname "$0")/.."
 programs=$1
 

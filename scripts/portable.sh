@@ -5,6 +5,8 @@
 #   scripts/portable.sh check PROGRAM...    fails if a program needs a newer glibc, or any other library
 #   scripts/portable.sh try ARCHIVE         serves a put and a lock from an archive on glibc 2.28; needs root or sudo
 set -euo pipefail
+# micromamba exits with 0 after Ctrl-C, and its unfinished installation must not count as complete.
+trap 'exit 130' INT
 export LC_ALL=C
 glibc=2.28
 gcc=14

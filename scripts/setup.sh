@@ -32,6 +32,8 @@
 # apt is used only as root or with a sudo that asks nothing. What comes from conda-forge, PyPI, crates.io or a
 # tool's makers goes into the user's cache and touches nothing else. Prints nothing when nothing is missing.
 set -euo pipefail
+# micromamba exits with 0 after Ctrl-C, and its unfinished installation must not count as complete.
+trap 'exit 130' INT
 cd "$(dirname "$0")/.."
 . scripts/find-only.sh
 
