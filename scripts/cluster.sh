@@ -56,7 +56,8 @@ for _ in {1..100}; do
   for n in 1 2 3; do
     kill -0 "${pids[n]}" 2>/dev/null || { echo "m$n did not start:" && tail -n 5 "$data-$n.log" && exit 1; } >&2
   done
-  [ -n "$(grep -L 'ready to serve client requests' "$data"-[123].log)" ] || break
+  mapfile -t unready < <(grep -L 'ready to serve client requests' "$data"-[123].log)
+  ((${#unready[@]})) || break
 done
 
 cat >&2 <<TEXT
@@ -75,6 +76,8 @@ DNS: ${dns[*]:-none}
 Logs: tail -f $(printf %q "$data")-?.log
 
 TEXT
+for log in "${unready[@]}"; do echo "Warning: $log does not say yet that its member is ready." >&2; done
+
 # One that ends is no reason to stop the others: that is what a cluster is for.
 while ((${#pids[@]})); do
   # Bash would report a killed member with a line of this script.

@@ -44,11 +44,16 @@ struct Script {
 impl Script {
     /// Returns once the cluster has accepted a write.
     fn start() -> Result<Self> {
+        Self::start_with(&[])
+    }
+
+    /// Like [`Self::start`], with flags for every member.
+    fn start_with(flags: &[&str]) -> Result<Self> {
         let directory = tempfile::tempdir()?;
         let output = directory.path().join("output");
         let port = consecutive_ports(PORT_COUNT)?;
 
-        let process = command(directory.path(), port)?.stderr(File::create(&output)?).spawn()?;
+        let process = command(directory.path(), port)?.args(flags).stderr(File::create(&output)?).spawn()?;
         let script = Self { process, directory, port };
 
         file_with(&output, "Three members serve clients")?;
@@ -112,6 +117,13 @@ fn a_killed_member_is_named_and_the_others_go_on() -> Result<()> {
     file_with(&output, "m1 has ended")?;
     let put = format!("--endpoints=127.0.0.1:{} put greeting again", script.port + 10);
     retry_until_ok(|| ctl(script.directory.path(), &put))?;
+    Ok(())
+}
+
+#[test]
+fn a_member_that_does_not_report_readiness_is_named() -> Result<()> {
+    let script = Script::start_with(&["--log-level=error"])?;
+    file_with(&script.directory.path().join("output"), "data-3.log does not say yet that its member is ready")?;
     Ok(())
 }
 
