@@ -6,6 +6,7 @@ mod batching;
 mod data_dir;
 mod lanes;
 mod mailboxes;
+mod readiness;
 #[cfg(feature = "schedules")]
 mod schedules;
 mod snapshot_slots;

@@ -346,3 +346,9 @@ fn a_restored_member_uses_its_wal_dir_once_the_log_is_moved_there() {
     fs::rename(at("data/log"), at("wal")).unwrap();
     assert_eq!(log_in_use(&at("data"), &at("wal")).unwrap(), at("wal"));
 }
+
+#[test]
+fn a_missing_directory_holds_no_conversion() {
+    let temp = tempfile::tempdir().unwrap();
+    assert!(Conversion::read(&temp.path().join("missing")).unwrap().is_none());
+}

@@ -1,6 +1,6 @@
 use conclave_state::error::Code;
 
-use super::{Calls, Kind, Text, process::Stat};
+use super::{Calls, CheckCounters, Kind, Text, process::Stat};
 
 #[test]
 fn output_uses_the_prometheus_text_format() {
@@ -59,4 +59,17 @@ fn a_duration_counts_in_the_first_bucket_that_holds_it() {
     for line in ["0.0001\"} 2\n", "0.0002\"} 4\n", "0.0004\"} 6\n", "+Inf\"} 7\n", "d_sum 0.001403\n"] {
         assert!(page.contains(line), "{line} in {page}");
     }
+}
+
+#[test]
+fn a_check_counts_as_running_until_its_guard_is_dropped() {
+    let checks = CheckCounters::default();
+    let guard = checks.begin();
+    checks.ended(true);
+    checks.ended(false);
+    checks.ended(false);
+    assert_eq!(checks.read(), [1, 1, 2]);
+
+    drop(guard);
+    assert_eq!(checks.read(), [0, 1, 2]);
 }

@@ -24,10 +24,14 @@ fn message(kind: MessageKind, number: u64) -> Message {
     Message { entries: vec![entry], ..message }.with(Extension::Forward(Forward { boot: 1, number }))
 }
 
-/// Returns the numbers of the proposals reported as unsent.
-fn unsent(transport: &Transport) -> Vec<u64> {
+fn events(transport: &Transport) -> Vec<Event> {
     let mut events = Vec::new();
     transport.events().take(&mut events, Some(Duration::ZERO));
+    events
+}
+
+/// Returns the numbers of the proposals reported as unsent.
+fn unsent(transport: &Transport) -> Vec<u64> {
     let number = |event| match event {
         Event::Unsent(message) => {
             assert_eq!(message.kind, MessageKind::Propose);
@@ -37,7 +41,7 @@ fn unsent(transport: &Transport) -> Vec<u64> {
         }
         _ => None,
     };
-    events.into_iter().filter_map(number).collect()
+    events(transport).into_iter().filter_map(number).collect()
 }
 
 #[test]
@@ -58,4 +62,30 @@ fn unsent_proposals_are_returned() {
     transport.close(&outbox, Lane::Append);
     // The first may have reached the leader, so it must not be proposed again.
     assert_eq!(unsent(&transport), [3]);
+}
+
+#[test]
+fn raft_hears_once_that_a_lane_loses_messages() {
+    let transport = Transport::in_test(LogIndex(0));
+    let _outbox = transport.outbox(MemberId(2));
+
+    transport.send(vec![message(MessageKind::Append, 0)]);
+    assert!(matches!(events(&transport)[..], [Event::Unreachable(MemberId(2))]));
+
+    transport.send(vec![message(MessageKind::Append, 0)]);
+    assert!(events(&transport).is_empty());
+}
+
+#[test]
+fn connection_events_are_queued_only_while_raft_runs() {
+    let transport = Transport::new(LogIndex(0), MemberList::default());
+    let report = || {
+        transport.connection_refused(MemberId(2));
+        transport.connection_resumed();
+        events(&transport)
+    };
+    assert!(report().is_empty());
+
+    transport.set_running();
+    assert!(matches!(report()[..], [Event::ConnectionRefused(MemberId(2)), Event::ConnectionResumed]));
 }

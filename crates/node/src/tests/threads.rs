@@ -13,7 +13,7 @@ use conclave_state::{
 };
 use conclave_storage::{
     engine::EngineOptions,
-    types::{ClusterId, LeaseId, MemberId, Revision},
+    types::{ClusterId, LeaseId, LogIndex, MemberId, Revision},
 };
 use conclave_wire::{
     conclave::raft::v1::{Compact, LeaseGrant, LeaseRevoke, command},
@@ -164,6 +164,23 @@ fn acknowledged_writes_are_durable() {
         });
         node.stop();
     }
+}
+
+#[test]
+fn a_backup_gets_the_entries_after_the_one_that_it_has() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path());
+    on_runtime(&node, async |handle: Handle| {
+        for key in ["a", "b", "c"] {
+            handle.propose(put(key, "x"), Bytes::new()).await.unwrap();
+        }
+        let last = handle.linearizable().await.unwrap().applied;
+
+        let entries = handle.entries(LogIndex(last.0 - 2), last).unwrap();
+        let indexes: Vec<_> = entries.iter().map(|entry| entry.index.0).collect();
+        assert_eq!(indexes, [last.0 - 2, last.0 - 1, last.0]);
+    });
+    node.stop();
 }
 
 #[test]

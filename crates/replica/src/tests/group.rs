@@ -127,7 +127,7 @@ pub struct Running {
     /// Highest index that was handed out as committed.
     committed: LogIndex,
     pub(crate) lessor: Lessor,
-    pending_queries: PendingLeaseQueries,
+    pub(crate) pending_queries: PendingLeaseQueries,
     /// A pending promotion (with its term) or demotion, for the next apply.
     promotion: Option<Option<Term>>,
     /// Rounds of lease queries whose index is not yet applied.
@@ -316,12 +316,12 @@ impl Group {
         }
     }
 
-    fn execute(&mut self, id: u64, effects: Effects, out: &mut String) {
+    fn execute(&mut self, id: u64, mut effects: Effects, out: &mut String) {
         let now_ms = self.now_ms;
-        if !effects.lease_queries.is_empty() {
-            let Running { pending_queries, lessor, .. } = self.running(id);
-            pending_queries.start(lessor, effects.raft_status.term, now_ms, effects.lease_queries);
-        }
+        let applied = self.member(id).applied.last().map_or(LogIndex(0), |last| last.index);
+        let Running { pending_queries, lessor, .. } = self.running(id);
+        let early_responses = pending_queries.step(lessor, now_ms, applied, &mut effects);
+
         self.lease_responses
             .extend(effects.lease_responses.into_iter().map(|(token, lease)| (MemberId(id), token, lease)));
         self.recoveries.extend(effects.recoveries);
@@ -380,6 +380,9 @@ impl Group {
         }
         for (from, reason) in effects.invalid_messages {
             writeln!(out, "n{id} does not listen to n{from}: {reason}").unwrap();
+        }
+        if !early_responses.is_empty() {
+            *out += &self.drive(id, vec![Input::LeaseResponses(early_responses)]);
         }
     }
 

@@ -3,7 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use conclave_state::{lease, state::LeaseEffect};
+use conclave_state::{
+    lease,
+    state::LeaseEffect,
+    znode::{Attached, SessionChange},
+};
 use conclave_storage::{
     engine::Batch,
     types::{LeaseId, LogIndex, MemberId, Term},
@@ -20,6 +24,7 @@ use crate::{
         message::{LeaseOp, LeaseQuery, Message, MessageKind},
         request::RequestToken,
     },
+    throttle::Throttle,
 };
 
 /// Twice the minimum checkpoint interval.
@@ -140,7 +145,7 @@ impl World {
         }
         let commands: Vec<_> = running
             .lessor
-            .due(status.term, &crate::throttle::Throttle::default(), now_ms)
+            .due(status.term, &Throttle::default(), now_ms)
             .into_iter()
             .flat_map(|command| match command {
                 Kind::LeaseExpire(ends) => {
@@ -386,4 +391,57 @@ fn a_follower_ignores_the_response_of_a_leader_that_it_has_left() {
 
     group.deliver(0);
     assert_eq!(group.lease_responses, []);
+}
+
+#[test]
+fn a_renewal_does_not_wait_until_unrelated_writes_are_applied() {
+    let group = &mut World::new(1).group;
+    group.tick(1, 199);
+    group.settle();
+    let deliver_without_applying = |group: &mut Group| {
+        for _ in 0..100 {
+            (1..=3).for_each(|id| drop(group.persist(id, usize::MAX)));
+            while !group.network.is_empty() {
+                group.deliver(0);
+            }
+        }
+    };
+
+    group.propose(1, &["unrelated"]);
+    deliver_without_applying(group);
+    assert!(!group.running(1).to_apply.is_empty());
+
+    group.drive(2, renewal());
+    deliver_without_applying(group);
+    assert!(matches!(group.lease_responses[..], [(MemberId(2), _, Some(_))]), "{:?}", group.lease_responses);
+}
+
+/// An unapplied entry may be about to open a session that the leader does not know.
+#[test]
+fn only_the_renewal_of_a_known_zookeeper_session_skips_apply() {
+    let mut group = Group::with_leader();
+    let leader = group.running(1);
+    let applied = leader.driver.raft_status().commit;
+    let session = Attached { session: 7, generation: 1, timeout_ms: 10_000, zxid: Default::default() };
+    leader.lessor.follow_sessions(&[SessionChange::Attached(session)], 0);
+
+    let skips_apply =
+        |id| leader.pending_queries.is_independent(&leader.lessor, LeaseOp::RenewZooKeeper, LeaseId(id), applied);
+    assert!(skips_apply(7));
+    assert!(!skips_apply(8));
+}
+
+#[test]
+fn leases_beyond_one_batch_of_expiries_are_a_backlog() {
+    let mut group = Group::with_leader();
+    let lessor = &group.running(1).lessor;
+    let term = Term(1);
+    let grant = lease::Grant { ttl_ms: TTL_MS, index: LogIndex(1) };
+    let ids = (1..).map(LeaseId).take(lease::EXPIRY_BATCH + 1);
+    lessor.follow(ids.map(|id| LeaseEffect::Granted { id, grant, term }), 0);
+
+    for has_backlog in [true, false] {
+        assert!(lessor.due_expiry(term, &Throttle::default(), 60_000).is_some());
+        assert_eq!(lessor.has_backlog(), has_backlog);
+    }
 }

@@ -49,6 +49,26 @@ fn no_campaign_starts_before_a_configuration_change_is_applied() {
     }
 }
 
+/// A campaign would read the unapplied entries from disk, on the Raft thread.
+#[test]
+fn no_campaign_starts_while_the_log_is_replayed() {
+    let mut group = Group::with_leader();
+    group.member(2).flushed = group.member(2).applied.len();
+    for key in ["d", "e", "f"] {
+        group.propose(1, &[key]);
+        group.settle();
+    }
+    group.stop(2);
+    group.start(2);
+
+    let sent = group.tick(2, 500);
+    assert!(!sent.contains("Vote"), "{sent}");
+
+    group.cut.extend([(1, 2), (3, 2)]);
+    group.settle();
+    assert!(group.tick(2, 200).contains("RequestPreVote"));
+}
+
 #[test]
 fn a_restarted_member_never_serves_an_older_state() {
     let mut group = Group::with_leader();

@@ -192,6 +192,22 @@ fn a_transfer_on_slow_disks_takes_one_election() {
     }
 }
 
+/// `move-leader` and a graceful stop wait longer while this holds.
+#[test]
+fn a_slow_transfer_counts_as_a_change_of_leader_until_it_ends() {
+    let mut slow = SlowGroup::new(&[1_000; 3], 1, true);
+    let is_changing_leader = |slow: &mut SlowGroup| slow.group.running(1).driver.health().is_changing_leader;
+    assert!(!is_changing_leader(&mut slow));
+
+    slow.group.drive(1, vec![Input::TransferLeader(MemberId(2))]);
+    slow.tick();
+    assert!(is_changing_leader(&mut slow));
+
+    assert!(slow.next_leader(7_500).is_some());
+    slow.group.wait(100);
+    assert!(!is_changing_leader(&mut slow));
+}
+
 #[test]
 fn a_successor_with_a_hung_disk_is_skipped() {
     let mut slow = SlowGroup::new(&[0, HANGS, 0], 1, true);

@@ -14,8 +14,12 @@ use conclave_storage::types::{Revision, Sub};
 
 use super::world::{World, options};
 use crate::{
+    memory::{Backlog, Budget},
     mvcc::{Change, KeyRange, Kind},
-    watch::{Create, DrainState, Frame, Inbox, Input, Outbox, Published, StreamId, inbox::Arrival, response::Response},
+    watch::{
+        Create, DrainState, Frame, Inbox, Input, Outbox, Published, StreamId, WatcherCount, inbox::Arrival,
+        response::Response,
+    },
 };
 
 const STREAM: StreamId = StreamId(1);
@@ -85,6 +89,22 @@ fn outbox_is_bounded_but_accepts_one_oversized_frame() {
     assert!(outbox.push(frame(2, 1)));
     assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Ready(DrainState::All));
     assert_eq!(frames, [frame(1, 5000), frame(2, 1)], "taken frames are appended");
+}
+
+#[test]
+fn outbox_charges_its_frames_until_the_take_after_theirs() {
+    let memory = Budget::unlimited();
+    let outbox = Outbox::for_connection(1 << 20, WatcherCount::default(), &memory, &Backlog::default());
+    let take = || outbox.poll_take(&mut Context::from_waker(Waker::noop()), &mut Vec::new());
+
+    (0..100).for_each(|_| assert!(outbox.push(frame(1, 1000))));
+    let charged = memory.used();
+    assert!(charged > 0);
+
+    assert!(take().is_ready());
+    assert_eq!(memory.used(), charged, "the stream is still sending them");
+    assert!(take().is_pending());
+    assert_eq!(memory.used(), 0);
 }
 
 #[test]
