@@ -61,17 +61,14 @@ fn main() -> Result<()> {
     let target = root().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()));
     let copy = target.join("mutated");
     let all = write_copy(&copy)?;
-    let explained = fs::read_to_string(root().join("tests/mutants/survivors"))?;
-    let entries = explained.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let stale: Vec<_> = entries.filter(|entry| all.iter().all(|mutation| mutation.name != *entry)).collect();
-    ensure!(stale.is_empty(), "tests/mutants/survivors lists mutations that no longer exist: {stale:#?}");
+    let explained = explained_survivors(&all)?;
     let cases = test_cases(&copy, &target)?;
     let (mut counts, mut unexplained) = (MODULES.map(|module| (module, 0, 0)), 0);
     for (number, Mutation { name, line }) in all.iter().enumerate() {
         if !name.contains(&args.only) || !crc32c::crc32c(name.as_bytes()).is_multiple_of(args.one_in) {
             continue;
         }
-        let is_explained = explained.lines().any(|known| known == name);
+        let is_explained = explained.contains(name);
         let is_killed = !is_explained && is_killed(number, &cases, Duration::from_secs(args.patience))?;
         let (_, tried, killed) =
             counts.iter_mut().find(|(module, ..)| name.starts_with(module)).context("unknown module")?;
@@ -86,6 +83,17 @@ fn main() -> Result<()> {
     println!("one in {} of {} mutations; {unexplained} survivors are not explained", args.one_in, all.len());
     ensure!(unexplained == 0, "write a test for each, or say in tests/mutants/survivors why there is none");
     Ok(())
+}
+
+/// Returns the names in `tests/mutants/survivors`. Fails if one of them matches no mutation.
+fn explained_survivors(all: &[Mutation]) -> Result<Vec<String>> {
+    let text = fs::read_to_string(root().join("tests/mutants/survivors"))?;
+    let entries = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let names: Vec<_> = entries.map(str::to_owned).collect();
+
+    let stale: Vec<_> = names.iter().filter(|name| all.iter().all(|mutation| mutation.name != **name)).collect();
+    ensure!(stale.is_empty(), "tests/mutants/survivors lists mutations that no longer exist: {stale:#?}");
+    Ok(names)
 }
 
 /// Copies the workspace, skipping unchanged files so that cargo does not rebuild them.
@@ -177,4 +185,18 @@ fn is_killed(number: usize, cases: &[TestCase], mut timeout: Duration) -> Result
         timeout = remaining;
     }
     Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Campaigns are rare, so the change that outdates an entry must be the one that fails.
+    #[test]
+    fn every_explained_survivor_still_exists() -> Result<()> {
+        let copy = tempfile::tempdir()?;
+        let all = write_copy(copy.path())?;
+        assert!(!explained_survivors(&all)?.is_empty());
+        Ok(())
+    }
 }
