@@ -99,6 +99,7 @@ fn explained_survivors(all: &[Mutation]) -> Result<Vec<String>> {
 /// Copies the workspace, skipping unchanged files so that cargo does not rebuild them.
 fn write_copy(copy: &Path) -> Result<Vec<Mutation>> {
     let listed = Command::new("git").args(["ls-files", "-co", "--exclude-standard"]).current_dir(root()).output()?;
+    ensure!(listed.status.success(), "git cannot list the files: {}", String::from_utf8_lossy(&listed.stderr));
     let (listed, mut all) = (String::from_utf8(listed.stdout)?, Vec::new());
     let write = |file: &str, bytes: &[u8]| {
         let to = copy.join(file);
