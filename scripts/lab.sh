@@ -52,7 +52,7 @@ tests/lab/pause.sh "$LAB_STATE/images/pause.tar"
 tests/lab/example.sh "$LAB_STATE/images/example.tar" "$programs/conclavectl" "$peers/etcd"
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 scripts/image.sh "$LAB_STATE/images/conclave.tar" "ghcr.io/conclave-dev/conclave:$version" "$programs"
-for start in upgrade=d9c8979 finalize=191e86dd previous=5a85f827 no-zones=5a85f827; do
+for start in upgrade=d9c8979 finalize=191e86dd previous=efcaf7d0 no-zones=efcaf7d0; do
   scenario=${start%=*} commit=${start#*=}
   if [[ "$*" == *"$scenario"* || ("$*" == *production* && "$*" != *--scenarios*) || ($1 = lab && "$*" != *--only*) ]]; then
     released=${LAB_RELEASED:-}

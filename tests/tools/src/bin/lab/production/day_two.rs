@@ -20,7 +20,7 @@ use crate::{backups, test_cluster::BOUND};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// An upgrade from this version has nothing to finalize.
-const SAME_FORMAT_VERSION: &str = "0.3.0";
+const SAME_FORMAT_VERSION: &str = "0.4.0";
 const ROLL_BACK: &str = "rollback --wait --timeout=10m";
 
 pub(super) async fn finalize(release: &Release, state: &Path, commit: &str, old_version: &str) -> Result<()> {
