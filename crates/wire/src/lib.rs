@@ -9,6 +9,9 @@
 
 #![allow(clippy::doc_markdown, clippy::large_enum_variant, unreachable_pub)]
 
+mod binding;
+
+pub use binding::Binding;
 pub use conclave_proto::{authpb, etcdserverpb, grpc, lock_stream, mvccpb, otlp, v3electionpb, v3lockpb};
 
 pub mod conclave {
