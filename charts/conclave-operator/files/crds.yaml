@@ -2129,8 +2129,8 @@ spec:
             - fieldPath: .version
               message: upgrade or downgrade by one minor version at a time
               rule: >-
-                self.version.matches('^0[.][1-4][.]') &&
-                oldSelf.version.matches('^0[.][1-4][.]') || self.version.split('.')[0] == oldSelf.version.split('.')[0] &&
+                self.version.matches('^0[.][1-5][.]') &&
+                oldSelf.version.matches('^0[.][1-5][.]') || self.version.split('.')[0] == oldSelf.version.split('.')[0] &&
                 int(self.version.split('.')[1]) - int(oldSelf.version.split('.')[1]) in [-1, 0, 1]
             - fieldPath: .bootstrap
               message: bootstrap is immutable; to restore a backup, create a new cluster

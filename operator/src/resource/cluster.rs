@@ -66,9 +66,9 @@ fn flag_variable_rule() -> String {
     validation = Rule::new("self.replicas % 2 == 1")
         .message("replicas must be odd: an even number tolerates no more failures")
         .field_path(".replicas"),
-    // 0.3 and 0.4 have the formats of 0.2, so they can run beside 0.1 too.
+    // 0.3 to 0.5 have the formats of 0.2, so they can run beside 0.1 too.
     validation = Rule::new(
-        "self.version.matches('^0[.][1-4][.]') && oldSelf.version.matches('^0[.][1-4][.]') || \
+        "self.version.matches('^0[.][1-5][.]') && oldSelf.version.matches('^0[.][1-5][.]') || \
          self.version.split('.')[0] == oldSelf.version.split('.')[0] && \
          int(self.version.split('.')[1]) - int(oldSelf.version.split('.')[1]) in [-1, 0, 1]"
     )
