@@ -35,7 +35,6 @@ pub use claim::Claim;
 use conclave_proto::etcdserverpb::RequestOp;
 use record::JobRecord;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 pub use worker::Worker;
 
 use crate::{
@@ -130,15 +129,32 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// Creates the queue or updates its options. It owns all keys under `name/`.
+    /// Creates the queue or replaces all its options. It owns all keys under `name/`.
     ///
     /// # Errors
     /// [`Error::BadArgument`], or [`Error::Foreign`] if the name is used for other data.
     pub async fn declare(store: &(impl Store + Clone), name: &str, options: QueueOptions) -> Result<Self, Error> {
-        let min = options.max_jobs.min(options.max_attempts).min(options.visibility_ms);
-        require(min > 0, "jobs, attempts and the visibility time-out must be above 0")?;
+        Self::configure(store, name, |stored| *stored = options).await
+    }
+
+    /// Creates the queue or changes some of its options. `change` edits the stored options, or the defaults for a new
+    /// queue. It runs again if another client changes them meanwhile.
+    ///
+    /// # Errors
+    /// As for [`Queue::declare`].
+    pub async fn configure(
+        store: &(impl Store + Clone),
+        name: &str,
+        change: impl Fn(&mut QueueOptions),
+    ) -> Result<Self, Error> {
+        let change_and_check = move |options: &mut QueueOptions| {
+            change(options);
+            let min = options.max_jobs.min(options.max_attempts).min(options.visibility_ms);
+            require(min > 0, "jobs, attempts and the visibility time-out must be above 0")
+        };
+
         let prefix = KeyPrefix::new(store, name);
-        prefix.declare(RECIPE, json!(options), None).await?;
+        let options = prefix.configure(RECIPE, None, change_and_check).await?;
         Ok(Self { prefix, options })
     }
 

@@ -24,7 +24,7 @@ use std::{
 use conclave_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse};
 pub(crate) use idempotency::IdempotencyKeys;
 pub(crate) use nesting::Layout;
-pub(crate) use prefix::{Attempts, KeyPrefix, check_name, decode, encode, millis, require};
+pub(crate) use prefix::{Attempts, KeyPrefix, check_name, decode, decode_settings, encode, millis, require};
 
 use crate::{Backoff, Bytes, Client, Error, KeyValue, Keys, Session, State, txn};
 

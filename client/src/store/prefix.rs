@@ -161,15 +161,43 @@ impl KeyPrefix {
         settings: serde_json::Value,
         fixed: Option<&str>,
     ) -> Result<(), Error> {
+        self.replace_settings(recipe, fixed, |_| Ok(&settings)).await.map(drop)
+    }
+
+    /// Like [`KeyPrefix::declare`], but `change` edits the stored settings, or the defaults for a new recipe.
+    pub(crate) async fn configure<T: Default + Serialize + DeserializeOwned>(
+        &self,
+        recipe: &str,
+        fixed: Option<&str>,
+        change: impl Fn(&mut T) -> Result<(), Error>,
+    ) -> Result<T, Error> {
+        self.replace_settings(recipe, fixed, |former| {
+            let stored = former.map(T::deserialize).transpose().map_err(|error| self.foreign(error))?;
+            let mut settings = stored.unwrap_or_default();
+            change(&mut settings)?;
+            Ok(settings)
+        })
+        .await
+    }
+
+    /// Stores and returns what `replace` makes of the stored settings. It is called again if they change meanwhile.
+    async fn replace_settings<T: Serialize>(
+        &self,
+        recipe: &str,
+        fixed: Option<&str>,
+        replace: impl Fn(Option<&serde_json::Value>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         let mut attempts = Attempts::default();
         loop {
             let (former, mod_revision) = self.recipe_info(recipe).await?;
+            let replacement = replace(former.as_ref())?;
+            let settings = serde_json::json!(replacement);
             if let (Some(former), Some(field)) = (&former, fixed) {
                 let reason = format!("{:?} has {} {field}, which cannot be changed", self.name, former[field]);
                 require(former[field] == settings[field], &reason)?;
             }
             if former.as_ref() == Some(&settings) {
-                return Ok(());
+                return Ok(replacement);
             }
 
             let about = RecipeInfo { recipe: recipe.to_owned(), version: VERSION, settings: &settings };
@@ -179,7 +207,7 @@ impl KeyPrefix {
             conditions.push(txn::written_at(self.key("about"), mod_revision));
             let put = vec![txn::put(self.key("about"), encode(&about))];
             if self.write(conditions, put).await?.is_some() {
-                return Ok(());
+                return Ok(replacement);
             }
             attempts.back_off(&*self.store).await?;
         }
@@ -214,6 +242,11 @@ pub(crate) fn encode(value: &impl Serialize) -> Bytes {
 
 pub(crate) fn decode<T: DeserializeOwned>(kv: &KeyValue) -> Result<T, Error> {
     serde_json::from_slice(&kv.value).map_err(|error| Error::foreign(kv, error))
+}
+
+/// Returns the settings in a recipe's `about` key.
+pub(crate) fn decode_settings<T: DeserializeOwned>(about: &KeyValue) -> Result<T, Error> {
+    decode::<RecipeInfo<T>>(about).map(|info| info.settings)
 }
 
 pub(crate) fn millis(time: Duration) -> u64 {

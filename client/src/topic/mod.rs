@@ -33,18 +33,17 @@ pub use consumer::{Batch, Consumer, Progress};
 use extent::Extent;
 use prost::Message;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use crate::{
     Error, Keys,
     placement::{check_slots, slot_of},
-    store::{Attempts, KeyPrefix, MAX_BATCH_BYTES, Store, decode, encode, require},
+    store::{Attempts, KeyPrefix, MAX_BATCH_BYTES, Store, decode, decode_settings, encode, require},
     txn,
 };
 
 const RECIPE: &str = "topic";
 
-/// Settings stored with a topic and read on open. Limits are per partition; the oldest records are dropped in steps of
+/// Settings stored with a topic. Limits are per partition; the oldest records are dropped in steps of
 /// about 1/16 of a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicOptions {
@@ -87,19 +86,34 @@ pub struct Topic {
 }
 
 impl Topic {
-    /// Creates the topic or updates its limits. It owns all keys under `name/`.
+    /// Creates the topic or replaces all its limits. It owns all keys under `name/`.
     ///
     /// # Errors
     /// [`Error::BadArgument`], also if it exists with a different partition count, or [`Error::Foreign`].
     pub async fn declare(store: &(impl Store + Clone), name: &str, options: TopicOptions) -> Result<Self, Error> {
-        check_slots("partitions", options.partitions)?;
-        require(
-            options.keep_records.min(options.keep_bytes).min(options.keep_ms) > 0,
-            "retention limits must be above 0",
-        )?;
+        Self::configure(store, name, |stored| *stored = options).await
+    }
+
+    /// Creates the topic or changes some of its limits. `change` edits the stored options, or the defaults for a new
+    /// topic. It runs again if another client changes them meanwhile.
+    ///
+    /// # Errors
+    /// As for [`Topic::declare`].
+    pub async fn configure(
+        store: &(impl Store + Clone),
+        name: &str,
+        change: impl Fn(&mut TopicOptions),
+    ) -> Result<Self, Error> {
+        let change_and_check = move |options: &mut TopicOptions| {
+            change(options);
+            check_slots("partitions", options.partitions)?;
+            let lowest_limit = options.keep_records.min(options.keep_bytes).min(options.keep_ms);
+            require(lowest_limit > 0, "retention limits must be above 0")
+        };
+
         let prefix = KeyPrefix::new(store, name);
         let immutable_field = Some("partitions");
-        prefix.declare(RECIPE, json!(options), immutable_field).await?;
+        let options = prefix.configure(RECIPE, immutable_field, change_and_check).await?;
         Ok(Self { prefix, options })
     }
 
@@ -111,6 +125,12 @@ impl Topic {
         let prefix = KeyPrefix::new(store, name);
         let options: TopicOptions = prefix.settings(RECIPE).await?;
         check_slots("partitions", options.partitions).map(|()| Self { prefix, options })
+    }
+
+    /// Returns the options as they were when the topic was opened. Appends always apply the current limits.
+    #[must_use]
+    pub fn options(&self) -> TopicOptions {
+        self.options
     }
 
     /// Returns the partition for `key`. Use it to keep a key's records in order.
@@ -151,15 +171,15 @@ impl Topic {
         let extent_suffix = self.extent_key(partition)?;
         let mut attempts = Attempts::default();
         loop {
-            let (extent, mod_revision) = prefix.get::<Extent>(&extent_suffix).await?;
-            let mut extent = extent.unwrap_or_default();
+            // With the limits that it read on open, a running producer would delete what a raised limit should keep.
+            let ([extent, about], _) =
+                prefix.read([prefix.one(&extent_suffix), prefix.one("about")].map(txn::read)).await?;
+            let limits = about.kvs.first().map(decode_settings).transpose()?.unwrap_or(self.options);
+            let mod_revision = extent.kvs.first().map_or(0, |kv| kv.mod_revision);
+            let mut extent = extent.kvs.first().map(decode::<Extent>).transpose()?.unwrap_or_default();
+
             let before = extent.offsets();
-            extent.append_and_apply_retention(
-                records.len() as u64,
-                bytes as u64,
-                prefix.store.wall_ms(),
-                &self.options,
-            );
+            extent.append_and_apply_retention(records.len() as u64, bytes as u64, prefix.store.wall_ms(), &limits);
             if extent.offsets() == before {
                 // Nothing to append or to drop.
                 return Ok(before.end);

@@ -3,7 +3,7 @@
 use std::{ffi::OsString, time::Duration};
 
 use clap::{Args, Subcommand};
-use conclave_client::{Schedule, queue::QueueOptions, topic::TopicOptions};
+use conclave_client::Schedule;
 
 use super::{Supervision, value};
 
@@ -107,21 +107,21 @@ pub(crate) struct Program {
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Queue {
-    /// Create a queue or change its limits
+    /// Create a queue, or change only the given limits
     Create {
         name: String,
-        /// Maximum number of jobs, including claimed and dead ones
-        #[arg(long, default_value_t = QueueOptions::default().max_jobs)]
-        max_jobs: u32,
-        /// Attempts before a job becomes a dead letter
-        #[arg(long, default_value_t = QueueOptions::default().max_attempts)]
-        max_attempts: u32,
-        /// How long a claim lasts unless it is extended
-        #[arg(long, default_value = "30s", value_parser = millis)]
-        visibility: u32,
-        /// How long the key of `put --once` is remembered
-        #[arg(long, default_value = "1h", value_parser = millis)]
-        remember: u32,
+        /// Maximum number of jobs, including claimed and dead ones [new queue: 100000]
+        #[arg(long)]
+        max_jobs: Option<u32>,
+        /// Attempts before a job becomes a dead letter [new queue: 5]
+        #[arg(long)]
+        max_attempts: Option<u32>,
+        /// How long a claim lasts unless it is extended [new queue: 30s]
+        #[arg(long, value_parser = millis)]
+        visibility: Option<u32>,
+        /// How long the key of `put --once` is remembered [new queue: 1h]
+        #[arg(long, value_parser = millis)]
+        remember: Option<u32>,
     },
     /// Add a job, or one per non-blank line of the standard input, and print the IDs
     Put {
@@ -163,21 +163,21 @@ The program gets CONCLAVE_JOB_ID, CONCLAVE_JOB_ATTEMPT and CONCLAVE_JOB_TOKEN. I
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Topic {
-    /// Create a topic or change its limits
+    /// Create a topic, or change only the given limits
     Create {
         name: String,
-        /// Number of partitions, which limits the consumers of a group; cannot be changed
-        #[arg(long, default_value_t = TopicOptions::default().partitions)]
-        partitions: u32,
-        /// Retention limit per partition
-        #[arg(long, default_value_t = TopicOptions::default().keep_records)]
-        keep_records: u64,
-        /// Retention limit per partition
-        #[arg(long, default_value_t = TopicOptions::default().keep_bytes)]
-        keep_bytes: u64,
-        /// Maximum age of a record
-        #[arg(long, default_value = "168h", value_parser = value::duration)]
-        keep_for: Duration,
+        /// Number of partitions, which limits the consumers of a group; cannot be changed [new topic: 16]
+        #[arg(long)]
+        partitions: Option<u32>,
+        /// Retention limit per partition [new topic: 100000]
+        #[arg(long)]
+        keep_records: Option<u64>,
+        /// Retention limit per partition [new topic: 67108864]
+        #[arg(long)]
+        keep_bytes: Option<u64>,
+        /// Maximum age of a record [new topic: 168h]
+        #[arg(long, value_parser = value::duration)]
+        keep_for: Option<Duration>,
     },
     /// Append a value, or each non-blank line of the standard input, to the partition of a key
     Append {

@@ -72,6 +72,13 @@ pub(super) async fn run(globals: &Globals, command: Recipe) -> Result<(), Failur
     }
 }
 
+/// Formats a duration as a flag accepts it, in the largest unit that loses nothing.
+fn duration_argument(ms: u64) -> String {
+    let units = [("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
+    let (unit, unit_ms) = units.into_iter().find(|&(_, unit_ms)| ms.is_multiple_of(unit_ms)).unwrap_or(("ms", 1));
+    format!("{}{unit}", ms / unit_ms)
+}
+
 /// Prints when a schedule's last run was due, and what became of it.
 async fn show_last_run(context: &RecipeContext, name: &str) -> Result<(), Failure> {
     let Some(run) = Scheduler::last_run(&context.client, name).await? else { return show!(context, state = "new") };

@@ -4,15 +4,27 @@
 
 use conclave_client::queue::{Job, Queue, QueueOptions};
 
-use super::{RecipeContext, each_batch, running, show, text};
+use super::{RecipeContext, duration_argument, each_batch, running, show, text};
 use crate::{cli::recipes::Queue as Command, failure::Failure};
 
 pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(), Failure> {
     let open = async |name: String| Queue::open(&context.client, &name).await;
     match command {
         Command::Create { name, max_jobs, max_attempts, visibility: visibility_ms, remember: remember_ms } => {
-            Queue::declare(&context.client, &name, QueueOptions { max_jobs, max_attempts, visibility_ms, remember_ms })
-                .await?;
+            let apply_flags = |options: &mut QueueOptions| {
+                options.max_jobs = max_jobs.unwrap_or(options.max_jobs);
+                options.max_attempts = max_attempts.unwrap_or(options.max_attempts);
+                options.visibility_ms = visibility_ms.unwrap_or(options.visibility_ms);
+                options.remember_ms = remember_ms.unwrap_or(options.remember_ms);
+            };
+            let options = Queue::configure(&context.client, &name, apply_flags).await?.options();
+            eprintln!(
+                "The queue now has --max-jobs={} --max-attempts={} --visibility={} --remember={}",
+                options.max_jobs,
+                options.max_attempts,
+                duration_argument(options.visibility_ms.into()),
+                duration_argument(options.remember_ms.into())
+            );
         }
         Command::Put { name, body, priority, delay, once } => {
             let queue = open(name).await?;

@@ -6,7 +6,7 @@ use conclave_client::{
 };
 
 use super::{
-    RecipeContext, bytes, each_batch,
+    RecipeContext, bytes, duration_argument, each_batch,
     running::{retry_until_stopped, run_in_session},
     show, text,
 };
@@ -18,9 +18,21 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
     let open = async |name: String| Topic::open(&context.client, &name).await;
     match command {
         Command::Create { name, partitions, keep_records, keep_bytes, keep_for } => {
-            let keep_ms = keep_for.as_millis().try_into().unwrap_or(u64::MAX);
-            Topic::declare(&context.client, &name, TopicOptions { partitions, keep_records, keep_bytes, keep_ms })
-                .await?;
+            let keep_ms = keep_for.map(|time| time.as_millis().try_into().unwrap_or(u64::MAX));
+            let apply_flags = |options: &mut TopicOptions| {
+                options.partitions = partitions.unwrap_or(options.partitions);
+                options.keep_records = keep_records.unwrap_or(options.keep_records);
+                options.keep_bytes = keep_bytes.unwrap_or(options.keep_bytes);
+                options.keep_ms = keep_ms.unwrap_or(options.keep_ms);
+            };
+            let options = Topic::configure(&context.client, &name, apply_flags).await?.options();
+            eprintln!(
+                "The topic now has --partitions={} --keep-records={} --keep-bytes={} --keep-for={}",
+                options.partitions,
+                options.keep_records,
+                options.keep_bytes,
+                duration_argument(options.keep_ms)
+            );
         }
         Command::Append { name, record_key, value } => {
             let topic = open(name).await?;

@@ -175,5 +175,6 @@ recipes! {
     sharing::stm_retries_according_to_its_isolation_level,
     sharing::clients_share_one_rate_limit,
     sharing::all_recipes_work_from_the_command_line,
+    sharing::changing_a_limit_of_a_topic_deletes_no_other_records,
     sharing::key_layouts_match_the_documentation,
 }

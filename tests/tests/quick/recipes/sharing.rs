@@ -113,6 +113,7 @@ pub(crate) async fn all_recipes_work_from_the_command_line(store: Store) {
     for (line, expected) in [
         ("queue put q a", Err("there is no queue")),
         ("queue create q --max-attempts=1 --max-jobs=101", Ok("")),
+        ("queue create q --remember=90s 2>&1", Ok("--max-jobs=101 --max-attempts=1 --visibility=30s --remember=90s\n")),
         (r"queue put q < <(echo; seq 99; printf ' \r\n100\n\n\n') | wc -l", Ok("100\n")),
         ("queue put q urgent --priority=1", Ok("id=")),
         ("queue put q more", Err("items is reached")),
@@ -146,6 +147,24 @@ pub(crate) async fn all_recipes_work_from_the_command_line(store: Store) {
             (output, _) => panic!("{line}: {output:?}"),
         }
     }
+}
+
+pub(crate) async fn changing_a_limit_of_a_topic_deletes_no_other_records(store: Store) {
+    store.ctl("topic create t --partitions=1 --keep-records=4 --keep-bytes=200000000").await.unwrap();
+    let earlier_producer = Topic::open(&store.client, "t").await.unwrap();
+
+    let (records, time) = tokio::join!(
+        Topic::configure(&store.client, "t", |options| options.keep_records = 1_000),
+        Topic::configure(&store.client, "t", |options| options.keep_ms = 7_200_000),
+    );
+    records.and(time).unwrap();
+    let printed = store.ctl("topic create t 2>&1").await.unwrap();
+    assert!(printed.contains("--partitions=1 --keep-records=1000 --keep-bytes=200000000 --keep-for=2h"), "{printed}");
+
+    for _ in 0..10 {
+        earlier_producer.append(0, &[Record::new("k", "v")]).await.unwrap();
+    }
+    assert_eq!(earlier_producer.read(0, 0, 20).await.unwrap().len(), 10);
 }
 
 /// The documentation page is the golden file.
