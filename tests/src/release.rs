@@ -9,17 +9,19 @@ use anyhow::{Result, ensure};
 
 use crate::process::root;
 
-/// A released commit. The first two report version 0.1.0, the third 0.2.0, and the fourth 0.3.0.
+/// A released commit. The first two report version 0.1.0, and the others 0.2.0, 0.3.0 and 0.4.0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Release {
     First,
     Second,
     Third,
     Fourth,
+    Fifth,
 }
 
 impl Release {
-    pub const ALL: [Self; 4] = [Self::First, Self::Second, Self::Third, Self::Fourth];
+    pub const ALL: [Self; 5] = [Self::First, Self::Second, Self::Third, Self::Fourth, Self::Fifth];
+    pub const LATEST: Self = Self::Fifth;
 
     #[must_use]
     pub fn commit(self) -> &'static str {
@@ -28,6 +30,7 @@ impl Release {
             Self::Second => "191e86dd",
             Self::Third => "a9a5c95f",
             Self::Fourth => "5a85f827",
+            Self::Fifth => "efcaf7d0",
         }
     }
 
@@ -37,7 +40,7 @@ impl Release {
         match self {
             Self::First => 1,
             Self::Second => 3,
-            Self::Third | Self::Fourth => 4,
+            Self::Third | Self::Fourth | Self::Fifth => 4,
         }
     }
 

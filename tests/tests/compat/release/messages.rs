@@ -59,6 +59,7 @@ fn published_rust_types_are_unchanged() -> Result<()> {
         Release::Second.fixture("descriptors.bin"),
         Release::Third.fixture("published.bin"),
         Release::Fourth.fixture("published.bin"),
+        Release::Fifth.fixture("published.bin"),
     ] {
         compare(&fixture, conclave_proto::DESCRIPTORS, BTreeSet::eq)?;
         let of_server = compare(&fixture, conclave_wire::DESCRIPTORS, BTreeSet::eq);
@@ -69,7 +70,7 @@ fn published_rust_types_are_unchanged() -> Result<()> {
 
 #[test]
 fn the_server_keeps_every_released_field() -> Result<()> {
-    for release in [Release::Second, Release::Third, Release::Fourth] {
+    for release in [Release::Second, Release::Third, Release::Fourth, Release::Fifth] {
         compare(&release.fixture("descriptors.bin"), conclave_wire::DESCRIPTORS, BTreeSet::is_subset)?;
     }
     Ok(())

@@ -19,7 +19,7 @@ from kazoo.client import KazooClient
 from kazoo.security import make_digest_acl
 
 COMMIT = sys.argv[1] if len(sys.argv) == 2 else sys.exit(__doc__)
-LEVEL = {"d9c8979": 1, "191e86dd": 3, "a9a5c95f": 4, "5a85f827": 4}[COMMIT]
+LEVEL = {"d9c8979": 1, "191e86dd": 3, "a9a5c95f": 4, "5a85f827": 4, "efcaf7d0": 4}[COMMIT]
 # Level 3 added large values, znodes and the service registry.
 HAS_LEVEL_3 = LEVEL >= 3
 ROOT = Path(__file__).resolve().parents[4]

@@ -175,7 +175,7 @@ async fn all_members_roll_back_until_the_upgrade_is_finalized() -> Result<()> {
 #[tokio::test]
 #[ignore = "long: builds the released commit once"]
 async fn a_release_of_the_same_level_upgrades_and_rolls_back_without_finalizing() -> Result<()> {
-    for release in [Release::Third, Release::Fourth] {
+    for release in [Release::Third, Release::Fourth, Release::Fifth] {
         let mut upgrade = Upgrade::from(release).await?;
         for program in [None, Some(upgrade.released.clone()), None] {
             upgrade.restart_all_at_level(program, release.level()).await?;
@@ -187,8 +187,8 @@ async fn a_release_of_the_same_level_upgrades_and_rolls_back_without_finalizing(
 
 #[tokio::test]
 async fn an_upgrade_from_the_latest_release_loses_no_write() -> Result<()> {
-    let mut upgrade = Upgrade::from(Release::Fourth).await?;
-    upgrade.restart_all_at_level(None, Release::Fourth.level()).await?;
+    let mut upgrade = Upgrade::from(Release::LATEST).await?;
+    upgrade.restart_all_at_level(None, Release::LATEST.level()).await?;
     upgrade.check_writes().await
 }
 

@@ -30,7 +30,7 @@ use fleet::Fleet;
 use members::Members;
 use work::Work;
 
-const PREVIOUS_RELEASE: Release = Release::Fourth;
+const PREVIOUS_RELEASE: Release = Release::LATEST;
 /// Longer than the default grace period, so that a lost lock appears in the row of the work that caused it.
 const PAUSE: Duration = Duration::from_secs(6);
 /// Longer than the default TTL, so that an abandoned registration has expired.
