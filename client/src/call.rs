@@ -5,20 +5,25 @@
 //! | Outcome | Next step |
 //! |---|---|
 //! | `Rejected` | Return the error |
-//! | `Unauthenticated` | Log in again and retry, but not twice in a row |
+//! | `Unauthenticated` | Log in again and retry, but with a password not twice in a row |
 //! | `NotDone` | Retry at the next member |
 //! | `Lost` | Retry at the next member if the caller's [`Repeat`] allows it, because the request may have been applied |
 //!
 //! A hung member would never fail an attempt. So each attempt races against [`Client::switch_when_unhealthy`], which
 //! probes the member and stays pending while it is healthy. If the member is unhealthy and the request may be repeated,
-//! the attempt is *abandoned* and counts as `Lost`.
+//! the attempt is *abandoned* and counts as `Lost`. Behind a gRPC balancer, an overdue attempt is also sent again
+//! while it waits (`failover::balancer`).
 //!
 //! *Invariants*: a write is applied at most once. All attempts carry the same idempotency key, which Conclave
 //! deduplicates. With other servers, a write whose connection is lost returns [`Error::Unknown`] and is not retried.
 //!
 //! Attempts end at the call's deadline, and back off from [`FIRST_PAUSE`] to [`MAX_PAUSE`].
 
-use std::{error::Error as _, time::Duration};
+use std::{
+    error::Error as _,
+    future::{pending, ready},
+    time::Duration,
+};
 
 use conclave_proto::conclave::admin::v1::{InfoRequest, InfoResponse};
 use prost::Message;
@@ -36,7 +41,13 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::{Client, error::Error, link::Link, status::server_code};
+use crate::{
+    Client,
+    error::Error,
+    failover::{LastArrival, RecordingChannel},
+    link::Link,
+    status::server_code,
+};
 
 /// Initial retry delay. Doubles up to `MAX_PAUSE`.
 pub(crate) const FIRST_PAUSE: Duration = Duration::from_millis(10);
@@ -49,8 +60,9 @@ const SERVER_STOPPED: &str = "etcdserver: server stopped";
 /// How many retries of [`Client::deduplicates`] wait only [`FIRST_PAUSE`]. Later ones wait [`MAX_PAUSE`].
 const QUICK_INFO_RETRIES: usize = 8;
 
-/// A probe would wait behind a large request, so it is delayed by the time that sending takes at this rate.
+/// Rates of 2 Mbit/s and 512 kbit/s, for [`upload_time`].
 const SLOW_UPLOAD_BYTES_PER_MS: u64 = 250;
+const SLOWEST_UPLOAD_BYTES_PER_MS: u64 = 64;
 
 /// Capacity of a stream's send queue.
 const SEND_QUEUE_CAPACITY: usize = 64;
@@ -93,8 +105,8 @@ impl Client {
         self.call_noting_retry(path, repeat, message, until, &mut false).await
     }
 
-    /// Makes a unary call with retries. Sets `retried` if it goes on after a `Lost` or `NotDone` attempt. The caller
-    /// cannot tell which of the two it was, so it must assume that the earlier attempt was applied, or still will be.
+    /// Makes a unary call with retries. Sets `retried` if it sends the request again. The caller must then assume
+    /// that an earlier attempt was applied, or still will be.
     pub(crate) async fn call_noting_retry<T, R>(
         &self,
         path: &'static str,
@@ -113,16 +125,24 @@ impl Client {
             .then(|| BinaryMetadataValue::from_bytes(&random_bytes));
         let mut pause = FIRST_PAUSE;
         let mut has_renewed_token = false;
-        let upload_time = Duration::from_millis(message.encoded_len() as u64 / SLOW_UPLOAD_BYTES_PER_MS);
+        let upload_time = upload_time(message.encoded_len(), until);
         loop {
             let link = self.link(until).await?;
-            let mut request = self.request(message.clone());
-            if let Some(idempotency_key) = &idempotency_key {
-                request.metadata_mut().insert_bin("conclave-idempotency-key-bin", idempotency_key.clone());
-            }
+            let send = || {
+                let mut request = self.request(message.clone());
+                if let Some(idempotency_key) = &idempotency_key {
+                    request.metadata_mut().insert_bin("conclave-idempotency-key-bin", idempotency_key.clone());
+                }
+                begin_unary(link.channel.clone(), path, request)
+            };
+            let may_copy = async {
+                tokio::time::sleep(upload_time).await;
+                self.until_repeatable(if is_maintenance(path) { Repeat::No } else { repeat }, until).await;
+                *retried = true;
+            };
 
             let abandon = self.until_abandoned(&link, upload_time, repeat, until);
-            let attempt = unavailable_on(abandon, unary(link.channel.clone(), path, request));
+            let attempt = unavailable_on(abandon, async { link.first_response(may_copy, send).await?.finish().await });
             let status = match timeout_at(until, attempt).await {
                 Ok(Ok(mut response)) => {
                     self.namespace.strip_from(&mut response);
@@ -139,6 +159,8 @@ impl Client {
             tracing::debug!(path, endpoint = self.endpoint(link.index), %status, "an attempt failed");
             match classify(&status) {
                 AttemptOutcome::Rejected => return Err(Error::rejected(&status)),
+                // Behind a balancer, one member may have accepted the token that another refuses.
+                AttemptOutcome::Unauthenticated if has_renewed_token && self.has_token_from_file() => {}
                 AttemptOutcome::Unauthenticated if has_renewed_token => return Err(Error::rejected(&status)),
                 AttemptOutcome::Unauthenticated => {
                     self.forget_token();
@@ -168,10 +190,13 @@ impl Client {
             tokio::time::sleep(upload_time).await;
         }
         self.switch_when_unhealthy(link).await;
+        self.until_repeatable(repeat, until).await;
+    }
 
-        // A request that must not be sent again keeps waiting, because only its member can tell the outcome.
+    /// Never completes for a request that must not be sent again, because only its member can tell the outcome.
+    async fn until_repeatable(&self, repeat: Repeat, until: Instant) {
         if !Box::pin(self.may_repeat(repeat, until)).await {
-            std::future::pending::<()>().await;
+            pending::<()>().await;
         }
     }
 
@@ -218,11 +243,8 @@ impl Client {
         let pauses = [FIRST_PAUSE; QUICK_INFO_RETRIES].into_iter().chain(std::iter::repeat(MAX_PAUSE));
         for pause in pauses {
             let Ok(link) = self.link(until).await else { return false };
-            let info = unary::<_, InfoResponse>(
-                link.channel.clone(),
-                "/conclave.admin.v1.Admin/Info",
-                self.request(InfoRequest {}),
-            );
+            let request = || self.request(InfoRequest {});
+            let info = repeatable_unary::<_, InfoResponse>(&link, "/conclave.admin.v1.Admin/Info", request);
             match timeout_at(until, unavailable_on(self.switch_when_unhealthy(&link), info)).await {
                 Err(_) => return false,
                 Ok(Err(status)) if matches!(classify(&status), AttemptOutcome::Lost | AttemptOutcome::NotDone) => {
@@ -238,6 +260,25 @@ impl Client {
         }
         false
     }
+}
+
+/// Returns how long a request may take to reach its member. A relay can hide its progress by buffering it, and a probe
+/// would wait behind it. The slowest links get at most half of the call's time, so that it can still fail over.
+fn upload_time(bytes: usize, until: Instant) -> Duration {
+    let time_at = |bytes_per_ms| Duration::from_millis(bytes as u64 / bytes_per_ms);
+    let half = until.saturating_duration_since(Instant::now()) / 2;
+    half.clamp(time_at(SLOW_UPLOAD_BYTES_PER_MS), time_at(SLOWEST_UPLOAD_BYTES_PER_MS))
+}
+
+/// Such a call is expected to be slow, and its copies would burden all members at once.
+fn is_maintenance(path: &str) -> bool {
+    matches!(path.rsplit('/').next(), Some("Compact" | "Defragment" | "HashKV"))
+}
+
+/// The responses of a stream.
+pub(crate) struct Responses<R> {
+    pub(crate) messages: Streaming<R>,
+    pub(crate) last_arrival: LastArrival,
 }
 
 /// Creates a bounded request stream that starts with `first`.
@@ -257,7 +298,7 @@ impl Client {
         &self,
         path: &'static str,
         begin: impl Fn() -> (M, K),
-    ) -> Result<(Streaming<R>, K, Link), Error>
+    ) -> Result<(Responses<R>, K, Link), Error>
     where
         M: Stream<Item: Message + 'static> + Send + 'static,
         R: Message + Default + 'static,
@@ -265,11 +306,15 @@ impl Client {
         let until = Instant::now() + self.options().deadline;
         loop {
             let link = self.link(until).await?;
-            let (messages, sender) = begin();
-            let opening = self.stream_at(&link, path, messages);
-            let status = match timeout_at(until, unavailable_on(self.switch_when_unhealthy(&link), opening)).await {
+            let open = || async {
+                let (messages, sender) = begin();
+                Ok((self.stream_at(&link, path, messages).await?, sender))
+            };
+            let opening = Box::pin(link.first_response(ready(()), open));
+            let opened = timeout_at(until, unavailable_on(self.switch_when_unhealthy(&link), opening)).await;
+            let status = match opened {
                 Err(_) => return Err(Error::Deadline),
-                Ok(Ok(responses)) => return Ok((responses, sender, link)),
+                Ok(Ok((responses, sender))) => return Ok((responses, sender, link)),
                 Ok(Err(status)) => status,
             };
 
@@ -290,17 +335,20 @@ impl Client {
         link: &Link,
         path: &'static str,
         messages: M,
-    ) -> Result<Streaming<R>, Status>
+    ) -> Result<Responses<R>, Status>
     where
         M: Stream<Item: Message + 'static> + Send + 'static,
         R: Message + Default + 'static,
     {
-        let mut grpc = Grpc::new(link.channel.clone()).max_decoding_message_size(usize::MAX);
+        let last_arrival = LastArrival::now();
+        let channel = RecordingChannel { channel: link.channel.clone(), last_arrival: last_arrival.clone() };
+        let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
         grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
         let mut request = self.request(messages);
         // Makes a partitioned member close the stream instead of stalling.
         request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
-        Ok(grpc.streaming(request, PathAndQuery::from_static(path), ProstCodec::default()).await?.into_inner())
+        let response = grpc.streaming(request, PathAndQuery::from_static(path), ProstCodec::default()).await?;
+        Ok(Responses { messages: response.into_inner(), last_arrival })
     }
 }
 
@@ -316,9 +364,50 @@ pub(crate) async fn unavailable_on<T>(
     }
 }
 
-/// Sends one request and returns its response, without retries. A lease renewal is a streaming method, which this uses
-/// for a single exchange.
+/// Sends one request and returns its response, without retries.
 pub(crate) async fn unary<T, R>(channel: Channel, path: &'static str, request: Request<T>) -> Result<R, Status>
+where
+    T: Message + 'static,
+    R: Message + Default + 'static,
+{
+    begin_unary(channel, path, request).await?.finish().await
+}
+
+/// Like [`unary`], for a small request that may be sent again if a balancer has picked a silent member.
+pub(crate) async fn repeatable_unary<T, R>(
+    link: &Link,
+    path: &'static str,
+    request: impl Fn() -> Request<T>,
+) -> Result<R, Status>
+where
+    T: Message + 'static,
+    R: Message + Default + 'static,
+{
+    Box::pin(link.first_response(ready(()), || unary(link.channel.clone(), path, request()))).await
+}
+
+/// A response that has begun to arrive.
+enum Arriving<R> {
+    Complete(R),
+    Headers(Box<Streaming<R>>),
+}
+
+impl<R> Arriving<R> {
+    async fn finish(self) -> Result<R, Status> {
+        match self {
+            Self::Complete(response) => Ok(response),
+            Self::Headers(mut body) => {
+                let response = body.message().await?.ok_or_else(|| Status::internal("the response has no message"))?;
+                body.trailers().await?;
+                Ok(response)
+            }
+        }
+    }
+}
+
+/// Sends one request, and waits until its member responds. A lease renewal is a streaming method, which this uses for a
+/// single exchange.
+async fn begin_unary<T, R>(channel: Channel, path: &'static str, request: Request<T>) -> Result<Arriving<R>, Status>
 where
     T: Message + 'static,
     R: Message + Default + 'static,
@@ -333,9 +422,14 @@ where
         let request = Request::from_parts(metadata, extensions, messages);
         let mut responses =
             Box::pin(grpc.streaming(request, PathAndQuery::from_static(path), codec)).await?.into_inner();
-        return responses.message().await?.ok_or_else(|| Status::unavailable("the stream ended"));
+        return responses
+            .message()
+            .await?
+            .map(Arriving::Complete)
+            .ok_or_else(|| Status::unavailable("the stream ended"));
     }
-    Ok(grpc.unary(request, PathAndQuery::from_static(path), codec).await?.into_inner())
+    let response = grpc.server_streaming(request, PathAndQuery::from_static(path), codec).await?;
+    Ok(Arriving::Headers(Box::new(response.into_inner())))
 }
 
 /// A defect planted to check that the tests detect it: writes are retried on any server. Always false without the

@@ -1,6 +1,7 @@
 //! One connection to one endpoint.
 
 mod activity;
+mod greeting;
 pub(crate) mod lookup;
 
 use std::{
@@ -178,7 +179,7 @@ impl Connector {
         let socket = timeout(self.dial_timeout, self.open_socket(addresses)).await.map_err(too_slow)??;
 
         let Some(activity) = self.activity else { return Ok(socket) };
-        Ok(Box::new(RecordingSocket { socket, activity }))
+        Ok(Box::new(RecordingSocket { socket, activity, was_full: false }))
     }
 
     async fn open_socket(&self, addresses: Vec<SocketAddr>) -> io::Result<Box<dyn Socket>> {
@@ -193,6 +194,17 @@ impl Connector {
     }
 }
 
+fn minimize_delays(stream: &TcpStream) -> io::Result<()> {
+    // HTTP/2 can put a heartbeat or a probe ahead of a large request only until the kernel has taken that request.
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    {
+        const MAX_UNSENT_BYTES: u32 = 32 << 10;
+        // Some sandboxes lack this option, and the connection works without it.
+        let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
+    }
+    stream.set_nodelay(true)
+}
+
 /// Returns the first connection that succeeds. Tries the next address after [`STAGGER`], or when one fails.
 async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let mut untried = addresses.into_iter();
@@ -204,7 +216,7 @@ async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
         }
         let Ok(ended) = timeout(STAGGER, attempts.join_next()).await else { continue };
         match ended.transpose()? {
-            Some(Ok(stream)) => return stream.set_nodelay(true).map(|()| stream),
+            Some(Ok(stream)) => return minimize_delays(&stream).map(|()| stream),
             // A refusal says more than the lack of a route, which is common for IPv6.
             Some(Err(_)) if failure.kind() == io::ErrorKind::ConnectionRefused => {}
             Some(Err(error)) => failure = error,

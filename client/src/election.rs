@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use crate::{
     Client, Error, Get, Guard, KeyValue, Keys, Session, SortTarget,
     call::{AttemptOutcome, classify},
+    clock::checked_wait,
     link::MonitoredStream,
     lock::Mutex,
     store::{cancel_on, either},
@@ -136,7 +137,7 @@ impl Leader {
                 None => pending().await,
             }
         };
-        either(requested, self.guard.unprotected()).await;
+        checked_wait(|| self.should_stop(), either(requested, self.guard.unprotected())).await;
     }
 
     /// Gives up leadership.
@@ -185,7 +186,8 @@ impl Observer {
                 }
             };
 
-            match responses.message().await {
+            // This stream takes no further request, so behind a balancer an idle one is replaced.
+            match responses.message(|| ()).await {
                 Ok(Some(response)) => {
                     let Some(kv) = response.kv.filter(is_candidate) else { continue };
                     // A stream begins with a linearizable read, so it can repeat the last leader but cannot lag.

@@ -3,6 +3,7 @@
 //! A member is *healthy* if it responds to a probe and knows a leader. A slow request is no reason to leave a healthy member,
 //! so large reads and lock waits are never cut short. A connection is given up only once its replacement is ready.
 
+mod balancer;
 mod search;
 
 use std::{
@@ -28,6 +29,7 @@ use crate::{
     session::HeartbeatGroup,
     store::cancel_on,
 };
+pub(crate) use balancer::{LastArrival, RecordingChannel};
 use search::{Pace, Search};
 
 /// How long a request waits before its member is probed. The interval grows with the wait, up to the maximum.
@@ -215,7 +217,7 @@ impl Connection {
         if healthy_at.is_some_and(|time| requested < time + FIRST_PROBE / 2) {
             return None;
         }
-        if let Some(found) = self.live_successor().filter(|_| self.activity.silence() >= PROBE_TIMEOUT) {
+        if let Some(found) = self.live_successor().filter(|_| !self.is_transferring()) {
             return Some(found);
         }
 
@@ -224,12 +226,15 @@ impl Connection {
         found
     }
 
+    fn is_transferring(&self) -> bool {
+        self.activity.silence() < PROBE_TIMEOUT || self.activity.is_uploading()
+    }
+
     async fn probe_and_search(&self) -> Option<Arc<Self>> {
         let mut first_probe = pin!(probe(&self.channel, LATE_PROBE_TIMEOUT));
         let timely = timeout(PROBE_TIMEOUT, &mut first_probe).await.ok();
-        // On a slow network, the probe's response waits behind a large one.
-        let is_receiving = timely.is_none() && self.activity.silence() < PROBE_TIMEOUT;
-        if timely == Some(Health::Healthy) || is_receiving {
+        // On a slow network, the probe or its response waits behind a large message.
+        if timely == Some(Health::Healthy) || (timely.is_none() && self.is_transferring()) {
             return None;
         }
 

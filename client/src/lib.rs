@@ -54,6 +54,8 @@ pub mod balance;
 mod barrier;
 mod cache;
 mod call;
+#[doc(hidden)]
+pub mod clock;
 pub mod commit;
 mod config;
 mod counter;
@@ -94,6 +96,7 @@ mod session;
 pub mod status;
 mod stm;
 pub mod store;
+mod token_file;
 pub mod topic;
 mod transaction;
 mod txn;
@@ -144,6 +147,7 @@ pub use service::{
 };
 pub use session::{Heartbeat, Session, SessionOptions, State};
 pub use stm::{Isolation, Stm};
+pub use token_file::read_token_file;
 pub use transaction::{Delete, Field, Get, Put, Txn, TxnOutcome};
 pub use watch::{Changes, Watcher};
 

@@ -1,17 +1,17 @@
 //! The connection that a client uses, and when it moves to another.
 
-use std::{sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use tokio::{
     sync::watch,
     task::JoinSet,
     time::{Instant, sleep_until, timeout_at},
 };
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use crate::{
     Backoff, Client, Error,
-    call::{FIRST_PAUSE, MAX_PAUSE, TOO_MANY_REQUESTS, is_broken, unavailable_on},
+    call::{FIRST_PAUSE, MAX_PAUSE, Responses, TOO_MANY_REQUESTS, is_broken, unavailable_on},
     failover::{Connection, wait_for_first_probe},
     locked,
     store::cancel_on,
@@ -19,6 +19,11 @@ use crate::{
 
 /// A working connection is kept at least this long, so that quick retries do not each cost a handshake.
 const MIN_CONNECTION_AGE: Duration = Duration::from_millis(300);
+/// The longest pause after a token from a file was refused. A session has only seconds to find a member that accepts it.
+const MAX_TOKEN_PAUSE: Duration = Duration::from_secs(1);
+/// Behind a balancer, a stream that is idle for this long must show that its member still responds.
+const MAX_STREAM_SILENCE: Duration = Duration::from_secs(3);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) type Link = Arc<Connection>;
 
@@ -45,10 +50,13 @@ pub(crate) struct Dialing {
 }
 
 impl Dialing {
-    fn finish_attempt(&mut self, outcome: &Result<Link, Error>) {
+    fn finish_attempt(&mut self, outcome: &Result<Link, Error>, has_token_from_file: bool) {
         self.attempt = None;
         match outcome {
             Ok(_) => *self = Self::default(),
+            Err(Error::Login(_)) if has_token_from_file => {
+                self.not_before = Some(Instant::now() + self.refusals.next_pause().min(MAX_TOKEN_PAUSE));
+            }
             Err(Error::Login(_)) => self.not_before = Some(Instant::now() + self.refusals.next_pause()),
             Err(_) => {
                 // With a factor of 1.5, reconnecting lags recovery by at most half the outage.
@@ -72,6 +80,7 @@ impl Client {
             let outcome = async { attempt.wait_for(Option::is_some).await.ok()?.clone() };
             match timeout_at(until, outcome).await.ok().flatten() {
                 Some(Err(error @ Error::Unreachable { .. })) => last_error = error,
+                Some(Err(error @ Error::Login(_))) if self.has_token_from_file() => last_error = error,
                 Some(dialed) => return dialed,
                 None => return Err(last_error),
             }
@@ -95,7 +104,7 @@ impl Client {
                 sleep_until(time).await;
             }
             let outcome = client.dial_and_log_in().await;
-            locked(&client.shared.dialing).finish_attempt(&outcome);
+            locked(&client.shared.dialing).finish_attempt(&outcome, client.has_token_from_file());
             report.send_replace(Some(outcome));
         });
         dialing.attempt.insert(attempt).clone()
@@ -119,11 +128,16 @@ impl Client {
             return Ok(link);
         }
 
-        let why = match cancel_on(self.switch_when_unhealthy(&link), self.log_in(&link.channel)).await {
+        let why = match cancel_on(self.switch_when_unhealthy(&link), Box::pin(self.log_in(&link))).await {
             Some(Ok(())) => return Ok(link),
             Some(Err(Error::Unreachable { why, .. })) => why,
             Some(Err(Error::Deadline)) | None => "no response to the login".to_owned(),
-            Some(Err(error)) => return Err(error),
+            Some(Err(error)) => {
+                if self.has_token_from_file() {
+                    self.disconnect(&link);
+                }
+                return Err(error);
+            }
         };
         self.disconnect(&link);
         Err(Error::Unreachable { endpoint: self.endpoint(link.index).to_owned(), why })
@@ -165,27 +179,52 @@ impl Client {
 
 /// The responses of a long-lived stream, which fails once its member is silent and the client has found another.
 pub(crate) struct MonitoredStream<R> {
-    responses: Streaming<R>,
+    responses: Responses<R>,
     pub(crate) link: Link,
+    last_ping: Option<Instant>,
     /// A task, because a caller may cancel [`Self::message`] too often for a probe to finish.
     monitor: JoinSet<()>,
 }
 
 impl<R> MonitoredStream<R> {
-    pub(crate) fn new(client: &Client, link: Link, responses: Streaming<R>) -> Self {
+    pub(crate) fn new(client: &Client, link: Link, responses: Responses<R>) -> Self {
         let background = client.background();
         let client = client.clone();
         let monitored = Arc::clone(&link);
         let mut monitor = JoinSet::new();
         monitor.spawn_on(async move { client.adopt(&monitored.stream_failover().await) }, background);
-        Self { responses, link, monitor }
+        Self { responses, link, last_ping: None, monitor }
     }
 
-    /// It is safe to cancel.
-    pub(crate) async fn message(&mut self) -> Result<Option<R>, Status> {
+    /// Returns the next response. It is safe to cancel.
+    ///
+    /// Behind a balancer, this calls `ping` while the stream is idle, which should make the member send something. If
+    /// nothing arrives, the stream counts as ended, and the caller opens another.
+    pub(crate) async fn message(&mut self, ping: impl Fn()) -> Result<Option<R>, Status> {
+        let Self { responses: Responses { messages, last_arrival }, link, last_ping, monitor } = self;
         let switched = async {
-            self.monitor.join_next().await;
+            monitor.join_next().await;
         };
-        unavailable_on(switched, self.responses.message()).await
+        let unanswered = async {
+            if !link.may_be_balanced() {
+                return pending().await;
+            }
+            loop {
+                last_arrival.silence(MAX_STREAM_SILENCE).await;
+                match last_ping.filter(|sent| *sent > last_arrival.time()) {
+                    Some(sent) if sent.elapsed() >= PING_TIMEOUT => return,
+                    Some(sent) => sleep_until(sent + PING_TIMEOUT).await,
+                    None => {
+                        *last_ping = Some(Instant::now());
+                        ping();
+                    }
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            message = unavailable_on(switched, messages.message()) => message,
+            () = unanswered => Ok(None),
+        }
     }
 }

@@ -12,6 +12,7 @@ use tonic::Status;
 use crate::{
     Error, Session,
     call::{AttemptOutcome, MAX_PAUSE, classify},
+    clock::checked_wait,
     session::Events,
     txn,
 };
@@ -263,9 +264,10 @@ impl Guard {
     /// Completes when the lock is known to be lost for good. To stop work in time, use [`Guard::unprotected`].
     pub async fn lost(&self) {
         let mut events = self.events.clone();
+        // The channel closes when the acquisition ends.
+        let closed = async { while events.changed().await.is_ok() {} };
         tokio::select! {
-            // The channel closes when the acquisition ends.
-            () = async { while events.changed().await.is_ok() {} } => {}
+            () = checked_wait(|| self.events.has_changed().is_err(), closed) => {}
             // If the client emulates locks, as on etcd, it checks their keys only once a second. A watch is quicker.
             () = self.session.client().deleted(self.key().clone(), self.token()), if self.session.is_emulated() => {
                 self.mark_lost();

@@ -7,11 +7,12 @@ use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep, timeout},
 };
-use tonic::{Code, Request, Status, metadata::AsciiMetadataValue, transport::Channel};
+use tonic::{Code, Request, Status, metadata::AsciiMetadataValue};
 
 use crate::{
     Client, Error,
-    call::{AttemptOutcome, classify, unary},
+    call::{AttemptOutcome, classify, repeatable_unary},
+    link::Link,
     locked,
     options::{Credentials, Password},
 };
@@ -27,6 +28,8 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct Login {
     /// `None` if authentication is disabled.
     token: Option<AsciiMetadataValue>,
+    /// The last token that differed from `token`.
+    previous_token: Option<AsciiMetadataValue>,
     refresh_at: Instant,
     /// The next call must log in again. The token stays for calls that are about to be sent, because a member would
     /// reject them for good without one.
@@ -38,6 +41,17 @@ pub(crate) struct Login {
 impl Client {
     pub(crate) fn token(&self) -> Option<AsciiMetadataValue> {
         locked(&self.shared.login).as_ref()?.token.clone()
+    }
+
+    /// Returns the token in use, and the one before it.
+    pub(crate) fn recent_tokens(&self) -> Vec<AsciiMetadataValue> {
+        let login = locked(&self.shared.login);
+        login.iter().flat_map(|login| [&login.token, &login.previous_token]).flatten().cloned().collect()
+    }
+
+    /// Returns whether the token comes from a file. Another member may then accept what one has refused.
+    pub(crate) fn has_token_from_file(&self) -> bool {
+        matches!(self.options().credentials, Some(Credentials::TokenFile(_))) && self.token().is_some()
     }
 
     pub(crate) fn needs_login(&self) -> bool {
@@ -58,9 +72,13 @@ impl Client {
 
     /// Returns whether `error` is a failure to authenticate that a later login can cure.
     pub(crate) fn may_log_in_after(&self, error: &Error) -> bool {
-        let Some(Credentials::Password { password, .. }) = &self.options().credentials else { return false };
+        let can_change = match &self.options().credentials {
+            Some(Credentials::Password { password, .. }) => matches!(password, Password::Changing(_)),
+            Some(Credentials::TokenFile(_)) => true,
+            Some(Credentials::Token(_)) | None => return false,
+        };
         match error {
-            Error::Login(_) => matches!(password, Password::Changing(_)),
+            Error::Login(_) => can_change,
             Error::Refused { code, .. } => *code == Code::Unauthenticated,
             _ => false,
         }
@@ -77,27 +95,30 @@ impl Client {
     }
 
     /// Obtains a token. Succeeds if the server has authentication disabled.
-    pub(crate) async fn log_in(&self, channel: &Channel) -> Result<(), Error> {
+    pub(crate) async fn log_in(&self, link: &Link) -> Result<(), Error> {
+        let limit = LOGIN_TIMEOUT.max(self.options().deadline);
         let token = match self.options().credentials.clone() {
             None => None,
-            Some(Credentials::Token(token)) => Some(token),
+            Some(Credentials::Token(token)) => Some(header_value(token)?),
+            Some(Credentials::TokenFile(path)) => {
+                let chosen = timeout(limit, self.choose_token(link, &path)).await.map_err(|_| Error::Deadline)?;
+                Some(chosen.inspect_err(|error| self.record_refusal(None, error))?)
+            }
             Some(Credentials::Password { user, password }) => {
-                let limit = LOGIN_TIMEOUT.max(self.options().deadline);
                 let response =
-                    timeout(limit, authenticate(channel, &user, password)).await.map_err(|_| Error::Deadline)?;
-                response.inspect_err(|error| self.record_refusal(&user, error))?
+                    timeout(limit, authenticate(link, &user, password)).await.map_err(|_| Error::Deadline)?;
+                response.inspect_err(|error| self.record_refusal(Some(&user), error))?.map(header_value).transpose()?
             }
         };
-        let token = token.map(AsciiMetadataValue::try_from).transpose();
-        let token = token.map_err(|_| Error::Login("the token is not ASCII".into()))?;
 
-        *locked(&self.shared.login) =
-            Some(Login { token, refresh_at: Instant::now() + REFRESH_AGE, is_stale: false, refusal: None });
+        let previous_token = self.recent_tokens().into_iter().find(|recent| Some(recent) != token.as_ref());
+        let refresh_at = Instant::now() + REFRESH_AGE;
+        *locked(&self.shared.login) = Some(Login { token, previous_token, refresh_at, is_stale: false, refusal: None });
         Ok(())
     }
 
     /// Records and logs a refused login, except the first, whose error [`Options::connect`](crate::Options::connect) returns.
-    fn record_refusal(&self, user: &str, error: &Error) {
+    fn record_refusal(&self, user: Option<&str>, error: &Error) {
         match (error, &mut *locked(&self.shared.login)) {
             (Error::Login(_), Some(login)) => login.refusal = Some(error.clone()),
             _ => return,
@@ -110,15 +131,18 @@ impl Client {
     pub(crate) async fn keep_token_fresh(&self) -> Infallible {
         loop {
             sleep(MAX_REFRESH_CHECK_INTERVAL.mul_f64(rand::random_range(0.5..=1.0))).await;
-            if !self.claim_refresh() {
-                continue;
+            if !self.has_token_from_file() && self.claim_refresh() {
+                self.refresh_token().await;
             }
+        }
+    }
 
-            let until = Instant::now() + self.options().deadline;
-            let login = async { self.log_in(&self.link(until).await?.channel).await };
-            if let Err(error) = login.await {
-                tracing::debug!(%error, "cannot refresh the auth token");
-            }
+    /// Logs in again, while calls continue with the present token.
+    pub(crate) async fn refresh_token(&self) {
+        let until = Instant::now() + self.options().deadline;
+        let login = async { Box::pin(self.log_in(&self.link(until).await?)).await };
+        if let Err(error) = login.await {
+            tracing::debug!(%error, "cannot refresh the auth token");
         }
     }
 
@@ -135,7 +159,11 @@ impl Client {
     }
 }
 
-async fn authenticate(channel: &Channel, user: &str, password: Password) -> Result<Option<String>, Error> {
+pub(crate) fn header_value(token: String) -> Result<AsciiMetadataValue, Error> {
+    token.try_into().map_err(|_| Error::Login("the token is not ASCII".into()))
+}
+
+async fn authenticate(link: &Link, user: &str, password: Password) -> Result<Option<String>, Error> {
     let password = match password {
         Password::Fixed(password) => password,
         // The application's function may block, which must not delay the heartbeats on this thread.
@@ -144,8 +172,8 @@ async fn authenticate(channel: &Channel, user: &str, password: Password) -> Resu
             .map_err(|error| Error::Login(format!("cannot get the password: {error}")))?,
     };
 
-    let request = Request::new(pb::AuthenticateRequest { name: user.to_owned(), password });
-    match unary::<_, pb::AuthenticateResponse>(channel.clone(), "/etcdserverpb.Auth/Authenticate", request).await {
+    let request = || Request::new(pb::AuthenticateRequest { name: user.to_owned(), password: password.clone() });
+    match repeatable_unary::<_, pb::AuthenticateResponse>(link, "/etcdserverpb.Auth/Authenticate", request).await {
         Ok(response) => Ok(Some(response.token)),
         Err(status) if status.message() == "etcdserver: authentication is not enabled" => Ok(None),
         Err(status) if classify(&status) == AttemptOutcome::Rejected => Err(Error::Login(status.message().to_owned())),

@@ -1,6 +1,6 @@
 //! Connection options and credentials.
 
-use std::{sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use rustls::ClientConfig;
 
@@ -30,6 +30,7 @@ impl std::fmt::Debug for Trace {
 pub(crate) enum Credentials {
     Password { user: String, password: Password },
     Token(String),
+    TokenFile(PathBuf),
 }
 
 #[derive(Clone)]
@@ -43,6 +44,7 @@ impl std::fmt::Debug for Credentials {
         match self {
             Self::Password { user, .. } => f.debug_struct("Password").field("user", user).finish_non_exhaustive(),
             Self::Token(_) => f.debug_struct("Token").finish_non_exhaustive(),
+            Self::TokenFile(path) => f.debug_tuple("TokenFile").field(path).finish(),
         }
     }
 }
@@ -94,6 +96,17 @@ impl Options {
         self
     }
 
+    /// Like [`token`](Self::token), for a token that is renewed in a file, such as that of a Pod's service account.
+    ///
+    /// A file without a token fails [`connect`](Self::connect). While members refuse the token, the client rereads the
+    /// file, and tries its last accepted token and the other members. A single request fails with [`Error::Login`] at
+    /// its deadline, whereas sessions, candidates, caches and registrations log a warning and keep trying.
+    #[must_use]
+    pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.credentials = Some(Credentials::TokenFile(path.into()));
+        self
+    }
+
     /// Sets the transport options, replacing [`Options::tls`] and the default timeouts.
     #[must_use]
     pub fn transport(mut self, links: TransportOptions) -> Self {
@@ -134,6 +147,9 @@ impl Options {
         let client = Client::new(self, endpoints, background);
         client.shared.route.look_up().await;
         client.link(tokio::time::Instant::now() + client.options().deadline).await?;
+        if let Some(Credentials::TokenFile(path)) = &client.options().credentials {
+            client.follow_token_file(path.clone());
+        }
         Ok(client)
     }
 }

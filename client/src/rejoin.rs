@@ -94,8 +94,8 @@ impl Client {
         }
     }
 
-    /// Like [`Error::can_rejoin`], and also true for a failed login if the password can change
-    /// ([`Options::user_with`](crate::Options::user_with)).
+    /// Like [`Error::can_rejoin`], and also true for a failed login if the credentials can change
+    /// ([`Options::user_with`](crate::Options::user_with), [`Options::token_file`](crate::Options::token_file)).
     #[must_use]
     pub fn can_rejoin(&self, error: &Error) -> bool {
         error.can_rejoin() || self.may_log_in_after(error)

@@ -58,6 +58,25 @@ enum RequestSender {
     Native(mpsc::Sender<native::WatchRequest>),
 }
 
+impl RequestSender {
+    /// Asks for an invalid watch, which every server rejects at once. A request for progress would get no response while
+    /// the watcher waits for its first revision.
+    fn ping(&self) {
+        let watch =
+            WatchCreateRequest { key: "b".into(), range_end: "a".into(), start_revision: -1, ..Default::default() };
+        match self {
+            Self::Etcd(requests) => {
+                let _ = requests.try_send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch)) });
+            }
+            Self::Native(requests) => {
+                let create = native::WatchCreate { watch: Some(watch), ..Default::default() };
+                let request = Some(native::watch_request::Request::Create(create));
+                let _ = requests.try_send(native::WatchRequest { request });
+            }
+        }
+    }
+}
+
 struct Stream {
     requests: RequestSender,
     responses: MonitoredStream<WatchResponse>,
@@ -174,7 +193,9 @@ impl Watcher {
     async fn receive(&mut self) -> Result<Option<Changes>, Error> {
         self.connect().await?;
         let Some(stream) = &mut self.stream else { return Ok(None) };
-        let mut response = match stream.responses.message().await {
+        let mut response = match stream.responses.message(|| stream.requests.ping()).await {
+            // The response to a ping.
+            Ok(Some(response)) if response.created && stream.is_created => return Ok(None),
             Ok(Some(response)) => response,
             ended => {
                 let endpoint = self.client.endpoint(stream.responses.link.index).to_owned();

@@ -61,7 +61,7 @@ impl Admin {
     pub async fn snapshot(&self) -> Result<Snapshot, Error> {
         let request = || (tokio_stream::once(pb::SnapshotRequest {}), ());
         let (chunks, (), link) = self.client.stream("/etcdserverpb.Maintenance/Snapshot", request).await?;
-        Ok(Snapshot { chunks: Ok(chunks), endpoint: self.client.endpoint(link.index).to_owned() })
+        Ok(Snapshot { chunks: Ok(chunks.messages), endpoint: self.client.endpoint(link.index).to_owned() })
     }
 }
 

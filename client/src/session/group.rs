@@ -13,7 +13,7 @@ use conclave_proto::lock_stream::{LockSessionResponse, MAX_OTHERS, SessionStream
 use tokio::time::Instant;
 
 use super::{SessionShared, timing::Timing};
-use crate::locked;
+use crate::{clock, locked};
 
 /// How long a stream stays out of its group after a refusal. Earlier releases always refuse, and so can the members
 /// behind a balancer.
@@ -46,6 +46,8 @@ impl Entry {
 struct SharedHeartbeat {
     number: u64,
     sent: Instant,
+    /// The same time on the clock that measures protection.
+    sent_ms: u64,
     others: Vec<SessionStream>,
 }
 
@@ -107,7 +109,12 @@ impl Participant<'_> {
             entry.last_sent = now;
             others.push(*name);
         }
-        self.unanswered = (!others.is_empty()).then(|| SharedHeartbeat { number, sent: now, others: others.clone() });
+        self.unanswered = (!others.is_empty()).then(|| SharedHeartbeat {
+            number,
+            sent: now,
+            sent_ms: clock::now_ms(),
+            others: others.clone(),
+        });
         others
     }
 
@@ -127,7 +134,7 @@ impl Participant<'_> {
             let promise = Duration::from_millis(safe_ms);
             if safe_ms == 0 {
                 entry.alone_until = Instant::now() + TIME_ALONE;
-            } else if promise >= entry.timing.min_promise && entry.session.extend_if_alive(heartbeat.sent, safe_ms) {
+            } else if promise >= entry.timing.min_promise && entry.session.extend_if_alive(heartbeat.sent_ms, safe_ms) {
                 entry.last_counted = entry.last_counted.max(heartbeat.sent);
             }
         }

@@ -23,6 +23,7 @@ use conclave_proto::{
 };
 use tokio::{
     sync::{Notify, oneshot},
+    task::JoinSet,
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 use tonic::{Code, Status};
@@ -38,6 +39,9 @@ use crate::{
 
 /// Delay between connection attempts. `reopen` starts with this, and backs off.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Behind a balancer, an unanswered start is repeated after this time. Each later wait is a quarter longer, so that eight
+/// attempts fit in the time for which a default session stays protected.
+const FIRST_REPEAT_DELAY: Duration = Duration::from_millis(200);
 /// How long to wait for the server to confirm a close, and then for the revocation that replaces it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -74,6 +78,9 @@ enum StreamKind {
     /// The client's emulation of that stream (`fallback`).
     Emulated,
 }
+
+/// A new stream and its first response.
+type Started = Result<(Stream, LockSessionResponse), Status>;
 
 enum StreamEnd {
     /// The application closed or dropped the session.
@@ -144,25 +151,60 @@ impl KeepAliveTask {
         Ok(())
     }
 
-    /// Opens the next stream. Returns `None` if the session has ended.
+    /// Opens the next stream and applies its first response, which gives a new session its ID. Returns `None` if the
+    /// session has ended.
     async fn open(&mut self, link: &Link) -> Result<Option<Stream>, Status> {
         self.stream_number += 1;
-        if !self.is_lease {
-            match self.open_as(link, StreamKind::Native).await {
-                Err(status) if status.code() == Code::Unimplemented => {}
-                opened => return opened,
-            }
-        }
-        self.open_as(link, StreamKind::Emulated).await
+        let native = if self.is_lease { None } else { Some(self.start_native(link).await) };
+        let native = native.filter(|started| !matches!(started, Err(status) if status.code() == Code::Unimplemented));
+        let is_emulated = native.is_none();
+        let (stream, first) = match native {
+            Some(started) => started?,
+            None => self.start(link, StreamKind::Emulated).await?,
+        };
+
+        self.shared.is_emulated.store(is_emulated, Relaxed);
+        let has_ended = reports_session_end(&first);
+        self.apply(first);
+        Ok(if has_ended { None } else { Some(stream) })
     }
 
-    /// Opens one kind of stream, replays the session's lock requests on it, and applies its first response, which gives
-    /// a new session its ID. Returns `None` if the session has ended.
+    /// Starts a native stream. A balancer may send it to a silent member while probes reach the others, so there it is
+    /// started again whenever the response is overdue. Only the newest stream can be used.
+    async fn start_native(&mut self, link: &Link) -> Started {
+        if !link.may_be_balanced() {
+            return self.start(link, StreamKind::Native).await;
+        }
+
+        // Earlier streams stay open, because the end of the newest one that reached a member starts the grace period.
+        let mut overdue = JoinSet::new();
+        let mut answered: Vec<(Started, Duration)> = Vec::new();
+        let mut delay = FIRST_REPEAT_DELAY;
+        loop {
+            let sent = Instant::now();
+            let mut newest = Box::pin(self.start(link, StreamKind::Native));
+            loop {
+                // A late response shows how slow the healthy members are, and the newest stream needs that time too.
+                let latency = answered.iter().map(|(_, latency)| *latency).min().unwrap_or(Duration::ZERO);
+                tokio::select! {
+                    biased;
+                    started = &mut newest => return started,
+                    Some(ended) = overdue.join_next() => answered.extend(ended.ok()),
+                    () = sleep_until(sent + delay.max(latency * 3 / 2)) => break,
+                }
+            }
+
+            overdue.spawn(async move { (newest.await, sent.elapsed()) });
+            self.stream_number += 1;
+            delay = delay * 5 / 4;
+        }
+    }
+
+    /// Starts one kind of stream, and replays the session's lock requests on it.
     ///
     /// The replay directs all later lock requests to the new stream. So even if this fails, no further response of the
     /// previous stream may be applied.
-    async fn open_as(&mut self, link: &Link, kind: StreamKind) -> Result<Option<Stream>, Status> {
-        let is_emulated = matches!(kind, StreamKind::Emulated);
+    fn start(&self, link: &Link, kind: StreamKind) -> impl Future<Output = Started> + use<> {
         let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
         let open = Open {
             session: self.session,
@@ -176,17 +218,18 @@ impl KeepAliveTask {
 
         self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.open(now_ms));
         let requests = locked(&self.shared.locks).replay_on_new_stream(start);
-        let mut stream = if is_emulated {
-            Stream::emulated(&self.client, link, requests, self.is_lease).await?
-        } else {
-            Stream::native(&self.client, link, requests).await?
-        };
 
-        let first = stream.next_response().await?;
-        self.shared.is_emulated.store(is_emulated, Relaxed);
-        let has_ended = reports_session_end(&first);
-        self.apply(first);
-        Ok(if has_ended { None } else { Some(stream) })
+        let client = self.client.clone();
+        let link = Arc::clone(link);
+        let is_lease = self.is_lease;
+        async move {
+            let mut stream = match kind {
+                StreamKind::Native => Stream::native(&client, &link, requests).await?,
+                StreamKind::Emulated => Stream::emulated(&client, &link, requests, is_lease).await?,
+            };
+            let first = stream.next_response().await?;
+            Ok((stream, first))
+        }
     }
 
     /// Applies a response's lock events and heartbeat status.

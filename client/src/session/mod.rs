@@ -23,10 +23,15 @@ pub use heartbeat::{Heartbeat, State};
 pub(crate) use table::{Events, LockTable};
 use tokio::{
     sync::{Notify, watch},
-    time::{Instant, sleep_until},
+    time::{Instant, sleep},
 };
 
-use crate::{Bytes, Client, Election, Error, Mutex, RwLock, Semaphore, locked, store::either};
+use crate::{
+    Bytes, Client, Election, Error, Mutex, RwLock, Semaphore,
+    clock::{self, MAX_TIMER, checked_wait},
+    locked,
+    store::either,
+};
 
 /// Session timeouts.
 #[derive(Clone, Copy, Debug)]
@@ -98,8 +103,7 @@ struct Inner {
 
 /// Session state shared with the keep-alive task.
 struct SessionShared {
-    /// The origin of the millisecond times in `heartbeat`.
-    started: Instant,
+    /// Its times are those of [`clock::now_ms`].
     heartbeat: StdMutex<Heartbeat>,
     locks: StdMutex<LockTable>,
     /// The current server lacks the `LockSession` RPC, so `fallback` emulates it.
@@ -111,13 +115,9 @@ struct SessionShared {
 }
 
 impl SessionShared {
-    fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
-    }
-
     /// Calls `action` with the locked heartbeat state and the current time in milliseconds.
     fn with_heartbeat<T>(&self, action: impl FnOnce(&mut Heartbeat, u64) -> T) -> T {
-        action(&mut locked(&self.heartbeat), self.now_ms())
+        action(&mut locked(&self.heartbeat), clock::now_ms())
     }
 
     fn state(&self) -> State {
@@ -137,10 +137,9 @@ impl SessionShared {
 
     /// Accepts the promise for another session's heartbeat, and returns whether it did. A session leaves jeopardy only
     /// by its own stream, where the loss of a lock comes before the status.
-    fn extend_if_alive(&self, sent: Instant, safe_ms: u64) -> bool {
-        let sent_ms = sent.saturating_duration_since(self.started).as_millis() as u64;
+    fn extend_if_alive(&self, sent_ms: u64, safe_ms: u64) -> bool {
         let mut heartbeat = locked(&self.heartbeat);
-        if heartbeat.state(self.now_ms()) != State::Alive {
+        if heartbeat.state(clock::now_ms()) != State::Alive {
             return false;
         }
 
@@ -164,7 +163,6 @@ impl Session {
     /// [`Error::Refused`] if a timeout is out of range, or any request error.
     pub async fn begin(client: &Client, options: SessionOptions) -> Result<Self, Error> {
         let shared = Arc::new(SessionShared {
-            started: Instant::now(),
             heartbeat: StdMutex::default(),
             locks: StdMutex::default(),
             is_emulated: AtomicBool::new(false),
@@ -200,7 +198,7 @@ impl Session {
         self.inner.id
     }
 
-    /// Returns the state by the local clock. Accurate even right after a process pause.
+    /// Returns the state by the local clock. Accurate even right after the process was paused or the machine suspended.
     #[must_use]
     pub fn state(&self) -> State {
         self.inner.shared.state()
@@ -211,8 +209,12 @@ impl Session {
     #[doc(hidden)]
     #[must_use]
     pub fn protected_until(&self) -> Instant {
-        let shared = &self.inner.shared;
-        shared.started + Duration::from_millis(shared.with_heartbeat(|heartbeat, _| heartbeat.safe_until_ms()))
+        Instant::now() + self.protected_for()
+    }
+
+    fn protected_for(&self) -> Duration {
+        let remaining_ms = |heartbeat: &mut Heartbeat, now_ms| heartbeat.safe_until_ms().saturating_sub(now_ms);
+        Duration::from_millis(self.inner.shared.with_heartbeat(remaining_ms))
     }
 
     /// Completes when the session ends.
@@ -229,17 +231,16 @@ impl Session {
     /// Completes when the session will be in jeopardy within `notice` unless renewed, for work that takes time to stop.
     /// A `notice` above a third of `grace` can fire on a healthy session.
     pub async fn unprotected_within(&self, notice: Duration) {
-        let shared = &self.inner.shared;
-        let notice_ms = u64::try_from(notice.as_millis()).unwrap_or(u64::MAX);
-        let mut changes = shared.changed.subscribe();
+        let mut changes = self.inner.shared.changed.subscribe();
         let period = self.protected_period();
-        while period.is_some() && self.protected_period() == period {
-            let due_ms = shared.with_heartbeat(|heartbeat, _| heartbeat.safe_until_ms()).saturating_sub(notice_ms);
-            if shared.now_ms() >= due_ms {
-                return;
+        let remaining = || self.protected_for().saturating_sub(notice);
+        let is_due = || period.is_none() || self.protected_period() != period || remaining().is_zero();
+        let wait = async {
+            while !is_due() {
+                either(sleep(remaining().min(MAX_TIMER)), changes.changed()).await;
             }
-            either(sleep_until(shared.started + Duration::from_millis(due_ms)), changes.changed()).await;
-        }
+        };
+        checked_wait(is_due, wait).await;
     }
 
     /// Identifies the current period of unbroken protection. Returns `None` unless the session is [`State::Alive`].

@@ -29,7 +29,7 @@ impl Stream {
         let messages = UnboundedReceiverStream::new(requests.receiver)
             .map(|request| LockSessionRequest { request: Some(request), others: Vec::new() })
             .merge(UnboundedReceiverStream::new(queued_heartbeats));
-        let responses = client.stream_at(link, "/conclave.v1.LockSession/Run", messages).await?;
+        let responses = client.stream_at(link, "/conclave.v1.LockSession/Run", messages).await?.messages;
         Ok(Self {
             requests: requests.sender,
             heartbeats: Some(heartbeats),

@@ -9,6 +9,7 @@
 
 use std::{ffi::OsString, fs::File, io, os::unix::fs::FileExt, process::Command, time::Duration};
 
+use conclave_client::clock::MAX_TIMER;
 use rustix::{
     io::Errno,
     process::{Pid, Signal, getpid, getppid, set_child_subreaper, set_parent_process_death_signal, setsid},
@@ -147,7 +148,7 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
         report.write(&report_file)?;
 
         // Without a deadline, only a signal ends the wait.
-        let mut pause = deadline::remaining(&report_file).unwrap_or(Duration::MAX);
+        let mut pause = deadline::remaining(&report_file).map_or(Duration::MAX, |remaining| remaining.min(MAX_TIMER));
         if pause.is_zero() {
             Report::TimedOut.write(&report_file)?;
             break;

@@ -41,11 +41,11 @@ impl Heartbeats {
     pub(super) async fn open(client: &Client, link: &Link, open: Open, is_lease: bool) -> Result<Self, Status> {
         if is_lease {
             let (messages, requests) = messages(LeaseKeepAliveRequest { id: open.session });
-            let responses = client.stream_at(link, KEEP_ALIVE, messages).await?;
+            let responses = client.stream_at(link, KEEP_ALIVE, messages).await?.messages;
             return Ok(Self::Lease { requests, responses, unanswered: VecDeque::from([0]), id: open.session });
         }
         let (messages, requests) = messages(HoldRequest { request: Some(Request::Open(open)) });
-        let responses = client.stream_at(link, "/conclave.v1.Session/Hold", messages).await?;
+        let responses = client.stream_at(link, "/conclave.v1.Session/Hold", messages).await?.messages;
         Ok(Self::Session { requests, responses })
     }
 
