@@ -21,7 +21,7 @@ build: ## Build all programs into target/release
 test: ## Run the unit tests and the quick cluster tests; needs only the compilers
 	@scripts/verify.sh test $(ALSO)
 
-verify: ## Run all other tests and the linters; installs their tools (ONLY="compat faults")
+verify: ## Run the integration tests and the linters; installs their tools (ONLY="compat faults")
 	@scripts/verify.sh $(ONLY)
 
 soak: ## Run the long suites with fresh seeds; takes hours (ONLY="chaos power")
