@@ -208,6 +208,7 @@ class LockTable:
         # B waits until A has released, so that work begun under A's lock cannot write with B's valid token.
         if is_due and not entry.local_holder():
             entry.token = entry.request.last.token
+            entry.lost.causes.append(lambda: not self.protected)
             entry.settled.set()
 
     def _apply(self, entry: Acquisition, event: LockEvent) -> None:

@@ -34,6 +34,16 @@ class Signal(threading.Event):
     def __init__(self) -> None:
         super().__init__()
         self.listeners: list[Callable[[], object]] = []
+        # Each look at the signal sets it if one of these is true, so that the result depends on no other thread.
+        self.causes: list[Callable[[], bool]] = []
+
+    def is_set(self) -> bool:
+        if not super().is_set() and any(cause() for cause in self.causes):
+            self.set()
+        return super().is_set()
+
+    def wait(self, timeout: float | None = None) -> bool:
+        return self.is_set() or super().wait(timeout) or self.is_set()
 
     def set(self) -> None:
         super().set()

@@ -10,8 +10,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from typing import Any, Generic, Self, TypeVar, Unpack, overload
-from weakref import WeakKeyDictionary
+from typing import Any, Generic, Literal, Self, TypeVar, Unpack, overload
 
 from . import _client, _keys, _lock, _service, _session, _watch
 from ._errors import log
@@ -57,6 +56,21 @@ def _forward(signal: Signal, event: asyncio.Event) -> Callable[[], None]:
     if signal.is_set():
         event.set()
     return listener
+
+
+class _LostEvent(asyncio.Event):
+    """An event that is up to date even if the event loop has not run."""
+
+    def __init__(self, signal: Signal) -> None:
+        super().__init__()
+        self.causes = [signal.is_set]
+        _forward(signal, self)
+
+    def is_set(self) -> bool:
+        return super().is_set() or any(cause() for cause in self.causes)
+
+    async def wait(self) -> Literal[True]:
+        return True if self.is_set() else await super().wait()
 
 
 async def _wait(signal: Signal, timeout: float | None) -> bool:
@@ -167,15 +181,12 @@ class Lock(LockBase):
     def __init__(self, session: Session | _session.Session, name: str, *, value: bytes = b"") -> None:
         super().__init__(session._inner if isinstance(session, Session) else session, name, value)
         self._owners.is_contested = True
-        self._lost: WeakKeyDictionary[Signal, asyncio.Event] = WeakKeyDictionary()
+        # The latest result of `lost`, and the signal that it follows.
+        self._lost: tuple[Signal, _LostEvent] | None = None
 
     @property
     def lost(self) -> asyncio.Event:
-        signal = self._lost_signal()
-        if signal not in self._lost:
-            self._lost[signal] = asyncio.Event()
-            _forward(signal, self._lost[signal])
-        return self._lost[signal]
+        return self._lost_event()
 
     def acquire(self, timeout: float | None = math.inf) -> Coroutine[Any, Any, "Guard"]:
         entry, limit = self._prepare(timeout)
@@ -207,6 +218,12 @@ class Lock(LockBase):
             await _wait(entry.gone, self._client._timeout)
         elif error_type is None:
             raise loss
+
+    def _lost_event(self) -> _LostEvent:
+        signal = self._lost_signal()
+        if self._lost is None or self._lost[0] is not signal:
+            self._lost = (signal, _LostEvent(signal))
+        return self._lost[1]
 
     async def _acquire(self, entry: Acquisition, limit: float | None) -> "Guard":
         if entry.owner is None:  # `acquire` was called outside the event loop.
@@ -403,6 +420,7 @@ async def _run_until_lost(work: Callable[[Guard], Awaitable[T]], guard: Guard, s
     # Unlike `guard.lost`, this event ignores `stop`.
     lapsed = asyncio.Event()
     _forward(guard._lost_signal(), lapsed)
+    guard._lost_event().causes.append(stop.is_set)
 
     # A busy event loop may have delayed the news of the grant.
     guard._check_never_lost()

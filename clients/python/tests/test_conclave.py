@@ -174,6 +174,17 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
             with Lock(self.session, "granted after the next heartbeat"):
                 self.assertTrue(self.lock.protected)
 
+    async def test_a_check_needs_neither_another_thread_nor_the_event_loop(self) -> None:
+        checked, awaited = (Lock(self.session, name).acquire().lost for name in "ab")
+        on_loop = (await aio.Lock(self.session, "c").acquire()).lost
+        table = self.session._table
+        with table.mutex:  # Stops the session's threads.
+            self.assertFalse(checked.is_set() or awaited.wait(0) or on_loop.is_set())
+            table._safe_until = time.monotonic() + 0.05
+            self.assertTrue(awaited.wait(0.1))
+            self.assertTrue(checked.is_set())
+            self.assertTrue(on_loop.is_set())
+
     def test_overlapping_use_waits_or_raises(self) -> None:
         with self.lock.acquire() as guard:
             for misuse in self.lock.acquire, self.lock.__enter__, guard.__enter__:
