@@ -43,6 +43,10 @@ tls:
 auth: Unmanaged
 ## @param users Permissions by user, as `{billing: [{prefix: /billing/, access: ReadWrite}]}`. Each user gets a certificate in a Secret
 users: {}
+## @param serviceAccounts ServiceAccounts that log in as each user, as `{billing: [{namespace: shop, name: billing}]}`
+serviceAccounts: {}
+## @param secretNamespaces Namespaces that get a copy of each user's Secret, as `{billing: [shop]}`
+secretNamespaces: {}
 ## @param passwordSecrets Passwords by user, as `{billing: {name: SECRET, key: KEY}}`. Each Secret needs the label `conclave.dev/cluster`
 passwordSecrets: {}
 ## @param zookeeperAccess Whether users' certificates work on the ZooKeeper port, as `{billing: false}`. Defaults to true, except for read-only users

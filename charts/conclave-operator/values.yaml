@@ -49,6 +49,10 @@ rbac:
   ## @param rbac.nodes Let the operator read nodes. Set to false to install without cluster-wide permissions
   nodes: true
 
+delivery:
+  ## @param delivery.enabled Deliver CA bundles and users' Secrets to applications' namespaces. Adds permissions for ConfigMaps, namespaces and deleting Secrets
+  enabled: false
+
 ## @section Monitoring
 
 metrics:

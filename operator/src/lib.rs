@@ -13,6 +13,7 @@ pub mod access;
 pub mod backup;
 pub mod certificates;
 pub mod control;
+mod delivery;
 pub mod manifest;
 pub mod members;
 pub mod metrics;

@@ -55,6 +55,9 @@ struct Run {
     /// Manage only this namespace [default: all namespaces]
     #[arg(long, env = "CONCLAVE_NAMESPACE")]
     namespace: Option<String>,
+    /// Deliver CA bundles and users' Secrets to applications' namespaces, which needs more permissions
+    #[arg(long, env = "CONCLAVE_DELIVERY")]
+    delivery: bool,
     /// Identity of this process in leader election
     #[arg(long, env = "POD_NAME", default_value_t = default_name())]
     name: String,
@@ -140,8 +143,9 @@ async fn run(args: Run) -> Done {
         () = &mut stop => return Ok(()),
     }
     metrics.became_leader();
+    let namespace = args.namespace.as_deref();
     tokio::select! {
-        result = control::run(client.clone(), args.namespace.as_deref(), &args.name, metrics, stop) => result?,
+        result = control::run(client.clone(), namespace, args.delivery, &args.name, metrics, stop) => result?,
         lost = lease.keep() => return Err(lost.into()),
     }
     lease.release().await;

@@ -44,7 +44,7 @@ fn apply(current: &mut ObservedAccess, change: Change) {
 }
 
 /// Reconciles with an operator that restarts after every call.
-fn settle(current: &mut ObservedAccess, wanted: &DesiredAccess) -> usize {
+pub(crate) fn settle(current: &mut ObservedAccess, wanted: &DesiredAccess) -> usize {
     for calls in 0.. {
         match changes(wanted, current).into_iter().next() {
             Some(change) => apply(current, change),

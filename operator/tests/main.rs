@@ -12,6 +12,7 @@ mod failure_modes;
 mod front_ends;
 mod full_nodes;
 mod lease;
+mod logins;
 mod manifests;
 mod model;
 mod model_checker;

@@ -1,7 +1,9 @@
 {{- $cluster := include "conclave-cluster.name" . }}
 {{- $passwords := default dict .Values.passwordSecrets }}
 {{- $zookeeper := default dict .Values.zookeeperAccess }}
-{{- range $value, $byUser := dict "passwordSecrets" $passwords "zookeeperAccess" $zookeeper }}
+{{- $accounts := default dict .Values.serviceAccounts }}
+{{- $namespaces := default dict .Values.secretNamespaces }}
+{{- range $value, $byUser := dict "passwordSecrets" $passwords "zookeeperAccess" $zookeeper "serviceAccounts" $accounts "secretNamespaces" $namespaces }}
 {{- range $user := keys $byUser }}
 {{- if not (hasKey $.Values.users $user) }}
 {{- fail (printf "%s.%s has no entry in users" $value $user) }}
@@ -43,6 +45,12 @@ spec:
   permissions: {{- toYaml $permissions | nindent 4 }}
   {{- with get $passwords $user }}
   passwordSecret: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  {{- with get $accounts $user }}
+  serviceAccounts: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  {{- with get $namespaces $user }}
+  secretNamespaces: {{- toYaml . | nindent 4 }}
   {{- end }}
   {{- if hasKey $zookeeper $user }}
   zookeeper: {{ get $zookeeper $user }}

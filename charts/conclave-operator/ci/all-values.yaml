@@ -3,6 +3,7 @@ replicas: 2
 image: {digest: "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef", pullSecrets: [{name: registry}]}
 log: {filter: "info,conclave_operator=debug", json: true}
 serviceAccount: {name: keeper, annotations: {example.com/role: keeper}}
+delivery: {enabled: true}
 metrics:
   serviceMonitor: {enabled: true, labels: {release: prometheus}}
   prometheusRule: {enabled: true, labels: {release: prometheus}, runbooks: https://wiki.example.com/conclave}

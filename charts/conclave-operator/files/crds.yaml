@@ -2221,6 +2221,23 @@ spec:
                 format: int64
                 nullable: true
                 type: integer
+              pendingPasswords:
+                description: Changed passwords that wait for Pods to receive their Secret.
+                items:
+                  description: A changed password that is not in effect yet.
+                  properties:
+                    dueAt:
+                      description: When the new password replaces the old one.
+                      format: date-time
+                      type: string
+                    user:
+                      description: Name of the user in the cluster.
+                      type: string
+                  required:
+                  - dueAt
+                  - user
+                  type: object
+                type: array
               progress:
                 description: The operator's internal record. Do not edit it.
                 nullable: true
@@ -3674,6 +3691,41 @@ spec:
                     rule: has(self.key) != has(self.prefix)
                 maxItems: 64
                 type: array
+              secretNamespaces:
+                description: >-
+                  Namespaces that get a copy of the user's Secret. Each must agree with the
+                  annotation `conclave.dev/accept-from`.
+                items:
+                  maxLength: 63
+                  pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                  type: string
+                maxItems: 64
+                type: array
+              serviceAccounts:
+                description: >-
+                  ServiceAccounts whose tokens log in as this user. Their namespaces get the CA
+                  bundle in the ConfigMap `CLUSTER-ca`.
+                items:
+                  description: A ServiceAccount of this Kubernetes cluster.
+                  properties:
+                    name:
+                      description: Name of the ServiceAccount.
+                      maxLength: 253
+                      pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                      type: string
+                    namespace:
+                      description: >-
+                        Defaults to the user's namespace. Another one gets the CA bundle only with the
+                        annotation `conclave.dev/accept-from`.
+                      maxLength: 63
+                      nullable: true
+                      pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                      type: string
+                  required:
+                  - name
+                  type: object
+                maxItems: 64
+                type: array
               userName:
                 description: >-
                   Name of the user in the cluster, and common name of its certificate. Defaults
@@ -3706,6 +3758,10 @@ spec:
             description: Observed state of the user.
             nullable: true
             properties:
+              audience:
+                description: The audience that the tokens of the user's ServiceAccounts must have.
+                nullable: true
+                type: string
               conditions:
                 default: []
                 description: "`Ready` and `Reconciling`."

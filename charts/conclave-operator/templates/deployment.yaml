@@ -43,6 +43,9 @@ spec:
             {{- if .Values.log.json }}
             - {name: CONCLAVE_LOG_JSON, value: "true"}
             {{- end }}
+            {{- if (.Values.delivery).enabled }}
+            - {name: CONCLAVE_DELIVERY, value: "true"}
+            {{- end }}
             {{- with .Values.namespace }}
             - {name: CONCLAVE_NAMESPACE, value: {{ . | quote }}}
             {{- end }}

@@ -42,6 +42,14 @@ rules:
   - {apiGroups: [""], resources: [services], verbs: [list, watch, create, patch, delete]}
   - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch, create, patch, delete]}
   - {apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch]}
+  {{- if (.Values.delivery).enabled }}
+  # Copies in the namespaces of applications, and the annotation with which a namespace agrees to them.
+  - {apiGroups: [""], resources: [configmaps], verbs: [list, watch, create, update, delete]}
+  {{- if not $one }}
+  - {apiGroups: [""], resources: [secrets], verbs: [delete]}
+  - {apiGroups: [""], resources: [namespaces], verbs: [list, watch]}
+  {{- end }}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: {{ ternary "RoleBinding" "ClusterRoleBinding" (ne $one "") }}

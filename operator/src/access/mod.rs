@@ -14,8 +14,13 @@
 //!
 //! User certificates are in `certificates`, and cluster requests in `members`.
 
+mod bindings;
+mod password_changes;
 mod recreation;
 
+pub use bindings::{BindingPlan, plan_bindings};
+pub(crate) use password_changes::APPLY_AT_ONCE;
+pub use password_changes::PasswordChanges;
 pub(crate) use recreation::ReminderRole;
 pub use recreation::recreate_user;
 
@@ -51,6 +56,10 @@ pub struct DesiredAccess {
     pub users: BTreeMap<String, Permissions>,
     /// The users that may use the ZooKeeper port.
     pub zookeeper_users: BTreeSet<String>,
+    /// Pairs of a user and the subject of one of its ServiceAccounts.
+    pub subjects: BTreeSet<(String, String)>,
+    /// The names of Kubernetes' token issuer. Each subject is bound under each name.
+    pub issuers: Vec<String>,
     /// Delete no user. After a rollback that leaves authentication on, these users may be the only ones with access.
     pub keeps_undeclared_users: bool,
 }
@@ -61,13 +70,13 @@ pub struct ObservedAccess {
     pub auth_enabled: bool,
     /// All users, with their roles.
     pub users: BTreeMap<String, BTreeSet<String>>,
-    /// Operator-managed roles. After an interrupted [`recreate_user`], also the roles that the user must get back.
+    /// Operator-managed roles and all bindings. After an interrupted [`recreate_user`], also the roles to grant again.
     /// Permissions are read only for the roles named `conclave.dev/NAME`.
     pub roles: BTreeMap<String, Permissions>,
 }
 
 impl ObservedAccess {
-    fn has_role(&self, user: &str, role: &str) -> bool {
+    pub(crate) fn has_role(&self, user: &str, role: &str) -> bool {
         self.users.get(user).is_some_and(|roles| roles.contains(role))
     }
 
@@ -96,6 +105,11 @@ pub enum UserState {
     Suspended,
     /// The cluster is unreachable or rejected the request.
     Rejected(String),
+    /// The permissions apply, but one of the user's ways to log in does not work yet.
+    Incomplete {
+        reason: &'static str,
+        message: String,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,9 +155,15 @@ impl DesiredAccess {
             if user.may_use_zookeeper() {
                 desired.zookeeper_users.insert(name.clone());
             }
+            desired.subjects.extend(user.subjects().map(|subject| (name.clone(), subject)));
             desired.users.insert(name, permissions(&user.spec.permissions));
         }
         desired
+    }
+
+    /// Returns whether a managed user stays.
+    fn keeps(&self, user: &str, current: &ObservedAccess) -> bool {
+        self.keeps_undeclared_users || self.users.contains_key(user) || current.has_role(user, RESTORED_ROLE)
     }
 }
 
@@ -197,6 +217,8 @@ pub fn changes(desired: &DesiredAccess, current: &ObservedAccess) -> Vec<Change>
     // A user loses its roles if the operator is interrupted between deleting it and granting them again.
     recreation::regrant_lost_roles(&mut changes, desired, current);
 
+    changes.extend(plan_bindings(desired, current).changes);
+
     // A declared user no longer counts as restored, and has the ZooKeeper role only if its resource allows that.
     let users = || desired.users.keys();
     changes.extend(marker_role_changes(current, RESTORED_ROLE, users().map(|user| (user, false))));
@@ -209,7 +231,7 @@ pub fn changes(desired: &DesiredAccess, current: &ObservedAccess) -> Vec<Change>
     // Delete the users and roles whose resource is gone.
     for role in current.roles.keys() {
         let Some(user) = role.strip_prefix(ROLE_PREFIX) else { continue };
-        if desired.keeps_undeclared_users || desired.users.contains_key(user) || current.has_role(user, RESTORED_ROLE) {
+        if desired.keeps(user, current) {
             continue;
         }
         if current.has_role(user, role) {

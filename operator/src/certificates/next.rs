@@ -28,6 +28,9 @@ use crate::{
     resource::{TlsMode, declared_users},
 };
 
+/// How long a delivered copy that cannot be renewed holds up each of two steps of a rotation.
+const COPY_WAIT_S: u64 = 15 * 60;
+
 pub enum Next {
     /// Write this Secret. The write fails if the Secret was changed or created since it was read.
     Write { secret: Box<Secret>, reason: &'static str },
@@ -48,7 +51,7 @@ pub enum CertificateState {
 }
 
 /// Returns the next action. `loaded` holds the members' responses, if they were queried since the last write.
-/// A member that did not respond maps to `None`.
+/// A member that did not respond maps to `None`. `outdated_copy` names a delivered copy that lags behind its original.
 ///
 /// # Errors
 /// Fails if a Secret needs manual intervention.
@@ -57,6 +60,7 @@ pub fn next(
     domain: &str,
     now_s: u64,
     loaded: Option<&BTreeMap<Serial, Option<Loaded>>>,
+    outdated_copy: Option<&str>,
 ) -> Result<Next, Unusable> {
     let cluster = &objects.cluster;
     let names = Names::of(cluster);
@@ -96,7 +100,7 @@ pub fn next(
     if let Some(update) = inputs.update_clients(&members)? {
         return Ok(update);
     }
-    inputs.rotate(&members, loaded)
+    inputs.rotate(&members, loaded, outdated_copy)
 }
 
 struct Inputs<'a> {
@@ -161,6 +165,7 @@ impl Inputs<'_> {
         self,
         members: &TlsIdentity,
         loaded: Option<&BTreeMap<Serial, Option<Loaded>>>,
+        outdated_copy: Option<&str>,
     ) -> Result<Next, Unusable> {
         let provided = members.certificate_set();
         let desired = plan::CaFingerprint(self.stored_cas.desired.info.fingerprint);
@@ -182,8 +187,13 @@ impl Inputs<'_> {
         let loaded =
             responses.iter().map(|(serial, response)| (*serial, response.as_ref().and_then(loaded_set))).collect();
 
+        let step = plan::rotate(&Trust { desired, provided, loaded });
+        if let Some(copy) = outdated_copy.filter(|_| self.waits_for_copies(step, members)) {
+            return Ok(wait(format!("{copy} to be renewed; see the status of its ConclaveUser")));
+        }
+
         let mut trusted = members.trusted.clone();
-        Ok(match plan::rotate(&Trust { desired, provided, loaded }) {
+        Ok(match step {
             Rotation::Trust(_) => {
                 trusted.insert(desired, self.stored_cas.desired.pair.certificate.clone());
                 self.write_member_identity(&trusted, &members.pair, "added the new CA to the bundle")
@@ -194,7 +204,7 @@ impl Inputs<'_> {
                 &self.sign_for_members(None)?,
                 "issued the member certificate from the new CA",
             ),
-            Rotation::Forget(_) if !self.client_grace_elapsed(members) => {
+            Rotation::Forget(_) if self.now_s < self.client_grace_end_s(members) => {
                 wait("the grace period in which clients load their new certificates")
             }
             Rotation::Forget(old) => {
@@ -221,12 +231,23 @@ impl Inputs<'_> {
         Ok(write_cas(self.objects, &cas, "created a new CA"))
     }
 
-    /// Returns whether clients have had time to load their new certificates. The operator cannot ask them, so it waits
+    /// Copies need the new CA before it signs, and its certificates before the old CA goes. The wait is bounded, because
+    /// no receiving namespace may keep an exposed CA in use.
+    fn waits_for_copies(&self, step: Rotation, members: &TlsIdentity) -> bool {
+        let since_s = match step {
+            Rotation::Sign(_) => self.stored_cas.desired.info.begins_s + SKEW_S,
+            Rotation::Forget(_) => self.client_grace_end_s(members),
+            Rotation::Trust(_) | Rotation::Await(_) | Rotation::Done => return false,
+        };
+        self.now_s < since_s + COPY_WAIT_S
+    }
+
+    /// Returns when clients have had time to load their new certificates. The operator cannot ask them, so it waits
     /// for a fixed time after the members' certificate was issued.
-    fn client_grace_elapsed(&self, members: &TlsIdentity) -> bool {
+    fn client_grace_end_s(&self, members: &TlsIdentity) -> u64 {
         // Certificates are backdated by `SKEW_S`.
         let signed_s = members.info.begins_s + SKEW_S;
-        self.now_s >= signed_s + request::client_grace_s(&self.objects.operations, self.stored_cas.request.as_deref())
+        signed_s + request::client_grace_s(&self.objects.operations, self.stored_cas.request.as_deref())
     }
 
     fn write_member_identity(

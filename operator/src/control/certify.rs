@@ -27,42 +27,55 @@ impl Operator {
         &self,
         objects: &mut Objects,
     ) -> Result<CertificateState, ReconcileError> {
-        let namespace = objects.cluster.namespace().unwrap_or_default();
-        let api: Api<Secret> = Api::namespaced(self.client.clone(), &namespace);
         let mut loaded_by_members = None;
+        let mut outdated_copy = None;
         for _ in 0..MAX_ROUNDS + 3 * objects.users.len() {
-            match next(objects, &self.domain, now_s(), loaded_by_members.as_ref())? {
+            match next(objects, &self.domain, now_s(), loaded_by_members.as_ref(), outdated_copy.as_deref())? {
                 Next::QueryMembers => {
+                    // This precedes each step of a rotation, which also depends on the copies.
+                    outdated_copy = self.deliver(objects).await.outdated;
                     loaded_by_members =
                         Some(loaded(objects.client_urls(), credentials(objects, now_s()).as_ref()).await)
                 }
                 Next::Write { secret, reason } => {
-                    let name = secret.name_any();
-                    let written = match secret.resource_version() {
-                        Some(_) => api.replace(&name, &PostParams::default(), &secret).await,
-                        None => api.create(&PostParams::default(), &secret).await,
-                    };
                     // The members' responses say nothing about the new contents.
                     loaded_by_members = None;
-                    let written = match check_name_conflict(&self.client, &*secret, CLUSTER, written).await {
+                    match self.write_secret(objects, &secret, reason).await {
                         // The cached Secrets were outdated. Read them from the API server, and decide again.
                         Err(error) if error.is_stale() => {
-                            objects.secrets = live::secrets(&self.client, objects).await?;
-                            continue;
+                            objects.secrets = live::secrets(&self.client, objects).await?
                         }
                         written => written?,
-                    };
-
-                    objects.secrets.retain(|old| old.name_any() != name);
-                    objects.secrets.push(written);
-                    self.metrics.record_step("SecretWritten");
-                    tracing::info!(namespace, secret = name, reason, "wrote certificates");
-                    let note = format!("{name}: {reason}");
-                    self.publish_event(&objects.cluster.metadata, EventType::Normal, "SecretWritten", &note).await;
+                    }
                 }
                 Next::Idle(state) => return Ok(state),
             }
         }
         Err(ReconcileError::Stale)
+    }
+
+    /// Creates or replaces one of the cluster's Secrets, and updates `objects` to match.
+    pub(super) async fn write_secret(
+        &self,
+        objects: &mut Objects,
+        secret: &Secret,
+        reason: &str,
+    ) -> Result<(), ReconcileError> {
+        let namespace = objects.cluster.namespace().unwrap_or_default();
+        let api: Api<Secret> = Api::namespaced(self.client.clone(), &namespace);
+        let name = secret.name_any();
+        let written = match secret.resource_version() {
+            Some(_) => api.replace(&name, &PostParams::default(), secret).await,
+            None => api.create(&PostParams::default(), secret).await,
+        };
+        let written = check_name_conflict(&self.client, secret, CLUSTER, written).await?;
+
+        objects.secrets.retain(|old| old.name_any() != name);
+        objects.secrets.push(written);
+        self.metrics.record_step("SecretWritten");
+        tracing::info!(namespace, secret = name, reason, "wrote a Secret");
+        let note = format!("{name}: {reason}");
+        self.publish_event(&objects.cluster.metadata, EventType::Normal, "SecretWritten", &note).await;
+        Ok(())
     }
 }

@@ -28,6 +28,15 @@ pub(super) enum ReconcileError {
     NameConflict { kind: String, name: String },
     #[error("{0}")]
     Auth(String),
+    #[error(
+        "cannot read Kubernetes' token issuer ({0}); the operator needs the ClusterRole \
+         system:service-account-issuer-discovery, and the API server an https URL in --service-account-issuer"
+    )]
+    Issuer(String),
+    #[error("cannot withdraw {copy}: {cause}")]
+    Withdrawal { copy: String, cause: Box<Self> },
+    #[error("the API server did not respond in time")]
+    TimedOut,
     #[error("the API server drops fields of the status; apply the CRDs of this operator version")]
     OutdatedCrds,
     /// The state changed after the step was planned.

@@ -20,10 +20,13 @@ mod backups;
 mod caches;
 mod certify;
 mod continuous;
+mod copies;
 mod error;
+mod issuer;
 mod lease;
 mod live;
 mod observation;
+mod obstacles;
 mod ownership;
 mod pass;
 mod passwords;
@@ -40,7 +43,7 @@ pub use observation::Observation;
 
 use std::{collections::HashMap, future::Future, sync::Arc, time::Duration};
 
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, StreamExt, stream};
 use kube::{
     Api, Client, ResourceExt,
     api::ListParams,
@@ -56,10 +59,13 @@ use kube::{
 use tokio::sync::Mutex;
 
 use crate::{
-    certificates::domain, members::UnreachableSince, metrics::Metrics, observe::Backoff, resource::ConclaveCluster,
+    access::PasswordChanges, certificates::domain, members::UnreachableSince, metrics::Metrics, observe::Backoff,
+    resource::ConclaveCluster,
 };
 use caches::Caches;
+use copies::CopyCaches;
 use error::ReconcileError;
+use issuer::IssuerCache;
 use observation::now_s;
 use platform::Platform;
 use users::AppliedAccess;
@@ -85,6 +91,9 @@ struct Operator {
     client: Client,
     platform: Platform,
     caches: Caches,
+    /// `None` unless delivery is enabled.
+    copies: Option<CopyCaches>,
+    issuer: IssuerCache,
     clusters: Store<DeserializeGuard<ConclaveCluster>>,
     recorder: Recorder,
     metrics: Arc<Metrics>,
@@ -103,6 +112,8 @@ struct ClusterMemory {
     stale_steps: u32,
     /// The users, roles and passwords that were last applied to the cluster.
     applied_access: Option<AppliedAccess>,
+    /// `None` until they are read from the cluster's status.
+    password_changes: Option<PasswordChanges>,
     /// Consecutive failed reconciliations.
     failures: u32,
 }
@@ -114,6 +125,7 @@ struct ClusterMemory {
 pub async fn run(
     client: Client,
     namespace: Option<&str>,
+    delivers: bool,
     identity: &str,
     metrics: Arc<Metrics>,
     stop: impl Future<Output = ()> + Send + Sync + 'static,
@@ -126,19 +138,23 @@ pub async fn run(
     };
 
     let (caches, triggers) = Caches::watch(&client, namespace, platform.may_list_nodes);
+    let (copies, copy_changes) = delivers.then(|| CopyCaches::watch(&client, namespace)).unzip();
     let reporter = Reporter { controller: "conclave-operator".to_owned(), instance: Some(identity.to_owned()) };
     let config = Config::default().concurrency(CONCURRENCY).debounce(DEBOUNCE);
     let controller = Controller::new(clusters, watcher::Config::default())
         .with_config(config)
         .reconcile_on(triggers)
+        .reconcile_on(stream::iter(copy_changes).flatten())
         .graceful_shutdown_on(stop.clone());
     let backups =
         backups::run(client.clone(), platform, namespace, controller.store(), Arc::clone(&metrics), stop.clone());
-    let users = users::run(client.clone(), namespace, controller.store(), stop);
+    let users = users::run(client.clone(), namespace, controller.store(), stop.clone());
     let operator = Arc::new(Operator {
         client: client.clone(),
         platform,
         caches,
+        copies,
+        issuer: IssuerCache::default(),
         clusters: controller.store(),
         recorder: Recorder::new(client, reporter),
         metrics,
@@ -147,12 +163,18 @@ pub async fn run(
     });
 
     tracing::info!(namespace = namespace.unwrap_or("all"), "managing clusters");
-    let reconciling = controller.run(reconcile, after_failure, operator).for_each(async |result| {
+    let reconciling = controller.run(reconcile, after_failure, Arc::clone(&operator)).for_each(async |result| {
         if let Err(error) = result {
             tracing::debug!(%error, "reconciliation ended early");
         }
     });
-    tokio::join!(reconciling, backups, users);
+    let withdrawing = async {
+        tokio::select! {
+            () = operator.withdraw_orphaned_copies(namespace) => {}
+            () = stop => {}
+        }
+    };
+    tokio::join!(reconciling, backups, users, withdrawing);
     Ok(())
 }
 

@@ -18,8 +18,8 @@ use kube::{
 use serde_json::json;
 
 use super::{
-    ClusterMemory, Operator, backups::update_status, error::ReconcileError, live, observation::Observation,
-    status::Outcome,
+    ClusterMemory, Operator, backups::update_status, copies::Delivery, error::ReconcileError, live,
+    observation::Observation, obstacles::obstacles, status::Outcome,
 };
 use crate::{
     certificates,
@@ -65,6 +65,7 @@ impl Operator {
         let mut outcome = Outcome::default();
         if is_managed && cluster.spec.tls.mode != TlsMode::Disabled {
             outcome.certificates = Some(self.reconcile_certificates(&mut objects).await);
+            outcome.issuer_error = self.publish_issuer(&mut objects).await.err();
         }
         let observation = self.observe(cluster, objects, memory).await?;
         if is_managed {
@@ -109,12 +110,16 @@ impl Operator {
         let cluster = &observation.objects.cluster;
         outcome.failures.extend(self.update_operations(observation).await.err());
         if cluster.metadata.deletion_timestamp.is_none() {
-            outcome.failures.extend(self.reconcile_users(observation, &mut memory.applied_access).await.err());
+            let delivery =
+                if cluster.spec.paused { Delivery::default() } else { self.deliver(&observation.objects).await };
+            let obstacles = obstacles(&observation.objects, outcome.issuer_error.as_ref(), &delivery);
+            outcome.failures.extend(delivery.withdrawal_error);
+            outcome.failures.extend(self.reconcile_users(observation, obstacles, memory).await.err());
         }
 
         let retry_soon = outcome.failures.iter().any(ReconcileError::is_stale);
         outcome.failures.retain(|failure| !failure.is_stale());
-        match self.report(observation, plan, &outcome, memory.applied_access.as_ref()).await {
+        match self.report(observation, plan, &outcome, memory).await {
             Err(error) if error.is_stale() => return Ok(Some(STEP_DELAY)),
             reported => reported?,
         }

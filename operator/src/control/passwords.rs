@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use kube::ResourceExt;
+use tonic::Status;
 
+use super::now_s;
 use crate::{
-    access::{ObservedAccess, PASSWORD_ROLE, ROOT},
+    access::{APPLY_AT_ONCE, ObservedAccess, PASSWORD_ROLE, PasswordChanges, RESTORED_ROLE, ROOT},
     manifest::CLUSTER,
-    members::{Credentials, set_password},
+    members::{Credentials, PasswordCheck, check_password, set_password},
     observe::Objects,
     resource::{SecretKey, declared_users},
 };
@@ -15,7 +17,13 @@ use crate::{
 /// The declared password of each managed user, or why it cannot be read. `Ok(None)` means that the user declares none.
 /// The type has no `Debug`, so that it is never printed.
 #[derive(Clone, Default, PartialEq)]
-pub(super) struct Passwords(BTreeMap<String, Result<Option<String>, SecretError>>);
+pub(super) struct Passwords(BTreeMap<String, Result<Option<Password>, SecretError>>);
+
+#[derive(Clone, PartialEq)]
+struct Password {
+    text: String,
+    applies_at_once: bool,
+}
 
 /// Why a password cannot be read from its Secret.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -41,9 +49,11 @@ impl Passwords {
     /// leaves the password as it is.
     ///
     /// `applied` holds the entries that earlier calls have applied. They are skipped, and each success is added.
+    /// `changes` holds those that wait for the kubelets.
     pub(super) async fn apply_changed(
         &self,
         applied: &mut Self,
+        changes: &mut PasswordChanges,
         url: &str,
         tls: Option<&Credentials>,
         current: &ObservedAccess,
@@ -59,24 +69,66 @@ impl Passwords {
             let result = match password {
                 Err(error) => Err(error.to_string()),
                 // No password is declared. The operator revokes only one that it has set, which `PASSWORD_ROLE` marks.
-                Ok(None) if !current.users.get(user).is_some_and(|roles| roles.contains(PASSWORD_ROLE)) => Ok(()),
-                Ok(password) => set_password(url, tls, user, password.as_deref())
+                Ok(None) if !current.has_role(user, PASSWORD_ROLE) => Ok(Progress::Applied),
+                Ok(password) => apply(user, password.as_ref(), changes, url, tls, current)
                     .await
                     .map_err(|status| status.message().to_owned()),
             };
-            if let Err(reason) = result {
-                failures.insert(user.clone(), format!("cannot set the password of {user}: {reason}"));
-            } else {
-                applied.0.insert(user.clone(), password.clone());
+            match result {
+                Ok(Progress::Applied) => _ = applied.0.insert(user.clone(), password.clone()),
+                Ok(Progress::Waiting) => {}
+                Err(reason) => {
+                    _ = failures.insert(user.clone(), format!("cannot set the password of {user}: {reason}"))
+                }
             }
         }
+
+        changes.retain(|user| self.0.get(user).is_some_and(Result::is_ok) && !applied.0.contains_key(user));
         failures
     }
 }
 
-fn read(objects: &Objects, SecretKey { name, key }: &SecretKey) -> Result<String, SecretError> {
+enum Progress {
+    Applied,
+    Waiting,
+}
+
+/// Sets or revokes a password. Only the replacement of one that clients may be using has to wait.
+async fn apply(
+    user: &str,
+    password: Option<&Password>,
+    changes: &mut PasswordChanges,
+    url: &str,
+    tls: Option<&Credentials>,
+    current: &ObservedAccess,
+) -> Result<Progress, Status> {
+    let may_be_in_use = current.has_role(user, PASSWORD_ROLE) && !current.has_role(user, RESTORED_ROLE);
+    if may_be_in_use && let Some(Password { text, applies_at_once: false }) = password {
+        let check = if changes.is_scheduled(user, text) {
+            PasswordCheck::Wrong
+        } else {
+            check_password(url, tls, user, text).await?
+        };
+        match check {
+            PasswordCheck::Correct => return Ok(Progress::Applied),
+            PasswordCheck::Wrong if !changes.schedule(user, text, now_s()) => return Ok(Progress::Waiting),
+            PasswordCheck::Wrong | PasswordCheck::UserHasNone => {}
+        }
+    }
+
+    set_password(url, tls, user, password.map(|password| password.text.as_str())).await?;
+    Ok(Progress::Applied)
+}
+
+fn read(objects: &Objects, SecretKey { name, key }: &SecretKey) -> Result<Password, SecretError> {
     let missing = || SecretError::Missing { name: name.clone(), cluster: objects.cluster.name_any() };
-    let value = objects.secret(name).ok_or_else(missing)?.data.as_ref().and_then(|data| data.get(key));
+    let secret = objects.secret(name).ok_or_else(missing)?;
+    let value = secret.data.as_ref().and_then(|data| data.get(key));
     let text = value.and_then(|value| String::from_utf8(value.0.clone()).ok()).filter(|text| !text.is_empty());
-    text.ok_or_else(|| SecretError::InvalidKey { name: name.clone(), key: key.clone() })
+    let text = text.ok_or_else(|| SecretError::InvalidKey { name: name.clone(), key: key.clone() })?;
+
+    // No client has logged in to a cluster that is new, just restored, or without authentication.
+    let has_logins = objects.cluster.status.as_ref().is_some_and(|status| status.auth_enabled == Some(true));
+    let is_urgent = secret.annotations().get(APPLY_AT_ONCE).is_some_and(|value| value == "true");
+    Ok(Password { text, applies_at_once: is_urgent || !has_logins })
 }

@@ -12,7 +12,7 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use super::{Operator, error::ReconcileError, observation::Observation, users::AppliedAccess};
+use super::{ClusterMemory, Operator, error::ReconcileError, observation::Observation};
 use crate::{
     certificates::CertificateState,
     metrics::Health,
@@ -26,6 +26,8 @@ use crate::{
 pub(super) struct Outcome {
     /// None if certificates were not checked.
     pub(super) certificates: Option<Result<CertificateState, ReconcileError>>,
+    /// Why the members' keys for tokens may be outdated. It concerns only the users with ServiceAccounts.
+    pub(super) issuer_error: Option<ReconcileError>,
     /// Why the planned step failed.
     pub(super) step_error: Option<ReconcileError>,
     /// Failures of Services, the disruption budget, operations and users.
@@ -39,7 +41,7 @@ impl Operator {
         observation: &Observation,
         plan: &Plan,
         outcome: &Outcome,
-        applied_access: Option<&AppliedAccess>,
+        memory: &ClusterMemory,
     ) -> Result<(), ReconcileError> {
         let Observation { objects, responses, observed } = observation;
         let cluster = &objects.cluster;
@@ -59,7 +61,10 @@ impl Operator {
             problems.extend(result.as_ref().err().map(|error| error.problem("CertificatesUnusable")));
         }
 
-        if let Some(applied_access) = applied_access {
+        if let Some(changes) = &memory.password_changes {
+            new.pending_passwords = changes.to_status();
+        }
+        if let Some(applied_access) = &memory.applied_access {
             problems.extend(report::record_auth(&mut new, cluster, applied_access.auth_enabled));
             new.conditions.extend(report::undeclared_users(cluster, &applied_access.undeclared_users, &now));
         }
@@ -106,7 +111,15 @@ impl Operator {
         let mut status = serde_json::to_value(new).unwrap_or_default();
         // A field that is left out of a merge patch would keep its old value.
         if let Some(fields) = status.as_object_mut() {
-            for field in ["leader", "replicas", "readReplicas", "ready", "zookeeperConnect", "authEnabledByOperator"] {
+            for field in [
+                "leader",
+                "replicas",
+                "readReplicas",
+                "ready",
+                "zookeeperConnect",
+                "authEnabledByOperator",
+                "pendingPasswords",
+            ] {
                 fields.entry(field).or_insert(Value::Null);
             }
         }

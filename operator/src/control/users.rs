@@ -15,21 +15,22 @@ use kube::{
 };
 
 use super::{
-    Operator,
+    ClusterMemory, Operator,
     backups::{after_failure, update_status},
     caches::{Cluster, api},
     error::ReconcileError,
     observation::Observation,
+    obstacles::{Obstacles, password_pending},
     passwords::Passwords,
 };
 use crate::{
-    access::{DesiredAccess, ROOT, UserState, changes},
+    access::{Change, DesiredAccess, PasswordChanges, ROOT, UserState, changes, plan_bindings},
     certificates::credentials,
-    manifest::{Names, pods_rely_on_auth},
-    members::{LeaderView, change_access, permissions},
+    manifest::{Names, issuer_urls, pods_rely_on_auth},
+    members::{Credentials, LeaderView, change_access, permissions},
     plan::{ClusterId, Stage},
     report,
-    resource::{Auth, ConclaveUser, declared_users},
+    resource::{Auth, ConclaveCluster, ConclaveUser, declared_users},
 };
 
 /// Interval between checks for manual changes. A check costs one request per user and role.
@@ -45,6 +46,8 @@ pub(super) struct AppliedAccess {
     passwords: Passwords,
     pub(super) auth_enabled: bool,
     pub(super) undeclared_users: Vec<String>,
+    /// Why a ServiceAccount is not bound, by user.
+    binding_conflicts: BTreeMap<String, String>,
     recheck_at_s: u64,
 }
 
@@ -56,9 +59,14 @@ impl Operator {
     pub(super) async fn reconcile_users(
         &self,
         observation: &Observation,
-        applied: &mut Option<AppliedAccess>,
+        mut obstacles: Obstacles,
+        memory: &mut ClusterMemory,
     ) -> Result<(), ReconcileError> {
         let Observation { objects, responses, observed } = observation;
+        let applied = &mut memory.applied_access;
+        let recorded = objects.cluster.status.as_ref().map(|status| status.pending_passwords.as_slice());
+        let password_changes =
+            memory.password_changes.get_or_insert_with(|| PasswordChanges::from_status(recorded.unwrap_or_default()));
         let is_running = matches!(observed.status.stage, Stage::Running { .. });
         if !is_running {
             // The resource was recreated or the cluster recovered, so the last check may describe other data.
@@ -69,7 +77,7 @@ impl Operator {
         let default_state = match &responses.leader_view {
             _ if objects.cluster.spec.paused || objects.cluster.spec.hibernate => UserState::Suspended,
             Some(leader_view) if is_running => {
-                match self.apply_access(observation, leader_view, applied, &mut failures).await {
+                match self.apply_access(observation, leader_view, applied, password_changes, &mut failures).await {
                     Ok(state) => state,
                     Err(error) => {
                         if objects.cluster.spec.auth != Auth::Unmanaged {
@@ -82,6 +90,13 @@ impl Operator {
             _ => UserState::Rejected("the cluster is not available yet".to_owned()),
         };
 
+        for (user, message) in applied.iter().flat_map(|applied| applied.binding_conflicts.clone()) {
+            obstacles.insert(user, UserState::Incomplete { reason: "NotBound", message });
+        }
+        for pending in password_changes.to_status() {
+            obstacles.insert(pending.user, password_pending(&pending.due_at));
+        }
+
         let declared = declared_users(&objects.users);
         for user in objects.users.iter().filter(|user| user.metadata.deletion_timestamp.is_none()) {
             let name = user.user_name();
@@ -93,7 +108,9 @@ impl Operator {
             }
             let secret_name = Names::of(&objects.cluster).user_secret(&name);
             let existing_secret = objects.secret(&secret_name).map(ResourceExt::name_any);
-            let state = failures.remove(&name).map_or_else(|| default_state.clone(), UserState::Rejected);
+            let obstacle = obstacles.remove(&name).filter(|_| default_state == UserState::Known);
+            let state =
+                failures.remove(&name).map(UserState::Rejected).or(obstacle).unwrap_or_else(|| default_state.clone());
             write_status(&self.client, user, &state, existing_secret).await?;
         }
 
@@ -108,6 +125,7 @@ impl Operator {
         observation: &Observation,
         leader_view: &LeaderView,
         applied: &mut Option<AppliedAccess>,
+        password_changes: &mut PasswordChanges,
         failures: &mut BTreeMap<String, String>,
     ) -> Result<UserState, ReconcileError> {
         let cluster = &observation.objects.cluster;
@@ -117,6 +135,7 @@ impl Operator {
             if pods_rely_on_auth(cluster, &observation.objects.pods) { Auth::Enabled } else { cluster.spec.auth };
         let desired = DesiredAccess {
             keeps_undeclared_users: cluster.has_undeclared_auth(),
+            issuers: issuer_urls(observation.objects.secret(&Names::of(cluster).issuer_secret())),
             ..DesiredAccess::declared(auth, &observation.objects.users)
         };
         let declared_passwords = Passwords::declared(&observation.objects);
@@ -131,6 +150,7 @@ impl Operator {
         // changed password counts only then.
         if let Some(last) = applied.as_ref()
             && last.desired == desired
+            && last.binding_conflicts.is_empty()
             && (!last.auth_enabled || last.passwords == declared_passwords)
         {
             return Ok(state_of_applied_user(last.auth_enabled));
@@ -140,29 +160,22 @@ impl Operator {
         let last = applied.take();
         let tls = credentials(&observation.objects, now_s);
         let current = permissions(&leader_view.url, tls.as_ref()).await?;
-        let changes = changes(&desired, &current);
-        if !changes.is_empty() {
-            let count = changes.len();
-            change_access(&leader_view.url, tls.as_ref(), changes).await?;
-            self.metrics.record_step("RightsChanged");
-            tracing::info!(
-                namespace = cluster.namespace(),
-                cluster = cluster.name_any(),
-                count,
-                "changed users and roles"
-            );
-        }
+        self.apply_changes(cluster, &leader_view.url, tls.as_ref(), changes(&desired, &current)).await?;
 
         let auth_enabled = desired.auth_enabled.unwrap_or(current.auth_enabled);
         let recheck_at_s = last.as_ref().map_or(now_s + RECHECK_INTERVAL_S, |last| last.recheck_at_s);
         let mut already_set = last.map(|last| last.passwords).unwrap_or_default();
         if auth_enabled {
-            *failures =
-                declared_passwords.apply_changed(&mut already_set, &leader_view.url, tls.as_ref(), &current).await;
+            *failures = declared_passwords
+                .apply_changed(&mut already_set, password_changes, &leader_view.url, tls.as_ref(), &current)
+                .await;
+        } else {
+            *password_changes = PasswordChanges::default();
         }
         let undeclared_users = current.undeclared_users(&desired);
         *applied = Some(AppliedAccess {
             cluster: leader_view.cluster,
+            binding_conflicts: plan_bindings(&desired, &current).conflicts,
             desired,
             passwords: already_set,
             auth_enabled,
@@ -170,6 +183,23 @@ impl Operator {
             recheck_at_s,
         });
         Ok(state_of_applied_user(auth_enabled))
+    }
+
+    async fn apply_changes(
+        &self,
+        cluster: &ConclaveCluster,
+        leader_url: &str,
+        tls: Option<&Credentials>,
+        changes: Vec<Change>,
+    ) -> Result<(), ReconcileError> {
+        let count = changes.len();
+        if count == 0 {
+            return Ok(());
+        }
+        change_access(leader_url, tls, changes).await?;
+        self.metrics.record_step("RightsChanged");
+        tracing::info!(namespace = cluster.namespace(), cluster = cluster.name_any(), count, "changed users and roles");
+        Ok(())
     }
 }
 

@@ -113,6 +113,18 @@ impl<'c> Names<'c> {
         format!("{}-authority", self.0.name_any())
     }
 
+    /// Returns the name of the ConfigMap that gives applications the CA bundle.
+    #[must_use]
+    pub fn ca_config_map(self) -> String {
+        format!("{}-ca", self.0.name_any())
+    }
+
+    /// Returns the name of the Secret with the public keys of Kubernetes' token issuer.
+    #[must_use]
+    pub fn issuer_secret(self) -> String {
+        format!("{}-issuer", self.0.name_any())
+    }
+
     /// Returns the name of the Secret with the member certificate.
     #[must_use]
     pub fn members_secret(self) -> String {

@@ -18,7 +18,7 @@ use super::{
     CLIENT_PORT, METRICS_PORT, PEER_PORT,
     auth_guard::{self, CLIENT_CERT_OPTIONAL},
     backup::add_restore_container,
-    front_ends, hash,
+    front_ends, hash, issuers,
     labels::{Names, READ_REPLICA, SERVES, set_serial},
     placement::{max_learners_argument, spread},
     pod_resources::{resources, set_resources_hash},
@@ -171,6 +171,7 @@ fn pod_with_role(cluster: &ConclaveCluster, serial: Serial, start: &Start, role:
     // A sidecar would keep the recovery Pod from completing.
     if !matches!(start, Start::Recover { .. }) {
         spec.containers.extend(requested.sidecars.iter().cloned());
+        issuers::mount(cluster, &mut spec);
     }
     if let (Start::Bootstrap { token }, Some(bootstrap)) = (start, &cluster.spec.bootstrap) {
         add_restore_container(&mut spec, cluster, serial, *token, &bootstrap.restore);

@@ -18,6 +18,7 @@ pub use change::{Change, change};
 pub use credentials::Credentials;
 pub use loaded::{Loaded, loaded};
 pub use passwords::set_password;
+pub(crate) use passwords::{PasswordCheck, check_password};
 pub use permissions::{change_access, permissions};
 pub use query::{LeaderView, MemberResponses, QuorumChecks, query_members};
 pub use unreachable::UnreachableSince;

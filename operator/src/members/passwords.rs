@@ -44,13 +44,34 @@ pub async fn set_password(
         roles.push(role());
     }
 
-    // Logging in shows whether the password is already correct. A wrong one is an invalid argument.
-    match client.authenticate(pb::AuthenticateRequest { name: name(), password: password.to_owned() }).await {
-        Err(status) if status.message().contains("no password user") => recreate(leader_url, tls, user, &roles).await?,
-        Err(status) if status.code() == Code::InvalidArgument => {}
-        result => return result.map(drop),
+    match check_password(leader_url, tls, user, password).await? {
+        PasswordCheck::Correct => return Ok(()),
+        PasswordCheck::Wrong => {}
+        PasswordCheck::UserHasNone => recreate(leader_url, tls, user, &roles).await?,
     }
     client.user_change_password(change(password.to_owned())).await.map(drop)
+}
+
+pub(crate) enum PasswordCheck {
+    Correct,
+    Wrong,
+    UserHasNone,
+}
+
+/// Tries to log in.
+pub(crate) async fn check_password(
+    leader_url: &str,
+    tls: Option<&Credentials>,
+    user: &str,
+    password: &str,
+) -> Result<PasswordCheck, Status> {
+    let login = pb::AuthenticateRequest { name: user.to_owned(), password: password.to_owned() };
+    match auth_client(leader_url, tls).await?.authenticate(login).await {
+        Ok(_) => Ok(PasswordCheck::Correct),
+        Err(status) if status.message().contains("no password user") => Ok(PasswordCheck::UserHasNone),
+        Err(status) if status.code() == Code::InvalidArgument => Ok(PasswordCheck::Wrong),
+        Err(status) => Err(status),
+    }
 }
 
 /// Deletes the user and creates it again. As in etcd, a user that was created without a password can never get one.

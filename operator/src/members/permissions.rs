@@ -1,6 +1,7 @@
 //! Reads and changes users and roles through the leader.
 
 use conclave_wire::{
+    Binding,
     authpb::{self, permission::Type},
     etcdserverpb::{self as pb, auth_client::AuthClient},
 };
@@ -27,6 +28,7 @@ pub(super) async fn auth_client(leader_url: &str, tls: Option<&Credentials>) -> 
 ///
 /// - *Managed* roles, each of which holds the permissions of one `ConclaveUser`. Only their permissions are read.
 /// - The roles that mark a user as restored from a backup, or as allowed on the ZooKeeper port.
+/// - The roles that bind the subject of a token to a user.
 /// - *Reminder* roles, and the existing roles that they name. Before the operator deletes and recreates a user, it adds
 ///   an empty role whose name says "grant this user that role again". An interrupted recreation leaves it behind.
 ///
@@ -54,7 +56,7 @@ pub async fn permissions(leader_url: &str, tls: Option<&Credentials>) -> Result<
         if is_managed_role(&role) {
             let granted = client.role_get(pb::AuthRoleGetRequest { role: role.clone() }).await?.into_inner().perm;
             current.roles.insert(role, granted.into_iter().map(range_and_access).collect::<Permissions>());
-        } else if [ZOOKEEPER_ROLE, RESTORED_ROLE].contains(&role.as_str()) {
+        } else if [ZOOKEEPER_ROLE, RESTORED_ROLE].contains(&role.as_str()) || Binding::from_role(&role).is_some() {
             record_existence(&mut current, role);
         }
     }

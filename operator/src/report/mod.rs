@@ -104,6 +104,7 @@ pub fn report(
         working_template: None,
         auth_enabled: cluster.status.as_ref().and_then(|status| status.auth_enabled),
         auth_enabled_by_operator: cluster.status.as_ref().and_then(|status| status.auth_enabled_by_operator),
+        pending_passwords: cluster.status.iter().flat_map(|status| status.pending_passwords.clone()).collect(),
         restored: is_restored(cluster, observed),
         zookeeper_connect: names.zookeeper_connect(),
         cluster_id: match observed.status.stage {

@@ -5,6 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use super::{ConditionState, Problem, Readiness, condition};
 use crate::{
     access::UserState,
+    manifest::audience,
     resource::{Auth, ClusterStatus, ConclaveCluster, ConclaveUser, UserStatus},
 };
 
@@ -70,6 +71,7 @@ pub fn user(user: &ConclaveUser, user_state: &UserState, secret: Option<String>,
         (UserState::Suspended, _) => {
             ConditionState::new(false, "Suspended", format!("{cluster} is paused or hibernated"))
         }
+        (UserState::Incomplete { reason, message }, _) => ConditionState::new(false, *reason, message.clone()),
         (UserState::Rejected(reason), _) => ConditionState::new(false, "Refused", reason.clone()),
     };
 
@@ -80,5 +82,7 @@ pub fn user(user: &ConclaveUser, user_state: &UserState, secret: Option<String>,
         _ => Readiness::Reconciling,
     };
     let conditions = state.conditions(&condition.reason, &condition.message, old, user.metadata.generation, now);
-    UserStatus { secret, conditions, observed_generation: user.metadata.generation }
+    let namespace = user.metadata.namespace.as_deref().unwrap_or_default();
+    let audience = (!user.spec.service_accounts.is_empty()).then(|| audience(cluster, namespace));
+    UserStatus { secret, audience, conditions, observed_generation: user.metadata.generation }
 }

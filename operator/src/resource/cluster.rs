@@ -13,7 +13,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-use super::{Bootstrap, Console, Discovery, PodTemplate, Progress, SecretKey, ZooKeeper, is_default};
+use super::{Bootstrap, Console, Discovery, PendingPassword, PodTemplate, Progress, SecretKey, ZooKeeper, is_default};
 
 /// Matches the server flags that `extraArgs` may not set.
 const OWNED_FLAGS: &str = "name|(data|wal)-dir|config-file|join|resume|force.*|expect-.*|discovery.*|proxy|listen-dns|initial-cluster.*|[a-z-]*-urls|\
@@ -478,6 +478,9 @@ pub struct ClusterStatus {
     /// Whether `auth: Enabled` turned authentication on. Unset while it is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auth_enabled_by_operator: Option<bool>,
+    /// Changed passwords that wait for Pods to receive their Secret.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub pending_passwords: Vec<PendingPassword>,
     /// Whether the cluster has started with `bootstrap`. That field then has no further effect, and can be removed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub restored: bool,

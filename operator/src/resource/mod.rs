@@ -40,7 +40,10 @@ pub use schedule::{ConclaveBackupSchedule, Continuous, Restorable, ScheduleSpec,
 pub use secret::SecretKey;
 pub use template::PodTemplate;
 pub use time::{seconds, time};
-pub use user::{Access, ConclaveUser, Permission, UserSpec, UserStatus, declared_users};
+pub(crate) use user::SUBJECT_PREFIX;
+pub use user::{
+    Access, ConclaveUser, PendingPassword, Permission, ServiceAccount, UserSpec, UserStatus, declared_users,
+};
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceDefinition, JSON, JSONSchemaProps, JSONSchemaPropsOrArray, ValidationRule,

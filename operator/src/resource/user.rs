@@ -4,12 +4,15 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::{CustomResource, KubeSchema, ResourceExt};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::SecretKey;
+
+/// In the token of a ServiceAccount, the subject is this and `NAMESPACE:NAME`.
+pub(crate) const SUBJECT_PREFIX: &str = "system:serviceaccount:";
 
 /// A user of a cluster. The operator stores its client certificate in a Secret. Deleting this resource revokes its permissions.
 #[derive(CustomResource, KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -58,9 +61,47 @@ pub struct UserSpec {
     /// Password of the user. The Secret needs the label `conclave.dev/cluster`, with any value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password_secret: Option<SecretKey>,
+    /// ServiceAccounts whose tokens log in as this user. Their namespaces get the CA bundle in the ConfigMap `CLUSTER-ca`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64))]
+    pub service_accounts: Vec<ServiceAccount>,
+    /// Namespaces that get a copy of the user's Secret. Each must agree with the annotation `conclave.dev/accept-from`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64), inner(regex(pattern = "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$"), length(max = 63)))]
+    pub secret_namespaces: Vec<String>,
+}
+
+/// A ServiceAccount of this Kubernetes cluster.
+#[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ServiceAccount {
+    /// Name of the ServiceAccount.
+    #[schemars(regex(pattern = "^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$"), length(max = 253))]
+    pub name: String,
+    /// Defaults to the user's namespace. Another one gets the CA bundle only with the annotation `conclave.dev/accept-from`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$"), length(max = 63))]
+    pub namespace: Option<String>,
+}
+
+/// A changed password that is not in effect yet.
+#[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PendingPassword {
+    /// Name of the user in the cluster.
+    pub user: String,
+    /// When the new password replaces the old one.
+    pub due_at: Time,
 }
 
 impl ConclaveUser {
+    /// Returns the subjects in the tokens of the user's ServiceAccounts.
+    pub fn subjects(&self) -> impl Iterator<Item = String> {
+        let home = self.metadata.namespace.as_deref().unwrap_or_default();
+        self.spec.service_accounts.iter().map(move |ServiceAccount { name, namespace }| {
+            format!("{SUBJECT_PREFIX}{}:{name}", namespace.as_deref().unwrap_or(home))
+        })
+    }
+
     #[must_use]
     pub fn user_name(&self) -> String {
         self.spec.user_name.clone().unwrap_or_else(|| self.name_any())
@@ -125,6 +166,10 @@ pub struct UserStatus {
     /// Name of the Secret with the user's `tls.crt`, `tls.key` and `ca.crt`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
+    /// The audience that the tokens of the user's ServiceAccounts must have.
+    // `None` is written too, so that a merge patch clears the old value.
+    #[serde(default)]
+    pub audience: Option<String>,
     /// `Ready` and `Reconciling`.
     // An empty list is written too, so that a merge patch clears the old one.
     #[serde(default)]

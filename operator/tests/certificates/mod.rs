@@ -105,6 +105,20 @@ fn ca_rotation_preserves_connectivity() {
     assert_eq!(world.settle(), [""; 0]);
 }
 
+#[test]
+fn an_outdated_copy_delays_a_rotation_by_half_an_hour() {
+    let mut world = World::new(&json!({}));
+    world.settle();
+    world.start_members(3);
+    world.outdated_copy = Some("Secret web/orders-user-web");
+    let began_s = world.now_s;
+
+    world.request_rotation(600);
+    world.settle();
+    assert_eq!(world.progress(), Phase::Succeeded);
+    assert_eq!(world.now_s - began_s, 600 + 30 * 60);
+}
+
 /// The certificate's name determines the user's permissions.
 #[test]
 fn each_user_gets_its_own_certificate() {

@@ -28,6 +28,8 @@ pub(crate) struct World {
     pub(crate) old_client: Option<Secret>,
     /// Whether members must trust the operator at every step.
     pub(crate) is_known: bool,
+    /// A delivered copy that cannot be renewed.
+    pub(crate) outdated_copy: Option<&'static str>,
 }
 
 impl World {
@@ -44,7 +46,7 @@ impl World {
             users: Vec::new(),
             nodes: BTreeMap::new(),
         };
-        Self { objects, now_s: NOW_S, members: BTreeMap::new(), old_client: None, is_known: true }
+        Self { objects, now_s: NOW_S, members: BTreeMap::new(), old_client: None, is_known: true, outdated_copy: None }
     }
 
     pub(crate) fn secret(&self, name: &str) -> Secret {
@@ -73,7 +75,7 @@ impl World {
     }
 
     pub(crate) fn next(&self, loaded: Option<&BTreeMap<Serial, Option<Loaded>>>) -> Result<Next, Unusable> {
-        next(&self.objects, "lab.example", self.now_s, loaded)
+        next(&self.objects, "lab.example", self.now_s, loaded, self.outdated_copy)
     }
 
     /// Reconciles until nothing is left to do, and returns the reason for each step.
@@ -112,6 +114,7 @@ impl World {
                 assert!(description.contains("to load"), "{description}");
                 *behind = given;
             }
+            None if self.outdated_copy.is_some_and(|copy| description.contains(copy)) => self.now_s += 60,
             None => {
                 assert!(description.contains("clients"), "{description}");
                 self.now_s += 3_600;

@@ -1,0 +1,62 @@
+//! Explains what keeps the applications of an existing user from logging in.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::ResourceExt;
+
+use super::{copies::Delivery, error::ReconcileError};
+use crate::{
+    access::{APPLY_AT_ONCE, UserState},
+    delivery,
+    manifest::{mounts_issuers, serial_of, setting_for_tokens},
+    observe::Objects,
+    resource::declared_users,
+};
+
+/// The first obstacle of each user that has one.
+pub(super) type Obstacles = BTreeMap<String, UserState>;
+
+pub(super) fn obstacles(objects: &Objects, issuer_error: Option<&ReconcileError>, delivery: &Delivery) -> Obstacles {
+    let mut obstacles = Obstacles::new();
+    if let Some(message) = obstacle_to_tokens(objects, issuer_error) {
+        for (name, user) in declared_users(&objects.users) {
+            if !user.spec.service_accounts.is_empty() {
+                obstacles.insert(name, UserState::Incomplete { reason: "TokensNotAccepted", message: message.clone() });
+            }
+        }
+    }
+
+    for (destination, users) in delivery::requests(objects) {
+        let Some(problem) = delivery.problems.get(&destination) else { continue };
+        for user in users {
+            let message = format!("cannot deliver {destination}: {problem}");
+            obstacles.entry(user).or_insert(UserState::Incomplete { reason: "NotDelivered", message });
+        }
+    }
+    obstacles
+}
+
+fn obstacle_to_tokens(objects: &Objects, issuer_error: Option<&ReconcileError>) -> Option<String> {
+    let cluster = objects.cluster.name_any();
+    if let Some(setting) = setting_for_tokens(&objects.cluster) {
+        return Some(format!("ServiceAccounts can log in only if the cluster {cluster} has {setting}"));
+    }
+    if let Some(error) = issuer_error.filter(|error| !error.is_stale()) {
+        return Some(error.to_string());
+    }
+
+    let pod = objects.pods.iter().find(|pod| serial_of(&pod.metadata).is_some() && !mounts_issuers(pod))?.name_any();
+    Some(format!(
+        "Pod {pod} was created without the keys for tokens; unless a rollout is about to replace it, run \
+         `kubectl conclave restart {cluster}`"
+    ))
+}
+
+pub(super) fn password_pending(Time(due_at): &Time) -> UserState {
+    let message = format!(
+        "the old password works until {due_at}, so that Pods receive the new one first; to revoke it now, annotate \
+         the Secret with {APPLY_AT_ONCE}=true"
+    );
+    UserState::Incomplete { reason: "PasswordPending", message }
+}
