@@ -25,6 +25,7 @@ pub const TARGETS: &[Target] = &[
     ("frames", peer::fuzzing::frames),
     ("gateway", gateway::fuzzing::gateway),
     ("http2", conclave_http2::fuzzing::frames),
+    ("issued_tokens", conclave_api::fuzzing::issued_tokens),
     ("keys", engine::fuzzing::keys),
     ("log", conclave_replica::log::fuzzing::log),
     ("messages", peer::fuzzing::messages),

@@ -10,6 +10,7 @@ pub mod fuzzing;
 pub mod gateway;
 pub mod http;
 pub mod listener;
+pub mod oidc;
 pub mod peer;
 pub mod proxy;
 pub mod server;

@@ -39,6 +39,7 @@ pub mod history;
 pub mod holder;
 pub mod http1;
 pub mod http2;
+pub mod issuer;
 pub mod lock_costs;
 pub mod names;
 pub mod pki;

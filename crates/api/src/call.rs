@@ -28,12 +28,11 @@ use conclave_state::{
     error::{Code, Error},
     memory::{Pool, UNCHARGED_BYTES},
 };
-use conclave_wire::conclave::raft::v1::Caller;
 use futures::Stream;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, header::CONTENT_TYPE, request::Parts};
 
 use crate::{
-    Api, ConnectionState, Method, Protocol, Shape,
+    Api, ConnectionState, Method, Principal, Protocol, Shape,
     admission::ticket::Ticket,
     inspect,
     pipeline::{
@@ -48,6 +47,7 @@ use crate::{
     policy::{
         audit::{self, Origin, Record},
         budget::MemoryWait,
+        identification::Credential,
         pre_auth::AUTH_IS_OFF,
     },
     services::{
@@ -113,14 +113,14 @@ impl Call {
         Self::record_and_check(api, method, parts, connection, Rc::new(ticket), CallKind::Direct)
     }
 
-    /// Starts a call that is part of a request which another front end has admitted for `caller`.
+    /// Starts a call that is part of a request which another front end has admitted for `principal`.
     ///
     /// A sign of life keeps a lease, session or health check alive, and is exempt from rate limits.
     pub(crate) fn nested(
         api: Rc<Api>,
         method: Method,
         ticket: &Rc<Ticket>,
-        caller: Option<Caller>,
+        principal: &Principal,
         is_sign_of_life: bool,
     ) -> Result<Self, Status> {
         let (empty_parts, ()) = Request::new(()).into_parts();
@@ -132,7 +132,10 @@ impl Call {
             Rc::clone(ticket),
             CallKind::Nested,
         )?;
-        call.metadata.caller = caller;
+        call.metadata.caller = principal.caller().cloned();
+        if let Some(user) = principal.bound_user() {
+            call.metadata.credential = Credential::IssuedToken(user).into();
+        }
         call.metadata.is_sign_of_life = is_sign_of_life;
         Ok(call)
     }

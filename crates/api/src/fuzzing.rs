@@ -9,7 +9,7 @@ use crate::{
     policy::audit,
 };
 
-pub use crate::policy::jwt::fuzzing::tokens;
+pub use crate::policy::{jwt::fuzzing::tokens, oidc::fuzzing::issued_tokens};
 
 pub fn request(method: Method, message: Bytes) {
     audit::fuzzing::line(method, message);

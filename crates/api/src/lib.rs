@@ -78,6 +78,7 @@ pub use policy::audit::{Audit, AuditOptions, ForeignCall, Origin};
 pub use policy::consul_rules::{ConsulRules, NameRules};
 pub use policy::fairness::ConnectionState;
 pub use policy::jwt::{Jwt, JwtConfig, JwtError};
+pub use policy::oidc::{Issuer, Oidc, names_issuer};
 pub use policy::passwords::Passwords;
 pub use policy::pre_auth::PreAuth;
 pub use policy::prefix_rates::Rates;
@@ -148,6 +149,7 @@ pub struct Api {
     rates: Arc<Rates>,
     /// `None` if simple tokens are used.
     jwt: Option<Arc<Jwt>>,
+    oidc: Arc<Oidc>,
     traces: Option<Arc<Traces>>,
     /// The metrics of gRPC calls.
     calls: Arc<Calls>,
@@ -177,6 +179,7 @@ pub struct Common {
     pub rates: Arc<Rates>,
     /// `None` if simple tokens are used.
     pub jwt: Option<Arc<Jwt>>,
+    pub oidc: Arc<Oidc>,
     /// `None` if tracing is disabled.
     pub traces: Option<Arc<Traces>>,
     pub signals: Signals,
@@ -209,6 +212,7 @@ impl Api {
             admission: common.admission,
             rates: common.rates,
             jwt: common.jwt,
+            oidc: common.oidc,
             traces: common.traces,
             calls,
             signals: common.signals,

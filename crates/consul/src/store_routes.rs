@@ -2,6 +2,7 @@
 
 use conclave_api::OperationKind;
 use conclave_state::{auth::FixedToken, memory::Charge};
+use conclave_wire::Binding;
 use http::{Method, StatusCode, Uri};
 use serde_json::json;
 
@@ -108,8 +109,11 @@ impl Consul {
         // Users and roles have no IDs, so derive stable ones from their names.
         let id_of = |name: &str| FixedToken::new(name, "").accessor_id();
         // A *fixed token* is a long-lived secret that authenticates a user. It is stored as a special role of that
-        // user, which must not be listed as a policy.
-        let roles = user.roles.iter().filter(|role| FixedToken::from_role(role).is_none());
+        // user, which must not be listed as a policy. Neither must a binding.
+        let roles = user
+            .roles
+            .iter()
+            .filter(|role| FixedToken::from_role(role).is_none() && Binding::from_role(role).is_none());
         let token = json!({
             "AccessorID": principal.fixed_token().map_or_else(|| id_of(name), FixedToken::accessor_id),
             "SecretID": "<hidden>",

@@ -10,6 +10,7 @@ use conclave_net::value;
 use super::{
     flags::{CONCLAVE_GROUP, FLAGS, Flag, Kind},
     legacy::Legacy,
+    oidc::{ISSUER_FLAG, ISSUER_SEPARATOR},
     parse::{self, ProvidedValues},
     yaml::{self, Entry, Value},
 };
@@ -130,8 +131,8 @@ fn set(provided: &mut ProvidedValues, path: &str, value: Value, line: usize) -> 
     }
     if let Some(flag) = find(path) {
         let Some(text) = flag_text(flag.name, flag.kind, value)? else { return Ok(()) };
-        // Feature gates accumulate, so repeating them loses nothing.
-        if provided.is_set(flag.name) && flag.kind != Kind::Gates {
+        // Feature gates and issuers accumulate, so repeating them loses nothing.
+        if provided.is_set(flag.name) && flag.kind != Kind::Gates && flag.name != ISSUER_FLAG {
             provided.warn("the setting appears more than once; using the last value", "config-file", path.to_owned());
         }
         return provided.set(flag, &text).map_err(|reason| format!("invalid value {text:?}: {reason}"));
@@ -192,6 +193,7 @@ fn flag_text(name: &str, kind: Kind, value: Value) -> Result<Option<String>, Str
         Value::Nothing => return Ok(None),
         Value::Scalar(text) => text,
         Value::List(items) if LIST_FLAGS.contains(&name) || kind == Kind::Urls => items.join(","),
+        Value::List(items) if name == ISSUER_FLAG => items.join(ISSUER_SEPARATOR),
         Value::List(_) => return Err("one value is expected, not a list".to_owned()),
         Value::NestedList => return Err("a list must not contain lists or sections".to_owned()),
     };

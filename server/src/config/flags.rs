@@ -368,6 +368,12 @@ flags! {
             "Also accept TLS clients without a certificate, so that they can log in with a password. They are not served while authentication is off.";
         "initial-root-password" Text, "", Works,
             "If authentication is off at the start, give root this password and enable it before serving clients. Prefer the variable.";
+        "oidc-issuer" Text, "", Works,
+            "Accept the tokens of an OpenID Connect issuer: url=URL,audience=AUDIENCE. Add keys=FILE to read its keys from a \
+             file, or ca=FILE and token=FILE for fetching them, and max-lifetime=24h. kubernetes=URL, in place of url, asks \
+             that API server for the issuer and keys. Repeat the flag, or separate issuers with semicolons.";
+        "oidc-issuers-file" Text, "", Works,
+            "JSON file that lists further issuers with their audiences and keys. It may appear or change at any time.";
         "pre-auth-users" Text, "", Works,
             "While authentication is off, serve only gRPC clients whose certificate names one of these users, so that they can enable it. Empty serves all clients.";
         "secure-by-default" Bool, "false", Works,

@@ -34,6 +34,7 @@ mod help;
 mod legacy;
 mod limits;
 mod logs;
+mod oidc;
 mod parse;
 mod raft_log;
 mod registry;
@@ -176,6 +177,7 @@ pub struct Config {
     pub max_learners: u32,
     /// `None` selects etcd's simple tokens instead of JWTs.
     pub jwt: Option<JwtConfig>,
+    pub token_issuers: Vec<crate::oidc::Source>,
     /// How long a simple token stays valid after its last use.
     pub token_ttl: Duration,
     pub bcrypt_cost: u32,
@@ -397,6 +399,7 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
         watch_outbox_bytes: values.size("watch-outbox-bytes")?.max(MIN_WATCH_OUTBOX_BYTES),
         strict_reconfiguration: values.boolean("strict-reconfig-check"),
         max_learners: learners(&values)?,
+        token_issuers: oidc::check(&values)?,
         jwt: tokens::parse(&values.text("auth-token"), &mut deferred_logs)?,
         token_ttl: token_ttl(&values),
         initial_root_password: values.text("initial-root-password"),

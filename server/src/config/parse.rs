@@ -9,6 +9,7 @@ use super::{
     flags::{FLAGS, Flag, Kind},
     gates::Gates,
     legacy::Legacy,
+    oidc::{ISSUER_FLAG, ISSUER_SEPARATOR},
 };
 
 /// The field of a log line that names a variable.
@@ -73,13 +74,14 @@ impl ProvidedValues {
         FLAGS.iter().filter_map(|flag| Some((flag, self.values.get(flag.name)?.as_str())))
     }
 
-    /// Validates and stores a value. Feature gates accumulate; any other value replaces the previous one.
+    /// Validates and stores a value. Feature gates and issuers accumulate; any other value replaces the previous one.
     pub(super) fn set(&mut self, flag: &Flag, value: &str) -> Result<(), String> {
         let rewritten = durations::rewrite(flag, value, self.from_file)?;
         let value = normalize(flag, rewritten.as_deref().unwrap_or(value));
         check(flag, value)?;
         let value = match self.get(flag.name) {
             Some(earlier) if flag.kind == Kind::Gates => format!("{earlier},{value}"),
+            Some(earlier) if flag.name == ISSUER_FLAG => [earlier, value].join(ISSUER_SEPARATOR),
             _ => value.to_owned(),
         };
         self.values.insert(flag.name, value);

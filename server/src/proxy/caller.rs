@@ -29,6 +29,12 @@ impl CallerKey {
         self.has_leader.as_ref().is_some_and(|value| value.as_bytes() == b"true")
     }
 
+    /// A member's stream outlives such a token and ends with its binding, which limits who may share that stream.
+    pub(super) fn has_issued_token(&self) -> bool {
+        let token = self.token.as_ref().or(self.authorization.as_ref());
+        token.is_some_and(|token| conclave_api::names_issuer(token.as_bytes()))
+    }
+
     pub(super) fn headers(&self) -> HeaderMap {
         let all = [(TOKEN, &self.token), (AUTHORIZATION, &self.authorization), (HAS_LEADER, &self.has_leader)];
         let mut headers = HeaderMap::new();

@@ -69,6 +69,8 @@ pub(super) struct FeedOptions {
     pub(super) prev_kv: bool,
     pub(super) filters: Vec<i32>,
     pub(super) require_leader: bool,
+    /// Set for a caller with an issuer's token. On another caller's feed, its watcher would outlive its binding.
+    pub(super) only_for: Option<Box<CallerKey>>,
 }
 
 /// A watcher of a client.

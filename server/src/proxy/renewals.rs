@@ -73,7 +73,10 @@ impl Renewals {
         streams.retain(|_, stream| stream.strong_count() > 0);
         let (requests, request_rx) = mpsc::channel(MAX_UNSENT);
         let stream = Rc::new(RenewalStream { requests, waiting: RefCell::default(), broken: Cell::new(false) });
-        streams.insert(caller.clone(), Rc::downgrade(&stream));
+        // Otherwise, a later caller could use this stream with a token that has expired.
+        if !caller.has_issued_token() {
+            streams.insert(caller.clone(), Rc::downgrade(&stream));
+        }
         tokio::task::spawn_local(read_responses(
             Rc::clone(&self.upstream),
             caller.clone(),

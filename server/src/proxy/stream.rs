@@ -306,6 +306,7 @@ impl WatchBody {
                 prev_kv,
                 filters,
                 require_leader: self.caller.requires_leader(),
+                only_for: self.caller.has_issued_token().then(|| Box::new(self.caller.clone())),
             },
             caller: self.caller.clone(),
             progress_notify: create.progress_notify,
@@ -580,6 +581,7 @@ mod tests {
             prev_kv: false,
             filters: Vec::new(),
             require_leader: false,
+            only_for: None,
         };
         let watcher = Rc::new(Watcher {
             id: 1,

@@ -146,6 +146,7 @@ impl Services {
             admission: Arc::clone(&http.admission),
             rates: Arc::default(),
             jwt,
+            oidc: crate::oidc::start(&config.token_issuers, &config.data_dir)?,
             traces,
             signals,
             busy: Busy::new(config.gates.stop_on_defragment),

@@ -181,8 +181,7 @@ impl Admitted {
     ) -> Result<(), Status> {
         // A sign of life is a request that keeps a lease, session or check alive, such as the update of a TTL check.
         let is_sign_of_life = self.kind == OperationKind::SignOfLife;
-        let mut call =
-            Call::nested(Rc::clone(&self.api), method, &self.ticket, principal.caller().cloned(), is_sign_of_life)?;
+        let mut call = Call::nested(Rc::clone(&self.api), method, &self.ticket, principal, is_sign_of_life)?;
         call.set_registry_write(write, for_node);
         match call.unary(message).await {
             // etcd's code for this error is `Unknown`, from which a front end could not tell that a limit was reached.

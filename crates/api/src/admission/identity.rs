@@ -1,7 +1,7 @@
 //! Finds the user behind the credentials that a front end received.
 //!
-//! A token is `USER:PASSWORD`, a token from etcd's `Authenticate`, or a *fixed* token, which never expires. A client
-//! certificate counts only if there is no token.
+//! A token is `USER:PASSWORD`, a token from etcd's `Authenticate` or from an OpenID Connect issuer, or a *fixed* token,
+//! which never expires. A client certificate counts only if there is no token.
 
 use std::{
     cell::RefCell,
@@ -23,8 +23,9 @@ use conclave_wire::etcdserverpb::AuthenticateRequest;
 
 use super::{
     credentials::Credentials,
-    principal::{Principal, PrincipalCache},
+    principal::{Principal, PrincipalCache, TokenRole},
     request::{Operation, OperationKind, Protocol},
+    ticket::Ticket,
 };
 use crate::{
     Api, Method, Status,
@@ -91,7 +92,7 @@ impl Identities {
         match given {
             (Some(token), _) => match token.split_once(':') {
                 Some((user, password)) => Box::pin(self.by_password(user, password, *origin, kind)).await,
-                None => Box::pin(self.by_token(token)).await.ok_or(BAD_CREDENTIALS),
+                None => Box::pin(self.by_token(token, Ticket::new(protocol, *origin))).await.ok_or(BAD_CREDENTIALS),
             },
             (None, Some(user)) => self.principal(user, None).ok_or(BAD_CREDENTIALS),
             // Consul filters its lists instead of rejecting the caller, and clients' health checks rely on that.
@@ -107,7 +108,7 @@ impl Identities {
     /// - If authentication is off now, the caller is unrestricted. But if only some certificates are served in that
     ///   state (`pre_auth`), a former user is rejected, because its certificate is not available here to check.
     /// - If authentication was enabled during the wait, the caller has no user, and is rejected.
-    /// - Otherwise its fixed token must still be valid or, without one, its password must be unchanged.
+    /// - Otherwise its fixed token or binding must still be valid or, without one, its password must be unchanged.
     pub(super) fn refresh(&self, principal: &Principal) -> Result<Principal, Status> {
         if !self.api.is_auth_enabled() {
             if principal.caller().is_some() && !self.api.limits.pre_auth.admits_all() {
@@ -120,9 +121,8 @@ impl Identities {
             return Ok(principal.clone());
         }
         let caller = principal.caller().ok_or(BAD_CREDENTIALS)?;
-        let current = match principal.fixed_token() {
-            Some(token) if token.is_valid(&self.handle().read_view().view) => self.by_fixed_token(token.clone()),
-            Some(_) => None,
+        let current = match &principal.token_role {
+            Some(role) => self.by_token_role(&caller.user, role.clone()),
             None => self.principal(&caller.user, Some(caller.auth_revision)),
         };
         current.ok_or(BAD_CREDENTIALS)
@@ -149,17 +149,23 @@ impl Identities {
         self.handle().read_view()
     }
 
-    fn by_fixed_token(&self, token: FixedToken) -> Option<Principal> {
-        let principal = self.principal(&token.user, None)?;
-        Some(Principal { fixed_token: Some(Arc::new(token)), ..principal })
+    fn by_token_role(&self, user: &str, role: TokenRole) -> Option<Principal> {
+        self.principal(user, None)?.with_token_role(role)
     }
 
-    /// Tries the token as etcd's, and then as a fixed one. If this member knows neither, it catches up and tries again.
-    async fn by_token(&self, token: &str) -> Option<Principal> {
-        let metadata = Metadata { token: Some(token.parse().ok()?), ..Metadata::default() };
-        let identify = |view: Arc<ReadView>| match self.api.authorize_in_view(&view, &metadata, &Request::AnyUser) {
-            Ok(Some(caller)) => self.principal(&caller.user, Some(caller.auth_revision)),
-            _ => self.by_fixed_token(FixedToken::find(&view.view, token)?),
+    /// Tries the token as etcd's API would, and then as a fixed one. If both fail, catches up and tries again.
+    async fn by_token(&self, token: &str, sender: Ticket) -> Option<Principal> {
+        let metadata =
+            Metadata { token: Some(token.parse().ok()?), ticket: Some(Rc::new(sender)), ..Metadata::default() };
+        let identify = |view: Arc<ReadView>| {
+            let Ok(Some(caller)) = self.api.authorize_in_view(&view, &metadata, &Request::AnyUser) else {
+                let fixed = Arc::new(FixedToken::find(&view.view, token)?);
+                return self.by_token_role(&fixed.user, TokenRole::Fixed(Arc::clone(&fixed)));
+            };
+            match metadata.bound_user() {
+                Some(bound) => self.by_token_role(&caller.user, TokenRole::Binding(Arc::clone(bound))),
+                None => self.principal(&caller.user, Some(caller.auth_revision)),
+            }
         };
         match identify(self.handle().read_view()) {
             Some(principal) => Some(principal),

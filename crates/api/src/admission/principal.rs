@@ -13,7 +13,7 @@ use conclave_state::{
 use conclave_storage::types::LogIndex;
 use conclave_wire::conclave::raft::v1::Caller;
 
-use crate::policy::{all_services::WideGrants, consul_rules::ConsulRules};
+use crate::policy::{all_services::WideGrants, consul_rules::ConsulRules, oidc::BoundUser};
 
 /// The most users that one thread remembers.
 const MAX_CACHED: usize = 4_096;
@@ -56,16 +56,32 @@ impl Grants {
 pub struct Principal {
     /// `None` while authentication is disabled.
     pub(super) grants: Option<Arc<Grants>>,
-    pub(super) fixed_token: Option<Arc<FixedToken>>,
+    pub(super) token_role: Option<TokenRole>,
+}
+
+/// A credential that is valid while its user has a certain role, whatever happens to the password.
+#[derive(Clone)]
+pub(super) enum TokenRole {
+    Fixed(Arc<FixedToken>),
+    Binding(Arc<BoundUser>),
+}
+
+impl TokenRole {
+    fn holds(&self, user: &auth::User) -> bool {
+        match self {
+            Self::Fixed(token) => user.roles.contains(&token.role()),
+            Self::Binding(bound) => bound.holds(Some(user)),
+        }
+    }
 }
 
 impl Principal {
-    pub(crate) const UNRESTRICTED: Self = Self { grants: None, fixed_token: None };
+    pub(crate) const UNRESTRICTED: Self = Self { grants: None, token_role: None };
 
     /// A caller without any permission.
     pub(crate) fn nobody() -> Self {
         let grants = Grants { rules: Some(Arc::default()), ..Grants::default() };
-        Self { grants: Some(Arc::new(grants)), fixed_token: None }
+        Self { grants: Some(Arc::new(grants)), token_role: None }
     }
 
     /// Whether the request has no user although authentication is enabled.
@@ -87,7 +103,7 @@ impl Principal {
             wide_writes: wide(Access::Write),
             rules: ConsulRules::of(view, &account).map(Arc::new),
         };
-        Some(Self { grants: Some(Arc::new(grants)), fixed_token: None })
+        Some(Self { grants: Some(Arc::new(grants)), token_role: None })
     }
 
     #[must_use]
@@ -168,9 +184,8 @@ impl Principal {
     pub fn user_in(&self, view: &ReadView) -> Option<(&str, auth::User)> {
         let caller = self.caller()?;
         let user = auth::user(&view.view, &caller.user)?;
-        // A fixed token is stored as a role of its user, so it survives a change of the password.
-        let is_valid = match self.fixed_token() {
-            Some(token) => user.roles.contains(&token.role()),
+        let is_valid = match &self.token_role {
+            Some(role) => role.holds(&user),
             None => user.since <= caller.auth_revision,
         };
         is_valid.then_some((caller.user.as_str(), user))
@@ -179,7 +194,24 @@ impl Principal {
     /// The token that the caller presented, if it is one that never expires.
     #[must_use]
     pub fn fixed_token(&self) -> Option<&FixedToken> {
-        self.fixed_token.as_deref()
+        match self.token_role.as_ref()? {
+            TokenRole::Fixed(token) => Some(token),
+            TokenRole::Binding(_) => None,
+        }
+    }
+
+    /// The user, if the caller presented an issuer's token.
+    pub(crate) fn bound_user(&self) -> Option<Arc<BoundUser>> {
+        match self.token_role.as_ref()? {
+            TokenRole::Binding(user) => Some(Arc::clone(user)),
+            TokenRole::Fixed(_) => None,
+        }
+    }
+
+    /// Returns `None` if the credential is not valid in the state from which these permissions were read.
+    pub(super) fn with_token_role(self, role: TokenRole) -> Option<Self> {
+        let user = self.grants.as_ref()?.account.as_ref()?.user.as_ref()?;
+        role.holds(user).then(|| Self { token_role: Some(role), ..self })
     }
 
     /// `None` while authentication is disabled.

@@ -4,7 +4,7 @@
 //! admission, and are filled in later. A *front end* serves a client protocol, such as Consul's, and may make such
 //! calls itself to carry out a request.
 
-use std::{fmt, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::OnceCell, fmt, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
 
 use base64::engine::{DecodePaddingMode, Engine as _, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
@@ -23,6 +23,8 @@ use crate::{
     policy::{
         audit::Record,
         fairness::{ConnectionState, Portion},
+        identification::Credential,
+        oidc::BoundUser,
     },
 };
 
@@ -50,6 +52,8 @@ pub(crate) struct Metadata {
     pub(crate) token: Option<HeaderValue>,
     /// The caller, if already authenticated (`policy::authz`).
     pub(crate) caller: Option<Caller>,
+    /// Set when the caller is first identified (`policy::identification`).
+    pub(crate) credential: OnceCell<Credential>,
     /// The user name that `certificate` authenticates. Set only with `--client-cert-auth`.
     pub(crate) certificate_user: Option<String>,
     /// The client's certificate, if the listener verifies one.
@@ -88,6 +92,19 @@ impl Metadata {
     /// client that sends an idempotency key does repeat it.
     pub(crate) fn moves_on_drain(&self) -> bool {
         !self.is_etcd_api || !self.idempotency.is_empty()
+    }
+
+    /// The user, if the caller was identified by an issuer's token.
+    pub(crate) fn bound_user(&self) -> Option<&Arc<BoundUser>> {
+        match self.credential.get()? {
+            Credential::IssuedToken(user) => Some(user),
+            _ => None,
+        }
+    }
+
+    /// The client's address.
+    pub(crate) fn origin(&self) -> Option<SocketAddr> {
+        self.ticket.as_ref()?.sender().origin
     }
 
     pub(crate) fn read(headers: &HeaderMap) -> Result<Self, Status> {

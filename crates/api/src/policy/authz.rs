@@ -22,7 +22,7 @@ use conclave_state::{
 use conclave_storage::types::LeaseId;
 use conclave_wire::conclave::raft::v1::Caller;
 
-use super::{all_services, tokens};
+use super::{all_services, identification::Credential};
 use crate::{
     Api, Method,
     admission::activity::{Client, accessed_key},
@@ -93,7 +93,7 @@ pub(crate) fn requirement(method: Method) -> Requirement {
 ///
 /// `needs_auth` marks a client that is served only while authentication is on (`pre_auth`). Its new calls are rejected
 /// when they start, but a call such as a watch stream may have started before authentication was disabled.
-fn without_auth(metadata: &Metadata) -> Result<Option<Caller>, Error> {
+pub(super) fn without_auth(metadata: &Metadata) -> Result<Option<Caller>, Error> {
     if metadata.needs_auth { Err(Error::PermissionDenied) } else { Ok(None) }
 }
 
@@ -223,7 +223,7 @@ impl Api {
 
     /// Checks that the caller stored by [`Api::permit_and_remember`] may still keep `session` alive.
     ///
-    /// An expired token is accepted. A token that is invalid for another reason, such as a new password, is not.
+    /// An expired token is accepted. One that is invalid because of a new password or a removed binding is not.
     pub(crate) async fn authorize_session(&self, metadata: &Metadata, session: LeaseId) -> Result<(), Error> {
         if metadata.certificate.as_ref().is_some_and(|certificate| certificate.is_revoked()) {
             return Err(Error::PermissionDenied);
@@ -232,7 +232,7 @@ impl Api {
         let request = Request::WriteLease(session);
         let check = |view: Arc<ReadView>| {
             if view.is_auth_enabled
-                && metadata.token.is_some()
+                && matches!(metadata.credential.get(), Some(Credential::SimpleToken | Credential::SignedToken))
                 && let Some(caller) = &metadata.caller
             {
                 let account = auth::account(&view.view, &caller.user);
@@ -318,41 +318,5 @@ impl Api {
         // Defining a health check or writing the registry's own keys needs further permissions.
         super::health_checks::authorize(view, caller.as_ref(), request)?;
         Ok(caller)
-    }
-
-    /// Identifies the caller. Returns `None` if there are no credentials or authentication is disabled.
-    ///
-    /// A caller identified at the start of the call is reused, because a waiting call may outlive its token.
-    /// Permissions are still checked at the current auth revision.
-    fn caller(&self, view: &ReadView, metadata: &Metadata) -> Result<Option<Caller>, Error> {
-        if !view.is_auth_enabled {
-            return without_auth(metadata);
-        }
-        if let Some(known) = &metadata.caller {
-            let auth_revision = auth::account(&view.view, &known.user).status.revision;
-            return Ok(Some(Caller { auth_revision, ..known.clone() }));
-        }
-        let Some(token) = &metadata.token else {
-            // The certificate applies only without a token. It never makes up for an invalid one.
-            let auth_revision = auth::status(&view.view).revision;
-            return Ok(metadata.certificate_user.clone().map(|user| Caller { user, auth_revision }));
-        };
-
-        let token = token.as_bytes();
-        let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
-        if let Some(jwt) = &self.jwt {
-            return jwt.verify(token).map(Some).ok_or(Error::InvalidAuthToken);
-        }
-
-        // A simple token, as opposed to a JWT, is looked up in the replicated state.
-        let (hash, index) = tokens::parse(token).ok_or(Error::InvalidAuthToken)?;
-        let issued = self.handle.use_token(&hash, index).ok_or(Error::InvalidAuthToken)?;
-        let account = auth::account(&view.view, &issued.user);
-        // The token is invalid if, since it was issued, authentication was disabled, or its user was deleted or given a
-        // new password.
-        if !issued.holds(account.status, account.user.as_ref()) {
-            return Err(Error::InvalidAuthToken);
-        }
-        Ok(Some(Caller { user: issued.user, auth_revision: account.status.revision }))
     }
 }

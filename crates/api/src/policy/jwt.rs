@@ -9,7 +9,8 @@
 
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod fuzzing;
-mod keys;
+pub(super) mod keys;
+pub(super) mod parts;
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests;
@@ -26,6 +27,7 @@ use conclave_wire::conclave::raft::v1::Caller;
 use serde::{Deserialize, Serialize};
 
 use keys::{KeyError, Keys};
+use parts::Parts;
 
 /// Settings for signing and verifying JWTs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,14 +55,6 @@ impl std::error::Error for JwtError {}
 pub struct Jwt {
     keys: Live<Keys>,
     ttl: Duration,
-}
-
-/// Other header fields are ignored, as in etcd. `crit` marks mandatory extensions, so tokens with it are rejected.
-#[derive(Deserialize)]
-struct Header {
-    alg: String,
-    #[serde(default)]
-    crit: Option<serde::de::IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -105,20 +99,8 @@ impl Jwt {
 
     /// Returns the token's user, or `None` if the token is malformed, expired or wrongly signed.
     pub(crate) fn verify(&self, token: &[u8]) -> Option<Caller> {
-        let token = std::str::from_utf8(token).ok()?;
-        let (signed, signature) = token.rsplit_once('.')?;
-        let (header, claims) = signed.split_once('.')?;
-
-        let keys = &self.keys.recent().value;
-        let header: Header = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
-        if header.alg != keys.method().name() || header.crit.is_some() {
-            return None;
-        }
-        if !keys.verify(signed.as_bytes(), &BASE64.decode(signature).ok()?) {
-            return None;
-        }
-
-        let claims: Claims = serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?;
+        let parts = Parts::split(token).filter(|parts| parts.is_signed_by(&self.keys.recent().value))?;
+        let claims: Claims = parts.claims()?;
         let now = seconds_now();
         if claims.exp.is_some_and(|exp| now >= exp) || claims.nbf.is_some_and(|nbf| now < nbf) {
             return None;
@@ -128,6 +110,6 @@ impl Jwt {
     }
 }
 
-fn seconds_now() -> f64 {
+pub(super) fn seconds_now() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }

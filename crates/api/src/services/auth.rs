@@ -23,7 +23,7 @@ use conclave_wire::{
 use crate::{
     Api, Method,
     pipeline::{codec, metadata::Metadata, status::Status},
-    policy::{authz::Consistency, tokens},
+    policy::{authz::Consistency, oidc, tokens},
 };
 
 /// etcd's error for a missing password, or a password given for a user without one.
@@ -47,7 +47,7 @@ macro_rules! change {
 /// Dispatches this service's methods. Any other method is unimplemented.
 pub(crate) async fn call(api: &Api, method: Method, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     match method {
-        Method::Authenticate => authenticate(api, message).await,
+        Method::Authenticate => authenticate(api, message, &metadata).await,
         Method::AuthEnable => enable(api, message, metadata).await,
         Method::AuthDisable => disable(api, message, metadata).await,
         Method::AuthStatus => status(api, message).await,
@@ -143,13 +143,21 @@ async fn user_change_password(api: &Api, message: Bytes, metadata: Metadata) -> 
 
 /// Checks a password against a linearizable view and issues a token. The check is repeated if the password changes
 /// before the token is applied.
-async fn authenticate(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+async fn authenticate(api: &Api, message: Bytes, metadata: &Metadata) -> Result<Bytes, Status> {
     let request: pb::AuthenticateRequest = codec::decode(message)?;
     for _ in 0..MAX_PASSWORD_CHECKS {
         let view = api.handle.linearizable().await?;
         let status = auth::status(&view.view);
         if !status.enabled {
             return Err(Error::AuthNotEnabled.into());
+        }
+
+        // An issuer's token is returned as it is, because a simple token would live on with each use. If it is refused,
+        // it fails below like any wrong password.
+        let password = request.password.as_bytes();
+        if oidc::names_issuer(password) && api.oidc.logs_in(&view, &request.name, password, metadata.origin()) {
+            let token = String::from_utf8_lossy(oidc::trim(password)).into_owned();
+            return Ok(codec::encode(&pb::AuthenticateResponse { header: Some(api.current_header()), token }));
         }
 
         let user = auth::user(&view.view, &request.name);

@@ -89,11 +89,23 @@ pub(crate) async fn observe(
     let message = messages.next().await?.ok_or(Status::new(conclave_state::error::Code::Internal, "EOF"))?;
     let request: LeaderRequest = codec::decode_streamed(message)?;
     let metadata = &reads::authorize_queue(api, metadata.clone(), &request.name).await.map_err(etcd_status)?;
+    tokio::select! {
+        ended = send_leaders(api, metadata, &request.name, out) => ended,
+        error = api.until_unbound(metadata) => Err(etcd_status(error)),
+    }
+}
+
+async fn send_leaders(api: &Api, metadata: &Metadata, name: &Bytes, out: &Outgoing) -> Result<(), Status> {
+    let send = async |header, kv| -> Result<(), Status> {
+        api.check_binding(metadata).map_err(etcd_status)?;
+        out.send(codec::encode(&LeaderResponse { header: Some(header), kv: Some(kv) })).await;
+        Ok(())
+    };
     loop {
-        let (header, kv) = wait_for_leader(api, metadata, &request.name).await.map_err(etcd_status)?;
+        let (header, kv) = wait_for_leader(api, metadata, name).await.map_err(etcd_status)?;
         let key = kv.key.clone();
         let seen = Revision(header.revision);
-        send_leader(out, header, kv).await;
+        send(header, kv).await?;
 
         // Follow this leader's proclamations until its key is deleted. `next` returns `None` if events may have been
         // missed. In both cases, the outer loop looks up the leader again.
@@ -101,15 +113,11 @@ pub(crate) async fn observe(
             InternalWatcher::open(api, KeyRange::One(key), seen, EventFilter::Both).map_err(etcd_status)?;
         while let Some((header, event)) = watcher.next().await.map_err(etcd_status)? {
             match event.kv {
-                Some(kv) if event.r#type == EventType::Put as i32 => send_leader(out, header, kv).await,
+                Some(kv) if event.r#type == EventType::Put as i32 => send(header, kv).await?,
                 _ => break,
             }
         }
     }
-}
-
-async fn send_leader(out: &Outgoing, header: ResponseHeader, kv: KeyValue) {
-    out.send(codec::encode(&LeaderResponse { header: Some(header), kv: Some(kv) })).await;
 }
 
 /// Returns the current leader, or waits for the first one.

@@ -37,6 +37,7 @@ use crate::{
         status::Status,
         streams::{Outgoing, Requests},
     },
+    policy::identification::Credential,
 };
 
 /// A renewal may wait for this many election timeouts, or for a third of the TTL if that is longer. The client then
@@ -126,7 +127,7 @@ impl HeldSession {
             }
         };
 
-        let has_simple_token = metadata.token.is_some() && api.jwt.is_none();
+        let has_simple_token = matches!(metadata.credential.get(), Some(Credential::SimpleToken));
         let password_user = metadata.caller.as_ref().filter(|_| has_simple_token);
         let departure = password_user.map(|caller| api.signals.departures.join(&caller.user));
 

@@ -7,7 +7,7 @@
 //! directions for a client that stops reading. Its events stay in the bounded outbox, and its watchers start lagging
 //! when that is full.
 
-use std::{sync::Arc, task::Poll};
+use std::{pin::pin, sync::Arc, task::Poll};
 
 use bytes::Bytes;
 use conclave_state::{
@@ -130,8 +130,12 @@ pub(crate) async fn watch(
     let _client = api.admission.activity.attribute(stream.id, api.client(metadata));
     let mut frames = Vec::new();
     let mut expects_requests = true;
+    let mut unbound = pin!(api.until_unbound(metadata));
     loop {
         let step = std::future::poll_fn(|cx| {
+            if let Poll::Ready(error) = unbound.as_mut().poll(cx) {
+                return Poll::Ready(Err(error.into()));
+            }
             // Poll requests first, so that a cancel does not wait behind a backlog. Skip them while the hub is holding
             // frames back for this stream, because their responses would not fit.
             if expects_requests && !stream.outbox.is_held() {
@@ -145,6 +149,9 @@ pub(crate) async fn watch(
             stream.outbox.poll_take(cx, &mut frames).map(|taken| Ok(Step::Frames(taken)))
         })
         .await?;
+
+        // No event that follows the removal of a binding may reach its client.
+        api.check_binding(metadata)?;
         match step {
             Step::Request(message) => handle_request(api, metadata, &stream, decode(message)?).await?,
             Step::HalfClosed => expects_requests = false,

@@ -208,6 +208,7 @@ pub(super) fn on_a_watched_member<F: Future>(
             admission: Arc::new(Admission::new(0, Duration::MAX, audit)),
             rates: Arc::default(),
             jwt: None,
+            oidc: Arc::default(),
             traces,
             signals,
             busy: Busy::new(true),

@@ -65,7 +65,8 @@ pub fn encode(tag: u8, value: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes an unsigned big-endian number.
-pub(super) fn encode_integer(number: &[u8]) -> Vec<u8> {
+#[must_use]
+pub fn encode_integer(number: &[u8]) -> Vec<u8> {
     let mut value: Vec<_> = number.iter().copied().skip_while(|byte| *byte == 0).collect();
     // DER integers are signed and never empty.
     if value.first().is_none_or(|first| *first >= 0x80) {

@@ -56,7 +56,7 @@ impl std::error::Error for KeyError {}
 const P521_BYTES: usize = 66;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Method {
+pub(crate) enum Method {
     Hs256,
     Hs384,
     Hs512,
@@ -89,7 +89,7 @@ impl Method {
         Self::EdDsa,
     ];
 
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Hs256 => "HS256",
             Self::Hs384 => "HS384",
@@ -111,7 +111,7 @@ impl Method {
 type RsaPadding = &'static dyn signature::RsaEncoding;
 type Verification = &'static dyn VerificationAlgorithm;
 
-pub(super) struct Keys {
+pub(crate) struct Keys {
     method: Method,
     private: Option<Private>,
     public: Public,
@@ -167,6 +167,11 @@ impl Keys {
         }
         let public = verifying_key(method, derived.or(configured).ok_or(KeyError::Missing)?)?;
         Ok(Self { method, private: private.map(|(private, _)| private), public })
+    }
+
+    /// Takes a public key in the format of [`read_public`]. Returns `None` for a method with a shared secret.
+    pub(crate) fn verifying(method: Method, public: Vec<u8>) -> Option<Self> {
+        Some(Self { method, private: None, public: verifying_key(method, public).ok()? })
     }
 
     pub(super) fn method(&self) -> Method {

@@ -1,0 +1,107 @@
+//! Finds the user behind a call's token or certificate, and remembers which kind of credential it was.
+
+use std::{sync::Arc, time::Duration};
+
+use conclave_state::{auth, error::Error, mvcc::ReadView};
+use conclave_wire::conclave::raft::v1::Caller;
+
+use super::{authz::without_auth, oidc::BoundUser, tokens};
+use crate::{Api, pipeline::metadata::Metadata};
+
+/// How soon an idle stream notices that its binding is gone.
+const BINDING_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How a caller has proved who it is.
+#[derive(Clone, Debug)]
+pub(crate) enum Credential {
+    Certificate,
+    /// Obtained with a password. A member forgets it when it restarts.
+    SimpleToken,
+    /// Obtained with a password, and signed with the key of `--auth-token`.
+    SignedToken,
+    /// A token of an OpenID Connect issuer. For the rest of the call, only its binding must stay valid.
+    IssuedToken(Arc<BoundUser>),
+}
+
+impl Api {
+    /// Returns the caller, or `None` if there are no credentials or authentication is disabled.
+    ///
+    /// A caller identified at the start of the call is reused, because a waiting call may outlive its token.
+    /// Permissions are still checked at the current auth revision.
+    pub(super) fn caller(&self, view: &ReadView, metadata: &Metadata) -> Result<Option<Caller>, Error> {
+        if !view.is_auth_enabled {
+            return without_auth(metadata);
+        }
+        if let Some(bound) = metadata.bound_user() {
+            return bound_caller(view, bound).map(Some);
+        }
+        if let Some(known) = &metadata.caller {
+            let auth_revision = auth::account(&view.view, &known.user).status.revision;
+            return Ok(Some(Caller { auth_revision, ..known.clone() }));
+        }
+
+        let Some((caller, credential)) = self.identify(view, metadata)? else { return Ok(None) };
+        metadata.credential.get_or_init(|| credential);
+        Ok(Some(caller))
+    }
+
+    fn identify(&self, view: &ReadView, metadata: &Metadata) -> Result<Option<(Caller, Credential)>, Error> {
+        let Some(token) = &metadata.token else {
+            // The certificate applies only without a token. It never makes up for an invalid one.
+            let auth_revision = auth::status(&view.view).revision;
+            let user = metadata.certificate_user.clone();
+            return Ok(user.map(|user| (Caller { user, auth_revision }, Credential::Certificate)));
+        };
+
+        let token = token.as_bytes();
+        let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
+        if let Some(jwt) = &self.jwt {
+            // The first test spares each request with an issuer's token a signature check that would fail.
+            if !self.oidc.has_verified(token)
+                && let Some(caller) = jwt.verify(token)
+            {
+                return Ok(Some((caller, Credential::SignedToken)));
+            }
+        } else if let Some((hash, index)) = tokens::parse(token) {
+            let issued = self.handle.use_token(&hash, index).ok_or(Error::InvalidAuthToken)?;
+            let account = auth::account(&view.view, &issued.user);
+            // The token is invalid if, since it was issued, authentication was disabled, or its user was deleted or
+            // given a new password.
+            if !issued.holds(account.status, account.user.as_ref()) {
+                return Err(Error::InvalidAuthToken);
+            }
+            let caller = Caller { user: issued.user, auth_revision: account.status.revision };
+            return Ok(Some((caller, Credential::SimpleToken)));
+        }
+
+        let bound = self.oidc.identify(view, token, metadata.origin()).ok_or(Error::InvalidAuthToken)?;
+        Ok(Some((bound_caller(view, &bound)?, Credential::IssuedToken(bound))))
+    }
+
+    /// Fails if the call was admitted through a binding that no longer holds.
+    ///
+    /// This member has already seen the binding, so its absence cannot come from a stale view.
+    pub(crate) fn check_binding(&self, metadata: &Metadata) -> Result<(), Error> {
+        if metadata.bound_user().is_some() { self.caller(&self.handle.read_view(), metadata).map(drop) } else { Ok(()) }
+    }
+
+    /// Completes when [`Self::check_binding`] fails. A stream with another kind of credential sets no timer.
+    pub(crate) async fn until_unbound(&self, metadata: &Metadata) -> Error {
+        // A token that was refused when the stream opened may be accepted for a later request.
+        while metadata.bound_user().is_some() || (metadata.token.is_some() && metadata.credential.get().is_none()) {
+            Box::pin(tokio::time::sleep(BINDING_CHECK_INTERVAL)).await;
+            if let Err(error) = self.check_binding(metadata) {
+                return error;
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+fn bound_caller(view: &ReadView, bound: &BoundUser) -> Result<Caller, Error> {
+    let account = auth::account(&view.view, &bound.name);
+    if !bound.holds(account.user.as_ref()) {
+        return Err(Error::InvalidAuthToken);
+    }
+    Ok(Caller { user: bound.name.clone(), auth_revision: account.status.revision })
+}

@@ -1,0 +1,121 @@
+//! A trusted issuer and its public keys, which it publishes as JSON Web Keys (RFC 7517).
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
+use conclave_net::tls::der;
+use serde_json::Value;
+
+use super::refusal::Refusal;
+use crate::policy::jwt::{
+    keys::{Keys, Method},
+    parts::Parts,
+};
+
+/// Bounds the work for a forged token that names no key.
+const MAX_KEYS_TRIED: usize = 4;
+
+pub struct Issuer {
+    pub(super) url: String,
+    pub(super) audience: String,
+    pub(super) max_lifetime: Duration,
+    keys: Vec<Key>,
+    has_missed_key: AtomicBool,
+}
+
+struct Key {
+    id: Option<String>,
+    verifier: Keys,
+}
+
+impl Issuer {
+    /// Skips the keys that cannot verify a signature, because a key set may also serve other purposes.
+    ///
+    /// # Errors
+    /// Fails if there are keys but none is usable, or if the audience does not single out this cluster.
+    pub fn new(url: &str, audience: &str, max_lifetime: Duration, keys: &[Value]) -> Result<Self, String> {
+        if url.is_empty() || audience.is_empty() {
+            return Err("an issuer needs a URL and an audience".to_owned());
+        }
+        // Kubernetes gives every Pod a token with that audience, and Pods show it to other services.
+        if audience == url {
+            return Err(format!("the audience must name this cluster, and not the issuer {url}"));
+        }
+
+        let usable: Vec<_> = keys.iter().filter_map(Key::parse).collect();
+        if usable.is_empty() && !keys.is_empty() {
+            return Err(format!("{url} has no public signing key of type RSA (2048 to 8192 bits), EC or Ed25519"));
+        }
+        Ok(Self {
+            url: url.to_owned(),
+            audience: audience.to_owned(),
+            max_lifetime,
+            keys: usable,
+            has_missed_key: AtomicBool::new(false),
+        })
+    }
+
+    /// Returns whether a token has matched none of the keys since the last call, so that there may be a new one.
+    pub fn take_missed_key(&self) -> bool {
+        self.has_missed_key.swap(false, Relaxed)
+    }
+
+    pub(super) fn check_signature(&self, token: &Parts<'_>) -> Result<(), Refusal> {
+        let may_match = |key: &&Key| key.id.as_deref().zip(token.key_id()).is_none_or(|(own, named)| own == named);
+        let mut refusal = Refusal::UnknownKey;
+        for key in self.keys.iter().filter(may_match).take(MAX_KEYS_TRIED) {
+            if token.is_signed_by(&key.verifier) {
+                return Ok(());
+            }
+            refusal = Refusal::BadSignature;
+        }
+        self.has_missed_key.store(true, Relaxed);
+        Err(refusal)
+    }
+}
+
+impl Key {
+    fn parse(jwk: &Value) -> Option<Self> {
+        use Method::{EdDsa, Es256, Es384, Es512, Ps256, Ps384, Ps512, Rs256, Rs384, Rs512};
+
+        let text = |field: &str| jwk.get(field)?.as_str();
+        let bytes = |field: &str| BASE64.decode(text(field)?.trim_end_matches('=')).ok();
+        let point = |width| ec_point(&bytes("x")?, &bytes("y")?, width);
+        if text("use").is_some_and(|purpose| purpose != "sig") {
+            return None;
+        }
+
+        // The first method applies if the key names none.
+        let (methods, public): (&[Method], _) = match (text("kty")?, text("crv")) {
+            ("RSA", _) => (&[Rs256, Rs384, Rs512, Ps256, Ps384, Ps512], rsa_key(&bytes("n")?, &bytes("e")?)?),
+            ("EC", Some("P-256")) => (&[Es256], point(32)?),
+            ("EC", Some("P-384")) => (&[Es384], point(48)?),
+            ("EC", Some("P-521")) => (&[Es512], point(66)?),
+            ("OKP", Some("Ed25519")) => (&[EdDsa], bytes("x").filter(|key| key.len() == 32)?),
+            _ => return None,
+        };
+        let method = methods.iter().find(|method| text("alg").is_none_or(|name| name == method.name()))?;
+        Some(Self { id: text("kid").map(str::to_owned), verifier: Keys::verifying(*method, public)? })
+    }
+}
+
+/// Encodes a key as in PKCS #1.
+fn rsa_key(modulus: &[u8], exponent: &[u8]) -> Option<Vec<u8>> {
+    const SEQUENCE: u8 = 0x30;
+    let bits = 8 * modulus.iter().skip_while(|byte| **byte == 0).count();
+    (2048..=8192).contains(&bits).then(|| der::encode(SEQUENCE, &[modulus, exponent].map(der::encode_integer).concat()))
+}
+
+/// Encodes a point as in SEC 1. Some issuers omit a coordinate's leading zeros.
+fn ec_point(x: &[u8], y: &[u8], width: usize) -> Option<Vec<u8>> {
+    const UNCOMPRESSED: u8 = 4;
+    let mut point = vec![UNCOMPRESSED];
+    for coordinate in [x, y] {
+        point.extend(std::iter::repeat_n(0, width.checked_sub(coordinate.len())?));
+        point.extend(coordinate);
+    }
+    Some(point)
+}

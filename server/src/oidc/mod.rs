@@ -1,0 +1,170 @@
+//! Keeps the keys of the trusted OpenID Connect issuers current. `conclave_api::Oidc` verifies tokens with them.
+//!
+//! Each [`Source`] has a thread of its own, so a silent issuer or a slow disk delays nothing else.
+//!
+//! # Invariants
+//!
+//! - A source that fails keeps its last good keys, also across a restart.
+//! - Tokens cannot make a member ask an issuer more often than once in [`MIN_FETCH_INTERVAL`].
+
+mod remote;
+mod source;
+
+use std::{
+    fs,
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+    sync::{Arc, mpsc},
+    thread,
+    time::{Duration, Instant},
+};
+
+use conclave_api::{Issuer, Oidc};
+
+use self::source::IssuerList;
+pub use self::{
+    remote::Remote,
+    source::{DEFAULT_MAX_LIFETIME, KeyLocation, Source},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Applies after a failure, or a token with an unknown key.
+const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(5);
+/// The longest time for which a member accepts a key that a reachable issuer has withdrawn.
+const MAX_FETCH_INTERVAL: Duration = Duration::from_secs(300);
+/// How long a member without saved keys waits for them before it serves clients.
+const FIRST_FETCH_WAIT: Duration = Duration::from_secs(2);
+
+/// Loads the sources, and follows them until the process ends.
+pub(crate) fn start(sources: &[Source], data_dir: &Path) -> Result<Arc<Oidc>, String> {
+    let oidc = Arc::new(Oidc::default());
+    // Nothing is sent. The channel closes when each thread has dropped its sender.
+    let (fetching, all_fetched) = mpsc::channel::<()>();
+    for (number, source) in sources.iter().enumerate() {
+        let mut follower = Follower {
+            oidc: Arc::clone(&oidc),
+            number,
+            source: source.clone(),
+            saved_at: data_dir.join("oidc").join(source.file_name()),
+            list: IssuerList::default(),
+            issuers: Arc::default(),
+            is_saved: true,
+            error: None,
+        };
+        let has_saved_keys = follower.restore();
+
+        // An unusable file is most likely a mistake in the flags, unless it has worked before.
+        let checked = source.remote().map_or_else(|| follower.update(), Remote::check_files);
+        if !has_saved_keys {
+            checked.map_err(|reason| format!("{}: {reason}", source.flag()))?;
+        }
+
+        let fetching = (!has_saved_keys).then(|| fetching.clone());
+        let follow = move || {
+            follower.refresh();
+            drop(fetching);
+            loop {
+                follower.wait_until_due();
+                follower.refresh();
+            }
+        };
+        let spawned = thread::Builder::new().name("oidc".to_owned()).spawn(follow);
+        spawned.map_err(|error| format!("cannot start a thread: {error}"))?;
+    }
+
+    drop(fetching);
+    let _ = all_fetched.recv_timeout(FIRST_FETCH_WAIT);
+    Ok(oidc)
+}
+
+struct Follower {
+    oidc: Arc<Oidc>,
+    number: usize,
+    source: Source,
+    saved_at: PathBuf,
+    /// The last good content of the source, from which `issuers` were built.
+    list: IssuerList,
+    issuers: Arc<[Issuer]>,
+    is_saved: bool,
+    /// Why the last refresh failed.
+    error: Option<String>,
+}
+
+impl Follower {
+    /// Trusts the saved keys, and returns whether there were any.
+    fn restore(&mut self) -> bool {
+        if !self.saved_at.exists() {
+            return false;
+        }
+        let restored = source::read_json(&self.saved_at).and_then(|list| self.trust(list));
+        restored.inspect_err(|reason| tracing::warn!(reason, "ignoring the saved keys of a token issuer")).is_ok()
+    }
+
+    fn trust(&mut self, list: IssuerList) -> Result<(), String> {
+        self.issuers = self.source.issuers(&list)?.into();
+        self.oidc.set_issuers(self.number, Arc::clone(&self.issuers));
+        tracing::info!(source = %self.source, issuers = list.summary(), "loaded the keys of token issuers");
+        self.list = list;
+        Ok(())
+    }
+
+    fn update(&mut self) -> Result<(), String> {
+        let list = self.source.read()?;
+        if list != self.list {
+            self.trust(list)?;
+            self.is_saved = false;
+        }
+        Ok(())
+    }
+
+    fn refresh(&mut self) {
+        let updated = self.update();
+        let saved = self.save().map_err(|error| format!("cannot write {}: {error}", self.saved_at.display()));
+
+        let error = updated.and(saved).err();
+        let source = &self.source;
+        match &error {
+            _ if error == self.error => {}
+            Some(reason) => {
+                tracing::warn!(%source, reason, "cannot refresh token keys; the last good ones stay in use")
+            }
+            None => tracing::info!(%source, "token keys can be refreshed again"),
+        }
+        self.error = error;
+    }
+
+    fn save(&mut self) -> io::Result<()> {
+        if self.is_saved {
+            return Ok(());
+        }
+        let dir = self.saved_at.parent().expect("the file is in the data directory");
+        fs::create_dir_all(dir)?;
+
+        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        file.write_all(&serde_json::to_vec(&self.list)?)?;
+        file.as_file().sync_all()?;
+        file.persist(&self.saved_at)?;
+        // The directory itself may be new.
+        for changed in [dir, &dir.join("..")] {
+            fs::File::open(changed)?.sync_all()?;
+        }
+        self.is_saved = true;
+        Ok(())
+    }
+
+    fn wait_until_due(&self) {
+        if self.source.remote().is_none() {
+            thread::sleep(POLL_INTERVAL);
+            return;
+        }
+
+        let fetched = Instant::now();
+        thread::sleep(MIN_FETCH_INTERVAL);
+        while !self.issuers.iter().any(Issuer::take_missed_key)
+            && self.error.is_none()
+            && fetched.elapsed() < MAX_FETCH_INTERVAL
+        {
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+}

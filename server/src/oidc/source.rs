@@ -1,0 +1,181 @@
+//! Reads issuers and their keys from a file, from the issuer itself, or from a Kubernetes API server.
+
+use std::{
+    fmt, fs,
+    io::Read as _,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use conclave_api::Issuer;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::Value;
+
+use super::remote::Remote;
+
+pub const DEFAULT_MAX_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
+pub(super) const MAX_DOCUMENT_BYTES: usize = 1 << 20;
+
+const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
+const KUBERNETES_KEYS_PATH: &str = "/openid/v1/jwks";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// One `--oidc-issuer`.
+    Flag { keys: KeyLocation, audience: String, max_lifetime: Duration },
+    /// `--oidc-issuers-file`, which may be absent.
+    IssuersFile(PathBuf),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KeyLocation {
+    File {
+        url: String,
+        path: PathBuf,
+    },
+    Issuer(Remote),
+    /// The API server also names the issuer, whose own address is often unreachable from inside the cluster.
+    Kubernetes(Remote),
+}
+
+/// The format of `--oidc-issuers-file`, and of the saved keys.
+#[derive(Default, PartialEq, Deserialize, Serialize)]
+pub(super) struct IssuerList {
+    issuers: Vec<ListedIssuer>,
+}
+
+#[derive(PartialEq, Deserialize, Serialize)]
+struct ListedIssuer {
+    url: String,
+    audience: String,
+    keys: Vec<Value>,
+}
+
+#[derive(Deserialize)]
+struct Discovery {
+    issuer: String,
+    jwks_uri: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct KeySet {
+    keys: Vec<Value>,
+}
+
+impl IssuerList {
+    /// Names each issuer and the IDs of its keys.
+    pub(super) fn summary(&self) -> String {
+        let describe = |issuer: &ListedIssuer| {
+            let ids: Vec<_> = issuer.keys.iter().map(|key| key["kid"].as_str().unwrap_or("unnamed")).collect();
+            format!("{} ({})", issuer.url, ids.join(" "))
+        };
+        self.issuers.iter().map(describe).collect::<Vec<_>>().join(", ")
+    }
+}
+
+impl Source {
+    pub(super) fn flag(&self) -> &'static str {
+        match self {
+            Self::Flag { .. } => "--oidc-issuer",
+            Self::IssuersFile(_) => "--oidc-issuers-file",
+        }
+    }
+
+    pub(super) fn remote(&self) -> Option<&Remote> {
+        match self {
+            Self::Flag { keys: KeyLocation::Issuer(remote) | KeyLocation::Kubernetes(remote), .. } => Some(remote),
+            _ => None,
+        }
+    }
+
+    /// Names the file of the saved keys, so that they are not used once the flags name another source.
+    pub(super) fn file_name(&self) -> String {
+        format!("{:08x}.json", crc32c::crc32c(self.to_string().as_bytes()))
+    }
+
+    pub(super) fn read(&self) -> Result<IssuerList, String> {
+        match self {
+            Self::IssuersFile(path) if path.try_exists().is_ok_and(|exists| !exists) => Ok(IssuerList::default()),
+            Self::IssuersFile(path) => read_json(path),
+            Self::Flag { keys, audience, .. } => {
+                let (url, KeySet { keys }) = keys.read()?;
+                Ok(IssuerList { issuers: vec![ListedIssuer { url, audience: audience.clone(), keys }] })
+            }
+        }
+    }
+
+    pub(super) fn issuers(&self, list: &IssuerList) -> Result<Vec<Issuer>, String> {
+        let build = |listed: &ListedIssuer| match self {
+            // The flag's audience may have changed since the list was saved.
+            Self::Flag { audience, max_lifetime, .. } => {
+                Issuer::new(&listed.url, audience, *max_lifetime, &listed.keys)
+            }
+            Self::IssuersFile(_) => Issuer::new(&listed.url, &listed.audience, DEFAULT_MAX_LIFETIME, &listed.keys),
+        };
+        list.issuers.iter().map(build).collect()
+    }
+}
+
+/// [`Source::file_name`] depends on this text.
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Flag { keys: KeyLocation::File { url, path }, .. } => write!(f, "url={url},keys={}", path.display()),
+            Self::Flag { keys: KeyLocation::Issuer(remote), .. } => write!(f, "url={}", remote.url),
+            Self::Flag { keys: KeyLocation::Kubernetes(remote), .. } => write!(f, "kubernetes={}", remote.url),
+            Self::IssuersFile(path) => write!(f, "{}", path.display()),
+        }
+    }
+}
+
+impl KeyLocation {
+    /// Returns the issuer's URL and keys.
+    fn read(&self) -> Result<(String, KeySet), String> {
+        let remote = match self {
+            Self::File { url, path } => return Ok((url.clone(), read_json(path)?)),
+            Self::Issuer(remote) | Self::Kubernetes(remote) => remote,
+        };
+
+        let base = remote.url.trim_end_matches('/');
+        let Discovery { issuer, jwks_uri } = fetch_json(remote, &format!("{base}{DISCOVERY_PATH}"))?;
+        let keys_url = match self {
+            Self::Kubernetes(_) => format!("{base}{KUBERNETES_KEYS_PATH}"),
+            _ if issuer != remote.url => {
+                return Err(format!("the issuer calls itself {issuer:?}; url must match that"));
+            }
+            _ => jwks_uri.ok_or("the issuer's discovery document has no jwks_uri")?,
+        };
+
+        let set: KeySet = fetch_json(remote, &keys_url)?;
+        // A working issuer always has a key. Only an administrator's file can withdraw them all.
+        if set.keys.is_empty() {
+            return Err(format!("{keys_url} lists no keys"));
+        }
+        Ok((issuer, set))
+    }
+}
+
+fn fetch_json<T: DeserializeOwned>(remote: &Remote, url: &str) -> Result<T, String> {
+    remote.get(url).and_then(|body| parse_json(&body)).map_err(|reason| format!("{url}: {reason}"))
+}
+
+pub(super) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, String> {
+    parse_json(&read_file(path)?).map_err(|reason| format!("{}: {reason}", path.display()))
+}
+
+fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    serde_json::from_slice(without_bom(bytes)).map_err(|error| format!("not the expected JSON document: {error}"))
+}
+
+pub(super) fn without_bom(bytes: &[u8]) -> &[u8] {
+    bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes)
+}
+
+pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    match fs::File::open(path).and_then(|file| file.take(MAX_DOCUMENT_BYTES as u64 + 1).read_to_end(&mut bytes)) {
+        Ok(..=MAX_DOCUMENT_BYTES) => Ok(bytes),
+        Ok(_) => Err(format!("{}: the file is larger than 1 MiB", path.display())),
+        Err(error) => Err(format!("{}: {error}", path.display())),
+    }
+}
