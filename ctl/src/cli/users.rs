@@ -2,7 +2,8 @@
 
 use std::ffi::OsString;
 
-use clap::{ArgAction, Args, Subcommand};
+use clap::{ArgAction, Args, Subcommand, builder::NonEmptyStringValueParser};
+use conclave_wire::Binding;
 
 use super::value;
 
@@ -51,7 +52,7 @@ Examples:
         /// Password of the new user; visible in the process list
         #[arg(long, default_value = "")]
         new_user_password: String,
-        /// Create a user that authenticates by client certificate only
+        /// Create a user that logs in only with a client certificate or a token
         #[arg(long)]
         no_password: bool,
     },
@@ -92,6 +93,33 @@ Examples:
         #[arg(value_name = "NAME ROLE")]
         args: Vec<String>,
     },
+    /// Let the tokens of an OpenID Connect issuer for one subject log in as a user
+    Bind(BoundSubject),
+    /// Remove a binding, which also ends its sessions and watches
+    Unbind(BoundSubject),
+    /// Show which subjects log in as which users
+    Bindings {
+        /// Show only the bindings of this user
+        name: Option<String>,
+    },
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct BoundSubject {
+    /// The user's name
+    name: String,
+    /// The tokens' exact `iss` claim; the members must trust it with --oidc-issuer
+    #[arg(long, value_name = "URL", value_parser = NonEmptyStringValueParser::new())]
+    issuer: String,
+    /// The tokens' exact `sub` claim, such as system:serviceaccount:NAMESPACE:NAME
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    subject: String,
+}
+
+impl From<BoundSubject> for Binding {
+    fn from(BoundSubject { name, issuer, subject }: BoundSubject) -> Self {
+        Self { issuer, subject, user: name }
+    }
 }
 
 /// `role …`

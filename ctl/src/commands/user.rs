@@ -1,5 +1,8 @@
 //! `user`: manages users, their passwords and their roles.
 
+mod bindings;
+
+use conclave_state::error::Error;
 use conclave_wire::{
     authpb::UserAddOptions,
     conclave::admin::v1::admin_client::AdminClient,
@@ -70,8 +73,35 @@ pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure>
             let response = rpc!(invocation.client(), Repeat::No, AuthClient.user_revoke_role, request)?;
             (invocation, Users::Changed(response.header, message))
         }
+        User::Bind(subject) => return bindings::bind(&Invocation::new(globals)?, subject.into()).await,
+        User::Unbind(subject) => return bindings::unbind(&Invocation::new(globals)?, subject.into()).await,
+        User::Bindings { name } => return bindings::list(&Invocation::new(globals)?, name).await,
     };
     invocation.print(&Printable::Users(output))
+}
+
+/// Turns the `expected` error into `None`.
+pub(super) fn ignoring<T>(expected: Error, result: Result<T, impl Into<Failure>>) -> Result<Option<T>, Failure> {
+    let result: Result<T, Failure> = result.map_err(Into::into);
+    match result {
+        Err(failure) if failure.text().contains(expected.text()) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Returns `None` if the user does not exist.
+pub(super) async fn roles_of(client: &mut Client, user: &str) -> Result<Option<Vec<String>>, Failure> {
+    let request = pb::AuthUserGetRequest { name: user.to_owned() };
+    let found = ignoring(Error::UserNotFound, rpc!(*client, Repeat::Yes, AuthClient.user_get, request))?;
+    Ok(found.map(|user| user.roles))
+}
+
+pub(super) async fn create_and_grant_role(client: &mut Client, user: &str, role: &str) -> Result<(), Failure> {
+    let request = pb::AuthRoleAddRequest { name: role.to_owned() };
+    ignoring(Error::RoleAlreadyExist, rpc!(*client, Repeat::Yes, AuthClient.role_add, request))?;
+    let request = pb::AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() };
+    rpc!(*client, Repeat::Yes, AuthClient.user_grant_role, request)?;
+    Ok(())
 }
 
 /// Fails for a user that was added with `--no-password`. As in etcd, the server would report a change of that user's

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 
 use conclave_state::{auth::FixedToken, error::Error};
 use conclave_wire::{
+    Binding,
     authpb::{Permission, UserAddOptions},
     etcdserverpb::{self as pb, auth_client::AuthClient},
 };
@@ -19,7 +20,10 @@ use serde_json::{Value, json};
 use crate::{
     cli::consul::{ConsulToken, TokenUser},
     client::{Client, Repeat, prompt_password},
-    commands::{Invocation, rpc},
+    commands::{
+        Invocation, rpc,
+        user::{create_and_grant_role, ignoring, roles_of},
+    },
     consul::{Api, Rules, encoded, text},
     failure::{Failure, code},
     print::{Format, draw, emit, quote},
@@ -158,15 +162,6 @@ async fn fetch(consul: &Api, accessor: &str, rules: &mut Rules) -> Result<String
     Ok(secret)
 }
 
-/// Turns the `expected` error into `None`.
-fn ignoring<T>(expected: Error, result: Result<T, impl Into<Failure>>) -> Result<Option<T>, Failure> {
-    let result: Result<T, Failure> = result.map_err(Into::into);
-    match result {
-        Err(failure) if failure.text().contains(expected.text()) => Ok(None),
-        result => result.map(Some),
-    }
-}
-
 struct Tokens {
     client: Client,
 }
@@ -178,15 +173,8 @@ impl Tokens {
         Ok(roles.iter().filter_map(|role| FixedToken::from_role(role)).collect())
     }
 
-    /// Returns `None` if the user does not exist.
-    async fn roles_of(&mut self, user: &str) -> Result<Option<Vec<String>>, Failure> {
-        let request = pb::AuthUserGetRequest { name: user.to_owned() };
-        let found = ignoring(Error::UserNotFound, rpc!(self.client, Repeat::Yes, AuthClient.user_get, request))?;
-        Ok(found.map(|user| user.roles))
-    }
-
     async fn is_valid(&mut self, token: &FixedToken) -> Result<bool, Failure> {
-        Ok(self.roles_of(&token.user).await?.is_some_and(|roles| roles.contains(&token.role())))
+        Ok(roles_of(&mut self.client, &token.user).await?.is_some_and(|roles| roles.contains(&token.role())))
     }
 
     async fn valid(&mut self) -> Result<Vec<FixedToken>, Failure> {
@@ -222,7 +210,7 @@ impl Tokens {
                 return Err(Failure::new(code::ERROR, format!("the user {:?} already has this secret", other.user)));
             }
         }
-        match (rules, self.roles_of(user).await?) {
+        match (rules, roles_of(&mut self.client, user).await?) {
             (Some(rules), roles) => self.set_rules(user, &roles.unwrap_or_default(), rules).await?,
             (None, Some(_)) => {}
             (None, None) => {
@@ -230,7 +218,7 @@ impl Tokens {
             }
         }
 
-        self.create_and_grant_role(user, &token.role()).await?;
+        create_and_grant_role(&mut self.client, user, &token.role()).await?;
         if !rpc!(self.client, Repeat::Yes, AuthClient.auth_status, pb::AuthStatusRequest {})?.enabled {
             eprintln!("Warning: authentication is off, so the cluster does not check tokens yet");
         }
@@ -240,7 +228,8 @@ impl Tokens {
     /// Creates the user if necessary, and gives it exactly the permissions of the rules. `roles` are its current roles.
     async fn set_rules(&mut self, user: &str, roles: &[String], rules: Rules) -> Result<(), Failure> {
         let role = format!("consul-rules:{user}");
-        if let Some(other) = roles.iter().find(|other| **other != role && FixedToken::from_role(other).is_none()) {
+        let is_credential = |role: &str| FixedToken::from_role(role).is_some() || Binding::from_role(role).is_some();
+        if let Some(other) = roles.iter().find(|other| **other != role && !is_credential(other)) {
             let text = format!("the user {user:?} has the role {other:?}, so the token would exceed its rules");
             return Err(Failure::new(code::ERROR, text).hint("Choose a new user name."));
         }
@@ -248,19 +237,11 @@ impl Tokens {
         let options = Some(UserAddOptions { no_password: true });
         let request = pb::AuthUserAddRequest { name: user.to_owned(), options, ..Default::default() };
         ignoring(Error::UserAlreadyExist, rpc!(self.client, Repeat::Yes, AuthClient.user_add, request))?;
-        self.create_and_grant_role(user, &role).await?;
+        create_and_grant_role(&mut self.client, user, &role).await?;
         self.set_permissions(&role, &rules.permissions()).await?;
         for rule in rules.left_out {
             eprintln!("Left out: {rule}");
         }
-        Ok(())
-    }
-
-    async fn create_and_grant_role(&mut self, user: &str, role: &str) -> Result<(), Failure> {
-        let request = pb::AuthRoleAddRequest { name: role.to_owned() };
-        ignoring(Error::RoleAlreadyExist, rpc!(self.client, Repeat::Yes, AuthClient.role_add, request))?;
-        let request = pb::AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() };
-        rpc!(self.client, Repeat::Yes, AuthClient.user_grant_role, request)?;
         Ok(())
     }
 
