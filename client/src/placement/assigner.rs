@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use super::{Member, check_slots, table::Table};
 use crate::{
     Error, State,
+    clock::checked_wait,
     store::{KeyPrefix, Lease, Store, cancel_on, decode, either, until_lost},
     txn,
 };
@@ -188,7 +189,9 @@ impl Shard {
     /// # Errors
     /// [`Error::Fenced`]: nothing was written.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<i64, Error> {
-        self.assigner.prefix.write(vec![self.fence()], vec![txn::put(key, value)]).await?.ok_or(Error::Fenced)
+        let revision = self.assigner.prefix.write(vec![self.fence()], vec![txn::put(key, value)]).await?;
+        self.is_lost.fetch_or(revision.is_none(), Relaxed);
+        revision.ok_or(Error::Fenced)
     }
 
     /// Returns whether this worker still owns the shard, by the local clock.
@@ -218,17 +221,15 @@ impl Shard {
     /// Completes when the shard may have passed to another worker.
     pub async fn unprotected(&self) {
         let taken = async {
-            if !self.is_lost.load(Relaxed) {
-                let key = self.assigner.owner_key(self.number);
-                until_lost(&*self.assigner.prefix.store, key, |kv| kv.mod_revision == self.token).await;
-                self.is_lost.store(true, Relaxed);
-            }
+            let key = self.assigner.owner_key(self.number);
+            until_lost(&*self.assigner.prefix.store, key, |kv| kv.mod_revision == self.token).await;
+            self.is_lost.store(true, Relaxed);
         };
         let lapsed = async {
             self.lease.unprotected().await;
             self.has_lapsed.send_replace(true);
         };
         // The worker releases the shard, the session may have expired, or the owner key is deleted or overwritten.
-        either(either(self.held.clone().changed(), lapsed), taken).await;
+        checked_wait(|| !self.is_protected(), either(either(self.held.clone().changed(), lapsed), taken)).await;
     }
 }

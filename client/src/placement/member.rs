@@ -29,14 +29,16 @@ use tokio::sync::watch;
 
 use super::{Assigner, Shard, assigner::View, table::Table};
 use crate::{
-    Error, Keys, State,
-    store::{Lease, MAX_BATCH, cancel_on, check_name, either, encode, until_protected},
+    Error, KeyValue, Keys, State,
+    store::{BackgroundTask, Lease, MAX_BATCH, cancel_on, check_name, either, encode, until_found, until_protected},
     txn,
 };
 
 /// Limit on the rounds of [`Member::step`], each of which rereads the keys. A few suffice to plan, move shards and see
 /// the result. More are needed only while workers join or leave.
 const MAX_ROUNDS: usize = 100;
+/// A watch reports changes of the owner keys, and there can be thousands of them, so they are rarely read without one.
+const REREAD_OWNERS_MS: u64 = 600_000;
 
 /// Changes to a worker's shards.
 #[derive(Debug, Default)]
@@ -66,6 +68,8 @@ pub struct Member {
     spent_tokens: BTreeMap<u32, i64>,
     /// Shared with the held shards, which can see a lapse that is over before this member runs again.
     has_lapsed: watch::Sender<bool>,
+    /// Marks held shards as lost even while the application blocks.
+    monitor: Option<BackgroundTask>,
 }
 
 debug_fields!(Member { assigner: assigner, id: id });
@@ -86,6 +90,7 @@ impl Member {
             held: BTreeMap::new(),
             spent_tokens: BTreeMap::new(),
             has_lapsed: watch::Sender::new(false),
+            monitor: None,
         };
         member.put_worker_key(Vec::new(), weight).await?;
         Ok(member)
@@ -262,7 +267,29 @@ impl Member {
                 entry.insert(HeldShard { shard, is_revoked: false, _protects: protects });
             }
         }
+        if !moves.gained.is_empty() {
+            self.monitor = Some(self.monitor_owner_keys());
+        }
         moves
+    }
+
+    /// Watches for held shards whose owner keys are deleted or overwritten, until none is left.
+    fn monitor_owner_keys(&self) -> BackgroundTask {
+        let describe = |HeldShard { shard, .. }: &HeldShard| {
+            (self.assigner.owner_key(shard.number), shard.token, Arc::clone(&shard.is_lost))
+        };
+        let shards: Vec<_> = self.held.values().map(describe).collect();
+        let mark_lost = move |owners: &[KeyValue]| {
+            let tokens: BTreeMap<_, _> = owners.iter().map(|kv| (&kv.key[..], kv.mod_revision)).collect();
+            for (key, token, is_lost) in &shards {
+                is_lost.fetch_or(tokens.get(&key[..]) != Some(token), Relaxed);
+            }
+            shards.iter().all(|(_, _, is_lost)| is_lost.load(Relaxed))
+        };
+
+        let prefix = self.assigner.prefix.clone();
+        let task = async move { until_found(&*prefix.store, prefix.all("owner/"), REREAD_OWNERS_MS, mark_lost).await };
+        BackgroundTask::start(&*self.assigner.prefix.store, task)
     }
 
     fn worker_key(&self) -> Bytes {

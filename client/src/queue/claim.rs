@@ -5,7 +5,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -17,7 +17,8 @@ use conclave_proto::etcdserverpb::{Compare, RequestOp, compare::CompareResult};
 use super::{Queue, record::JobRecord};
 use crate::{
     Error, Keys, State,
-    store::{Lease, cancel_on, either, encode, millis, until_lost},
+    clock::{MAX_TIMER, checked_wait},
+    store::{BackgroundTask, Lease, cancel_on, either, encode, millis, until_lost},
     txn,
 };
 
@@ -30,7 +31,9 @@ pub struct Claim {
     /// Send time of the last request that wrote the claim.
     pub(super) since_ms: AtomicU64,
     /// Its key was found deleted.
-    pub(super) is_lost: AtomicBool,
+    pub(super) is_lost: Arc<AtomicBool>,
+    /// Sets `is_lost` while the work blocks. The first check starts it, so that other claims cost no watch.
+    pub(super) monitor: OnceLock<BackgroundTask>,
     pub(super) queue: Queue,
     pub(super) lease: Arc<dyn Lease>,
 }
@@ -62,9 +65,15 @@ impl Claim {
         txn::created(&self.key(), CompareResult::Equal, self.token)
     }
 
-    /// Returns whether the claim is still exclusive, by the local clock.
+    /// Returns whether the claim is still exclusive, by the local clock. From the first call on, the client also
+    /// watches for a forced deletion of the claim.
     #[must_use]
     pub fn is_protected(&self) -> bool {
+        self.monitor.get_or_init(|| BackgroundTask::start(&*self.queue.prefix.store, self.until_deleted()));
+        self.is_held()
+    }
+
+    fn is_held(&self) -> bool {
         self.remaining_ms() > 0 && self.lease.state() == State::Alive
     }
 
@@ -73,10 +82,7 @@ impl Claim {
     /// # Errors
     /// [`Error::Fenced`] if the work was cancelled, or was no longer protected when it returned.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
-        cancel_on(self.unprotected_within(Duration::ZERO), work)
-            .await
-            .filter(|_| self.is_protected())
-            .ok_or(Error::Fenced)
+        cancel_on(self.unprotected_within(Duration::ZERO), work).await.filter(|_| self.is_held()).ok_or(Error::Fenced)
     }
 
     /// Completes when at most `notice` is left of the visibility timeout, the session may have expired, or the claim
@@ -85,14 +91,23 @@ impl Claim {
         let timed_out = async {
             // Check again after each pause, because `extend` may have restarted the timeout.
             while let remaining_ms @ 1.. = self.remaining_ms().saturating_sub(millis(notice)) {
-                self.queue.prefix.store.pause(remaining_ms).await;
+                self.queue.prefix.store.pause(remaining_ms.min(millis(MAX_TIMER))).await;
             }
         };
-        let deleted = async {
-            until_lost(&*self.queue.prefix.store, self.key(), |kv| kv.create_revision == self.token).await;
-            self.is_lost.store(true, Relaxed);
-        };
-        either(self.lease.unprotected(), either(timed_out, deleted)).await;
+        let wait = either(self.lease.unprotected(), either(timed_out, self.until_deleted()));
+        checked_wait(|| self.remaining_ms() <= millis(notice), wait).await;
+    }
+
+    /// Waits until the claim's key is gone, and records that.
+    fn until_deleted(&self) -> impl Future<Output = ()> + use<> {
+        let store = Arc::clone(&self.queue.prefix.store);
+        let is_lost = Arc::clone(&self.is_lost);
+        let key = self.key();
+        let token = self.token;
+        async move {
+            until_lost(&*store, key, |kv| kv.create_revision == token).await;
+            is_lost.store(true, Relaxed);
+        }
     }
 
     /// Restarts the visibility timeout.
@@ -146,7 +161,9 @@ impl Claim {
 
     /// Commits `writes` if the claim is still held, and fails with [`Error::Fenced`] otherwise.
     async fn write(&self, writes: Vec<RequestOp>) -> Result<(), Error> {
-        self.queue.prefix.write(vec![self.fence()], writes).await?.map(drop).ok_or(Error::Fenced)
+        let revision = self.queue.prefix.write(vec![self.fence()], writes).await?;
+        self.is_lost.fetch_or(revision.is_none(), Relaxed);
+        revision.map(drop).ok_or(Error::Fenced)
     }
 
     fn key(&self) -> Bytes {

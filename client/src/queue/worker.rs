@@ -9,7 +9,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use conclave_proto::{etcdserverpb::RequestOp, mvccpb::KeyValue};
@@ -136,7 +136,16 @@ impl Worker {
         let claim = |(record, body)| {
             let queue = self.queue.clone();
             let lease = Arc::clone(&self.lease);
-            Claim { body, record, token, since_ms: sent_ms.into(), is_lost: false.into(), queue, lease }
+            Claim {
+                body,
+                record,
+                token,
+                since_ms: sent_ms.into(),
+                is_lost: Arc::default(),
+                monitor: OnceLock::new(),
+                queue,
+                lease,
+            }
         };
         Ok(self.queue.with_bodies(won).await?.into_iter().map(claim).collect())
     }

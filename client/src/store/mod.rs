@@ -17,16 +17,16 @@ mod prefix;
 
 use std::{
     pin::Pin,
-    sync::LazyLock,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
 
 use conclave_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse};
 pub(crate) use idempotency::IdempotencyKeys;
 pub(crate) use nesting::Layout;
 pub(crate) use prefix::{Attempts, KeyPrefix, check_name, decode, decode_settings, encode, millis, require};
+use tokio::sync::oneshot;
 
-use crate::{Backoff, Bytes, Client, Error, KeyValue, Keys, Session, State, txn};
+use crate::{Backoff, Bytes, Client, Error, KeyValue, Keys, Session, State, clock, txn};
 
 /// Maximum jobs, records or shards per request: half the servers' default operation limit.
 pub const MAX_BATCH: usize = 64;
@@ -48,11 +48,16 @@ pub trait Store: Send + Sync + 'static {
     /// Completes when a key changes after revision `after`. May wake spuriously.
     fn changed(&self, keys: Keys, after: i64) -> BoxFuture<'_, Result<(), Error>>;
     fn pause(&self, ms: u64) -> BoxFuture<'_, ()>;
-    /// Monotonic time, comparable only within a process. Safety depends only on this clock.
+    /// Monotonic time that includes suspends, comparable only within a process. Safety depends only on this clock.
     fn steady_ms(&self) -> u64;
     /// Unix time on this machine.
     fn wall_ms(&self) -> u64;
     fn random(&self) -> u64;
+    /// Runs `task` even while the application blocks. Recipes use it only to notice sooner that a key was deleted by
+    /// force, so a store without threads may drop it.
+    fn run_in_background(&self, task: BoxFuture<'static, ()>) {
+        drop(task);
+    }
 }
 
 /// The parts of a [`Session`] that recipes need.
@@ -110,8 +115,7 @@ impl Store for Client {
     }
 
     fn steady_ms(&self) -> u64 {
-        static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
-        millis(STARTED.elapsed())
+        clock::now_ms()
     }
 
     fn wall_ms(&self) -> u64 {
@@ -120,6 +124,10 @@ impl Store for Client {
 
     fn random(&self) -> u64 {
         rand::random()
+    }
+
+    fn run_in_background(&self, task: BoxFuture<'static, ()>) {
+        self.background().spawn(task);
     }
 }
 
@@ -172,24 +180,41 @@ pub(crate) async fn until_protected(store: &dyn Store, lease: &dyn Lease) -> Res
     }
 }
 
+/// A task of [`Store::run_in_background`], which ends when this is dropped.
+pub(crate) struct BackgroundTask {
+    _cancel_on_drop: oneshot::Sender<()>,
+}
+
+impl BackgroundTask {
+    pub(crate) fn start(store: &dyn Store, task: impl Future<Output = ()> + Send + 'static) -> Self {
+        let (cancel_on_drop, dropped) = oneshot::channel();
+        store.run_in_background(Box::pin(either(dropped, task)));
+        Self { _cancel_on_drop: cancel_on_drop }
+    }
+}
+
 /// Completes when a key is deleted, or `is_ours` no longer holds for it.
 pub(crate) async fn until_lost(store: &dyn Store, key: Bytes, is_ours: impl Fn(&KeyValue) -> bool) {
+    /// A watch on a hung member may just stay silent, whereas a read moves on to another member.
+    const REREAD_MS: u64 = 5_000;
+
+    until_found(store, Keys::one(key), REREAD_MS, move |kvs| !kvs.first().is_some_and(&is_ours)).await;
+}
+
+/// Reads `keys` after each change and every `reread_ms`, until `is_done` holds for them.
+pub(crate) async fn until_found(store: &dyn Store, keys: Keys, reread_ms: u64, is_done: impl Fn(&[KeyValue]) -> bool) {
     /// The delay before the first read. A caller that holds the key for less time than this causes no request.
     const START_MS: u64 = 50;
     const RETRY_MS: u64 = 500;
-    /// How often the key is read again. A watch on a hung member just stays silent, whereas a read moves on to another
-    /// member.
-    const REREAD_MS: u64 = 5_000;
 
-    let key = Keys::one(key);
     store.pause(START_MS).await;
     loop {
-        if let Ok(response) = store.read(vec![txn::read(key.clone())]).await {
+        if let Ok(response) = store.read(vec![txn::read(keys.clone())]).await {
             let revision = response.header.unwrap_or_default().revision;
-            if !txn::found(response).first().is_some_and(&is_ours) {
+            if is_done(&txn::found(response)) {
                 return;
             }
-            let watched = cancel_on(store.pause(REREAD_MS), store.changed(key.clone(), revision)).await;
+            let watched = cancel_on(store.pause(reread_ms), store.changed(keys.clone(), revision)).await;
             let has_watch_failed = matches!(watched, Some(Err(_)));
             if !has_watch_failed {
                 continue;

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod barriers;
+mod checks;
 mod client_api;
 mod committing;
 mod configuring;
@@ -140,6 +141,8 @@ recipes! {
     locking::transactions_and_leases,
     locking::nested_names_do_not_collide,
     locking::a_registration_restores_its_key,
+    checks::blocked_work_sees_a_deleted_shard_or_claim,
+    checks::a_wait_ends_without_its_timer,
     configuring::all_instances_see_a_written_value,
     configuring::invalid_external_writes_are_rejected,
     configuring::earlier_versions_can_be_restored,
