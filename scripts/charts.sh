@@ -197,12 +197,13 @@ grep -qF "both name their cluster shop" "$work/log" || fail "$(cat "$work/log")"
 
 if [ -z "${CONCLAVE_BIN:-}" ]; then
   . scripts/env.sh
-  cargo build --locked --workspace --bin conclave --bin conclavectl
+  cargo build --locked --workspace --bin conclave --bin conclavectl --bin conclave-operator
   CONCLAVE_BIN=${CARGO_TARGET_DIR:-target}/debug/conclave
 fi
 if command -v micromamba >/dev/null; then
   KUBERNETES_BIN=$(scripts/kubernetes.sh lab)
-  export KUBERNETES_BIN
+  ETCDCTL=$(scripts/peers.sh)/etcdctl
+  export KUBERNETES_BIN ETCDCTL
 else
   echo "skipped: no micromamba: the charts are not tested with an API server" | tee -a "${CONCLAVE_SKIPS:-/dev/null}"
 fi

@@ -40,9 +40,10 @@ build() {
 programs_of() {
   local product=(--bin conclave --bin conclavectl)
   case $1 in
-    quick | quick_ignored | charts | console) once programs build "${product[@]}" --test quick ;;
+    quick | quick_ignored | console) once programs build "${product[@]}" --test quick ;;
     cluster | single) once cluster-and-single build "${product[@]}" --test cluster --test single --examples ;;
     compat | faults) once "$1" build "${product[@]}" --test "$1" ;;
+    charts) once "$1" build "${product[@]}" --bin conclave-operator --test quick ;;
     benchmarks) once "$1" build "${product[@]}" --bin bench ;;
     tools | situation_sample | site_sample) once tools build "${product[@]}" --test tools --bin situations --bin site ;;
   esac

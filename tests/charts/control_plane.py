@@ -67,6 +67,7 @@ class ControlPlane(Site):
             "--tls-cert-file=kubernetes/tls.crt",
             "--tls-private-key-file=kubernetes/tls.key",
             "--token-auth-file=tokens",
+            "--authorization-mode=RBAC",
             f"--service-account-issuer=https://{self.host}",
             "--service-account-key-file=kubernetes/tls.crt",
             "--service-account-signing-key-file=kubernetes/tls.key",

@@ -1,0 +1,131 @@
+"""Runs the operator with its chart's permissions, and a cluster of one member.
+
+The test stands in for the kubelet whenever it waits. `conclave-operator` must be beside CONCLAVE_BIN.
+"""
+
+import base64
+import contextlib
+import json
+import os
+import time
+from collections.abc import Callable
+from http.client import HTTPException
+
+from control_plane import ControlPlane
+from pods import ROOT, Manifest, Pod
+
+RESOURCES = "/apis/conclave.dev/v1alpha1/namespaces/coordination"
+CLUSTER = f"{RESOURCES}/conclaveclusters/orders"
+
+
+def now() -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+
+
+class Member(Pod):
+    def _local_host(self, name: str, original: str) -> str:
+        """The operator recognizes a member by the name in its URL, and a single member resolves no name."""
+        return original
+
+
+class Operated(ControlPlane):
+    member: Member | None = None
+    member_uid = ""
+    operator: Pod | None = None
+    has_cluster = False
+
+    def release(self, name: str, chart: str, values: Manifest) -> None:
+        (self.root / "values.json").write_text(json.dumps(values))
+        result = self.helm("upgrade", "--install", name, str(ROOT / "charts" / chart), "--values=values.json")
+        self.assertEqual(result.returncode, 0, result.stderr)
+
+    def run_operator(self, values: Manifest) -> None:
+        """Installs or upgrades the chart, and runs its Deployment's container as its ServiceAccount."""
+        if self.operator:
+            self.operator.stop()
+        self.release("conclave", "conclave-operator", values)
+        self.until("the CRDs are served", lambda: self.find(f"{RESOURCES}/conclaveclusters"))
+        spec = self.call("GET", "/apis/apps/v1/deployments")["items"][0]["spec"]["template"]["spec"]
+
+        config = json.loads((self.root / "kubeconfig").read_text())
+        config["users"][0]["user"]["token"] = self.token(self.namespace, spec["serviceAccountName"])
+        config["contexts"][0]["context"]["namespace"] = self.namespace
+        (self.root / "operator-config").write_text(json.dumps(config))
+        spec["containers"][0]["env"] += [
+            {"name": "KUBECONFIG", "value": str(self.root / "operator-config")},
+            {"name": "CONCLAVE_LISTEN", "value": f"{self.address('operator')}:8080"},
+        ]
+        self.operator = Pod(self, "operator", spec).start()
+
+    def token(self, namespace: str, account: str, *audiences: str) -> str:
+        path = f"/api/v1/namespaces/{namespace}/serviceaccounts/{account}/token"
+        return str(self.call("POST", path, {"spec": {"audiences": audiences}})["status"]["token"])
+
+    def find(self, path: str) -> Manifest:
+        """Returns an empty manifest if there is no such object."""
+        try:
+            return self.call("GET", path)
+        except HTTPException as error:
+            if "not found" not in str(error):
+                raise
+            return {}
+
+    def mount(self, manifest: Manifest, directory: str) -> None:
+        """Writes the files of a Secret or ConfigMap, each in one step."""
+        for name, text in manifest.get("data", {}).items():
+            file = self.directory(directory) / name
+            content = base64.b64decode(text) if manifest["kind"] == "Secret" else text.encode()
+            if not file.exists() or file.read_bytes() != content:
+                file.with_name("new").write_bytes(content)
+                file.with_name("new").replace(file)
+
+    def until(self, description: str, condition: Callable[[], object]) -> None:
+        def act_and_check() -> object:
+            if self.has_cluster:
+                # The operator may delete a Pod at any time.
+                with contextlib.suppress(HTTPException):
+                    self._act_as_kubelet()
+            return condition()
+
+        super().until(description, act_and_check)
+
+    def _act_as_kubelet(self) -> None:
+        for pod in self.call("GET", "pods")["items"]:
+            for volume in pod["spec"]["volumes"]:
+                if name := volume.get("secret", {}).get("secretName"):
+                    self.mount(self.find(f"secrets/{name}"), name)
+
+            if pod["metadata"]["uid"] != self.member_uid:
+                if self.member:
+                    self.member.kill()
+                pod["spec"]["containers"][0]["command"] = [os.environ["CONCLAVE_BIN"], "--bcrypt-cost=4"]
+                self.member = Member(self, "member", pod["spec"]).start()
+                self.member_uid = pod["metadata"]["uid"]
+            self._report_running(pod)
+
+    def _report_running(self, pod: Manifest) -> None:
+        started = pod["metadata"]["creationTimestamp"]
+        container = {"name": "conclave", "ready": True, "state": {"running": {"startedAt": started}}}
+        status = {
+            "phase": "Running",
+            "podIP": self.address("member"),
+            "containerStatuses": [container],
+            # The probe's time changes each second, so the operator does not idle for ten.
+            "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": started, "lastProbeTime": now()}],
+        }
+        self.call("PATCH", f"pods/{pod['metadata']['name']}/status", {"status": status})
+
+    def until_reported(self, path: str, text: str, condition_type: str = "Ready") -> None:
+        """Waits until a condition has `text` in "STATUS REASON: MESSAGE"."""
+
+        def is_reported() -> bool:
+            resource = self.call("GET", path)
+            (self.directory("logs") / "status").write_text(json.dumps(resource.get("status")))
+            return any(
+                text in "{status} {reason}: {message}".format(**condition)
+                for condition in resource.get("status", {}).get("conditions", [])
+                if condition["type"] == condition_type
+                and condition.get("observedGeneration") == resource["metadata"]["generation"]
+            )
+
+        self.until(f"{path} reports {text}", is_reported)
