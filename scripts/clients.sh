@@ -88,7 +88,7 @@ case ${1:-} in
       done
     fi
     build_go "$out"
-    pip_install --no-compile --no-warn-conflicts --upgrade --target "$out/python" "$out/source/python"
+    pip_install --no-compile --no-warn-conflicts --upgrade --target "$out/python" "$out/source/python" gevent
     ;;
   current)
     digest=$({
@@ -121,8 +121,7 @@ case ${1:-} in
     "$go" build -trimpath -o bin/ .
     timeout 120 bin/app
 
-    pip_install --no-compile --target "$out/gevent" gevent
-    export PYTHONPATH=$out/python:$out/gevent
+    export PYTHONPATH=$out/python
     for example in guide*.py; do
       timeout 120 python3 "$example"
       grep -q asyncio "$example" || timeout 120 python3 -m gevent.monkey "$example"

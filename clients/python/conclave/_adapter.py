@@ -10,7 +10,6 @@ Once a second, an *audit* lists the session's keys, deletes the stray ones, and 
 
 import itertools
 import re
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -18,11 +17,12 @@ from queue import Empty, SimpleQueue
 
 import grpc
 
+from . import _clock
 from . import _etcd_pb2 as etcd
 from ._connection import Connection, Metadata
 from ._errors import is_stale_token, is_transient, reason_of
 from ._stream import Handler, Stream
-from ._threads import spawn
+from ._threads import new_queue, spawn
 from .v1.lock_pb2 import AcquireRequest, AcquireResponse, ReleaseRequest
 from .v1.lock_session_pb2 import AcquireLock, LockEvent, LockSessionRequest, LockSessionResponse, StartSession
 from .v1.session_pb2 import HoldRequest, HoldResponse
@@ -48,17 +48,16 @@ class Adapter(Stream):
         # By acquisition ID: the key of each holder and waiter, and the Acquire call of each waiter.
         self._keys: dict[int, bytes] = {}
         self._waiting: dict[int, grpc.Future[bytes]] = {}
-        self._tasks: SimpleQueue[Callable[[], None]] = SimpleQueue()
-        self._requests: SimpleQueue[HoldRequest | None] = SimpleQueue()
+        self._tasks: SimpleQueue[Callable[[], None]] = new_queue()
+        self._requests: SimpleQueue[HoldRequest | None] = new_queue()
 
-        hold = connection.channel.stream_stream(
-            "/conclave.v1.Session/Hold", HoldRequest.SerializeToString, HoldResponse.FromString
-        )
-        self._call = hold(iter(self._requests.get, None), metadata=metadata)
+        requests = iter(self._requests.get, None)
+        self._call = connection.stream("/conclave.v1.Session/Hold", requests, HoldResponse, metadata)
         spawn("stream", lambda: self._receive(map(self._wrap, self._call)))
         spawn("adapter", self._work)
 
     def send(self, request: LockSessionRequest) -> None:
+        self._record_sending(request)
         if request.HasField("beat"):
             self._requests.put(HoldRequest(beat=request.beat))
         else:
@@ -79,16 +78,16 @@ class Adapter(Stream):
         """Run tasks and periodic audits until the adapter is closed. An error fails the stream."""
         try:
             while not self._is_closed:
-                due = time.monotonic() + _AUDIT_INTERVAL_S
+                due = _clock.now() + _AUDIT_INTERVAL_S
                 with suppress(Empty):
-                    while not self._is_closed and (left := due - time.monotonic()) > 0:
+                    while not self._is_closed and (left := due - _clock.now()) > 0:
                         self._tasks.get(timeout=left)()
                 if not self._is_closed and len(self._resumed) == self._start.resumed:
                     self._audit()
         except grpc.RpcError as error:
-            self._statuses.put(error)
+            self._deliver(error)
         except ValueError as error:  # gRPC's error for a closed channel.
-            self._statuses.put(ConnectionError(error))
+            self._deliver(ConnectionError(error))
         finally:
             for call in self._waiting.values():
                 call.cancel()

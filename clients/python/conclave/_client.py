@@ -1,21 +1,19 @@
 """The client: its login, retries and reads."""
 
-import importlib
 import math
 import os
 import random
-import sys
 import threading
-import time
 import uuid
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import cache, partial
+from functools import partial
 from typing import Self, TypeVar
 
 import grpc
 from google.protobuf.message import Message
 
+from . import _clock, _gevent
 from . import _etcd_pb2 as etcd
 from ._connection import ATTEMPT_TIMEOUT_S, MAX_ATTEMPT_TIMEOUT_S, REQUIRE_LEADER, Connection, Endpoint, Metadata
 from ._credentials import File, absolute, read_password, read_tls
@@ -33,23 +31,22 @@ from ._errors import (
     reason_of,
     rejection,
 )
-from ._router import CALL_OVERDUE_S, Router
-from ._threads import spawn, spawn_for_result
+from ._overdue import CALL_OVERDUE_S, MisroutedError, await_response
+from ._router import Router
+from ._threads import Job, Signal, new_lock, sleep, spawn
+from ._transfer import LARGE_BYTES, RANGE, exchange
+from ._watch_monitor import WatchMonitor
+from ._watchdog import Watchdog
 from .v1.watch_pb2 import KeyValue
 
 T = TypeVar("T")
 RETRY_PAUSE_S = 0.1
 MAX_REJOIN_PAUSE_S = 5.0
+_FIRST_PAUSE_S = 0.025
 # By default, a token expires 300 s after its last use.
 _TOKEN_RENEWAL_RANGE_S = (180, 240)
 _PAGE_KEYS = 250
 _MAX_LISTINGS = 5
-
-
-@cache
-def _cooperate_with_gevent() -> None:
-    """Without this, a waiting gRPC call blocks every greenlet."""
-    importlib.import_module("grpc.experimental.gevent").init_gevent()
 
 
 def as_bytes(text: str | bytes) -> bytes:
@@ -59,7 +56,7 @@ def as_bytes(text: str | bytes) -> bytes:
 
 
 class Client:
-    """A cluster, reached through one member at a time. Threads and tasks may share it; processes may not.
+    """A cluster, reached through any of its members. Threads and tasks may share it; processes may not.
 
     `endpoints` is a list or a comma-separated string. `timeout` limits each call in seconds, including its retries,
     but an attempt always gets 2 s. `namespace` is a prefix for all keys and names.
@@ -91,8 +88,6 @@ class Client:
             raise ValueError("give either tls or the PEM files")
         if password_file is not None and (password or not user):
             raise ValueError("password_file needs a user, and replaces password")
-        if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
-            _cooperate_with_gevent()
 
         read_files = partial(read_tls, absolute(ca_file), absolute(cert_file), absolute(key_file))
         password_path = absolute(password_file)
@@ -105,10 +100,17 @@ class Client:
         listed = endpoints.split(",") if isinstance(endpoints, str) else endpoints
         parsed = [Endpoint(endpoint, has_tls=has_tls_files or tls is not None) for endpoint in listed]
         self._router = Router(parsed, lambda: tls or read_files())
+        # It connects only when it is needed. See `_router_for`.
+        self._bulk_router = Router(parsed, lambda: tls or read_files())
+        self._has_sessions = False
+        self._watchdog = Watchdog()
+        self._watch_monitor = WatchMonitor()
+        self._release_gevent = _gevent.cooperate()
+
         # None until the client has logged in, and empty if authentication is disabled.
         self._token: str | None = None
         self._renew_token_at = math.inf
-        self._login_mutex = threading.Lock()
+        self._login_mutex = new_lock()
         self._password_path = password_path
         self._has_logged_in = False
         # The password of the latest login, if the cluster refused it.
@@ -121,6 +123,8 @@ class Client:
         """Close the connections. First stop `lead`, and close sessions and registrations."""
         if not self._is_inherited:
             self._router.close()
+            self._bulk_router.close()
+            self._release_gevent()
 
     def __enter__(self) -> Self:
         return self
@@ -146,12 +150,12 @@ class Client:
         """Return the range of the keys under `name/`."""
         return self._key(f"{name}/"), self._key(f"{name}0")
 
-    def _metadata(self, connection: Connection, deadline: float, overdue: float = CALL_OVERDUE_S) -> Metadata:
-        token = self._token_after(None, connection, deadline, overdue) if self._user else ""
-        return (*REQUIRE_LEADER, ("token", token)) if token else REQUIRE_LEADER
+    def _router_for(self, *, may_be_large: bool) -> Router:
+        """Keep large messages off the connection of the sessions, whose heartbeats would wait behind them."""
+        return self._bulk_router if may_be_large and self._has_sessions else self._router
 
     def _token_after(
-        self, ageing: str | None, connection: Connection, deadline: float, overdue: float = CALL_OVERDUE_S
+        self, ageing: str | None, router: Router, connection: Connection, deadline: float, overdue: float
     ) -> str:
         """Return a token other than `ageing`. If there is none, start or join the connection's one login.
 
@@ -160,10 +164,18 @@ class Client:
         with self._login_mutex:
             if (token := self._token) is not None and token != ageing:
                 return token
-            if connection.login is None or connection.login.done():
-                connection.login = spawn_for_result("login", partial(self._log_in, connection))
+            if connection.login is None or connection.login.done.is_set():
+                connection.login = Job("login", partial(self._log_in, connection))
             login = connection.login
-        return self._router.await_response(connection, login.result, deadline, overdue)
+
+        try:
+            await_response(router, connection, login.done, deadline, overdue)
+        except MisroutedError:
+            with self._login_mutex:
+                if connection.login is login:
+                    connection.login = None
+            raise
+        return login.result()
 
     def _log_in(self, connection: Connection) -> str:
         request = etcd.AuthenticateRequest(name=self._user, password=self._password())
@@ -186,20 +198,20 @@ class Client:
             self._token = token
         return token
 
-    def _await_new_password(self, stop: threading.Event, deadline: float = math.inf) -> None:
+    def _await_new_password(self, stop: Signal, deadline: float = math.inf) -> None:
         """If the password file was refused, wait for it to change.
 
         Wait only for a few seconds, since the cluster's password may change instead. Faster retries would occupy the
         members with checks of a wrong password.
         """
-        deadline = min(deadline, time.monotonic() + random.uniform(MAX_REJOIN_PAUSE_S / 2, MAX_REJOIN_PAUSE_S))
-        while self._refused_password and time.monotonic() < deadline and not stop.wait(RETRY_PAUSE_S):
+        deadline = min(deadline, _clock.now() + random.uniform(MAX_REJOIN_PAUSE_S / 2, MAX_REJOIN_PAUSE_S))
+        while self._refused_password and _clock.now() < deadline and not stop.wait(RETRY_PAUSE_S):
             with suppress(OSError):  # The file may be in the middle of its renewal.
                 if self._password() != self._refused_password:
                     return
 
     def _schedule_token_renewal(self) -> None:
-        self._renew_token_at = time.monotonic() + random.uniform(*_TOKEN_RENEWAL_RANGE_S)
+        self._renew_token_at = _clock.now() + random.uniform(*_TOKEN_RENEWAL_RANGE_S)
 
     def _renew_token_if_due(self) -> None:
         """Replace an ageing token in the background.
@@ -207,37 +219,59 @@ class Client:
         Otherwise all sessions of a failed member would need a password check at once, which takes longer than their
         locks are protected.
         """
-        if time.monotonic() >= self._renew_token_at:
+        if _clock.now() >= self._renew_token_at:
             self._schedule_token_renewal()
             spawn("login", self._renew_token)
 
     def _renew_token(self) -> None:
+        ageing = self._token
+
+        def renew(connection: Connection, _: Metadata, deadline: float) -> None:
+            self._token_after(ageing, self._router, connection, deadline, CALL_OVERDUE_S)
+
         try:
-            self._retry(partial(self._token_after, self._token))
+            self._retry(renew)
         except ConclaveError as error:
             log.warning("cannot renew the login: %s", error)
 
-    def _retry(self, attempt: Callable[[Connection, float], T], timeout: float | None = None) -> T:
-        """Repeat an idempotent attempt at one member after another. The attempt gets a connection and a deadline."""
+    def _retry(
+        self,
+        attempt: Callable[[Connection, Metadata, float], T],
+        timeout: float | None = None,
+        *,
+        router: Router | None = None,
+        overdue: float = CALL_OVERDUE_S,
+    ) -> T:
+        """Repeat an idempotent attempt at one member after another. Its last argument is a deadline.
+
+        `overdue` applies to a login that the attempt needs.
+        """
         self._check_process()
-        deadline = time.monotonic() + (self._timeout if timeout is None else timeout)
-        pause = RETRY_PAUSE_S / 4
+        router = router or self._router
+        deadline = _clock.now() + (self._timeout if timeout is None else timeout)
+        pause = _FIRST_PAUSE_S
         while True:
-            connection = self._router.connect(max(deadline - time.monotonic(), ATTEMPT_TIMEOUT_S))
-            token = self._token
+            connection = router.connect(max(deadline - _clock.now(), ATTEMPT_TIMEOUT_S))
+            limit = max(deadline, _clock.now() + ATTEMPT_TIMEOUT_S)
+            token = ""
             try:
-                return attempt(connection, max(deadline, time.monotonic() + ATTEMPT_TIMEOUT_S))
+                if self._user:
+                    token = self._token_after(None, router, connection, limit, overdue)
+                return attempt(connection, (*REQUIRE_LEADER, ("token", token)) if token else REQUIRE_LEADER, limit)
+            except MisroutedError as error:
+                reason = str(error)
+                pause = _FIRST_PAUSE_S
             except OSError as error:
                 reason = str(error)
-                self._router.leave(connection)
+                router.leave(connection)
             except grpc.RpcError as error:
                 reason = reason_of(error)
                 if self._user and is_stale_token(error):
                     # Another thread may have logged in meanwhile.
-                    if token in (None, self._token):
+                    if token == self._token:
                         self._token = None
                 elif is_transient(error):
-                    self._router.leave(connection)
+                    router.leave(connection)
                 else:
                     raise rejection(error) from error
             except ValueError:  # gRPC's error for a closed channel.
@@ -245,43 +279,40 @@ class Client:
                     raise
                 break
 
-            if time.monotonic() >= deadline:
+            if _clock.now() >= deadline:
                 raise UnavailableError(f"no member responded in time: {reason}")
-            time.sleep(pause)
+            sleep(pause)
             pause = min(pause * 1.5, 0.5)
         raise ClosedError("the client is closed")
 
-    def _call(self, path: str, request: Message, headers: Metadata = ()) -> bytes:
-        def attempt(connection: Connection, deadline: float) -> bytes:
-            metadata = self._metadata(connection, deadline) + headers
-            limit = min(max(deadline - time.monotonic(), ATTEMPT_TIMEOUT_S), MAX_ATTEMPT_TIMEOUT_S)
-            call = connection.unary(path).future(request.SerializeToString(), timeout=limit, metadata=metadata)
-            try:
-                return self._router.await_response(connection, call.result, math.inf)
-            finally:
-                call.cancel()
+    def _call(self, path: str, request: Message, headers: Metadata = (), *, may_be_large: bool = False) -> bytes:
+        encoded = request.SerializeToString()
+        router = self._router_for(may_be_large=may_be_large or len(encoded) > LARGE_BYTES)
 
-        return self._retry(attempt)
+        def attempt(connection: Connection, metadata: Metadata, deadline: float) -> bytes:
+            return exchange(router, path, encoded, connection, metadata + headers, deadline)
+
+        return self._retry(attempt, router=router)
 
     def _transact(self, request: etcd.TxnRequest) -> bool:
         """Apply a transaction once, however often it is sent. Return whether its conditions held."""
         response = self._call("/etcdserverpb.KV/Txn", request, (("conclave-idempotency-key", uuid.uuid4().hex),))
         return etcd.TxnResponse.FromString(response).succeeded
 
-    def _range(self, request: etcd.RangeRequest) -> etcd.RangeResponse:
-        return etcd.RangeResponse.FromString(self._call("/etcdserverpb.KV/Range", request))
+    def _range(self, request: etcd.RangeRequest, *, may_be_large: bool = True) -> etcd.RangeResponse:
+        return etcd.RangeResponse.FromString(self._call(RANGE, request, may_be_large=may_be_large))
 
-    def _list(self, first: bytes, end: bytes) -> tuple[list[KeyValue], int]:
+    def _list(self, first: bytes, end: bytes, *, may_be_large: bool = True) -> tuple[list[KeyValue], int]:
         """Read a range in pages. Return its keys and the revision of all pages."""
         for _ in range(_MAX_LISTINGS):
             request = etcd.RangeRequest(key=first, range_end=end, limit=_PAGE_KEYS)
-            page = self._range(request)
+            page = self._range(request, may_be_large=may_be_large)
             found = list(page.kvs)
             request.revision = page.header.revision
             try:
                 while page.more:
                     request.key = found[-1].key + b"\0"
-                    page = self._range(request)
+                    page = self._range(request, may_be_large=may_be_large)
                     found += page.kvs
             except CompactedError:
                 continue

@@ -1,21 +1,30 @@
 """An endpoint, the addresses of its name, and a connection to one of them."""
 
+import math
 import socket
-import threading
-from concurrent.futures import Future
+from collections.abc import Iterator
+from typing import TypeVar
 
 import grpc
 from google.protobuf.message import Message
 
+from . import _clock
+from . import _etcd_pb2 as etcd
 from ._errors import is_transient, reason_of
+from ._gevent import native_grpc
 from ._heartbeats import HeartbeatGroup
-from ._threads import spawn
+from ._threads import Job, Signal, new_lock, spawn, unpatched
 
+Response = TypeVar("Response", bound=Message)
 Metadata = tuple[tuple[str, str], ...]
 ATTEMPT_TIMEOUT_S = 2.0
 MAX_ATTEMPT_TIMEOUT_S = 32.0
 REQUIRE_LEADER: Metadata = (("hasleader", "true"),)
 _LOOKUP_WAIT_S = 0.1
+# Round robin takes this many probes to each of up to five members, and the next call to another than the last call.
+_PROBES_AT_ONCE = 6
+# A probe is left behind when it has taken this many times as long as those that passed.
+_LATE_PROBE_FACTOR = 3
 # An encoded grpc.health.v1.HealthCheckResponse.
 _NOT_SERVING = b"\x08\x02"
 _CHANNEL_OPTIONS = [
@@ -25,8 +34,9 @@ _CHANNEL_OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),
     # Ends a slow call whose member has fallen silent. By default, members accept a ping every 5 s.
     ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.keepalive_timeout_ms", 5_000),
-    ("grpc.http2.ping_timeout_ms", 5_000),
+    # A ping waits behind a large message. Any arriving byte satisfies the first limit, but not the second.
+    ("grpc.keepalive_timeout_ms", 30_000),
+    ("grpc.http2.ping_timeout_ms", 600_000),
     ("grpc.http2.max_pings_without_data", 0),
 ]
 
@@ -50,14 +60,14 @@ class Endpoint:
         self._is_address = ":" in self._host or self._host.replace(".", "").isdigit()
         self._addresses: list[str] = []
         self._failure = "no name server has responded"
-        self._looking_up = threading.Lock()
+        self._looking_up = new_lock()
 
     def addresses(self) -> list[str]:
         """Return the endpoint's addresses. A slow lookup continues in the background, and the last result is used."""
         if self._is_address:
             return [self.authority]
         if self._looking_up.acquire(blocking=False):
-            spawn("lookup", self._look_up).join(_LOOKUP_WAIT_S)
+            Job("lookup", self._look_up).done.wait(_LOOKUP_WAIT_S)
         if not self._addresses:
             raise ConnectionError(f"cannot look up {self._host!r}: {self._failure}")
         return self._addresses
@@ -69,7 +79,8 @@ class Endpoint:
 
     def _look_up(self) -> None:
         try:
-            hosts = [str(found[4][0]) for found in socket.getaddrinfo(self._host, None, type=socket.SOCK_STREAM)]
+            resolve = unpatched("socket", "getaddrinfo")
+            hosts = [str(found[4][0]) for found in resolve(self._host, None, type=socket.SOCK_STREAM)]
             addresses = [f"[{host}]:{self._port}" if ":" in host else f"{host}:{self._port}" for host in hosts]
             # Name servers rotate their answers. A fixed order gives each address its turn.
             if set(addresses) != set(self._addresses):
@@ -80,32 +91,120 @@ class Endpoint:
             self._looking_up.release()
 
 
+class Probes:
+    """Health checks that are sent together. One passes if its member responds and has a leader."""
+
+    def __init__(self, connection: "Connection", count: int, timeout: float) -> None:
+        self.sent = _clock.now()
+        self.done = Signal()
+        self.failures: list[ConnectionError] = []
+        self._count = count
+        # How long each probe that passed has taken.
+        self._durations: list[float] = []
+
+        check = connection.unary("/grpc.health.v1.Health/Check")
+        with native_grpc():
+            for _ in range(count):
+                check.future(b"", timeout=timeout, metadata=REQUIRE_LEADER).add_done_callback(self._record)
+
+    @property
+    def passed(self) -> int:
+        return len(self._durations)
+
+    @property
+    def quickest(self) -> float:
+        return min(self._durations, default=math.inf)
+
+    def are_split(self, call_began: float) -> bool:
+        """Return whether some have left both the call and the others behind, which a single member would not cause."""
+        waited = _clock.now() - max(self.sent, call_began)
+        return 0 < self.passed < self._count and waited > _LATE_PROBE_FACTOR * max(self._durations)
+
+    def _record(self, call: "grpc.Future[bytes]") -> None:
+        if failure := _probe_failure(call):
+            self.failures.append(failure)
+        else:
+            self._durations.append(_clock.now() - self.sent)
+        if self.passed + len(self.failures) == self._count:
+            self.done.set()
+
+
+def _probe_failure(call: "grpc.Future[bytes]") -> ConnectionError | None:
+    try:
+        return NotServingError("the member is not serving") if call.result() == _NOT_SERVING else None
+    except grpc.RpcError as error:
+        if not is_transient(error):
+            return None  # A rejection counts as a response.
+        reason = reason_of(error)
+        return NotServingError(reason) if reason.startswith("etcdserver:") else ConnectionError(reason)
+
+
 class Connection:
     """A channel to one address. The member's certificate must have the name in `authority`."""
 
     def __init__(self, address: str, authority: str, tls: grpc.ChannelCredentials | None) -> None:
         # The latest login, which yields a token.
-        self.login: Future[str] | None = None
+        self.login: Job[str] | None = None
         self.heartbeats = HeartbeatGroup()
+        # Set when the client gives up on it.
+        self.failed = Signal()
+        # When each member last responded on it, by ID.
+        self.heard_at: dict[int, float] = {}
+        self._probes: Probes | None = None
+        self._repeated_at = -math.inf
+
         options = [*_CHANNEL_OPTIONS, ("grpc.default_authority", authority)]
-        self.channel = grpc.secure_channel(address, tls, options) if tls else grpc.insecure_channel(address, options)
+        with native_grpc():
+            if tls:
+                self.channel = grpc.secure_channel(address, tls, options)
+            else:
+                self.channel = grpc.insecure_channel(address, options)
+
+    @property
+    def is_balanced(self) -> bool:
+        """Whether its calls have reached several members."""
+        return len(self.heard_at.keys() - {0}) > 1
+
+    def close(self) -> None:
+        with native_grpc():
+            self.channel.close()
 
     def unary(self, path: str) -> "grpc.UnaryUnaryMultiCallable[bytes, bytes]":
         return self.channel.unary_unary(path)
 
     def call(self, path: str, request: Message, metadata: Metadata = (), timeout: float = ATTEMPT_TIMEOUT_S) -> bytes:
+        """Only for background threads, because it would block all greenlets."""
         return self.unary(path)(request.SerializeToString(), timeout=timeout, metadata=metadata)
 
+    def stream(
+        self, path: str, requests: Iterator[Message], response: type[Response], metadata: Metadata
+    ) -> "grpc._CallIterator[Response]":
+        start: grpc.StreamStreamMultiCallable[Message, Response]
+        start = self.channel.stream_stream(path, lambda request: request.SerializeToString(), response.FromString)
+        with native_grpc():
+            return start(requests, metadata=metadata)
+
+    def record_response(self, encoded: bytes) -> None:
+        self.heard_at[etcd.AnyResponse.FromString(encoded).header.member_id] = _clock.now()
+
+    def claim_repetition(self, began: float) -> bool:
+        """Return whether a call that began then may be repeated on mere suspicion. Its repetition will not be."""
+        if _clock.now() >= self._repeated_at + MAX_ATTEMPT_TIMEOUT_S:
+            self._repeated_at = _clock.now()
+        return began < self._repeated_at
+
+    def start_probes(self, timeout: float) -> Probes:
+        """Probe every member behind the address. Calls that are overdue at the same time share the result."""
+        if self._probes is None or self._probes.done.is_set():
+            self._probes = Probes(self, _PROBES_AT_ONCE, timeout)
+        return self._probes
+
     def probe(self, timeout: float) -> None:
-        """Raise ConnectionError unless the member responds and has a leader. A rejection counts as a response."""
+        """Raise ConnectionError unless one probe passes."""
         try:
-            response = self.unary("/grpc.health.v1.Health/Check")(b"", timeout=timeout, metadata=REQUIRE_LEADER)
-        except grpc.RpcError as error:
-            if is_transient(error):
-                reason = reason_of(error)
-                raise (NotServingError if reason.startswith("etcdserver:") else ConnectionError)(reason) from None
+            probes = Probes(self, 1, timeout)
         except ValueError as error:  # gRPC's error for a closed channel.
             raise ConnectionError(error) from None
-        else:
-            if response == _NOT_SERVING:
-                raise NotServingError("the member is not serving")
+        probes.done.wait()
+        if probes.failures:
+            raise probes.failures[0]

@@ -5,12 +5,12 @@ each. A named stream sends no heartbeat of its own, unless that promise is late 
 """
 
 import math
-import threading
-import time
 from collections.abc import Callable, Sequence
 from itertools import zip_longest
 from typing import Self
 
+from . import _clock
+from ._threads import new_lock
 from .v1.lock_session_pb2 import SessionStream
 
 # The most streams that one heartbeat may name.
@@ -24,10 +24,8 @@ class HeartbeatGroup:
     """The session streams of one connection."""
 
     def __init__(self) -> None:
-        self.mutex = threading.Lock()
+        self.mutex = new_lock()
         self.participants: set[Participant] = set()
-        # When the member last sent a status to any of them.
-        self.last_status = -math.inf
 
 
 class Participant:
@@ -76,10 +74,9 @@ class Participant:
     def distribute(self, promises: Sequence[int]) -> None:
         """Pass the promises that came with a status to the sessions that the heartbeat named."""
         with self._group.mutex:
-            self._group.last_status = time.monotonic()
             for other, safe_ms in zip_longest(self._named, promises):
                 if not safe_ms:
-                    other._alone_until = time.monotonic() + _TIME_ALONE_S
+                    other._alone_until = _clock.now() + _TIME_ALONE_S
                 elif other in self._group.participants:
                     other._accept(self._named_at, safe_ms)
             self._named = []

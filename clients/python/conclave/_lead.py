@@ -4,23 +4,24 @@ import asyncio
 import inspect
 import random
 import threading
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import TypeVar, overload
 
+import grpc
+
+from . import _clock
 from ._client import MAX_REJOIN_PAUSE_S, RETRY_PAUSE_S, Client
-from ._errors import AlarmError, ConclaveError, LostError, OutdatedLoginError, UnavailableError, log
+from ._errors import ConclaveError, OutdatedLoginError, log
+from ._interruption import PASSING_ERRORS, raise_interruption
 from ._lock import Guard, Lock
-from ._lock_base import LockBase
 from ._session import Session
-from ._threads import spawn
+from ._threads import Job, Signal, spawn, spawn_beside_caller, wait_for_any
 
 T = TypeVar("T")
-PASSING_ERRORS = (LostError, UnavailableError, AlarmError, OutdatedLoginError)
-# How long the thread that waits for `stop` can outlive its term.
+# How long the thread that waits for `stop` can outlive `lead`.
 _STOP_WAIT_S = 1.0
-# A chain of causes can be a cycle.
-_MAX_WRAPPERS = 16
+_RESIGNATION_WAIT_S = 1.0
 
 
 class Backoff:
@@ -29,12 +30,15 @@ class Backoff:
     def __init__(self, election: str) -> None:
         self._election = election
         self._limit = RETRY_PAUSE_S
-        self._last_failure = time.monotonic()
+        self._last_failure = _clock.now()
 
     def after(self, error: ConclaveError) -> float:
         """Log a failure, and return the seconds to wait."""
-        log.warning("not leading %r, joining the election again: %s", self._election, error)
-        now = time.monotonic()
+        # An error of the work is discarded here, and may be a bug.
+        discarded = None if isinstance(error.__cause__, grpc.RpcError) else error.__cause__
+        log.warning("not leading %r, joining the election again: %s", self._election, error, exc_info=discarded)
+
+        now = _clock.now()
         is_repeated = now - self._last_failure < 2 * MAX_REJOIN_PAUSE_S
         self._limit = min(2 * self._limit, MAX_REJOIN_PAUSE_S) if is_repeated else RETRY_PAUSE_S
         if isinstance(error, OutdatedLoginError):
@@ -92,68 +96,87 @@ def lead(
         raise TypeError("conclave.lead needs a threading.Event; conclave.aio has `lead` for asyncio")
     if inspect.iscoroutinefunction(work):
         raise TypeError("conclave.lead cannot await its work; conclave.aio has `lead` for asyncio")
-    stop = stop or threading.Event()
+
     backoff = Backoff(election)
-    while not stop.is_set():
-        try:
-            with Session(client, ttl=ttl, grace=grace) as session:
-                return _lead_once(Lock(session, election, value=value), work, stop)
-        except PASSING_ERRORS as error:
-            if not stop.is_set():
-                stop.wait(backoff.after(error))
+    with _as_signal(stop) as stopped:
+        while not stopped.is_set():
+            try:
+                session = _open_unless(stopped, lambda: Session(client, ttl=ttl, grace=grace))
+                if session is None:
+                    break
+                try:
+                    return _lead_once(Lock(session, election, value=value), work, stopped)
+                finally:
+                    resigned, patience = resign(session)
+                    wait_for_any(resigned, stopped)
+                    resigned.wait(patience)
+            except PASSING_ERRORS as error:
+                if not stopped.is_set():
+                    stopped.wait(backoff.after(error))
     return None
 
 
-def _lead_once(lock: Lock, work: Callable[[Guard], T], stop: threading.Event) -> T | None:
+def resign(session: Session) -> tuple[Signal, float]:
+    """Close a session in the background. Return the signal of its end, and how long a stopped candidate awaits that.
+
+    In an outage, the session expires instead.
+    """
+    patience = _RESIGNATION_WAIT_S if session._is_connected else _RESIGNATION_WAIT_S / 4
+    session._end()
+    return Job("resign", session.close).done, patience
+
+
+@contextmanager
+def _as_signal(stop: threading.Event | None) -> Iterator[Signal]:
+    stopped = Signal()
+
+    def pass_on(event: threading.Event) -> None:
+        while not stopped.is_set():
+            if event.wait(_STOP_WAIT_S):
+                stopped.set()
+
+    if stop:
+        stopped.causes.append(stop.is_set)
+        spawn_beside_caller("stop", lambda: pass_on(stop))
+    try:
+        yield stopped
+    finally:
+        stopped.set()
+
+
+def _open_unless(stopped: Signal, open_session: Callable[[], Session]) -> Session | None:
+    opening = Job("open", open_session)
+
+    def discard() -> None:
+        with suppress(ConclaveError, ValueError):
+            opening.result().close()
+
+    session = None
+    try:
+        wait_for_any(opening.done, stopped)
+        session = opening.result() if opening.done.is_set() else None
+    finally:
+        if session is None:
+            spawn("close", discard)
+    return session
+
+
+def _lead_once(lock: Lock, work: Callable[[Guard], T], stopped: Signal) -> T | None:
     entry, _ = lock._prepare(None)
-
-    def pass_on_stop() -> None:
-        while not entry.lost.is_set():
-            if stop.wait(_STOP_WAIT_S):
-                entry.lost.set()
-                entry.settled.set()
-
     lock._enqueue(entry)
-    spawn("stop", pass_on_stop)
-    entry.settled.wait()
-    if entry.error:
-        raise entry.error
-    if stop.is_set() or not entry.token:
+    wait_for_any(entry.settled, stopped)
+    if stopped.is_set():
         return None
+    lock._check_grant(entry)
 
     guard = Guard(lock, entry)
+    entry.lost.causes.append(stopped.is_set)
     try:
-        result = work(guard)
+        with stopped.listening(entry.lost.set):
+            result = work(guard)
     except Exception as failure:
-        if not stop.is_set():
-            raise_interruption(guard, failure)
+        raise_interruption(guard, failure, is_stopping=stopped.is_set())
         raise
-    if not (stop.is_set() and guard.protected):
+    if not (stopped.is_set() and guard.protected):
         guard._check_never_lost()
     return result
-
-
-def raise_interruption(guard: LockBase, failure: Exception) -> None:
-    """If a loss or a passing error may have made the work fail, raise that instead, so that the candidate rejoins."""
-    if isinstance(failure, PASSING_ERRORS):
-        return
-    interruption = _wrapped_interruption(failure, PASSING_ERRORS, _MAX_WRAPPERS)
-    try:
-        guard._check_never_lost()
-    except LostError as loss:
-        interruption = loss
-    if interruption:
-        raise type(interruption)(f"{interruption}; the work raised {failure!r}") from failure
-
-
-def _wrapped_interruption(
-    error: BaseException | None, kinds: tuple[type[ConclaveError], ...], depth: int
-) -> ConclaveError | None:
-    if error is None or depth == 0:
-        return None
-    if isinstance(error, kinds):
-        return error
-    if isinstance(error, BaseExceptionGroup):
-        return next(filter(None, (_wrapped_interruption(inner, kinds, depth - 1) for inner in error.exceptions)), None)
-    # Work that turns an outage or an alarm into an error of its own has chosen to give up.
-    return _wrapped_interruption(error.__cause__, (LostError, OutdatedLoginError), depth - 1)

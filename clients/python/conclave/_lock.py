@@ -32,7 +32,7 @@ class Lock(LockBase):
     @property
     def lost(self) -> threading.Event:
         """An event that is set, and stays set, when this acquisition first stops being protected."""
-        return self._lost_signal()
+        return self._lost_signal().event
 
     def acquire(self, timeout: float | None = math.inf) -> "Guard":
         """Wait for the lock, for `timeout` seconds at most. With 0, do not queue.
@@ -96,8 +96,7 @@ class Lock(LockBase):
             if not entry.settled.wait(limit):
                 entry.gone.wait(self._give_up(entry))
                 raise self._timeout_error(entry)
-            if entry.error:
-                raise entry.error
+            self._check_grant(entry)
             return entry
         except BaseException:
             self._table.release(entry)

@@ -110,6 +110,8 @@ class LockBase(ABC):
             return False
         is_protected = entry.error is None and self._session._is_protected
         entry.is_loss_polled = not is_protected
+        if not is_protected:
+            entry.lost.set()
         return is_protected
 
     @abstractmethod
@@ -167,12 +169,22 @@ class LockBase(ABC):
         ended.set()
         return ended
 
-    def _check_never_lost(self) -> None:
-        """Raise LostError if this guard's protection has lapsed, even if it has returned since."""
+    def _loss(self) -> LostError | None:
+        """Return an error if this guard's protection has lapsed, even if it has returned since."""
         entry = self._guarded
         assert entry is not None
-        if entry.lost.is_set() or not self._session._is_protected:
-            raise LostError(str(entry.error or f"lock {self._name!r} may have expired"))
+        return LostError(str(entry.error or f"lock {self._name!r} may have expired")) if entry.lost.is_set() else None
+
+    def _check_never_lost(self) -> None:
+        if loss := self._loss():
+            raise loss
+
+    def _check_grant(self, entry: Acquisition) -> None:
+        """Raise unless a settled acquisition holds its lock now. Its caller may have woken long after the grant."""
+        if entry.error:
+            raise entry.error
+        if not self._session._is_protected:
+            raise LostError(f"lock {self._name!r} may have expired since it was granted")
 
     def _prepare(self, timeout: float | None) -> tuple[Acquisition, float | None]:
         """Return a new acquisition, and the time to wait for it."""
@@ -183,6 +195,7 @@ class LockBase(ABC):
         request = AcquireLock(name=self._client._key(self._name), value=self._value, no_wait=timeout <= 0)
         limit = self._client._timeout if request.no_wait else timeout
         entry = Acquisition(request, None, self._siblings)
+        entry.lost.causes.append(lambda: self._client._is_inherited)
         self._assign_to_caller(entry)
         return entry, limit if limit < threading.TIMEOUT_MAX else None
 

@@ -11,7 +11,7 @@ from ._client import Client
 from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, log
 from ._record import Instance, decode, encode
 from ._session import Session
-from ._threads import Signal, spawn
+from ._threads import Signal, spawn_beside_caller
 from ._watch import Mirror, Watch
 from .v1.watch_pb2 import KeyValue
 
@@ -49,7 +49,7 @@ class Registration:
         self._has_used_spare = False
         # Held during each write, so that an older record cannot overtake a newer one.
         self._mutex = threading.RLock()
-        self._closed = threading.Event()
+        self._closed = Signal()
         self._wake = Signal()
 
         self._session = self._open_session()
@@ -58,8 +58,8 @@ class Registration:
         except BaseException:
             self._session.close()
             raise
-        self._mirror = Mirror(client, (self._key, b""), self._wake)
-        spawn("registration", self._keep)
+        self._mirror = Mirror(client, (self._key, b""), self._wake, may_be_large=False)
+        spawn_beside_caller("registration", self._keep)
 
     def update(self, **changes: Unpack[InstanceChanges]) -> None:
         """Change fields of the instance. After a ConclaveError, the registration keeps trying in the background."""
@@ -152,7 +152,7 @@ class Registration:
         if not self._is_published or self._session.ended or self._mirror.kvs == []:
             self._publish()
         if error := self._mirror.error:
-            self._mirror = Mirror(self._client, (self._key, b""), self._wake)
+            self._mirror = Mirror(self._client, (self._key, b""), self._wake, may_be_large=False)
             raise error
 
 

@@ -3,8 +3,8 @@
 A session uses one stream at a time: LockSession/Run, or an `Adapter` if the member lacks that call. The member answers
 the start of the stream and each heartbeat with a *status*, which says for how long the session cannot expire.
 
-One thread (`_keep`) sends the heartbeats, and replaces a stream that fails or falls silent. Another tells lock holders
-when the promised time has passed, even while the first thread waits for the network.
+One thread (`_keep`) sends the heartbeats, and replaces a stream that fails or falls silent. The stream's own thread
+records each promise, and the client's `Watchdog` wakes the holders when the promised time has passed.
 """
 
 import itertools
@@ -12,28 +12,28 @@ import os
 import socket
 import sys
 import threading
-import time
 from contextlib import suppress
-from functools import partial
 from typing import Self
 
 import grpc
 
+from . import _clock
 from . import _etcd_pb2 as etcd
 from ._adapter import Adapter
 from ._client import RETRY_PAUSE_S, Client
-from ._connection import ATTEMPT_TIMEOUT_S, Connection
+from ._connection import ATTEMPT_TIMEOUT_S, Connection, Metadata
 from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, UnavailableError, log
 from ._heartbeats import Participant
-from ._router import CALL_OVERDUE_S
+from ._overdue import CALL_OVERDUE_S, MisroutedError, await_response
 from ._stream import RunStream, Stream
 from ._table import LockTable
-from ._threads import spawn
+from ._threads import sleep, spawn
 from .v1.lock_session_pb2 import ClientProcess, LockSessionRequest, SessionStream, StartSession
 from .v1.session_pb2 import Beat, Open
 
 # A response may have to wait behind a message for each lock.
 _ALLOWANCE_PER_LOCK_S = 0.001
+_MAX_SUPERSEDED_STREAMS = 16
 
 
 def _this_process() -> ClientProcess:
@@ -59,8 +59,10 @@ class Session:
         self.id = 0
         self._interval = min(self._grace / 4, 1.0)
         self._client = client
-        self._table = LockTable()
+        self._table = LockTable(client._watchdog)
         self._stream_numbers = itertools.count(1)
+        # Overdue attempts to resume. They stay open until one succeeds, because closing one can start the grace period.
+        self._superseded: list[Stream] = []
         # When the last request that got a status was sent.
         self._last_heard = 0.0
         self._is_connected = True
@@ -70,9 +72,9 @@ class Session:
         # `is_lost` is whether `ended` or `protected` has shown the thread a loss.
         self._polled = threading.local()
 
+        client._has_sessions = True
         self._stream = client._retry(self._open)
         spawn("session", self._keep)
-        spawn("protection", self._table.report_lapses)
 
     @property
     def ended(self) -> bool:
@@ -92,8 +94,7 @@ class Session:
         """End the session and release its locks. If no member responds, it expires instead."""
         if self._client._is_inherited:
             return
-        self._is_closed = True
-        self._table.end("it was closed")
+        self._end()
         with suppress(ConclaveError):
             self._client._call("/etcdserverpb.Lease/LeaseRevoke", etcd.LeaseRevokeRequest(id=self.id))
 
@@ -107,20 +108,24 @@ class Session:
     def _is_protected(self) -> bool:
         return self._table.protected and not self._client._is_inherited
 
-    def _open(self, connection: Connection, deadline: float, overdue: float = CALL_OVERDUE_S) -> Stream:
+    def _end(self) -> None:
+        if not self._client._is_inherited:
+            self._is_closed = True
+            self._table.end("it was closed")
+
+    def _open(self, connection: Connection, metadata: Metadata, deadline: float) -> Stream:
         if self.ended:
             raise LostError("it was closed")
-        metadata = self._client._metadata(connection, deadline, overdue)
-        deadline = max(deadline, time.monotonic() + ATTEMPT_TIMEOUT_S)
+        deadline = max(deadline, _clock.now() + ATTEMPT_TIMEOUT_S)
         try:
-            return self._start(RunStream(connection, self._table.handle, metadata), deadline, overdue)
+            return self._start(RunStream(connection, self._table.handle, metadata), deadline)
         except grpc.RpcError as error:
             if error.code() != grpc.StatusCode.UNIMPLEMENTED:
                 raise
         adapter = Adapter(connection, self._table.handle, metadata, has_locked=self._table.last_id > 0)
-        return self._start(adapter, deadline, overdue)
+        return self._start(adapter, deadline)
 
-    def _start(self, stream: Stream, deadline: float, overdue: float) -> Stream:
+    def _start(self, stream: Stream, deadline: float) -> Stream:
         stream.number = next(self._stream_numbers)
         request = Open(
             session=self.id,
@@ -128,16 +133,28 @@ class Session:
             ttl_ms=round(self._ttl * 1000),
             grace_ms=round(self._grace * 1000),
         )
+        router = self._client._router
+        overdue = self._time_to_respond() if self.id else CALL_OVERDUE_S
+        is_urgent = self._table.protected
+
         try:
-            sent = time.monotonic()
+            sent = _clock.now()
             start = StartSession(open=request, process=_this_process())
             self._table.attach(stream, start, keeps_waiters=isinstance(stream, RunStream))
-            poll = partial(self._await_status, stream, sent)
-            self._client._router.await_response(stream.connection, poll, deadline, overdue)
-        except BaseException:
-            stream.close()
+            await_response(router, stream.connection, stream.responded, deadline, overdue, is_urgent=is_urgent)
+            self._await_status(stream, sent, 0)
+        except BaseException as failure:
+            if self.id and isinstance(failure, MisroutedError):
+                self._superseded.append(stream)
+                self._close_superseded(keep=_MAX_SUPERSEDED_STREAMS)
+            else:
+                stream.close()
             raise
         return stream
+
+    def _close_superseded(self, keep: int = 0) -> None:
+        while len(self._superseded) > keep:
+            self._superseded.pop(0).close()
 
     def _time_to_respond(self) -> float:
         return min(self._grace / 4, ATTEMPT_TIMEOUT_S) + len(self._table) * _ALLOWANCE_PER_LOCK_S
@@ -147,7 +164,8 @@ class Session:
         self.id = status.session
         self._last_heard = sent
         self._is_connected = True
-        self._table.extend(sent + status.safe_ms / 1000)
+        member = status.header.member_id
+        stream.connection.heard_at[member] = self._client._watch_monitor.served_at[member] = _clock.now()
 
     def _accept(self, sent: float, safe_ms: int) -> None:
         """Take the promise that another session's heartbeat has brought."""
@@ -173,6 +191,7 @@ class Session:
                     self._client._router.leave_if_chosen_before(self._last_heard)
                     # Closing the old stream first would start the grace period.
                     self._stream = self._resume()
+                    self._close_superseded()
                     stream.close()
         except ConclaveError as error:
             reason = str(error)
@@ -181,13 +200,14 @@ class Session:
                 log.warning("session %x was lost: %s", self.id, error)
         finally:
             self._table.end(reason)
+            self._close_superseded()
             self._stream.close()
 
     def _is_unconfirmed_after(self, stream: Stream, last_heard: float, seconds: float) -> bool:
         """Pause until `seconds` after `last_heard`, and return whether no promise has come since then."""
         # Unlike a sleep, this raises at once if the stream or session ends.
         with suppress(TimeoutError):
-            stream.next_status(max(0, last_heard + seconds - time.monotonic()))
+            stream.next_status(max(0, last_heard + seconds - _clock.now()))
         return self._last_heard == last_heard and not self.ended
 
     def _send_heartbeats(self, stream: Stream, participant: Participant) -> None:
@@ -198,7 +218,7 @@ class Session:
                 continue
 
             self._client._renew_token_if_due()
-            sent = time.monotonic()
+            sent = _clock.now()
             timeout = self._time_to_respond()
             others = participant.begin_heartbeat(last_heard, sent)
             if others is None:
@@ -206,7 +226,7 @@ class Session:
                 delay = self._interval / 4
                 if not self._is_unconfirmed_after(stream, last_heard, self._interval + delay):
                     continue
-                sent = time.monotonic()
+                sent = _clock.now()
                 timeout -= delay
 
             stream.send(LockSessionRequest(beat=Beat(number=next(numbers)), others=others))
@@ -220,7 +240,7 @@ class Session:
         self._is_connected = False
         self._client._router.doubt_if_chosen_before(sent)
         found = None
-        while not found and time.monotonic() < self._last_heard + self._ttl:
+        while not found and _clock.now() < self._last_heard + self._ttl:
             with suppress(UnavailableError):
                 found = self._client._router.connect(RETRY_PAUSE_S)
             with suppress(TimeoutError):
@@ -228,18 +248,17 @@ class Session:
         raise TimeoutError("no response")
 
     def _resume(self) -> Stream:
-        reopen = partial(self._open, overdue=self._time_to_respond())
         deadline = self._last_heard + self._ttl
         while True:
-            time.sleep(min(RETRY_PAUSE_S, self._grace / 32))
+            sleep(min(RETRY_PAUSE_S, self._grace / 32))
             try:
-                return self._client._retry(reopen, deadline - time.monotonic())
+                return self._client._retry(self._open, deadline - _clock.now(), overdue=self._time_to_respond())
             except OutdatedLoginError as error:
                 log.warning("cannot resume session %x, retrying: %s", self.id, error)
                 self._client._await_new_password(self._table.ended, deadline)
-                if time.monotonic() >= deadline:
+                if _clock.now() >= deadline:
                     raise
             except ConclaveError as error:
-                if isinstance(error, LostError | DeniedError | ClosedError) or time.monotonic() >= deadline:
+                if isinstance(error, LostError | DeniedError | ClosedError) or _clock.now() >= deadline:
                     raise
-                self._client._router.leave_if_chosen_before(time.monotonic())
+                self._client._router.leave_if_chosen_before(_clock.now())

@@ -1,15 +1,17 @@
 """One stream of a session."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
-from queue import Empty, SimpleQueue
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from queue import SimpleQueue
 
 import grpc
 
+from . import _clock
 from ._connection import Connection, Metadata
 from ._errors import LostError
 from ._heartbeats import Participant
-from ._threads import spawn
+from ._threads import Signal, new_queue, spawn
 from .v1.lock_session_pb2 import LockSessionRequest, LockSessionResponse
 from .v1.session_pb2 import HoldResponse
 
@@ -24,8 +26,12 @@ class Stream(ABC):
         # The session sets these when it starts the stream, and when it begins to send heartbeats.
         self.number = 0
         self.heartbeats: Participant | None = None
+        # When the latest start or heartbeat was sent. The promise in a status counts from then.
+        self.asked_at = 0.0
+        # Set when a status or a failure arrives.
+        self.responded = Signal()
         self._handle = handle
-        self._statuses: SimpleQueue[HoldResponse | Exception] = SimpleQueue()
+        self._statuses: deque[HoldResponse | Exception] = deque()
 
     @abstractmethod
     def send(self, request: LockSessionRequest) -> None:
@@ -36,15 +42,27 @@ class Stream(ABC):
         """End the stream, which starts the grace period if it is the session's newest."""
 
     def next_status(self, timeout: float) -> HoldResponse:
-        try:
-            status = self._statuses.get(timeout=timeout)
-        except Empty:
-            raise TimeoutError("no response") from None
+        deadline = _clock.now() + timeout
+        self.responded.clear()
+        while not self._statuses:
+            if not self.responded.wait(deadline - _clock.now()):
+                raise TimeoutError("no response")
+            self.responded.clear()
+
+        status = self._statuses.popleft()
         if isinstance(status, Exception):
             raise status
         if status.ended:
             raise LostError("it expired or was revoked")
         return status
+
+    def _record_sending(self, request: LockSessionRequest) -> None:
+        if request.HasField("beat") or request.HasField("start"):
+            self.asked_at = _clock.now()
+
+    def _deliver(self, status: HoldResponse | Exception) -> None:
+        self._statuses.append(status)
+        self.responded.set()
 
     def _receive(self, responses: Iterable[LockSessionResponse]) -> None:
         try:
@@ -53,10 +71,10 @@ class Stream(ABC):
                 if response.HasField("status"):
                     if self.heartbeats and not response.status.ended:
                         self.heartbeats.distribute(response.others_safe_ms)
-                    self._statuses.put(response.status)
-            self._statuses.put(ConnectionError("the member ended the stream"))
+                    self._deliver(response.status)
+            self._deliver(ConnectionError("the member ended the stream"))
         except grpc.RpcError as error:
-            self._statuses.put(error)
+            self._deliver(error)
 
 
 class RunStream(Stream):
@@ -64,11 +82,8 @@ class RunStream(Stream):
 
     def __init__(self, connection: Connection, handle: Handler, metadata: Metadata) -> None:
         super().__init__(connection, handle)
-        self._requests: SimpleQueue[LockSessionRequest | None] = SimpleQueue()
-        run = connection.channel.stream_stream(
-            "/conclave.v1.LockSession/Run", LockSessionRequest.SerializeToString, LockSessionResponse.FromString
-        )
-        self._call = run(iter(self._requests.get, None), metadata=metadata)
+        self._requests: SimpleQueue[LockSessionRequest | None] = new_queue()
+        self._call = connection.stream("/conclave.v1.LockSession/Run", self._outgoing(), LockSessionResponse, metadata)
         spawn("stream", lambda: self._receive(self._call))
 
     def send(self, request: LockSessionRequest) -> None:
@@ -77,3 +92,9 @@ class RunStream(Stream):
     def close(self) -> None:
         self._call.cancel()
         self._requests.put(None)
+
+    def _outgoing(self) -> Iterator[LockSessionRequest]:
+        # gRPC's sending thread runs this, so the wait for that thread is not deducted from the promise.
+        while (request := self._requests.get()) is not None:
+            self._record_sending(request)
+            yield request

@@ -8,12 +8,11 @@ The response to a heartbeat promises that the session will not expire before a c
 locks are *protected*. If that time passes without a new promise, the protection *lapses*, and the holders are told.
 """
 
-import threading
-import time
 from dataclasses import dataclass, field
 
 import grpc
 
+from . import _clock
 from ._errors import (
     ALARM_CODES,
     AlarmError,
@@ -25,7 +24,8 @@ from ._errors import (
     OutdatedLoginError,
 )
 from ._stream import Stream
-from ._threads import Signal
+from ._threads import Condition, Signal
+from ._watchdog import Watchdog
 from .v1.lock_session_pb2 import (
     AcquireLock,
     LockEvent,
@@ -85,10 +85,11 @@ class Acquisition:
 class LockTable:
     """Thread-safe. No method waits for the network."""
 
-    def __init__(self) -> None:
+    def __init__(self, watchdog: Watchdog) -> None:
         self.ended = Signal()
         self.last_id = 0
-        self.mutex = threading.Condition()
+        self.mutex = Condition()
+        self._watchdog = watchdog
         self._end_reason = ""
         self._safe_until = 0.0
         self._max_request_bytes = 0
@@ -101,7 +102,7 @@ class LockTable:
 
     @property
     def protected(self) -> bool:
-        return not self.ended.is_set() and time.monotonic() < self._safe_until
+        return not self.ended.is_set() and _clock.now() < self._safe_until
 
     def acquire(self, entry: Acquisition) -> None:
         with self.mutex:
@@ -149,37 +150,36 @@ class LockTable:
             for event in response.events:
                 if entry := self._entries.get(event.id):
                     self._apply(entry, event)
+            # In a busy process, each hand-off to another thread would use up some of the promised time.
+            if response.HasField("status") and not response.status.ended:
+                self.extend(stream.asked_at + response.status.safe_ms / 1000)
 
     def extend(self, safe_until: float) -> None:
         """Record a heartbeat's promise, and continue the acquisitions that waited for one."""
         with self.mutex:
             self._safe_until = max(self._safe_until, safe_until)
-            self.mutex.notify_all()
+            if self.protected:
+                self._watchdog.schedule(self._report_lapse, self._safe_until)
             for entry in self._entries.values():
                 if entry.is_sent:
                     self._grant(entry)
                 else:
                     self._send(entry)
 
-    def report_lapses(self) -> None:
-        """Until the session ends, tell the holders whenever its protection lapses."""
-        with self.mutex:
-            while not self.ended.is_set():
-                left = self._safe_until - time.monotonic()
-                if left <= 0:
-                    for entry in self._entries.values():
-                        if entry.token:
-                            entry.lost.set()
-                self.mutex.wait(left if left > 0 else None)
-
     def end(self, reason: str) -> None:
         with self.mutex:
             self._end_reason = self._end_reason or reason
             self.ended.set()
-            self.mutex.notify_all()
+            self._watchdog.cancel(self._report_lapse)
             for entry in list(self._entries.values()):
                 entry.stop(LostError, f"was lost with its session: {reason}")
                 self._remove(entry)
+
+    def _report_lapse(self) -> None:
+        with self.mutex:
+            for entry in self._entries.values():
+                if entry.token and not self.protected:
+                    entry.lost.set()
 
     def _insert(self, entry: Acquisition) -> None:
         self.last_id += 1
@@ -207,8 +207,8 @@ class LockTable:
         # Suppose that threads A and B share a Lock object, A's key is deleted, and the member grants the lock to B.
         # B waits until A has released, so that work begun under A's lock cannot write with B's valid token.
         if is_due and not entry.local_holder():
-            entry.token = entry.request.last.token
             entry.lost.causes.append(lambda: not self.protected)
+            entry.token = entry.request.last.token
             entry.settled.set()
 
     def _apply(self, entry: Acquisition, event: LockEvent) -> None:

@@ -5,8 +5,9 @@ range again. A `Watch` is the public iterator. Its `view` function turns the mir
 """
 
 import copy
+import itertools
+import math
 import threading
-import time
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -15,29 +16,36 @@ from typing import Generic, Self, TypeVar
 
 import grpc
 
+from . import _clock
 from ._client import Client
-from ._connection import Connection
+from ._connection import Connection, Metadata
 from ._errors import ConclaveError, OutdatedLoginError, UnavailableError, log
-from ._threads import Signal, spawn
+from ._overdue import await_response
+from ._router import Router
+from ._threads import Job, Signal, new_queue, spawn
+from ._watch_monitor import Watched
 from .v1.watch_pb2 import Event, KeyValue, WatchCreate, WatchCreateRequest, WatchRequest, WatchResponse
 
 T = TypeVar("T")
 _RESTART_PAUSE_S = 0.5
+# A member always refuses this at once, without ending the stream. It may leave a request for progress unanswered.
+_SIGN_OF_LIFE = WatchRequest(create=WatchCreate(watch=WatchCreateRequest(key=b"b", range_end=b"a", start_revision=-1)))
 
 
 class Mirror:
     """A copy of a range that a thread keeps current across outages and compactions. It sets `changed` each time."""
 
-    def __init__(self, client: Client, keys: tuple[bytes, bytes], changed: Signal) -> None:
+    def __init__(self, client: Client, keys: tuple[bytes, bytes], changed: Signal, *, may_be_large: bool) -> None:
         client._check_process()
         self.client = client
         self.changed = changed
-        self.closed = threading.Event()
+        self.closed = Signal()
         # Why it stopped by itself.
         self.error: ConclaveError | None = None
         # None before the first read.
         self.kvs: list[KeyValue] | None = None
         self._first, self._end = keys
+        self._may_be_large = may_be_large
         self._cancel: Callable[[], object] = lambda: None
         spawn("watch", self._run)
 
@@ -62,39 +70,54 @@ class Mirror:
             self.closed.wait(_RESTART_PAUSE_S)
 
     def _read_and_follow(self) -> None:
-        kvs, revision = self.client._list(self._first, self._end)
+        kvs, revision = self.client._list(self._first, self._end, may_be_large=self._may_be_large)
         self._publish(kvs)
+
+        router = self.client._router_for(may_be_large=self._may_be_large)
         # Watch only once (`timeout=0`), because a new watch needs a new listing. `_retry` still switches to another
         # member after a failure. An error can be ignored here: if its cause lasts, the next listing raises it.
         with suppress(ConclaveError):
-            self.client._retry(partial(self._follow, kvs, revision), timeout=0)
+            self.client._retry(partial(self._follow, kvs, revision, router), timeout=0, router=router)
 
-    def _follow(self, kvs: list[KeyValue], revision: int, connection: Connection, login_deadline: float) -> None:
-        metadata = self.client._metadata(connection, login_deadline)
-        by_key = {kv.key: kv for kv in kvs}
+    def _follow(
+        self, kvs: list[KeyValue], revision: int, router: Router, connection: Connection, metadata: Metadata, _: float
+    ) -> None:
         create = WatchCreateRequest(key=self._first, range_end=self._end, start_revision=revision + 1)
-        watch = connection.channel.stream_stream(
-            "/conclave.v1.Watch/Watch", WatchRequest.SerializeToString, WatchResponse.FromString
-        )
-        call = watch(iter([WatchRequest(create=WatchCreate(watch=create))]), metadata=metadata)
+        requests = new_queue()
+        requests.put(WatchRequest(create=WatchCreate(watch=create)))
+        call = connection.stream("/conclave.v1.Watch/Watch", iter(requests.get, None), WatchResponse, metadata)
         self._cancel = call.cancel
         try:
-            with self.client._router.watching(connection, call.cancel):
-                for response in call:
-                    if response.canceled or self.closed.is_set():
+            creation = Job("watch", lambda: next(call, WatchResponse(canceled=True)))
+            await_response(router, connection, creation.done, math.inf)
+            created = creation.result()
+            member = created.header.member_id
+            connection.heard_at[member] = _clock.now()
+
+            by_key = {kv.key: kv for kv in kvs}
+            watched = Watched(member, partial(requests.put, _SIGN_OF_LIFE), call.cancel)
+            with self.client._watch_monitor.watching(router, connection, watched):
+                for response in itertools.chain([created], call):
+                    connection.heard_at[member] = _clock.now()
+                    is_sign_of_life = response.created and response is not created
+                    if (response.canceled and not is_sign_of_life) or self.closed.is_set():
                         return
-                    for event in response.events:
-                        if event.type == Event.DELETE:
-                            by_key.pop(event.kv.key, None)
-                        else:
-                            by_key[event.kv.key] = event.kv
-                    if response.events:
-                        self._publish(by_key.values())
+                    self._apply(response, by_key)
         except grpc.RpcError:
             if not self.closed.is_set():
                 raise
         finally:
             call.cancel()
+            requests.put(None)
+
+    def _apply(self, response: WatchResponse, by_key: dict[bytes, KeyValue]) -> None:
+        for event in response.events:
+            if event.type == Event.DELETE:
+                by_key.pop(event.kv.key, None)
+            else:
+                by_key[event.kv.key] = event.kv
+        if response.events:
+            self._publish(by_key.values())
 
     def _publish(self, kvs: Iterable[KeyValue]) -> None:
         self.kvs = list(kvs)
@@ -108,7 +131,7 @@ class Watch(Generic[T]):
     """
 
     def __init__(self, client: Client, keys: tuple[bytes, bytes], view: Callable[[list[KeyValue]], T]) -> None:
-        self._mirror = Mirror(client, keys, Signal())
+        self._mirror = Mirror(client, keys, Signal(), may_be_large=True)
         self._view = view
         self._seen: list[KeyValue] | None = None
         # The latest value, or empty before the first. It is a list because None can be a value.
@@ -117,9 +140,9 @@ class Watch(Generic[T]):
 
     def next(self, timeout: float | None = None) -> T:
         """Return the next value. Raise TimeoutError after `timeout` seconds, or StopIteration once closed."""
-        deadline = None if timeout is None or timeout >= threading.TIMEOUT_MAX else time.monotonic() + timeout
+        deadline = None if timeout is None or timeout >= threading.TIMEOUT_MAX else _clock.now() + timeout
         while not self._advance():
-            if not self._mirror.changed.wait(None if deadline is None else deadline - time.monotonic()):
+            if not self._mirror.changed.wait(None if deadline is None else deadline - _clock.now()):
                 raise TimeoutError("the watched value did not change")
         return self._copy_of_last()
 

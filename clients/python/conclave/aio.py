@@ -13,12 +13,14 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, supp
 from typing import Any, Generic, Literal, Self, TypeVar, Unpack, overload
 
 from . import _client, _keys, _lock, _service, _session, _watch
+from ._cancellation import on_loop, run_until
 from ._errors import log
-from ._lead import PASSING_ERRORS, Backoff, raise_interruption
+from ._interruption import PASSING_ERRORS, raise_interruption
+from ._lead import Backoff, resign
 from ._lock_base import Changes, LockBase
 from ._record import Instance
 from ._table import Acquisition
-from ._threads import Signal, spawn
+from ._threads import Signal, spawn_beside_caller
 
 __all__ = [
     "Client",
@@ -46,12 +48,7 @@ Resource = TypeVar("Resource", bound=_session.Session | _service.Registration)
 
 def _forward(signal: Signal, event: asyncio.Event) -> Callable[[], None]:
     """Set `event` when `signal` is set. Return the listener."""
-    loop = asyncio.get_running_loop()
-
-    def listener() -> None:
-        with suppress(RuntimeError):  # The loop is closed.
-            loop.call_soon_threadsafe(event.set)
-
+    listener = on_loop(event.set)
     signal.listen(listener)
     if signal.is_set():
         event.set()
@@ -139,7 +136,7 @@ class _Opened(Generic[Resource]):
 
     def _discard(self, opening: Future[Resource]) -> None:
         if not opening.cancelled() and opening.exception() is None:
-            spawn("close", opening.result().close)
+            spawn_beside_caller("close", opening.result().close)
 
 
 class Session(_Opened[_session.Session]):
@@ -233,8 +230,7 @@ class Lock(LockBase):
             if not await _wait(entry.settled, limit):
                 await _wait(entry.gone, self._give_up(entry))
                 raise self._timeout_error(entry)
-            if entry.error:
-                raise entry.error
+            self._check_grant(entry)
             return Guard(self, entry)
         except BaseException:
             self._table.release(entry)
@@ -362,17 +358,29 @@ async def lead(
     stop = stop or asyncio.Event()
     backoff = Backoff(election)
     pause = 0.0
+    task = asyncio.current_task()
+    assert task is not None
+    earlier_cancellations = task.cancelling()
+
+    def is_cancelled() -> bool:
+        return task.cancelling() > earlier_cancellations
+
     while not stop.is_set():
         try:
             async with AsyncExitStack() as term:
                 async with _until(stop):
                     await asyncio.sleep(pause)
-                    session = await term.enter_async_context(Session(client, ttl=ttl, grace=grace))
+                    session = await Session(client, ttl=ttl, grace=grace)
+                    term.push_async_callback(_resign, session._inner, stop, is_cancelled)
                     guard = await Lock(session, election, value=value).acquire()
-                return await _run_until_lost(work, guard, stop)
+                if not stop.is_set():
+                    return await _run_until_lost(work, guard, stop, is_cancelled)
         except _InterruptedError:
             break
         except PASSING_ERRORS as error:
+            # The work's clean-up, or a TaskGroup, can replace the cancellation with an error.
+            if is_cancelled():
+                raise asyncio.CancelledError from error
             if not stop.is_set():
                 pause = backoff.after(error)
         except Exception as error:
@@ -416,23 +424,29 @@ async def _until(event: asyncio.Event) -> AsyncIterator[None]:
         raise _InterruptedError from None
 
 
-async def _run_until_lost(work: Callable[[Guard], Awaitable[T]], guard: Guard, stop: asyncio.Event) -> T:
-    # Unlike `guard.lost`, this event ignores `stop`.
-    lapsed = asyncio.Event()
-    _forward(guard._lost_signal(), lapsed)
-    guard._lost_event().causes.append(stop.is_set)
+async def _resign(session: _session.Session, stop: asyncio.Event, is_cancelled: Callable[[], bool]) -> None:
+    resigned, patience = resign(session)
+    if not is_cancelled():
+        with suppress(_InterruptedError):
+            async with _until(stop):
+                await _wait(resigned, None)
+    await _wait(resigned, patience)
 
-    # A busy event loop may have delayed the news of the grant.
-    guard._check_never_lost()
+
+async def _run_until_lost(
+    work: Callable[[Guard], Awaitable[T]], guard: Guard, stop: asyncio.Event, is_cancelled: Callable[[], bool]
+) -> T:
+    guard._lost_event().causes.append(stop.is_set)
     try:
-        async with _until(lapsed):
-            with _when_set(stop, guard.lost.set):
-                result = await work(guard)
-    except _InterruptedError:
-        guard._check_never_lost()
+        with _when_set(stop, guard.lost.set):
+            # Unlike `guard.lost`, the signal ignores `stop`.
+            result = await run_until(guard._lost_signal(), lambda: work(guard))
+    except asyncio.CancelledError:
+        if not is_cancelled():
+            guard._check_never_lost()
         raise
     except Exception as failure:
-        raise_interruption(guard, failure)
+        raise_interruption(guard, failure, is_stopping=stop.is_set() or is_cancelled())
         raise
     guard._check_never_lost()
     return result

@@ -5,9 +5,10 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
-from conclave import Client, Guard, aio, lead
+from conclave import Client, Guard, aio, get, lead, put
 
 KIND, ENDPOINTS, USER, ELECTION = sys.argv[1:]
 
@@ -17,9 +18,28 @@ def wait_while_exists(file: str) -> None:
         time.sleep(0.1)
 
 
-def begin() -> None:
+def begin(client: Client) -> None:
     print("work began", flush=True)
     wait_while_exists("block")
+    if Path("transfer").exists():
+        put(client, f"large/{ELECTION}", bytes(1_000_000))
+        print("transferred", len(get(client, f"large/{ELECTION}")), flush=True)
+
+
+def steps(lost: threading.Event | asyncio.Event) -> Iterator[None]:
+    """Take the steps that the file `steps` asks for. Yield where the caller must wait between two."""
+    if not Path("steps").exists():
+        return
+    is_blocking = Path("steps").read_text() == "blocking"
+    while True:
+        checked_at = time.time_ns() // 1_000_000
+        if lost.is_set():
+            return
+        print("step", checked_at, flush=True)
+        if is_blocking:
+            time.sleep(0.1)
+        else:
+            yield
 
 
 def finish() -> None:
@@ -30,7 +50,9 @@ def finish() -> None:
 
 def lead_on_threads(client: Client) -> None:
     def work(guard: Guard) -> None:
-        begin()
+        begin(client)
+        for _ in steps(guard.lost):
+            guard.lost.wait(0.1)
         guard.lost.wait()
         finish()
 
@@ -41,7 +63,9 @@ def lead_on_threads(client: Client) -> None:
 
 async def lead_on_asyncio(client: Client) -> None:
     async def work(guard: aio.Guard) -> None:
-        begin()
+        begin(client)
+        for _ in steps(guard.lost):
+            await asyncio.sleep(0.1)
         await guard.lost.wait()
         await asyncio.to_thread(finish)
 
@@ -51,7 +75,12 @@ async def lead_on_asyncio(client: Client) -> None:
 
 
 def main() -> None:
-    with Client(ENDPOINTS, user=USER, password_file="password" if USER else None) as client:
+    with Client(
+        ENDPOINTS,
+        user=USER,
+        password_file="password" if USER else None,
+        timeout=120 if Path("transfer").exists() else 10,
+    ) as client:
         if KIND == "Asyncio":
             asyncio.run(lead_on_asyncio(client))
         else:

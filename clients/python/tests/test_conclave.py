@@ -7,6 +7,8 @@ import asyncio
 import json
 import os
 import socket
+import subprocess
+import sys
 import threading
 import time
 import unittest
@@ -16,10 +18,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from contextvars import copy_context
 from dataclasses import replace
-from itertools import product
+from itertools import count, product
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from unittest.mock import Mock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import grpc
 
@@ -37,6 +39,7 @@ from conclave import (
     Session,
     UnavailableError,
     Watch,
+    _clock,
     aio,
     delete,
     get,
@@ -52,7 +55,7 @@ from conclave import (
 from conclave._adapter import Adapter
 from conclave._connection import Connection, Endpoint
 from conclave._errors import OutdatedLoginError
-from conclave._etcd_pb2 import LeaseTimeToLiveResponse
+from conclave._etcd_pb2 import AnyResponse, LeaseTimeToLiveResponse
 from conclave._record import encode
 from conclave._stream import RunStream
 from conclave.v1.lock_session_pb2 import AcquireLock, LockEvent, LockSessionResponse
@@ -74,9 +77,9 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
     def watch_keys(self, name: str) -> Watch[list[int]]:
         return Watch(self.client, self.client._children(name), lambda kvs: [kv.create_revision for kv in kvs])
 
-    def wait_for_keys(self, name: str, count: int, after: int = 0) -> int:
+    def wait_for_keys(self, name: str, expected: int, after: int = 0) -> int:
         with self.watch_keys(name) as watch:
-            while len(found := [revision for revision in watch.next(TIMEOUT_S) if revision > after]) != count:
+            while len(found := [revision for revision in watch.next(TIMEOUT_S) if revision > after]) != expected:
                 pass
         return max(found, default=0)
 
@@ -168,7 +171,6 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
             with patch.object(table, "extend"):  # Ignores the responses to heartbeats.
                 with table.mutex:
                     table._safe_until = 0
-                    table.mutex.notify_all()
                 self.assertTrue(self.lock.lost.wait(TIMEOUT_S))
                 self.assertFalse(self.lock.protected)
             with Lock(self.session, "granted after the next heartbeat"):
@@ -180,10 +182,48 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
         table = self.session._table
         with table.mutex:  # Stops the session's threads.
             self.assertFalse(checked.is_set() or awaited.wait(0) or on_loop.is_set())
-            table._safe_until = time.monotonic() + 0.05
+            table._safe_until = _clock.now() + 0.05
             self.assertTrue(awaited.wait(0.1))
             self.assertTrue(checked.is_set())
             self.assertTrue(on_loop.is_set())
+
+    async def test_time_in_a_suspended_machine_wakes_the_holder(self) -> None:
+        lost = (await aio.Lock(self.session, "lock").acquire()).lost
+        waiter = asyncio.create_task(lost.wait())
+        await asyncio.sleep(0)
+        table = self.session._table
+        table.extend(_clock.now() + 1000)
+
+        # Timers do not notice a suspend.
+        with patch.object(table, "extend"), patch.object(_clock, "now", lambda now=_clock.now: now() + 1000):
+            self.assertTrue(await asyncio.wait_for(waiter, TIMEOUT_S))
+
+    async def test_async_work_takes_no_step_after_a_lapse_that_nobody_reported(self) -> None:
+        stop = asyncio.Event()
+
+        async def work(guard: aio.Guard) -> None:
+            stop.set()
+            self.assertTrue(guard.lost.is_set())
+            with guard._table.mutex:
+                guard._table._safe_until = 0
+                await asyncio.sleep(0)
+            self.fail("the work went on")
+
+        self.assertIsNone(await aio.lead(self.client, "lock", work, ttl=60, stop=stop))
+
+    def test_under_gevent(self) -> None:
+        subprocess.run([sys.executable, Path(__file__).with_name("under_gevent.py")], check=True, timeout=2 * TIMEOUT_S)
+
+    def test_only_reads_and_large_writes_need_a_second_connection(self) -> None:
+        with Registration(self.client, "web", Instance("a:1"), ttl=60):
+            self.writer.put("small", "")
+        self.assertIsNone(self.client._bulk_router._current)
+
+        with patch.object(Connection, "record_response", autospec=True) as responses:
+            self.writer.put("large", bytes(100_000))
+            get(self.client, "large")
+        used = [call.args[0] for call in responses.call_args_list]
+        self.assertGreaterEqual(sum(connection is not self.session._stream.connection for connection in used), 2)
 
     def test_overlapping_use_waits_or_raises(self) -> None:
         with self.lock.acquire() as guard:
@@ -428,6 +468,12 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
         def with_a_cause(guard) -> None:
             raise KeyError("not saved") from OutdatedLoginError("refused")
 
+        def without_a_cause(guard) -> None:
+            try:
+                raise OutdatedLoginError("refused")
+            except DeniedError:
+                raise RuntimeError("not saved")
+
         def in_a_group(guard) -> None:
             raise ExceptionGroup("tasks", [UnavailableError("no member responded")])
 
@@ -437,13 +483,43 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
         async def async_work(guard) -> str:
             return work(guard)
 
+        self.enterContext(patch("conclave._lead.MAX_REJOIN_PAUSE_S", 0.01))
         with self.assertLogs("conclave") as logs:
-            failures = [after_a_loss, with_a_cause, in_a_group]
+            failures = [after_a_loss, with_a_cause, without_a_cause, in_a_group]
             self.assertEqual(lead(self.client, "lock", work, ttl=60), "done")
         self.assertIn("stale token", "".join(logs.output))
-        failures = [after_a_loss, with_a_cause, in_a_group]
-        self.assertEqual(await aio.lead(self.client, "lock", async_work, ttl=60), "done")
+        failures = [after_a_loss, with_a_cause, without_a_cause, in_a_group]
+        with self.assertLogs("conclave"):
+            self.assertEqual(await aio.lead(self.client, "lock", async_work, ttl=60), "done")
         self.assertRaises(TypeError, lead, self.client, "lock", async_work)
+
+    async def test_lead_raises_a_bug_that_comes_with_an_interruption(self) -> None:
+        in_a_handler = NameError("typo")
+        in_a_handler.__context__ = LostError("lost")
+        in_a_group = ExceptionGroup("tasks", [UnavailableError("outage"), ExceptionGroup("inner", [KeyError("bug")])])
+        for bug in in_a_handler, in_a_group:
+            self.assertRaises(type(bug), lead, self.client, "lock", Mock(side_effect=[bug, "hidden"]), ttl=60)
+            with self.assertRaises(type(bug)), self.assertLogs("conclave", "ERROR"):
+                await aio.lead(self.client, "lock", AsyncMock(side_effect=[bug, "hidden"]), ttl=60)
+
+    async def test_a_task_group_does_not_swallow_the_cancellation_of_lead(self) -> None:
+        async def fail_in_clean_up() -> None:
+            try:
+                candidate.cancel()
+                await asyncio.Event().wait()
+            finally:
+                raise UnavailableError("not saved")
+
+        async def work(guard: aio.Guard) -> None:
+            terms.append(guard.token)
+            self.assertEqual(len(terms), 1)
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(fail_in_clean_up())
+
+        terms: list[int] = []
+        candidate = asyncio.create_task(aio.lead(self.client, "lock", work, ttl=60))
+        await asyncio.wait([candidate], timeout=TIMEOUT_S)
+        self.assertTrue(candidate.cancelled())
 
     async def test_async_lead_cancels_its_work_and_resigns_after_the_clean_up(self) -> None:
         terms: asyncio.Queue[aio.Guard] = asyncio.Queue()
@@ -613,6 +689,44 @@ class Balancer(ExitStack):
                     target.sendall(data)
 
 
+class GrpcBalancer(grpc.GenericRpcHandler):
+    """Gives calls in turn to three members, all played by one live member. Those in `silent` stop responding."""
+
+    def __init__(self, channel: grpc.Channel) -> None:
+        self.silent: set[int] = set()
+        # By method: the members that its next calls must get.
+        self.planned: dict[str, list[int]] = {}
+        self._channel = channel
+        self._turns = count()
+
+    def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler:
+        method = details.method.rpartition("/")[2]
+        member = (self.planned.get(method) or [next(self._turns) % 3 + 1]).pop()
+        # A field that is appended to an encoded message replaces the earlier one.
+        header = b"" if method in ("Check", "Run") else AnyResponse(header={"member_id": member}).SerializeToString()
+
+        def relay(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
+            ended = threading.Event()
+            context.add_callback(ended.set)
+            if member not in self.silent:
+                call = self._channel.stream_stream(details.method)(requests, metadata=details.invocation_metadata)
+                context.add_callback(call.cancel)
+                with suppress(grpc.RpcError):
+                    yield from (response + header for response in call if member not in self.silent)
+            if member in self.silent and context.is_active():
+                ended.wait(TIMEOUT_S)
+
+        return grpc.stream_stream_rpc_method_handler(relay)
+
+
+def serve(test: unittest.TestCase, handler: grpc.GenericRpcHandler) -> str:
+    server = grpc.server(ThreadPoolExecutor(64), [handler])
+    port = server.add_insecure_port("127.0.0.1:0")
+    server.start()
+    test.addCleanup(server.stop, None)
+    return f"127.0.0.1:{port}"
+
+
 class FailoverTest(unittest.TestCase):
     def connect(self, endpoints: str) -> Client:
         return self.enterContext(Client(endpoints, user="root", password="secret", timeout=TIMEOUT_S))
@@ -629,6 +743,51 @@ class FailoverTest(unittest.TestCase):
             with Lock(session, name, value=b"new"):
                 self.assertEqual(leaders.next(TIMEOUT_S), b"new")
             self.assertFalse(guard.lost.is_set())
+
+    def test_a_lock_a_watch_and_a_newcomer_pass_a_silent_member_behind_a_grpc_balancer(self) -> None:
+        balancer = GrpcBalancer(self.enterContext(grpc.insecure_channel(ENDPOINTS.rpartition("//")[2])))
+        client = self.connect(serve(self, balancer))
+        name = uuid.uuid4().hex
+        balancer.planned = {"Run": [1], "Range": [2], "Watch": [1]}
+        with Session(client, ttl=60) as session, watch_instances(client, name) as found:
+            guard = Lock(session, f"{name}-held").acquire()
+            self.assertEqual(found.next(TIMEOUT_S), [])
+            guard.put(f"{name}/a:1", encode(Instance("a:1")))
+            self.assertEqual(len(found.next(TIMEOUT_S)), 1)
+
+            balancer.planned = {"Run": [1] * 4, "Txn": [1]}
+            balancer.silent.add(1)
+            with Registration(client, name, Instance("b:1"), ttl=60), Lock(session, f"{name}-new"):
+                self.assertEqual(len(found.next(TIMEOUT_S)), 2)
+                self.assertFalse(guard.lost.is_set())
+                balancer.silent.clear()
+
+    def test_lead_obeys_stop_in_an_outage(self) -> None:
+        def stop_candidate(is_async: bool, has_led: bool) -> None:
+            balancer = self.enterContext(Balancer())
+            # Nothing but `stop` can end this client's calls before the test fails.
+            client = Client(f"127.0.0.1:{balancer.port}", user="root", password="secret", timeout=10 * TIMEOUT_S)
+            self.enterContext(client)
+            stop = asyncio.Event() if is_async else threading.Event()
+
+            def work(_: object) -> None:
+                balancer.silence(10_000)
+                stop.set()
+
+            async def run() -> None:
+                if not has_led:
+                    balancer.silence(10_000)
+                    asyncio.get_running_loop().call_later(0.2, stop.set)
+                if is_async:
+                    await aio.lead(client, uuid.uuid4().hex, AsyncMock(side_effect=work), stop=stop)
+                else:
+                    await asyncio.to_thread(lead, client, uuid.uuid4().hex, work, stop=stop)
+
+            asyncio.run(run())
+
+        pool = self.enterContext(ThreadPoolExecutor(4))
+        for outcome in [pool.submit(stop_candidate, *case) for case in product((False, True), repeat=2)]:
+            self.assertIsNone(outcome.exception(TIMEOUT_S))
 
     def test_a_late_heartbeat_needs_no_new_connection(self) -> None:
         balancer = self.enterContext(Balancer())
@@ -730,11 +889,7 @@ class ScriptedMember(grpc.GenericRpcHandler):
 
 class RetryTest(unittest.TestCase):
     def client_of(self, respond: Callable[[str, grpc.ServicerContext], None], timeout: float = TIMEOUT_S) -> Client:
-        server = grpc.server(ThreadPoolExecutor(8), [ScriptedMember(respond)])
-        port = server.add_insecure_port("127.0.0.1:0")
-        server.start()
-        self.addCleanup(server.stop, None)
-        return self.enterContext(Client(f"127.0.0.1:{port}", user="root", timeout=timeout))
+        return self.enterContext(Client(serve(self, ScriptedMember(respond)), user="root", timeout=timeout))
 
     def test_errors_keep_their_meaning_behind_etcds_proxy(self) -> None:
         errors = iter(["invalid auth token", "leader changed", "permission denied"])

@@ -1,0 +1,72 @@
+"""Cancels asyncio work when a signal is set, before the work can take another step."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import suppress
+from typing import Any, Generic, TypeVar
+
+from ._threads import Signal
+
+T = TypeVar("T")
+
+
+def on_loop(action: Callable[[], object]) -> Callable[[], None]:
+    """Return a function with which any thread can have the running event loop call `action`."""
+    loop = asyncio.get_running_loop()
+
+    def schedule() -> None:
+        with suppress(RuntimeError):  # The loop is closed.
+            loop.call_soon_threadsafe(action)
+
+    return schedule
+
+
+async def run_until(signal: Signal, work: Callable[[], Awaitable[T]]) -> T:
+    """Await `work` in a task of its own, and cancel that once when the signal is set.
+
+    The caller can then trust its own count of cancellations, which a failing TaskGroup raises before Python 3.13.
+    """
+    checked = _CheckedWork(signal, work)
+    with signal.listening(on_loop(checked.cancel_if_signalled)):
+        return await checked.task
+
+
+class _CheckedWork(Generic[T]):
+    """Looks at the signal whenever the work wakes. After a pause, its timers fire before the signal's listener runs."""
+
+    def __init__(self, signal: Signal, work: Callable[[], Awaitable[T]]) -> None:
+        self._signal = signal
+        self._work = work
+        self._has_cancelled = False
+        self.task = asyncio.create_task(self._run())
+
+    def cancel_if_signalled(self) -> bool:
+        if self._has_cancelled or not self._signal.is_set():
+            return False
+        self._has_cancelled = True
+        return self.task.cancel()
+
+    async def _run(self) -> T:
+        return await self
+
+    async def _call_work(self) -> T:
+        return await self._work()
+
+    def __await__(self) -> Generator[Any, None, T]:
+        steps = self._call_work()
+        thrown: BaseException | None = None
+        while True:
+            # Awaiting None lets the task deliver its cancellation.
+            awaited = None
+            if not self.cancel_if_signalled():
+                try:
+                    awaited = steps.send(None) if thrown is None else steps.throw(thrown)
+                except StopIteration as end:
+                    result: T = end.value
+                    return result
+
+            try:
+                yield awaited
+                thrown = None
+            except BaseException as error:  # noqa: BLE001 (it is meant for the work)
+                thrown = error

@@ -1,0 +1,84 @@
+"""Cancels the watches whose member has fallen silent, so that they start again elsewhere.
+
+Watches have no heartbeats. A probe shows that the connection leads to a serving member, but a balancer may give it to
+another member than the watch's. So one watch for each quiet member is also *asked* for a response on its own stream.
+The heartbeats of sessions make both unnecessary where they prove the same.
+"""
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+
+from . import _clock
+from ._connection import Connection
+from ._router import Router
+from ._threads import new_lock, sleep, spawn
+
+# A member may be quiet for this time, and then has as long again to respond.
+_INTERVAL_S = 3.0
+
+
+@dataclass(frozen=True, eq=False)
+class Watched:
+    member: int
+    ask: Callable[[], object]
+    cancel: Callable[[], object]
+
+
+class WatchMonitor:
+    """Has one thread for each connection with watches."""
+
+    def __init__(self) -> None:
+        # When each member last answered a heartbeat, on any connection of the client.
+        self.served_at: dict[int, float] = {}
+        self._mutex = new_lock()
+        self._watches: dict[Connection, set[Watched]] = {}
+
+    @contextmanager
+    def watching(self, router: Router, connection: Connection, watch: Watched) -> Iterator[None]:
+        with self._mutex:
+            if connection not in self._watches:
+                self._watches[connection] = set()
+                spawn("probe", partial(self._run, router, connection))
+            self._watches[connection].add(watch)
+        try:
+            with connection.failed.listening(watch.cancel):
+                yield
+        finally:
+            with self._mutex:
+                self._watches[connection].remove(watch)
+
+    def _run(self, router: Router, connection: Connection) -> None:
+        asked: dict[int, Watched] = {}
+        last_round = _clock.now()
+        while True:
+            sleep(last_round + _INTERVAL_S - _clock.now())
+            with self._mutex:
+                watches = self._watches[connection].copy()
+                if not watches:
+                    del self._watches[connection]
+                    return
+
+            for watch in watches:
+                if asked.get(watch.member) in watches and connection.heard_at[watch.member] < last_round:
+                    watch.cancel()
+            needs_probe = any(self.served_at.get(watch.member, -math.inf) < last_round for watch in watches)
+
+            last_round = _clock.now()
+            quiet_since = last_round - _INTERVAL_S / 2
+            asked = {watch.member: watch for watch in watches if connection.heard_at[watch.member] < quiet_since}
+            for watch in asked.values():
+                watch.ask()
+            if needs_probe:
+                _leave_unless_serving(router, connection)
+
+
+def _leave_unless_serving(router: Router, connection: Connection) -> None:
+    try:
+        connection.probe(_INTERVAL_S)
+    except ConnectionError:
+        # Behind a balancer, the probe says nothing about the members of the watches.
+        if not connection.is_balanced:
+            router.leave(connection)
