@@ -30,6 +30,8 @@ pub(crate) struct Login {
     token: Option<AsciiMetadataValue>,
     /// The last token that differed from `token`.
     previous_token: Option<AsciiMetadataValue>,
+    /// The password that the cluster accepted.
+    password: Option<String>,
     refresh_at: Instant,
     /// The next call must log in again. The token stays for calls that are about to be sent, because a member would
     /// reject them for good without one.
@@ -97,6 +99,7 @@ impl Client {
     /// Obtains a token. Succeeds if the server has authentication disabled.
     pub(crate) async fn log_in(&self, link: &Link) -> Result<(), Error> {
         let limit = LOGIN_TIMEOUT.max(self.options().deadline);
+        let mut accepted_password = None;
         let token = match self.options().credentials.clone() {
             None => None,
             Some(Credentials::Token(token)) => Some(header_value(token)?),
@@ -106,15 +109,51 @@ impl Client {
             }
             Some(Credentials::Password { user, password }) => {
                 let response =
-                    timeout(limit, authenticate(link, &user, password)).await.map_err(|_| Error::Deadline)?;
-                response.inspect_err(|error| self.record_refusal(Some(&user), error))?.map(header_value).transpose()?
+                    timeout(limit, self.try_passwords(link, &user, password)).await.map_err(|_| Error::Deadline)?;
+                let (password, token) = response.inspect_err(|error| self.record_refusal(Some(&user), error))?;
+                accepted_password = Some(password);
+                token.map(header_value).transpose()?
             }
         };
 
         let previous_token = self.recent_tokens().into_iter().find(|recent| Some(recent) != token.as_ref());
         let refresh_at = Instant::now() + REFRESH_AGE;
-        *locked(&self.shared.login) = Some(Login { token, previous_token, refresh_at, is_stale: false, refusal: None });
+        *locked(&self.shared.login) = Some(Login {
+            token,
+            previous_token,
+            password: accepted_password,
+            refresh_at,
+            is_stale: false,
+            refusal: None,
+        });
         Ok(())
+    }
+
+    /// Returns a password that works, and its token. The source may be ahead of the cluster, so this also tries the last
+    /// accepted password.
+    async fn try_passwords(
+        &self,
+        link: &Link,
+        user: &str,
+        source: Password,
+    ) -> Result<(String, Option<String>), Error> {
+        let newest = match source {
+            Password::Fixed(password) => password,
+            // The application's function may block, which must not delay the heartbeats on this thread.
+            Password::Changing(read) => spawn_blocking(move || read())
+                .await
+                .map_err(|error| Error::Login(format!("cannot get the password: {error}")))?,
+        };
+
+        let accepted = locked(&self.shared.login).as_ref().and_then(|login| login.password.clone());
+        match (authenticate(link, user, &newest).await, accepted) {
+            (Err(Error::Login(_)), Some(accepted)) if accepted != newest => {
+                let token = authenticate(link, user, &accepted).await?;
+                tracing::warn!(user, "the new password does not work yet; using the one before it");
+                Ok((accepted, token))
+            }
+            (token, _) => Ok((newest, token?)),
+        }
     }
 
     /// Records and logs a refused login, except the first, whose error [`Options::connect`](crate::Options::connect) returns.
@@ -163,16 +202,8 @@ pub(crate) fn header_value(token: String) -> Result<AsciiMetadataValue, Error> {
     token.try_into().map_err(|_| Error::Login("the token is not ASCII".into()))
 }
 
-async fn authenticate(link: &Link, user: &str, password: Password) -> Result<Option<String>, Error> {
-    let password = match password {
-        Password::Fixed(password) => password,
-        // The application's function may block, which must not delay the heartbeats on this thread.
-        Password::Changing(read) => spawn_blocking(move || read())
-            .await
-            .map_err(|error| Error::Login(format!("cannot get the password: {error}")))?,
-    };
-
-    let request = || Request::new(pb::AuthenticateRequest { name: user.to_owned(), password: password.clone() });
+async fn authenticate(link: &Link, user: &str, password: &str) -> Result<Option<String>, Error> {
+    let request = || Request::new(pb::AuthenticateRequest { name: user.to_owned(), password: password.to_owned() });
     match repeatable_unary::<_, pb::AuthenticateResponse>(link, "/etcdserverpb.Auth/Authenticate", request).await {
         Ok(response) => Ok(Some(response.token)),
         Err(status) if status.message() == "etcdserver: authentication is not enabled" => Ok(None),
