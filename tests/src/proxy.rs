@@ -1,4 +1,4 @@
-//! A TCP proxy for one member that delays data, cuts connections mid-frame, flips bits or silently drops traffic.
+//! A TCP proxy for one member that delays or slows data, cuts connections mid-frame, flips bits or silently drops traffic.
 
 use std::{
     io::{ErrorKind, Read, Write},
@@ -23,6 +23,8 @@ const HEAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct Faults {
     /// Maximum delay per chunk, in milliseconds.
     pub delay_ms: AtomicU64,
+    /// The rate that all connections share in each direction; 0 disables.
+    pub bytes_per_second: AtomicU64,
     /// Cuts the connection in one of this many chunks; 0 disables.
     pub cut_one_in: AtomicU64,
     /// Flips a bit in one of this many chunks; 0 disables.
@@ -37,6 +39,7 @@ impl Faults {
     /// Clears all faults.
     pub fn heal(&self) {
         self.delay_ms.store(0, SeqCst);
+        self.bytes_per_second.store(0, SeqCst);
         self.cut_one_in.store(0, SeqCst);
         self.flip_one_in.store(0, SeqCst);
         self.black_hole.store(false, SeqCst);
@@ -63,16 +66,17 @@ impl Proxy {
         // Runs until the test process exits; it is idle once its member is gone.
         thread::spawn(move || {
             let mut seeds = ChaCha8Rng::seed_from_u64(seed);
+            let [uplink, downlink] = [(); 2].map(|()| Arc::new(Mutex::new(Instant::now())));
             for from in listener.incoming().map_while(Result::ok) {
                 let to = *to.lock().expect("the lock is not poisoned");
                 // Without a reachable target, close immediately, like an unused port.
                 let Some(to) = to.and_then(|to| TcpStream::connect(to).ok()) else { continue };
-                for (from, to) in [(&from, &to), (&to, &from)] {
+                for (from, to, busy_until) in [(&from, &to, Arc::clone(&uplink)), (&to, &from, Arc::clone(&downlink))] {
                     let (Ok(from), Ok(to)) = (from.try_clone(), to.try_clone()) else { continue };
                     let _ = to.set_nodelay(true);
                     let (faults, seed) = (Arc::clone(&shared), seeds.random());
                     thread::spawn(move || {
-                        let _ = pass(&from, &to, &faults, seed);
+                        let _ = pass(&from, &to, &faults, &busy_until, seed);
                         let _ = from.shutdown(Shutdown::Both);
                         let _ = to.shutdown(Shutdown::Both);
                     });
@@ -102,7 +106,26 @@ fn discard_until_healed(mut from: &TcpStream, faults: &Faults, buffer: &mut [u8]
     Ok(())
 }
 
-fn pass(mut from: &TcpStream, mut to: &TcpStream, faults: &Faults, seed: u64) -> std::io::Result<()> {
+fn block_until(time: Instant) {
+    while let Some(remaining) = time.checked_duration_since(Instant::now()).filter(|remaining| !remaining.is_zero()) {
+        thread::park_timeout(remaining);
+    }
+}
+
+/// Queues a chunk on a slow link, and returns when it will have crossed.
+fn reserve(busy_until: &Mutex<Instant>, duration: Duration) -> Instant {
+    let mut busy_until = busy_until.lock().expect("the lock is not poisoned");
+    *busy_until = Instant::now().max(*busy_until) + duration;
+    *busy_until
+}
+
+fn pass(
+    mut from: &TcpStream,
+    mut to: &TcpStream,
+    faults: &Faults,
+    busy_until: &Mutex<Instant>,
+    seed: u64,
+) -> std::io::Result<()> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut buffer = vec![0; 16 << 10];
     loop {
@@ -115,12 +138,10 @@ fn pass(mut from: &TcpStream, mut to: &TcpStream, faults: &Faults, seed: u64) ->
         }
         let max = faults.delay_ms.load(SeqCst);
         if max > 0 {
-            let until = Instant::now() + Duration::from_millis(rng.random_range(0..=max));
-            while let Some(remaining) =
-                until.checked_duration_since(Instant::now()).filter(|remaining| !remaining.is_zero())
-            {
-                thread::park_timeout(remaining);
-            }
+            block_until(Instant::now() + Duration::from_millis(rng.random_range(0..=max)));
+        }
+        if let Some(micros) = (read as u64 * 1_000_000).checked_div(faults.bytes_per_second.load(SeqCst)) {
+            block_until(reserve(busy_until, Duration::from_micros(micros)));
         }
         let mut strikes = |one_in: &AtomicU64| {
             let one_in = one_in.load(SeqCst);

@@ -1,9 +1,14 @@
 //! The Rust client under the lock conformance suite. `tests/tests/cluster/lock_conformance/driver.rs` has the protocol.
 
-use std::{fs::File, io::Write, path::Path, time::Duration};
+use std::{
+    fs::File,
+    io::Write,
+    path::Path,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use anyhow::{Context, Result, bail};
-use conclave_client::{Error, Guard, Mutex, Options, Session, SessionOptions};
+use conclave_client::{Client, Error, Guard, Leader, Mutex, Options, Session, SessionOptions};
 use futures::future::try_join_all;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -13,6 +18,8 @@ use tokio::{
 const WORKERS: u64 = 8;
 const DEADLINES_MS: [u64; 5] = [0, 1, 4, 16, 64];
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const TRANSFER_BYTES: usize = 1_000_000;
+const TRANSFER_DEADLINE: Duration = Duration::from_secs(120);
 
 async fn take_turn(guard: Guard, mut journal: &File) -> Result<()> {
     journal.write_all(format!("enter {}\n", guard.token()).as_bytes())?;
@@ -75,6 +82,30 @@ fn block_while_exists(file: &str) {
     }
 }
 
+async fn transfer(client: &Client, election: &str) -> Result<()> {
+    let key = format!("large/{election}");
+    client.put(key.clone(), vec![b'x'; TRANSFER_BYTES]).await?;
+    println!("transferred {}", client.get(key).await?.context("the key is missing")?.value.len());
+    Ok(())
+}
+
+async fn take_steps(leader: &Leader, is_blocking: bool) -> Result<()> {
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    loop {
+        let checked_ms = UNIX_EPOCH.elapsed()?.as_millis();
+        if leader.should_stop() {
+            return Ok(());
+        }
+
+        println!("step {checked_ms}");
+        if is_blocking {
+            std::thread::park_timeout(POLL_INTERVAL);
+        } else {
+            ticks.tick().await;
+        }
+    }
+}
+
 /// Runs a candidate, as `lock_conformance/candidate.rs` describes.
 async fn lead(endpoints: &str, user: &str, election: &str) -> Result<()> {
     tracing_subscriber::fmt().init();
@@ -83,12 +114,25 @@ async fn lead(endpoints: &str, user: &str, election: &str) -> Result<()> {
     if !user.is_empty() {
         options = options.user_with(user, || std::fs::read_to_string("password").unwrap_or_default());
     }
+    if Path::new("token").exists() {
+        options = options.token_file("token");
+    }
+    let has_transfer = Path::new("transfer").exists();
+    if has_transfer {
+        options = options.deadline(TRANSFER_DEADLINE);
+    }
 
-    let client = options.connect().await?;
+    let client = &options.connect().await?;
     let candidate = client.lead_until(election, "", stop.recv(), |leader| async move {
         println!("work began");
         block_while_exists("block");
-        leader.stop_requested().await;
+        if has_transfer {
+            transfer(client, election).await?;
+        }
+        match std::fs::read_to_string("steps") {
+            Ok(steps) => take_steps(&leader, steps == "blocking").await?,
+            Err(_) => leader.stop_requested().await,
+        }
         println!("work is ending");
         tokio::task::spawn_blocking(|| block_while_exists("linger")).await?;
         println!("work returned");

@@ -1,11 +1,14 @@
 //! Controls one process that runs `lead`, or `conclavectl lock`, with default timing.
 //!
-//! A candidate takes the arguments `ENDPOINTS USER ELECTION`, and reads its password from the file `password`. TERM asks
-//! it to stop. Whenever it leads, its work takes these steps:
+//! A candidate takes the arguments `ENDPOINTS USER ELECTION`, and reads its password from the file `password`. If the file
+//! `token` exists, it logs in with that. TERM asks it to stop. Whenever it leads, its work does this:
 //!
 //! 1. It prints `work began`, and blocks its thread or event loop while the file `block` exists.
-//! 2. It waits until it is told to end, and prints `work is ending`.
-//! 3. It waits while the file `linger` exists, and prints `work returned`.
+//! 2. If the file `transfer` exists, it writes 1 MB to `large/ELECTION`, reads that, and prints `transferred BYTES`.
+//! 3. It waits until it is told to end, and prints `work is ending`. If the file `steps` exists, it checks its leadership
+//!    every 100 ms instead, and prints `step TIME` with the Unix milliseconds just before each check that passes. The
+//!    file says whether the time between steps is spent `waiting` or `blocking`.
+//! 4. It waits while the file `linger` exists, and prints `work returned`.
 
 use std::{
     cell::RefCell,
@@ -28,7 +31,11 @@ const SHELL_WORK: &str = "
     trap 'echo work is ending; wait_while_exists linger; echo work returned; exit 0' TERM
     echo work began
     wait_while_exists block
-    while sleep 0.1; do :; done";
+    if [ -e transfer ]; then
+        printf %1000000s | \"$0\" put --command-timeout=120s large/shell
+        echo transferred $(\"$0\" get --command-timeout=120s --print-value-only large/shell | tr -cd ' ' | wc -c)
+    fi
+    while sleep 0.1; do [ ! -e steps ] || date '+step %s%3N'; done";
 
 pub(super) struct Candidate {
     child: RefCell<Child>,
@@ -36,7 +43,8 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    /// `files` has the names and contents of the files that the candidate finds at its start.
+    /// `files` has the names and contents of the files that the candidate finds at its start. The file `preload` names a
+    /// library to load into it.
     pub(super) fn start(
         language: Language,
         urls: &[String],
@@ -57,9 +65,16 @@ impl Candidate {
         };
         if language == Language::Shell {
             command.env("CONCLAVECTL_CONFIG", write_context(&dir, urls, user)?);
+            if dir.path().join("token").exists() {
+                command.arg("--token-file=token");
+            }
             command.args([mode, "--dial-timeout=30s", "--kill-after=10m", election, "--", "sh", "-c", SHELL_WORK]);
+            command.arg(conclavectl()?);
         } else {
             command.args([mode, &urls.join(","), user, election]);
+        }
+        if let Ok(library) = fs::read_to_string(dir.path().join("preload")) {
+            command.env("LD_PRELOAD", library);
         }
 
         let output = File::options().create(true).append(true).open(dir.path().join("output"))?;
@@ -73,6 +88,11 @@ impl Candidate {
 
     pub(super) fn output(&self) -> Result<String> {
         Ok(fs::read_to_string(self.file("output"))?)
+    }
+
+    /// Returns when the check before each step was made.
+    pub(super) fn check_times(&self) -> Result<Vec<u64>> {
+        self.output()?.lines().filter_map(|line| line.strip_prefix("step ")).map(|time| Ok(time.parse()?)).collect()
     }
 
     /// Waits until the candidate has printed or logged `text` at least this many times.

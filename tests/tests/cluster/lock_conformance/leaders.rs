@@ -11,26 +11,38 @@ use rustix::process::Signal;
 use super::{Language, NEW_PASSWORD, World, candidate::Candidate};
 
 const LONGER_THAN_THE_GRACE: Duration = Duration::from_secs(7);
-const LONGER_THAN_THE_TTL: Duration = Duration::from_secs(12);
+pub(super) const LONGER_THAN_THE_TTL: Duration = Duration::from_secs(12);
 const LOST_LOCK_EXIT_CODE: i32 = 75;
 
 /// An election whose candidates all use one language.
-struct Election<'a> {
-    world: &'a World,
-    language: Language,
-    name: String,
+#[derive(Clone)]
+pub(super) struct Election<'a> {
+    pub(super) world: &'a World,
+    pub(super) language: Language,
+    pub(super) name: String,
+    urls: Vec<String>,
 }
 
 impl<'a> Election<'a> {
-    fn new(world: &'a World, language: Language) -> Self {
-        Self { world, language, name: format!("locks/{language:?}") }
+    pub(super) fn new(world: &'a World, language: Language) -> Self {
+        Self { world, language, name: format!("locks/{language:?}"), urls: world.cluster.urls() }
+    }
+
+    /// Returns a separate election in the same language.
+    pub(super) fn case(self, case: &str) -> Self {
+        Self { name: format!("{}-{case}", self.name), ..self }
+    }
+
+    /// Makes the candidates connect to a relay or balancer.
+    pub(super) fn through(self, url: &str) -> Self {
+        Self { urls: vec![url.to_owned()], ..self }
     }
 
     fn join(&self, user: &str, files: &[(&str, &str)]) -> Result<Candidate> {
-        Candidate::start(self.language, &self.world.cluster.urls(), user, &self.name, files)
+        Candidate::start(self.language, &self.urls, user, &self.name, files)
     }
 
-    async fn leader(&self, user: &str, files: &[(&str, &str)]) -> Result<Candidate> {
+    pub(super) async fn leader(&self, user: &str, files: &[(&str, &str)]) -> Result<Candidate> {
         let leader = self.join(user, files)?;
         leader.until("work began", 1).await?;
         Ok(leader)
@@ -46,12 +58,16 @@ impl<'a> Election<'a> {
         Ok(self.world.client.list(&Keys::prefix(format!("{}/", self.name))).await?.kvs.len())
     }
 
-    /// Stops a leader, which must still be in its first term.
-    async fn end_first_term(&self, leader: &Candidate) -> Result<()> {
+    pub(super) async fn expect_first_term(&self, leader: &Candidate) -> Result<()> {
         let output = leader.output()?;
         ensure!(output.matches("work began").count() == 1 && !output.contains("work is ending"), "{output}");
         ensure!(self.candidates().await? == 1, "{output}");
+        Ok(())
+    }
 
+    /// Stops a leader, which must still be in its first term.
+    pub(super) async fn end_first_term(&self, leader: &Candidate) -> Result<()> {
+        self.expect_first_term(leader).await?;
         leader.signal(Signal::TERM)?;
         leader.until("work returned", 1).await?;
         ensure!(leader.exit_status().await?.success(), "{}", leader.output()?);
@@ -59,7 +75,7 @@ impl<'a> Election<'a> {
     }
 
     /// After a loss, a library leads again. `conclavectl lock` tells its caller instead.
-    async fn resumes_or_reports(&self, former_leader: &Candidate) -> Result<()> {
+    pub(super) async fn resumes_or_reports(&self, former_leader: &Candidate) -> Result<()> {
         if self.language != Language::Shell {
             return former_leader.until("work began", 2).await;
         }
@@ -70,7 +86,10 @@ impl<'a> Election<'a> {
 }
 
 /// Runs a case in all languages at once.
-async fn in_each_language<T>(world: &World, case: impl AsyncFn(Election<'_>) -> Result<T>) -> Result<Vec<T>> {
+pub(super) async fn in_each_language<'a, T>(
+    world: &'a World,
+    case: impl AsyncFn(Election<'a>) -> Result<T>,
+) -> Result<Vec<T>> {
     let case = &case;
     let runs = Language::ALL.map(|language| async move {
         case(Election::new(world, language)).await.with_context(|| format!("{language:?}"))
@@ -157,6 +176,23 @@ pub(super) async fn wrong_first_password(world: &mut World) -> Result<()> {
         candidate.until("authentication failed", 1).await
     });
     runs.await.map(drop)
+}
+
+/// The files are ahead of the cluster when a restart of the member makes the clients log in again.
+pub(super) async fn early_password_file(world: &mut World) -> Result<()> {
+    world.enable_auth().await?;
+    world.add_user("app")?;
+    let leaders =
+        in_each_language(world, async |election| election.leader("app", &[("password", "app")]).await).await?;
+    leaders.iter().try_for_each(|leader| fs::write(leader.file("password"), NEW_PASSWORD))?;
+
+    world.cluster.kill(0)?;
+    world.cluster.start_member(0).await?;
+    delay(LONGER_THAN_THE_TTL, "a session that is not resumed would expire").await;
+    for (language, leader) in Language::ALL.into_iter().zip(&leaders) {
+        Election::new(world, language).end_first_term(leader).await.with_context(|| format!("{language:?}"))?;
+    }
+    Ok(())
 }
 
 /// The file gets the new password as soon as the client has reported the refusal of the old one.

@@ -6,6 +6,9 @@ mod candidate;
 mod driver;
 mod faults;
 mod leaders;
+mod networks;
+mod steps;
+mod tokens;
 mod usage;
 
 use std::time::Duration;
@@ -15,6 +18,7 @@ use conclave_client::{Client, KeyValue, Keys, Options, Put};
 use conclave_tests::{
     cluster::{Cluster, eventually},
     etcdctl::Bare,
+    issuer::Issuer,
     process::Kind,
     proxy::Proxy,
     release::Release,
@@ -32,6 +36,7 @@ const NEW_PASSWORD: &str = "changed";
 struct World {
     cluster: Cluster,
     client: Client,
+    issuer: Issuer,
 }
 
 impl World {
@@ -39,13 +44,16 @@ impl World {
         Packages::current()?;
         let mut cluster = Cluster::plan(Kind::Conclave, size, 1)?;
         cluster.flags.extend(["--bcrypt-cost=4", "--auth-token-ttl=3"].map(str::to_owned));
+        let issuer = Issuer::new();
         if let Some(release) = release {
             let program = release.programs()?.join("conclave");
             cluster.members.iter_mut().for_each(|member| member.program = Some(program.clone()));
+        } else {
+            cluster.flags.push(issuer.flag());
         }
         cluster.start_members(&Vec::from_iter(0..size))?;
         cluster.wait_for_feature_level(Release::Second.level()).await?;
-        Ok(Self { client: Options::new(cluster.urls()).connect().await?, cluster })
+        Ok(Self { client: Options::new(cluster.urls()).connect().await?, cluster, issuer })
     }
 
     fn as_root(&self, line: &str) -> Result<()> {
@@ -167,13 +175,24 @@ scenarios! {
     a_deposed_leader_resumes_or_reports: leaders::deleted_key, 1, None;
     a_wrong_first_password_fails: leaders::wrong_first_password, 1, None;
     candidates_outlast_a_late_password_file: leaders::late_password_file, 1, None;
+    no_check_passes_after_a_pause: steps::pause, 1, None;
+    blocking_steps_see_a_loss: steps::blocking, 1, None;
+    a_member_is_not_taken_for_a_balancer: networks::direct_connection, 1, None;
+    rust_outlasts_a_late_signing_key: tokens::rust_with_a_late_key, 1, None;
+    rust_names_the_fault_of_a_token_file: tokens::rust_with_an_unusable_file, 1, None;
 }
 
 scenarios! {
     #[ignore = "long: waits for sessions to expire, or needs the last release"]
     a_prompt_password_file_keeps_the_leadership: leaders::prompt_password_file, 1, None;
+    an_early_password_file_keeps_the_leadership: leaders::early_password_file, 1, None;
+    a_leader_outlives_its_token_but_not_its_binding: tokens::renewal_and_unbinding, 1, None;
     a_paused_leader_resumes_or_reports: leaders::pause, 1, None;
     default_timing_survives_a_silent_member: leaders::silent_member, 3, None;
+    no_check_passes_after_a_suspend: steps::suspend, 1, None;
+    a_slow_transfer_keeps_the_leadership: networks::slow_link, 1, None;
+    leaders_survive_a_silent_member_behind_a_balancer: networks::grpc_balancer, 3, None;
+    rust_calls_survive_a_silent_member_behind_a_balancer: networks::rust_calls_through_a_balancer, 3, None;
     use_on_three_members: usage::one_session, 3, None;
     namespace: usage::namespace, 1, None;
     idle_clients: usage::idle, 1, None;
