@@ -304,10 +304,10 @@ test("a user is offered only the actions that its roles allow", async () => {
   await ctl("user add machine --no-password");
   await assert.rejects(cluster.ctl(["user", "passwd", "machine", "--interactive=false"], PASSWORD), /--no-password/);
   await tab.visit("user?name=machine");
-  await tab.see("Certificate only");
+  await tab.see("Certificate or token only");
   await tab.click("Log out");
   await tab.logIn("machine");
-  await tab.see("has only a certificate");
+  await tab.see("has no password");
   await tab.logIn("app");
   await tab.follow("Services");
   await tab.see("No services that you may read");

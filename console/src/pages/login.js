@@ -1,4 +1,4 @@
-// Logs in with a user name and a password.
+// Logs in with a user name and a password, or an issuer's token in its place.
 
 import { Dialog, Form, field } from "../components/form.js";
 import { notice, statusLabel } from "../components/layout.js";
@@ -25,7 +25,7 @@ export const ExpiredDialog = ({ info, user }) =>
 async function logIn({ name, password }) {
   const { token } = await call("Authenticate", { name, password }).catch((error) => {
     if (!messageOf(error).includes("no password user")) throw error;
-    throw new Error("This user has only a certificate. The console needs a user that was added with a password.");
+    throw new Error("This user has no password. Enter a valid token that is bound to it, or choose another user.");
   });
   setSession({ user: name, token });
 }

@@ -52,7 +52,7 @@ export function UserPage({ params }) {
 /** @param {{name: string}} props */
 function PasswordButton({ name }) {
   const { data } = useCall("UserOptions", { name });
-  if (data?.no_password) return badge("neutral", "Certificate only, no password");
+  if (data?.no_password) return badge("neutral", "Certificate or token only");
   /** @param {Fields} fields */
   const change = (fields) => call("UserChangePassword", { name, password: confirmedPassword(fields) });
   return data && html`<${FormButton} action="Change password" onSubmit=${change}>${newPasswordFields()}<//>`;
