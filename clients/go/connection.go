@@ -28,6 +28,7 @@ var errNotServing = status.Error(codes.Unavailable, "conclave: the member is not
 
 // connection leads to one address. Its calls carry the client's token, and require a leader.
 type connection struct {
+	target target
 	dialed *clientv3.Client
 	login  *login
 	// pendingLogin is guarded by the mutex of login.
@@ -42,17 +43,23 @@ type connection struct {
 	heartbeats heartbeatGroup
 	// suspect asks for a probe.
 	suspect chan struct{}
+	// probeTime is the time.Duration of the latest probe that passed, up to callOverdue.
+	probeTime atomic.Int64
+	// isRetired means that the connection stays in use only for its watches.
+	isRetired atomic.Bool
+	spreading *spreading
+	transfers transfers
 }
 
-func newConnection(dialed *clientv3.Client, shared *login) *connection {
-	c := &connection{dialed: dialed, login: shared, suspect: make(chan struct{}, 1)}
+func newConnection(to target, dialed *clientv3.Client, shared *login, spread *spreading) *connection {
+	c := &connection{target: to, dialed: dialed, login: shared, spreading: spread, suspect: make(chan struct{}, 1)}
 	c.inUse, c.leave = context.WithCancel(dialed.Ctx())
 	c.users.Store(1)
 	context.AfterFunc(c.inUse, c.release)
 	return c
 }
 
-func (c *connection) endpoint() string { return c.dialed.Endpoints()[0] }
+func (c *connection) endpoint() string { return c.target.endpoint }
 
 // retain returns false if the connection is closed.
 func (c *connection) retain() bool {
@@ -132,15 +139,23 @@ func (c *connection) observe(ctx context.Context, token string, err error) {
 
 // probe returns nil if the member responds and has a leader. A rejection counts as a response.
 func (c *connection) probe(ctx context.Context) error {
+	sent := time.Now()
 	health := healthpb.NewHealthClient(c.dialed.ActiveConnection())
-	response, err := health.Check(clientv3.WithRequireLeader(ctx), &healthpb.HealthCheckRequest{}, grpc.WaitForReady(false))
+	response, err := health.Check(clientv3.WithRequireLeader(withoutTokenFile(ctx)), &healthpb.HealthCheckRequest{}, grpc.WaitForReady(false))
 	if response.GetStatus() == healthpb.HealthCheckResponse_NOT_SERVING {
 		return errNotServing
 	}
 	if err != nil && (ctx.Err() != nil || transient(err) || strings.HasSuffix(err.Error(), "not supported for learner")) {
 		return err
 	}
+	c.probeTime.Store(int64(min(time.Since(sent), callOverdue)))
 	return nil
+}
+
+// probeAnyMember does not blame the connection for one silent member behind a balancer.
+func (c *connection) probeAnyMember(ctx context.Context) error {
+	_, err := passSilentMembers(ctx, c, 0, func(ctx context.Context) (any, error) { return nil, c.probe(ctx) })
+	return err
 }
 
 func (c *connection) awaitLeader(ctx context.Context) error {
@@ -166,14 +181,29 @@ func (c *connection) monitor() {
 			return
 		case <-c.suspect:
 		case <-time.After(wait):
+			c.maintain()
 			if c.watches.Load() == 0 || c.heartbeats.silence() < probeInterval {
 				continue
 			}
 		}
 		ctx, cancel := context.WithTimeout(c.inUse, probeTimeout)
-		if c.probe(ctx) != nil {
+		if c.probeAnyMember(ctx) != nil {
 			c.leave()
 		}
 		cancel()
+	}
+}
+
+// maintain does the connection's periodic work, without waiting for the network.
+func (c *connection) maintain() {
+	if c.watches.Load() > 0 {
+		c.surveyIfDue(routineSurveyAge)
+	} else if c.isRetired.Load() {
+		c.leave()
+	}
+
+	// A resting client must try each new token too. Otherwise its fallback would have expired when it needs one.
+	if tokens := c.login.tokens; tokens != nil && tokens.needsProof() {
+		go tokens.verify(c.inUse, c.dialed.ActiveConnection())
 	}
 }

@@ -16,6 +16,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/stats"
 )
 
 const (
@@ -25,14 +26,23 @@ const (
 	pingInterval = 10 * time.Second
 	pingTimeout  = 5 * time.Second
 	// Without a fixed window, gRPC measures the link with a ping after each response, which doubles the cost of a heartbeat.
-	// It is small because a heartbeat's response can queue behind a full window of a list, which takes long on a slow link.
-	windowBytes = 64 << 10
+	// It is small because a heartbeat's response can queue behind a full window of events, which takes long on a slow link.
+	windowBytes     = 64 << 10
+	bulkWindowBytes = 8 << 20
+	bulkIdleTimeout = 15 * time.Second
 )
 
-// dial returns a client for one endpoint, with the transport settings of parent, but without its login and retries.
-// lap selects one of the endpoint's addresses. It does not wait for the network.
-func dial(parent *clientv3.Client, names *nameCache, endpoint string, lap int) (*clientv3.Client, error) {
-	settings, err := configOf(parent)
+// target is one address of one of parent's endpoints.
+type target struct {
+	parent   *clientv3.Client
+	names    *nameCache
+	endpoint string
+	// lap selects one of the endpoint's addresses.
+	lap int
+}
+
+func (t target) dialMain() (*clientv3.Client, error) {
+	settings, err := configOf(t.parent)
 	if err != nil {
 		return nil, err
 	}
@@ -40,16 +50,30 @@ func dial(parent *clientv3.Client, names *nameCache, endpoint string, lap int) (
 		settings.DialKeepAliveTime = pingInterval
 		settings.DialKeepAliveTimeout = pingTimeout
 	}
+	return t.dial(settings, windowBytes)
+}
 
-	options := []grpc.DialOption{grpc.WithStaticStreamWindowSize(windowBytes), grpc.WithStaticConnWindowSize(windowBytes)}
-	if isDirectTCP(endpoint) {
+func (t target) dialBulk(observer stats.Handler) (*clientv3.Client, error) {
+	settings, err := configOf(t.parent)
+	if err != nil {
+		return nil, err
+	}
+	// A ping would time out behind an upload.
+	settings.DialKeepAliveTime = 0
+	return t.dial(settings, bulkWindowBytes, grpc.WithIdleTimeout(bulkIdleTimeout), grpc.WithStatsHandler(observer))
+}
+
+// dial returns a client with the transport of settings, but without their login and retries. It does not wait for the network.
+func (t target) dial(settings clientv3.Config, window int32, options ...grpc.DialOption) (*clientv3.Client, error) {
+	options = append(options, grpc.WithStaticStreamWindowSize(window), grpc.WithStaticConnWindowSize(window))
+	if isDirectTCP(t.endpoint) {
 		options = append(options, grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
-			return names.dial(ctx, address, lap)
+			return t.names.dial(ctx, address, t.lap)
 		}))
 	}
 	return clientv3.New(clientv3.Config{
-		Context:              parent.Ctx(),
-		Endpoints:            []string{endpoint},
+		Context:              t.parent.Ctx(),
+		Endpoints:            []string{t.endpoint},
 		TLS:                  settings.TLS,
 		DialKeepAliveTime:    settings.DialKeepAliveTime,
 		DialKeepAliveTimeout: settings.DialKeepAliveTimeout,
@@ -70,6 +94,18 @@ func configOf(client *clientv3.Client) (clientv3.Config, error) {
 		}
 	}
 	return clientv3.Config{}, errors.New("conclave: cannot read the settings of this version of etcd's client; use v3.7")
+}
+
+// dialOptionOf returns the client's dial option of type T, or the zero value.
+func dialOptionOf[T grpc.DialOption](client *clientv3.Client) (none T) {
+	// If the settings are unreadable, the first dial reports it.
+	settings, _ := configOf(client)
+	for _, option := range settings.DialOptions {
+		if found, ok := option.(T); ok {
+			return found
+		}
+	}
+	return none
 }
 
 // isDirectTCP is false for a Unix socket, and for an endpoint that gRPC reaches through HTTPS_PROXY.

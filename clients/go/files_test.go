@@ -84,6 +84,7 @@ func TestASessionAWatchAndARegistrationWaitForANewPassword(t *testing.T) {
 
 	refuseNextLogin := func() {
 		store("outdated")
+		passwordFileOf(client).accepted.Store(new("revoked"))
 		routerOf(client).login.latest.Store(nil)
 		go func() {
 			for pause(ctx, retryPause) {
@@ -108,6 +109,19 @@ func TestASessionAWatchAndARegistrationWaitForANewPassword(t *testing.T) {
 
 	refuseNextLogin()
 	must(0, must(NewRegistration(ctx, client, t.Name(), Instance{Address: "a:1"}, Options{TTL: time.Minute})).Close())
+}
+
+func TestASessionResumesWhileItsPasswordFileIsAheadOfTheCluster(t *testing.T) {
+	t.Parallel()
+	ctx := withinAMinute(t)
+	files := CredentialFiles{Password: filepath.Join(t.TempDir(), "password")}
+	session := must(NewSession(ctx, connectWith(t, files), Options{TTL: time.Minute}))
+	defer session.Close()
+
+	must(0, os.WriteFile(files.Password, []byte("future"), 0o600))
+	session.router.login.latest.Store(nil)
+	session.table.stream.close(errNotServing)
+	must(session.Lock(ctx, t.Name()))
 }
 
 func TestLeadRejoinsIfTheWorkHidesARefusedLogin(t *testing.T) {

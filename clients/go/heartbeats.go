@@ -97,7 +97,7 @@ func (p *participant) beginHeartbeat(lastHeard, now time.Time) (others []*pb.Ses
 }
 
 // distribute passes the promises that came with a status to the sessions that the heartbeat named.
-func (p *participant) distribute(safeMs []int64) {
+func (p *participant) distribute(askedAt instant, safeMs []int64) {
 	p.group.mu.Lock()
 	defer p.group.mu.Unlock()
 	p.group.lastStatus = time.Now()
@@ -106,7 +106,7 @@ func (p *participant) distribute(safeMs []int64) {
 			other.aloneUntil = time.Now().Add(timeAlone)
 		} else if other.table.isProtected() {
 			// Protection returns only by a session's own stream, where the loss of a lock comes before the status.
-			other.table.extend(p.namedAt.Add(time.Duration(safeMs[i]) * time.Millisecond))
+			other.table.extend(askedAt, safeMs[i])
 			other.lastPromise = p.namedAt
 		}
 	}

@@ -54,14 +54,14 @@ func leadOnce(ctx context.Context, client *clientv3.Client, name, value string, 
 	lock, err := session.Campaign(ctx, name, value)
 	if err != nil {
 		// The password may have changed since the session was opened.
-		return canPass(err) || session.router.login.canClear(err), err
+		return canPass(err) || session.router.login.canClear(err) || session.router.login.isFileRefused(err), err
 	}
 
 	leading, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(lock.Context(), func() { cancel(ErrLost) })()
 	earlierRefusal := refusedPassword(client)
-	err = work(leading, lock)
+	err = work(&holderContext{Context: leading, cancel: cancel, table: session.table, entry: lock.entry}, lock)
 	if lock.Context().Err() != nil || errors.Is(err, ErrLost) {
 		return true, errors.Join(ErrLost, err)
 	}
@@ -69,5 +69,5 @@ func leadOnce(ctx context.Context, client *clientv3.Client, name, value string, 
 	if refusal := refusedPassword(client); err != nil && refusal != nil && refusal != earlierRefusal {
 		return true, errors.Join(rpctypes.ErrAuthFailed, err)
 	}
-	return false, err
+	return session.router.login.isFileRefused(err), err
 }

@@ -18,6 +18,7 @@ type Lock struct {
 	// Token is the fencing token. Every later holder has a higher one.
 	Token int64
 
+	ctx            context.Context
 	session        *Session
 	entry          *acquisition
 	keyInNamespace string
@@ -39,11 +40,8 @@ func (s *Session) Campaign(ctx context.Context, name, value string) (*Lock, erro
 }
 
 // Context is cancelled when the lock is released, by Unlock or by force, and before it can expire.
-func (l *Lock) Context() context.Context {
-	// After the process was paused, the caller may run before the timer does.
-	l.session.table.reportLapse()
-	return l.entry.ctx
-}
+// Its Err and Done methods consult the clock, so they are right even just after a pause of the process.
+func (l *Lock) Context() context.Context { return l.ctx }
 
 // Fence returns a condition for a transaction of the session's client that must commit only while the lock is held.
 func (l *Lock) Fence() clientv3.Cmp {
@@ -124,13 +122,14 @@ func (s *Session) awaitGrant(ctx context.Context, entry *acquisition) (*Lock, er
 		defer cancel()
 		defer context.AfterFunc(entry.ctx, cancel)()
 		key, err := s.keys.clientKey(lookup, string(held.Key))
-		if entry.ctx.Err() != nil {
+		holding := &holderContext{Context: entry.ctx, cancel: entry.stop, table: s.table, entry: entry}
+		if holding.Err() != nil {
 			return nil, ErrLost
 		}
 		if err != nil {
 			return nil, err
 		}
 		inNamespace := strings.TrimPrefix(string(held.Key), s.keys.prefix)
-		return &Lock{Key: key, Token: held.Token, session: s, entry: entry, keyInNamespace: inNamespace}, nil
+		return &Lock{Key: key, Token: held.Token, ctx: holding, session: s, entry: entry, keyInNamespace: inNamespace}, nil
 	}
 }

@@ -27,6 +27,8 @@ const (
 // login has the token that a router's connections share, so that moving to another member needs no password check.
 type login struct {
 	client *clientv3.Client
+	// tokens is nil without a token file. It adds the tokens to the calls itself.
+	tokens *tokenSource
 	// latest is nil until the client has logged in, and empty if authentication is disabled.
 	latest  atomic.Pointer[string]
 	renewAt atomic.Pointer[time.Time]
@@ -95,8 +97,14 @@ func (l *login) startOrJoin(conn *connection) *pendingLogin {
 }
 
 func (l *login) authenticate(ctx context.Context, conn *connection) (string, error) {
+	if hasLoggedIn := l.renewAt.Load() != nil; hasLoggedIn {
+		ctx = context.WithValue(ctx, repeatedLoginKey{}, true)
+	}
+
 	request := &etcdserverpb.AuthenticateRequest{Name: l.client.Username, Password: l.client.Password}
-	response, err := etcdserverpb.NewAuthClient(conn.dialed.ActiveConnection()).Authenticate(withToken(ctx, ""), request)
+	response, err := passSilentMembers(ctx, conn, callOverdue, func(ctx context.Context) (*etcdserverpb.AuthenticateResponse, error) {
+		return etcdserverpb.NewAuthClient(conn.dialed.ActiveConnection()).Authenticate(withToken(ctx, ""), request)
+	})
 	if err != nil && rpctypes.Error(err) != rpctypes.ErrAuthNotEnabled {
 		conn.observe(ctx, "", err)
 		return "", rpctypes.Error(err)
@@ -138,6 +146,9 @@ func (l *login) canClear(err error) bool {
 	isStale := known == rpctypes.ErrInvalidAuthToken || known == rpctypes.ErrAuthOldRevision || known == rpctypes.ErrUserEmpty
 	return l.hasPassword() && (isStale || code(err) == codes.Unauthenticated)
 }
+
+// isFileRefused reports whether a member refused a token from the client's token file.
+func (l *login) isFileRefused(err error) bool { return l.tokens != nil && isInvalidToken(err) }
 
 // forget drops a token, unless another call has already replaced it.
 func (l *login) forget(stale string) {

@@ -23,7 +23,12 @@ type passwordFile struct {
 	path, user, original string
 	// refused is the password of the latest login, if the cluster refused it.
 	refused atomic.Pointer[string]
+	// accepted is the latest password that worked.
+	accepted atomic.Pointer[string]
 }
+
+// repeatedLoginKey marks the context of a login on which running sessions may depend.
+type repeatedLoginKey struct{}
 
 func newPasswordFile(path, user, original string) *passwordFile {
 	file := &passwordFile{path: path, user: user, original: original}
@@ -33,14 +38,7 @@ func newPasswordFile(path, user, original string) *passwordFile {
 
 // passwordFileOf returns nil if the client's password is fixed.
 func passwordFileOf(client *clientv3.Client) *passwordFile {
-	// If the settings are unreadable, the first dial reports it.
-	settings, _ := configOf(client)
-	for _, option := range settings.DialOptions {
-		if file, ok := option.(*passwordFile); ok {
-			return file
-		}
-	}
-	return nil
+	return dialOptionOf[*passwordFile](client)
 }
 
 // refusedPassword returns nil unless the latest login with a password file was refused. Each refusal has its own pointer.
@@ -63,7 +61,19 @@ func (f *passwordFile) intercept(ctx context.Context, method string, request, re
 	}
 
 	err = invoke(ctx, method, &etcdserverpb.AuthenticateRequest{Name: f.user, Password: password}, response, conn, options...)
+	// The file can change minutes before the cluster's password does.
+	if earlier := f.accepted.Load(); isWrongPassword(err) && ctx.Value(repeatedLoginKey{}) != nil && earlier != nil && *earlier != password {
+		err = invoke(ctx, method, &etcdserverpb.AuthenticateRequest{Name: f.user, Password: *earlier}, response, conn, options...)
+		if isWrongPassword(err) {
+			// The cluster may have changed to the file's password between the two logins.
+			f.accepted.CompareAndSwap(earlier, nil)
+			return f.intercept(ctx, method, request, response, conn, invoke, options...)
+		}
+		password = *earlier
+	}
+
 	if err == nil {
+		f.accepted.Store(&password)
 		f.refused.Store(nil)
 	} else if isWrongPassword(err) {
 		f.refused.Store(&password)

@@ -29,7 +29,7 @@ func retry[T any](ctx context.Context, call func(context.Context) (T, error)) (T
 // only a short limit gets a call away from a silent member.
 func firstLimit(kv clientv3.KV) time.Duration {
 	if _, isRouted := kv.(routedKV); isRouted {
-		return maxAttemptTimeout
+		return maxTransferTime
 	}
 	return attemptTimeout
 }
@@ -44,7 +44,7 @@ func retryWithLimit[T any](ctx context.Context, limit time.Duration, call func(c
 		if err == nil || !(timedOut || transient(err)) {
 			return result, err
 		}
-		if timedOut {
+		if timedOut && limit < maxAttemptTimeout {
 			limit = min(2*limit, maxAttemptTimeout)
 		}
 		if !pause(ctx, wait) {
@@ -61,7 +61,7 @@ func code(err error) codes.Code {
 }
 
 func transient(err error) bool {
-	return code(err) == codes.Unavailable || code(err) == codes.DeadlineExceeded ||
+	return code(err) == codes.Unavailable || code(err) == codes.DeadlineExceeded || err == errTokenRefused ||
 		rpctypes.ErrorDesc(err) == rpctypes.ErrTooManyRequests.Error()
 }
 

@@ -16,6 +16,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
 const (
@@ -48,9 +50,11 @@ var routers sync.Map
 // have more time left, so a search begins slowly unless a heartbeat is overdue. In that case the member may only be
 // slow, so the router doubts the connection: it competes with the dials, and is left only if it loses.
 type router struct {
-	client *clientv3.Client
-	names  nameCache
-	login  login
+	client    *clientv3.Client
+	names     nameCache
+	login     login
+	spreading *spreading
+	clock     *clock
 
 	mu      sync.Mutex
 	current *connection
@@ -75,11 +79,17 @@ type search struct {
 }
 
 func routerOf(client *clientv3.Client) *router {
+	if found, exists := routers.Load(client); exists {
+		return found.(*router)
+	}
+
 	found, existed := routers.LoadOrStore(client, &router{
-		client: client,
-		names:  nameCache{lookUpHost: net.DefaultResolver.LookupHost, hosts: map[string]*knownHost{}},
-		login:  login{client: client},
-		turn:   rand.IntN(1 << 16),
+		client:    client,
+		names:     nameCache{lookUpHost: net.DefaultResolver.LookupHost, hosts: map[string]*knownHost{}},
+		login:     login{client: client, tokens: dialOptionOf[*tokenSource](client)},
+		spreading: newSpreading(),
+		clock:     systemClock,
+		turn:      rand.IntN(1 << 16),
 	})
 	if !existed {
 		context.AfterFunc(client.Ctx(), func() { routers.Delete(client) })
@@ -95,10 +105,20 @@ func (r *router) kv() clientv3.KV {
 	return routedKV{clientv3.NewKVFromKVClient(etcdserverpb.NewKVClient(r), r.client)}
 }
 
-// Invoke makes one attempt at a call.
+// Invoke makes one attempt at an idempotent call.
 func (r *router) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
+	call := unaryCall{method: method, request: request.(proto.Message), responseType: response.(proto.Message).ProtoReflect().Type(), options: options}
+	call.requestBytes = int64(proto.Size(call.request))
 	return r.attempt(ctx, callOverdue, func(ctx context.Context, conn *connection) error {
-		return conn.Invoke(ctx, method, request, response, options...)
+		received, err := conn.send(ctx, call)
+		if err == nil {
+			// Unlike proto.Merge, this does not copy the values.
+			received.ProtoReflect().Range(func(field protoreflect.FieldDescriptor, value protoreflect.Value) bool {
+				response.(proto.Message).ProtoReflect().Set(field, value)
+				return true
+			})
+		}
+		return err
 	})
 }
 
@@ -126,7 +146,22 @@ func (r *router) attempt(ctx context.Context, overdue time.Duration, call func(c
 	if err != nil && context.Cause(ctx) == errSilent {
 		return errSilent
 	}
+	if r.login.isFileRefused(err) {
+		r.retire(conn)
+		return errTokenRefused
+	}
 	return err
+}
+
+// retire sends new calls to another member, which may already have a token's key. Open watches need no token, and stay.
+func (r *router) retire(conn *connection) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	// Many refused callers must not cause a handshake each.
+	if r.current == conn && time.Since(conn.chosen) > dialInterval {
+		r.current = nil
+		conn.isRetired.Store(true)
+	}
 }
 
 // replaceIfSilent returns true if conn fails a probe, and then loses a search.
@@ -135,7 +170,7 @@ func (r *router) replaceIfSilent(ctx context.Context, conn *connection, timeout 
 	// gRPC can report the caller's deadline before ctx does, which would look like a silent member.
 	probing, stop := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	defer stop()
-	if conn.probe(probing) == nil || ctx.Err() != nil {
+	if conn.probeAnyMember(probing) == nil || ctx.Err() != nil {
 		return false
 	}
 
@@ -267,11 +302,12 @@ func (r *router) startDial(running *search, stepDelay time.Duration) error {
 	if len(endpoints) == 0 {
 		return clientv3.ErrNoAvailableEndpoints
 	}
-	dialed, err := dial(r.client, &r.names, endpoints[r.turn%len(endpoints)], r.turn/len(endpoints))
+	next := target{parent: r.client, names: &r.names, endpoint: endpoints[r.turn%len(endpoints)], lap: r.turn / len(endpoints)}
+	dialed, err := next.dialMain()
 	if err != nil {
 		return err
 	}
-	go r.compete(running, newConnection(dialed, &r.login), r.turn)
+	go r.compete(running, newConnection(next, dialed, &r.login, r.spreading), r.turn)
 	r.turn++
 	running.dials++
 	running.pending++

@@ -85,6 +85,7 @@ func NewSession(ctx context.Context, client *clientv3.Client, options Options) (
 		failure: failure,
 		end:     func(cause error) { fail(cause); cancel(ErrLost) },
 	}
+	s.table.clock = s.router.clock
 	first, err := retry(ctx, func(ctx context.Context) (*stream, error) { return s.open(ctx, callOverdue) })
 	if err != nil {
 		s.end(err)
@@ -97,7 +98,7 @@ func NewSession(ctx context.Context, client *clientv3.Client, options Options) (
 // Lease returns the session's lease, for clientv3.WithLease.
 func (s *Session) Lease() clientv3.LeaseID { return clientv3.LeaseID(s.id) }
 
-// Done is closed when the session has ended.
+// Done is closed when the session has ended. Its locks are lost earlier, so a holder must use Lock.Context.
 func (s *Session) Done() <-chan struct{} { return s.ctx.Done() }
 
 // Err returns nil until the session has ended, and then an error that wraps ErrLost and names the cause.
@@ -144,24 +145,61 @@ func (s *Session) open(ctx context.Context, overdue time.Duration) (opened *stre
 func (s *Session) openOn(attempt context.Context, conn *connection) (*stream, error) {
 	useAdapter := false
 	for tries := 1; ; tries++ {
-		opened, err := s.start(attempt, conn, useAdapter)
+		opened, err := s.startAtAnyMember(attempt, conn, useAdapter)
+		hasOtherToken := s.router.login.canClear(err) || tries == 1 && s.router.login.isFileRefused(err)
 		if code(err) == codes.Unimplemented && !useAdapter {
 			useAdapter = true
-		} else if !s.router.login.canClear(err) || tries >= maxLogins {
+		} else if !hasOtherToken || tries >= maxLogins {
 			conn.observe(attempt, "", err)
 			return opened, err
 		}
 	}
 }
 
-func (s *Session) start(attempt context.Context, conn *connection, useAdapter bool) (*stream, error) {
+// startAtAnyMember starts streams until one gets its status, in case a balancer sends some to a silent member.
+// Only the newest stream may be used, so they cannot race.
+func (s *Session) startAtAnyMember(attempt context.Context, conn *connection, useAdapter bool) (*stream, error) {
+	// A slow login is no reason for another stream.
+	if _, err := conn.login.token(attempt, conn); err != nil {
+		return nil, err
+	}
+	allowance := time.Duration(s.table.size()) * allowancePerLock
+
+	for repeats := 0; ; repeats++ {
+		if s.id == 0 {
+			// No lock is at risk yet, and each stream can create a lease.
+			allowance += repeatInterval
+		}
+		sent := time.Now()
+		opened := s.start(conn, useAdapter)
+		waiting, stop := context.WithCancel(attempt)
+		timer := time.AfterFunc(allowance, func() {
+			conn.awaitRepeat(waiting, repeats)
+			stop()
+		})
+		err := s.awaitStatus(waiting, opened, sent)
+		timer.Stop()
+		stop()
+		if err == nil {
+			return opened, nil
+		}
+
+		// Closing it before its replacement is open could start the grace period.
+		defer opened.close(nil)
+		if err != errSilent || attempt.Err() != nil || opened.ctx.Err() != nil {
+			return nil, err
+		}
+	}
+}
+
+func (s *Session) start(conn *connection, useAdapter bool) *stream {
 	opened := newStream(s.ctx, s.table)
 	opened.heartbeats = &participant{group: &conn.heartbeats, table: s.table, interval: min(s.options.Grace/4, time.Second)}
 	conn.retain()
 	context.AfterFunc(opened.ctx, conn.release)
 
 	s.streams++
-	sent := time.Now()
+	opened.askedAt.Store(int64(s.table.clock.now()))
 	open := &pb.Open{Session: s.id, Stream: s.streams, TtlMs: s.options.TTL.Milliseconds(), GraceMs: s.options.Grace.Milliseconds()}
 	hasLocked := s.table.attach(opened, &pb.StartSession{Open: open, Process: thisProcess()}, !useAdapter)
 	go func() {
@@ -171,16 +209,10 @@ func (s *Session) start(attempt context.Context, conn *connection, useAdapter bo
 			opened.close(opened.run(conn))
 		}
 	}()
-
-	if err := s.awaitStatus(attempt, opened, sent); err != nil {
-		opened.close(nil)
-		return nil, err
-	}
-	return opened, nil
+	return opened
 }
 
-// awaitStatus waits for the response to a heartbeat or to the start of a stream. That status promises that the
-// session will not expire for SafeMs, counted from the time at which the request was sent.
+// awaitStatus waits for the response to a heartbeat or to the start of a stream.
 func (s *Session) awaitStatus(attempt context.Context, on *stream, sent time.Time) error {
 	select {
 	case <-attempt.Done():
@@ -192,7 +224,6 @@ func (s *Session) awaitStatus(attempt context.Context, on *stream, sent time.Tim
 			s.id = response.Session
 		}
 		s.lastHeard = sent
-		s.table.extend(sent.Add(time.Duration(response.SafeMs) * time.Millisecond))
 		return nil
 	}
 }
@@ -249,7 +280,10 @@ func (s *Session) sendHeartbeats(on *stream) error {
 			timeout -= delay
 		}
 
-		on.requests.push(&pb.LockSessionRequest{Request: &pb.LockSessionRequest_Beat{Beat: &pb.Beat{Number: number}}, Others: others})
+		heartbeat := &pb.LockSessionRequest{Request: &pb.LockSessionRequest_Beat{Beat: &pb.Beat{Number: number}}, Others: others}
+		padIfBusy(heartbeat)
+		on.askedAt.Store(int64(s.table.clock.now()))
+		on.requests.push(heartbeat)
 		attempt, cancel := context.WithTimeout(s.ctx, timeout)
 		err := s.awaitStatus(attempt, on, sent)
 		cancel()
@@ -299,6 +333,9 @@ func (s *Session) resume(err error) (*stream, error) {
 		case awaitNewPassword(ctx, s.router.client, err):
 		case err == nil || err == ErrLost || denied(err) || ctx.Err() != nil:
 			return next, err
+		case err == errTokenRefused:
+			// The router has already turned to another member.
+			pause(ctx, min(time.Since(s.lastHeard)/8, maxRejoinPause))
 		default:
 			s.router.leaveIfChosenBefore(began)
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 	"sync"
+	"sync/atomic"
 
 	pb "github.com/conclave-dev/conclave/clients/go/conclavev1"
 	"google.golang.org/grpc"
@@ -20,6 +21,8 @@ type stream struct {
 	table    *lockTable
 	requests *queue[*pb.LockSessionRequest]
 	statuses chan *pb.HoldResponse
+	// askedAt is the instant before the latest request for a status was sent. Only one is unanswered at a time.
+	askedAt atomic.Int64
 	// heartbeats is set before the stream runs.
 	heartbeats *participant
 }
@@ -44,7 +47,7 @@ func (s *stream) run(conn grpc.ClientConnInterface) error {
 	return s.receive(call.Recv)
 }
 
-// receive passes events to the table, and statuses to the goroutine that sends heartbeats.
+// receive passes responses to the table, and then statuses to the goroutine that sends heartbeats.
 func (s *stream) receive(next func() (*pb.LockSessionResponse, error)) error {
 	for {
 		response, err := next()
@@ -60,7 +63,7 @@ func (s *stream) receive(next func() (*pb.LockSessionResponse, error)) error {
 			return ErrLost
 		}
 		if response.Status != nil {
-			s.heartbeats.distribute(response.OthersSafeMs)
+			s.heartbeats.distribute(instant(s.askedAt.Load()), response.OthersSafeMs)
 			select {
 			case s.statuses <- response.Status:
 			case <-s.ctx.Done():

@@ -3,8 +3,10 @@ package conclave
 import (
 	"context"
 	"maps"
+	"runtime"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	pb "github.com/conclave-dev/conclave/clients/go/conclavev1"
@@ -39,9 +41,14 @@ type acquisition struct {
 // event (request.Last), so that the acquisition keeps its key.
 //
 // The response to a heartbeat promises that the session will not expire before safeUntil. Until then, its locks are
-// protected. If that time passes without a new promise, the protection lapses, and a timer cancels the holders.
+// protected. If that time passes without a new promise, the protection lapses, and the holders are cancelled
+// by a timer or by their next check.
 type lockTable struct {
 	session context.Context
+	clock   *clock
+	// Both are instants, and change under the mutex. From lateFrom on, the next promise should have arrived.
+	safeUntil atomic.Int64
+	lateFrom  atomic.Int64
 
 	mu sync.Mutex
 	// A released acquisition stays until the member confirms that.
@@ -49,13 +56,14 @@ type lockTable struct {
 	lastID          uint64
 	stream          *stream
 	maxRequestBytes int
-	safeUntil       time.Time
+	hasGranted      bool
 	lapse           *time.Timer
 }
 
 func newLockTable(session context.Context) *lockTable {
-	t := &lockTable{session: session, entries: map[uint64]*acquisition{}}
-	t.lapse = time.AfterFunc(0, t.reportLapse)
+	t := &lockTable{session: session, clock: systemClock, entries: map[uint64]*acquisition{}}
+	t.lapse = time.AfterFunc(time.Hour, t.reportLapse)
+	t.lapse.Stop()
 	return t
 }
 
@@ -113,6 +121,10 @@ func (t *lockTable) attach(on *stream, start *pb.StartSession, keepsWaiters bool
 		}
 	}
 
+	if start.Open.Session == 0 {
+		// A promise on an earlier stream was for another lease.
+		t.safeUntil.Store(0)
+	}
 	t.stream = on
 	start.Resumed = uint32(len(wanted))
 	on.requests.push(&pb.LockSessionRequest{Request: &pb.LockSessionRequest_Start{Start: start}})
@@ -136,32 +148,34 @@ func (t *lockTable) handle(from *stream, response *pb.LockSessionResponse) {
 			t.apply(entry, event)
 		}
 	}
-}
-
-func (t *lockTable) isProtected() bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return time.Now().Before(t.safeUntil)
-}
-
-// extend records a heartbeat's promise, and grants the locks that waited for one.
-func (t *lockTable) extend(safeUntil time.Time) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if safeUntil.After(t.safeUntil) {
-		t.safeUntil = safeUntil
-		t.lapse.Reset(time.Until(safeUntil))
-		for _, entry := range t.entries {
-			t.grant(entry)
-		}
+	if response.Status != nil && !response.Status.Ended {
+		t.applyPromise(instant(from.askedAt.Load()), response.Status.SafeMs)
 	}
 }
 
-// reportLapse stops all holders if the session can have expired.
+func (t *lockTable) isProtected() bool { return t.clock.now() < instant(t.safeUntil.Load()) }
+
+// yieldToLateHeartbeat gives up the caller's time slice while a heartbeat is late. Go has no priorities, so under
+// a CPU limit, the heartbeat would otherwise wait for a full slice of every busy goroutine at each hand-off.
+func (t *lockTable) yieldToLateHeartbeat() {
+	if t.clock.now() > instant(t.lateFrom.Load()) && t.isProtected() {
+		runtime.Gosched()
+	}
+}
+
+// extend records a promise that came on another session's stream.
+func (t *lockTable) extend(askedAt instant, safeMs int64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.applyPromise(askedAt, safeMs)
+}
+
+// reportLapse stops all holders if the session can have expired. Otherwise it sets the timer, which a suspend delays.
 func (t *lockTable) reportLapse() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if time.Now().Before(t.safeUntil) {
+	if remaining := t.clock.until(instant(t.safeUntil.Load())); remaining > 0 {
+		t.lapse.Reset(remaining)
 		return
 	}
 	for _, entry := range t.entries {
@@ -172,6 +186,22 @@ func (t *lockTable) reportLapse() {
 }
 
 // The remaining methods need the mutex.
+
+// applyPromise extends the protection, and grants the locks that waited for it.
+func (t *lockTable) applyPromise(askedAt instant, safeMs int64) {
+	promised := time.Duration(safeMs) * time.Millisecond
+	safeUntil := askedAt.add(promised)
+	if safeUntil <= instant(t.safeUntil.Load()) {
+		return
+	}
+
+	t.safeUntil.Store(int64(safeUntil))
+	t.lateFrom.Store(int64(askedAt.add(promised / 3)))
+	t.lapse.Reset(t.clock.until(safeUntil))
+	for _, entry := range t.entries {
+		t.grant(entry)
+	}
+}
 
 func (t *lockTable) send(entry *acquisition) {
 	request := &pb.LockSessionRequest{}
@@ -185,8 +215,13 @@ func (t *lockTable) send(entry *acquisition) {
 
 // grant gives a lock that the member has granted to the waiting caller.
 func (t *lockTable) grant(entry *acquisition) {
-	// After an outage, the grant can arrive while the session is not protected. extend then calls this again.
-	if !entry.isGranted && entry.request.Last.GetState() == pb.LockEvent_HELD && time.Now().Before(t.safeUntil) {
+	// After an outage, the grant can arrive while the session is not protected. applyPromise then calls this again.
+	if !entry.isGranted && entry.request.Last.GetState() == pb.LockEvent_HELD && t.isProtected() {
+		if !t.hasGranted {
+			t.hasGranted = true
+			t.clock.subscribe(t)
+			context.AfterFunc(t.session, func() { t.clock.unsubscribe(t) })
+		}
 		entry.isGranted = true
 		entry.granted <- entry.request.Last
 	}

@@ -225,6 +225,12 @@ func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int
 	if !visit(keys) {
 		return false
 	}
+	if r.router != nil {
+		defer context.AfterFunc(r.router.spreading.found, func() {
+			awaitSilence(ctx, watcher)
+			cancel()
+		})()
+	}
 	for response := range watcher.Watch(ctx, r.first, clientv3.WithRange(r.end), clientv3.WithRev(revision+1)) {
 		for _, event := range response.Events {
 			if event.Type == clientv3.EventTypeDelete {
@@ -238,6 +244,20 @@ func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int
 		}
 	}
 	return true
+}
+
+// awaitSilence returns when ctx ends or the watcher's member stops responding. Behind a balancer that spreads calls,
+// only the watcher's own stream is sure to reach that member. It refuses an empty range, before it checks any permission.
+func awaitSilence(ctx context.Context, watcher clientv3.Watcher) {
+	for wait := repeatInterval; pause(ctx, wait); wait = probeInterval {
+		probing, cancel := context.WithTimeout(ctx, probeTimeout)
+		<-watcher.Watch(probing, "b", clientv3.WithRange("a"), clientv3.WithRev(-1), clientv3.WithCreatedNotify())
+		isSilent := probing.Err() != nil
+		cancel()
+		if isSilent {
+			return
+		}
+	}
 }
 
 // openWatcher returns a watcher that lasts as long as ctx, and calls cancel if its connection fails.
@@ -260,6 +280,7 @@ func (r keyRange) openWatcher(ctx context.Context, cancel func()) (clientv3.Watc
 	}
 	watcher := clientv3.NewWatchFromWatchClient(etcdserverpb.NewWatchClient(conn), r.client)
 	conn.watches.Add(1)
+	conn.surveyIfDue(routineSurveyAge)
 	stop := context.AfterFunc(conn.inUse, cancel)
 	context.AfterFunc(ctx, func() {
 		stop()

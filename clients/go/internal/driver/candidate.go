@@ -15,9 +15,45 @@ import (
 	"go.uber.org/zap"
 )
 
+const stepTime = 100 * time.Millisecond
+
+func exists(file string) bool {
+	_, err := os.Stat(file)
+	return err == nil
+}
+
 func waitWhileExists(file string) {
-	for _, err := os.Stat(file); err == nil; _, err = os.Stat(file) {
-		time.Sleep(100 * time.Millisecond)
+	for exists(file) {
+		time.Sleep(stepTime)
+	}
+}
+
+func transfer(ctx context.Context, client *clientv3.Client, lock *conclave.Lock, key string) error {
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
+	defer cancel()
+	if err := lock.Write(ctx, clientv3.OpPut(key, strings.Repeat("x", 1_000_000))); err != nil {
+		return err
+	}
+
+	found, err := client.Get(ctx, key)
+	if err == nil {
+		fmt.Println("transferred", len(found.Kvs[0].Value))
+	}
+	return err
+}
+
+// takeSteps prints the time before each check that passes.
+func takeSteps(ctx context.Context, isBlocking bool) {
+	for before := time.Now(); ctx.Err() == nil; before = time.Now() {
+		fmt.Println("step", before.UnixMilli())
+		if isBlocking {
+			time.Sleep(stepTime)
+			continue
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(stepTime):
+		}
 	}
 }
 
@@ -29,10 +65,22 @@ func lead(endpoints, user, election string) {
 	if user != "" {
 		must(0, conclave.CredentialFiles{Password: "password"}.Apply(&config))
 	}
+	if exists("token") {
+		must(0, conclave.TokenFile("token").Apply(&config))
+	}
 
-	err := conclave.Lead(ctx, must(clientv3.New(config)), election, "", conclave.Options{}, func(ctx context.Context, _ *conclave.Lock) error {
+	client := must(clientv3.New(config))
+	err := conclave.Lead(ctx, client, election, "", conclave.Options{}, func(ctx context.Context, lock *conclave.Lock) error {
 		fmt.Println("work began")
 		waitWhileExists("block")
+		if exists("transfer") {
+			if err := transfer(ctx, client, lock, "large/"+election); err != nil {
+				return err
+			}
+		}
+		if kind, err := os.ReadFile("steps"); err == nil {
+			takeSteps(ctx, string(kind) == "blocking")
+		}
 		<-ctx.Done()
 		fmt.Println("work is ending")
 		waitWhileExists("linger")

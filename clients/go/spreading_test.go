@@ -1,0 +1,145 @@
+package conclave
+
+import (
+	"context"
+	"io"
+	"iter"
+	"log"
+	"net/http"
+	"net/http/httputil"
+	"os"
+	"path"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// callBalancer spreads the calls of each connection over two members, and can make some of them fall silent.
+type callBalancer struct {
+	address string
+	// Open calls get no more responses once era has changed.
+	era atomic.Int64
+
+	mu sync.Mutex
+	// swallow has the number of future calls of each method that get no response.
+	swallow map[string]int
+}
+
+// mutedWriter drops a call's responses after its era.
+type mutedWriter struct {
+	http.ResponseWriter
+	balancer *callBalancer
+	era      int64
+}
+
+func (w mutedWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
+
+func (w mutedWriter) Write(data []byte) (int, error) {
+	if w.era != w.balancer.era.Load() {
+		return len(data), nil
+	}
+	return w.ResponseWriter.Write(data)
+}
+
+func startCallBalancer(t *testing.T) *callBalancer {
+	// The first endpoint may be dead.
+	members := strings.Split(os.Getenv("CONCLAVE_ENDPOINTS"), ",")[1:]
+	if len(members) < 2 {
+		t.Fatal("set CONCLAVE_ENDPOINTS to three members")
+	}
+	var http2 http.Protocols
+	http2.SetUnencryptedHTTP2(true)
+	var turn atomic.Int64
+	proxy := &httputil.ReverseProxy{
+		Transport: &http.Transport{Protocols: &http2},
+		ErrorLog:  log.New(io.Discard, "", 0),
+		Rewrite: func(request *httputil.ProxyRequest) {
+			request.Out.URL.Scheme = "http"
+			request.Out.URL.Host = authorityOf(members[turn.Add(1)%2])
+		},
+	}
+
+	listener := listen("127.0.0.1:0")
+	b := &callBalancer{address: listener.Addr().String()}
+	server := &http.Server{Protocols: &http2, Handler: http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
+		if b.swallows(path.Base(request.URL.Path)) {
+			<-request.Context().Done()
+			return
+		}
+		proxy.ServeHTTP(mutedWriter{response, b, b.era.Load()}, request)
+	})}
+	go server.Serve(listener)
+	t.Cleanup(func() { _ = server.Close() })
+	return b
+}
+
+func (b *callBalancer) swallows(method string) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.swallow[method] == 0 {
+		return false
+	}
+	b.swallow[method]--
+	return true
+}
+
+// silence affects the open calls and some future ones. Probes go on passing.
+func (b *callBalancer) silence(futureCalls map[string]int) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.swallow = futureCalls
+	b.era.Add(1)
+}
+
+func TestALockAndAWatchLeaveASilentMemberBehindAGRPCBalancer(t *testing.T) {
+	t.Parallel()
+	ctx := withinAMinute(t)
+	front := startCallBalancer(t)
+	session := must(NewSession(ctx, connectTo(t, front.address), Options{TTL: time.Minute}))
+	defer session.Close()
+	held := must(session.Lock(ctx, t.Name()+"-held"))
+	next, stop := iter.Pull2(WatchLeader(ctx, connectTo(t, front.address), t.Name()))
+	defer stop()
+	expectNext(t, next, Leadership{})
+	leading := must(session.Campaign(ctx, t.Name(), "one"))
+	expectNext(t, next, Leadership{"one", leading.Token})
+
+	front.silence(map[string]int{"Run": 4})
+	must(0, leading.Unlock(ctx))
+	expectNext(t, next, Leadership{})
+	must(0, context.Cause(held.Context()))
+}
+
+func TestANewcomerPassesASilentMemberBehindAGRPCBalancer(t *testing.T) {
+	t.Parallel()
+	ctx := withinAMinute(t)
+	front := startCallBalancer(t)
+	client := connectTo(t, front.address)
+
+	front.silence(map[string]int{"Authenticate": 2, "Run": 2, "Txn": 2, "Range": 3})
+	defer must(NewRegistration(ctx, client, t.Name(), Instance{Address: "a:1"}, Options{TTL: time.Minute})).Close()
+	if found := must(Instances(ctx, client, t.Name())); len(found) != 1 {
+		t.Fatal(found)
+	}
+}
+
+func TestAHealthyWatchPassesItsProbes(t *testing.T) {
+	t.Parallel()
+	client, _ := connect(t)
+	ctx, cancel := context.WithTimeout(t.Context(), probeTimeout+time.Second)
+	defer cancel()
+	watcher := must(children(client, t.Name()).openWatcher(t.Context(), cancel))
+	events := watcher.Watch(t.Context(), t.Name())
+
+	if awaitSilence(ctx, watcher); ctx.Err() == nil {
+		t.Fatal("the member counts as silent")
+	}
+	must(commit(t.Context(), kvOf(client), nil, clientv3.OpPut(t.Name(), "")))
+	if response := <-events; len(response.Events) != 1 {
+		t.Fatal(response.Err())
+	}
+}
