@@ -34,6 +34,7 @@ from ._errors import (
 from ._overdue import CALL_OVERDUE_S, MisroutedError, await_response
 from ._router import Router
 from ._threads import Job, Signal, new_lock, sleep, spawn
+from ._token_file import TokenFile
 from ._transfer import LARGE_BYTES, RANGE, exchange
 from ._watch_monitor import WatchMonitor
 from ._watchdog import Watchdog
@@ -43,6 +44,9 @@ T = TypeVar("T")
 RETRY_PAUSE_S = 0.1
 MAX_REJOIN_PAUSE_S = 5.0
 _FIRST_PAUSE_S = 0.025
+_MAX_PAUSE_S = 0.5
+# Each refusal of all tokens costs a new connection.
+_MAX_REFUSED_PAUSE_S = 2.0
 # By default, a token expires 300 s after its last use.
 _TOKEN_RENEWAL_RANGE_S = (180, 240)
 _PAGE_KEYS = 250
@@ -63,6 +67,9 @@ class Client:
 
     The PEM files replace `tls`, and `password_file` replaces `password`. Each connection and login reads them again.
     If the cluster refuses a password file that has worked, sessions, candidates, registrations and watches keep trying.
+
+    `token_file` replaces the user and password with a token from an OpenID Connect issuer. Each call reads it again,
+    and retries a refusal like an outage.
     """
 
     def __init__(
@@ -78,6 +85,7 @@ class Client:
         cert_file: File | None = None,
         key_file: File | None = None,
         password_file: File | None = None,
+        token_file: File | None = None,
     ) -> None:
         if not endpoints:
             raise ValueError("no endpoint was given")
@@ -88,6 +96,8 @@ class Client:
             raise ValueError("give either tls or the PEM files")
         if password_file is not None and (password or not user):
             raise ValueError("password_file needs a user, and replaces password")
+        if token_file is not None and (user or password):
+            raise ValueError("give either token_file or a user and password")
 
         read_files = partial(read_tls, absolute(ca_file), absolute(cert_file), absolute(key_file))
         password_path = absolute(password_file)
@@ -96,6 +106,8 @@ class Client:
         # Report a wrong path now. Later, a file may be missing only because it is being renewed.
         read_files()
         self._password()
+        token_path = absolute(token_file)
+        self._token_file = TokenFile(token_path) if token_path else None
 
         listed = endpoints.split(",") if isinstance(endpoints, str) else endpoints
         parsed = [Endpoint(endpoint, has_tls=has_tls_files or tls is not None) for endpoint in listed]
@@ -113,6 +125,8 @@ class Client:
         self._login_mutex = new_lock()
         self._password_path = password_path
         self._has_logged_in = False
+        # The password that has worked last, until the cluster refuses it.
+        self._accepted_password: str | None = None
         # The password of the latest login, if the cluster refused it.
         self._refused_password: str | None = None
         self._timeout = min(timeout, threading.TIMEOUT_MAX)
@@ -178,14 +192,13 @@ class Client:
         return login.result()
 
     def _log_in(self, connection: Connection) -> str:
-        request = etcd.AuthenticateRequest(name=self._user, password=self._password())
+        password = self._password()
         try:
-            reply = connection.call("/etcdserverpb.Auth/Authenticate", request, REQUIRE_LEADER, MAX_ATTEMPT_TIMEOUT_S)
-            token = etcd.AuthenticateResponse.FromString(reply).token
+            token = self._authenticate(connection, password)
             self._schedule_token_renewal()
         except grpc.RpcError as error:
             if is_wrong_password(error) and self._password_path and self._has_logged_in:
-                self._refused_password = request.password
+                self._refused_password = password
                 message = f"login failed for {self._user!r} with the password in {self._password_path}"
                 raise OutdatedLoginError(f"{message}: {reason_of(error)}") from error
             if error.details() != "etcdserver: authentication is not enabled":
@@ -197,6 +210,24 @@ class Client:
         with self._login_mutex:
             self._token = token
         return token
+
+    def _authenticate(self, connection: Connection, password: str) -> str:
+        """Return a token. The file may be ahead of the cluster, so also try the password that has worked last."""
+        request = etcd.AuthenticateRequest(name=self._user, password=password)
+        try:
+            reply = connection.call("/etcdserverpb.Auth/Authenticate", request, REQUIRE_LEADER, MAX_ATTEMPT_TIMEOUT_S)
+        except grpc.RpcError as error:
+            accepted = self._accepted_password
+            if accepted is None or not is_wrong_password(error):
+                raise
+            if accepted == password:
+                self._accepted_password = None
+                raise
+            log.warning("login failed with the password in %s, trying the previous one", self._password_path)
+            return self._authenticate(connection, accepted)
+
+        self._accepted_password = password
+        return etcd.AuthenticateResponse.FromString(reply).token
 
     def _await_new_password(self, stop: Signal, deadline: float = math.inf) -> None:
         """If the password file was refused, wait for it to change.
@@ -219,7 +250,9 @@ class Client:
         Otherwise all sessions of a failed member would need a password check at once, which takes longer than their
         locks are protected.
         """
-        if _clock.now() >= self._renew_token_at:
+        if self._token_file:
+            self._token_file.reread_if_due()
+        elif _clock.now() >= self._renew_token_at:
             self._schedule_token_renewal()
             spawn("login", self._renew_token)
 
@@ -253,7 +286,8 @@ class Client:
         while True:
             connection = router.connect(max(deadline - _clock.now(), ATTEMPT_TIMEOUT_S))
             limit = max(deadline, _clock.now() + ATTEMPT_TIMEOUT_S)
-            token = ""
+            max_pause = _MAX_PAUSE_S
+            token = self._token_file.choose() if self._token_file else ""
             try:
                 if self._user:
                     token = self._token_after(None, router, connection, limit, overdue)
@@ -266,7 +300,17 @@ class Client:
                 router.leave(connection)
             except grpc.RpcError as error:
                 reason = reason_of(error)
-                if self._user and is_stale_token(error):
+                # The error is the call, so its traceback forms a cycle that would keep a retired connection open.
+                error.__traceback__ = None
+                if self._token_file and is_stale_token(error):
+                    if self._token_file.record_refusal(token, reason) and _clock.now() < deadline + ATTEMPT_TIMEOUT_S:
+                        continue
+                    # Another member may have the token's key. Open watches outlive their tokens, so they stay.
+                    router.retire(connection)
+                    max_pause = _MAX_REFUSED_PAUSE_S
+                    if _clock.now() >= deadline:
+                        raise OutdatedLoginError(self._token_file.describe_refusal(reason)) from error
+                elif self._user and is_stale_token(error):
                     # Another thread may have logged in meanwhile.
                     if token == self._token:
                         self._token = None
@@ -281,8 +325,8 @@ class Client:
 
             if _clock.now() >= deadline:
                 raise UnavailableError(f"no member responded in time: {reason}")
-            sleep(pause)
-            pause = min(pause * 1.5, 0.5)
+            sleep(min(pause, deadline - _clock.now()))
+            pause = min(pause * 1.5, max_pause)
         raise ClosedError("the client is closed")
 
     def _call(self, path: str, request: Message, headers: Metadata = (), *, may_be_large: bool = False) -> bytes:
@@ -290,9 +334,15 @@ class Client:
         router = self._router_for(may_be_large=may_be_large or len(encoded) > LARGE_BYTES)
 
         def attempt(connection: Connection, metadata: Metadata, deadline: float) -> bytes:
-            return exchange(router, path, encoded, connection, metadata + headers, deadline)
+            response = exchange(router, path, encoded, connection, metadata + headers, deadline)
+            self._record_success(metadata)
+            return response
 
         return self._retry(attempt, router=router)
+
+    def _record_success(self, metadata: Metadata) -> None:
+        if self._token_file:
+            self._token_file.record_success(dict(metadata)["token"])
 
     def _transact(self, request: etcd.TxnRequest) -> bool:
         """Apply a transaction once, however often it is sent. Return whether its conditions held."""

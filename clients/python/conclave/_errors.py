@@ -43,7 +43,7 @@ class DeniedError(ConclaveError):
 
 
 class OutdatedLoginError(DeniedError):
-    """Credentials that have worked were refused, and a later login may succeed."""
+    """A token, or a password that has worked, was refused, and a later login may succeed."""
 
 
 class AlarmError(ConclaveError):

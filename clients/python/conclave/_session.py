@@ -118,7 +118,9 @@ class Session:
             raise LostError("it was closed")
         deadline = max(deadline, _clock.now() + ATTEMPT_TIMEOUT_S)
         try:
-            return self._start(RunStream(connection, self._table.handle, metadata), deadline)
+            stream = self._start(RunStream(connection, self._table.handle, metadata), deadline)
+            self._client._record_success(metadata)
+            return stream
         except grpc.RpcError as error:
             if error.code() != grpc.StatusCode.UNIMPLEMENTED:
                 raise

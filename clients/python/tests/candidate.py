@@ -79,6 +79,7 @@ def main() -> None:
         ENDPOINTS,
         user=USER,
         password_file="password" if USER else None,
+        token_file="token" if Path("token").exists() else None,
         timeout=120 if Path("transfer").exists() else 10,
     ) as client:
         if KIND == "Asyncio":

@@ -7,11 +7,13 @@ import unittest
 from conclave import Session
 from conclave.v1.lock_pb2 import ReleaseRequest
 
-# These replace the client's private connections with mocks. test_conclave.py has their successors.
+# These replace the client's private connections or login. test_conclave.py has their successors.
 PRIVATE_TESTS = {
     "test_an_outage_is_not_reported_as_a_held_lock",
     "test_errors_keep_their_meaning_behind_etcds_proxy",
     "test_a_slow_login_and_a_slow_read_get_more_time",
+    # It discards the token to imitate a new password, but the cluster still accepts the one that the client remembers.
+    "test_a_session_and_a_watch_wait_for_a_new_password",
 }
 
 
