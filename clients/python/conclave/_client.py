@@ -13,7 +13,7 @@ from typing import Self, TypeVar
 import grpc
 from google.protobuf.message import Message
 
-from . import _clock, _gevent
+from . import _clock, _gevent, _transfer
 from . import _etcd_pb2 as etcd
 from ._connection import ATTEMPT_TIMEOUT_S, MAX_ATTEMPT_TIMEOUT_S, REQUIRE_LEADER, Connection, Endpoint, Metadata
 from ._credentials import File, absolute, read_password, read_tls
@@ -35,7 +35,6 @@ from ._overdue import CALL_OVERDUE_S, MisroutedError, await_response
 from ._router import Router
 from ._threads import Job, Signal, new_lock, sleep, spawn
 from ._token_file import TokenFile
-from ._transfer import LARGE_BYTES, RANGE, exchange
 from ._watch_monitor import WatchMonitor
 from ._watchdog import Watchdog
 from .v1.watch_pb2 import KeyValue
@@ -116,6 +115,8 @@ class Client:
         self._bulk_router = Router(parsed, lambda: tls or read_files())
         self._has_sessions = False
         self._watchdog = Watchdog()
+        # Reads have their own, because their short deadlines would make it look through all sessions.
+        self._read_watchdog = Watchdog()
         self._watch_monitor = WatchMonitor()
         self._release_gevent = _gevent.cooperate()
 
@@ -329,12 +330,13 @@ class Client:
             pause = min(pause * 1.5, max_pause)
         raise ClosedError("the client is closed")
 
-    def _call(self, path: str, request: Message, headers: Metadata = (), *, may_be_large: bool = False) -> bytes:
+    def _call(self, path: str, request: Message, headers: Metadata = ()) -> bytes:
         encoded = request.SerializeToString()
-        router = self._router_for(may_be_large=may_be_large or len(encoded) > LARGE_BYTES)
+        router = self._router_for(may_be_large=len(encoded) > _transfer.LARGE_BYTES)
 
         def attempt(connection: Connection, metadata: Metadata, deadline: float) -> bytes:
-            response = exchange(router, path, encoded, connection, metadata + headers, deadline)
+            response = _transfer.write(router, connection, path, encoded, metadata + headers, deadline)
+            connection.record_response(response)
             self._record_success(metadata)
             return response
 
@@ -350,7 +352,16 @@ class Client:
         return etcd.TxnResponse.FromString(response).succeeded
 
     def _range(self, request: etcd.RangeRequest, *, may_be_large: bool = True) -> etcd.RangeResponse:
-        return etcd.RangeResponse.FromString(self._call(RANGE, request, may_be_large=may_be_large))
+        encoded = request.SerializeToString()
+        router = self._router_for(may_be_large=may_be_large)
+
+        def attempt(connection: Connection, metadata: Metadata, deadline: float) -> bytes:
+            response = _transfer.read(router, connection, encoded, metadata, deadline, self._read_watchdog)
+            connection.record_response(response)
+            self._record_success(metadata)
+            return response
+
+        return etcd.RangeResponse.FromString(self._retry(attempt, router=router))
 
     def _list(self, first: bytes, end: bytes, *, may_be_large: bool = True) -> tuple[list[KeyValue], int]:
         """Read a range in pages. Return its keys and the revision of all pages."""

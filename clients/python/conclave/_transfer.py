@@ -5,29 +5,31 @@ headers of its response arrive. A large request gets time for its size, if a pro
 """
 
 import math
+from functools import partial
 
 import grpc
 
 from . import _clock
 from ._connection import ATTEMPT_TIMEOUT_S, Connection, Metadata, Probes
+from ._errors import ConclaveError
 from ._gevent import native_grpc
-from ._overdue import CALL_OVERDUE_S, await_response
+from ._overdue import CALL_OVERDUE_S, MisroutedError, await_response
 from ._router import Router
-from ._threads import Job, Signal
+from ._threads import Job, Signal, spawn
+from ._watchdog import Watchdog
 
-RANGE = "/etcdserverpb.KV/Range"
 # The bytes that the slowest supported link moves in a second. A larger request could delay a heartbeat.
 LARGE_BYTES = 16_000
-# Most reads end sooner, and then need no thread that waits for their headers.
-_QUICK_READ_S = 0.05
+# Most reads end sooner, and then need no thread that supervises them.
+_QUICK_READ_S = 0.1
 # gRPC rejects a deadline that is too far away.
 _MAX_TIMEOUT_S = 86400.0
 
 
-def exchange(
-    router: Router, path: str, request: bytes, connection: Connection, metadata: Metadata, deadline: float
+def write(
+    router: Router, connection: Connection, path: str, request: bytes, metadata: Metadata, deadline: float
 ) -> bytes:
-    timeout = min(max(deadline - _clock.now(), ATTEMPT_TIMEOUT_S), _MAX_TIMEOUT_S)
+    """Make a call whose response is small."""
     uploaded_by = _clock.now() + len(request) / LARGE_BYTES
     ahead = Probes(connection, 1, 2 * CALL_OVERDUE_S) if len(request) > LARGE_BYTES else None
 
@@ -35,21 +37,48 @@ def exchange(
         return ahead is not None and ahead.passed > 0 and _clock.now() < uploaded_by
 
     with native_grpc():
-        if path == RANGE:
-            # This is the same on the wire as a unary call, which would reveal its headers only at its end.
-            read: grpc.StreamUnaryMultiCallable[bytes, bytes] = connection.channel.stream_unary(path)
-            call = read.future(iter([request]), timeout=timeout, metadata=metadata)
-        else:
-            call = connection.unary(path).future(request, timeout=timeout, metadata=metadata)
-
+        call = connection.unary(path).future(request, timeout=_timeout(deadline), metadata=metadata)
     try:
         responded = Signal()
         call.add_done_callback(lambda _: responded.set())
-        if path == RANGE and not responded.wait(_QUICK_READ_S):
-            Job("headers", call.initial_metadata).done.listen(responded.set)
         await_response(router, connection, responded, math.inf, is_uploading=is_uploading)
-        response = call.result()
+        return call.result()
     finally:
         call.cancel()
-    connection.record_response(response)
-    return response
+
+
+def read(
+    router: Router, connection: Connection, request: bytes, metadata: Metadata, deadline: float, timer: Watchdog
+) -> bytes:
+    """Read a range. A stream of one response is the same on the wire as a unary call, but reveals its headers early."""
+    start: grpc.UnaryStreamMultiCallable[bytes, bytes] = connection.channel.unary_stream("/etcdserverpb.KV/Range")
+    with native_grpc():
+        call = start(request, timeout=_timeout(deadline), metadata=metadata)
+    failures: list[Exception] = []
+
+    def supervise() -> None:
+        try:
+            await_response(router, connection, Job("headers", call.initial_metadata).done, math.inf)
+        except (ConnectionError, MisroutedError, ConclaveError, ValueError) as failure:
+            failures.append(failure)
+            call.cancel()
+
+    alarm = partial(spawn, "read", supervise)
+    timer.schedule(alarm, _clock.now() + _QUICK_READ_S)
+    try:
+        responses = list(call)
+    except grpc.RpcError as error:
+        if failures:
+            raise failures.pop() from error.with_traceback(None)
+        raise
+    finally:
+        timer.cancel(alarm)
+        call.cancel()
+
+    if not responses:
+        raise ConnectionError("the member ended the call without a response")
+    return responses[0]
+
+
+def _timeout(deadline: float) -> float:
+    return min(max(deadline - _clock.now(), ATTEMPT_TIMEOUT_S), _MAX_TIMEOUT_S)

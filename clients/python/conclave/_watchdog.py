@@ -1,4 +1,4 @@
-"""Wakes those who wait for a loss. No check of a lock depends on this."""
+"""A timer for deadlines that are usually postponed or cancelled. No check of a lock depends on it."""
 
 import math
 from collections.abc import Callable
@@ -11,7 +11,7 @@ _MAX_SLEEP_S = 0.5
 
 
 class Watchdog:
-    """One timer for all sessions of a client. Its thread runs only while an alarm is scheduled."""
+    """One thread serves all alarms, and runs only while one is scheduled."""
 
     def __init__(self) -> None:
         self._mutex = Condition()
@@ -28,7 +28,7 @@ class Watchdog:
                 self._earliest = deadline
                 self._mutex.notify_all()
             if not self._is_running:
-                spawn("protection", self._run)
+                spawn("watchdog", self._run)
                 self._is_running = True
 
     def cancel(self, alarm: Callable[[], None]) -> None:
