@@ -245,6 +245,7 @@ impl File {
         if let Some(user) = user
             && !is_set("user")
             && !is_set("auth-jwt-token")
+            && globals.token_file.is_empty()
         {
             globals.user = user;
             globals.secret = if is_set("password") { None } else { password };
@@ -266,10 +267,16 @@ fn is_subset(endpoints: &[String], known: &[String]) -> bool {
 /// Clears the credentials from `ETCDCTL_` variables: etcdctl has no contexts, so they were not meant for a context's
 /// endpoints. Their flags also leave `sources`, so `File::fill` sees them as unset and supplies the context's values.
 fn drop_etcdctl_credentials(globals: &mut Globals, context: &str) {
-    let Globals { user, password, auth_jwt_token, cert, key, sources, .. } = globals;
-    for (flag, value) in
-        [("user", user), ("password", password), ("auth-jwt-token", auth_jwt_token), ("cert", cert), ("key", key)]
-    {
+    let Globals { user, password, password_file, auth_jwt_token, token_file, cert, key, sources, .. } = globals;
+    for (flag, value) in [
+        ("user", user),
+        ("password", password),
+        ("password-file", password_file),
+        ("auth-jwt-token", auth_jwt_token),
+        ("token-file", token_file),
+        ("cert", cert),
+        ("key", key),
+    ] {
         if sources.get(flag) == Some(&FlagSource::EtcdEnvironment) {
             sources.remove(flag);
             value.clear();

@@ -157,6 +157,7 @@ const HINTS: &[(&str, &str)] = &[
     ("request is too large", "Raise --max-request-bytes on all members, or store less under one key."),
     ("too many operations in txn", "Raise --max-txn-ops on all members, or split the transaction."),
     ("user name is empty", "Authentication is enabled: use --user NAME:PASSWORD."),
+    ("invalid auth token", "The token may have expired. For an issuer's token, the member's log names the cause."),
     (
         "authentication failed, invalid user ID or password",
         "Check --user and --password; names and passwords are case-sensitive.",

@@ -5,25 +5,15 @@
 //! restored. The command sends updates through the sender from [`Progress::publish`], and every request gets the latest
 //! as JSON.
 
-use std::{
-    convert::Infallible,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    time::Duration,
-};
-
 use chrono::{DateTime, SecondsFormat, TimeDelta, Utc};
-use hyper::{Response, header::CONTENT_TYPE, server::conn::http1, service::service_fn};
-use hyper_util::rt::TokioIo;
+use hyper::{Response, header::CONTENT_TYPE};
 use serde_json::{Value, json};
-use tokio::{net::TcpListener, sync::watch, task::JoinSet};
+use tokio::sync::watch;
 
-use super::{BackupError, Increment, Manifest};
+use super::{BackupError, Increment, Manifest, status_port};
 
 /// A variable rather than a flag, because the operator also sets it for older images.
 const STATUS_PORT: &str = "CONCLAVE_BACKUP_STATUS_PORT";
-const MAX_CONNECTIONS: usize = 16;
-const TIMEOUT: Duration = Duration::from_secs(5);
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub struct Progress {
@@ -38,17 +28,18 @@ pub struct Progress {
 impl Progress {
     /// Starts serving if a port is set, and returns the sender for updates.
     pub async fn publish() -> Result<watch::Sender<Self>, BackupError> {
-        let progress = watch::Sender::default();
+        let progress = watch::Sender::<Self>::default();
         let Some(port) = std::env::var_os(STATUS_PORT) else { return Ok(progress) };
         let port = port.to_string_lossy().parse();
         let port = port.map_err(|_| BackupError::invalid_option(format!("{STATUS_PORT} must be a port number")))?;
 
-        // The first address that can be bound is used, so IPv4 is the fallback for a host without IPv6.
-        let wildcards = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
-        let listener = TcpListener::bind(&wildcards.map(|ip| SocketAddr::new(ip, port))[..])
+        let listener = status_port::bind(status_port::ALL_ADDRESSES, port)
             .await
             .map_err(|error| BackupError::new(format!("cannot listen on {STATUS_PORT}={port}: {error}")))?;
-        tokio::spawn(serve(listener, progress.subscribe()));
+        let latest = progress.subscribe();
+        tokio::spawn(status_port::serve(listener, move || {
+            Response::builder().header(CONTENT_TYPE, "application/json").body(latest.borrow().json().to_string())
+        }));
         Ok(progress)
     }
 
@@ -67,25 +58,5 @@ impl Progress {
             })
         });
         json!({ "currentAt": self.current_at.map(format), "restorable": restorable })
-    }
-}
-
-async fn serve(listener: TcpListener, progress: watch::Receiver<Progress>) -> Infallible {
-    let mut connections = JoinSet::new();
-    loop {
-        if connections.len() == MAX_CONNECTIONS {
-            connections.join_next().await;
-        }
-        let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-            continue;
-        };
-
-        let body = progress.borrow().json().to_string();
-        let respond = service_fn(move |_| {
-            std::future::ready(Response::builder().header(CONTENT_TYPE, "application/json").body(body.clone()))
-        });
-        let connection = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), respond);
-        connections.spawn(tokio::time::timeout(TIMEOUT, connection));
     }
 }

@@ -3,6 +3,7 @@
 use std::{ffi::OsString, time::Duration};
 
 use clap::Args;
+use conclave_net::url::Url;
 
 use super::{Supervision, value};
 
@@ -32,8 +33,15 @@ pub(crate) struct Lock {
     /// Exit with code 73 if the lock is not granted within this time [default: wait indefinitely]
     #[arg(long, value_name = "DURATION", value_parser = value::duration)]
     pub(crate) wait: Option<Duration>,
+    /// Serve a readiness probe that passes while the lock is held or awaited, such as `http://0.0.0.0:8081`
+    #[arg(long, value_name = "URL", value_parser = http_url)]
+    pub(crate) ready_url: Option<Url>,
     #[command(flatten)]
     pub(crate) supervision: Supervision,
+}
+
+fn http_url(text: &str) -> Result<Url, &'static str> {
+    Url::parse(text).ok().filter(|url| !url.tls && !url.host.is_empty()).ok_or("expected http://HOST:PORT")
 }
 
 /// `locks`

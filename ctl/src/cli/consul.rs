@@ -147,7 +147,7 @@ pub(crate) struct ConsulAgent {
     pub(crate) data_dir: Option<PathBuf>,
     /// File with the agent's own token, which needs write permission on the node; replaces acl.tokens.agent
     #[arg(long, value_name = "FILE")]
-    pub(crate) token_file: Option<PathBuf>,
+    pub(crate) token_file: Option<String>,
     /// File with the token for requests that have none; replaces acl.tokens.default
     #[arg(long, value_name = "FILE")]
     pub(crate) default_token_file: Option<PathBuf>,

@@ -64,6 +64,14 @@ pub(crate) struct Globals {
     #[arg(long, global = true, hide_short_help = true, default_value = "")]
     pub(crate) password: String,
 
+    /// File whose first line is the password of --user; read again for each login
+    #[arg(long, global = true, hide_short_help = true, value_name = "FILE", default_value = "")]
+    pub(crate) password_file: String,
+
+    /// File with a token instead of --user, such as a Pod's; followed as it is renewed
+    #[arg(long, global = true, hide_short_help = true, value_name = "FILE", default_value = "")]
+    pub(crate) token_file: String,
+
     /// A JSON Web Token instead of --user
     #[arg(long, global = true, hide_short_help = true, default_value = "")]
     pub(crate) auth_jwt_token: String,

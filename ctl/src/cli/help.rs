@@ -26,7 +26,7 @@ const GROUPS: [(&str, &str); 8] = [
     ("Access", "context auth user role"),
     ("Recovery", "backup snapshot recover debug"),
     ("Migration", "import export conversion mirror make-mirror zookeeper consul"),
-    ("Other", "version completion man options"),
+    ("Other", "version completion man copy-self options"),
 ];
 
 /// Lists the commands of the main help in sections, which clap cannot do.

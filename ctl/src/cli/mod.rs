@@ -39,10 +39,13 @@ mod service;
 mod users;
 pub(crate) mod zookeeper;
 
+mod credentials;
 mod help;
 mod parse;
 #[cfg(test)]
 mod reference;
+
+use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
 
@@ -225,6 +228,11 @@ Examples:
     Man {
         #[arg(value_name = "DIR")]
         args: Vec<String>,
+    },
+    /// Copy this program into a directory, as an init container does for its Pod
+    CopySelf {
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
     },
     /// Show the options that every command takes
     Options,

@@ -13,7 +13,7 @@ use clap::{
     parser::ValueSource,
 };
 
-use super::{Cli, Globals, globals::FlagSource, help, value};
+use super::{Cli, credentials, globals::FlagSource, help, value};
 use crate::failure::{Failure, code};
 
 /// Environment variable prefixes, in order of precedence.
@@ -45,7 +45,7 @@ pub(crate) fn read(
     match Cli::from_arg_matches_mut(&mut matches) {
         Ok(mut cli) => {
             cli.globals.sources = sources;
-            drop_password_of_overridden_user(&mut cli.globals, environment);
+            credentials::choose(&mut cli, lookup(environment, "USER").map(|(_, user)| user))?;
             Ok(Read::Run(Box::new(cli)))
         }
         Err(error) => explain(&error),
@@ -176,19 +176,6 @@ fn flag_sources(
     sources
 }
 
-/// Drops the environment's password if `--user` overrides the environment's user, to whom that password belongs.
-///
-/// A password that is exported without a user applies to `--user`, as in etcdctl.
-fn drop_password_of_overridden_user(globals: &mut Globals, environment: &[(OsString, OsString)]) {
-    let is_on_command_line = |flag: &str| globals.sources.get(flag) == Some(&FlagSource::CommandLine);
-    let is_user_overridden = is_on_command_line("user")
-        && lookup(environment, "USER").is_some_and(|(_, exported)| exported != globals.user.as_str());
-    if is_user_overridden && !is_on_command_line("password") {
-        globals.password.clear();
-        globals.sources.remove("password");
-    }
-}
-
 /// Translates a clap error to etcdctl's message and exit code. clap also reports a request for help as an error.
 fn explain(error: &clap::Error) -> Result<Read, Failure> {
     let text = |kind| error.get(kind).map(|value| value.to_string()).unwrap_or_default();
@@ -257,7 +244,7 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
     use super::*;
-    use crate::cli::{Command as CliCommand, TxnLine, TxnRequest};
+    use crate::cli::{Command as CliCommand, Context, TxnLine, TxnRequest, consul::Consul};
 
     fn words(line: &str) -> Vec<OsString> {
         line.split_whitespace().map(OsString::from).collect()
@@ -389,6 +376,49 @@ mod tests {
                 let globals = cli_in(line, environment).unwrap().globals;
                 assert_eq!((globals.user.as_str(), globals.password.as_str()), expected, "{prefix} {line}");
             }
+        }
+    }
+
+    #[test]
+    fn credentials_on_the_command_line_override_exported_files() {
+        let token = [("CONCLAVECTL_TOKEN_FILE", "t")];
+        let password = [("CONCLAVECTL_USER", "alice"), ("CONCLAVECTL_PASSWORD_FILE", "p")];
+        let plain = [("CONCLAVECTL_PASSWORD", "exported"), ("CONCLAVECTL_AUTH_JWT_TOKEN", "exported")];
+        for (line, environment, expected) in [
+            ("get a", &token[..], ["t", "", "", ""]),
+            ("get a --user=root", &token, ["", "", "", ""]),
+            ("get a --token-file=", &token, ["", "", "", ""]),
+            ("get a", &password, ["", "p", "", ""]),
+            ("get a --user=root", &password, ["", "", "", ""]),
+            ("get a --password-file=p", &plain[..1], ["", "p", "", ""]),
+            ("get a --token-file=t", &plain[1..], ["t", "", "", ""]),
+        ] {
+            let globals = cli_in(line, environment).unwrap().globals;
+            let chosen = [globals.token_file, globals.password_file, globals.password, globals.auth_jwt_token];
+            assert_eq!(chosen, expected, "{line}");
+        }
+        assert!(rejected("get a --token-file=t --user=root").1.contains("only one"));
+        assert!(rejected("get a --password-file=p --password=typed").1.contains("only one"));
+    }
+
+    #[test]
+    fn commands_keep_their_own_file_flags() {
+        let exported = [("CONCLAVECTL_TOKEN_FILE", "exported"), ("CONCLAVECTL_PASSWORD_FILE", "exported")];
+        for (line, own) in [
+            ("consul agent d --to=m:1 --token-file=own --user=root:pw", Some("own")),
+            ("consul agent d --to=m:1", None),
+            ("context set c --password-file=own", Some("own")),
+            ("context set c --password-file=", Some("")),
+            ("context set c --user=alice", None),
+        ] {
+            let Cli { globals, command } = cli_in(line, &exported).unwrap();
+            let found = match command {
+                CliCommand::Consul(Consul::Agent(agent)) => agent.token_file,
+                CliCommand::Context(Context::Set { password_file, .. }) => password_file,
+                other => panic!("{other:?}"),
+            };
+            assert_eq!(found.as_deref(), own, "{line}");
+            assert!(globals.token_file != "own" && globals.password_file != "own", "{line}");
         }
     }
 

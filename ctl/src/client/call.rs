@@ -14,7 +14,7 @@ use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient};
 use prost::Message;
 use tonic::{Code, Request, Response, Status, metadata::AsciiMetadataValue, transport::Channel};
 
-use super::{Client, Credentials, MAX_ATTEMPTS};
+use super::{Client, Credentials, MAX_ATTEMPTS, TokenFile};
 use crate::{
     failure::{Failure, code},
     print::{escaped, warn},
@@ -225,6 +225,10 @@ fn transport_failure_text(status: &Status) -> String {
     format!("connection lost: {text}")
 }
 
+fn ascii(token: String) -> Result<AsciiMetadataValue, Fault> {
+    token.try_into().map_err(|_| Fault::Rejected("the token is not ASCII".to_owned()))
+}
+
 /// The outcome of one attempt to connect and log in.
 enum ConnectAttempt {
     Connected,
@@ -349,11 +353,10 @@ impl Client {
         }
     }
 
-    /// Whether this error says that the token is stale, and there is a password to get a new one.
+    /// Whether this error says that the token is stale, and there is a way to get a new one.
     pub(crate) fn can_reauthenticate(&self, error: &str) -> bool {
         let stale = ["invalid auth token", "revision of auth store is old", "user name is empty"];
-        matches!(self.config.credentials, Some(Credentials::Password { .. }))
-            && stale.iter().any(|text| error.ends_with(text))
+        self.config.logs_in() && stale.iter().any(|text| error.ends_with(text))
     }
 
     /// Wraps a message with the timeout, API version and auth token.
@@ -432,10 +435,16 @@ impl Client {
                 self.disconnect();
                 return Ok(failed(&status));
             }
-            Err(Fault::Login(status)) if config.has_password_file() && config.has_logged_in.load(Relaxed) => {
-                warn(format_args!("login failed: {}; reading the password file again", status_text(&status)));
-                self.replacement = Some(connection);
+            Err(Fault::Login(status)) if config.has_credential_file() && config.has_logged_in.load(Relaxed) => {
+                warn(format_args!("login failed: {}; reading the file again", status_text(&status)));
+                self.disconnect();
                 deadline.limit(tokio::time::sleep(REFUSED_LOGIN_PAUSE)).await;
+                return Ok(failed(&status));
+            }
+            // Another member may already have the token's key.
+            Err(Fault::Login(status)) if config.has_token_file() && self.early_refusals + 1 < config.targets.len() => {
+                self.early_refusals += 1;
+                self.disconnect();
                 return Ok(failed(&status));
             }
             Err(fault) => return Err(fault),
@@ -458,13 +467,14 @@ impl Client {
         if self.token.is_some() {
             return Ok(());
         }
-        let ascii = |token: String| {
-            AsciiMetadataValue::try_from(token).map_err(|_| Fault::Rejected("the token is not ASCII".to_owned()))
-        };
         match self.config.credentials.clone() {
             None => Ok(()),
             Some(Credentials::Token(token)) => {
                 self.token = Some(ascii(token)?);
+                Ok(())
+            }
+            Some(Credentials::TokenFile(file)) => {
+                self.token = Some(self.choose_token(&file, channel, deadline).await?);
                 Ok(())
             }
             Some(Credentials::Password { user, password }) => {
@@ -481,6 +491,34 @@ impl Client {
                     Some(Err(status)) => Err(Fault::Login(status)),
                 }
             }
+        }
+    }
+
+    /// Returns the file's token, or the last accepted one if the member does not have the new token's key yet.
+    async fn choose_token(
+        &self,
+        file: &TokenFile,
+        channel: &Channel,
+        deadline: Deadline,
+    ) -> Result<AsciiMetadataValue, Fault> {
+        let newest = file.newest();
+        let fallback = file.fallback().clone();
+        match self.present(&newest, channel, deadline).await {
+            Err(Fault::Login(_)) if fallback != newest => self.present(&fallback, channel, deadline).await,
+            outcome => outcome.inspect(|_| *file.fallback() = newest),
+        }
+    }
+
+    /// Returns `token` as a header if the member accepts it.
+    async fn present(&self, token: &str, channel: &Channel, deadline: Deadline) -> Result<AsciiMetadataValue, Fault> {
+        let header = ascii(token.to_owned())?;
+        let mut request = self.request(pb::AuthStatusRequest {}, deadline);
+        request.metadata_mut().insert("token", header.clone());
+        match deadline.limit(AuthClient::new(channel.clone()).auth_status(request)).await {
+            None => Err(self.deadline_fault()),
+            Some(Err(status)) if server_code(&status) == Code::Unauthenticated => Err(Fault::Login(status)),
+            // Any other error is not about the token. etcd lets only root make this call.
+            Some(_) => Ok(header),
         }
     }
 

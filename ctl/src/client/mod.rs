@@ -22,8 +22,10 @@ mod call;
 mod http_client;
 mod password;
 mod tls;
+mod token_file;
 
 use std::{
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
@@ -38,12 +40,14 @@ pub(crate) use conclave_client::Endpoint;
 use conclave_client::{
     TransportOptions,
     failover::{Connection, Route},
+    read_token_file,
 };
 pub(crate) use http_client::{HttpClient, METRICS, http_builder, innermost};
 pub(crate) use password::prompt as prompt_password;
+use token_file::TokenFile;
 
 use crate::{
-    cli::Globals,
+    cli::{FlagSource, Globals},
     contexts::Secret,
     failure::{Failure, code},
 };
@@ -75,6 +79,7 @@ pub(crate) struct Config {
 enum Credentials {
     Password { user: String, password: Password },
     Token(String),
+    TokenFile(Arc<TokenFile>),
 }
 
 #[derive(Clone)]
@@ -143,17 +148,28 @@ impl Config {
             }
             Some(Credentials::Password { user, password }) => options.user_with(user, move || password.current()),
             Some(Credentials::Token(token)) => options.token(token),
+            Some(Credentials::TokenFile(file)) => options.token_file(&file.path),
         }
     }
 
-    /// A file may get the new password some time after the cluster, so a running command retries a refused login.
-    pub(crate) fn has_password_file(&self) -> bool {
+    /// A file may be ahead of the cluster or behind it, so a running command retries a refused login.
+    pub(crate) fn has_credential_file(&self) -> bool {
         matches!(&self.credentials, Some(Credentials::Password { password, .. }) if password.file.is_some())
+            || self.has_token_file()
+    }
+
+    fn has_token_file(&self) -> bool {
+        matches!(self.credentials, Some(Credentials::TokenFile(_)))
     }
 
     /// Whether a call can succeed later, for a library client that has connected with [`Self::options`].
     pub(crate) fn can_retry(&self, error: &conclave_client::Error) -> bool {
-        error.is_transient() || (self.has_password_file() && Fault::from(error.clone()).is_refused_login())
+        error.is_transient() || (self.has_credential_file() && Fault::from(error.clone()).is_refused_login())
+    }
+
+    /// Whether a connection begins with a request that obtains or checks a token.
+    fn logs_in(&self) -> bool {
+        matches!(self.credentials, Some(Credentials::Password { .. } | Credentials::TokenFile(_)))
     }
 
     pub(crate) fn tls(&self) -> Option<&rustls::ClientConfig> {
@@ -165,6 +181,7 @@ impl Config {
         self.credentials.clone().map(|credentials| match credentials {
             Credentials::Password { user, password } => format!("{user}:{}", password.current()),
             Credentials::Token(token) => token,
+            Credentials::TokenFile(file) => file.newest(),
         })
     }
 
@@ -173,10 +190,9 @@ impl Config {
         Self { targets, preferred: Arc::default(), ..self.clone() }
     }
 
-    /// Returns the same settings without the login, or `None` if they have no password.
-    pub(crate) fn without_password(&self) -> Option<Self> {
-        let has_password = matches!(self.credentials, Some(Credentials::Password { .. }));
-        has_password.then(|| Self { credentials: None, has_logged_in: Arc::default(), ..self.clone() })
+    /// Returns the same settings without the login, or `None` if they need none.
+    pub(crate) fn without_login(&self) -> Option<Self> {
+        self.logs_in().then(|| Self { credentials: None, has_logged_in: Arc::default(), ..self.clone() })
     }
 }
 
@@ -184,16 +200,28 @@ fn credentials(globals: &Globals) -> Result<Option<Credentials>, Failure> {
     if !globals.auth_jwt_token.is_empty() {
         return Ok(Some(Credentials::Token(globals.auth_jwt_token.clone())));
     }
+    if !globals.token_file.is_empty() {
+        return token_in_file(Path::new(&globals.token_file)).map(Some);
+    }
+
+    let password_file =
+        (!globals.password_file.is_empty()).then(|| Secret::PasswordFile(PathBuf::from(&globals.password_file)));
+    let is_file_typed =
+        password_file.is_some() && globals.sources.get("password-file") == Some(&FlagSource::CommandLine);
+    if is_file_typed && (globals.user.is_empty() || globals.user.contains(':')) {
+        return Err(Failure::bad_args("--password-file needs --user, with a name only"));
+    }
     if globals.user.is_empty() {
         return Ok(None);
     }
+
     let mut file = None;
     let (user, initial) = if !globals.password.is_empty() {
         (globals.user.clone(), globals.password.clone())
     } else if let Some((user, password)) = globals.user.split_once(':') {
         (user.to_owned(), password.to_owned())
-    } else if let Some(secret) = &globals.secret {
-        file = matches!(secret, Secret::PasswordFile(_)).then(|| secret.clone());
+    } else if let Some(secret) = password_file.as_ref().or(globals.secret.as_ref()) {
+        file = matches!(secret, Secret::PasswordFile(path) if path.is_file()).then(|| secret.clone());
         (globals.user.clone(), secret.read()?)
     } else {
         let password = password::prompt("Password: ")
@@ -201,6 +229,15 @@ fn credentials(globals: &Globals) -> Result<Option<Credentials>, Failure> {
         (globals.user.clone(), password)
     };
     Ok(Some(Credentials::Password { user, password: Password { initial, file } }))
+}
+
+fn token_in_file(path: &Path) -> Result<Credentials, Failure> {
+    let token = read_token_file(path)?;
+    // A pipe can be read only once.
+    if !path.is_file() {
+        return Ok(Credentials::Token(token));
+    }
+    Ok(Credentials::TokenFile(Arc::new(TokenFile::new(path.to_owned(), token))))
 }
 
 /// A client that uses one endpoint at a time. Clones share the connection until it ends.
@@ -215,6 +252,8 @@ pub(crate) struct Client {
     /// The index of the endpoint in use.
     current: usize,
     token: Option<AsciiMetadataValue>,
+    /// How often members have refused the token file before the first login.
+    early_refusals: usize,
     /// The last attempt to connect, if it failed.
     connect_error: Option<call::ConnectError>,
 }
@@ -230,6 +269,7 @@ impl Client {
             replacement: None,
             current,
             token: None,
+            early_refusals: 0,
             connect_error: None,
         }
     }

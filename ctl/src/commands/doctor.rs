@@ -58,9 +58,9 @@ pub(super) async fn run(globals: &Globals, args: &Doctor) -> Result<(), Failure>
     if is_healthy(&findings) { Ok(()) } else { Err(Failure::silent(code::ERROR)) }
 }
 
-/// Returns `None` at once if the command has no password.
+/// Returns `None` at once if the command does not log in.
 async fn first_that_responds_without_login(config: &Config) -> Option<String> {
-    let config = config.without_password()?;
+    let config = config.without_login()?;
     let probe = async |target: &Endpoint| {
         let mut client = Client::new(config.with_targets(vec![target.clone()]));
         let deadline = client.deadline();

@@ -67,6 +67,14 @@ async fn hold(
     words: &[OsString],
     args: &Lock,
 ) -> Result<(), Failure> {
+    if let Some(url) = &args.ready_url {
+        // A standby with a missing program must not count as ready.
+        if !words.is_empty() {
+            program::check_executable(words)?;
+        }
+        holder.readiness.serve(url).await?;
+    }
+
     let limit = if args.no_wait { Some(Duration::ZERO) } else { args.wait };
     let (guard, found) = tokio::select! {
         biased;
@@ -76,6 +84,7 @@ async fn hold(
         }
         granted = acquire(invocation, holder, &name, limit) => granted?,
     };
+    holder.readiness.pass_with(holder.session());
     if words.is_empty() {
         invocation.print(&Printable::Get(found))?;
         return holder.hold(&guard, EXPIRED).await;

@@ -36,6 +36,7 @@ mod elect;
 mod lock;
 mod locks;
 mod program;
+mod readiness;
 mod recipes;
 mod role;
 mod run_marker;
@@ -68,6 +69,7 @@ mod upgrade;
 
 mod completion;
 mod context;
+mod copy_self;
 mod debug;
 mod man;
 mod mirror;
@@ -142,6 +144,7 @@ pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
             emit(format!("conclavectl version: {version}\nAPI version: {API_VERSION}\n").as_bytes())
         }
         Command::Completion { args } => completion::run(&args),
+        Command::CopySelf { directory } => copy_self::run(&directory),
         Command::Man { args } => man::run(&args),
         Command::Options => {
             let help = tree().disable_help_subcommand(true).render_long_help().to_string();

@@ -12,7 +12,7 @@ use conclave_client::{
 use conclave_wire::etcdserverpb as pb;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Invocation, locks, program::SIGTERM_TTL_DIVISOR};
+use super::{Invocation, locks, program::SIGTERM_TTL_DIVISOR, readiness::Readiness};
 pub(super) use crate::supervisor::Stop;
 use crate::{
     failure::{Failure, code},
@@ -34,7 +34,8 @@ const PROTECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct Holder {
     pub(super) current: OpenSession,
     pub(super) stop: Stop,
-    has_password_file: bool,
+    pub(super) readiness: Readiness,
+    has_credential_file: bool,
 }
 
 /// One session, from its start until it is lost or closed.
@@ -183,7 +184,12 @@ impl Holder {
         let ttl = u64::try_from(ttl).ok().filter(|ttl| *ttl > 0).map_or(DEFAULT_TTL, Duration::from_secs);
         let current = OpenSession::begin(invocation.config.options().connect().await?, ttl.min(MAX_TTL)).await?;
         library_log::show()?;
-        Ok(Self { current, stop, has_password_file: invocation.config.has_password_file() })
+        Ok(Self {
+            current,
+            stop,
+            readiness: Readiness::default(),
+            has_credential_file: invocation.config.has_credential_file(),
+        })
     }
 
     pub(super) fn session(&self) -> &conclave_client::Session {
@@ -203,10 +209,11 @@ impl Holder {
                 Ok(done) => return Ok(Some(done)),
                 Err(failure) => failure,
             };
+            self.readiness.fail();
 
             // Opening the new session can fail too, so retry that in the same way.
             self.current = loop {
-                let can_rejoin = failure.is_retryable || (failure.is_refused_login && self.has_password_file);
+                let can_rejoin = failure.is_retryable || (failure.is_refused_login && self.has_credential_file);
                 if !can_rejoin {
                     return Err(failure);
                 }
@@ -237,7 +244,7 @@ impl Holder {
         name: &Bytes,
         value: Bytes,
     ) -> Result<(Guard, pb::RangeResponse), Failure> {
-        let attempt = async |Self { current, stop, .. }: &mut Self| {
+        let attempt = async |Self { current, stop, readiness, .. }: &mut Self| {
             let granted = async {
                 let guard = match current.session.lock_with_etcd_key(name.clone(), value.clone()).await {
                     Err(Error::SessionLost) => return Err(session_lost()),
@@ -251,6 +258,7 @@ impl Holder {
                 () = current.session.ended() => Err(session_lost()),
                 granted = granted => granted,
                 never = current.explain_wait(invocation, name) => match never {},
+                never = readiness.pass_once_queued(&current.client, &current.session, name) => match never {},
             }
         };
         // Either `None` means that a signal arrived: during an attempt, or between two.
@@ -274,6 +282,7 @@ impl Holder {
 
     /// Ends the session, which releases everything that it holds. If no member responds, it expires instead.
     pub(super) async fn close(self) {
+        self.readiness.fail();
         let session = self.current.session;
         if session.state() == State::Alive {
             let _ = timeout(CLOSE_TIMEOUT, session.close()).await;

@@ -68,6 +68,8 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<Mi
         cacert: ends.dest_cacert,
         insecure_transport: ends.dest_insecure_transport,
         auth_jwt_token: String::new(),
+        token_file: String::new(),
+        password_file: String::new(),
         secret: None,
         ..globals.clone()
     })?;

@@ -112,7 +112,8 @@ pub(crate) struct Api {
     /// When a member last passed [`Self::test_contact`].
     last_contact: Cell<Instant>,
     read_timeout: Duration,
-    token: Option<String>,
+    /// Called for each request, because a token's file may be renewed.
+    token: Box<dyn Fn() -> Option<String>>,
     has_hidden_results: Cell<bool>,
 }
 
@@ -125,7 +126,8 @@ impl Api {
         // The kernel must not deliver a request long after it was given up.
         #[cfg(target_os = "linux")]
         let builder = builder.tcp_user_timeout(Duration::from_secs(5)).tcp_keepalive_interval(Duration::from_secs(2));
-        Self::new(addresses, scheme, builder, config.consul_token(), config.command_timeout)
+        let credentials = config.clone();
+        Self::new(addresses, scheme, builder, move || credentials.consul_token(), config.command_timeout)
     }
 
     /// Creates a client for Consul, with the environment variables of Consul's own commands.
@@ -145,7 +147,7 @@ impl Api {
         let switch = |name: &str| variable(name).and_then(|value| boolean(&value));
         let prefers_tls = switch("CONSUL_HTTP_SSL") == Some(true);
         if !prefers_tls && !address.starts_with("https://") {
-            return Self::new(&[address.to_owned()], "http", http_builder(None), token, timeout);
+            return Self::new(&[address.to_owned()], "http", http_builder(None), move || token.clone(), timeout);
         }
 
         let trust = match switch("CONSUL_HTTP_SSL_VERIFY") {
@@ -161,14 +163,14 @@ impl Api {
             Some(name) => with_server_name(builder, &origin(address, "https")?, &name)?,
             None => (builder, address.to_owned()),
         };
-        Self::new(&[address], "https", builder, token, timeout)
+        Self::new(&[address], "https", builder, move || token.clone(), timeout)
     }
 
     fn new(
         addresses: &[String],
         default_scheme: &str,
         builder: ClientBuilder,
-        token: Option<String>,
+        token: impl Fn() -> Option<String> + 'static,
         timeout: Duration,
     ) -> Result<Self, Failure> {
         if addresses.is_empty() {
@@ -186,13 +188,13 @@ impl Api {
             current: watch::Sender::new(0),
             last_contact: Cell::new(Instant::now()),
             read_timeout: timeout,
-            token,
+            token: Box::new(token),
             has_hidden_results: Cell::new(false),
         })
     }
 
     pub(crate) fn has_token(&self) -> bool {
-        self.token.is_some()
+        (self.token)().is_some()
     }
 
     /// Whether any reply said that it omits entries which the token may not read.
@@ -216,7 +218,7 @@ impl Api {
         path: &str,
         body: Bytes,
     ) -> Result<T, ApiError> {
-        self.call(&Request { method, path: path.to_owned(), token: self.token.clone(), node: None, body }).await
+        self.call(&Request { method, path: path.to_owned(), token: (self.token)(), node: None, body }).await
     }
 
     /// Sends a request that is safe to repeat, and tries the addresses in turn.

@@ -100,7 +100,7 @@ impl Link {
     ) -> Result<Self, Failure> {
         let link = Self {
             node: Some(node),
-            own: TokenSource::new("--token-file", args.token_file.as_deref())?,
+            own: TokenSource::new("--token-file", args.token_file.as_deref().map(Path::new))?,
             default: TokenSource::new("--default-token-file", args.default_token_file.as_deref())?,
             has_certificate,
             ..Self::new(&args.to, config)?
