@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Bounds each wait, so that a missing permission or a slow webhook cannot hold up the repair of members.
-const PATIENCE: Duration = Duration::from_secs(5);
+const API_TIMEOUT: Duration = Duration::from_secs(5);
 const CONCURRENT_WRITES: usize = 16;
 /// Interval between searches for the copies of deleted clusters.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -118,7 +118,7 @@ impl Operator {
         if delivery::requests(objects).is_empty() && existing().is_empty() {
             return Delivery::default();
         }
-        if timeout(PATIENCE, caches.wait_until_ready()).await.is_err() {
+        if timeout(API_TIMEOUT, caches.wait_until_ready()).await.is_err() {
             let problems = refuse_all("the operator needs permission to list and watch namespaces and ConfigMaps");
             let outdated = problems.keys().next().map(ToString::to_string);
             return Delivery { problems, outdated, withdrawal_error: None };
@@ -128,7 +128,7 @@ impl Operator {
             Some(all) => delivery::check_consent(cluster, receiver, all.get(&ObjectRef::new(receiver)).as_deref()),
             None => Err("the operator is confined to one namespace; clear `namespace` in its chart".to_owned()),
         });
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + API_TIMEOUT;
         let attempts = stream::iter(plan.writes).map(|(destination, write)| async move {
             let result = timeout_at(deadline, self.write_copy(&destination, &write)).await;
             (destination, write, result.unwrap_or(Err(ReconcileError::TimedOut)))

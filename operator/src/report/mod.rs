@@ -107,10 +107,7 @@ pub fn report(
         pending_passwords: cluster.status.iter().flat_map(|status| status.pending_passwords.clone()).collect(),
         restored: is_restored(cluster, observed),
         zookeeper_connect: names.zookeeper_connect(),
-        cluster_id: match observed.status.stage {
-            Stage::Running { cluster, .. } => Some(write_id(cluster.0)),
-            _ => cluster.status.as_ref().and_then(|status| status.cluster_id.clone()),
-        },
+        cluster_id: cluster_id(cluster, observed),
         summary: Some(summary),
         ready: Some(format!("{serving}/{}", observed.desired.replicas)),
         replicas: membership.map(|member_list| i32::try_from(member_list.voters().count()).unwrap_or(i32::MAX)),
@@ -118,6 +115,14 @@ pub fn report(
         selector: Some(names.label_query()),
         leader: leader.map(|serial| names.member(serial)),
         conditions: conditions.into_iter().map(|(kind, state)| condition(kind, state, old, generation, now)).collect(),
+    }
+}
+
+/// Returns the ID of the running cluster, or else the last one that was reported.
+fn cluster_id(cluster: &ConclaveCluster, observed: &Observed) -> Option<String> {
+    match observed.status.stage {
+        Stage::Running { cluster, .. } => Some(write_id(cluster.0)),
+        _ => cluster.status.as_ref().and_then(|status| status.cluster_id.clone()),
     }
 }
 
