@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_api::{Shape, Status};
-use conclave_state::error::Code;
+use conclave_state::error::{Code, Error};
 use conclave_wire::etcdserverpb as pb;
 use futures::{StreamExt, stream::FuturesUnordered};
 use http_body::{Body, Frame};
@@ -47,6 +47,7 @@ pub(super) struct RenewalStream {
     /// By lease ID. A lease has an entry only while a renewal of it is in flight.
     waiting: RefCell<BTreeMap<i64, Waiting>>,
     broken: Cell<bool>,
+    is_token_refused: Cell<bool>,
 }
 
 /// The callers waiting for renewals of one lease.
@@ -72,7 +73,12 @@ impl Renewals {
 
         streams.retain(|_, stream| stream.strong_count() > 0);
         let (requests, request_rx) = mpsc::channel(MAX_UNSENT);
-        let stream = Rc::new(RenewalStream { requests, waiting: RefCell::default(), broken: Cell::new(false) });
+        let stream = Rc::new(RenewalStream {
+            requests,
+            waiting: RefCell::default(),
+            broken: Cell::new(false),
+            is_token_refused: Cell::new(false),
+        });
         // Otherwise, a later caller could use this stream with a token that has expired.
         if !caller.has_issued_token() {
             streams.insert(caller.clone(), Rc::downgrade(&stream));
@@ -94,15 +100,19 @@ async fn read_responses(
     request_rx: mpsc::Receiver<Bytes>,
     stream: Weak<RenewalStream>,
 ) {
+    let mut status = None;
     if let Ok(response) = upstream.send(KEEP_ALIVE_PATH, &caller.headers(), UpstreamBody::Streaming(request_rx)).await {
+        let early_status = Status::read(response.headers());
         let mut messages = UpstreamResponse::messages(response.into_body(), MAX_BYTES);
         while let Ok(Some(message)) = messages.next().await {
             let Some(stream) = stream.upgrade() else { return };
             stream.handle_response(message);
         }
+        status = early_status.or_else(|| messages.status());
     }
     if let Some(stream) = stream.upgrade() {
         stream.broken.set(true);
+        stream.is_token_refused.set(status == Some(Error::InvalidAuthToken.into()));
         // Dropping the waiters ends their clients' streams, and the clients reconnect.
         stream.waiting.borrow_mut().clear();
     }
@@ -127,6 +137,15 @@ impl RenewalStream {
         }
         waiting.insert(id, Waiting { in_flight: vec![response], next_batch: Vec::new() });
         Some(response_rx)
+    }
+
+    /// The status for a client whose renewal got no response. All clients have the same token, and must learn that they
+    /// need a new one. Any other error may concern another client's lease.
+    fn failure(&self) -> Status {
+        if self.is_token_refused.get() {
+            return Error::InvalidAuthToken.into();
+        }
+        Status::new(Code::Unavailable, "conclave: lost the lease keep-alive stream to the member")
     }
 
     fn send_renewal(&self, id: i64) -> bool {
@@ -181,7 +200,7 @@ impl KeepAliveBody {
             match self.messages.poll_next(cx)? {
                 Poll::Ready(Some(message)) => {
                     let request = conclave_api::decode_streamed::<pb::LeaseKeepAliveRequest>(message)?;
-                    self.responses.push(self.stream.renew(request.id).ok_or_else(stream_closed)?);
+                    self.responses.push(self.stream.renew(request.id).ok_or_else(|| self.stream.failure())?);
                 }
                 Poll::Ready(None) => self.reads_requests = false,
                 Poll::Pending => break,
@@ -189,10 +208,6 @@ impl KeepAliveBody {
         }
         Ok(())
     }
-}
-
-fn stream_closed() -> Status {
-    Status::new(Code::Unavailable, "conclave: lost the lease keep-alive stream to the member")
 }
 
 impl Body for KeepAliveBody {
@@ -208,7 +223,10 @@ impl Body for KeepAliveBody {
         }
         let frame = match std::task::ready!(self.responses.poll_next_unpin(cx)) {
             Some(Ok(message)) => Frame::data(transport::in_frame(&message)),
-            Some(Err(_)) => self.end(Err(stream_closed())),
+            Some(Err(_)) => {
+                let status = self.stream.failure();
+                self.end(Err(status))
+            }
             // No renewal is pending. `poll_requests` has arranged a wake-up for the client's next request.
             None if self.reads_requests => return Poll::Pending,
             None => self.end(Ok(())),
