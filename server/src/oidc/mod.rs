@@ -96,24 +96,33 @@ impl Follower {
         if !self.saved_at.exists() {
             return false;
         }
-        let restored = source::read_json(&self.saved_at).and_then(|list| self.trust(list));
+        let restored = source::read_json(&self.saved_at).and_then(|list| self.replace(list)).map(|()| self.publish());
         restored.inspect_err(|reason| tracing::warn!(reason, "ignoring the saved keys of a token issuer")).is_ok()
     }
 
-    fn trust(&mut self, list: IssuerList) -> Result<(), String> {
+    fn replace(&mut self, list: IssuerList) -> Result<(), String> {
         self.issuers = self.source.issuers(&list)?.into();
-        self.oidc.set_issuers(self.number, Arc::clone(&self.issuers));
-        tracing::info!(source = %self.source, issuers = list.summary(), "loaded the keys of token issuers");
         self.list = list;
         Ok(())
     }
 
+    fn publish(&self) {
+        self.oidc.set_issuers(self.number, Arc::clone(&self.issuers));
+        tracing::info!(source = %self.source, issuers = self.list.summary(), "loaded the keys of token issuers");
+    }
+
     fn update(&mut self) -> Result<(), String> {
         let list = self.source.read()?;
-        if list != self.list {
-            self.trust(list)?;
-            self.is_saved = false;
+        if list == self.list {
+            return Ok(());
         }
+        self.replace(list)?;
+
+        // Save first, so that a restart undoes no change that clients have seen. A full disk must not keep the change
+        // from them, so `refresh` reports a failure and tries again.
+        self.is_saved = false;
+        let _ = self.save();
+        self.publish();
         Ok(())
     }
 
