@@ -51,5 +51,6 @@ fn values(text: &str) {
     }
     drop(conclave_net::initial_cluster::named_members(text));
     drop(super::logs::parse_rotation(text));
+    drop(super::oidc::parse_issuer(text));
     drop(super::tokens::parse(text, &mut Vec::new()));
 }

@@ -61,7 +61,6 @@ use std::{
 };
 
 use clap::ValueEnum;
-use conclave_api::JwtConfig;
 use conclave_net::{initial_cluster::InitialClusterError, url::Endpoint};
 use conclave_registry::probe::Targets;
 
@@ -85,6 +84,7 @@ pub use parse::DeferredLog;
 pub use registry::RegistryConfig;
 pub use throttle::ThrottleConfig;
 pub use tls::TlsConfig;
+pub use tokens::TokensConfig;
 pub use zookeeper::ZooKeeperConfig;
 
 /// HTTP/2 implementation for client connections. Both use the same handlers and limits (`docs/decisions/transport.md`).
@@ -175,9 +175,7 @@ pub struct Config {
     /// Rejects membership changes that would leave fewer started members than a quorum.
     pub strict_reconfiguration: bool,
     pub max_learners: u32,
-    /// `None` selects etcd's simple tokens instead of JWTs.
-    pub jwt: Option<JwtConfig>,
-    pub token_issuers: Vec<crate::oidc::Source>,
+    pub tokens: TokensConfig,
     /// How long a simple token stays valid after its last use.
     pub token_ttl: Duration,
     pub bcrypt_cost: u32,
@@ -399,8 +397,7 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
         watch_outbox_bytes: values.size("watch-outbox-bytes")?.max(MIN_WATCH_OUTBOX_BYTES),
         strict_reconfiguration: values.boolean("strict-reconfig-check"),
         max_learners: learners(&values)?,
-        token_issuers: oidc::check(&values)?,
-        jwt: tokens::parse(&values.text("auth-token"), &mut deferred_logs)?,
+        tokens: tokens::check(&values, &mut deferred_logs)?,
         token_ttl: token_ttl(&values),
         initial_root_password: values.text("initial-root-password"),
         bcrypt_cost: bcrypt_cost(&values, &mut deferred_logs),

@@ -26,7 +26,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<Vec<Source>, String> {
     Ok(sources)
 }
 
-fn parse_issuer(text: &str) -> Result<Source, String> {
+pub(super) fn parse_issuer(text: &str) -> Result<Source, String> {
     let mut options = BTreeMap::new();
     for option in text.split(',') {
         let pair = option.trim().split_once('=').filter(|(_, value)| !value.is_empty());
@@ -57,4 +57,23 @@ fn parse_issuer(text: &str) -> Result<Source, String> {
     let max_lifetime =
         max_lifetime.filter(|time| !time.is_zero()).ok_or("max-lifetime must be a positive duration, such as 48h")?;
     Ok(Source::Flag { keys, audience, max_lifetime })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::file::parse_text;
+
+    #[test]
+    fn a_configuration_file_can_list_issuers() -> Result<(), String> {
+        let first = "url=https://a.example,audience=x";
+        let second = "kubernetes=https://b.example,audience=y";
+        for text in [format!("oidc-issuer:\n- {first}\n- {second}\n"), format!("oidc-issuer: {first}; {second}\n")] {
+            assert_eq!(
+                check(&Values { provided: &parse_text(&text)? })?,
+                [parse_issuer(first)?, parse_issuer(second)?]
+            );
+        }
+        Ok(())
+    }
 }

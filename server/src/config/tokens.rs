@@ -1,14 +1,26 @@
-//! Parses `--auth-token` as etcd does: `simple`, or `jwt` with options.
+//! Decides which tokens a member accepts. Parses `--auth-token` as etcd does: `simple`, or `jwt` with options.
 
 use std::{path::PathBuf, time::Duration};
 
 use conclave_api::JwtConfig;
 use conclave_net::value;
 
-use super::DeferredLog;
+use super::{DeferredLog, oidc, values::Values};
+use crate::oidc::Source;
 
 /// etcd's `auth.DefaultTTL`.
 const DEFAULT_TTL: Duration = Duration::from_secs(300);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TokensConfig {
+    /// `None` selects etcd's simple tokens instead of JWTs.
+    pub jwt: Option<JwtConfig>,
+    pub issuers: Vec<Source>,
+}
+
+pub(super) fn check(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<TokensConfig, String> {
+    Ok(TokensConfig { jwt: parse(&values.text("auth-token"), messages)?, issuers: oidc::check(values)? })
+}
 
 /// Returns `None` for simple tokens.
 pub(super) fn parse(text: &str, messages: &mut Vec<DeferredLog>) -> Result<Option<JwtConfig>, String> {

@@ -135,7 +135,8 @@ impl Services {
             front_ends: front_ends::metrics(config),
         });
 
-        let jwt = config.jwt.as_ref().map(Jwt::load).transpose().map_err(|error| error.to_string())?.map(Arc::new);
+        let jwt =
+            config.tokens.jwt.as_ref().map(Jwt::load).transpose().map_err(|error| error.to_string())?.map(Arc::new);
         let traces = config.log.traces.as_ref().map(Traces::start).transpose().map_err(thread_failed)?.map(Arc::new);
         let common = Common {
             limits: api_limits(config),
@@ -146,7 +147,7 @@ impl Services {
             admission: Arc::clone(&http.admission),
             rates: Arc::default(),
             jwt,
-            oidc: crate::oidc::start(&config.token_issuers, &config.data_dir)?,
+            oidc: crate::oidc::start(&config.tokens.issuers, &config.data_dir)?,
             traces,
             signals,
             busy: Busy::new(config.gates.stop_on_defragment),
