@@ -46,6 +46,8 @@ auth:
   existingSecret: ""
   ## @param auth.existingSecretPasswordKey Key of the password in that Secret
   existingSecretPasswordKey: password
+  ## @param auth.serviceAccountTokens Accept Pods' tokens that have the audience `SERVICE.NAMESPACE.svc`
+  serviceAccountTokens: false
 
 tls:
   ## @param tls.existingSecret Enables TLS, with `ca.crt`, `tls.crt` and `tls.key` from this Secret

@@ -5,7 +5,7 @@ image: {tag: 0.5.0-1, pullSecrets: [{name: own}]}
 global: {imageRegistry: registry.example.com, imagePullSecrets: [shared], storageClass: fast}
 server: {autoCompaction: 1000000, quotaBytes: 4294967296, extraArgs: [--max-txn-ops=256]}
 discovery: {dns: true}
-auth: {rootPassword: secret}
+auth: {rootPassword: secret, serviceAccountTokens: true}
 tls: {issuerRef: {name: authority}, extraDnsNames: [conclave.example.com], requireClientCertificates: true}
 commonLabels: {team: shop}
 pod:

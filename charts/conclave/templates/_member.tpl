@@ -6,6 +6,7 @@
 {{- $tls := include "conclave.tlsFiles" . | fromYaml }}
 {{- $volumes := $tls.volumes }}
 {{- $dataMount := dict "name" "data" "mountPath" "/var/lib/conclave" }}
+{{- $mounts := append $tls.mounts $dataMount }}
 {{- $pod := .Values.pod -}}
 metadata:
   labels: {{- merge dict $selector (include "conclave.labels" . | fromYaml) $pod.labels | toYaml | nindent 4 }}
@@ -66,6 +67,12 @@ spec:
         - --trusted-ca-file=/etc/conclave/tls/ca.crt
         - --client-cert-auth
         {{- end }}
+        {{- if .Values.auth.serviceAccountTokens }}
+        {{- $issuer := include "conclave.issuer" . | fromYaml }}
+        {{- $mounts = append $mounts $issuer.mount }}
+        {{- $volumes = append $volumes $issuer.volume }}
+        - {{ $issuer.flag }}
+        {{- end }}
         {{- with .Values.server.extraArgs }}{{ toYaml . | nindent 8 }}{{ end }}
       env:
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
@@ -85,10 +92,24 @@ spec:
       # Keep serving until the Service has stopped routing here.
       lifecycle: {preStop: {sleep: {seconds: 5}}}
       resources: {{ toJson $pod.resources }}
-      volumeMounts: {{ append $tls.mounts $dataMount | toJson }}
+      volumeMounts: {{ toJson $mounts }}
   {{- with $volumes }}
   volumes: {{- toYaml . | nindent 4 }}
   {{- end }}
+{{- end }}
+
+{{- /* Returns the `flag`, `mount` and `volume` with which a member reads Kubernetes' signing keys from the API server. */}}
+{{- define "conclave.issuer" -}}
+{{- $audience := printf "%s.%s.svc" (include "conclave.name" .) .Release.Namespace }}
+{{- $directory := "/etc/conclave/kubernetes" -}}
+flag: --oidc-issuer=kubernetes=https://kubernetes.default.svc,audience={{ $audience }},ca={{ $directory }}/ca.crt,token={{ $directory }}/token
+mount: {name: kubernetes, mountPath: {{ $directory }}, readOnly: true}
+volume:
+  name: kubernetes
+  projected:
+    sources:
+      - serviceAccountToken: {path: token}
+      - configMap: {name: kube-root-ca.crt}
 {{- end }}
 
 {{- /* Spreads members as the operator does. operator/src/manifest/placement.rs explains why zones get no spread constraint. */}}
