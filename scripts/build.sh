@@ -6,10 +6,14 @@ cd "$(dirname "$0")/.."
 . scripts/env.sh
 target=${CARGO_TARGET_DIR:-$PWD/target}
 [ $# -gt 0 ] || set -- conclave conclavectl
+# Only an image needs the static conclavectl, and every image has the operator.
+build_in() {
+  folder=$1
+  if [[ "$*" == *=conclave-operator* && "$*" == *=conclavectl* ]]; then scripts/static-ctl.sh "$@"; else "${@:2}"; fi
+}
 case ${PROFILE:-release} in
   dev | quick)
-    cargo build --locked --workspace "${@/#/--bin=}" >&2
-    folder=$target/debug
+    build_in "$target/debug" cargo build --locked --workspace "${@/#/--bin=}" >&2
     # Users have target/quick on their PATH. An earlier release may have left its programs there.
     [ -L "$target/quick" ] || { rm -rf "$target/quick" && ln -s debug "$target/quick"; }
     ;;
@@ -17,8 +21,7 @@ case ${PROFILE:-release} in
     # Cargo keeps these artifacts apart from those of a plain release build, which optimizes every program at link time.
     [ -n "${RUSTC_WRAPPER:-}" ] || export CARGO_PROFILE_RELEASE_LTO=false RUSTC_WRAPPER=$PWD/scripts/rustc-for-release.sh
     # Always the same packages, and programs only: for any other choice cargo would build the server once more.
-    cargo build --release --locked -p conclave-server -p conclavectl -p conclave-operator "${@/#/--bin=}" >&2
-    folder=$target/release
+    build_in "$target/release" cargo build --release --locked -p conclave-server -p conclavectl -p conclave-operator "${@/#/--bin=}" >&2
     ;;
   *)
     echo "build: PROFILE is '$PROFILE', but must be dev or release" >&2

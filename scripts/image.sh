@@ -23,6 +23,12 @@ done | sort -u | while read -r library; do
   mkdir -p "$root$(dirname "$library")"
   cp --dereference "$library" "$root$library"
 done
+# Applications take this program into their own images, which may have no glibc.
+if [ "$folder/conclavectl" -nt "$folder/conclavectl-static" ]; then
+  echo "warning: $folder has no current conclavectl-static, so the image's conclavectl will not run on Alpine or scratch" >&2
+else
+  strip -o "$root/usr/bin/conclavectl" "$folder/conclavectl-static"
+fi
 # Manifests that were written for etcd's image use these names and paths.
 mkdir -p "$root/usr/local/bin"
 for directory in usr/bin usr/local/bin; do

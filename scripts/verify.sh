@@ -272,7 +272,8 @@ BENCHMARKS
 
 # What people install: packages and image, in a machine of their own.
 prove_packages() {
-  cargo build --quiet --locked --workspace --bin conclave --bin conclavectl --bin conclave-operator --bin kubectl-conclave
+  scripts/static-ctl.sh "${CARGO_TARGET_DIR:-target}/debug" \
+    cargo build --quiet --locked --workspace --bin conclave --bin conclavectl --bin conclave-operator --bin kubectl-conclave
   scripts/packages.sh "${CARGO_TARGET_DIR:-target}/debug"
 }
 
