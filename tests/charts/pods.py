@@ -49,6 +49,8 @@ class Pod:
         for volume in self.spec.get("volumes", []):
             if volume["name"] == name and "secret" in volume:
                 return self.site.directory(volume["secret"]["secretName"])
+            if volume["name"] == name and "emptyDir" in volume:
+                return self.site.directory(f"{name}-{self.name}")
             if volume["name"] == name:
                 return self.site.directory(volume["persistentVolumeClaim"]["claimName"])
         assert name == "data", f"{self.name} mounts the unknown volume {name}"
@@ -80,7 +82,8 @@ class Pod:
 
     def _spawn(self, container: Manifest) -> None:
         variables = self.environment(container)
-        command = [self.localize(word, container, variables) for word in container["command"] + container["args"]]
+        words = container["command"] + container.get("args", [])
+        command = [self.localize(word, container, variables) for word in words]
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 command,
@@ -120,7 +123,8 @@ class Pod:
     def passes(self, probe: str) -> bool:
         container = self.spec["containers"][0]
         request = container[probe]["httpGet"]
-        port = next(port["containerPort"] for port in container["ports"] if port["name"] == request["port"])
+        named_ports = {port["name"]: port["containerPort"] for port in container.get("ports", [])}
+        port = named_ports.get(request["port"], request["port"])
         connection = HTTPConnection(self.address, port, timeout=5)
         try:
             connection.request("GET", request["path"])

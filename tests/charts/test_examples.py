@@ -5,9 +5,14 @@ import socket
 import struct
 
 import yaml
-from pods import ROOT, Pod, Site, first, render
+from pods import ROOT, Manifest, Pod, Site, first, render
 
 EXAMPLES = ROOT / "docs/kubernetes/examples"
+
+
+def pod_spec(example: str) -> Manifest:
+    manifests = list(yaml.safe_load_all((EXAMPLES / example).read_text()))
+    return first(manifests, "Deployment")["spec"]["template"]["spec"]
 
 
 class Deployments(Site):
@@ -28,15 +33,12 @@ class Deployments(Site):
         self.issue_rendered_certificate(manifests)
         self.run_until_ready([self.member])
 
-        for user, [grant] in wanted["users"].items():
+        for user, grants in wanted["users"].items():
             self.member.ctl("user", "add", user, "--no-password")
             self.member.ctl("role", "add", user)
-            self.member.ctl("role", "grant-permission", user, "--prefix", grant["access"].lower(), grant["prefix"])
+            for grant in grants:
+                self.member.ctl("role", "grant-permission", user, "--prefix", grant["access"].lower(), grant["prefix"])
             self.member.ctl("user", "grant-role", user, user)
-
-    def start(self, example: str, name: str) -> Pod:
-        manifests = list(yaml.safe_load_all((EXAMPLES / example).read_text()))
-        return Pod(self, name, first(manifests, "Deployment")["spec"]["template"]["spec"]).start()
 
     def is_in_dns(self, pod: Pod) -> bool:
         header = struct.pack(">6H", 1, 0, 1, 0, 0, 0)
@@ -51,11 +53,11 @@ class Deployments(Site):
             return [int(token) for token in re.findall(r"leading with fencing token (\d+)", pod.log.read_text())]
 
         self.issue("orders-user-scheduler", "scheduler", "authority")
-        leader = self.start("scheduler.yaml", "leader")
+        leader = Pod(self, "leader", pod_spec("scheduler.yaml")).start()
         self.until("one Pod leads", lambda: tokens(leader))
-        standby = self.start("scheduler.yaml", "standby")
-        queue = ["get", "scheduler/", "--prefix", "--keys-only"]
-        self.until("the other waits", lambda: len(self.member.ctl(*queue).split()) == 2)
+        standby = Pod(self, "standby", pod_spec("scheduler.yaml")).start()
+        self.until("both are ready", lambda: leader.passes("readinessProbe") and standby.passes("readinessProbe"))
+        self.assertEqual(len(self.member.ctl("get", "scheduler/", "--prefix", "--keys-only").split()), 2)
         self.assertEqual(tokens(standby), [])
 
         leader.stop()
@@ -67,7 +69,16 @@ class Deployments(Site):
         self.issue("conclave-client", "web", "expiring")
         self.trust("conclave-client", "authority")
         self.trust("shop-conclave-tls", "authority", "expiring")
-        web = self.start("web.yaml", "web")
+        # The lab runs web.yaml with its token. Here it has a certificate, and no lock that could end the Pod.
+        spec = pod_spec("web.yaml")
+        [container] = spec["containers"]
+        del container["command"][: container["command"].index("--") + 1]
+        container["env"][-1:] = [
+            {"name": "CONCLAVECTL_CERT", "value": "/run/conclave/tls.crt"},
+            {"name": "CONCLAVECTL_KEY", "value": "/run/conclave/tls.key"},
+        ]
+        spec["volumes"][-1] = {"name": "login", "secret": {"secretName": "conclave-client"}}
+        web = Pod(self, "web", spec).start()
         self.until("DNS lists the Pod", lambda: self.is_in_dns(web))
 
         self.member.kill()

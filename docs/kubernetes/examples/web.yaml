@@ -1,42 +1,37 @@
-# Each Pod is an instance of the service `web` while its program listens.
+# One Pod runs a stock image's web server and is listed in DNS. The other waits for the lock.
+# The lines that end with `# +` are all that Conclave adds.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web, namespace: web}
 spec:
   replicas: 2
+  minReadySeconds: 10 # +
   selector: {matchLabels: {app: web}}
   template:
     metadata: {labels: {app: web}}
     spec:
-      securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
+      serviceAccountName: web # +
+      securityContext: {runAsNonRoot: true, runAsUser: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: web
-          image: conclave-example
-          command: [conclavectl, service, register, web, "$(POD_IP):8080", --]
+          image: python:3.13-alpine
+          command: [/conclave/conclavectl, lock, web-leader, "--ready-url=http://0.0.0.0:8081", --, # +
+                    /conclave/conclavectl, service, register, web, "$(POD_IP):8080", --] # +
           args: [python3, -m, http.server, "--bind=$(POD_IP)", "8080"]
-          readinessProbe: {tcpSocket: {port: 8080}}
-          env:
-            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-            - {name: CONCLAVECTL_ENDPOINTS, value: "https://orders.shop.svc:2379"}
-            - {name: CONCLAVECTL_CACERT, value: /etc/conclave/ca.crt}
-            - {name: CONCLAVECTL_CERT, value: /etc/conclave/tls.crt}
-            - {name: CONCLAVECTL_KEY, value: /etc/conclave/tls.key}
-          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-          # Do not use subPath: such a mount never gets the renewed certificate.
-          volumeMounts: [{name: conclave, mountPath: /etc/conclave, readOnly: true}]
-      volumes: [{name: conclave, secret: {secretName: conclave-client}}]
----
-apiVersion: cert-manager.io/v1
-kind: ClusterIssuer
-metadata: {name: orders}
-spec: {ca: {secretName: orders-authority}}
----
-apiVersion: cert-manager.io/v1
-kind: Certificate
-metadata: {name: conclave-client, namespace: web}
-spec:
-  secretName: conclave-client
-  issuerRef: {kind: ClusterIssuer, name: orders}
-  # The Conclave user.
-  commonName: web
-  usages: [digital signature, client auth]
+          securityContext: &restricted {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          readinessProbe: {httpGet: {path: /, port: 8081}} # +
+          env: # +
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}} # +
+            - {name: CONCLAVECTL_ENDPOINTS, value: "https://orders.shop.svc:2379"} # +
+            - {name: CONCLAVECTL_CACERT, value: /run/conclave/ca.crt} # +
+            - {name: CONCLAVECTL_TOKEN_FILE, value: /run/conclave/token} # +
+          volumeMounts: [{name: tools, mountPath: /conclave}, {name: login, mountPath: /run/conclave}] # +
+      initContainers: # +
+        - {name: tools, image: CONCLAVE_IMAGE, command: [conclavectl, copy-self, /conclave], # +
+           securityContext: *restricted, volumeMounts: [{name: tools, mountPath: /conclave}]} # +
+      volumes: # +
+        - {name: tools, emptyDir: {}} # +
+        - {name: login, projected: {sources: [{configMap: {name: orders-ca}}, # +
+           {serviceAccountToken: {path: token, audience: orders.shop.svc, expirationSeconds: 600}}]}} # +
+--- # +
+{apiVersion: v1, kind: ServiceAccount, metadata: {name: web, namespace: web}} # +
