@@ -44,7 +44,7 @@ class Operated(ControlPlane):
         if self.operator:
             self.operator.stop()
         self.release("conclave", "conclave-operator", values)
-        self.until("the CRDs are served", lambda: self.find(f"{RESOURCES}/conclaveclusters"))
+        self.until("the CRDs are served", self._are_crds_served)
         spec = self.call("GET", "/apis/apps/v1/deployments")["items"][0]["spec"]["template"]["spec"]
 
         config = json.loads((self.root / "kubeconfig").read_text())
@@ -56,6 +56,15 @@ class Operated(ControlPlane):
             {"name": "CONCLAVE_LISTEN", "value": f"{self.address('operator')}:8080"},
         ]
         self.operator = Pod(self, "operator", spec).start()
+
+    def _are_crds_served(self) -> bool:
+        """The API server first does not know a new kind, and then refuses lists until its cache is filled."""
+        try:
+            for kind in ["clusters", "users", "operations", "backups", "backupschedules"]:
+                self.call("GET", f"{RESOURCES}/conclave{kind}")
+        except HTTPException:
+            return False
+        return True
 
     def token(self, namespace: str, account: str, *audiences: str) -> str:
         path = f"/api/v1/namespaces/{namespace}/serviceaccounts/{account}/token"
