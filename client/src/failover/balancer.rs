@@ -17,9 +17,10 @@ use tonic::{body::Body, codegen::Service, transport::Channel};
 use super::Connection;
 use crate::{locked, store::BoxFuture};
 
-/// The wait before a call's second copy. Each later wait is half as long again.
+/// The wait before a call's second copy. Each later wait is an eighth longer.
 const FIRST_COPY_DELAY: Duration = Duration::from_millis(500);
-const MAX_COPIES: usize = 6;
+/// These fit in the default deadline. If a third of the calls reach a silent member, all do for one call in 59,000.
+const MAX_COPIES: usize = 10;
 
 impl Connection {
     /// Returns false if all calls on this connection are known to reach the same member.
@@ -59,7 +60,7 @@ impl Connection {
             }
 
             copies.push(Box::pin(send()));
-            delay = delay * 3 / 2;
+            delay = delay * 9 / 8;
         }
     }
 }
