@@ -150,6 +150,9 @@ class Connection:
         self.failed = Signal()
         # When each member last responded on it, by ID.
         self.heard_at: dict[int, float] = {}
+        # Whether only some of the probes that were sent together have ever passed.
+        self.was_split = False
+        self._identified_at = -math.inf
         self._probes: Probes | None = None
         self._repeated_at = -math.inf
 
@@ -186,6 +189,21 @@ class Connection:
 
     def record_response(self, encoded: bytes) -> None:
         self.heard_at[etcd.AnyResponse.FromString(encoded).header.member_id] = _clock.now()
+
+    def identify_members(self) -> None:
+        """Find out in the background whether it is balanced. The responses to probes do not name their member."""
+        if _clock.now() < self._identified_at + MAX_ATTEMPT_TIMEOUT_S:
+            return
+        self._identified_at = _clock.now()
+
+        def record(call: "grpc.Future[bytes]") -> None:
+            if call.exception() is None:
+                self.record_response(call.result())
+
+        status = self.unary("/etcdserverpb.Auth/AuthStatus")
+        with native_grpc():
+            for _ in range(_PROBES_AT_ONCE):
+                status.future(b"", timeout=ATTEMPT_TIMEOUT_S).add_done_callback(record)
 
     def claim_repetition(self, began: float) -> bool:
         """Return whether a call that began then may be repeated on mere suspicion. Its repetition will not be."""

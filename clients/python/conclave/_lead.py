@@ -107,9 +107,9 @@ def lead(
                 try:
                     return _lead_once(Lock(session, election, value=value), work, stopped)
                 finally:
-                    resigned, patience = resign(session)
+                    resigned, timeout = resign(session)
                     wait_for_any(resigned, stopped)
-                    resigned.wait(patience)
+                    resigned.wait(timeout)
             except PASSING_ERRORS as error:
                 if not stopped.is_set():
                     stopped.wait(backoff.after(error))
@@ -121,9 +121,9 @@ def resign(session: Session) -> tuple[Signal, float]:
 
     In an outage, the session expires instead.
     """
-    patience = _RESIGNATION_WAIT_S if session._is_connected else _RESIGNATION_WAIT_S / 4
+    timeout = _RESIGNATION_WAIT_S if session._is_connected else _RESIGNATION_WAIT_S / 4
     session._end()
-    return Job("resign", session.close).done, patience
+    return Job("resign", session.close).done, timeout
 
 
 @contextmanager

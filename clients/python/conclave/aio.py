@@ -425,12 +425,12 @@ async def _until(event: asyncio.Event) -> AsyncIterator[None]:
 
 
 async def _resign(session: _session.Session, stop: asyncio.Event, is_cancelled: Callable[[], bool]) -> None:
-    resigned, patience = resign(session)
+    resigned, timeout = resign(session)
     if not is_cancelled():
         with suppress(_InterruptedError):
             async with _until(stop):
                 await _wait(resigned, None)
-    await _wait(resigned, patience)
+    await _wait(resigned, timeout)
 
 
 async def _run_until_lost(

@@ -745,7 +745,7 @@ class FailoverTest(unittest.TestCase):
                 self.assertEqual(leaders.next(TIMEOUT_S), b"new")
             self.assertFalse(guard.lost.is_set())
 
-    def test_a_lock_a_watch_and_a_newcomer_pass_a_silent_member_behind_a_grpc_balancer(self) -> None:
+    def test_a_lock_a_watch_and_a_new_session_pass_a_silent_member_behind_a_grpc_balancer(self) -> None:
         balancer = GrpcBalancer(self.enterContext(grpc.insecure_channel(ENDPOINTS.rpartition("//")[2])))
         client = self.connect(serve(self, balancer))
         name = uuid.uuid4().hex
@@ -762,6 +762,15 @@ class FailoverTest(unittest.TestCase):
                 self.assertEqual(len(found.next(TIMEOUT_S)), 2)
                 self.assertFalse(guard.lost.is_set())
                 balancer.silent.clear()
+
+    def test_a_call_leaves_a_silent_member_that_its_balancer_no_longer_uses(self) -> None:
+        balancer = GrpcBalancer(self.enterContext(grpc.insecure_channel(ENDPOINTS.rpartition("//")[2])))
+        client = self.connect(serve(self, balancer))
+        balancer.planned = {"Txn": [4]}
+        balancer.silent.add(4)
+        with patch("conclave._overdue._IDENTIFY_AFTER_S", 0), patch("conclave._overdue.MAX_ATTEMPT_TIMEOUT_S", 1000):
+            put(client, key := uuid.uuid4().hex, "arrived")
+        self.assertEqual(get(client, key), b"arrived")
 
     def test_lead_obeys_stop_in_an_outage(self) -> None:
         def stop_candidate(is_async: bool, has_led: bool) -> None:
@@ -932,16 +941,16 @@ class TokenFileTest(unittest.TestCase):
     """The lock conformance suite has the cases with real members and signed tokens."""
 
     def setUp(self) -> None:
-        self.folder = Path(self.enterContext(TemporaryDirectory()))
-        self.file = self.folder / "token"
+        self.directory = Path(self.enterContext(TemporaryDirectory()))
+        self.file = self.directory / "token"
         self.sent: list[str] = []
 
     def renew(self, content: bytes) -> None:
         """Replace the file as a kubelet does."""
-        target = self.folder / uuid.uuid4().hex
+        target = self.directory / uuid.uuid4().hex
         target.write_bytes(content)
-        (self.folder / "link").symlink_to(target)
-        (self.folder / "link").replace(self.file)
+        (self.directory / "link").symlink_to(target)
+        (self.directory / "link").replace(self.file)
 
     def client_of(self, *accepted_by_member: set[str]) -> Client:
         def respond(accepted: set[str], _: str, context: grpc.ServicerContext) -> None:
