@@ -127,7 +127,7 @@ async fn the_released_packages_pass_their_tests() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "long: builds Go applications, and installs gevent"]
+#[ignore = "long: builds Go applications"]
 async fn the_guides_examples_run() -> Result<()> {
     let dir = tempfile::tempdir()?;
     Packages::install(dir.path(), None)?;
