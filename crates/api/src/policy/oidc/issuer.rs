@@ -49,6 +49,11 @@ impl Issuer {
         if usable.is_empty() && !keys.is_empty() {
             return Err(format!("{url} has no public signing key of type RSA (2048 to 8192 bits), EC or Ed25519"));
         }
+        let skipped = keys.len() - usable.len();
+        if skipped > 0 {
+            tracing::warn!(target: "conclave", issuer = url, skipped, "ignoring keys that are malformed, unsupported or not for signing");
+        }
+
         Ok(Self {
             url: url.to_owned(),
             audience: audience.to_owned(),
