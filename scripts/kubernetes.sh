@@ -17,6 +17,10 @@ case $module in
   lab)
     version=1.34.3
     out=$cache/kubernetes-$version
+    # Two suites may ask at the same time.
+    mkdir -p "$cache"
+    exec 9>"$out.lock"
+    flock 9
     if ! [ -e "$out/complete" ]; then
       command -v micromamba >/dev/null || { say "install micromamba to get Kubernetes $version"; exit 1; }
       rm -rf "$out"

@@ -14,6 +14,7 @@ mod extensions;
 mod fairness;
 mod footprint;
 mod grpc;
+mod issued_tokens;
 mod lock_sessions;
 mod member_ports;
 mod memory;

@@ -15,6 +15,9 @@ mod binding;
 pub(crate) mod fuzzing;
 mod issuer;
 mod refusal;
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests;
 mod token;
 
 use std::{

@@ -82,7 +82,7 @@ impl RefusalLog {
         }
     }
 
-    fn is_due(&self, refusal: Refusal, subject: &str, now: Instant) -> bool {
+    pub(super) fn is_due(&self, refusal: Refusal, subject: &str, now: Instant) -> bool {
         let mut periods = lock(&self.0);
         periods.retain(|_, period| now.saturating_duration_since(period.began) < PERIOD);
         let period = periods.entry(refusal).or_insert_with(|| Period { began: now, subjects: BTreeSet::new() });
