@@ -81,6 +81,13 @@ pub(crate) enum Repeat {
     No,
 }
 
+impl Repeat {
+    fn new_idempotency_key(self) -> Option<BinaryMetadataValue> {
+        let needs_key = matches!(self, Self::IfDeduplicated | Self::YesWithKey);
+        needs_key.then(|| BinaryMetadataValue::from_bytes(&rand::random::<[u8; 16]>()))
+    }
+}
+
 impl Client {
     /// Makes a unary call with the client's default deadline.
     pub(crate) async fn call<T, R>(&self, path: &'static str, repeat: Repeat, message: T) -> Result<R, Error>
@@ -120,21 +127,14 @@ impl Client {
         R: Message + Default + 'static,
     {
         self.namespace.add_to(&mut message);
-        let random_bytes: [u8; 16] = rand::random();
-        let idempotency_key = matches!(repeat, Repeat::IfDeduplicated | Repeat::YesWithKey)
-            .then(|| BinaryMetadataValue::from_bytes(&random_bytes));
+        let idempotency_key = repeat.new_idempotency_key();
         let mut pause = FIRST_PAUSE;
         let mut has_renewed_token = false;
         let upload_time = upload_time(message.encoded_len(), until);
         loop {
             let link = self.link(until).await?;
-            let send = || {
-                let mut request = self.request(message.clone());
-                if let Some(idempotency_key) = &idempotency_key {
-                    request.metadata_mut().insert_bin("conclave-idempotency-key-bin", idempotency_key.clone());
-                }
-                begin_unary(link.channel.clone(), path, request)
-            };
+            let request = || self.keyed_request(message.clone(), idempotency_key.as_ref());
+            let send = || begin_unary(link.channel.clone(), path, request());
             let may_copy = async {
                 tokio::time::sleep(upload_time).await;
                 self.until_repeatable(if is_maintenance(path) { Repeat::No } else { repeat }, until).await;
@@ -227,6 +227,14 @@ impl Client {
         let parent = self.options().trace.0.as_ref().and_then(|parent| parent());
         if let Some(Ok(parent)) = parent.map(AsciiMetadataValue::try_from) {
             request.metadata_mut().insert("traceparent", parent);
+        }
+        request
+    }
+
+    fn keyed_request<T>(&self, message: T, idempotency_key: Option<&BinaryMetadataValue>) -> Request<T> {
+        let mut request = self.request(message);
+        if let Some(idempotency_key) = idempotency_key {
+            request.metadata_mut().insert_bin("conclave-idempotency-key-bin", idempotency_key.clone());
         }
         request
     }
