@@ -3,6 +3,7 @@
 mod daemons;
 mod everyday;
 mod passwords;
+mod pods;
 
 use std::{
     cell::RefCell,

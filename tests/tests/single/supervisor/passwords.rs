@@ -41,7 +41,8 @@ async fn running_commands_wait_for_their_password_file() -> Result<()> {
     let watch = start_with_file(&server, &file, &watch, &script)?;
     let cron = start_with_file(&server, &file, &cron, &script)?;
     let register = ["service", "register", "web", "127.0.0.1:1", "--no-wait"];
-    let service = start_with_file(&server, &file, &register, "sleep 600")?;
+    let login = ["--user=app", &format!("--password-file={}", file.display()), "--command-timeout=30s"];
+    let service = Running::start(&server, &[&login[..], &register].concat(), "sleep 600")?;
     watch.wait_for_log("started").await?;
     cron.wait_for_log("started").await?;
     service.wait_for_log("Registered").await?;

@@ -1,0 +1,98 @@
+//! What a Pod needs from `conclavectl`: its token's file, and a readiness probe.
+
+use std::{fs, net::SocketAddr, sync::atomic::Ordering::SeqCst, time::Duration};
+
+use anyhow::{Result, ensure};
+use conclave_client::Keys;
+use conclave_tests::{
+    cluster::eventually,
+    etcdctl::Bare,
+    http1::get,
+    issuer::Issuer,
+    process::{Kind, Options, Server, free_ports},
+    proxy::Proxy,
+};
+
+use super::{Running, start};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+async fn await_probe(address: SocketAddr, expected: u16) -> Result<()> {
+    eventually("the probe's status", async || {
+        let (status, text) = get(address, "/")?;
+        ensure!(status == expected, "{status} {text}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn the_probe_passes_while_a_candidate_holds_or_waits() -> Result<()> {
+    let (server, client, _) = start().await?;
+    let (holder_probe, waiter_probe) = free_ports()?;
+    let holder_flag = format!("--ready-url=http://{holder_probe}");
+    let waiter_flag = format!("--ready-url=http://{waiter_probe}");
+    let _holder = Running::start(&server, &["lock", "job", "--ttl=600", &holder_flag], "sleep 600")?;
+    await_probe(holder_probe, 200).await?;
+
+    let mut missing_program = Running::spawn(&server, &["lock", "job", &waiter_flag, "--", "./missing"], "")?;
+    assert_eq!(missing_program.exit_code()?, Some(127));
+    Running::start(&server, &["lock", "job", &holder_flag], "true")?.wait_for_log("cannot listen").await?;
+
+    let proxy = Proxy::start(1)?;
+    proxy.set_target(server.client);
+    let endpoints = format!("--endpoints={}", proxy.address);
+    let _waiter = Running::start(&server, &[&endpoints, "lock", "job", "--ttl=3", &waiter_flag], "true")?;
+    await_probe(waiter_probe, 200).await?;
+    assert_eq!(client.list(&Keys::prefix("job/")).await?.kvs.len(), 2);
+
+    proxy.faults.black_hole.store(true, SeqCst);
+    await_probe(waiter_probe, 503).await?;
+    proxy.faults.black_hole.store(false, SeqCst);
+    await_probe(waiter_probe, 200).await
+}
+
+#[tokio::test]
+async fn a_watch_follows_its_token_file() -> Result<()> {
+    let mut issuer = Issuer::new();
+    let flags = vec!["--initial-root-password=secret".to_owned(), "--bcrypt-cost=4".to_owned(), issuer.flag()];
+    let server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    let ctl = Bare::conclavectl(server.client)?;
+    let as_root = |line: &str| ctl.succeed(["--user=root:secret"].into_iter().chain(line.split(' ')), "");
+    let bind = format!("user bind app --issuer={} --subject=pod", issuer.url());
+    let unbind = bind.replace("bind", "unbind");
+    for line in
+        ["user add app --no-password", "role add app", "role grant-permission app read key", "user grant-role app app"]
+    {
+        as_root(line)?;
+    }
+
+    let file = tempfile::NamedTempFile::new()?;
+    let flag = format!("--token-file={}", file.path().display());
+    let start_watch = || {
+        Running::spawn(&server, &[&flag, "watch", "key", "--rev=1", "--", "sh", "-c", "echo $ETCD_WATCH_VALUE >&2"], "")
+    };
+    start_watch()?.wait_for_log("it is empty").await?;
+    fs::write(&file, format!("\u{feff}{}\r\n", issuer.token("pod", HOUR)))?;
+    assert_eq!(start_watch()?.exit_code()?, Some(2), "the first token is refused");
+
+    as_root(&bind)?;
+    let watch = start_watch()?;
+    as_root("put key with-first-token")?;
+    watch.wait_for_log("with-first-token").await?;
+
+    // Removing the binding ends the stream. The member does not have the key of the renewed token.
+    issuer.rotate();
+    fs::write(&file, issuer.token("renewed", HOUR))?;
+    as_root(&unbind)?;
+    as_root("put key with-last-accepted-token")?;
+    watch.wait_for_log("login failed").await?;
+    as_root(&bind)?;
+    watch.wait_for_log("with-last-accepted-token").await?;
+
+    issuer.publish();
+    as_root(&bind.replace("=pod", "=renewed"))?;
+    as_root(&unbind)?;
+    as_root("put key with-renewed-token")?;
+    watch.wait_for_log("with-renewed-token").await
+}
