@@ -3,11 +3,20 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
+from contextvars import copy_context
 from typing import Any, Generic, TypeVar
 
 from ._threads import Signal
 
 T = TypeVar("T")
+# For each task of `run_until`, the task that it stands in for.
+_callers: dict[object, object] = {}
+
+
+def acting_task() -> object:
+    """Return the task on whose behalf the running code owns locks."""
+    task = asyncio.current_task()
+    return _callers.get(task, task)
 
 
 def on_loop(action: Callable[[], object]) -> Callable[[], None]:
@@ -25,10 +34,18 @@ async def run_until(signal: Signal, work: Callable[[], Awaitable[T]]) -> T:
     """Await `work` in a task of its own, and cancel that once when the signal is set.
 
     The caller can then trust its own count of cancellations, which a failing TaskGroup raises before Python 3.13.
+    As with a plain `await`, the work shares the caller's locks, and hands back its context variables and any exception.
     """
     checked = _CheckedWork(signal, work)
-    with signal.listening(on_loop(checked.cancel_if_signalled)):
-        return await checked.task
+    try:
+        with signal.listening(on_loop(checked.cancel_if_signalled)):
+            return await checked.task
+    finally:
+        if checked.task.done():  # Otherwise the garbage collector is closing this coroutine.
+            for variable, value in checked.context.items():
+                variable.set(value)
+            if checked.exit:
+                raise checked.exit from checked.exit.__cause__
 
 
 class _CheckedWork(Generic[T]):
@@ -38,7 +55,9 @@ class _CheckedWork(Generic[T]):
         self._signal = signal
         self._work = work
         self._has_cancelled = False
-        self.task = asyncio.create_task(self._run())
+        self.exit: SystemExit | KeyboardInterrupt | None = None
+        self.context = copy_context()
+        self.task = asyncio.create_task(self._run(acting_task()), context=self.context)
 
     def cancel_if_signalled(self) -> bool:
         if self._has_cancelled or not self._signal.is_set():
@@ -46,8 +65,18 @@ class _CheckedWork(Generic[T]):
         self._has_cancelled = True
         return self.task.cancel()
 
-    async def _run(self) -> T:
-        return await self
+    async def _run(self, caller: object) -> T:
+        # An eager task factory would run the work before `self.task` is assigned.
+        await asyncio.sleep(0)
+        _callers[self.task] = caller
+        try:
+            return await self
+        except (SystemExit, KeyboardInterrupt) as error:
+            # A task that ends with one of these stops the event loop before the caller can catch it.
+            self.exit = error
+            raise asyncio.CancelledError from None
+        finally:
+            del _callers[self.task]
 
     async def _call_work(self) -> T:
         return await self._work()

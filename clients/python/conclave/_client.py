@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 
 from . import _clock, _gevent, _transfer
 from . import _etcd_pb2 as etcd
+from ._backlog import LARGE_BYTES, Backlog
 from ._connection import ATTEMPT_TIMEOUT_S, MAX_ATTEMPT_TIMEOUT_S, REQUIRE_LEADER, Connection, Endpoint, Metadata
 from ._credentials import File, absolute, read_password, read_tls
 from ._errors import (
@@ -114,6 +115,7 @@ class Client:
         # It connects only when it is needed. See `_router_for`.
         self._bulk_router = Router(parsed, lambda: tls or read_files())
         self._has_sessions = False
+        self._writes_beside_heartbeats = Backlog()
         self._watchdog = Watchdog()
         # Reads have their own, because their short deadlines would make it look through all sessions.
         self._read_watchdog = Watchdog()
@@ -284,6 +286,7 @@ class Client:
         router = router or self._router
         deadline = _clock.now() + (self._timeout if timeout is None else timeout)
         pause = _FIRST_PAUSE_S
+        advice = ""
         while True:
             connection = router.connect(max(deadline - _clock.now(), ATTEMPT_TIMEOUT_S))
             limit = max(deadline, _clock.now() + ATTEMPT_TIMEOUT_S)
@@ -316,6 +319,9 @@ class Client:
                     if token == self._token:
                         self._token = None
                 elif is_transient(error):
+                    # The attempt used all of its time. gRPC's timer, or the member's, can fire a little early.
+                    if _clock.now() >= limit - RETRY_PAUSE_S:
+                        advice = f"; for a large transfer on a slow link, raise `timeout` (now {self._timeout:g} s)"
                     router.leave(connection)
                 else:
                     raise rejection(error) from error
@@ -325,15 +331,21 @@ class Client:
                 break
 
             if _clock.now() >= deadline:
-                raise UnavailableError(f"no member responded in time: {reason}")
+                raise UnavailableError(f"no member responded in time: {reason}{advice}")
             sleep(min(pause, deadline - _clock.now()))
             pause = min(pause * 1.5, max_pause)
         raise ClosedError("the client is closed")
 
     def _call(self, path: str, request: Message, headers: Metadata = ()) -> bytes:
+        self._check_process()  # A fork may have copied the backlog's mutex while it was held.
         encoded = request.SerializeToString()
-        router = self._router_for(may_be_large=len(encoded) > _transfer.LARGE_BYTES)
+        with self._writes_beside_heartbeats.adding(len(encoded)) as backlog:
+            router = self._router_for(may_be_large=backlog > LARGE_BYTES)
+            if router is self._router:
+                return self._write(router, path, encoded, headers)
+        return self._write(router, path, encoded, headers)
 
+    def _write(self, router: Router, path: str, encoded: bytes, headers: Metadata) -> bytes:
         def attempt(connection: Connection, metadata: Metadata, deadline: float) -> bytes:
             response = _transfer.write(router, connection, path, encoded, metadata + headers, deadline)
             connection.record_response(response)

@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 
 from . import _clock
 from . import _etcd_pb2 as etcd
+from ._backlog import Backlog
 from ._errors import is_transient, reason_of
 from ._gevent import native_grpc
 from ._heartbeats import HeartbeatGroup
@@ -146,6 +147,9 @@ class Connection:
         # The latest login, which yields a token.
         self.login: Job[str] | None = None
         self.heartbeats = HeartbeatGroup()
+        self.writes = Backlog()
+        # The probe that was sent when `writes` last became large. A later one would wait behind them.
+        self.probe_ahead: Probes | None = None
         # Set when the client gives up on it.
         self.failed = Signal()
         # When each member last responded on it, by ID.

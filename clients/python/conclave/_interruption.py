@@ -10,7 +10,7 @@ _MISTAKES = (ArithmeticError, AssertionError, AttributeError, ImportError, Looku
 _MAX_WRAPPERS = 16
 
 
-def raise_interruption(guard: LockBase, failure: Exception, *, is_stopping: bool) -> None:
+def raise_interruption(guard: LockBase, failure: Exception, *, is_stopping: bool = False) -> None:
     """If a loss or a passing error may have made the work fail, raise that instead, so that the candidate rejoins."""
     if isinstance(failure, PASSING_ERRORS):
         return

@@ -111,9 +111,16 @@ def lead(
                     wait_for_any(resigned, stopped)
                     resigned.wait(timeout)
             except PASSING_ERRORS as error:
-                if not stopped.is_set():
+                if stopped.is_set():
+                    log_last_error(election, error)
+                else:
                     stopped.wait(backoff.after(error))
     return None
+
+
+def log_last_error(election: str, error: ConclaveError) -> None:
+    """Report an error that a stopped candidate does not raise. It may mean that the work's last write is missing."""
+    log.warning("left the election %r after an error: %s", election, error, exc_info=error)
 
 
 def resign(session: Session) -> tuple[Signal, float]:
@@ -175,7 +182,8 @@ def _lead_once(lock: Lock, work: Callable[[Guard], T], stopped: Signal) -> T | N
         with stopped.listening(entry.lost.set):
             result = work(guard)
     except Exception as failure:
-        raise_interruption(guard, failure, is_stopping=stopped.is_set())
+        if not stopped.is_set():
+            raise_interruption(guard, failure)
         raise
     if not (stopped.is_set() and guard.protected):
         guard._check_never_lost()

@@ -1,15 +1,21 @@
 """One attempt at a call, whose request or response may take long on a slow link.
 
 gRPC does not tell Python whether bytes are moving, and probes queue behind them. So a read counts as answered when the
-headers of its response arrive. A large request gets time for its size, if a probe that was sent just ahead has passed.
+headers of its response arrive. A write gets time for all unanswered bytes of its connection, given a sign of life:
+
+- Small writes arrive one after another, so their responses must keep coming.
+- Large writes can all end together, so one response is enough, also to a probe that was sent ahead of them.
 """
 
 import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 
 import grpc
 
 from . import _clock
+from ._backlog import LARGE_BYTES
 from ._connection import ATTEMPT_TIMEOUT_S, Connection, Metadata, Probes
 from ._errors import ConclaveError
 from ._gevent import native_grpc
@@ -18,8 +24,8 @@ from ._router import Router
 from ._threads import Job, Signal, spawn
 from ._watchdog import Watchdog
 
-# The bytes that the slowest supported link moves in a second. A larger request could delay a heartbeat.
-LARGE_BYTES = 16_000
+# The longest time between the responses to small writes on the slowest supported link, with a margin.
+_RESPONSE_GAP_S = 1.5
 # Most reads end sooner, and then need no thread that supervises them.
 _QUICK_READ_S = 0.1
 # gRPC rejects a deadline that is too far away.
@@ -30,21 +36,38 @@ def write(
     router: Router, connection: Connection, path: str, request: bytes, metadata: Metadata, deadline: float
 ) -> bytes:
     """Make a call whose response is small."""
-    uploaded_by = _clock.now() + len(request) / LARGE_BYTES
-    ahead = Probes(connection, 1, 2 * CALL_OVERDUE_S) if len(request) > LARGE_BYTES else None
+    with _upload(connection, len(request)) as is_uploading:
+        with native_grpc():
+            call = connection.unary(path).future(request, timeout=_timeout(deadline), metadata=metadata)
+        try:
+            responded = Signal()
+            call.add_done_callback(lambda _: responded.set())
+            await_response(router, connection, responded, math.inf, is_uploading=is_uploading)
+            return call.result()
+        finally:
+            call.cancel()
+
+
+@contextmanager
+def _upload(connection: Connection, size: int) -> Iterator[Callable[[], bool]]:
+    """Count a write as unanswered. Yield a function that tells whether a slow link can explain that."""
+    began = _clock.now()
 
     def is_uploading() -> bool:
-        return ahead is not None and ahead.passed > 0 and _clock.now() < uploaded_by
+        # Later writes share the link too.
+        backlog = max(first_backlog, connection.writes.bytes)
+        if _clock.now() >= began + backlog / LARGE_BYTES:
+            return False
 
-    with native_grpc():
-        call = connection.unary(path).future(request, timeout=_timeout(deadline), metadata=metadata)
-    try:
-        responded = Signal()
-        call.add_done_callback(lambda _: responded.set())
-        await_response(router, connection, responded, math.inf, is_uploading=is_uploading)
-        return call.result()
-    finally:
-        call.cancel()
+        heard_at = max(connection.heard_at.copy().values(), default=-math.inf)
+        if size <= LARGE_BYTES:
+            return _clock.now() < heard_at + _RESPONSE_GAP_S
+        return heard_at > began or (connection.probe_ahead is not None and connection.probe_ahead.passed > 0)
+
+    with connection.writes.adding(size) as first_backlog:
+        if first_backlog - size <= LARGE_BYTES < first_backlog:
+            connection.probe_ahead = Probes(connection, 1, 2 * CALL_OVERDUE_S)
+        yield is_uploading
 
 
 def read(

@@ -13,10 +13,10 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, supp
 from typing import Any, Generic, Literal, Self, TypeVar, Unpack, overload
 
 from . import _client, _keys, _lock, _service, _session, _watch
-from ._cancellation import on_loop, run_until
+from ._cancellation import acting_task, on_loop, run_until
 from ._errors import log
 from ._interruption import PASSING_ERRORS, raise_interruption
-from ._lead import Backoff, resign
+from ._lead import Backoff, log_last_error, resign
 from ._lock_base import Changes, LockBase
 from ._record import Instance
 from ._table import Acquisition
@@ -66,8 +66,22 @@ class _LostEvent(asyncio.Event):
     def is_set(self) -> bool:
         return super().is_set() or any(cause() for cause in self.causes)
 
-    async def wait(self) -> Literal[True]:
-        return True if self.is_set() else await super().wait()
+    @overload
+    async def wait(self, timeout: None = None) -> Literal[True]: ...
+
+    @overload
+    async def wait(self, timeout: float) -> bool: ...
+
+    async def wait(self, timeout: float | None = None) -> bool:
+        """Return whether the event is set when the wait ends.
+
+        After a pause, an `asyncio.timeout` around this call can expire although the event is set. It arrives here as a
+        cancellation like any other, which must not be swallowed.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                return self.is_set() or await super().wait()
+        return self.is_set()
 
 
 async def _wait(signal: Signal, timeout: float | None) -> bool:
@@ -182,8 +196,12 @@ class Lock(LockBase):
         self._lost: tuple[Signal, _LostEvent] | None = None
 
     @property
-    def lost(self) -> asyncio.Event:
-        return self._lost_event()
+    def lost(self) -> _LostEvent:
+        """An `asyncio.Event` whose `wait` also takes a timeout in seconds."""
+        signal = self._lost_signal()
+        if self._lost is None or self._lost[0] is not signal:
+            self._lost = (signal, _LostEvent(signal))
+        return self._lost[1]
 
     def acquire(self, timeout: float | None = math.inf) -> Coroutine[Any, Any, "Guard"]:
         entry, limit = self._prepare(timeout)
@@ -216,12 +234,6 @@ class Lock(LockBase):
         elif error_type is None:
             raise loss
 
-    def _lost_event(self) -> _LostEvent:
-        signal = self._lost_signal()
-        if self._lost is None or self._lost[0] is not signal:
-            self._lost = (signal, _LostEvent(signal))
-        return self._lost[1]
-
     async def _acquire(self, entry: Acquisition, limit: float | None) -> "Guard":
         if entry.owner is None:  # `acquire` was called outside the event loop.
             self._assign_to_caller(entry)
@@ -243,7 +255,7 @@ class Lock(LockBase):
 
     def _caller(self) -> object:
         try:
-            return asyncio.current_task()
+            return acting_task()
         except RuntimeError:  # A worker thread reads the lock's state.
             return None
 
@@ -378,11 +390,13 @@ async def lead(
         except _InterruptedError:
             break
         except PASSING_ERRORS as error:
+            if stop.is_set() or is_cancelled():
+                log_last_error(election, error)
+            else:
+                pause = backoff.after(error)
             # The work's clean-up, or a TaskGroup, can replace the cancellation with an error.
             if is_cancelled():
                 raise asyncio.CancelledError from error
-            if not stop.is_set():
-                pause = backoff.after(error)
         except Exception as error:
             # In a background task, the exception would stay unseen until the program ends.
             log.error("left the election %r: %r", election, error)
@@ -436,7 +450,7 @@ async def _resign(session: _session.Session, stop: asyncio.Event, is_cancelled: 
 async def _run_until_lost(
     work: Callable[[Guard], Awaitable[T]], guard: Guard, stop: asyncio.Event, is_cancelled: Callable[[], bool]
 ) -> T:
-    guard._lost_event().causes.append(stop.is_set)
+    guard.lost.causes.append(stop.is_set)
     try:
         with _when_set(stop, guard.lost.set):
             # Unlike `guard.lost`, the signal ignores `stop`.

@@ -16,7 +16,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from dataclasses import replace
 from functools import partial
 from itertools import count, product
@@ -27,6 +27,7 @@ from unittest.mock import AsyncMock, Mock, patch
 import grpc
 
 from conclave import (
+    AlarmError,
     CancelledError,
     Client,
     ConclaveError,
@@ -59,6 +60,7 @@ from conclave._errors import OutdatedLoginError
 from conclave._etcd_pb2 import AnyResponse, LeaseTimeToLiveResponse
 from conclave._record import encode
 from conclave._stream import RunStream
+from conclave._transfer import _upload
 from conclave.v1.lock_session_pb2 import AcquireLock, LockEvent, LockSessionResponse
 
 ENDPOINTS = os.environ["CONCLAVE_ENDPOINTS"]
@@ -212,8 +214,84 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
 
         self.assertIsNone(await aio.lead(self.client, "lock", work, ttl=60, stop=stop))
 
+    async def test_a_timed_wait_sees_a_lapse_that_nobody_reported(self) -> None:
+        lost = (await aio.Lock(self.session, "lock").acquire()).lost
+        self.assertFalse(await lost.wait(0.01))
+        timed, cancelled = (asyncio.create_task(lost.wait(timeout)) for timeout in (0, TIMEOUT_S))
+        await asyncio.sleep(0)
+
+        with self.session._table.mutex:  # Stops the session's threads.
+            self.session._table._safe_until = 0
+            self.assertTrue(cancelled.cancel())
+            self.assertTrue(await timed)
+        with self.assertRaises(asyncio.CancelledError):
+            await cancelled
+
+    async def test_lead_cancels_work_whose_own_timeout_expires_after_a_lapse(self) -> None:
+        stop = asyncio.Event()
+
+        async def work(guard: aio.Guard) -> None:
+            stop.set()
+            with guard._table.mutex, suppress(TimeoutError):
+                guard._table._safe_until = 0
+                async with asyncio.timeout(0):
+                    await asyncio.Event().wait()
+            self.fail("the work went on")
+
+        with self.assertLogs("conclave"):
+            self.assertIsNone(await aio.lead(self.client, "lock", work, ttl=60, stop=stop))
+
+    async def test_async_lead_shares_locks_and_context_variables_with_its_work(self) -> None:
+        outer = aio.Lock(self.session, "outer")
+        variable: ContextVar[str] = ContextVar("variable")
+
+        async def write() -> None:
+            await outer.put("data", variable.get())
+
+        async def work(_: aio.Guard) -> None:
+            await write()
+            variable.set("work")
+            with self.assertRaises(RuntimeError):
+                await asyncio.create_task(write())
+
+        variable.set("caller")
+        async with outer:
+            await aio.lead(self.client, "first", lambda _: aio.lead(self.client, "second", work, ttl=60), ttl=60)
+        self.assertEqual((get(self.client, "data"), variable.get()), (b"caller", "work"))
+
+    async def test_the_caller_of_async_lead_can_catch_an_exit(self) -> None:
+        for error in SystemExit(3), KeyboardInterrupt():
+            with self.assertRaises(type(error)) as caught:
+                await aio.lead(self.client, "lock", AsyncMock(side_effect=error), ttl=60)
+            self.assertIs(caught.exception, error)
+            self.assertIsNone(leader(self.client, "lock"))
+
+    async def test_a_stopped_lead_raises_or_logs_a_failed_last_write(self) -> None:
+        async def stop_with(error: Exception, *, is_async: bool) -> None:
+            stop = asyncio.Event() if is_async else threading.Event()
+
+            def work(_: object) -> None:
+                stop.set()
+                raise error
+
+            if is_async:
+                await aio.lead(self.client, "lock", AsyncMock(side_effect=work), ttl=60, stop=stop)
+            else:
+                lead(self.client, "lock", work, ttl=60, stop=stop)
+
+        errors = [UnavailableError("not saved"), AlarmError("not saved")]
+        group = ExceptionGroup("tasks", errors)
+        for error, is_async in *product(errors, (False, True)), (group, True):
+            with self.assertLogs("conclave") as logs:
+                await stop_with(error, is_async=is_async)
+            self.assertIn("not saved", "".join(logs.output))
+        with self.assertRaises(ExceptionGroup):
+            await stop_with(group, is_async=False)
+
     def test_under_gevent(self) -> None:
-        subprocess.run([sys.executable, Path(__file__).with_name("under_gevent.py")], check=True, timeout=2 * TIMEOUT_S)
+        script = Path(__file__).with_name("under_gevent.py")
+        for case, settings in ("GeventTest", {}), ("SubprocessTest", {"GRPC_ENABLE_FORK_SUPPORT": "0"}):
+            subprocess.run([sys.executable, script, case], env=os.environ | settings, check=True, timeout=2 * TIMEOUT_S)
 
     def test_only_reads_and_large_writes_need_a_second_connection(self) -> None:
         with Registration(self.client, "web", Instance("a:1"), ttl=60):
@@ -924,6 +1002,41 @@ class RetryTest(unittest.TestCase):
             write.result()
         methods = [call.args[0] for call in respond.call_args_list]
         self.assertCountEqual(methods, ["Authenticate", "Run", "Txn", "LeaseRevoke"])
+
+    def test_many_small_writes_do_not_queue_ahead_of_heartbeats(self) -> None:
+        peers: dict[str, list[str]] = {}
+        all_sent = threading.Barrier(8)
+
+        def respond(method: str, context: grpc.ServicerContext) -> None:
+            peers.setdefault(method, []).append(context.peer())
+            if method == "Txn":
+                all_sent.wait(TIMEOUT_S)
+
+        client = self.client_of(respond)
+        with Session(client, ttl=60), ThreadPoolExecutor(all_sent.parties) as pool:
+            list(pool.map(partial(put, client, "key"), [bytes(15_000)] * all_sent.parties))
+        self.assertEqual(peers["Txn"].count(peers["Run"][0]), 1)
+
+    def test_a_write_gets_time_for_the_bytes_ahead_while_responses_arrive(self) -> None:
+        connection = self.client_of(Mock())._router.connect(TIMEOUT_S)
+        with patch("conclave._transfer._clock") as clock, ExitStack() as writes:
+            clock.now.return_value = 0
+            *_, is_uploading = [writes.enter_context(_upload(connection, 15_000)) for _ in range(64)]
+            for now, heard_at, expected in (40, 39, True), (40, 38, False), (70, 69, False):
+                clock.now.return_value = now
+                connection.heard_at[1] = heard_at
+                self.assertEqual(is_uploading(), expected)
+        self.assertEqual(connection.writes.bytes, 0)
+
+    def test_a_transfer_that_runs_out_of_time_names_the_setting(self) -> None:
+        proceed = threading.Event()
+        self.addCleanup(proceed.set)
+        endpoint = serve(self, ScriptedMember(lambda *_: proceed.wait(TIMEOUT_S)))
+        client = self.enterContext(Client(endpoint, timeout=1))
+        client._router.connect(TIMEOUT_S)
+        with ThreadPoolExecutor() as pool:
+            for call in pool.submit(get, client, "key"), pool.submit(put, client, "key", bytes(100_000)):
+                self.assertRaisesRegex(UnavailableError, "raise `timeout`", call.result)
 
     def test_a_login_outlives_an_impatient_caller(self) -> None:
         proceed = threading.Event()

@@ -5,6 +5,7 @@ from gevent import monkey
 monkey.patch_all()
 
 import os
+import subprocess
 import time
 import unittest
 import uuid
@@ -73,6 +74,18 @@ class GeventTest(unittest.TestCase):
         keys = [b"%d" % number for number in range(50)]
         calls = [gevent.spawn(round_trip, key) for key in keys]
         self.assertEqual([call.get(timeout=TIMEOUT_S) for call in calls], keys)
+
+
+class SubprocessTest(unittest.TestCase):
+    """Needs GRPC_ENABLE_FORK_SUPPORT=0, as the guide advises."""
+
+    def test_a_holder_can_run_programs(self) -> None:
+        client = self.enterContext(Client(ENDPOINTS, user="root", password="secret", timeout=TIMEOUT_S))
+        with Session(client, ttl=60) as session, Lock(session, uuid.uuid4().hex) as guard:
+            for _ in range(20):
+                outcome = subprocess.run(["true"], capture_output=True, check=False)
+                self.assertEqual((outcome.returncode, outcome.stderr), (0, b""))
+            self.assertFalse(guard.lost.is_set())
 
 
 if __name__ == "__main__":
