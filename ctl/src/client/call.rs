@@ -14,7 +14,7 @@ use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient};
 use prost::Message;
 use tonic::{Code, Request, Response, Status, metadata::AsciiMetadataValue, transport::Channel};
 
-use super::{Client, Credentials, MAX_ATTEMPTS, TokenFile};
+use super::{Client, Credentials, MAX_ATTEMPTS, TokenFile, balancer};
 use crate::{
     failure::{Failure, code},
     print::{escaped, warn},
@@ -378,11 +378,12 @@ impl Client {
     pub(crate) async fn connected(&mut self, deadline: Deadline) -> Result<Channel, Fault> {
         let deadline = self.look_up(deadline).await;
         let mut pause = FIRST_PAUSE;
+        let mut failures = 0_u32;
         loop {
             if let Some(connection) = &self.connection {
                 return Ok(connection.channel.clone());
             }
-            let ConnectError { endpoint, reason } = match Box::pin(self.try_connect(deadline)).await? {
+            let ConnectError { endpoint, reason } = match Box::pin(self.try_connect(deadline, failures)).await? {
                 ConnectAttempt::Connected => continue,
                 ConnectAttempt::Failed(error) => error,
             };
@@ -396,12 +397,13 @@ impl Client {
             if deadline.limit(tokio::time::sleep(pause)).await.is_none() {
                 return Err(self.deadline_fault());
             }
+            failures = failures.saturating_add(1);
             pause = (pause * 2).min(MAX_PAUSE);
         }
     }
 
     /// Connects to any endpoint, logs in, and sets `self.connection`.
-    async fn try_connect(&mut self, deadline: Deadline) -> Result<ConnectAttempt, Fault> {
+    async fn try_connect(&mut self, deadline: Deadline, earlier_failures: u32) -> Result<ConnectAttempt, Fault> {
         let dialed = match self.replacement.take() {
             Some(connection) => Some(Ok(connection)),
             None => deadline.limit(self.route.connect(self.current)).await,
@@ -423,6 +425,9 @@ impl Client {
             login = self.authenticate(&connection.channel, deadline) => login,
             found = connection.request_failover() => {
                 self.replacement = Some(found);
+                Err(Fault::Login(Status::unavailable("no response to the login")))
+            }
+            () = balancer::overdue(connection.may_be_balanced(), earlier_failures), if deadline.remaining().is_none() => {
                 Err(Fault::Login(Status::unavailable("no response to the login")))
             }
         };

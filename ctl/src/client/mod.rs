@@ -18,6 +18,7 @@
 //!
 //! References: etcd's `client/v3` retry rules, gRPC's connection backoff.
 
+pub(crate) mod balancer;
 mod call;
 mod http_client;
 mod password;

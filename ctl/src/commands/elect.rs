@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     cli::{Elect, Globals},
-    client::{Client, Deadline, Fault, Repeat},
+    client::{Client, Deadline, Fault, Repeat, balancer},
     failure::Failure,
     print::{Printable, warn},
 };
@@ -62,7 +62,15 @@ async fn observe(invocation: &Invocation, name: OsString) -> Result<(), Failure>
     let mut last = None;
     let mut backoff = Backoff::default();
     loop {
-        let fault = match follow(invocation, &mut client, &request, &mut last).await {
+        client.connected(Deadline::NEVER).await?;
+        // This stream cannot carry a ping, so behind a balancer it is replaced regularly.
+        let replacement_due = balancer::overdue(client.may_be_balanced(), 0);
+        let ended = tokio::select! {
+            ended = follow(invocation, &mut client, &request, &mut last) => ended,
+            () = replacement_due => continue,
+        };
+
+        let fault = match ended {
             Ok(()) => Fault::Status(tonic::Status::unavailable("the stream ended")),
             Err(ObserveError::Stream(fault)) => fault,
             Err(ObserveError::Output(failure)) => return Err(failure),

@@ -26,7 +26,7 @@ use tonic::{Status, Streaming, metadata::AsciiMetadataValue};
 
 use super::{Invocation, stub};
 use crate::{
-    client::{Client, Deadline, Fault},
+    client::{Client, Deadline, Fault, balancer},
     failure::{Failure, code},
     print::{Printable, Watched, emit, quote, warn},
 };
@@ -68,6 +68,7 @@ pub(super) async fn run_until_cancelled(
         watches: Vec::new(),
         stream: None,
         backoff: Backoff::default(),
+        timeouts: 0,
     };
     let mut accepts_commands = true;
     loop {
@@ -78,6 +79,7 @@ pub(super) async fn run_until_cancelled(
             return Ok(());
         }
 
+        let silence = balancer::overdue(state.client.may_be_balanced(), state.timeouts);
         let response = async {
             match &mut state.stream {
                 Some(stream) => state.client.with_stream_failover(stream.responses.message()).await,
@@ -96,6 +98,7 @@ pub(super) async fn run_until_cancelled(
                 Ok(None) => state.on_disconnect(&Status::unavailable("the stream ended")).await?,
                 Err(status) => state.on_disconnect(&status).await?,
             },
+            () = silence => state.on_silence().await?,
         }
     }
 }
@@ -106,6 +109,8 @@ struct WatchSession<'a> {
     watches: Vec<Watch>,
     stream: Option<Stream>,
     backoff: Backoff,
+    /// The streams that were given up for their silence since a ping was last answered.
+    timeouts: u32,
 }
 
 struct Watch {
@@ -122,6 +127,8 @@ struct Stream {
     /// Indices into `watches` of those that await creation. Only the first has been requested, so the next create
     /// response belongs to it.
     pending_creates: VecDeque<usize>,
+    /// The next create response belongs to a ping instead.
+    is_pinged: bool,
 }
 
 impl Watch {
@@ -152,10 +159,16 @@ impl WatchSession<'_> {
             // Ask the member to end the stream if it has no leader.
             request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
             let mut stub = stub!(WatchClient, channel, self.client.config.max_recv);
-            match self.client.with_failover(stub.watch(request)).await {
+            let silence = balancer::overdue(self.client.may_be_balanced(), self.timeouts);
+            let opened = tokio::select! {
+                opened = self.client.with_failover(stub.watch(request)) => opened,
+                () = silence => Err(self.count_timeout()),
+            };
+            match opened {
                 Ok(responses) => {
                     let pending_creates = (0..self.watches.len()).collect();
-                    self.stream = Some(Stream { requests, responses: responses.into_inner(), pending_creates });
+                    self.stream =
+                        Some(Stream { requests, responses: responses.into_inner(), pending_creates, is_pinged: false });
                     return Ok(());
                 }
                 Err(status) => {
@@ -190,8 +203,35 @@ impl WatchSession<'_> {
         }
     }
 
+    /// Pings an idle stream, or gives it up if it already owes a response.
+    async fn on_silence(&mut self) -> Result<(), Failure> {
+        let Some(stream) = &mut self.stream else { return Ok(()) };
+        if stream.is_pinged || !stream.pending_creates.is_empty() {
+            let status = self.count_timeout();
+            return self.on_disconnect(&status).await;
+        }
+
+        // Every server rejects this watch at once, whereas a request for progress may get no response.
+        let invalid =
+            pb::WatchCreateRequest { key: "b".into(), range_end: "a".into(), start_revision: -1, ..Default::default() };
+        let ping = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(invalid)) };
+        let _ = stream.requests.send(ping).await;
+        stream.is_pinged = true;
+        Ok(())
+    }
+
+    fn count_timeout(&mut self) -> Status {
+        self.timeouts = self.timeouts.saturating_add(1);
+        Status::unavailable("the member does not respond")
+    }
+
     /// Prints a response for each watch that it concerns, advances their resume points, and runs their commands.
     async fn on_response(&mut self, response: pb::WatchResponse) -> Result<(), Failure> {
+        if let Some(stream) = self.stream.as_mut().filter(|stream| stream.is_pinged && response.created) {
+            stream.is_pinged = false;
+            self.timeouts = 0;
+            return Ok(());
+        }
         // The auth token is stale. Reconnecting logs in again.
         if response.canceled && self.client.can_reauthenticate(&response.cancel_reason) {
             return self.on_disconnect(&Status::unauthenticated(response.cancel_reason)).await;

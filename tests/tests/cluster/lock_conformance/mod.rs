@@ -192,6 +192,7 @@ scenarios! {
     no_check_passes_after_a_suspend: steps::suspend, 1, None;
     a_slow_transfer_keeps_the_leadership: networks::slow_link, 1, None;
     leaders_survive_a_silent_member_behind_a_balancer: networks::grpc_balancer, 3, None;
+    observing_commands_survive_a_silent_member_behind_a_balancer: networks::commands_through_a_balancer, 3, None;
     rust_calls_survive_a_silent_member_behind_a_balancer: networks::rust_calls_through_a_balancer, 3, None;
     use_on_three_members: usage::one_session, 3, None;
     namespace: usage::namespace, 1, None;

@@ -10,7 +10,7 @@ use conclave_tests::{
     cluster::eventually,
     delay::delay,
     drop_in::Started,
-    process::{free_ports, script},
+    process::{conclavectl, free_ports, script},
 };
 use futures::future::try_join_all;
 use tokio::time::timeout;
@@ -127,6 +127,35 @@ pub(super) async fn rust_calls_through_a_balancer(world: &World) -> Result<()> {
     ensure!(observed.iter().all(|value| value == "second"));
     ensure!(client.list(&Keys::prefix("web/")).await?.kvs == registered, "a registration was lost");
     Ok(())
+}
+
+pub(super) async fn commands_through_a_balancer(world: &World) -> Result<()> {
+    let (url, _balancer) = start_balancer(world).await?;
+    let client = Options::new([url.clone()]).connect().await?;
+    let session = Session::begin(&client, SessionOptions::default()).await?;
+    let leader = session.election("election").campaign("first").await?;
+
+    let mut observers = Vec::new();
+    for line in ["watch --prefix --rev=1 election/", "elect --listen election"] {
+        for _ in 0..CANDIDATES {
+            let mut command = Command::new(conclavectl()?);
+            command.arg(format!("--endpoints={url}")).args(line.split(' '));
+            let mut observer = Started::new(command)?;
+            observer.until("first")?;
+            observers.push(observer);
+        }
+    }
+    delay(LONGER_THAN_THE_TTL, "idle streams are checked, which must print nothing").await;
+    leader.proclaim("second").await?;
+    for observer in &mut observers {
+        observer.until("second")?;
+        let output = observer.log();
+        ensure!(output.matches("first").count() == 1 && !output.contains("reconnecting"), "{output}");
+    }
+
+    silence_a_follower(world).await?;
+    leader.proclaim("third").await?;
+    observers.iter_mut().try_for_each(|observer| observer.until("third").map(drop))
 }
 
 /// Otherwise the Rust client would repeat slow calls, and add to a member's load.
