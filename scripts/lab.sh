@@ -34,8 +34,9 @@ if [ -z "$programs" ]; then
   profile=${LAB_PROFILE:-debug}
   release=()
   [ "$profile" = debug ] || release=(--release)
-  cargo build --quiet --locked --workspace "${release[@]}" --bin conclave --bin conclavectl --bin conclave-operator --bin kubectl-conclave --bin lab
   programs=${CARGO_TARGET_DIR:-target}/$profile
+  scripts/static-ctl.sh "$programs" cargo build --quiet --locked --workspace "${release[@]}" \
+    --bin conclave --bin conclavectl --bin conclave-operator --bin kubectl-conclave --bin lab
 fi
 
 # Short: sockets have their paths in it.
@@ -49,7 +50,8 @@ clean() {
 trap clean EXIT
 mkdir -p "$LAB_STATE/images"
 tests/lab/pause.sh "$LAB_STATE/images/pause.tar"
-tests/lab/example.sh "$LAB_STATE/images/example.tar" "$programs/conclavectl" "$peers/etcd"
+tests/lab/example.sh "$LAB_STATE/images/example.tar" docker.io/lab/example:1 "$programs/conclavectl" "$peers"/{etcd,etcdctl}
+tests/lab/example.sh "$LAB_STATE/images/python.tar" docker.io/lab/python:1
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 scripts/image.sh "$LAB_STATE/images/conclave.tar" "ghcr.io/conclave-dev/conclave:$version" "$programs"
 for start in upgrade=d9c8979 finalize=191e86dd previous=efcaf7d0 no-zones=efcaf7d0; do

@@ -99,7 +99,7 @@ pub(super) fn kill_server(member: &str) -> Result<()> {
 }
 
 /// Kills the API server. Watches break and requests fail until it restarts.
-fn kill_api_server() -> Result<()> {
+pub(super) fn kill_api_server() -> Result<()> {
     kill(|arguments| arguments.first() == Some(&&b"kube-apiserver"[..]))
 }
 

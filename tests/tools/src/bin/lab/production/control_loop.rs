@@ -30,6 +30,7 @@ pub(super) async fn passwords(release: &Release) -> Result<()> {
     release.install(&values).await?;
     ensure!(can_log_in(release, "root", "of-root").await? && can_log_in(release, "billing", "first").await?);
 
+    release.kubectl("annotate secret passwords conclave.dev/apply-at-once=true")?;
     release.secret("passwords", &json!({ "root": "of-root", "billing": "second" }))?;
     release.until("to change a password", async || can_log_in(release, "billing", "second").await).await?;
     ensure!(!can_log_in(release, "billing", "first").await?, "the old password still works");

@@ -1,42 +1,84 @@
-//! Follows `docs/kubernetes/examples.md`. The scenario issues the certificates that cert-manager would.
+//! Follows `docs/kubernetes/examples.md`, with its manifests.
+//!
+//! Kubernetes' shortest token lasts ten minutes and is renewed after eight. Most of the steps run within that time.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    path::Path,
-    time::{Duration, SystemTime},
-};
+use std::{fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
-use base64::{Engine, engine::general_purpose::STANDARD};
-use conclave_tests::process::root;
-use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
+use conclave_tests::{delay::delay, process::root};
 use serde_json::json;
 
-use super::{Release, release::EXAMPLE_IMAGE, run};
+use super::{
+    Release, api_server, install_operator,
+    release::{CONCLAVE_IMAGE, EXAMPLE_IMAGE},
+    run,
+    token_holder::TokenHolder,
+};
 use crate::{backups, charts::restricted};
 
 const EXAMPLES: &str = "docs/kubernetes/examples";
-/// Long enough for two Pods to start and register.
-const FIRST_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(75);
-const CONCLAVECTL: &str = "exec service/orders -- conclavectl";
+/// `tests/lab/example.sh` builds it, with nothing of Conclave.
+const STOCK_IMAGE: &str = "docker.io/lab/python:1";
+pub(super) const CONCLAVECTL: &str = "exec service/orders -- conclavectl";
 
 pub(super) async fn deploy(release: &Release, state: &Path) -> Result<()> {
+    install_operator("conclave-operator", &["--set=delivery.enabled=true"])?;
+    restricted(&release.client, "web").await?;
+    run(&format!("kubectl annotate namespace web conclave.dev/accept-from={}/orders", release.namespace))?;
     backups::disk(&release.cluster, "backups").await?;
     let files = format!("--values=conclave-cluster/values-production.yaml,../{EXAMPLES}/values.yaml");
     let values = json!({ "backup": { "place": { "claim": "backups" } } });
     release.install_chart("conclave-cluster", &values, &[&files, "--wait", "--timeout=10m"])?;
     forward_dns(release, state)?;
 
-    hand_over_lock(release).await?;
-    outlive_certificate(release).await
+    let web = Release::new(&release.client, "web", "web");
+    let outcome = run_applications(release, &web, state).await;
+    outcome
+        .with_context(|| web.kubectl("logs --selector=app=web --prefix --timestamps --tail=30").unwrap_or_default())?;
+    run("kubectl delete namespace web --wait=false").map(drop)
 }
 
-/// Returns an example's Deployment, for the cluster in the scenario's namespace.
-fn deployment(release: &Release, file: &str) -> Result<String> {
-    let manifests = fs::read_to_string(root().join(EXAMPLES).join(file))?;
-    let first = manifests.split("\n---\n").next().context("no manifest")?;
-    Ok(first.replace("conclave-example", EXAMPLE_IMAGE).replace("shop", &release.namespace))
+async fn run_applications(release: &Release, web: &Release, state: &Path) -> Result<()> {
+    web.apply_manifest(&manifest(release, "web.yaml")?)?;
+    web.kubectl("rollout status deployment/web --timeout=3m")?;
+    ensure!(web.kubectl("get secrets --output=name")?.is_empty(), "the application has a Secret");
+    let holder = TokenHolder::find(release, web).await?;
+
+    // This comes before the outages, after which Kubernetes' controllers can take minutes to replace a Pod.
+    hand_over_lock(release).await?;
+    rotate_under_etcdctl(release, web).await?;
+    holder.ensure_leads("a new CA").await?;
+
+    let outage = async {
+        delay(api_server::OUTAGE, "this is the length of the outage").await;
+        Ok(())
+    };
+    api_server::without(release, state, outage).await?;
+    holder.ensure_leads("a minute without the API server").await?;
+
+    // A paused cluster gets no keys from the operator.
+    release.cluster.change(json!({ "paused": true })).await?;
+    release
+        .await_output("get conclavecluster orders --output=jsonpath={.status}", |status| status.contains("`paused`"))
+        .await?;
+    api_server::change_signing_key(release, state).await?;
+    holder.outlast_late_key().await?;
+
+    holder.await_expiry_of_first_token().await?;
+    let old_members = release.pod_uids().await?;
+    run(&format!("kubectl-conclave restart orders --namespace={}", release.namespace))?;
+    ensure!(release.pod_uids().await?.is_disjoint(&old_members), "a member was not restarted");
+    holder.ensure_leads("its token's expiry and a rolling restart").await?;
+    holder.revoke().await
+}
+
+/// Returns an example, for the lab's images and the cluster in the scenario's namespace.
+fn manifest(release: &Release, file: &str) -> Result<String> {
+    let text = fs::read_to_string(root().join(EXAMPLES).join(file))?;
+    Ok(text
+        .replace("CONCLAVE_IMAGE", CONCLAVE_IMAGE)
+        .replace("python:3.13-alpine", STOCK_IMAGE)
+        .replace("shop", &release.namespace))
 }
 
 fn forward_dns(release: &Release, state: &Path) -> Result<()> {
@@ -51,7 +93,7 @@ fn forward_dns(release: &Release, state: &Path) -> Result<()> {
 }
 
 async fn hand_over_lock(release: &Release) -> Result<()> {
-    release.apply_manifest(&deployment(release, "scheduler.yaml")?)?;
+    release.apply_manifest(&manifest(release, "scheduler.yaml")?)?;
     let (first, old_token) = sole_leader(release).await?;
     release.kubectl(&format!("delete pod {first}"))?;
     let (_, new_token) = sole_leader(release).await?;
@@ -71,69 +113,34 @@ async fn sole_leader(release: &Release) -> Result<(String, u64)> {
     Ok((prefix.split('/').nth(1).context("no Pod in the prefix")?.to_owned(), token.parse()?))
 }
 
-async fn outlive_certificate(release: &Release) -> Result<()> {
-    restricted(&release.client, "web").await?;
-    let web = Release::new(&release.client, "web", "web");
-    let expiry = SystemTime::now() + FIRST_CERTIFICATE_LIFETIME;
-    issue_certificate(release, &web, expiry)?;
-    web.apply_manifest(&deployment(release, "web.yaml")?)?;
-    web.kubectl("rollout status deployment/web --timeout=3m")?;
-    await_dns(release, &web).await?;
+/// Checks that etcd's own client works with a delivered Secret, before and after a new CA has renewed it.
+async fn rotate_under_etcdctl(release: &Release, web: &Release) -> Result<()> {
+    let namespace = &release.namespace;
+    release.kubectl(r#"patch conclaveuser web --type=merge --patch={"spec":{"secretNamespaces":["web"]}}"#)?;
+    let pod = json!({ "spec": {
+        "securityContext": { "runAsNonRoot": true, "seccompProfile": { "type": "RuntimeDefault" } },
+        "containers": [{
+            "name": "etcdctl", "image": EXAMPLE_IMAGE, "command": ["sleep", "3600"],
+            "securityContext": { "allowPrivilegeEscalation": false, "capabilities": { "drop": ["ALL"] } },
+            "volumeMounts": [{ "name": "tls", "mountPath": "/tls" }],
+        }],
+        "volumes": [{ "name": "tls", "secret": { "secretName": "orders-user-web" } }],
+    } });
+    web.apply("Pod", "etcdctl", pod)?;
+    web.kubectl("wait pod/etcdctl --for=condition=Ready --timeout=3m")?;
 
-    // Open connections outlive a certificate, and a registration outlives its connection. So end both.
-    issue_certificate(release, &web, expiry + Duration::from_secs(3_600))?;
-    release.until("to see the certificate expire", async || Ok(SystemTime::now() > expiry)).await?;
-    run(&format!("kubectl-conclave restart orders --namespace={}", release.namespace))?;
-    release.reports("Serving").await?;
-    let listed = release.kubectl(&format!("{CONCLAVECTL} get web/ --prefix --write-out=json"))?;
-    let instances: serde_json::Value = serde_json::from_str(&listed)?;
-    for instance in instances["kvs"].as_array().context("the registrations are gone")? {
-        let lease = instance["lease"].as_i64().context("an instance has no lease")?;
-        release.kubectl(&format!("{CONCLAVECTL} lease revoke {lease:x}"))?;
-    }
-    await_dns(release, &web).await?;
-    let restarts = web.kubectl("get pods --output=jsonpath={..restartCount}")?;
-    ensure!(restarts == "0 0", "the Pods restarted: {restarts}");
+    let files = "--cacert=/tls/ca.crt --cert=/tls/tls.crt --key=/tls/tls.key";
+    let list =
+        format!("exec etcdctl -- etcdctl --endpoints=https://orders.{namespace}.svc:2379 {files} get web/ --prefix");
+    let certificate = || web.kubectl(r"get secret orders-user-web --output=jsonpath={.data.tls\.crt}");
+    let instances = web.kubectl(&list)?;
+    let old_certificate = certificate()?;
+    ensure!(instances.contains(":8080"), "etcdctl finds {instances}");
 
-    web.kubectl("scale deployment/web --replicas=1")?;
-    web.await_output("get pods --output=name", |pods| pods.lines().count() == 1).await?;
-    await_dns(release, &web).await?;
-    run("kubectl delete namespace web --wait=false").map(drop)
-}
-
-/// Waits until a Pod of the other example resolves the service to exactly the Pods of `web`.
-async fn await_dns(release: &Release, web: &Release) -> Result<()> {
-    let pods = web.kubectl("get pods --output=jsonpath={.items[*].status.podIP}")?;
-    let expected: BTreeSet<_> = pods.split(' ').collect();
-    let lists_pods =
-        |hosts: &str| hosts.lines().filter_map(|line| line.split(' ').next()).collect::<BTreeSet<_>>() == expected;
-    release.await_output("exec deployment/scheduler -- getent hosts web.service.conclave", lists_pods).await.map(drop)
-}
-
-fn issue_certificate(release: &Release, web: &Release, expiry: SystemTime) -> Result<()> {
-    let authority = |extension: &str| {
-        let encoded =
-            release.kubectl(&format!(r"get secret orders-authority --output=jsonpath={{.data.tls\.{extension}}}"))?;
-        anyhow::Ok(String::from_utf8(STANDARD.decode(encoded)?)?)
-    };
-    let trusted = authority("crt")?;
-    let file = tempfile::NamedTempFile::new()?;
-    fs::write(&file, &trusted)?;
-    let subject = run(&format!("openssl x509 -noout -subject -nameopt multiline -in {}", file.path().display()))?;
-    let (_, name) = subject.split_once("= ").context("the CA has no name")?;
-    let issuer = Issuer::new(named(name), KeyPair::from_pem(&authority("key")?)?);
-
-    let mut params = named("web");
-    params.not_after = expiry.into();
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    let key = KeyPair::generate()?;
-    let certificate = params.signed_by(&key, &issuer)?;
-    let files = json!({ "ca.crt": trusted, "tls.crt": certificate.pem(), "tls.key": key.serialize_pem() });
-    web.apply("Secret", "conclave-client", json!({ "stringData": files }))
-}
-
-fn named(common_name: &str) -> CertificateParams {
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, common_name);
-    params
+    run(&format!("kubectl-conclave rotate-authority orders --client-seconds=20 --namespace={namespace}"))?;
+    web.await_output("get configmap orders-ca --output=yaml", |bundle| bundle.matches("BEGIN CERT").count() == 1)
+        .await?;
+    ensure!(certificate()? != old_certificate, "the copy was not renewed");
+    ensure!(web.kubectl(&list)? == instances, "etcdctl finds other instances");
+    Ok(())
 }

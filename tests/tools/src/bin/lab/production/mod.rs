@@ -1,10 +1,13 @@
 //! Scenarios from production clusters. Each installs the charts with their default TLS into a `restricted` namespace.
 //! While it disrupts a cluster, a client keeps writing, and no acknowledged write may be lost.
 
+mod api_server;
 mod bitnami;
+mod chart_tokens;
 mod control_loop;
 mod day_two;
 mod disruptions;
+mod elections;
 mod examples;
 mod features;
 mod fixed_size;
@@ -15,6 +18,7 @@ mod node_failures;
 mod release;
 mod restores;
 mod subchart;
+mod token_holder;
 mod writer;
 
 use std::{
@@ -67,8 +71,12 @@ pub(crate) enum Scenario {
     Subchart,
     /// A namespace's `admin` installs the operator and a cluster.
     Confined,
-    /// The production values and the two example Deployments.
+    /// The production values and the two example Deployments. One keeps its lock while its token and all keys change.
     Examples,
+    /// A Pod with an empty image logs in to the chart without the operator, with its token.
+    ChartTokens,
+    /// Compares a lock with client-go's election, after crashes, node failures and an outage of the API server.
+    Elections,
     /// The release is uninstalled and installed again on its kept disks.
     Reinstall,
     /// A cluster starts from the snapshot of an etcd with authentication.
@@ -106,7 +114,8 @@ impl Scenario {
 
     /// Returns whether the scenario changes the operator or the nodes.
     fn runs_alone(self) -> bool {
-        self.starts_without_operator() || matches!(self, Self::Drain | Self::NodeFailures | Self::RandomUid)
+        self.starts_without_operator()
+            || matches!(self, Self::Drain | Self::NodeFailures | Self::RandomUid | Self::Examples | Self::Elections)
     }
 }
 
@@ -169,6 +178,8 @@ async fn run_one(scenario: Scenario, state: &Path, seed: u64) -> Result<()> {
         Scenario::Subchart => subchart::lifecycle(&release, state).await,
         Scenario::Confined => installs::confined(&release).await,
         Scenario::Examples => examples::deploy(&release, state).await,
+        Scenario::ChartTokens => chart_tokens::log_in(&release).await,
+        Scenario::Elections => elections::compare(&release, state).await,
         Scenario::Rollback => day_two::rollback(&release).await,
         Scenario::RestoreUsers => day_two::restore_users(&release).await,
         Scenario::RecoverQuorum => day_two::recover_quorum(&release).await,

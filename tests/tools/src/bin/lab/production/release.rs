@@ -22,6 +22,7 @@ use crate::{TestCluster, charts::helm, test_cluster::BOUND};
 pub(super) const ADMIN: &str = "developer";
 /// `tests/lab/example.sh` builds it.
 pub(super) const EXAMPLE_IMAGE: &str = "docker.io/lab/example:1";
+pub(super) const CONCLAVE_IMAGE: &str = concat!("ghcr.io/conclave-dev/conclave:", env!("CARGO_PKG_VERSION"));
 
 pub(super) struct Release {
     pub(super) client: Client,
