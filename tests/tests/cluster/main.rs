@@ -30,6 +30,7 @@ mod replication;
 mod request_limits;
 mod restarts;
 mod restore_origin;
+mod revoked_sessions;
 mod signs_of_life;
 mod skip_entry;
 mod storage_quota;

@@ -1,15 +1,16 @@
 //! The session streams of one runtime, and the work that they share.
 //!
-//! A heartbeat on one stream can name others of its connection, and then counts for them too. One task looks for the
-//! revoked leases of all streams. A resting stream therefore runs only to renew its lease.
+//! A heartbeat on one stream can name others of its connection, and then counts for them too. One task follows the
+//! revocations for all streams. A resting stream therefore runs only to renew its lease.
 
 use std::{
     cell::{Cell, RefCell},
-    collections::HashMap,
+    collections::BTreeMap,
     rc::{Rc, Weak},
     time::{Duration, Instant},
 };
 
+use conclave_node::runtime::revocations::{Revocations, Revoked};
 use conclave_state::{lease, session::Hold};
 use conclave_storage::types::LeaseId;
 use conclave_wire::lock_stream::SessionStream;
@@ -17,8 +18,7 @@ use tokio::sync::Notify;
 
 use crate::{Api, ConnectionState, pipeline::metadata::Metadata};
 
-/// How often the leases are looked up in the local store, if that has changed.
-const REVOCATION_CHECK: Duration = Duration::from_millis(500);
+const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(500);
 const CHECKS_BEFORE_YIELD: usize = 64;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,9 +38,8 @@ pub(super) struct StreamState {
     /// Until when the leader keeps the session, and when to renew it, in milliseconds since `started`.
     pub(super) hold: Cell<Hold>,
     pub(super) phase: Cell<Phase>,
-    /// The lease has appeared in the local store. Only then does its absence mean that it has ended, because a member
-    /// that lags may not have applied the grant yet.
-    has_seen_lease: Cell<bool>,
+    /// A lease that is missing from the local store has ended only if this member has applied its grant.
+    is_grant_applied: Cell<bool>,
     pub(super) is_revoked: Cell<bool>,
     /// The stream has reported a lost lock since its last heartbeat. A promise on another stream could overtake that.
     pub(super) has_reported_loss: Cell<bool>,
@@ -57,7 +56,7 @@ impl StreamState {
             started,
             hold: Cell::new(hold),
             phase: Cell::new(phase),
-            has_seen_lease: Cell::new(false),
+            is_grant_applied: Cell::new(false),
             is_revoked: Cell::new(false),
             has_reported_loss: Cell::new(false),
             attention: Notify::new(),
@@ -84,43 +83,61 @@ impl StreamState {
 
     fn check_lease(&self, api: &Api) {
         if lease::get(&api.handle.read_view().view, LeaseId(self.name.session)).is_some() {
-            self.has_seen_lease.set(true);
-        } else if self.has_seen_lease.get() {
+            self.is_grant_applied.set(true);
+        } else if self.is_grant_applied.get() {
             self.is_revoked.set(true);
             self.attention.notify_one();
         }
     }
 }
 
+type OrderedName = (i64, u64);
+
+fn ordered(name: SessionStream) -> OrderedName {
+    (name.session, name.stream)
+}
+
 #[derive(Default)]
 pub(crate) struct SessionStreams {
-    /// A name has several streams only if a client has used a stream number twice.
-    by_name: RefCell<HashMap<SessionStream, Vec<Rc<StreamState>>>>,
-    is_checking: Cell<bool>,
+    /// By session and stream number. A name has several streams only if a client has used a number twice.
+    by_name: RefCell<BTreeMap<OrderedName, Vec<Rc<StreamState>>>>,
+    is_subscribed: Cell<bool>,
 }
 
 impl SessionStreams {
     pub(super) fn insert(&self, api: &Rc<Api>, stream: &Rc<StreamState>) {
-        stream.check_lease(api);
-        self.by_name.borrow_mut().entry(stream.name).or_default().push(Rc::clone(stream));
-        if !self.is_checking.replace(true) {
-            tokio::task::spawn_local(check_leases(Rc::downgrade(api)));
+        self.by_name.borrow_mut().entry(ordered(stream.name)).or_default().push(Rc::clone(stream));
+        // Subscribe before the first check, so that no revocation falls between the two.
+        if !self.is_subscribed.replace(true) {
+            tokio::task::spawn_local(follow_revocations(Rc::downgrade(api), api.handle.revocations()));
         }
+
+        stream.check_lease(api);
+        if !stream.is_grant_applied.get() && stream.phase.get() == Phase::Held {
+            tokio::task::spawn_local(check_after_catching_up(Rc::clone(api), Rc::downgrade(stream)));
+        }
+    }
+
+    fn affected_by(&self, revoked: &Revoked) -> Vec<Rc<StreamState>> {
+        let by_name = self.by_name.borrow();
+        let Revoked::Leases(leases) = revoked else { return by_name.values().flatten().cloned().collect() };
+        let entries = leases.iter().flat_map(|id| by_name.range((id.0, 0)..=(id.0, u64::MAX)));
+        entries.flat_map(|(_, namesakes)| namesakes).cloned().collect()
     }
 
     pub(super) fn remove(&self, stream: &Rc<StreamState>) {
         let mut by_name = self.by_name.borrow_mut();
-        let Some(namesakes) = by_name.get_mut(&stream.name) else { return };
+        let Some(namesakes) = by_name.get_mut(&ordered(stream.name)) else { return };
         namesakes.retain(|other| !Rc::ptr_eq(other, stream));
         if namesakes.is_empty() {
-            by_name.remove(&stream.name);
+            by_name.remove(&ordered(stream.name));
         }
     }
 
     /// Counts a heartbeat of `sender` for the stream `name`. Returns that stream's `safe_ms`, or 0 if it does not count.
     pub(super) fn share_heartbeat(&self, sender: &StreamState, name: SessionStream) -> i64 {
         let by_name = self.by_name.borrow();
-        let Some([stream]) = by_name.get(&name).map(Vec::as_slice) else { return 0 };
+        let Some([stream]) = by_name.get(&ordered(name)).map(Vec::as_slice) else { return 0 };
         if !sender.may_speak_for(stream) || stream.is_revoked.get() || stream.has_reported_loss.get() {
             return 0;
         }
@@ -132,23 +149,23 @@ impl SessionStreams {
     }
 }
 
-/// Ends the streams whose leases were revoked, for as long as the runtime has streams.
-async fn check_leases(api: Weak<Api>) {
-    let mut checked_index = None;
-    loop {
-        tokio::time::sleep(REVOCATION_CHECK).await;
-        let Some(api) = api.upgrade() else { return };
-        let SessionStreams { by_name, is_checking } = &api.session_streams;
-        if by_name.borrow().is_empty() {
-            is_checking.set(false);
-            return;
-        }
+/// Checks the lease of a session that has resumed here before this member applied its grant.
+async fn check_after_catching_up(api: Rc<Api>, stream: Weak<StreamState>) {
+    while stream.strong_count() > 0 && api.handle.linearizable().await.is_err() {
+        tokio::time::sleep(CATCH_UP_RETRY_DELAY).await;
+    }
+    if let Some(stream) = stream.upgrade() {
+        stream.is_grant_applied.set(true);
+        stream.check_lease(&api);
+    }
+}
 
-        let applied = api.handle.read_view().applied;
-        if checked_index.replace(applied) == Some(applied) {
-            continue;
-        }
-        let streams: Vec<_> = by_name.borrow().values().flatten().cloned().collect();
+/// Ends the streams whose leases were revoked.
+async fn follow_revocations(api: Weak<Api>, mut revocations: Revocations) {
+    while let Some(revoked) = revocations.gather().await {
+        let Some(api) = api.upgrade() else { return };
+        // The store decides, because a revocation may concern an earlier lease with the same ID.
+        let streams = api.session_streams.affected_by(&revoked);
         for slice in streams.chunks(CHECKS_BEFORE_YIELD) {
             slice.iter().for_each(|stream| stream.check_lease(&api));
             tokio::task::yield_now().await;

@@ -22,6 +22,7 @@ use super::{
     Handle,
     mailbox::{Outcome, Waiting},
 };
+use crate::runtime::revocations::Revocations;
 
 /// A lease query that proceeds without being polled. It yields `None` if the lease does not exist.
 pub struct StartedQuery<'a> {
@@ -59,6 +60,12 @@ impl Future for StartedQuery<'_> {
 }
 
 impl Handle {
+    /// Subscribes to the revocations that this member applies from now on.
+    #[must_use]
+    pub fn revocations(&self) -> Revocations {
+        self.shared.revocations.subscribe()
+    }
+
     /// Renews a lease and returns its TTL in milliseconds, or `None` if it does not exist.
     ///
     /// # Errors

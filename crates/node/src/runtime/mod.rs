@@ -12,6 +12,7 @@ pub mod member;
 pub(crate) mod queue;
 pub mod readiness;
 pub(crate) mod reclaim_signals;
+pub mod revocations;
 pub(crate) mod shared;
 pub mod stats;
 pub mod stepped;

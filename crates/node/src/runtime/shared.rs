@@ -55,7 +55,7 @@ use tokio::sync::{Notify, watch};
 
 use super::{
     event::Event, identity::Identity, queue::Queue, readiness::ReadinessGate, reclaim_signals::ReclaimSignals,
-    stats::Stats, znode_subscriber::Subscriber,
+    revocations::RevocationFeed, stats::Stats, znode_subscriber::Subscriber,
 };
 use crate::{
     Status,
@@ -150,6 +150,7 @@ pub(crate) struct Shared {
     read_replica: AtomicBool,
     /// The lease timers, which run only on the leader.
     pub(crate) lessor: Lessor,
+    pub(crate) revocations: RevocationFeed,
     pub(crate) znode_subscriber: OnceLock<Arc<dyn Subscriber>>,
     pub(crate) compaction_hashes: Arc<CompactionHashes>,
     /// Clients' authentication tokens. Locked only while authentication is enabled.
@@ -208,6 +209,7 @@ impl Shared {
             hub: OnceLock::new(),
             stats: Arc::clone(transport.stats()),
             lessor,
+            revocations: RevocationFeed::new(),
             znode_subscriber: OnceLock::new(),
             deferred_renewals: DeferredRenewals::default(),
             pending_queries: PendingLeaseQueries::default(),

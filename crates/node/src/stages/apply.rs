@@ -54,6 +54,7 @@ use crate::{
     runtime::{
         event::Event,
         queue::{Queue, Step, TakeResult},
+        revocations::Notice,
         shared::{OutcomesByRuntime, Shared},
         stats::Stats,
         thread::{run_as, stop_process},
@@ -320,6 +321,7 @@ impl<Io: LogIo> ApplyStage<Io> {
         self.shared.publish_members();
         self.shared.load_storage_quota();
         self.recount_leases();
+        self.shared.revocations.publish(Notice::SnapshotInstalled);
         // The skipped entries have no digests, so the sums that members compare start again.
         self.shared.findings.digests().restart_after(snapshot.index);
         // Their ZooKeeper events are missing too, so those clients must reconnect and set their watches again.
@@ -422,6 +424,12 @@ impl<Io: LogIo> ApplyStage<Io> {
             LeaseEffect::Checkpointed { .. } => count,
         });
         shared.stats.leases.store(count, Relaxed);
+
+        for effect in &effects {
+            if let LeaseEffect::Revoked { id } = effect {
+                shared.revocations.publish(Notice::Revoked(*id));
+            }
+        }
 
         let now_ms = shared.now_ms();
         let has_checkpoint = effects.iter().any(|effect| matches!(effect, LeaseEffect::Checkpointed { .. }));
