@@ -14,7 +14,7 @@ use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient};
 use prost::Message;
 use tonic::{Code, Request, Response, Status, metadata::AsciiMetadataValue, transport::Channel};
 
-use super::{Client, Credentials, MAX_ATTEMPTS, TokenFile, balancer};
+use super::{Client, CredentialFile, Credentials, MAX_ATTEMPTS, balancer};
 use crate::{
     failure::{Failure, code},
     print::{escaped, warn},
@@ -56,7 +56,7 @@ impl Deadline {
         self.0.map(|end| end.saturating_duration_since(Instant::now()))
     }
 
-    fn has_expired(self) -> bool {
+    pub(crate) fn has_expired(self) -> bool {
         self.remaining().is_some_and(|remaining| remaining.is_zero())
     }
 
@@ -227,6 +227,26 @@ fn transport_failure_text(status: &Status) -> String {
 
 fn ascii(token: String) -> Result<AsciiMetadataValue, Fault> {
     token.try_into().map_err(|_| Fault::Rejected("the token is not ASCII".to_owned()))
+}
+
+/// Whether a login failed for a reason other than its credentials.
+fn is_down_or_busy(status: &Status) -> bool {
+    is_member_down(status) || status.message().starts_with(TOO_MANY_REQUESTS)
+}
+
+/// Logs in with the newest of the file's values that the member accepts.
+async fn try_newest_first<T, F>(file: &CredentialFile, log_in: impl Fn(String) -> F) -> Result<T, Fault>
+where
+    F: Future<Output = Result<T, Fault>>,
+{
+    let mut value = file.newest();
+    let mut earlier = file.earlier().into_iter();
+    loop {
+        match (log_in(value.clone()).await, earlier.next()) {
+            (Err(Fault::Login(status)), Some(next)) if !is_down_or_busy(&status) => value = next,
+            (outcome, _) => return outcome.inspect(|_| file.record_accepted(value)),
+        }
+    }
 }
 
 /// The outcome of one attempt to connect and log in.
@@ -436,7 +456,7 @@ impl Client {
             ConnectAttempt::Failed(ConnectError { endpoint, reason: status_text(status) })
         };
         match login {
-            Err(Fault::Login(status)) if is_member_down(&status) || status.message().starts_with(TOO_MANY_REQUESTS) => {
+            Err(Fault::Login(status)) if is_down_or_busy(&status) => {
                 self.disconnect();
                 return Ok(failed(&status));
             }
@@ -472,51 +492,43 @@ impl Client {
         if self.token.is_some() {
             return Ok(());
         }
-        match self.config.credentials.clone() {
-            None => Ok(()),
-            Some(Credentials::Token(token)) => {
-                self.token = Some(ascii(token)?);
-                Ok(())
-            }
+        self.token = match &self.config.credentials {
+            None => None,
+            Some(Credentials::Token(token)) => Some(ascii(token.clone())?),
             Some(Credentials::TokenFile(file)) => {
-                self.token = Some(self.choose_token(&file, channel, deadline).await?);
-                Ok(())
+                Some(try_newest_first(file, |token| self.present(token, channel, deadline)).await?)
             }
             Some(Credentials::Password { user, password }) => {
-                let request =
-                    self.request(pb::AuthenticateRequest { name: user, password: password.current() }, deadline);
-                let reply = deadline.limit(AuthClient::new(channel.clone()).authenticate(request)).await;
-                match reply {
-                    None => Err(self.deadline_fault()),
-                    Some(Ok(response)) => {
-                        self.token = Some(ascii(response.into_inner().token)?);
-                        Ok(())
-                    }
-                    Some(Err(status)) if status.message() == "etcdserver: authentication is not enabled" => Ok(()),
-                    Some(Err(status)) => Err(Fault::Login(status)),
+                let log_in = |password| self.log_in(user, password, channel, deadline);
+                match &password.file {
+                    Some(file) => try_newest_first(file, log_in).await?,
+                    None => log_in(password.current()).await?,
                 }
             }
-        }
+        };
+        Ok(())
     }
 
-    /// Returns the file's token, or the last accepted one if the member does not have the new token's key yet.
-    async fn choose_token(
+    /// Returns a token, or `None` if authentication is disabled.
+    async fn log_in(
         &self,
-        file: &TokenFile,
+        user: &str,
+        password: String,
         channel: &Channel,
         deadline: Deadline,
-    ) -> Result<AsciiMetadataValue, Fault> {
-        let newest = file.newest();
-        let fallback = file.fallback().clone();
-        match self.present(&newest, channel, deadline).await {
-            Err(Fault::Login(_)) if fallback != newest => self.present(&fallback, channel, deadline).await,
-            outcome => outcome.inspect(|_| *file.fallback() = newest),
+    ) -> Result<Option<AsciiMetadataValue>, Fault> {
+        let request = self.request(pb::AuthenticateRequest { name: user.to_owned(), password }, deadline);
+        match deadline.limit(AuthClient::new(channel.clone()).authenticate(request)).await {
+            None => Err(self.deadline_fault()),
+            Some(Ok(response)) => ascii(response.into_inner().token).map(Some),
+            Some(Err(status)) if status.message() == "etcdserver: authentication is not enabled" => Ok(None),
+            Some(Err(status)) => Err(Fault::Login(status)),
         }
     }
 
     /// Returns `token` as a header if the member accepts it.
-    async fn present(&self, token: &str, channel: &Channel, deadline: Deadline) -> Result<AsciiMetadataValue, Fault> {
-        let header = ascii(token.to_owned())?;
+    async fn present(&self, token: String, channel: &Channel, deadline: Deadline) -> Result<AsciiMetadataValue, Fault> {
+        let header = ascii(token)?;
         let mut request = self.request(pb::AuthStatusRequest {}, deadline);
         request.metadata_mut().insert("token", header.clone());
         match deadline.limit(AuthClient::new(channel.clone()).auth_status(request)).await {

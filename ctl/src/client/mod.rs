@@ -20,13 +20,14 @@
 
 pub(crate) mod balancer;
 mod call;
+mod credential_file;
 mod http_client;
 mod password;
 mod tls;
-mod token_file;
 
 use std::{
     path::{Path, PathBuf},
+    process::Command,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
@@ -43,9 +44,10 @@ use conclave_client::{
     failover::{Connection, Route},
     read_token_file,
 };
+use credential_file::CredentialFile;
+pub(crate) use credential_file::EARLIER_PASSWORDS;
 pub(crate) use http_client::{HttpClient, METRICS, http_builder, innermost};
 pub(crate) use password::prompt as prompt_password;
-use token_file::TokenFile;
 
 use crate::{
     cli::{FlagSource, Globals},
@@ -80,19 +82,19 @@ pub(crate) struct Config {
 enum Credentials {
     Password { user: String, password: Password },
     Token(String),
-    TokenFile(Arc<TokenFile>),
+    TokenFile(Arc<CredentialFile>),
 }
 
 #[derive(Clone)]
 struct Password {
     initial: String,
     /// Read again for each login. A password command runs only once, because it may prompt.
-    file: Option<Secret>,
+    file: Option<Arc<CredentialFile>>,
 }
 
 impl Password {
     fn current(&self) -> String {
-        self.file.as_ref().and_then(|file| file.read().ok()).unwrap_or_else(|| self.initial.clone())
+        self.file.as_ref().map_or_else(|| self.initial.clone(), |file| file.newest())
     }
 }
 
@@ -136,7 +138,7 @@ impl Config {
     }
 
     /// Returns equivalent options for the client library.
-    pub(crate) fn options(&self) -> conclave_client::Options {
+    fn options(&self) -> conclave_client::Options {
         // Rotate the list, so that the preferred target comes first.
         let endpoints = self.targets.iter().cycle().skip(self.preferred.load(Relaxed)).take(self.targets.len());
         let endpoints = endpoints.map(|target| target.text.clone());
@@ -153,17 +155,47 @@ impl Config {
         }
     }
 
-    /// A file may be ahead of the cluster or behind it, so a running command retries a refused login.
-    pub(crate) fn has_credential_file(&self) -> bool {
-        matches!(&self.credentials, Some(Credentials::Password { password, .. }) if password.file.is_some())
-            || self.has_token_file()
+    /// Connects with the client library. Its first login knows no earlier password, so this tries them.
+    pub(crate) async fn connect(&self) -> Result<conclave_client::Client, conclave_client::Error> {
+        let mut outcome = self.options().connect().await;
+        let Some((user, file)) = self.password_file() else { return outcome };
+        for earlier in file.earlier() {
+            if !matches!(outcome, Err(conclave_client::Error::Login(_))) {
+                break;
+            }
+            let has_connected = Arc::new(AtomicBool::new(false));
+            let follows_file = Arc::clone(&has_connected);
+            let file = Arc::clone(file);
+            let password = move || if follows_file.load(Relaxed) { file.newest() } else { earlier.clone() };
+            outcome = self.options().user_with(user, password).connect().await;
+            has_connected.store(true, Relaxed);
+        }
+        outcome
     }
 
-    fn has_token_file(&self) -> bool {
+    /// Lets another `conclavectl` with the same password file log in while that file is ahead of the cluster.
+    pub(crate) fn pass_earlier_passwords_to(&self, conclavectl: &mut Command) {
+        if let Some((_, file)) = self.password_file() {
+            file.pass_earlier_to(conclavectl);
+        }
+    }
+
+    /// Returns the user and the file, if the password comes from one.
+    fn password_file(&self) -> Option<(&str, &Arc<CredentialFile>)> {
+        let Some(Credentials::Password { user, password }) = &self.credentials else { return None };
+        Some((user, password.file.as_ref()?))
+    }
+
+    /// A file may be ahead of the cluster or behind it, so a running command retries a refused login.
+    pub(crate) fn has_credential_file(&self) -> bool {
+        self.password_file().is_some() || self.has_token_file()
+    }
+
+    pub(crate) fn has_token_file(&self) -> bool {
         matches!(self.credentials, Some(Credentials::TokenFile(_)))
     }
 
-    /// Whether a call can succeed later, for a library client that has connected with [`Self::options`].
+    /// Whether a call can succeed later, for a library client that has connected with [`Self::connect`].
     pub(crate) fn can_retry(&self, error: &conclave_client::Error) -> bool {
         error.is_transient() || (self.has_credential_file() && Fault::from(error.clone()).is_refused_login())
     }
@@ -222,8 +254,14 @@ fn credentials(globals: &Globals) -> Result<Option<Credentials>, Failure> {
     } else if let Some((user, password)) = globals.user.split_once(':') {
         (user.to_owned(), password.to_owned())
     } else if let Some(secret) = password_file.as_ref().or(globals.secret.as_ref()) {
-        file = matches!(secret, Secret::PasswordFile(path) if path.is_file()).then(|| secret.clone());
-        (globals.user.clone(), secret.read()?)
+        let initial = secret.read()?;
+        if let Secret::PasswordFile(path) = secret
+            && path.is_file()
+        {
+            let read = |path: &Path| Secret::PasswordFile(path.to_owned()).read().ok();
+            file = Some(CredentialFile::follow(path, initial.clone(), read));
+        }
+        (globals.user.clone(), initial)
     } else {
         let password = password::prompt("Password: ")
             .map_err(|error| Failure::new(code::ERROR, format!("cannot read the password: {error}")))?;
@@ -233,12 +271,15 @@ fn credentials(globals: &Globals) -> Result<Option<Credentials>, Failure> {
 }
 
 fn token_in_file(path: &Path) -> Result<Credentials, Failure> {
-    let token = read_token_file(path)?;
+    let token = read_token_file(path).map_err(|error| match error {
+        conclave_client::Error::Login(text) => Failure::new(code::BAD_CONNECTION, text),
+        other => other.into(),
+    })?;
     // A pipe can be read only once.
     if !path.is_file() {
         return Ok(Credentials::Token(token));
     }
-    Ok(Credentials::TokenFile(Arc::new(TokenFile::new(path.to_owned(), token))))
+    Ok(Credentials::TokenFile(CredentialFile::follow(path, token, |path| read_token_file(path).ok())))
 }
 
 /// A client that uses one endpoint at a time. Clones share the connection until it ends.

@@ -10,14 +10,14 @@ use std::{
 use bytes::Bytes;
 use conclave_client::Guard;
 use conclave_wire::etcdserverpb::RangeResponse;
-use tokio::time::{Instant, timeout_at};
 
 use super::{
-    Invocation, bytes, program,
+    Invocation, bytes, preflight, program,
     session::{Holder, Holding, Stop},
 };
 use crate::{
     cli::{Globals, Lock},
+    client::Deadline,
     failure::{Failure, code},
     print::{Printable, quote},
 };
@@ -30,21 +30,26 @@ pub(super) async fn run(globals: &Globals, args: Lock) -> Result<(), Failure> {
     };
     let invocation = Invocation::new(globals)?;
     let stop = Stop::for_command(/* has_program */ !words.is_empty())?;
-    let mut holder = Holder::with_stop(&invocation, args.ttl, stop.subscribe()?).await?;
-    let done = hold(&invocation, &mut holder, stop, bytes(name.clone()), words, &args).await;
+    let deadline = wait_limit(&args).map_or(Deadline::NEVER, Deadline::after);
+    let mut holder = Holder::with_stop(&invocation, args.ttl, stop.subscribe()?, deadline).await?;
+    let done = hold(&invocation, &mut holder, stop, bytes(name.clone()), words, &args, deadline).await;
     holder.close().await;
     done
 }
 
-/// Waits for the lock for at most `limit`, or indefinitely.
+fn wait_limit(args: &Lock) -> Option<Duration> {
+    if args.no_wait { Some(Duration::ZERO) } else { args.wait }
+}
+
+/// Waits for the lock until `deadline`, which is `limit` after the command's start, or indefinitely.
 async fn acquire(
     invocation: &Invocation,
     holder: &mut Holder,
     name: &Bytes,
     limit: Option<Duration>,
+    deadline: Deadline,
 ) -> Result<(Guard, RangeResponse), Failure> {
     let Some(limit) = limit else { return holder.acquire(invocation, name, Bytes::new()).await };
-    let deadline = Instant::now() + limit;
     let text = str::from_utf8(name).map_err(|_| Failure::bad_args("--wait and --no-wait need a lock name in UTF-8"))?;
 
     // The limit does not apply to the first attempt, so that a slow cluster never makes a free lock seem held.
@@ -54,9 +59,9 @@ async fn acquire(
     if limit.is_zero() {
         return Err(Failure::new(code::BUSY, format!("the lock {} is held by another client", quote(name))));
     }
-    let waited = timeout_at(deadline, holder.acquire(invocation, name, Bytes::new())).await;
+    let waited = deadline.limit(holder.acquire(invocation, name, Bytes::new())).await;
     waited
-        .map_err(|_| Failure::new(code::BUSY, format!("the lock {} was not granted within {limit:?}", quote(name))))?
+        .ok_or_else(|| Failure::new(code::BUSY, format!("the lock {} was not granted within {limit:?}", quote(name))))?
 }
 
 async fn hold(
@@ -66,23 +71,20 @@ async fn hold(
     name: Bytes,
     words: &[OsString],
     args: &Lock,
+    deadline: Deadline,
 ) -> Result<(), Failure> {
     if let Some(url) = &args.ready_url {
-        // A standby with a missing program must not count as ready.
-        if !words.is_empty() {
-            program::check_executable(words)?;
-        }
+        Box::pin(preflight::check(words)).await?;
         holder.readiness.serve(url).await?;
     }
 
-    let limit = if args.no_wait { Some(Duration::ZERO) } else { args.wait };
     let (guard, found) = tokio::select! {
         biased;
         // A standby that is stopped has not failed, but exit code 0 would tell a script that the program has run.
         signal = stop.next_request(), if !words.is_empty() => {
             return program::exit_like(ExitStatus::from_raw(signal.as_raw()));
         }
-        granted = acquire(invocation, holder, &name, limit) => granted?,
+        granted = acquire(invocation, holder, &name, wait_limit(args), deadline) => granted?,
     };
     holder.readiness.pass_with(holder.session());
     if words.is_empty() {

@@ -35,6 +35,7 @@ mod consul;
 mod elect;
 mod lock;
 mod locks;
+mod preflight;
 mod program;
 mod readiness;
 mod recipes;

@@ -13,7 +13,7 @@ use std::{
     ffi::OsString,
     io,
     os::unix::process::ExitStatusExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
     pin::pin,
     process::{Command, ExitStatus},
 };
@@ -60,6 +60,10 @@ pub(super) fn check_executable(argv: &[OsString]) -> Result<(), Failure> {
         }
     }
     Err(cannot_run(argv, &io::Error::from(reason)))
+}
+
+pub(super) fn is_conclavectl(argv: &[OsString]) -> bool {
+    Path::new(&argv[0]).ends_with("conclavectl") || env::args_os().next().as_ref() == argv.first()
 }
 
 /// Waits until the previous program for `resource` has ended, and then runs this one.
@@ -116,7 +120,12 @@ async fn run(
 ) -> Result<ExitStatus, Failure> {
     let session = &holder.current;
     let deadline = || session.at_risk_from(holding, SIGKILL_TTL_DIVISOR);
-    let mut running = start(argv, options, Some(deadline()), prepare)?;
+    let mut running = start(argv, options, Some(deadline()), |command| {
+        if is_conclavectl(argv) {
+            holder.config.pass_earlier_passwords_to(command);
+        }
+        prepare(command);
+    })?;
     // Unlike the other commands, `lock` starts no further program.
     if matches!(holding, Holding::Lock(_)) {
         holder.stop.receive_ignored()?;

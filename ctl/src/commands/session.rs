@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{Invocation, locks, program::SIGTERM_TTL_DIVISOR, readiness::Readiness};
 pub(super) use crate::supervisor::Stop;
 use crate::{
+    client::{Config, Deadline},
     failure::{Failure, code},
     print::{display, library_log, notice, warn},
 };
@@ -35,7 +36,7 @@ pub(super) struct Holder {
     pub(super) current: OpenSession,
     pub(super) stop: Stop,
     pub(super) readiness: Readiness,
-    has_credential_file: bool,
+    pub(super) config: Config,
 }
 
 /// One session, from its start until it is lost or closed.
@@ -61,6 +62,34 @@ impl OpenSession {
         // left, so `grace` can be at most two thirds of the TTL.
         let options = SessionOptions { ttl, grace: ttl * 2 / 3, delay: Duration::ZERO };
         Ok(Self { session: conclave_client::Session::begin(&client, options).await?, client, ttl })
+    }
+
+    /// Retries a refused token, because a candidate may start before the members have its key or its binding.
+    async fn begin_first(config: &Config, ttl: Duration, stop: &mut Stop, deadline: Deadline) -> Result<Self, Failure> {
+        let client = config.connect().await?;
+        let mut failure = match Self::begin(client.clone(), ttl).await {
+            Err(failure) if failure.is_refused_login && config.has_token_file() => failure,
+            outcome => return outcome,
+        };
+
+        let mut backoff = Backoff::default();
+        while (failure.is_refused_login || failure.is_retryable) && !deadline.has_expired() {
+            warn(format_args!("login failed: {}; reading the file again", failure.text()));
+            let attempt = async {
+                backoff.wait().await;
+                Self::begin(client.clone(), ttl).await
+            };
+            tokio::select! {
+                biased;
+                signal = stop.next_request() => return Err(Failure::signalled(signal.as_raw())),
+                outcome = deadline.limit(attempt) => match outcome {
+                    Some(Ok(opened)) => return Ok(opened),
+                    Some(Err(next)) => failure = next,
+                    None => break,
+                },
+            }
+        }
+        Err(failure)
     }
 
     /// Completes when `holding` is lost, or could expire soon.
@@ -176,20 +205,22 @@ fn session_lost() -> Failure {
 impl Holder {
     /// Opens a session that ends at most `ttl` seconds after this process. Zero or less means [`DEFAULT_TTL`].
     pub(super) async fn new(invocation: &Invocation, ttl: i64) -> Result<Self, Failure> {
-        Self::with_stop(invocation, ttl, Stop::new()?).await
+        Self::with_stop(invocation, ttl, Stop::new()?, Deadline::NEVER).await
     }
 
     /// `stop` exists before the session, so that no signal can end the process before it has closed the session.
-    pub(super) async fn with_stop(invocation: &Invocation, ttl: i64, stop: Stop) -> Result<Self, Failure> {
+    /// A refused token file is tried again until `deadline`.
+    pub(super) async fn with_stop(
+        invocation: &Invocation,
+        ttl: i64,
+        mut stop: Stop,
+        deadline: Deadline,
+    ) -> Result<Self, Failure> {
         let ttl = u64::try_from(ttl).ok().filter(|ttl| *ttl > 0).map_or(DEFAULT_TTL, Duration::from_secs);
-        let current = OpenSession::begin(invocation.config.options().connect().await?, ttl.min(MAX_TTL)).await?;
+        let current =
+            Box::pin(OpenSession::begin_first(&invocation.config, ttl.min(MAX_TTL), &mut stop, deadline)).await?;
         library_log::show()?;
-        Ok(Self {
-            current,
-            stop,
-            readiness: Readiness::default(),
-            has_credential_file: invocation.config.has_credential_file(),
-        })
+        Ok(Self { current, stop, readiness: Readiness::default(), config: invocation.config.clone() })
     }
 
     pub(super) fn session(&self) -> &conclave_client::Session {
@@ -213,7 +244,8 @@ impl Holder {
 
             // Opening the new session can fail too, so retry that in the same way.
             self.current = loop {
-                let can_rejoin = failure.is_retryable || (failure.is_refused_login && self.has_credential_file);
+                let can_rejoin =
+                    failure.is_retryable || (failure.is_refused_login && self.config.has_credential_file());
                 if !can_rejoin {
                     return Err(failure);
                 }

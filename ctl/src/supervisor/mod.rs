@@ -72,6 +72,7 @@ fn spawn_watchdog(
     let mut command = Command::new("/proc/self/exe");
     command.arg0("conclave-watchdog").args([watchdog::FLAG, mode]);
     command.arg(std::process::id().to_string()).arg(report.as_raw_fd().to_string()).args(words);
+    command.env_remove(crate::client::EARLIER_PASSWORDS);
     prepare(&mut command);
     Ok((command.spawn()?, report))
 }

@@ -58,7 +58,7 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<Mi
         return Err(Failure::bad_args(format!("{command} takes one destination argument")));
     };
     let source_config = Invocation::new(globals)?.config;
-    let source = source_config.options().connect().await.map_err(Fault::from)?;
+    let source = source_config.connect().await.map_err(Fault::from)?;
     let destination_config = Config::new(&Globals {
         endpoints: destination.split(',').map(str::to_owned).collect(),
         user: ends.dest_user,
@@ -75,7 +75,7 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<Mi
     })?;
     let max_txn_ops = usize::try_from(ends.max_txn_ops).unwrap_or(usize::MAX);
     let destination =
-        Destination::new(destination_config.options().connect().await.map_err(MirrorError::Destination)?, max_txn_ops);
+        Destination::new(destination_config.connect().await.map_err(MirrorError::Destination)?, max_txn_ops);
 
     let prefix = bytes(ends.prefix);
     let dest_prefix = match (ends.no_dest_prefix, bytes(ends.dest_prefix)) {

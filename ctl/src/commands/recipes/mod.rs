@@ -51,7 +51,7 @@ pub(super) async fn run(globals: &Globals, command: Recipe) -> Result<(), Failur
     if !matches!(invocation.printer.format, Format::Simple | Format::Json) {
         return Err(invocation.printer.format.not_supported());
     }
-    let context = RecipeContext { client: invocation.config.options().connect().await?, invocation };
+    let context = RecipeContext { client: invocation.config.connect().await?, invocation };
     let client = &context.client;
     match command {
         Recipe::Queue(command) => queue::run(&context, command).await,

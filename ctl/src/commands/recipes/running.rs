@@ -25,6 +25,7 @@ use super::RecipeContext;
 use crate::{
     cli::recipes::Program,
     client::Config,
+    client::Deadline,
     commands::{
         program::{check_executable, check_status, supervise},
         session::{Holder, Holding, Stop},
@@ -85,7 +86,7 @@ pub(super) async fn run_in_session(
 ) -> Result<(), Failure> {
     // `supervise` takes signals from the holder's own `Stop`, and forwards them to the program. `stop`
     // still has the signal afterwards, so `work` ends instead of starting another run.
-    let mut holder = Holder::with_stop(&context.invocation, ttl, stop.subscribe()?).await?;
+    let mut holder = Holder::with_stop(&context.invocation, ttl, stop.subscribe()?, Deadline::NEVER).await?;
     let mut remaining = count.unwrap_or(u64::MAX);
     let attempt = async |holder: &mut Holder| match work(holder, &mut stop, &mut remaining).await {
         // No run is left, so a new session would have nothing to do.

@@ -13,6 +13,7 @@ mod serving;
 use std::{collections::BTreeMap, time::Duration};
 
 use conclave_client::{Client, DiscoveredInstance, Discovery, Error, Record, Registration};
+use conclave_wire::etcdserverpb as pb;
 use serde_json::json;
 
 use super::{Invocation, session::Stop};
@@ -34,7 +35,7 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
     };
     let has_program = matches!(&command, Service::Register(instance) if !instance.program.words.is_empty());
     let mut stop = Stop::for_command(has_program)?;
-    let client = invocation.config.options().connect().await.map_err(Fault::from)?;
+    let client = invocation.config.connect().await.map_err(Fault::from)?;
 
     match command {
         Service::Register(instance) => register(&invocation.config, &client, *instance, stop, is_json).await?,
@@ -96,13 +97,8 @@ async fn watch(service: &Discovery, stop: &mut Stop, is_json: bool) -> Result<()
     }
 }
 
-async fn register(
-    config: &Config,
-    client: &Client,
-    args: ServiceInstance,
-    mut stop: Stop,
-    is_json: bool,
-) -> Result<(), Failure> {
+/// Returns the instance that the arguments describe, and a warning if they are valid but unusual.
+fn validate(args: &ServiceInstance) -> Result<(DiscoveredInstance, Option<String>), Failure> {
     // A record has no field for tags, so the server reads them from this label.
     let tags = (!args.tags.is_empty()).then(|| ("tags".to_owned(), args.tags.join(",")));
     let labels = args.labels.iter().cloned().chain(tags).collect();
@@ -120,17 +116,42 @@ async fn register(
                 "Those register an instance that outlives this command. A program's instance ends with the program.",
             ));
     }
+    if !args.is_managed() && args.tags.iter().any(|tag| tag.contains(',')) {
+        return Err(Failure::new(code::BAD_ARGS, "only a managed instance can have a tag with a comma; add --detach"));
+    }
+    Ok((instance, warning))
+}
 
+/// Fails if the arguments are invalid, or the user may not write the plain record. Registers nothing.
+pub(super) async fn check_registration(config: &Config, args: &ServiceInstance) -> Result<(), Failure> {
+    validate(args)?;
+    if args.is_managed() {
+        return Ok(());
+    }
+
+    // A member checks the permissions for both branches. Without a condition, this branch never runs.
+    let put = pb::PutRequest { key: format!("{}/{}", args.service, args.address).into(), ..Default::default() };
+    let failure = vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }];
+    let outcome = config.connect().await?.txn(pb::TxnRequest { failure, ..Default::default() }).await;
+    let explain = |text| format!("cannot register an instance of {}: {text}", args.service);
+    outcome.map(drop).map_err(|error| Failure::from(error).within(code::ERROR, explain))
+}
+
+async fn register(
+    config: &Config,
+    client: &Client,
+    args: ServiceInstance,
+    mut stop: Stop,
+    is_json: bool,
+) -> Result<(), Failure> {
+    let (instance, warning) = validate(&args)?;
     if args.is_managed() {
         managed::register(client, args).await?;
         return show("+", &instance, is_json);
     }
 
-    if args.tags.iter().any(|tag| tag.contains(',')) {
-        return Err(Failure::new(code::BAD_ARGS, "only a managed instance can have a tag with a comma; add --detach"));
-    }
     warning.iter().for_each(warn);
-    if has_program {
+    if !args.program.words.is_empty() {
         return serving::run(config, client, &args, &instance.record, stop).await;
     }
     if let Some(check) = &args.check {

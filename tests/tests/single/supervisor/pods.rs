@@ -3,7 +3,7 @@
 use std::{fs, net::SocketAddr, sync::atomic::Ordering::SeqCst, time::Duration};
 
 use anyhow::{Result, ensure};
-use conclave_client::Keys;
+use conclave_client::{Keys, admin::Access};
 use conclave_tests::{
     cluster::eventually,
     etcdctl::Bare,
@@ -12,8 +12,9 @@ use conclave_tests::{
     process::{Kind, Options, Server, free_ports},
     proxy::Proxy,
 };
+use rustix::process::{Pid, Signal, kill_process};
 
-use super::{Running, start};
+use super::{Running, conclavectl, start};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -72,7 +73,7 @@ async fn a_watch_follows_its_token_file() -> Result<()> {
     let start_watch = || {
         Running::spawn(&server, &[&flag, "watch", "key", "--rev=1", "--", "sh", "-c", "echo $ETCD_WATCH_VALUE >&2"], "")
     };
-    start_watch()?.wait_for_log("it is empty").await?;
+    start_watch()?.wait_for_log("Error: cannot use the token file").await?;
     fs::write(&file, format!("\u{feff}{}\r\n", issuer.token("pod", HOUR)))?;
     assert_eq!(start_watch()?.exit_code()?, Some(2), "the first token is refused");
 
@@ -95,4 +96,58 @@ async fn a_watch_follows_its_token_file() -> Result<()> {
     as_root(&unbind)?;
     as_root("put key with-renewed-token")?;
     watch.wait_for_log("with-renewed-token").await
+}
+
+#[tokio::test]
+async fn a_standby_is_ready_only_once_it_could_lead() -> Result<()> {
+    let issuer = Issuer::new();
+    let flags = vec!["--initial-root-password=secret".to_owned(), "--bcrypt-cost=4".to_owned(), issuer.flag()];
+    let server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    let root = conclave_client::Options::new([server.url()]).user("root", "secret").connect().await?;
+    let binding = issuer.role("pod", "app");
+    root.admin().add_user("app", None).await?;
+    root.admin().add_role("app").await?;
+    root.admin().grant_permission("app", Access::Readwrite, Keys::prefix("web")).await?;
+    root.admin().grant_role("app", "app").await?;
+    let holder = Running::start(&server, &["--user=root:secret", "lock", "web-leader"], "echo leading >&2; sleep 600")?;
+    holder.wait_for_log("leading").await?;
+
+    let file = tempfile::NamedTempFile::new()?;
+    fs::write(&file, issuer.token("pod", HOUR))?;
+    let login = format!("--endpoints={} --token-file={}", server.url(), file.path().display());
+    let lock = |rest: &str| {
+        let line = format!("{login} lock web-leader {rest}");
+        Running::spawn(&server, &line.split(' ').collect::<Vec<_>>(), "")
+    };
+    let (probe, other_probe) = free_ports()?;
+    let register = format!("-- {} {login} service register", conclavectl()?.display());
+
+    // The subject is not bound yet.
+    let standby = lock(&format!("--ready-url=http://{probe} {register} web 127.0.0.1:1 -- true"))?;
+    let mut stopped = lock("true")?;
+    for mut impatient in [lock("--no-wait true")?, lock("--wait=1s true")?] {
+        assert_eq!(impatient.exit_code()?, Some(2));
+    }
+    stopped.wait_for_log("login failed").await?;
+    kill_process(Pid::from_child(&stopped.child), Signal::TERM)?;
+    assert_eq!(stopped.exit_code()?, None);
+    standby.wait_for_log("login failed").await?;
+    assert!(!matches!(get(probe, "/"), Ok((200, _))));
+
+    root.admin().add_role(&binding).await?;
+    root.admin().grant_role("app", &binding).await?;
+    await_probe(probe, 200).await?;
+    assert_eq!(root.list(&Keys::prefix("web/")).await?.kvs, []);
+
+    for (arguments, code, error) in [
+        ("web 127.0.0.1:1 -- ./missing", 127, "cannot run"),
+        ("other 127.0.0.1:1 -- true", 1, "permission denied"),
+        ("web 0.0.0.0:1 -- true", 128, "own address"),
+        ("web 127.0.0.1:1 --typo -- true", 1, "unknown flag"),
+    ] {
+        let mut broken = lock(&format!("--ready-url=http://{other_probe} {register} {arguments}"))?;
+        broken.wait_for_log(error).await?;
+        assert_eq!(broken.exit_code()?, Some(code), "{arguments}");
+    }
+    Ok(())
 }
