@@ -75,6 +75,10 @@ class Applications(Operated):
         return [str(Path(os.environ["CONCLAVE_BIN"]).with_name("conclavectl")), *self.connection("bundle"), *login]
 
     def check_that_delivery_needs_its_value_and_consent(self) -> None:
+        self.until_reported(USER, "False NotDelivered: cannot deliver Secret")
+        self.call("PATCH", USER, {"spec": {"secretNamespaces": []}})
+        self.until_reported(USER, "True Known: the permissions apply, but Pods need their own copy of the CA")
+        self.call("PATCH", USER, {"spec": {"secretNamespaces": ["shop"]}})
         self.until_reported(USER, "delivery.enabled=true")
         self.run_operator(WITH_DELIVERY)
         self.until_reported(USER, "kubectl annotate namespace shop conclave.dev/accept-from=coordination/orders")
@@ -156,6 +160,10 @@ class Applications(Operated):
         self.call("PATCH", "secrets/passwords", {"metadata": {"annotations": {"conclave.dev/apply-at-once": "true"}}})
         self.until_reported(USER, "True Known")
         self.assertEqual(self.working_passwords(), ["first"])
+
+        self.call("PATCH", "secrets/passwords", {"stringData": {"web": "third\n"}})
+        self.until_reported(USER, "True Known: the permissions apply, but the Secret's password has a line end")
+        self.assertTrue(self.can_write(*self.conclavectl("--user=web:third\n")))
 
     def check_service_accounts(self) -> None:
         (self.root / "token").write_text(self.token("shop", "web", self.find(USER)["status"]["audience"]))

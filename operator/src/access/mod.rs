@@ -98,6 +98,8 @@ impl ObservedAccess {
 pub enum UserState {
     /// The user exists and authentication is enabled.
     Known,
+    /// Like `Known`, with a note on something that affects only some applications.
+    Noted(String),
     /// Authentication is disabled.
     Unchecked,
     NoCluster,

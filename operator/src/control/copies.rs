@@ -1,6 +1,9 @@
 //! Writes and withdraws the copies that [`delivery`] chooses.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use futures::{Stream, StreamExt, stream};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Secret};
@@ -94,6 +97,8 @@ where
 pub(super) struct Delivery {
     /// Why a requested copy is missing or outdated.
     pub(super) problems: BTreeMap<Destination, String>,
+    /// Those of `problems` that the operator was installed not to deliver.
+    pub(super) out_of_reach: BTreeSet<Destination>,
     /// A copy that may still have earlier certificates.
     pub(super) outdated: Option<String>,
     /// A copy that should be gone is still there. Its user may be gone, so the cluster reports this.
@@ -108,7 +113,7 @@ impl Operator {
         };
         let Some(caches) = &self.copies else {
             let problems = refuse_all("set `delivery.enabled=true` in the operator's chart");
-            return Delivery { problems, ..Delivery::default() };
+            return Delivery { out_of_reach: problems.keys().cloned().collect(), problems, ..Delivery::default() };
         };
 
         let cluster = &objects.cluster;
@@ -121,7 +126,7 @@ impl Operator {
         if timeout(API_TIMEOUT, caches.wait_until_ready()).await.is_err() {
             let problems = refuse_all("the operator needs permission to list and watch namespaces and ConfigMaps");
             let outdated = problems.keys().next().map(ToString::to_string);
-            return Delivery { problems, outdated, withdrawal_error: None };
+            return Delivery { problems, outdated, ..Delivery::default() };
         }
 
         let plan = delivery::plan(objects, existing(), |receiver| match &caches.namespaces {
@@ -134,7 +139,10 @@ impl Operator {
             (destination, write, result.unwrap_or(Err(ReconcileError::TimedOut)))
         });
 
-        let mut delivery = Delivery { problems: plan.refusals, ..Delivery::default() };
+        let is_confined = caches.namespaces.is_none();
+        let out_of_reach =
+            plan.refusals.keys().filter(|copy| is_confined && copy.namespace != namespace).cloned().collect();
+        let mut delivery = Delivery { problems: plan.refusals, out_of_reach, ..Delivery::default() };
         for (destination, write, result) in attempts.buffered(CONCURRENT_WRITES).collect::<Vec<_>>().await {
             let Err(error) = result else { continue };
             if error.is_stale() || matches!(write, Write::Renew(_)) {

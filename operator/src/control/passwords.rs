@@ -45,6 +45,12 @@ impl Passwords {
         Self(passwords)
     }
 
+    pub(super) fn users_with_line_end(&self) -> impl Iterator<Item = &String> {
+        self.0.iter().filter_map(|(user, password)| {
+            matches!(password, Ok(Some(password)) if password.text.ends_with(['\n', '\r'])).then_some(user)
+        })
+    }
+
     /// Sets or revokes passwords through the leader at `url`, and returns the failures by user. An unreadable Secret
     /// leaves the password as it is.
     ///

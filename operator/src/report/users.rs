@@ -60,6 +60,7 @@ pub fn user(user: &ConclaveUser, user_state: &UserState, secret: Option<String>,
             "Known",
             "the permissions apply to any certificate with this common name; the operator has not issued one",
         ),
+        (UserState::Noted(note), _) => ConditionState::new(true, "Known", format!("the permissions apply, but {note}")),
         (UserState::Unchecked, _) => ConditionState::new(
             false,
             "Unchecked",
@@ -77,7 +78,7 @@ pub fn user(user: &ConclaveUser, user_state: &UserState, secret: Option<String>,
 
     let old = user.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();
     let state = match user_state {
-        UserState::Known => Readiness::Ready,
+        UserState::Known | UserState::Noted(_) => Readiness::Ready,
         UserState::Suspended => Readiness::Suspended,
         _ => Readiness::Reconciling,
     };
