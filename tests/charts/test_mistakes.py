@@ -63,6 +63,12 @@ class Mistakes(ControlPlane):
         self.call("POST", "secrets", {"metadata": {"name": "own"}, "stringData": {"password": "old", "next": "new"}})
         self.assertIn("kubectl delete pod", self.accept("auth.rootPassword=old"))
 
+        mutual_tls = "tls.existingSecret=own,tls.requireClientCertificates=true"
+        notes = self.helm(
+            "install", "other", UPGRADE[-1], DRY_RUN, f"--set={mutual_tls},auth.serviceAccountTokens=true"
+        ).stdout
+        self.assertIn("WARNING: A Pod cannot connect", notes)
+
         with_dns = "auth.rootPassword=old,discovery.dns=true"
         for values in ["auth.existingSecret=own", f"{with_dns},server.extraArgs={{--registry-anonymous-user=dns}}"]:
             self.assertNotIn("WARNING", self.accept(values, DRY_RUN))

@@ -40,11 +40,13 @@ pub enum KeyLocation {
 
 /// The format of `--oidc-issuers-file`, and of the saved keys.
 #[derive(Default, PartialEq, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
 pub(super) struct IssuerList {
     issuers: Vec<ListedIssuer>,
 }
 
 #[derive(PartialEq, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
 struct ListedIssuer {
     url: String,
     audience: String,

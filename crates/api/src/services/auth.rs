@@ -162,7 +162,7 @@ async fn authenticate(api: &Api, message: Bytes, metadata: &Metadata) -> Result<
 
         let user = auth::user(&view.view, &request.name);
         if user.as_ref().is_some_and(|user| user.no_password) {
-            return Err(NO_PASSWORD);
+            return Err(if oidc::names_issuer(password) { Error::AuthFailed.into() } else { NO_PASSWORD });
         }
         if !api.passwords.verify(&request.name, user, request.password.clone()).await? {
             return Err(Error::AuthFailed.into());

@@ -60,6 +60,8 @@ async fn a_running_member_gains_and_loses_an_issuer() -> Result<()> {
     let entry = |audience| json!({ "url": issuer.url(), "audience": audience, "keys": issuer.key_set()["keys"] });
     fs::write(&file, json!({ "issuers": [entry("former"), entry(AUDIENCE)] }).to_string())?;
     until_accepted(&cluster, &token).await?;
+    fs::write(&file, json!({ "issuers": [{ "max-lifetime": "1m" }] }).to_string())?;
+    cluster.wait_for_log(0, "unknown field `max-lifetime`").await?;
     fs::remove_file(&file)?;
     until_refused(&cluster, &token, "issuer is not trusted").await
 }

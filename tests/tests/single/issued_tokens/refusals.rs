@@ -45,6 +45,10 @@ async fn a_token_needs_our_audience_a_limited_life_and_a_limited_size() -> Resul
         assert_refused(&cluster, &with_claim(name, value), cause).await?;
     }
     ensure!(cluster.server(0)?.log().matches("lacks this cluster's audience").count() == 1, "repeats are not logged");
+
+    let login = format!("--user=web:{}", with_claim("aud", Value::Null));
+    let outcome = Bare::conclavectl(cluster.members[0].client)?.succeed([&login, "get", "web/key"], "");
+    ensure!(outcome.is_err_and(|error| error.to_string().contains("invalid user ID or password")));
     Ok(())
 }
 
