@@ -14,6 +14,19 @@ const maxOthers = 256
 // members behind a balancer.
 const timeAlone = time.Minute
 
+const (
+	defaultHeartbeatInterval = time.Second
+	// Proxies end a stream that is idle for a minute, and heartbeats also prompt the renewal of the login.
+	maxHeartbeatInterval = 30 * time.Second
+)
+
+// heartbeatInterval leaves a session the time to outlast an outage of half its grace period. The TTL matters too,
+// because no promise outlasts the lease, which a member renews only when a heartbeat arrives.
+func heartbeatInterval(options Options) time.Duration {
+	proportional := min(options.Grace/5, options.TTL/10, maxHeartbeatInterval)
+	return max(proportional, min(options.Grace/4, defaultHeartbeatInterval))
+}
+
 // heartbeatGroup lets the sessions of one connection share their heartbeats.
 //
 // A heartbeat names the other streams that have used half of their interval, and the member's response has a promise

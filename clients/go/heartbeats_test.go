@@ -63,6 +63,46 @@ func TestARestingClientSendsOneHeartbeatForAllSessionsAndNoProbe(t *testing.T) {
 	}
 }
 
+func TestALongerSessionSendsFewerHeartbeats(t *testing.T) {
+	t.Parallel()
+	var sent traffic
+	client := connectTo(t, startBalancer(t, listen("127.0.0.1:0")).Addr().String(), grpc.WithStatsHandler(&sent))
+	defer must(NewSession(withinAMinute(t), client, Options{TTL: 30 * time.Second})).Close()
+
+	eventually(t, func(context.Context) (any, error) {
+		sent.messages.Store(0)
+		time.Sleep(5 * time.Second)
+		if messages := sent.messages.Load(); messages < 1 || messages > 2 {
+			return nil, fmt.Errorf("%d messages", messages)
+		}
+		return nil, nil
+	})
+}
+
+func TestLongerSessionsOfOneConnectionOutlastAnOutageOfHalfAGracePeriod(t *testing.T) {
+	t.Parallel()
+	const grace = 20 * time.Second
+	ctx := withinAMinute(t)
+	front := startBalancer(t, listen("127.0.0.1:0"))
+	client := connectTo(t, front.Addr().String())
+	var locks []*Lock
+	for number, options := range []Options{{TTL: 2 * grace}, {TTL: 3 * grace}} {
+		session := must(NewSession(ctx, client, options))
+		defer session.Close()
+		locks = append(locks, must(session.Lock(ctx, fmt.Sprint(t.Name(), number))))
+	}
+
+	// The worst moment is just before a heartbeat.
+	time.Sleep(heartbeatInterval(locks[0].session.options) * 9 / 10)
+	front.silence(1000)
+	time.Sleep(grace / 2)
+	front.silence(0)
+	for number, lock := range locks {
+		must(lock.session.Lock(ctx, fmt.Sprint(t.Name(), "-after", number)))
+		must(0, context.Cause(lock.Context()))
+	}
+}
+
 // burstListener records the most bytes that a client has received without sending anything.
 type burstListener struct {
 	net.Listener

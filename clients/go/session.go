@@ -194,7 +194,7 @@ func (s *Session) startAtAnyMember(attempt context.Context, conn *connection, us
 
 func (s *Session) start(conn *connection, useAdapter bool) *stream {
 	opened := newStream(s.ctx, s.table)
-	opened.heartbeats = &participant{group: &conn.heartbeats, table: s.table, interval: min(s.options.Grace/4, time.Second)}
+	opened.heartbeats = &participant{group: &conn.heartbeats, table: s.table, interval: heartbeatInterval(s.options)}
 	conn.retain()
 	context.AfterFunc(opened.ctx, conn.release)
 
@@ -272,7 +272,7 @@ func (s *Session) sendHeartbeats(on *stream) error {
 		others, isNamed := on.heartbeats.beginHeartbeat(s.lastHeard, sent)
 		if isNamed {
 			// The wait for the promise comes out of the timeout, so a silent member is noticed no later.
-			delay := interval / 4
+			delay := min(interval, defaultHeartbeatInterval) / 4
 			if !pause(on.ctx, interval+delay-time.Since(s.lastHeard)) || s.catchUp(on) {
 				continue
 			}

@@ -18,6 +18,18 @@ _MAX_OTHERS = 256
 # How long a stream stays out of its group after a refusal. Earlier releases always refuse, and so can the members
 # behind a balancer.
 _TIME_ALONE_S = 60.0
+DEFAULT_INTERVAL_S = 1.0
+# Proxies end a stream that is idle for a minute, and heartbeats also prompt the renewal of the login.
+_MAX_INTERVAL_S = 30.0
+
+
+def heartbeat_interval(ttl: float, grace: float) -> float:
+    """Return an interval that leaves a session the time to outlast an outage of half its grace period.
+
+    The TTL matters too, because no promise outlasts the lease, which a member renews only when a heartbeat arrives.
+    """
+    proportional = min(grace / 5, ttl / 10, _MAX_INTERVAL_S)
+    return max(proportional, min(grace / 4, DEFAULT_INTERVAL_S))
 
 
 class HeartbeatGroup:

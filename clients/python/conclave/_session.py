@@ -23,7 +23,7 @@ from ._adapter import Adapter
 from ._client import RETRY_PAUSE_S, Client
 from ._connection import ATTEMPT_TIMEOUT_S, Connection, Metadata
 from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, UnavailableError, log
-from ._heartbeats import Participant
+from ._heartbeats import DEFAULT_INTERVAL_S, Participant, heartbeat_interval
 from ._overdue import CALL_OVERDUE_S, MisroutedError, await_response
 from ._stream import RunStream, Stream
 from ._table import LockTable
@@ -57,7 +57,7 @@ class Session:
             raise ValueError("ttl must be 1 to 86400 seconds, and grace 0.1 seconds to ttl")
 
         self.id = 0
-        self._interval = min(self._grace / 4, 1.0)
+        self._interval = heartbeat_interval(ttl, self._grace)
         self._client = client
         self._table = LockTable(client._watchdog)
         self._stream_numbers = itertools.count(1)
@@ -225,7 +225,7 @@ class Session:
             others = participant.begin_heartbeat(last_heard, sent)
             if others is None:
                 # The wait for the promise comes out of the timeout, so a silent member is noticed no later.
-                delay = self._interval / 4
+                delay = min(self._interval, DEFAULT_INTERVAL_S) / 4
                 if not self._is_unconfirmed_after(stream, last_heard, self._interval + delay):
                     continue
                 sent = _clock.now()

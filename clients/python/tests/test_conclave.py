@@ -58,6 +58,7 @@ from conclave._adapter import Adapter
 from conclave._connection import Connection, Endpoint
 from conclave._errors import OutdatedLoginError
 from conclave._etcd_pb2 import AnyResponse, LeaseTimeToLiveResponse
+from conclave._heartbeats import heartbeat_interval
 from conclave._record import encode
 from conclave._stream import RunStream
 from conclave._transfer import _upload
@@ -102,6 +103,15 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
         else:
             self.fail(f"{send.call_count} heartbeats and {probe.call_count} probes")
         self.assertTrue(all(session.protected for session in sessions))
+
+    def test_a_longer_session_sends_fewer_heartbeats(self) -> None:
+        intervals = [heartbeat_interval(*times) for times in [(4, 2), (10, 5), (60, 5), (30, 15), (30, 30), (900, 450)]]
+        self.assertEqual(intervals, [0.5, 1, 1, 3, 3, 30])
+
+        with patch.object(self.session._stream, "send", wraps=self.session._stream.send) as send:
+            began = time.monotonic()
+            time.sleep(3)
+        self.assertLessEqual(send.call_count, 1 + (time.monotonic() - began) / 6)
 
     def test_a_block_that_lost_its_lock_raises(self) -> None:
         with self.assertRaisesRegex(LostError, "deleted"), self.lock:
