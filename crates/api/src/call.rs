@@ -482,18 +482,24 @@ impl Api {
         out: &Outgoing,
     ) -> Result<(), Status> {
         self.authorize_method(method, &mut metadata).await?;
+
+        // Without the boxes, every open stream would take the memory of the largest handler.
         match method {
-            Method::Watch => watch::watch(self, messages, &metadata, out, watch::decode_etcd_request).await,
-            Method::WatchMany => watch::watch(self, messages, &metadata, out, watch::decode_multi_range_request).await,
-            Method::LeaseKeepAlive => keep_alive::serve(self, messages, &metadata, out).await,
-            Method::SessionHold => session::hold(self, messages, &metadata, out).await,
+            Method::Watch => Box::pin(watch::watch(self, messages, &metadata, out, watch::decode_etcd_request)).await,
+            Method::WatchMany => {
+                Box::pin(watch::watch(self, messages, &metadata, out, watch::decode_multi_range_request)).await
+            }
+            Method::LeaseKeepAlive => Box::pin(keep_alive::serve(self, messages, &metadata, out)).await,
+            Method::SessionHold => Box::pin(session::hold(self, messages, &metadata, out)).await,
             Method::LockSession => Box::pin(crate::lock_session::run(self, messages, metadata, out)).await,
-            Method::RangeStream => range_stream::range_stream(self, messages, &metadata, out).await,
-            Method::Snapshot => snapshot::stream(self, BackupFormat::Etcd, messages, out).await,
-            Method::AdminArchive => snapshot::stream(self, BackupFormat::Snapshot, messages, out).await,
-            Method::Observe => election::observe(self, messages, &metadata, out).await,
-            Method::Reflection | Method::ReflectionAlpha => crate::services::reflection::serve(messages, out).await,
-            Method::HealthWatch => health::watch(self, messages, out).await,
+            Method::RangeStream => Box::pin(range_stream::range_stream(self, messages, &metadata, out)).await,
+            Method::Snapshot => Box::pin(snapshot::stream(self, BackupFormat::Etcd, messages, out)).await,
+            Method::AdminArchive => Box::pin(snapshot::stream(self, BackupFormat::Snapshot, messages, out)).await,
+            Method::Observe => Box::pin(election::observe(self, messages, &metadata, out)).await,
+            Method::Reflection | Method::ReflectionAlpha => {
+                Box::pin(crate::services::reflection::serve(messages, out)).await
+            }
+            Method::HealthWatch => Box::pin(health::watch(self, messages, out)).await,
             other => Err(Status::not_built(&format!("{}/{}", other.service(), other.name()))),
         }
     }

@@ -353,7 +353,7 @@ impl Acquisition {
             ..Default::default()
         };
         // Without a receiver, this task is about to be stopped.
-        let _ = self.context.progress.send(event);
+        let _ = self.context.progress.send(Box::new(event));
     }
 
     fn update_listing(&mut self, waiter: &WaiterKey) {

@@ -67,7 +67,8 @@ pub(super) struct Context {
     pub(super) sweep_needed: Notify,
     pub(super) has_session_ended: Cell<bool>,
     /// Carries the events *waiting* and *held* to the client, so it holds at most two events for each acquisition.
-    pub(super) progress: mpsc::UnboundedSender<LockEvent>,
+    /// They are boxed because even an empty channel allocates room for 32.
+    pub(super) progress: mpsc::UnboundedSender<Box<LockEvent>>,
     /// This semaphore and the next enforce [`MAX_CONCURRENT_WRITES`].
     pub(super) creations: Semaphore,
     deletions: Semaphore,
@@ -81,7 +82,7 @@ impl Context {
         api: &Rc<Api>,
         session: &HeldSession,
         start: &StartSession,
-        progress: mpsc::UnboundedSender<LockEvent>,
+        progress: mpsc::UnboundedSender<Box<LockEvent>>,
     ) -> Self {
         let is_resumed = session.stream > 1;
         Self {

@@ -75,7 +75,8 @@ pub(crate) async fn run(
     let first_message = messages.next().await?.ok_or(OUT_OF_ORDER)?;
     let Request::Start(start) = decode(first_message)? else { return Err(OUT_OF_ORDER) };
     let open = start.open.filter(|open| (1..=u64::from(u32::MAX)).contains(&open.stream)).ok_or(BAD_STREAM_NUMBER)?;
-    let mut session = HeldSession::open(api, metadata, open).await?;
+    // Opening and closing are boxed, so that a resting stream keeps no memory for them.
+    let mut session = Box::pin(HeldSession::open(api, metadata, open)).await?;
     if session.has_ended() {
         out.send(codec::encode(&with_status(session.status(NO_HEARTBEAT)))).await;
         return Ok(());
@@ -141,7 +142,7 @@ async fn handle(
         }
         Request::Acquire(acquire) => table.acquire(acquire)?.map(with_event),
         Request::Release(release) => table.release(release)?.map(with_event),
-        Request::Close(_) => Some(with_status(session.close().await?)),
+        Request::Close(_) => Some(with_status(Box::pin(session.close()).await?)),
         Request::Start(_) => return Err(OUT_OF_ORDER),
     })
 }

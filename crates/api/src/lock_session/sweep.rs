@@ -39,6 +39,11 @@ pub(super) async fn run(context: &Rc<Context>) -> Result<Infallible, Error> {
     if context.stream == 1 {
         context.sweep_needed.notified().await;
     }
+    // Most streams never get here, and need no memory for the rest.
+    Box::pin(sweep_repeatedly(context)).await
+}
+
+async fn sweep_repeatedly(context: &Rc<Context>) -> Result<Infallible, Error> {
     let handle = &context.api.handle;
     // Catch up with the leader, so that the first scan sees every key that is already committed.
     retry_transient(async || handle.linearizable().await).await?;

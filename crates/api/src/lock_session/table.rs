@@ -64,7 +64,7 @@ pub(super) struct Table {
     /// Each returns a final event, or the error that ends the stream.
     tasks: JoinSet<Result<LockEvent, Error>>,
     /// The events that are not final: waiting and held.
-    progress: mpsc::UnboundedReceiver<LockEvent>,
+    progress: mpsc::UnboundedReceiver<Box<LockEvent>>,
 }
 
 impl Table {
@@ -176,7 +176,7 @@ impl Table {
         let event = tokio::select! {
             // An acquisition's final event must follow its others.
             biased;
-            Some(event) = self.progress.recv() => return Ok(event),
+            Some(event) = self.progress.recv() => return Ok(*event),
             Some(ended) = self.tasks.join_next() => ended.unwrap_or(Err(Error::Stopped))?,
         };
         if let Some(entry) = self.entries.remove(&event.id) {
@@ -228,7 +228,7 @@ async fn fail_if_stale(context: Rc<Context>, ttl: Duration) -> Result<LockEvent,
         sleep_aligned(ttl).await;
         if !context.keys_in_use.borrow().is_empty() {
             let caught_up = retry_transient(async || context.api.handle.linearizable().await);
-            tokio::time::timeout(max_lag, caught_up).await.map_err(|_| Error::Timeout)??;
+            Box::pin(tokio::time::timeout(max_lag, caught_up)).await.map_err(|_| Error::Timeout)??;
         }
     }
 }
