@@ -196,7 +196,7 @@ func (r *Registration) keep() {
 func (r *Registration) watchKey() {
 	key := newKeyRange(r.client, r.options.Namespace, r.key, "")
 	for {
-		err := key.follow(r.ctx, func(found snapshot) bool {
+		err := key.follow(r.ctx, func(found snapshot, _ []*clientv3.Event) bool {
 			if len(found) == 0 {
 				notify(r.stale)
 			}

@@ -5,10 +5,8 @@ import (
 	"context"
 	"errors"
 	"iter"
-	"log/slog"
 	"maps"
 	"reflect"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -28,8 +26,6 @@ const (
 	maxListings  = 5
 	restartPause = 500 * time.Millisecond
 )
-
-var spareSuffix = regexp.MustCompile(`#[0-9a-f]{16}$`)
 
 // Leadership describes an election's leader. It is the zero value while there is none.
 type Leadership struct {
@@ -71,72 +67,21 @@ func isCandidate(election string, kv *mvccpb.KeyValue) bool {
 	return kv.Lease != 0 && slices.ContainsFunc(segments, namesLease)
 }
 
-// Instances returns the instances of a service, including unhealthy ones. Invalid records are logged and skipped.
-func Instances(ctx context.Context, client *clientv3.Client, service string) ([]Instance, error) {
-	keys, _, err := children(client, service).list(ctx)
-	return keys.instances(service), err
-}
-
-// WatchInstances follows the result of Instances, in the manner of WatchLeader.
-func WatchInstances(ctx context.Context, client *clientv3.Client, service string) iter.Seq2[[]Instance, error] {
-	return watch(ctx, children(client, service), func(keys snapshot) []Instance { return keys.instances(service) }, cloneInstances)
-}
-
 func identity[T any](value T) T { return value }
-
-func cloneInstances(instances []Instance) []Instance {
-	cloned := slices.Clone(instances)
-	for i := range cloned {
-		cloned[i].Labels = maps.Clone(cloned[i].Labels)
-	}
-	return cloned
-}
 
 // snapshot is the content of a range at one revision.
 type snapshot map[string]*mvccpb.KeyValue
 
 func (s snapshot) oldestFirst() []*mvccpb.KeyValue {
-	return slices.SortedFunc(maps.Values(s), func(a, b *mvccpb.KeyValue) int {
-		return cmp.Or(cmp.Compare(a.CreateRevision, b.CreateRevision), slices.Compare(a.Key, b.Key))
-	})
+	return slices.SortedFunc(maps.Values(s), compareAge)
 }
 
-// instances merges the registrations that share an address. The latest record that takes calls stands for them.
-func (s snapshot) instances(service string) []Instance {
-	var found []Instance
-	positions := map[string]int{}
-	revisions := map[string]int64{}
-	for _, kv := range s.oldestFirst() {
-		instance, ok := decodeInstance(kv.Value)
-		if !ok {
-			slog.Warn("conclave: ignoring a key that is not a service record", "key", string(kv.Key))
-			continue
-		}
-		id := strings.TrimPrefix(string(kv.Key), service+"/")
-		if id == instance.Address || spareSuffix.ReplaceAllString(id, "") == instance.Address {
-			id = instance.Address
-		} else if strings.Contains(id, "/") {
-			// It belongs to a nested service.
-			continue
-		}
-
-		position, isShared := positions[id]
-		if !isShared {
-			position = len(found)
-			positions[id] = position
-			found = append(found, instance)
-		}
-		isBetter := instance.takesCalls()
-		if isBetter == found[position].takesCalls() {
-			isBetter = kv.ModRevision > revisions[id]
-		}
-		if isBetter {
-			found[position] = instance
-			revisions[id] = kv.ModRevision
-		}
-	}
-	return found
+func compareAge(a, b *mvccpb.KeyValue) int {
+	return cmp.Or(cmp.Compare(a.CreateRevision, b.CreateRevision), slices.Compare(a.Key, b.Key))
 }
+
+// visitor receives a state of a range and the events that led to it, which are nil after a new listing.
+type visitor func(keys snapshot, events []*clientv3.Event) bool
 
 // keyRange is one key if end is empty.
 type keyRange struct {
@@ -196,7 +141,7 @@ func (r keyRange) readPages(ctx context.Context) (snapshot, int64, error) {
 }
 
 // follow calls visit with each state of the range. It returns nil when visit returns false.
-func (r keyRange) follow(ctx context.Context, visit func(snapshot) bool) error {
+func (r keyRange) follow(ctx context.Context, visit visitor) error {
 	ctx = clientv3.WithRequireLeader(ctx)
 	for {
 		// If a watch fails for a lasting cause, the next listing reports it.
@@ -214,7 +159,7 @@ func (r keyRange) follow(ctx context.Context, visit func(snapshot) bool) error {
 }
 
 // followListing visits keys and then their changes, until the watch ends. It returns false if visit does.
-func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int64, visit func(snapshot) bool) bool {
+func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int64, visit visitor) bool {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	watcher, err := r.openWatcher(ctx, cancel)
@@ -222,7 +167,7 @@ func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int
 		return true
 	}
 
-	if !visit(keys) {
+	if !visit(keys, nil) {
 		return false
 	}
 	if r.router != nil {
@@ -239,7 +184,7 @@ func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int
 				keys[string(event.Kv.Key)] = event.Kv
 			}
 		}
-		if !visit(keys) {
+		if len(response.Events) > 0 && !visit(keys, response.Events) {
 			return false
 		}
 	}
@@ -295,7 +240,7 @@ func (r keyRange) openWatcher(ctx context.Context, cancel func()) (clientv3.Watc
 func watch[T any](ctx context.Context, keys keyRange, view func(snapshot) T, clone func(T) T) iter.Seq2[T, error] {
 	return func(yield func(T, error) bool) {
 		var last *T
-		err := keys.follow(ctx, func(current snapshot) bool {
+		err := keys.follow(ctx, func(current snapshot, _ []*clientv3.Event) bool {
 			value := view(current)
 			if reflect.DeepEqual(&value, last) {
 				return true

@@ -1,6 +1,7 @@
 """Sessions, fenced locks, elections and service registration for Conclave. `conclave.aio` has them for asyncio."""
 
 from ._client import Client
+from ._discovery import ServiceChanges, instances, watch_instances, watch_service_changes
 from ._errors import (
     AlarmError,
     CancelledError,
@@ -15,7 +16,7 @@ from ._keys import delete, get, get_prefix, put, watch, watch_prefix
 from ._lead import lead
 from ._lock import Guard, Lock, leader, watch_leader
 from ._record import Instance
-from ._service import Registration, instances, watch_instances
+from ._service import Registration
 from ._session import Session
 from ._watch import Watch
 
@@ -32,6 +33,7 @@ __all__ = [
     "Lock",
     "LostError",
     "Registration",
+    "ServiceChanges",
     "Session",
     "UnavailableError",
     "Watch",
@@ -46,4 +48,5 @@ __all__ = [
     "watch_instances",
     "watch_leader",
     "watch_prefix",
+    "watch_service_changes",
 ]

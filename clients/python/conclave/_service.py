@@ -1,19 +1,17 @@
-"""Service registration and discovery."""
+"""Service registration."""
 
 import re
 import threading
 from dataclasses import replace
-from functools import partial
 from typing import Self, TypedDict, Unpack
 
 from . import _etcd_pb2 as etcd
 from ._client import Client
 from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, log
-from ._record import Instance, decode, encode
+from ._record import Instance, encode
 from ._session import Session
 from ._threads import Signal, spawn_beside_caller
-from ._watch import Mirror, Watch
-from .v1.watch_pb2 import KeyValue
+from ._watch import Mirror
 
 _RETRY_PAUSE_S = 1.0
 _COMPARE_LEASE = 4
@@ -154,38 +152,3 @@ class Registration:
         if error := self._mirror.error:
             self._mirror = Mirror(self._client, (self._key, b""), self._wake, may_be_large=False)
             raise error
-
-
-def instances(client: Client, service: str) -> list[Instance]:
-    """Return the instances of a service, including unhealthy ones. Invalid records are logged and skipped."""
-    prefix, end = client._children(service)
-    kvs, _ = client._list(prefix, end)
-    return _decode_all(prefix, kvs)
-
-
-def watch_instances(client: Client, service: str) -> Watch[list[Instance]]:
-    """Follow the result of `instances`."""
-    prefix, end = client._children(service)
-    return Watch(client, (prefix, end), partial(_decode_all, prefix))
-
-
-def _decode_all(prefix: bytes, kvs: list[KeyValue]) -> list[Instance]:
-    """Merge the registrations that share an address. The latest record that takes calls stands for them."""
-    found: dict[str, Instance] = {}
-    ranks: dict[str, tuple[bool, int]] = {}
-    for kv in sorted(kvs, key=lambda kv: kv.create_revision):
-        instance = decode(kv.value)
-        if instance is None:
-            log.warning("ignoring %r, which is not a service record", kv.key)
-            continue
-        name = kv.key.removeprefix(prefix).decode(errors="surrogateescape")
-        if instance.address in (name, re.sub(r"#[0-9a-f]{16}\Z", "", name)):
-            name = instance.address
-        elif "/" in name:  # It belongs to a nested service.
-            continue
-
-        rank = (instance.healthy and instance.weight > 0, kv.mod_revision)
-        if name not in found or rank > ranks[name]:
-            found[name] = instance
-            ranks[name] = rank
-    return list(found.values())

@@ -9,7 +9,7 @@ import itertools
 import math
 import threading
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Generic, Self, TypeVar
@@ -22,7 +22,7 @@ from ._connection import Connection, Metadata
 from ._errors import ConclaveError, OutdatedLoginError, UnavailableError, log
 from ._overdue import await_response
 from ._router import Router
-from ._threads import Job, Signal, new_queue, spawn
+from ._threads import Job, Signal, new_lock, new_queue, spawn
 from ._watch_monitor import Watched
 from .v1.watch_pb2 import Event, KeyValue, WatchCreate, WatchCreateRequest, WatchRequest, WatchResponse
 
@@ -42,12 +42,30 @@ class Mirror:
         self.closed = Signal()
         # Why it stopped by itself.
         self.error: ConclaveError | None = None
-        # None before the first read.
-        self.kvs: list[KeyValue] | None = None
+        # Guards the next three fields.
+        self._mutex = new_lock()
+        # Rises with each listing and each event. It is 0 before the first listing.
+        self.version = 0
+        self._by_key: dict[bytes, KeyValue] = {}
+        # The keys that were written since `take_changes`, and whether each existed at that time.
+        self._unread: dict[bytes, bool] = {}
         self._first, self._end = keys
         self._may_be_large = may_be_large
         self._cancel: Callable[[], object] = lambda: None
         spawn("watch", self._run)
+
+    @property
+    def kvs(self) -> list[KeyValue] | None:
+        """All keys, or None before the first listing."""
+        with self._mutex:
+            return list(self._by_key.values()) if self.version else None
+
+    def take_changes(self) -> dict[bytes, KeyValue | None] | None:
+        """Return the keys written since the previous call, with None for a deleted one. Return None before a listing."""
+        with self._mutex:
+            changed = {key: self._by_key.get(key) for key in self._unread}
+            self._unread = {}
+            return changed if self.version else None
 
     def close(self) -> None:
         if not self.client._is_inherited:
@@ -63,7 +81,7 @@ class Mirror:
                 log.warning("cannot watch %r, retrying: %s", self._first, error)
                 self.client._await_new_password(self.closed)
             except ConclaveError as error:
-                if self.kvs is None or not isinstance(error, UnavailableError):
+                if not self.version or not isinstance(error, UnavailableError):
                     self.error = error
                     return self.close()
                 log.warning("cannot watch %r, retrying: %s", self._first, error)
@@ -71,17 +89,15 @@ class Mirror:
 
     def _read_and_follow(self) -> None:
         kvs, revision = self.client._list(self._first, self._end, may_be_large=self._may_be_large)
-        self._publish(kvs)
+        self._replace(kvs)
 
         router = self.client._router_for(may_be_large=self._may_be_large)
         # Watch only once (`timeout=0`), because a new watch needs a new listing. `_retry` still switches to another
         # member after a failure. An error can be ignored here: if its cause lasts, the next listing raises it.
         with suppress(ConclaveError):
-            self.client._retry(partial(self._follow, kvs, revision, router), timeout=0, router=router)
+            self.client._retry(partial(self._follow, revision, router), timeout=0, router=router)
 
-    def _follow(
-        self, kvs: list[KeyValue], revision: int, router: Router, connection: Connection, metadata: Metadata, _: float
-    ) -> None:
+    def _follow(self, revision: int, router: Router, connection: Connection, metadata: Metadata, _: float) -> None:
         create = WatchCreateRequest(key=self._first, range_end=self._end, start_revision=revision + 1)
         requests = new_queue()
         requests.put(WatchRequest(create=WatchCreate(watch=create)))
@@ -94,7 +110,6 @@ class Mirror:
             member = created.header.member_id
             connection.heard_at[member] = _clock.now()
 
-            by_key = {kv.key: kv for kv in kvs}
             watched = Watched(member, partial(requests.put, _SIGN_OF_LIFE), call.cancel)
             with self.client._watch_monitor.watching(router, connection, watched):
                 for response in itertools.chain([created], call):
@@ -102,7 +117,7 @@ class Mirror:
                     is_sign_of_life = response.created and response is not created
                     if (response.canceled and not is_sign_of_life) or self.closed.is_set():
                         return
-                    self._apply(response, by_key)
+                    self._apply(response)
         except grpc.RpcError:
             if not self.closed.is_set():
                 raise
@@ -110,18 +125,36 @@ class Mirror:
             call.cancel()
             requests.put(None)
 
-    def _apply(self, response: WatchResponse, by_key: dict[bytes, KeyValue]) -> None:
-        for event in response.events:
-            if event.type == Event.DELETE:
-                by_key.pop(event.kv.key, None)
-            else:
-                by_key[event.kv.key] = event.kv
+    def _apply(self, response: WatchResponse) -> None:
+        with self._mutex:
+            self.version += len(response.events)
+            for event in response.events:
+                if event.type == Event.DELETE:
+                    self._remove(event.kv.key)
+                else:
+                    self._put(event.kv)
         if response.events:
-            self._publish(by_key.values())
+            self.changed.set()
 
-    def _publish(self, kvs: Iterable[KeyValue]) -> None:
-        self.kvs = list(kvs)
+    def _replace(self, kvs: list[KeyValue]) -> None:
+        with self._mutex:
+            for key in list(self._by_key):
+                self._remove(key)
+            for kv in kvs:
+                self._put(kv)
+            self.version += 1
         self.changed.set()
+
+    def _put(self, kv: KeyValue) -> None:
+        self._unread.setdefault(kv.key, kv.key in self._by_key)
+        self._by_key[kv.key] = kv
+
+    def _remove(self, key: bytes) -> None:
+        is_known_to_reader = self._unread.setdefault(key, key in self._by_key)
+        self._by_key.pop(key, None)
+        # Keys that come and go must not pile up behind a reader that has stopped.
+        if not is_known_to_reader:
+            del self._unread[key]
 
 
 class Watch(Generic[T]):
@@ -131,9 +164,12 @@ class Watch(Generic[T]):
     """
 
     def __init__(self, client: Client, keys: tuple[bytes, bytes], view: Callable[[list[KeyValue]], T]) -> None:
-        self._mirror = Mirror(client, keys, Signal(), may_be_large=True)
         self._view = view
-        self._seen: list[KeyValue] | None = None
+        self._seen_version = 0
+        self._start(client, keys)
+
+    def _start(self, client: Client, keys: tuple[bytes, bytes]) -> None:
+        self._mirror = Mirror(client, keys, Signal(), may_be_large=True)
         # The latest value, or empty before the first. It is a list because None can be a value.
         self._last: list[T] = []
         weakref.finalize(self, self._mirror.close)
@@ -163,7 +199,7 @@ class Watch(Generic[T]):
         self.close()
 
     def _copy_of_last(self) -> T:
-        """Return a value that the reader may edit without affecting the comparison in `_advance`."""
+        """Return a value that the reader may edit without affecting the comparison in `_store`."""
         return copy.deepcopy(self._last[0])
 
     def _advance(self) -> bool:
@@ -173,8 +209,17 @@ class Watch(Generic[T]):
         mirror.changed.clear()
         if mirror.closed.is_set():
             raise mirror.error or StopIteration
+        return self._update()
+
+    def _update(self) -> bool:
+        """Do the work of `_advance` for an open mirror. A subclass that overrides this needs no view."""
+        version = self._mirror.version
+        if version == self._seen_version:
+            return False
+        self._seen_version = version
+        return self._store(self._view(self._mirror.kvs or []))
+
+    def _store(self, value: T) -> bool:
         previous = self._last
-        if (kvs := mirror.kvs) is not None and kvs is not self._seen:
-            self._seen = kvs
-            self._last = [self._view(kvs)]
+        self._last = [value]
         return self._last != previous

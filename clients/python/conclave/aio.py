@@ -12,7 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from typing import Any, Generic, Literal, Self, TypeVar, Unpack, overload
 
-from . import _client, _keys, _lock, _service, _session, _watch
+from . import _client, _discovery, _keys, _lock, _service, _session, _watch
 from ._cancellation import acting_task, on_loop, run_until
 from ._errors import log
 from ._interruption import PASSING_ERRORS, raise_interruption
@@ -40,6 +40,7 @@ __all__ = [
     "watch_instances",
     "watch_leader",
     "watch_prefix",
+    "watch_service_changes",
 ]
 
 T = TypeVar("T")
@@ -473,7 +474,7 @@ async def leader(client: _client.Client, election: str) -> bytes | None:
 
 async def instances(client: _client.Client, service: str) -> list[Instance]:
     """See `conclave.instances`."""
-    return await asyncio.to_thread(_service.instances, client, service)
+    return await asyncio.to_thread(_discovery.instances, client, service)
 
 
 def watch_leader(client: _client.Client, election: str) -> Watch[bytes | None]:
@@ -483,4 +484,9 @@ def watch_leader(client: _client.Client, election: str) -> Watch[bytes | None]:
 
 def watch_instances(client: _client.Client, service: str) -> Watch[list[Instance]]:
     """Follow the result of `instances`."""
-    return Watch(_service.watch_instances(client, service))
+    return Watch(_discovery.watch_instances(client, service))
+
+
+def watch_service_changes(client: _client.Client, service: str) -> Watch[_discovery.ServiceChanges]:
+    """See `conclave.watch_service_changes`."""
+    return Watch(_discovery.watch_service_changes(client, service))

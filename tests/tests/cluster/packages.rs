@@ -48,7 +48,10 @@ impl Packages {
     }
 
     async fn test(&self) -> Result<()> {
-        run_tests(self.python("tests/test_conclave.py"), &self.0, 3).await
+        let mut python = Command::new("python3");
+        python.args(["-m", "unittest", "discover"]).arg(self.0.join("source/python/tests"));
+        python.env("PYTHONPATH", self.0.join("python"));
+        run_tests(python, &self.0, 3).await
     }
 }
 

@@ -1,0 +1,111 @@
+package conclave
+
+import (
+	"context"
+	"iter"
+	"slices"
+	"sync"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// ServiceChanges is the difference between two states of a service. The reader may edit it.
+// An instance's ID is its address, unless another client registered it under a name. No ID is in both fields.
+type ServiceChanges struct {
+	// Updated has the instances that are new or have changed, by ID.
+	Updated map[string]Instance
+	// Removed has the IDs of the instances that have left.
+	Removed []string
+}
+
+// Instances returns the instances of a service, including unhealthy ones. Invalid records are logged and skipped.
+func Instances(ctx context.Context, client *clientv3.Client, service string) ([]Instance, error) {
+	keys, _, err := children(client, service).list(ctx)
+	listed := newRoster(service)
+	listed.replace(keys)
+
+	var found []Instance
+	for _, instance := range listed.instances() {
+		found = append(found, *instance)
+	}
+	return found, err
+}
+
+// WatchInstances follows the result of Instances, in the manner of WatchLeader. A slow reader gets only the newest list.
+// Each list is a private copy, so WatchServiceChanges is cheaper for a large service.
+func WatchInstances(ctx context.Context, client *clientv3.Client, service string) iter.Seq2[[]Instance, error] {
+	keys := children(client, service)
+	return func(yield func([]Instance, error) bool) {
+		var last []*Instance
+		read := func(current *roster) ([]*Instance, bool) {
+			previous := last
+			last = current.instances()
+			return last, !slices.EqualFunc(previous, last, isSameInstance)
+		}
+		for found, err := range watchRoster(ctx, keys, service, read) {
+			if !yield(cloneInstances(found), err) {
+				return
+			}
+		}
+	}
+}
+
+// WatchServiceChanges first yields all instances of a service, even if there are none. Each later item has the net
+// changes since the previous one, also across outages and restores. It ends in the manner of WatchLeader.
+func WatchServiceChanges(ctx context.Context, client *clientv3.Client, service string) iter.Seq2[ServiceChanges, error] {
+	return watchRoster(ctx, children(client, service), service, func(current *roster) (ServiceChanges, bool) {
+		changes := current.takeChanges()
+		return changes, len(changes.Updated)+len(changes.Removed) > 0
+	})
+}
+
+func cloneInstances(instances []*Instance) []Instance {
+	if len(instances) == 0 {
+		return nil
+	}
+	cloned := make([]Instance, len(instances))
+	for i, instance := range instances {
+		cloned[i] = instance.clone()
+	}
+	return cloned
+}
+
+// watchRoster yields the first result of read, and then each one that read reports as new.
+// A goroutine keeps the roster current, so that no events queue up behind a slow reader.
+func watchRoster[T any](ctx context.Context, keys keyRange, service string, read func(*roster) (T, bool)) iter.Seq2[T, error] {
+	return func(yield func(T, error) bool) {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		var mutex sync.Mutex // guards current
+		current := newRoster(service)
+		changed := make(chan struct{}, 1)
+		var err error // set before changed is closed
+		go func() {
+			defer close(changed)
+			err = keys.follow(ctx, func(found snapshot, events []*clientv3.Event) bool {
+				mutex.Lock()
+				defer mutex.Unlock()
+				if events == nil {
+					current.replace(found)
+				} else {
+					current.apply(events)
+				}
+				notify(changed)
+				return true
+			})
+		}()
+
+		isFirst := true
+		for range changed {
+			mutex.Lock()
+			value, isNew := read(current)
+			mutex.Unlock()
+			if (isFirst || isNew) && ctx.Err() == nil && !yield(value, nil) {
+				return
+			}
+			isFirst = false
+		}
+		var none T
+		yield(none, err)
+	}
+}
