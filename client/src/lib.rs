@@ -143,7 +143,7 @@ pub use scheduler::{LastRun, Run, Schedule, Scheduler};
 pub use sequence::Sequence;
 pub use service::{
     BadRecord, Channel, ChannelOptions, Check, DiscoveredInstance, Discovery, Record, Registration, RejectedRecord,
-    Repeatable,
+    Repeatable, ServiceChanges, ServiceWatcher,
 };
 pub use session::{Heartbeat, Session, SessionOptions, State};
 pub use stm::{Isolation, Stm};

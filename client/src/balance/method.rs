@@ -32,7 +32,7 @@ pub enum Method {
     /// Consistent hashing on a ring with up to 512 points per instance, depending on weight. Only the keys of a joining
     /// or leaving instance move, unless the largest weight crosses a power of two, which rescales all points. Shares
     /// are within about 5% of ideal (one standard deviation, for the heaviest instance). O(log n) and 8 KiB per
-    /// instance; a join or leave sorts the ring. Source: Karger and others, "Consistent hashing and random trees",
+    /// instance; a join or leave walks the ring. Source: Karger and others, "Consistent hashing and random trees",
     /// 1997.
     Ring,
     /// Like `Ring`, but skips to the next instance while one has 1 + `epsilon` times its share of in-flight calls.

@@ -5,7 +5,7 @@
 use rand::rngs::SmallRng;
 
 use super::{
-    instance::Member,
+    instance::{Member, find},
     method::{Candidates, Chooser},
 };
 use crate::hash::xxh64;
@@ -53,6 +53,16 @@ impl Ring {
     }
 }
 
+/// Returns the number of points of each member.
+fn point_counts(members: &[Member]) -> Vec<u64> {
+    // Scale by the largest weight, rounded up to a power of two. Scaling by the sum would change every instance's
+    // points on each join.
+    let heaviest = members.iter().map(|member| u64::from(member.weight)).max().unwrap_or(0);
+    let unit = heaviest.next_power_of_two();
+    let count = |weight: u32| if weight == 0 { 0 } else { (POINTS * u64::from(weight) / unit).max(1) };
+    members.iter().map(|member| count(member.weight)).collect()
+}
+
 impl Chooser for Ring {
     fn update(&mut self, former: &[Member], members: &[Member], _rng: &mut SmallRng) {
         let same = |(a, b): (&Member, &Member)| a.id() == b.id() && a.weight == b.weight;
@@ -60,17 +70,26 @@ impl Chooser for Ring {
             return;
         }
 
-        // Scale by the largest weight, rounded up to a power of two. Scaling by the sum would change every instance's
-        // points on each join.
-        let heaviest = members.iter().map(|member| u64::from(member.weight)).max().unwrap_or(0);
-        let unit = heaviest.next_power_of_two();
-        let count = |weight: u32| if weight == 0 { 0 } else { (POINTS * u64::from(weight) / unit).max(1) };
-        let owners = (0..).zip(members);
-        let points = owners.flat_map(|(owner, member)| {
-            (0..count(member.weight)).map(move |point| (xxh64(member.id().as_bytes(), point), owner))
+        let former_counts = point_counts(former);
+        // For each former member whose points stay, its index in `members`.
+        let mut new_owners = vec![None; former.len()];
+        let mut added = Vec::new();
+        for ((owner, member), count) in (0..).zip(members).zip(point_counts(members)) {
+            match find(former, member.id()).filter(|index| former_counts[*index] == count) {
+                Some(index) => new_owners[index] = Some(owner),
+                None => added.extend((0..count).map(|point| (xxh64(member.id().as_bytes(), point), owner))),
+            }
+        }
+
+        self.points.retain_mut(|(_, owner)| {
+            let Some(new_owner) = new_owners[*owner as usize] else { return false };
+            *owner = new_owner;
+            true
         });
-        self.points = points.collect();
-        self.points.sort_unstable();
+        self.points.reserve_exact(added.len());
+        self.points.extend(added);
+        // Unlike the unstable sort, this merges the new points with those that are already in order.
+        self.points.sort();
     }
 
     fn pick(&mut self, candidates: &Candidates<'_>, key_hash: u64, _rng: &mut SmallRng) -> Option<usize> {

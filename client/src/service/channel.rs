@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use tonic::{Code, ConnectError, Status, body::Body, codegen::Service, transport};
 
 use super::{
-    Discovery,
+    Discovery, ServiceChanges, ServiceWatcher,
     attempt::{Outgoing, ReportingBody, code_of},
 };
 use crate::{
@@ -37,6 +37,10 @@ use crate::{
 
 /// Interval between calls to [`Outliers::sweep`].
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// After an update of the instances, further changes are merged for this many times as long as it took.
+const UPDATE_PAUSE_FACTOR: u32 = 20;
+/// The longest such pause.
+const MAX_UPDATE_PAUSE: Duration = Duration::from_millis(250);
 /// How long a call or a retry counts in the retry budget.
 const RETRY_BUDGET_WINDOW: Duration = Duration::from_secs(10);
 /// The ping interval and timeout. By default, a gRPC server closes a connection that pings more often.
@@ -128,6 +132,7 @@ struct Shared {
 }
 
 struct State {
+    /// Sorted by ID.
     discovered: Vec<Instance>,
     balancer: Balancer,
     outliers: Outliers,
@@ -172,21 +177,12 @@ impl Channel {
         let shared =
             Arc::new(Shared { state: Mutex::new(state), repeatable, key, transport_options: for_instances(links) });
 
-        // Subscribe before the first read, so that no change is missed.
-        let mut changes = service.subscribe();
-        shared.refresh_instances(service);
+        let mut watcher = service.changes();
+        shared.apply(watcher.take_changes());
         let (stop, dropped) = oneshot::channel();
         let task = Arc::clone(&shared);
-        let service = service.clone();
         tokio::spawn(async move {
-            let follow = async {
-                loop {
-                    match changes.next().await {
-                        Ok(()) => task.refresh_instances(&service),
-                        Err(error) => return error,
-                    }
-                }
-            };
+            let follow = task.follow(watcher);
             // Runs until the last clone of the channel is dropped.
             crate::store::cancel_on(dropped, maintain(follow, || locked(&task.state).sweep())).await;
         });
@@ -281,26 +277,41 @@ fn classify(reply: &CallResult) -> AttemptOutcome {
 }
 
 impl Shared {
-    /// Refreshes instances and connections from discovery.
-    fn refresh_instances(&self, service: &Discovery) {
-        let (found, rejected) = service.instances();
-        for record in rejected {
-            tracing::warn!("{record}");
+    /// Applies the service's changes until discovery fails.
+    async fn follow(&self, mut watcher: ServiceWatcher) -> crate::Error {
+        loop {
+            let changes = match watcher.next().await {
+                Ok(changes) => changes,
+                Err(error) => return error,
+            };
+            let started = Instant::now();
+            self.apply(changes);
+            // The balancer is rebuilt as a whole while calls wait, so a large service must not do that for each change.
+            tokio::time::sleep((started.elapsed() * UPDATE_PAUSE_FACTOR).min(MAX_UPDATE_PAUSE)).await;
+        }
+    }
+
+    /// Updates the instances and their connections.
+    fn apply(&self, changes: ServiceChanges) {
+        let mut state = locked(&self.state);
+        state.discovered.retain(|instance| changes.removed.binary_search(&instance.id).is_err());
+        for id in &changes.removed {
+            state.connections.remove(id);
         }
 
-        let mut state = locked(&self.state);
-        let mut former = std::mem::take(&mut state.connections);
-        for instance in &found {
-            let known = former.remove(&instance.id).filter(|connection| connection.address == instance.record.address);
-            let connection = known.unwrap_or_else(|| {
-                let address = instance.record.address.clone();
+        for found in changes.updated {
+            match state.discovered.binary_search_by(|known| known.id.cmp(&found.id)) {
+                Ok(index) => state.discovered[index] = found.instance(),
+                Err(index) => state.discovered.insert(index, found.instance()),
+            }
+            let address = found.record.address;
+            if state.connections.get(&found.id).is_none_or(|connection| connection.address != address) {
                 let channel =
                     Endpoint::parse(&address).and_then(|endpoint| self.transport_options.dial_lazy(&endpoint));
-                Connection { address, channel: channel.map_err(Status::unavailable) }
-            });
-            state.connections.insert(instance.id.clone(), connection);
+                let connection = Connection { address, channel: channel.map_err(Status::unavailable) };
+                state.connections.insert(found.id, connection);
+            }
         }
-        state.discovered = found.iter().map(super::DiscoveredInstance::instance).collect();
         state.update(Instant::now());
     }
 

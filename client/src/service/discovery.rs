@@ -1,19 +1,21 @@
 //! Tracks a service's instances.
 
-use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 
-use crate::{Cache, CacheOptions, ChangeListener, Client, Error, Keys, balance::Instance};
+use crate::{Cache, CacheOptions, ChangeListener, Client, Error, Keys, balance::Instance, locked};
 
-use super::{BadRecord, Record, registration::is_spare};
+use super::{BadRecord, Record, ServiceWatcher, roster::Roster};
 
 /// A live, ordered set of instances. Clones share it.
 ///
 /// While the cluster is unreachable, the last known set is kept, so services can still call each other.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Discovery {
     cache: Cache,
-    prefix_len: usize,
+    roster: Arc<Mutex<Roster>>,
 }
+
+debug_fields!(Discovery { cache: cache });
 
 /// A discovered instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,33 +40,29 @@ impl Discovery {
     /// Fails if the request fails.
     pub async fn begin(client: &Client, service: &str) -> Result<Self, Error> {
         let prefix = format!("{service}/");
-        let prefix_len = prefix.len();
-        Ok(Self { cache: Cache::fill(client, Keys::prefix(prefix), CacheOptions::default()).await?, prefix_len })
+        let roster = Arc::new(Mutex::new(Roster::new(prefix.len())));
+        Ok(Self { cache: Cache::fill(client, Keys::prefix(prefix), CacheOptions::default()).await?, roster })
     }
 
     /// Returns all instances, including unhealthy and draining ones, in ID order, and any invalid records.
     #[must_use]
     pub fn instances(&self) -> (Vec<DiscoveredInstance>, Vec<RejectedRecord>) {
-        let mut found = Vec::new();
-        let mut rejected = Vec::new();
-        for kv in self.cache.list().kvs {
-            let id = String::from_utf8_lossy(&kv.key[self.prefix_len..]).into_owned();
-            match Record::decode(&kv.value) {
-                Ok(record) if is_spare(&id, &record.address) => {
-                    found.push((record.address.clone(), record, kv.mod_revision))
-                }
-                // Skip the instances of a nested service: for `web`, the key `web/admin/host:80` belongs to
-                // `web/admin`. An ID that equals the record's address, such as `http://host:80`, may contain slashes.
-                record if id.contains('/') && !record.as_ref().is_ok_and(|record| record.address == id) => {}
-                Ok(record) => found.push((id, record, kv.mod_revision)),
-                Err(why) => rejected.push(RejectedRecord { id, why }),
-            }
-        }
+        let (found, rejected) = self.shared_instances();
+        (found.into_iter().map(Arc::unwrap_or_clone).collect(), rejected)
+    }
 
-        // Of the registrations that share an address, the last in this order is kept.
-        found.sort_by_key(|(_, record, revision)| (record.healthy && record.weight > 0, *revision));
-        let by_id: BTreeMap<_, _> = found.into_iter().map(|(id, record, _)| (id, record)).collect();
-        (by_id.into_iter().map(|(id, record)| DiscoveredInstance { id, record }).collect(), rejected)
+    /// Like [`Self::instances`], without copying the records.
+    pub(super) fn shared_instances(&self) -> (Vec<Arc<DiscoveredInstance>>, Vec<RejectedRecord>) {
+        let mut roster = locked(&self.roster);
+        roster.replace(self.cache.list().kvs);
+        roster.instances()
+    }
+
+    /// Follows the instances that change. In a large service, this is much cheaper than calling [`Self::instances`]
+    /// after each change.
+    #[must_use]
+    pub fn changes(&self) -> ServiceWatcher {
+        ServiceWatcher::new(self)
     }
 
     /// Subscribes to instance changes.

@@ -19,12 +19,15 @@
 //! cannot hold a session: see [`Client::register_checked`](crate::Client::register_checked).
 
 mod attempt;
+mod changes;
 mod channel;
 mod checked;
 mod discovery;
 mod record;
 mod registration;
+mod roster;
 
+pub use changes::{ServiceChanges, ServiceWatcher};
 pub use channel::{Channel, ChannelOptions, Repeatable};
 pub use checked::Check;
 pub use discovery::{DiscoveredInstance, Discovery, RejectedRecord};

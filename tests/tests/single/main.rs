@@ -26,6 +26,7 @@ mod proxy_namespace;
 mod restarts;
 mod resumption;
 mod secrets;
+mod service_changes;
 mod service_records;
 mod sockets;
 mod stacks;

@@ -4,6 +4,7 @@ mod hashing;
 mod hedging;
 mod outliers;
 mod random_choice;
+mod ring_updates;
 mod round_robin;
 mod set;
 mod zones;
