@@ -23,6 +23,7 @@
 #   scripts/setup.sh prometheus  Prometheus, for alerts and dashboards
 #   scripts/setup.sh dig      dig, for tests of DNS
 #   scripts/setup.sh haproxy  HAProxy, for tests of DNS
+#   scripts/setup.sh envoy    Envoy, for tests of xDS
 #   scripts/setup.sh pictures    matplotlib, for pictures of dashboards
 #   scripts/setup.sh java     a JDK and Maven, for clients in Java
 #   scripts/setup.sh qemu     QEMU, to run a release on a baseline CPU
@@ -45,6 +46,7 @@ cargo_fuzz=0.13.2
 # Go from 1.21 on fetches the toolchain that a go.mod asks for by itself.
 go_version=1.26.3
 actionlint_version=1.7.12
+envoy_version=1.40.2
 helm_version=4.2.0
 node_version=22.22.3
 shellcheck_version=0.11.0
@@ -292,6 +294,24 @@ setup_haproxy() {
   command -v haproxy
 }
 
+# Prints the envoy to use. Its makers release it as a single file.
+setup_envoy() {
+  command -v envoy && return
+  local program=$cache/tools/envoy-$envoy_version machine
+  if ! [ -x "$program" ]; then
+    before_installing Envoy
+    has curl || apt_install curl curl ca-certificates
+    say "fetching Envoy $envoy_version into $program"
+    machine=$(uname -m | sed s/aarch64/aarch_64/)
+    curl --fail --silent --show-error --location --create-dirs --output "$program.$$" \
+      "https://github.com/envoyproxy/envoy/releases/download/v$envoy_version/envoy-$envoy_version-linux-$machine" ||
+      { say "that did not work. Please put envoy on the PATH"; exit 1; }
+    chmod +x "$program.$$"
+    mv "$program.$$" "$program"
+  fi
+  echo "$program"
+}
+
 setup_qemu() {
   has qemu-x86_64 || apt_install qemu qemu-user
 }
@@ -349,9 +369,9 @@ setup_pictures() {
 }
 
 case ${1:-} in
-  build | lint | oracle | deny | semver | mdbook | python | linters | actionlint | node | browser | fuzz | sanitize | chaos | keyring | programs | power | lab | helm | prometheus | dig | haproxy | pictures | java | qemu | perf | release) "setup_$1" ;;
+  build | lint | oracle | deny | semver | mdbook | python | linters | actionlint | node | browser | fuzz | sanitize | chaos | keyring | programs | power | lab | helm | prometheus | dig | haproxy | envoy | pictures | java | qemu | perf | release) "setup_$1" ;;
   *)
-    sed -n '2,33s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,34s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

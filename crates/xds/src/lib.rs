@@ -11,34 +11,46 @@
 //! - A member without a complete catalog ends the stream and sends nothing, so clients keep their last endpoints.
 //! - A member without a leader sends what it knows, and later ends the stream, so that the client can move.
 //! - A stream has no queue. A slow client skips states, and encoded endpoints are shared between streams.
+//! - A request for the endpoints of all clusters that a wildcard subscription offers is within the limits.
 //!
 //! References: Envoy's "xDS REST and gRPC protocol"; gRFC A27.
 
 mod envoy;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
+mod refusals;
 mod resources;
 mod subscriptions;
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests;
 
-use std::time::{Duration, Instant};
+use std::{
+    net::SocketAddr,
+    sync::LazyLock,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use conclave_api::{Admitted, Credentials, Gate, Operation, OperationKind, Principal, Protocol, Status};
 use conclave_registry::CUT_OFF_AFTER;
 use conclave_state::{
     error::{Code, Error},
-    memory::{Backlog, Pool, UNCHARGED_BYTES, attach},
+    memory::{Backlog, Charge, Pool, UNCHARGED_BYTES, attach},
 };
 use futures::{Stream, StreamExt};
 use tokio::sync::OwnedSemaphorePermit;
 
 use subscriptions::Subscriptions;
 
-/// The largest request that the transport should read.
-pub const MAX_REQUEST_BYTES: usize = 64 << 10;
+pub use refusals::log_refusal;
+
+/// The largest request that the transport should read. It has room for the most names of the greatest length, and for
+/// the 60 KiB in which Envoy lists its extensions in every request.
+pub const MAX_REQUEST_BYTES: usize = 2 << 20;
+
+/// A stream sends the first change in each such interval at once, and merges the others into one response at its end.
+const MERGE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often an idle stream looks for new permissions and a lost leader. Permissions are also checked before each response.
 const PERMISSION_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -76,7 +88,11 @@ pub struct AdsStream<R> {
     principal: Principal,
     requests: R,
     opened: Instant,
+    origin: Option<SocketAddr>,
     subscriptions: Subscriptions,
+    subscriptions_charge: Charge,
+    /// Changes wait until this time. Requests do not.
+    merge_until: Instant,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -100,13 +116,17 @@ impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
         // Reject the stream if the member has too many, and record that status as the stream's outcome.
         let permit = access.watch_permit().inspect_err(|status| access.end(status.code))?;
         let principal = access.principal().clone();
+        let subscriptions_charge = access.memory().empty(Pool::Watches);
         Ok(Self {
             access,
             backlog,
             principal,
             requests,
             opened: Instant::now(),
-            subscriptions: Subscriptions::with_default_type(default_type),
+            origin: credentials.origin,
+            subscriptions: Subscriptions::new(default_type, credentials.origin),
+            subscriptions_charge,
+            merge_until: Instant::now(),
             _permit: permit,
         })
     }
@@ -124,7 +144,13 @@ impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
             }
             Err(status) => Err(status),
         };
-        response.inspect_err(|status| self.access.end(status.code))
+        response.inspect_err(|status| {
+            self.access.end(status.code);
+            let is_ordinary_end = status.code == Code::Canceled || *status == Status::from(Error::Stopped);
+            if !is_ordinary_end {
+                log_refusal(self.origin, &status.text);
+            }
+        })
     }
 
     /// A client that stops reading keeps its version of the shared endpoints alive, so each stream is charged for them.
@@ -147,7 +173,7 @@ impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
             let current = self.access.refresh(&self.principal)?;
             // A caller includes the revision of its permissions.
             if current.caller() != self.principal.caller() {
-                self.subscriptions.recheck_endpoints();
+                self.subscriptions.recheck_all();
             }
             self.principal = current;
 
@@ -155,8 +181,10 @@ impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
             let next = || {
                 self.subscriptions.next_response(catalog, &may_read, &|service| self.principal.visible_part(service))
             };
-            if let Some(response) = self.access.measure(next) {
-                return Ok(Some(response));
+            let response = self.access.measure(next);
+            resize(&mut self.subscriptions_charge, self.subscriptions.bytes())?;
+            if response.is_some() {
+                return Ok(response);
             }
 
             // Only the time since the stream opened counts, so a new stream to a stale member is not ended at once.
@@ -173,10 +201,31 @@ impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
                     }
                     None => return Ok(None),
                 },
-                () = self.subscriptions.changed(catalog) => {}
+                () = async {
+                    tokio::time::sleep_until(self.merge_until.into()).await;
+                    self.subscriptions.changed(catalog).await;
+                } => {
+                    self.access.measure(|| self.subscriptions.collect_changes(catalog));
+                    self.merge_until = end_of_merge_interval();
+                }
                 () = tokio::time::sleep(PERMISSION_POLL_INTERVAL) => {}
                 () = self.access.stopping() => return Err(Error::Stopped.into()),
             }
         }
     }
+}
+
+/// Makes `charge` cover `bytes`, or fails if the budget has no room for them.
+fn resize(charge: &mut Charge, bytes: usize) -> Result<(), Status> {
+    let bytes = if bytes > UNCHARGED_BYTES { bytes } else { 0 };
+    charge.grow_to(bytes)?;
+    charge.set(bytes);
+    Ok(())
+}
+
+/// All streams use the same intervals, so that they read the same version of a service and share its encoding.
+fn end_of_merge_interval() -> Instant {
+    static FIRST_BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let past_intervals = FIRST_BEGAN.elapsed().div_duration_f64(MERGE_INTERVAL).floor();
+    *FIRST_BEGAN + MERGE_INTERVAL.mul_f64(past_intervals + 1.0)
 }

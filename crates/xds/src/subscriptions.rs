@@ -4,13 +4,16 @@
 //! or for a changed list of services if the client wants all clusters. So neither an ACK nor a NACK causes one.
 //!
 //! The stream passes each request to [`Subscriptions::handle`], sends what [`Subscriptions::next_response`] returns,
-//! and then waits in [`Subscriptions::changed`]. Resources come from the *catalog*, the member's in-memory copy of all
-//! services. Its *indexes* are version numbers: one for each service, and a *registration index* for the set of
-//! registered instances.
+//! and then waits in [`Subscriptions::changed`]. A change becomes due only with [`Subscriptions::collect_changes`], so
+//! the stream decides how many are merged.
+//!
+//! Resources come from the *catalog*, the member's in-memory copy of all services. Its *indexes* are version numbers:
+//! one for each service, and a *registration index* for the set of registered instances.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     future::poll_fn,
+    net::SocketAddr,
     sync::Arc,
     task::Poll,
 };
@@ -23,11 +26,19 @@ use prost::Message;
 
 use crate::{
     envoy::{DiscoveryRequest, DiscoveryResponse},
+    refusals::{log_refusal, shortened},
     resources::{self, CLUSTER, ENDPOINTS, LISTENER},
 };
 
-const MAX_NAMES: usize = 2_048;
-const MAX_LOGGED_BYTES: usize = 512;
+const MAX_NAMES: usize = 4_096;
+/// Envoy names all its clusters in one request for endpoints. This leaves room for those in its own configuration.
+const MAX_WILDCARD_CLUSTERS: usize = 4_000;
+/// An estimate of the memory for a name's place in a collection.
+const NAME_OVERHEAD_BYTES: usize = 64;
+/// The same for a service's [`Sent`], and for the future that waits for its change.
+const ENDPOINTS_OVERHEAD_BYTES: usize = 384;
+/// Stands for an index if the catalog must be read again for the next response.
+const OUTDATED: i64 = 0;
 /// Further endpoints go into the next response, because clients limit a message to 4 MiB.
 const RESPONSE_BYTES: usize = 1 << 20;
 
@@ -56,31 +67,45 @@ impl NameSubscription {
 /// The endpoints that a client has for one service, and the state that they reflect.
 #[derive(Default)]
 struct Sent {
-    /// The service's index in the catalog.
+    /// The service's index in the catalog, or [`OUTDATED`].
     index: i64,
     resource: Bytes,
 }
 
 #[derive(Default)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(crate) struct Subscriptions {
     listeners: NameSubscription,
+    has_requested_listeners: bool,
     clusters: NameSubscription,
     /// The names in the last request for clusters, without `*`. `None` until a request has had any name.
     named_clusters: Option<BTreeSet<String>>,
     wants_all_clusters: bool,
-    /// The registration index from which the clusters of all services were listed.
+    /// The registration index from which the clusters of all services were listed, or [`OUTDATED`].
     listed_at: i64,
+    /// The last list left services out.
+    omits_clusters: bool,
     /// The type of a request that names none. Empty if requests must name one.
     default_type: &'static str,
     endpoints: BTreeMap<String, Sent>,
     nonce: u64,
     /// Only a stream's first rejection is logged.
     has_rejected: bool,
+    /// The client's address, for the log.
+    origin: Option<SocketAddr>,
 }
 
 impl Subscriptions {
-    pub(crate) fn with_default_type(default_type: &'static str) -> Self {
-        Self { default_type, ..Self::default() }
+    pub(crate) fn new(default_type: &'static str, origin: Option<SocketAddr>) -> Self {
+        Self { default_type, origin, ..Self::default() }
+    }
+
+    /// Estimates the memory that the subscriptions take.
+    pub(crate) fn bytes(&self) -> usize {
+        let names = self.listeners.names.iter().chain(&self.clusters.names).chain(self.named_clusters.iter().flatten());
+        // An unknown service's name is also in its resource, and in the catalog's table of watchers.
+        let endpoints = self.endpoints.keys().map(|name| 3 * name.len() + ENDPOINTS_OVERHEAD_BYTES);
+        names.map(|name| name.len() + NAME_OVERHEAD_BYTES).chain(endpoints).sum()
     }
 
     pub(crate) fn handle(&mut self, request: Bytes) -> Result<(), Status> {
@@ -93,14 +118,20 @@ impl Subscriptions {
             && !self.has_rejected
         {
             self.has_rejected = true;
-            let reason = &detail.message[..detail.message.floor_char_boundary(MAX_LOGGED_BYTES)];
-            tracing::warn!(reason, "xDS client rejected an update");
+            tracing::warn!(reason = shortened(&detail.message), "xDS client rejected an update");
         }
 
         let names: BTreeSet<String> = request.resource_names.into_iter().collect();
         let type_url: &str = if request.type_url.is_empty() { self.default_type } else { &request.type_url };
         match type_url {
-            LISTENER => self.listeners.request(names),
+            LISTENER => {
+                // An empty list after named listeners only unsubscribes from them.
+                if names.is_empty() && !self.has_requested_listeners {
+                    log_refusal(self.origin, "a wildcard subscription to listeners is not supported");
+                }
+                self.has_requested_listeners = true;
+                self.listeners.request(names);
+            }
             CLUSTER => self.request_clusters(names),
             ENDPOINTS => {
                 self.endpoints.retain(|name, _| names.contains(name));
@@ -110,7 +141,7 @@ impl Subscriptions {
             }
             "" => return Err(invalid("type_url is required".to_owned())),
             // A server signals that it lacks a resource by not sending it.
-            _ => {}
+            _ => log_refusal(self.origin, &format!("unsupported resource type {type_url}")),
         }
         Ok(())
     }
@@ -129,8 +160,10 @@ impl Subscriptions {
         self.clusters.is_due |= wants_all && !self.wants_all_clusters;
         self.wants_all_clusters = wants_all;
         self.named_clusters = (!has_never_named).then(|| names.clone());
-        // For a client that wants all clusters, `list_all_clusters` sets the names before each response.
-        if !wants_all {
+        // For a client that wants all clusters, `list_all_clusters` sets the names before the next response.
+        if wants_all {
+            self.listed_at = OUTDATED;
+        } else {
             self.clusters.request(names);
         }
     }
@@ -140,14 +173,48 @@ impl Subscriptions {
         self.listed_at = catalog.registration_index();
         let mut names = self.named_clusters.clone().unwrap_or_default();
         let services = catalog.services();
-        names.extend(services.iter().map(|service| service.name()).filter(|name| may_read(name)).map(str::to_owned));
+        let readable = services.iter().map(|service| service.name()).filter(|name| may_read(name));
+
+        // At the limit, a new service must not displace one to which the client is sending traffic.
+        let (offered, new): (Vec<_>, Vec<_>) =
+            readable.filter(|name| !names.contains(*name)).partition(|name| self.clusters.names.contains(*name));
+        let mut candidates = offered.into_iter().chain(new);
+        let room = MAX_WILDCARD_CLUSTERS.saturating_sub(names.len());
+        names.extend(candidates.by_ref().take(room).map(str::to_owned));
+
+        let omitted = candidates.next();
+        if let Some(name) = omitted
+            && !self.omits_clusters
+        {
+            let reason = format!(
+                "a wildcard subscription gets only {MAX_WILDCARD_CLUSTERS} clusters, so services such as {name} are \
+                 left out; let the client's user read fewer services"
+            );
+            log_refusal(self.origin, &reason);
+        }
+        self.omits_clusters = omitted.is_some();
+
         self.clusters.is_due |= names != self.clusters.names;
         self.clusters.names = names;
     }
 
-    /// Makes the next response compare all endpoints again. New permissions can change them without changing an index.
-    pub(crate) fn recheck_endpoints(&mut self) {
-        self.endpoints.values_mut().for_each(|sent| sent.index = 0);
+    /// Makes the next response compare all resources again. New permissions can change them without changing an index.
+    pub(crate) fn recheck_all(&mut self) {
+        self.listed_at = OUTDATED;
+        self.endpoints.values_mut().for_each(|sent| sent.index = OUTDATED);
+    }
+
+    /// Makes the next response include what has changed in the catalog.
+    pub(crate) fn collect_changes(&mut self, catalog: &Catalog) {
+        if self.listed_at != catalog.registration_index() {
+            self.listed_at = OUTDATED;
+        }
+        for (name, sent) in &mut self.endpoints {
+            let (index, _) = catalog.lookup(name, &|_| true);
+            if index != sent.index {
+                sent.index = OUTDATED;
+            }
+        }
     }
 
     /// Returns the chunks of a response, if one is due. A service that the client may not read looks unknown.
@@ -157,7 +224,7 @@ impl Subscriptions {
         may_read: &dyn Fn(&str) -> bool,
         visible_part: VisiblePart<'_>,
     ) -> Option<Vec<Bytes>> {
-        if self.wants_all_clusters {
+        if self.wants_all_clusters && self.listed_at == OUTDATED {
             self.list_all_clusters(catalog, may_read);
         }
         let (type_url, mut chunks) = if let Some(listeners) = self.listeners.take_due(resources::listener) {
@@ -190,11 +257,11 @@ impl Subscriptions {
         let mut changed = Vec::new();
         let mut bytes = 0;
         for (name, sent) in &mut self.endpoints {
-            let (index, service) = catalog.lookup(name, may_read);
-            if index == sent.index || bytes >= RESPONSE_BYTES {
+            if sent.index != OUTDATED || bytes >= RESPONSE_BYTES {
                 continue;
             }
 
+            let (index, service) = catalog.lookup(name, may_read);
             let resource = resources::endpoints(name, service.and_then(visible_part).as_deref());
             if resource != sent.resource {
                 bytes += resource.len();

@@ -49,7 +49,7 @@ fn only_new_names_cause_a_response() {
         let requests: [&[&str]; 5] = [&["a"], &["a"], &["a", "b"], &[], &["a"]];
         assert_eq!(requests.map(|names| exchange(type_url, names).unwrap()), expected, "{type_url}");
     }
-    assert_eq!([exchange("other", &["a"]), exchange("", &[]), exchange(CLUSTER, &["a"; 2_049])], [Some(0), None, None]);
+    assert_eq!([exchange("other", &["a"]), exchange("", &[]), exchange(CLUSTER, &["a"; 4_097])], [Some(0), None, None]);
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn new_permissions_replace_the_visible_endpoints() {
     subscriptions.handle(request.encode_to_vec().into()).unwrap();
 
     for (visible, hidden) in [("127.0.1.1", "127.0.1.2"), ("127.0.1.2", "127.0.1.1")] {
-        subscriptions.recheck_endpoints();
+        subscriptions.recheck_all();
         let chunks = subscriptions
             .next_response(&catalog, &|_| true, &|service| service.filtered(|one| one.node_name() == visible));
         let sent = chunks.unwrap().concat().escape_ascii().to_string();

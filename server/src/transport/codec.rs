@@ -138,7 +138,11 @@ impl Messages {
     /// `max` is the maximum message size, and `encoding` the body's `grpc-encoding`. With `Shape::BidiStream`, the body
     /// may have any number of messages. With `Shape::Unary` it must have one, and further data is ignored.
     pub fn new(body: impl Into<Incoming>, max: usize, encoding: Option<String>, shape: Shape) -> Self {
-        let codec = Codec::new(Reader::new(body.into(), max, encoding, shape));
+        Self::from_reader(Reader::new(body.into(), max, encoding, shape))
+    }
+
+    pub(super) fn from_reader(reader: Reader) -> Self {
+        let codec = Codec::new(reader);
         Self { stream: codec.streaming(), codec }
     }
 

@@ -16,7 +16,7 @@ use bytes::{Buf, Bytes};
 use conclave_api::{Api, ConnectionState, RequestCharge, Shape, Status, no_decompressor};
 use conclave_state::{
     error::Code,
-    memory::{self, Pending, UNCHARGED_BYTES},
+    memory::{self, Backlog, Budget, Pending, UNCHARGED_BYTES},
 };
 use futures::future::LocalBoxFuture;
 use http::HeaderMap;
@@ -40,13 +40,22 @@ pub(super) struct Reader {
     /// needs the compression flag, which is cleared in tonic's copy.
     prefix: [u8; PREFIX_BYTES],
     state: State,
-    /// Messages are charged to this `Api`'s budget and counted in this connection's backlog. `None` disables both.
-    account: Option<(Rc<Api>, ConnectionState)>,
+    /// Messages are charged to this budget and counted in this connection's backlog. `None` disables both.
+    account: Option<(Memory, ConnectionState)>,
     /// The charge of the message that is being read. Small messages have none.
     charge: Option<RequestCharge>,
     pub(super) trailers: Option<Box<HeaderMap>>,
     /// The error that ended reading. The codec keeps it here, because tonic does not report every error.
     pub(super) failure: Option<Status>,
+}
+
+/// The way to the memory budget.
+#[derive(Clone)]
+enum Memory {
+    /// A message can wait for room.
+    OfApi(Rc<Api>),
+    /// For a bidirectional call, whose messages never wait.
+    Direct(Budget),
 }
 
 /// Completes with a message's charge once the budget has room for it.
@@ -95,7 +104,12 @@ impl Reader {
 
     /// Charges each message to the memory budget, from its first byte until it is dropped.
     pub(super) fn charge_to(&mut self, api: &Rc<Api>, connection: &ConnectionState) {
-        self.account = Some((Rc::clone(api), connection.clone()));
+        self.account = Some((Memory::OfApi(Rc::clone(api)), connection.clone()));
+    }
+
+    /// Like [`Self::charge_to`], for a bidirectional call to a front end, which has no `Api`.
+    pub(super) fn charge_stream_to(&mut self, budget: Budget, backlog: Backlog) {
+        self.account = Some((Memory::Direct(budget), ConnectionState::new(backlog)));
     }
 
     /// Returns the message, without a copy, if the first DATA frame is exactly one message that fits the budget.
@@ -195,7 +209,7 @@ impl Reader {
 
         // Other calls wait for room. Meanwhile their data stays unread, up to the stream's flow control window.
         let fits_budget = self.try_grow_charge(length);
-        if !fits_budget && let Some((api, connection)) = self.account.clone() {
+        if !fits_budget && let Some((Memory::OfApi(api), connection)) = self.account.clone() {
             return Ok(Admission::After(Box::pin(async move {
                 let mut charge = RequestCharge::new(api.memory(), connection.backlog());
                 charge.reserve_in_window(&api, length).await.map(|()| charge)
@@ -293,8 +307,12 @@ impl Reader {
         if bytes <= UNCHARGED_BYTES {
             return None;
         }
-        let (api, connection) = self.account.as_ref()?;
-        Some(self.charge.get_or_insert_with(|| RequestCharge::new(api.memory(), connection.backlog())))
+        let (memory, connection) = self.account.as_ref()?;
+        let budget = match memory {
+            Memory::OfApi(api) => api.memory(),
+            Memory::Direct(budget) => budget,
+        };
+        Some(self.charge.get_or_insert_with(|| RequestCharge::new(budget, connection.backlog())))
     }
 
     fn decompress(&self, compression_flag: u8, message: Bytes) -> Result<Bytes, Status> {

@@ -8,14 +8,14 @@ use std::convert::Infallible;
 
 use bytes::Bytes;
 use conclave_api::{Credentials, Gate, Shape, Status, is_grpc, ok_trailers};
-use conclave_state::error::Code;
-use conclave_xds::{AdsStream, MAX_REQUEST_BYTES, Rpc};
+use conclave_state::{error::Code, memory::Backlog};
+use conclave_xds::{AdsStream, MAX_REQUEST_BYTES, Rpc, log_refusal};
 use futures::{StreamExt, stream};
 use http::{Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::StreamBody;
 
-use super::{Body, Incoming, Messages, codec::with_prefix, encoding, reject, rejection};
+use super::{Body, Incoming, Messages, Reader, codec::with_prefix, encoding, reject, rejection};
 
 const UNKNOWN_METHOD: Status = Status::new(
     Code::Unimplemented,
@@ -25,20 +25,31 @@ const UNKNOWN_METHOD: Status = Status::new(
 /// Handles a request to an xDS listener.
 pub(crate) async fn serve(gate: Gate, request: Request<Incoming>) -> Response<Body> {
     let (parts, body) = request.into_parts();
+    let credentials = Credentials::from_request(&parts);
     if !is_grpc(&parts.headers) {
+        log_refusal(credentials.origin, "the request is not gRPC");
         return reject(StatusCode::UNSUPPORTED_MEDIA_TYPE, &UNKNOWN_METHOD);
     }
-    let Some(rpc) = Rpc::from_path(parts.uri.path()) else { return rejection(&UNKNOWN_METHOD) };
-    let requests = Messages::new(body, MAX_REQUEST_BYTES, encoding(&parts.headers), Shape::BidiStream);
-    let backlog = parts.extensions.get().cloned().unwrap_or_default();
-    match AdsStream::open(&gate, rpc, &Credentials::from_request(&parts), backlog, requests).await {
+    let Some(rpc) = Rpc::from_path(parts.uri.path()) else {
+        log_refusal(credentials.origin, &format!("unsupported method {}", parts.uri.path()));
+        return rejection(&UNKNOWN_METHOD);
+    };
+
+    let mut reader = Reader::new(body, MAX_REQUEST_BYTES, encoding(&parts.headers), Shape::BidiStream);
+    let backlog: Backlog = parts.extensions.get().cloned().unwrap_or_default();
+    reader.charge_stream_to(gate.memory().clone(), backlog.clone());
+
+    match AdsStream::open(&gate, rpc, &credentials, backlog, Messages::from_reader(reader)).await {
         Ok(ads) => {
             // The state becomes `None` with the trailers, and `ads?` then ends the body.
             let frames =
                 stream::unfold(Some(ads), |ads| async { Some(next_frames(ads?).await) }).flat_map(stream::iter);
             super::stream(Body::other(StreamBody::new(frames.map(Ok::<_, Infallible>))))
         }
-        Err(status) => rejection(&status),
+        Err(status) => {
+            log_refusal(credentials.origin, &status.text);
+            rejection(&status)
+        }
     }
 }
 

@@ -1,10 +1,11 @@
-//! The registry's DNS, Prometheus and Consul front ends.
+//! The registry's DNS, xDS, Prometheus and Consul front ends.
 
 mod access;
 mod clients;
 mod consul_api;
 mod differential;
 mod dns;
+mod envoy;
 mod http_sd;
 mod moving_in;
 mod policies;
