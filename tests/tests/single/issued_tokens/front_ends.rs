@@ -76,8 +76,9 @@ async fn a_token_serves_as_the_password_of_its_own_user() -> Result<()> {
         connection.call("POST", "/ui/api/Authenticate", &headers, &body)?.value()
     };
     assert_eq!(log_in("web", &token)?["token"], token);
-    assert_eq!(log_in("web", &issuer.token("stranger", HOUR))?, log_in("web", "wrong")?);
-    assert_eq!(log_in("root", &token)?, log_in("root", "wrong")?);
+    let wrong_password = log_in("root", "wrong")?;
+    assert_eq!(log_in("web", &issuer.token("stranger", HOUR))?, wrong_password);
+    assert_eq!(log_in("root", &token)?, wrong_password);
     cluster.wait_for_log(0, "bound to another user").await
 }
 
