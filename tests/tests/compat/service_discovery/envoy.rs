@@ -200,7 +200,6 @@ async fn wait_for_endpoints(admin: SocketAddr, services: &[String], host: &str) 
 }
 
 #[tokio::test]
-#[ignore = "long: installs Envoy"]
 async fn envoy_follows_two_thousand_services_across_a_restart() -> Result<()> {
     let services = service_names(2_001);
     let mut member = Member::start(&[], &services[1..]).await?;
