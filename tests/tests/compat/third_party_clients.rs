@@ -111,13 +111,12 @@ fn the_rust_client_sees_no_difference() -> Result<()> {
     foreign("rust")?.map_or(Ok(()), |program| assert_same_results(&program))
 }
 
-/// Checks that a language's guide links to these files, and contains their output.
+/// Checks that the guide links to a language's files, and contains their output.
 /// The first file is shared code.
 fn guide(language: &str, files: [&str; 4]) -> Result<()> {
-    let dir = root().join("docs/clients");
-    let page = fs::read_to_string(dir.join(language).with_extension("md"))?;
+    let page = fs::read_to_string(root().join("docs/clients/etcd.md"))?;
     for file in files {
-        ensure!(page.contains(&format!("]({language}/{file})")), "docs/clients/{language}.md does not link to {file}");
+        ensure!(page.contains(&format!("]({language}/{file})")), "docs/clients/etcd.md does not link to {file}");
     }
     let Some(program) = foreign(&format!("guide-{language}"))? else { return Ok(()) };
     let certs = TestCerts::new()?;
