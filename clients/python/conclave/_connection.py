@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 
 from . import _clock
 from . import _etcd_pb2 as etcd
-from ._backlog import Backlog
+from ._backlog import LARGE_BYTES, Backlog
 from ._errors import is_transient, reason_of
 from ._gevent import native_grpc
 from ._heartbeats import HeartbeatGroup
@@ -148,6 +148,8 @@ class Connection:
         self.login: Job[str] | None = None
         self.heartbeats = HeartbeatGroup()
         self.writes = Backlog()
+        # A cautious estimate of the bytes that this connection can send in a second.
+        self.upload_rate: float = LARGE_BYTES
         # The probe that was sent when `writes` last became large. A later one would wait behind them.
         self.probe_ahead: Probes | None = None
         # Set when the client gives up on it.

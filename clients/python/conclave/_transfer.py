@@ -26,6 +26,8 @@ from ._watchdog import Watchdog
 
 # The longest time between the responses to small writes on the slowest supported link, with a margin.
 _RESPONSE_GAP_S = 1.5
+# A write may be this many times slower than the last large one.
+_RATE_MARGIN = 4
 # Most reads end sooner, and then need no thread that supervises them.
 _QUICK_READ_S = 0.1
 # gRPC rejects a deadline that is too far away.
@@ -56,7 +58,7 @@ def _upload(connection: Connection, size: int) -> Iterator[Callable[[], bool]]:
     def is_uploading() -> bool:
         # Later writes share the link too.
         backlog = max(first_backlog, connection.writes.bytes)
-        if _clock.now() >= began + backlog / LARGE_BYTES:
+        if _clock.now() >= began + backlog / connection.upload_rate:
             return False
 
         heard_at = max(connection.heard_at.copy().values(), default=-math.inf)
@@ -67,7 +69,17 @@ def _upload(connection: Connection, size: int) -> Iterator[Callable[[], bool]]:
     with connection.writes.adding(size) as first_backlog:
         if first_backlog - size <= LARGE_BYTES < first_backlog:
             connection.probe_ahead = Probes(connection, 1, 2 * CALL_OVERDUE_S)
-        yield is_uploading
+        try:
+            yield is_uploading
+        except BaseException:
+            # The link may have become slower.
+            connection.upload_rate = LARGE_BYTES
+            raise
+
+    # On a link that has proved fast, a backlog must not excuse a silent member.
+    elapsed = _clock.now() - began
+    if size > LARGE_BYTES and elapsed > 0:
+        connection.upload_rate = max(LARGE_BYTES, size / elapsed / _RATE_MARGIN)
 
 
 def read(

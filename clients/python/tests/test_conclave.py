@@ -1038,6 +1038,21 @@ class RetryTest(unittest.TestCase):
                 self.assertEqual(is_uploading(), expected)
         self.assertEqual(connection.writes.bytes, 0)
 
+    def test_a_backlog_excuses_no_silence_on_a_link_that_was_fast(self) -> None:
+        connection = self.client_of(Mock())._router.connect(TIMEOUT_S)
+        with patch("conclave._transfer._clock") as clock:
+            clock.now.return_value = 0
+            with _upload(connection, 30_000):
+                clock.now.return_value = 0.01
+
+            # After one failure, the link counts as slow again.
+            for is_excused in False, True:
+                with suppress(ConnectionError), _upload(connection, 240_000) as is_uploading:
+                    connection.heard_at[1] = clock.now() + 0.01
+                    clock.now.return_value += 2
+                    self.assertEqual(is_uploading(), is_excused)
+                    raise ConnectionError
+
     def test_a_transfer_that_runs_out_of_time_names_the_setting(self) -> None:
         proceed = threading.Event()
         self.addCleanup(proceed.set)
