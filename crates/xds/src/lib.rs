@@ -36,7 +36,7 @@ use conclave_api::{Admitted, Credentials, Gate, Operation, OperationKind, Princi
 use conclave_registry::CUT_OFF_AFTER;
 use conclave_state::{
     error::{Code, Error},
-    memory::{Backlog, Charge, Pool, UNCHARGED_BYTES, attach},
+    memory::{Backlog, Budget, Charge, Pool, UNCHARGED_BYTES, attach},
 };
 use futures::{Stream, StreamExt};
 use tokio::sync::OwnedSemaphorePermit;
@@ -182,7 +182,7 @@ impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
                 self.subscriptions.next_response(catalog, &may_read, &|service| self.principal.visible_part(service))
             };
             let response = self.access.measure(next);
-            resize(&mut self.subscriptions_charge, self.subscriptions.bytes())?;
+            resize(self.access.memory(), &mut self.subscriptions_charge, self.subscriptions.bytes())?;
             if response.is_some() {
                 return Ok(response);
             }
@@ -216,9 +216,12 @@ impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
 }
 
 /// Makes `charge` cover `bytes`, or fails if the budget has no room for them.
-fn resize(charge: &mut Charge, bytes: usize) -> Result<(), Status> {
+fn resize(budget: &Budget, charge: &mut Charge, bytes: usize) -> Result<(), Status> {
     let bytes = if bytes > UNCHARGED_BYTES { bytes } else { 0 };
-    charge.grow_to(bytes)?;
+    if bytes > charge.bytes() {
+        // A subscription may live for days, so it must leave the reserve for small charges to watch events.
+        budget.check(Pool::Watches, bytes - charge.bytes())?;
+    }
     charge.set(bytes);
     Ok(())
 }
