@@ -30,9 +30,9 @@ pub(super) async fn run(globals: &Globals, args: Lock) -> Result<(), Failure> {
     };
     let invocation = Invocation::new(globals)?;
     let stop = Stop::for_command(/* has_program */ !words.is_empty())?;
-    let deadline = wait_limit(&args).map_or(Deadline::NEVER, Deadline::after);
-    let mut holder = Holder::with_stop(&invocation, args.ttl, stop.subscribe()?, deadline).await?;
-    let done = hold(&invocation, &mut holder, stop, bytes(name.clone()), words, &args, deadline).await;
+    let login_deadline = wait_limit(&args).map_or(Deadline::NEVER, Deadline::after);
+    let mut holder = Holder::with_stop(&invocation, args.ttl, stop.subscribe()?, login_deadline).await?;
+    let done = hold(&invocation, &mut holder, stop, bytes(name.clone()), words, &args).await;
     holder.close().await;
     done
 }
@@ -41,15 +41,15 @@ fn wait_limit(args: &Lock) -> Option<Duration> {
     if args.no_wait { Some(Duration::ZERO) } else { args.wait }
 }
 
-/// Waits for the lock until `deadline`, which is `limit` after the command's start, or indefinitely.
+/// Waits for the lock for at most `limit`, or indefinitely.
 async fn acquire(
     invocation: &Invocation,
     holder: &mut Holder,
     name: &Bytes,
     limit: Option<Duration>,
-    deadline: Deadline,
 ) -> Result<(Guard, RangeResponse), Failure> {
     let Some(limit) = limit else { return holder.acquire(invocation, name, Bytes::new()).await };
+    let deadline = Deadline::after(limit);
     let text = str::from_utf8(name).map_err(|_| Failure::bad_args("--wait and --no-wait need a lock name in UTF-8"))?;
 
     // The limit does not apply to the first attempt, so that a slow cluster never makes a free lock seem held.
@@ -71,7 +71,6 @@ async fn hold(
     name: Bytes,
     words: &[OsString],
     args: &Lock,
-    deadline: Deadline,
 ) -> Result<(), Failure> {
     if let Some(url) = &args.ready_url {
         Box::pin(preflight::check(words)).await?;
@@ -84,7 +83,7 @@ async fn hold(
         signal = stop.next_request(), if !words.is_empty() => {
             return program::exit_like(ExitStatus::from_raw(signal.as_raw()));
         }
-        granted = acquire(invocation, holder, &name, wait_limit(args), deadline) => granted?,
+        granted = acquire(invocation, holder, &name, wait_limit(args)) => granted?,
     };
     holder.readiness.pass_with(holder.session());
     if words.is_empty() {

@@ -13,7 +13,7 @@ use std::{
     ffi::OsString,
     io,
     os::unix::process::ExitStatusExt,
-    path::{Path, PathBuf},
+    path::PathBuf,
     pin::pin,
     process::{Command, ExitStatus},
 };
@@ -42,19 +42,24 @@ const SIGKILL_TTL_DIVISOR: u32 = 100;
 
 /// Fails if the program is missing or not executable, so that a worker finds out before it uses up a job or a run.
 pub(super) fn check_executable(argv: &[OsString]) -> Result<(), Failure> {
+    find_executable(argv).map(drop)
+}
+
+/// Returns the program's file, or `None` if that is unknown until the program starts.
+fn find_executable(argv: &[OsString]) -> Result<Option<PathBuf>, Failure> {
     let program = &argv[0];
     let candidates: Vec<PathBuf> = if program.as_encoded_bytes().contains(&b'/') {
         vec![PathBuf::from(program)]
     } else {
         // Without `PATH`, the C library chooses the directories.
-        let Some(path) = env::var_os("PATH") else { return Ok(()) };
+        let Some(path) = env::var_os("PATH") else { return Ok(None) };
         env::split_paths(&path).map(|directory| directory.join(program)).collect()
     };
 
     let mut reason = Errno::NOENT;
     for candidate in candidates {
         match access(candidate.as_path(), Access::EXEC_OK) {
-            Ok(()) => return Ok(()),
+            Ok(()) => return Ok(Some(candidate)),
             Err(Errno::NOENT) => {}
             Err(other) => reason = other,
         }
@@ -62,8 +67,11 @@ pub(super) fn check_executable(argv: &[OsString]) -> Result<(), Failure> {
     Err(cannot_run(argv, &io::Error::from(reason)))
 }
 
+/// Whether the program is this very file. A wrapper or another release of the same name may treat its arguments and
+/// variables differently.
 pub(super) fn is_conclavectl(argv: &[OsString]) -> bool {
-    Path::new(&argv[0]).ends_with("conclavectl") || env::args_os().next().as_ref() == argv.first()
+    let Ok(Some(program)) = find_executable(argv) else { return false };
+    matches!((program.canonicalize(), env::current_exe()), (Ok(program), Ok(own)) if program == own)
 }
 
 /// Waits until the previous program for `resource` has ended, and then runs this one.
