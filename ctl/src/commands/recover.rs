@@ -81,8 +81,8 @@ pub(super) async fn run(globals: &Globals, args: &Recover) -> Result<(), Failure
     } else {
         text += &format!("revision {} (previously {}); earlier history is compacted\n", origin.began, origin.revision);
     }
-    text += "start it as usual, then add members with `conclavectl member add NAME --peer-urls=URL`, \
-             each with an empty directory\n";
+    text += "start it as usual, then add each member with `conclavectl member add NAME --peer-urls=URL --learner`, \
+             start it with an empty directory, and run `conclavectl member promote ID`\n";
     emit(text.as_bytes())
 }
 

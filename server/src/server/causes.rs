@@ -87,8 +87,8 @@ pub(super) fn already_claimed(member: MemberId) -> Failure {
 /// The cluster has no member with these peer URLs.
 pub(super) fn unexpected(own: &str, members: &str) -> Failure {
     let text = format!(
-        "no member of the cluster has the peer URLs {own}: add it first (`etcdctl member add NAME \
-         --peer-urls={own}`). The current peer URLs are {members}"
+        "no member of the cluster has the peer URLs {own}: add it first (`conclavectl member add NAME \
+         --peer-urls={own} --learner`), and promote it once it has caught up. The current peer URLs are {members}"
     );
     Failure { code: EXIT_IDENTITY, cause: "not-a-member", text }
 }

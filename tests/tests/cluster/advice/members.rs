@@ -53,8 +53,10 @@ async fn advice_for_a_lost_quorum_brings_the_data_back() -> Result<()> {
 
     cluster.start_members(&[0])?;
     let options = plan_member(&shell, "new", &mut format!("m1=http://{}", cluster.members[0].peer))?;
-    follow_change(&shell, &recovered, "member add").await?;
+    let printed = follow_change(&shell, &recovered, "member add").await?;
+    shell.set("ID", word_after(&printed, "Member")?);
     let added = Server::start(Kind::Conclave, &options)?;
+    follow_change(&shell, &recovered, "member promote").await?;
     shell.connect_to(&added.url());
     eventually("key", async || shell.prints("conclavectl get key", "kept")).await?;
     shell.finish("advice_for_a_lost_quorum_brings_the_data_back")

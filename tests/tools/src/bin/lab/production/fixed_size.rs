@@ -60,9 +60,14 @@ pub(super) async fn lose_quorum(release: &Release, peer_domain: &str) -> Result<
 
     for ordinal in 0..2 {
         let member = format!("{name}-{ordinal}");
-        let add = format!("member add {member} --peer-urls=http://{member}.{peer_domain}:2380");
-        release.kubectl_as_admin(&format!("exec {name}-2 -- conclavectl {add}"))?;
+        let add = format!("member add {member} --peer-urls=http://{member}.{peer_domain}:2380 --learner");
+        let added = release.kubectl_as_admin(&format!("exec {name}-2 -- conclavectl {add}"))?;
+        let id = added.split_whitespace().nth(1).context("`member add` printed no ID")?;
         release.kubectl_as_admin(&format!("delete pod {member}"))?;
+
+        // The leader refuses until the learner has caught up.
+        let promote = format!("exec {name}-2 -- conclavectl member promote {id}");
+        release.until("the learner is promoted", async || release.kubectl_as_admin(&promote).map(|_| true)).await?;
         await_ready_members(release, ordinal + 2).await?;
     }
     Ok(())
