@@ -3,6 +3,9 @@
 //! Every reply carries an *index*, normally the revision of the last change to its data. In a *blocking query*, the
 //! client sends the index that it has seen, and the reply waits until the data is newer or the wait time is over.
 //!
+//! While a large service changes rapidly, the catalog *holds* one snapshot of it at a time. Blocking queries wait for one
+//! that is new enough, and share its reply. Other queries get the newest state at once.
+//!
 //! The cluster's members appear as the built-in service `consul`. Its index is a checksum instead of a revision.
 
 use std::sync::Arc;
@@ -10,11 +13,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use conclave_api::Principal;
 use conclave_registry::{Catalog, MEMBERS_INTERVAL, MEMBERS_SERVICE, Service, consul_records::Topic, service_prefix};
+use conclave_state::memory::attach;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
     Consul,
-    listing::ServiceView,
+    listing::{Criteria, ServiceView},
     params::Params,
     reply::{Error, Reply},
     reply_filter::ReplyFilter,
@@ -28,6 +32,16 @@ pub(crate) struct Query<'a> {
     /// The index that the client has seen. 0 if it sent none, or one that is not from this cluster's history.
     pub(crate) seen_index: i64,
     deadline: Instant,
+}
+
+/// Everything that a reply about one service depends on.
+#[derive(PartialEq, Eq, Hash)]
+pub(crate) struct Question {
+    /// The address of the snapshot that the caller may see.
+    snapshot: usize,
+    view: ServiceView,
+    criteria: Criteria,
+    expression: String,
 }
 
 /// Why a blocked query stopped waiting.
@@ -51,39 +65,73 @@ impl Consul {
 
         // Block if the client already has the current data.
         let catalog = query.catalog;
-        let (index, _) = readable_service(catalog, view, name, &principal);
+        let (index, _) = readable_service(catalog, view, name, None, &principal);
+        // A snapshot up to this index is known to the client, or was replaced before its query.
+        let outdated = query.seen_index.max(catalog.lookup(name, &|_| true).0 - 1);
+        let is_held = || query.seen_index > 0 && catalog.held(name).is_some_and(|held| held.index() <= outdated);
         if members_service(catalog, name).is_some() {
             // A checksum has no order, and may exceed every revision. Compare it with the index as the client sent it.
             if index == params.index {
                 principal = Box::pin(query.block(members_changed(catalog, index), &principal)).await?;
             }
-        } else if index <= query.seen_index {
-            principal = match topic(view, name) {
-                Some(topic) => query.block(catalog.topic_changed(topic, query.seen_index), &principal).await?,
-                None => query.block(catalog.service_changed(name, query.seen_index), &principal).await?,
+        } else if index <= query.seen_index || is_held() {
+            let changed = async {
+                match topic(view, name) {
+                    Some(topic) => catalog.topic_changed(topic, query.seen_index).await,
+                    None => catalog.service_changed(name, query.seen_index).await,
+                }
+                catalog.released(name, outdated).await;
             };
+            principal = query.block(changed, &principal).await?;
         }
 
         // Look again: the service and the caller's permissions may have changed during the wait.
-        let (index, service) = readable_service(catalog, view, name, &principal);
-        let service = service.and_then(|service| principal.visible_part(service));
-        let datacenter = &self.options.datacenter;
-        let body = match service {
+        let held = catalog.held(name).filter(|held| held.index() > outdated);
+        let (index, service) = readable_service(catalog, view, name, held, &principal);
+        let body = match service.and_then(|service| principal.visible_part(service)) {
             None => Bytes::from_static(b"[]"),
-            // The cache key includes simple selectors such as `?tag`, but no `?filter` expression.
-            Some(service) if filter.keeps_all() => {
-                self.access.retry_for_memory(|| self.cache.get(&service, view, &params.criteria, datacenter)).await?
-            }
-            Some(service) => {
+            Some(service) => Box::pin(self.service_reply(service, view, params, filter)).await?,
+        };
+        Ok(self.indexed(body, index))
+    }
+
+    /// Encodes a snapshot, unless another query has done so.
+    async fn service_reply(
+        &self,
+        service: Arc<Service>,
+        view: ServiceView,
+        params: &Params,
+        filter: Arc<ReplyFilter>,
+    ) -> Result<Bytes, Error> {
+        let datacenter = &self.options.datacenter;
+        let cached = || self.cache.get(&service, view, &params.criteria, datacenter);
+        if filter.keeps_all() && !service.is_large() {
+            return Ok(self.access.retry_for_memory(cached).await?);
+        }
+
+        // The cache keeps no reply to a `?filter` expression, and may have no room for a large one.
+        let encode = || async {
+            let body = if filter.keeps_all() {
+                self.access.retry_for_memory(cached).await?
+            } else {
+                let service = Arc::clone(&service);
                 let criteria = params.criteria.clone();
                 let datacenter = datacenter.clone();
-                self.encode_filtered(filter, move |out, filter| {
+                self.encode_filtered(Arc::clone(&filter), move |out, filter| {
                     view.write(out, &service, &criteria, filter, &datacenter)
                 })
                 .await?
-            }
+            };
+            // The weak reference keeps another snapshot from getting this address while the reply is shared.
+            Ok(attach(body, Arc::downgrade(&service)))
         };
-        Ok(self.indexed(body, index))
+        let question = Question {
+            snapshot: Arc::as_ptr(&service).addr(),
+            view,
+            criteria: params.criteria.clone(),
+            expression: params.expression.clone(),
+        };
+        self.shared_services.get(question, encode).await
     }
 
     /// Waits until the catalog is as current as the request demands, and decides whether to trust the client's index.
@@ -161,13 +209,15 @@ fn topic(view: ServiceView, name: &str) -> Option<Topic<'_>> {
     }
 }
 
-/// Returns the view's index, and the service if it exists and the caller may read it.
+/// Returns the view's index, and the service if it exists and the caller may read it. A `held` snapshot is
+/// used in place of the newest.
 ///
 /// As in Consul, case does not matter. Permissions do depend on case, so the result merges the readable spellings.
 fn readable_service(
     catalog: &Catalog,
     view: ServiceView,
     name: &str,
+    held: Option<Arc<Service>>,
     principal: &Principal,
 ) -> (i64, Option<Arc<Service>>) {
     if let Some(members) = members_service(catalog, name) {
@@ -175,6 +225,10 @@ fn readable_service(
     }
     // The index must not be newer than the data, so it is read first.
     let topic_index = topic(view, name).map(|topic| catalog.topic_index(topic));
+    if let Some(held) = held {
+        let index = topic_index.map_or(held.index(), |index| index.min(held.index()));
+        return (index, principal.may_read(held.name()).then_some(held));
+    }
     let (index, service) = catalog.lookup(name, &|spelling| principal.may_read(spelling));
     (topic_index.unwrap_or(index), service)
 }

@@ -38,6 +38,7 @@ mod reply;
 mod reply_filter;
 mod route;
 mod session;
+mod shared_replies;
 mod status;
 mod store_routes;
 #[cfg(test)]
@@ -61,11 +62,11 @@ use http_body_util::BodyExt;
 use cache::ReplyCache;
 use caller::{OwnAddresses, Source};
 use kv::changes::Changes;
-use list_query::PendingLists;
 use params::Params;
 use reply::{Error, Reply};
 use route::Route;
 use session::renewers::Renewers;
+use shared_replies::SharedReplies;
 
 pub use caller::IdScope;
 pub use metrics::Metrics;
@@ -95,7 +96,8 @@ pub struct Frontend {
     own_addresses: OwnAddresses,
     options: Rc<Options>,
     cache: Rc<ReplyCache>,
-    pending_lists: Rc<PendingLists>,
+    shared_services: Rc<SharedReplies<catalog::Question>>,
+    shared_lists: Rc<SharedReplies<list_query::Question>>,
     /// Wakes the queries that wait for a key to change.
     changes: Rc<Changes>,
     renewers: Rc<Renewers>,
@@ -108,7 +110,8 @@ struct Consul {
     access: Admitted,
     options: Rc<Options>,
     cache: Rc<ReplyCache>,
-    pending_lists: Rc<PendingLists>,
+    shared_services: Rc<SharedReplies<catalog::Question>>,
+    shared_lists: Rc<SharedReplies<list_query::Question>>,
     changes: Rc<Changes>,
     renewers: Rc<Renewers>,
     /// The client's end of the connection.
@@ -121,7 +124,8 @@ impl Frontend {
     pub fn new(gate: Gate, options: Options, metrics: Arc<Metrics>) -> Self {
         Self {
             cache: Rc::new(ReplyCache::new(gate.memory().clone())),
-            pending_lists: Rc::default(),
+            shared_services: Rc::default(),
+            shared_lists: Rc::default(),
             changes: Rc::default(),
             renewers: Rc::default(),
             gate,
@@ -180,7 +184,8 @@ impl Frontend {
             access: self.gate.admit(&credentials, operation).await?,
             options: Rc::clone(&self.options),
             cache: Rc::clone(&self.cache),
-            pending_lists: Rc::clone(&self.pending_lists),
+            shared_services: Rc::clone(&self.shared_services),
+            shared_lists: Rc::clone(&self.shared_lists),
             changes: Rc::clone(&self.changes),
             renewers: Rc::clone(&self.renewers),
             origin: credentials.origin,

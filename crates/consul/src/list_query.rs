@@ -1,15 +1,7 @@
 //! Answers the queries that span services: the lists of services, nodes and checks.
 
-use std::{
-    cell::RefCell,
-    collections::HashMap,
-    rc::{Rc, Weak},
-};
-
-use bytes::Bytes;
 use conclave_api::Principal;
 use conclave_registry::{Catalog, Health, UUID_BYTES, consul_records::Topic};
-use tokio::sync::OnceCell;
 
 use crate::{
     Consul,
@@ -21,7 +13,7 @@ use crate::{
 
 /// Everything that a list's reply depends on.
 #[derive(PartialEq, Eq, Hash)]
-struct Question {
+pub(crate) struct Question {
     list: List,
     argument: String,
     criteria: Criteria,
@@ -30,26 +22,6 @@ struct Question {
     members_index: Option<i64>,
     /// The user and the revision of its permissions, unless it may see everything.
     limited_user: Option<(String, u64)>,
-}
-
-/// The lists that are being encoded. Queries that wake together share one encoding.
-#[derive(Default)]
-pub(crate) struct PendingLists(RefCell<HashMap<Question, Weak<OnceCell<Bytes>>>>);
-
-impl PendingLists {
-    fn join(&self, question: Question) -> Rc<OnceCell<Bytes>> {
-        let mut pending = self.0.borrow_mut();
-        if let Some(reply) = pending.get(&question).and_then(Weak::upgrade) {
-            return reply;
-        }
-
-        if pending.len() == pending.capacity() {
-            pending.retain(|_, reply| reply.strong_count() > 0);
-        }
-        let reply = Rc::default();
-        pending.insert(question, Rc::downgrade(&reply));
-        reply
-    }
 }
 
 impl Consul {
@@ -67,8 +39,17 @@ impl Consul {
 
         let node = single_node(catalog, list, &argument);
         let awaited = topic(list, &argument, node.as_deref(), &principal);
-        if catalog.topic_index(awaited) <= query.seen_index {
-            principal = query.block(catalog.topic_changed(awaited, query.seen_index), &principal).await?;
+        // A list of the whole catalog is built again only as often as the large services in it are.
+        let is_paced = node.is_none() && query.seen_index > 0;
+        let is_held = is_paced && catalog.all_held_until(query.seen_index).is_some();
+        if is_held || catalog.topic_index(awaited) <= query.seen_index {
+            let changed = async {
+                catalog.topic_changed(awaited, query.seen_index).await;
+                if is_paced {
+                    Box::pin(catalog.any_released(query.seen_index)).await;
+                }
+            };
+            principal = query.block(changed, &principal).await?;
         }
 
         // Read the indexes before the data. After a change in between, the client gets new data with the old index, and
@@ -77,7 +58,7 @@ impl Consul {
         let node = single_node(catalog, list, &argument);
         let index = catalog.topic_index(topic(list, &argument, node.as_deref(), &principal));
         let limited_caller = principal.caller().filter(|_| !principal.may_see_all());
-        let shared = self.pending_lists.join(Question {
+        let question = Question {
             list,
             argument: argument.clone(),
             criteria: params.criteria.clone(),
@@ -85,7 +66,7 @@ impl Consul {
             catalog_index: catalog.index(),
             members_index: catalog.members().map(|members| members.index()),
             limited_user: limited_caller.map(|caller| (caller.user.clone(), caller.auth_revision)),
-        });
+        };
 
         let encode = || {
             let mut services = Vec::from_iter(catalog.members());
@@ -106,7 +87,7 @@ impl Consul {
             self.encode_filtered(filter, move |out, filter| listing.write(list, out, filter))
         };
         // Boxed, to keep the future of a blocked query small.
-        let body = Box::pin(shared.get_or_try_init(encode)).await?.clone();
+        let body = Box::pin(self.shared_lists.get(question, encode)).await?;
         Ok(self.indexed(body, index))
     }
 }

@@ -1,6 +1,10 @@
 //! Selects the instances that an answer names.
 
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use conclave_registry::{Host, Instance, Service};
 use hickory_proto::rr::Name;
@@ -8,8 +12,15 @@ use rand::{Rng, RngExt};
 
 use crate::name::absolute;
 
+/// How often [`Weighted::sample`] draws for each wanted value, before it ranks all values instead.
+const DRAWS_PER_VALUE: usize = 4;
+
 /// Distinct values with positive weights. A record set must not contain duplicates (RFC 2181, section 5).
-pub(crate) struct Weighted<T>(Box<[(T, u32)]>);
+pub(crate) struct Weighted<T> {
+    entries: Box<[(T, u32)]>,
+    /// For each entry, the sum of the weights up to and including it.
+    totals: Box<[u64]>,
+}
 
 impl<T: Ord> FromIterator<(T, u32)> for Weighted<T> {
     fn from_iter<I: IntoIterator<Item = (T, u32)>>(values: I) -> Self {
@@ -18,27 +29,53 @@ impl<T: Ord> FromIterator<(T, u32)> for Weighted<T> {
             let sum = sums.entry(value).or_default();
             *sum = sum.saturating_add(weight);
         }
-        Self(sums.into_iter().collect())
+
+        let totals = sums.values().scan(0, |total, weight| {
+            *total += u64::from(*weight);
+            Some(*total)
+        });
+        Self { totals: totals.collect(), entries: sums.into_iter().collect() }
     }
 }
 
 impl<T> Weighted<T> {
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.entries.is_empty()
     }
 
     /// Draws up to `count` values without replacement, in the order drawn, because most clients use only the first.
     pub(crate) fn sample(&self, count: usize, random: &mut impl Rng) -> Vec<&(T, u32)> {
-        // Each value gets a random rank, distributed exponentially with its weight as the rate. Its chance to have the
-        // lowest rank is then proportional to its weight.
-        let mut random_rank = |weight: u32| -random.random::<f32>().ln() / weight as f32;
-        let mut drawn: Vec<_> = self.0.iter().map(|entry| (random_rank(entry.1), entry)).collect();
-        if count < drawn.len() {
-            drawn.select_nth_unstable_by(count, |(a, _), (b, _)| a.total_cmp(b));
-            drawn.truncate(count);
+        let mut drawn = Vec::new();
+        let mut positions = BTreeSet::new();
+
+        // A few values of many are found without visiting the others. A draw that repeats a value is ignored.
+        let max_draws = count.saturating_mul(DRAWS_PER_VALUE);
+        if max_draws < self.entries.len() {
+            for _ in 0..max_draws {
+                let point = random.random_range(0..self.totals[self.totals.len() - 1]);
+                let position = self.totals.partition_point(|total| *total <= point);
+                if positions.insert(position) {
+                    drawn.push(&self.entries[position]);
+                }
+                if drawn.len() == count {
+                    return drawn;
+                }
+            }
         }
-        drawn.sort_unstable_by(|(a, _), (b, _)| a.total_cmp(b));
-        drawn.into_iter().map(|(_, entry)| entry).collect()
+
+        // Each other value gets a random rank, distributed exponentially with its weight as the rate. Its chance to have
+        // the lowest rank is then proportional to its weight.
+        let mut random_rank = |weight: u32| -random.random::<f32>().ln() / weight as f32;
+        let others = self.entries.iter().enumerate().filter(|(position, _)| !positions.contains(position));
+        let mut ranked: Vec<_> = others.map(|(_, entry)| (random_rank(entry.1), entry)).collect();
+        let missing = count - drawn.len();
+        if missing < ranked.len() {
+            ranked.select_nth_unstable_by(missing, |(a, _), (b, _)| a.total_cmp(b));
+            ranked.truncate(missing);
+        }
+        ranked.sort_unstable_by(|(a, _), (b, _)| a.total_cmp(b));
+        drawn.extend(ranked.into_iter().map(|(_, entry)| entry));
+        drawn
     }
 }
 

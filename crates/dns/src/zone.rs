@@ -49,7 +49,7 @@ pub(crate) struct View<'a> {
 impl View<'_> {
     /// Finds a registered service, or the built-in one that lists the cluster's voters.
     fn select<'t>(&self, service: &str, tag: Option<&'t str>) -> Option<Selection<'t>> {
-        let (_index, registered) = self.catalog.lookup(service, self.may_read);
+        let (_index, registered) = self.catalog.lookup_paced(service, self.may_read);
         let service = match registered {
             Some(registered) => registered,
             None if service == MEMBERS_SERVICE && (self.may_read)(service) => self.catalog.members()?,

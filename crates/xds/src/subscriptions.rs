@@ -210,7 +210,7 @@ impl Subscriptions {
             self.listed_at = OUTDATED;
         }
         for (name, sent) in &mut self.endpoints {
-            let (index, _) = catalog.lookup(name, &|_| true);
+            let (index, _) = catalog.lookup_paced(name, &|_| true);
             if index != sent.index {
                 sent.index = OUTDATED;
             }
@@ -261,7 +261,7 @@ impl Subscriptions {
                 continue;
             }
 
-            let (index, service) = catalog.lookup(name, may_read);
+            let (index, service) = catalog.lookup_paced(name, may_read);
             let resource = resources::endpoints(name, service.and_then(visible_part).as_deref());
             if resource != sent.resource {
                 bytes += resource.len();
@@ -274,7 +274,12 @@ impl Subscriptions {
 
     /// Completes when a subscribed service has changed since the last call of [`Self::next_response`].
     pub(crate) async fn changed(&self, catalog: &Catalog) {
-        let waits = self.endpoints.iter().map(|(name, sent)| Box::pin(catalog.service_changed(name, sent.index)));
+        let waits = self.endpoints.iter().map(|(name, sent)| {
+            Box::pin(async move {
+                catalog.service_changed(name, sent.index).await;
+                catalog.released(name, sent.index).await;
+            })
+        });
         let mut waits: Vec<_> = waits.collect();
         let endpoints = poll_fn(|cx| {
             if waits.iter_mut().any(|wait| wait.as_mut().poll(cx).is_ready()) { Poll::Ready(()) } else { Poll::Pending }

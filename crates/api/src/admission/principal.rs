@@ -45,6 +45,16 @@ impl Grants {
         self.rules.as_ref().is_some_and(|rules| rules.nodes.allow(access, node)) || self.allow(access, NODES)
     }
 
+    /// Encodes all that [`Self::allow_node`] depends on for a read. Users with equal rights get the same bytes.
+    fn readable_nodes(&self) -> Vec<u8> {
+        let mut bytes = vec![u8::from(self.allow(Access::Read, NODES))];
+        for bound in self.rules.iter().flat_map(|rules| rules.nodes.readable_bounds()) {
+            bytes.extend(bound.len().to_le_bytes());
+            bytes.extend_from_slice(bound);
+        }
+        bytes
+    }
+
     /// Whether an instance of a readable service can be hidden because of its node.
     fn hide_nodes(&self) -> bool {
         !self.wide_reads.nodes && self.rules.as_ref().is_some_and(|rules| !rules.nodes.allow_reading_all())
@@ -159,10 +169,10 @@ impl Principal {
     /// Removes the instances on hidden nodes from a service that the caller may read. Returns `None` if none is left.
     #[must_use]
     pub fn visible_part(&self, service: Arc<Service>) -> Option<Arc<Service>> {
-        if self.grants.as_ref().is_some_and(|grants| grants.hide_nodes()) {
-            return service.filtered(|instance| self.may_see_node_of(instance));
+        match self.grants.as_ref().filter(|grants| grants.hide_nodes()) {
+            Some(grants) => service.shared_part(|| grants.readable_nodes(), |instance| self.may_see_node_of(instance)),
+            None => Some(service),
         }
-        Some(service)
     }
 
     /// `None` if the caller's rights follow from key permissions alone.

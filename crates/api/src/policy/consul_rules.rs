@@ -71,6 +71,11 @@ impl NameRules {
         ranges.get(ranges.partition_point(|range| range.end <= name)).is_some_and(|range| range.start <= name)
     }
 
+    /// The start and the end of each readable range.
+    pub(crate) fn readable_bounds(&self) -> impl Iterator<Item = &Bytes> {
+        self.readable.iter().flat_map(|range| [&range.start, &range.end])
+    }
+
     pub(crate) fn allow_reading_all(&self) -> bool {
         self.readable.first().is_some_and(|range| range.start.is_empty() && range.end >= AFTER_ALL_NAMES)
     }

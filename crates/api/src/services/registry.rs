@@ -58,7 +58,8 @@ async fn write(api: &Api, method: Method, message: Bytes, mut metadata: Metadata
     let authorize = |view: &ReadView| api.authorize_in_view(view, &metadata, &permission).map(drop);
 
     let revision = api.registry.write(&api.handle, &write, &authorize).await?;
-    // A DNS query to this member then sees the write. The write has succeeded even if this wait fails.
+    // A DNS query to this member then sees the write, unless the catalog merges it with other changes of a large service.
+    // The write has succeeded even if this wait fails.
     let _ = api.registry.catalog_at(revision).await;
     Ok(codec::encode(&pb::RegistryResponse { header: Some(api.header(revision, api.handle.status().term)) }))
 }

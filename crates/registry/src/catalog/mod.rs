@@ -13,8 +13,10 @@
 //! - An index is a revision at which the store had exactly that state, so equal indexes mean equal contents on all members.
 //! - The index of a name never decreases, even if the service is removed and created again.
 
+mod chunks;
 mod index;
 mod nodes;
+pub(crate) mod pace;
 mod service;
 mod topics;
 
@@ -23,10 +25,15 @@ use std::{
     sync::{Arc, PoisonError, RwLock, RwLockReadGuard},
 };
 
-use tokio::sync::{Notify, watch};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 
 use crate::{Instance, InstanceKey, MEMBERS_SERVICE, NODES};
+use chunks::Chunks;
 use index::NodeIndex;
+use pace::Pace;
 use topics::{TopicIndexes, Watchers};
 
 pub use service::Service;
@@ -90,6 +97,7 @@ struct Spellings {
     each: Vec<Arc<Service>>,
     /// The instances of all spellings. Watchers of the name wait on this snapshot.
     merged: Arc<Service>,
+    pace: Pace<Arc<Service>>,
 }
 
 #[derive(Default)]
@@ -104,6 +112,10 @@ struct Contents {
     /// The index of every unknown service: the highest index at which a name was removed, or else the revision of the
     /// first load. It keeps a removed name's index from decreasing, without an entry for each such name.
     removal_index: i64,
+    /// The index of the last change that `pace` did not hold back.
+    unheld_index: i64,
+    /// When the last change that it did hold back is released.
+    held_until: Option<Instant>,
 }
 
 /// All services that a member knows.
@@ -144,16 +156,7 @@ impl Catalog {
     /// has the index of the last removal of any service.
     #[must_use]
     pub fn lookup(&self, name: &str, may_read: &dyn Fn(&str) -> bool) -> (i64, Option<Arc<Service>>) {
-        let contents = self.read();
-        let Some(Spellings { each, merged }) = contents.by_lowercase_name.get(&name.to_ascii_lowercase()) else {
-            return (contents.removal_index, None);
-        };
-        if each.iter().all(|service| may_read(service.name())) {
-            return (merged.index(), Some(Arc::clone(merged)));
-        }
-
-        let readable: Vec<_> = each.iter().filter(|service| may_read(service.name())).cloned().collect();
-        (merged.index(), Service::merged(merged.index(), &readable))
+        self.read().lookup(name, may_read)
     }
 
     /// All services, sorted by name.
@@ -257,9 +260,7 @@ impl Catalog {
     }
 
     pub(crate) fn instance(&self, key: &InstanceKey) -> Option<Arc<Instance>> {
-        let service = self.read().services.get(&key.service).cloned()?;
-        let at = service.instances().binary_search_by(|instance| instance.suffix.cmp(&key.suffix)).ok()?;
-        Some(Arc::clone(&service.instances()[at]))
+        self.read().services.get(&key.service)?.chunks.get(&key.suffix).cloned()
     }
 
     /// Marks the catalog as not loaded. The contents stay for readers that already hold it, until the next load.
@@ -281,9 +282,8 @@ impl Catalog {
 
         let mut replaced = Vec::new();
         for (name, update) in updates.0 {
-            let former = contents.services.get(&name).cloned();
             let index = update.revision;
-            let current = former.as_ref().map_or(&[][..], |service| service.instances());
+            let current = contents.services.get(&name).map(|service| service.chunks.clone()).unwrap_or_default();
             if let Some(instances) = contents.apply_to_instances(current, update) {
                 replaced.extend(contents.set_service(name, index, instances));
             }
@@ -302,20 +302,25 @@ impl Catalog {
 }
 
 impl Contents {
+    fn lookup(&self, name: &str, may_read: &dyn Fn(&str) -> bool) -> (i64, Option<Arc<Service>>) {
+        let Some(Spellings { each, merged, .. }) = self.by_lowercase_name.get(&name.to_ascii_lowercase()) else {
+            return (self.removal_index, None);
+        };
+        if each.iter().all(|service| may_read(service.name())) {
+            return (merged.index(), Some(Arc::clone(merged)));
+        }
+
+        let readable: Vec<_> = each.iter().filter(|service| may_read(service.name())).cloned().collect();
+        (merged.index(), Service::merged(merged.index(), &readable))
+    }
+
     /// Returns a service's instances after `update`, or `None` if it changes nothing. Also updates `totals`, `by_node`
     /// and `topics`.
-    fn apply_to_instances(&mut self, current: &[Arc<Instance>], update: ServiceUpdate) -> Option<Vec<Arc<Instance>>> {
-        let mut updated = Vec::with_capacity(current.len() + update.instances.len());
-        let mut rest = current;
+    fn apply_to_instances(&mut self, mut instances: Chunks, update: ServiceUpdate) -> Option<Chunks> {
         let mut changed = false;
         for (suffix, (revision, new)) in update.instances {
-            // Both lists are sorted by suffix. Copy the untouched instances up to this one.
-            let (before, from) = rest.split_at(rest.partition_point(|instance| instance.suffix < suffix));
-            updated.extend_from_slice(before);
-            let old = from.first().filter(|instance| instance.suffix == suffix);
-            rest = if old.is_some() { &from[1..] } else { from };
+            let old = instances.get(&suffix);
             if old == new.as_ref() {
-                updated.extend(old.cloned());
                 continue;
             }
 
@@ -325,43 +330,59 @@ impl Contents {
                 self.by_node.remove(old);
             }
             self.topics.record(old.map(Arc::as_ref), new.as_deref(), &self.by_node, revision);
-            if let Some(new) = new {
-                self.totals.add(&new);
-                self.by_node.add(&new);
-                updated.push(new);
+            if let Some(new) = &new {
+                self.totals.add(new);
+                self.by_node.add(new);
             }
+            instances.set(&suffix, new);
         }
-        updated.extend_from_slice(rest);
-        changed.then_some(updated)
+        changed.then_some(instances)
     }
 
     /// Sets the instances of a service, or removes the service if there are none. Returns the name's former merged
     /// snapshot. The caller must wake that snapshot's watchers.
-    fn set_service(&mut self, name: Box<str>, index: i64, instances: Vec<Arc<Instance>>) -> Option<Arc<Service>> {
+    fn set_service(&mut self, name: Box<str>, index: i64, instances: Chunks) -> Option<Arc<Service>> {
         self.index = self.index.max(index);
-        let service = (!instances.is_empty()).then(|| Arc::new(Service::new(name.clone(), index, instances)));
+        let service = (!instances.is_empty()).then(|| Arc::new(Service::from_chunks(name.clone(), index, instances)));
         match &service {
             Some(service) => self.services.insert(name.clone(), Arc::clone(service)),
             None => self.services.remove(&name),
         };
         // `lookup` must not find the records of nodes.
         if *name == *NODES {
+            self.unheld_index = self.index;
             return None;
         }
 
         let lower = name.to_ascii_lowercase();
-        let (mut each, former) = match self.by_lowercase_name.remove(&lower) {
-            Some(spellings) => (spellings.each, Some(spellings.merged)),
-            None => (Vec::new(), None),
+        let now = Instant::now();
+        let (mut each, former, mut pace) = match self.by_lowercase_name.remove(&lower) {
+            Some(spellings) => (spellings.each, Some(spellings.merged), spellings.pace),
+            None => (Vec::new(), None, Pace::idle(now)),
         };
+        // Several spellings are not paced. They change one by one, and no reader may get a state in between.
+        let is_only_spelling = each.iter().all(|spelling| *spelling.name() == *name);
         each.retain(|spelling| *spelling.name() != *name);
         each.extend(service);
         each.sort_unstable_by(|a, b| a.name().cmp(b.name()));
 
         // The index of a name never decreases. While the name was unknown, it was `removal_index`.
         let index = index.max(former.as_ref().map_or(self.removal_index, |former| former.index()));
-        if let Some(merged) = Service::merged(index, &each) {
-            self.by_lowercase_name.insert(lower, Spellings { each, merged });
+        let merged = Service::merged(index, &each);
+
+        pace = match former.as_ref().zip(merged.as_ref()) {
+            Some((former, merged)) if is_only_spelling && index > former.index() => {
+                pace.after_change(Arc::clone(former), pace::interval(merged), now)
+            }
+            _ => Pace::idle(now),
+        };
+        match pace.held(now) {
+            Some((_, until)) => self.held_until = Some(until),
+            None => self.unheld_index = self.unheld_index.max(index),
+        }
+
+        if let Some(merged) = merged {
+            self.by_lowercase_name.insert(lower, Spellings { each, merged, pace });
         } else {
             self.removal_index = self.removal_index.max(index);
             self.topics.forget([Topic::Service(&name), Topic::ServiceChecks(&name)]);

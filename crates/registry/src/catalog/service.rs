@@ -9,7 +9,11 @@ use std::{
 use conclave_storage::sync::lock;
 use tokio::sync::Notify;
 
+use super::chunks::Chunks;
 use crate::{Health, Instance};
+
+/// Up to this size, a whole list is cheap enough to build after every change.
+const MAX_SMALL_INSTANCES: usize = 250;
 
 /// The most values that [`Service::cached`] keeps. A limit is needed because clients choose the cache keys, for
 /// example by asking for different tags.
@@ -20,27 +24,57 @@ struct Cached {
     value: Arc<dyn Any + Send + Sync>,
 }
 
+#[derive(Default)]
+struct Cache(Mutex<VecDeque<Cached>>);
+
+impl Cache {
+    fn get<T: Any + Send + Sync>(&self, key: &[u8], build: impl FnOnce() -> T) -> Arc<T> {
+        let matching =
+            |entry: &Cached| if *entry.key == *key { Arc::clone(&entry.value).downcast::<T>().ok() } else { None };
+        if let Some(value) = lock(&self.0).iter().find_map(matching) {
+            return value;
+        }
+
+        // Built without the lock, so two threads may both build it.
+        let value = Arc::new(build());
+        let mut cache = lock(&self.0);
+        cache.truncate(MAX_CACHED - 1);
+        cache.push_front(Cached { key: key.into(), value: value.clone() });
+        value
+    }
+}
+
 /// A service with at least one instance. Each change replaces the snapshot.
 pub struct Service {
     name: Box<str>,
     index: i64,
-    instances: Box<[Arc<Instance>]>,
+    pub(super) chunks: Chunks,
+    /// The instances of all chunks, if there are several.
+    joined: OnceLock<Box<[Arc<Instance>]>>,
     tags: OnceLock<Box<[Box<str>]>>,
     counts: OnceLock<[u32; Health::ALL.len()]>,
-    cache: Mutex<VecDeque<Cached>>,
+    cache: Cache,
+    /// The results of [`Self::shared_part`]. They have their own cache, so that they displace no other values.
+    parts: Cache,
     /// Notified when the snapshot has left the catalog.
     pub(super) replaced: Notify,
 }
 
 impl Service {
     pub(crate) fn new(name: Box<str>, index: i64, instances: Vec<Arc<Instance>>) -> Self {
+        Self::from_chunks(name, index, Chunks::from_vec(instances))
+    }
+
+    pub(super) fn from_chunks(name: Box<str>, index: i64, chunks: Chunks) -> Self {
         Self {
             name,
             index,
-            instances: instances.into(),
+            chunks,
+            joined: OnceLock::new(),
             tags: OnceLock::new(),
             counts: OnceLock::new(),
-            cache: Mutex::default(),
+            cache: Cache::default(),
+            parts: Cache::default(),
             replaced: Notify::new(),
         }
     }
@@ -52,8 +86,8 @@ impl Service {
             [] => None,
             [only] if only.index == index => Some(Arc::clone(only)),
             [first, ..] => {
-                let instances = spellings.iter().flat_map(|service| service.instances()).cloned().collect();
-                Some(Arc::new(Self::new(first.name.clone(), index, instances)))
+                let chunks = Chunks::concat(spellings.iter().map(|service| &service.chunks));
+                Some(Arc::new(Self::from_chunks(first.name.clone(), index, chunks)))
             }
         }
     }
@@ -61,11 +95,44 @@ impl Service {
     /// Returns the snapshot with only the instances to `keep`, or `None` if there are none.
     #[must_use]
     pub fn filtered(self: Arc<Self>, keep: impl Fn(&Instance) -> bool) -> Option<Arc<Self>> {
-        let kept: Vec<_> = self.instances.iter().filter(|instance| keep(instance)).cloned().collect();
-        if kept.len() == self.instances.len() {
+        let kept: Vec<_> = self.chunks.iter().filter(|instance| keep(instance)).cloned().collect();
+        if kept.len() == self.chunks.len() {
             return Some(self);
         }
         (!kept.is_empty()).then(|| Arc::new(Self::new(self.name.clone(), self.index, kept)))
+    }
+
+    /// Like [`Self::filtered`], but callers with the same `key` get the same snapshot of a large service, and so share
+    /// what is built from it. Equal keys must mean that `keep` selects the same instances.
+    #[must_use]
+    pub fn shared_part(
+        self: Arc<Self>,
+        key: impl FnOnce() -> Vec<u8>,
+        keep: impl Fn(&Instance) -> bool,
+    ) -> Option<Arc<Self>> {
+        if !self.is_large() {
+            return self.filtered(keep);
+        }
+
+        // The outer `None` stands for the whole snapshot, which would never be freed if it referred to itself.
+        let build = || match Arc::clone(&self).filtered(keep) {
+            Some(part) if Arc::ptr_eq(&part, &self) => None,
+            part => Some(part),
+        };
+        let part = self.parts.get(&key(), build);
+        Option::clone(&part).unwrap_or(Some(self))
+    }
+
+    /// Whether the service is large enough for its rapid changes to be merged.
+    #[must_use]
+    pub fn is_large(&self) -> bool {
+        self.chunks.len() > MAX_SMALL_INSTANCES
+    }
+
+    /// The instances that `other`, another snapshot of this spelling, lacks or has in another state. They come with
+    /// their unchanged neighbours.
+    pub(crate) fn unshared_with<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a Arc<Instance>> {
+        self.chunks.unshared_with(&other.chunks)
     }
 
     #[must_use]
@@ -82,14 +149,14 @@ impl Service {
     /// The instances in any state, sorted by the spelling of the service and by [`Instance::suffix`].
     #[must_use]
     pub fn instances(&self) -> &[Arc<Instance>] {
-        &self.instances
+        self.chunks.as_slice().unwrap_or_else(|| self.joined.get_or_init(|| self.chunks.iter().cloned().collect()))
     }
 
     /// The sorted tags of all instances.
     #[must_use]
     pub fn tags(&self) -> &[Box<str>] {
         self.tags.get_or_init(|| {
-            let tags: BTreeSet<_> = self.instances.iter().flat_map(|instance| &instance.tags).collect();
+            let tags: BTreeSet<_> = self.chunks.iter().flat_map(|instance| &instance.tags).collect();
             tags.into_iter().cloned().collect()
         })
     }
@@ -99,7 +166,7 @@ impl Service {
     pub fn count(&self, health: Health) -> u32 {
         let counts = self.counts.get_or_init(|| {
             let mut counts = [0; Health::ALL.len()];
-            self.instances.iter().for_each(|instance| counts[instance.health() as usize] += 1);
+            self.chunks.iter().for_each(|instance| counts[instance.health() as usize] += 1);
             counts
         });
         counts[health as usize]
@@ -107,17 +174,6 @@ impl Service {
 
     /// Returns the cached value of type `T` for `key`, or builds it. Only the newest few values are kept.
     pub fn cached<T: Any + Send + Sync>(&self, key: &[u8], build: impl FnOnce(&Self) -> T) -> Arc<T> {
-        let matching =
-            |entry: &Cached| if *entry.key == *key { Arc::clone(&entry.value).downcast::<T>().ok() } else { None };
-        if let Some(value) = lock(&self.cache).iter().find_map(matching) {
-            return value;
-        }
-
-        // Built without the lock, so two threads may both build it.
-        let value = Arc::new(build(self));
-        let mut cache = lock(&self.cache);
-        cache.truncate(MAX_CACHED - 1);
-        cache.push_front(Cached { key: key.into(), value: value.clone() });
-        value
+        self.cache.get(key, || build(self))
     }
 }

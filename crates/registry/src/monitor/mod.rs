@@ -36,7 +36,9 @@ use conclave_state::error::Error;
 use conclave_storage::types::Term;
 use tokio::{sync::Semaphore, task::AbortHandle, time::sleep};
 
-use crate::{Change, NODES, Opinion, Question, Registry, RegistryError, Service, Write, second_opinion::Priority};
+use crate::{
+    Change, Instance, NODES, Opinion, Question, Registry, RegistryError, Service, Write, second_opinion::Priority,
+};
 use isolation::Isolation;
 use job::Job;
 use plain::PlainJobs;
@@ -130,8 +132,8 @@ impl Drop for Running {
 
 /// The running jobs of one service.
 struct ServiceJobs {
-    /// The service's index (the revision of its last change) when its jobs were last reconciled.
-    index: i64,
+    /// The snapshot from which the jobs were derived.
+    reconciled: Arc<Service>,
     /// Limits the service's probes in flight.
     slots: Rc<Slots>,
     running: HashMap<Job, Running>,
@@ -139,27 +141,30 @@ struct ServiceJobs {
 
 impl ServiceJobs {
     fn new(pools: &Pools) -> Self {
-        Self { index: 0, slots: Rc::new(Slots::new(pools)), running: HashMap::new() }
+        let reconciled = Arc::new(Service::new(Box::default(), 0, Vec::new()));
+        Self { reconciled, slots: Rc::new(Slots::new(pools)), running: HashMap::new() }
     }
 
     /// Starts the jobs that the service newly needs, and ends those that it no longer needs.
-    fn reconcile(&mut self, leader: &Rc<Leadership>, service: &Service) {
-        if self.index == service.index() {
+    fn reconcile(&mut self, leader: &Rc<Leadership>, service: &Arc<Service>) {
+        if Arc::ptr_eq(&self.reconciled, service) {
             return;
         }
-        self.index = service.index();
+        let before = std::mem::replace(&mut self.reconciled, Arc::clone(service));
 
         // The jobs that remain in `former` end when it is dropped.
-        let mut former = std::mem::take(&mut self.running);
-        for instance in service.instances() {
-            let check_jobs = instance.checks.iter().flat_map(|check| Job::of(instance, check));
-            for job in check_jobs.chain(Job::update_record(instance)) {
-                let start = || Running::spawn(job.clone().run(Rc::clone(leader), Rc::clone(&self.slots)));
-                let task = former.remove(&job).unwrap_or_else(start);
-                self.running.insert(job, task);
-            }
+        let affected = before.unshared_with(service).flat_map(|instance| jobs_of(instance));
+        let mut former: HashMap<_, _> = affected.filter_map(|job| self.running.remove_entry(&job)).collect();
+        for job in service.unshared_with(&before).flat_map(|instance| jobs_of(instance)) {
+            let start = || Running::spawn(job.clone().run(Rc::clone(leader), Rc::clone(&self.slots)));
+            let task = former.remove(&job).unwrap_or_else(start);
+            self.running.insert(job, task);
         }
     }
+}
+
+fn jobs_of(instance: &Instance) -> impl Iterator<Item = Job> {
+    instance.checks.iter().flat_map(move |check| Job::of(instance, check)).chain(Job::update_record(instance))
 }
 
 pub(crate) async fn run(registry: &Arc<Registry>, handle: &Handle, probe_counters: &Arc<CheckCounters>) {
