@@ -91,18 +91,43 @@ async fn a_member_serves_with_more_cores_than_it_has_mailboxes() -> Result<()> {
     Session::open(address).await.map(drop)
 }
 
+/// Returns how often the Raft threads of the servers have gone to sleep.
+fn raft_sleeps(servers: &[&Server]) -> Result<u64> {
+    let mut sleeps = 0;
+    for server in servers {
+        let mut tasks = fs::read_dir(format!("/proc/{}/task", server.pid()))?.flatten().map(|task| task.path());
+        let raft = tasks.find(|task| fs::read_to_string(task.join("comm")).is_ok_and(|name| name == "raft\n"));
+        sleeps += field(raft.context("no Raft thread")?.join("status"), "voluntary_ctxt_switches:")?;
+    }
+    Ok(sleeps)
+}
+
+#[tokio::test]
+async fn members_sleep_through_most_ticks_between_single_writes() -> Result<()> {
+    let cluster = Cluster::unproxied(Kind::Conclave, 2, Vec::new())?;
+    let servers = [cluster.server(0)?, cluster.server(1)?];
+    let clients = [cluster.client(0).await?, cluster.client(1).await?];
+
+    // The two members have 200 ticks a second. One client's writes are forwarded, and the other's are not.
+    eventually("a second of single writes with few wake-ups", async || {
+        let before = raft_sleeps(&servers)?;
+        for client in clients.iter().cycle().take(4) {
+            client.kv.clone().put(pb::PutRequest { key: key(0), ..Default::default() }).await?;
+            delay(Duration::from_millis(250), "each write must arrive alone").await;
+        }
+        let wake_ups = raft_sleeps(&servers)? - before;
+        ensure!(wake_ups < 100, "{wake_ups} wake-ups");
+        Ok(())
+    })
+    .await
+}
+
 #[tokio::test]
 async fn idle_members_sleep_through_most_ticks() -> Result<()> {
     let cluster = Cluster::unproxied(Kind::Conclave, 2, Vec::new())?;
     let sole = start(&[])?;
-    let mut threads = Vec::new();
-    for server in [cluster.server(0)?, cluster.server(1)?, &sole] {
-        let tasks = fs::read_dir(format!("/proc/{}/task", server.pid()))?.flatten().map(|task| task.path());
-        threads.extend(tasks.filter(|task| fs::read_to_string(task.join("comm")).is_ok_and(|name| name == "raft\n")));
-    }
-    assert_eq!(threads.len(), 3);
-    let sleeps =
-        || threads.iter().map(|task| field(task.join("status"), "voluntary_ctxt_switches:")).sum::<Result<u64>>();
+    let servers = [cluster.server(0)?, cluster.server(1)?, &sole];
+    let sleeps = || raft_sleeps(&servers);
 
     // Each member has 100 ticks a second, so one that wakes for all of them exceeds the limit alone.
     eventually("a quiet second", async || {

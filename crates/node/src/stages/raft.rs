@@ -7,7 +7,7 @@
 //! While the Raft thread sleeps, a thread that queues a proposal, message or sync report runs the step itself instead
 //! of waking it. That is an *inline* step (see `runtime::queue`).
 //!
-//! An idle member *rests*: its thread sleeps through several ticks, and the next step gives them to Raft late (`rest`).
+//! A quiet member *rests*: its thread sleeps through several ticks, and the next step gives them to Raft late (`rest`).
 //!
 //! The [`Driver`] is the state machine that wraps Raft. It takes [`Input`]s and returns [`Effects`], such as messages
 //! to send and entries to sync or apply. *Housekeeping* means the proposals that no client makes, such as automatic
@@ -67,7 +67,7 @@ const REJECTED_LOG_MS: u64 = 1_000;
 
 /// Poll interval for housekeeping proposals, integrity checks and snapshots.
 const POLL_INTERVAL_MS: u64 = 100;
-/// The same while the member rests.
+/// The same while an idle member rests.
 const RESTING_POLL_INTERVAL_MS: u64 = 250;
 
 /// Interval between scans for timed-out waiters. Small relative to the 7 s request timeout.
@@ -177,15 +177,39 @@ impl<Io: LogIo> RaftStage<Io> {
         lock(&raft).log.close();
     }
 
-    /// Lets an idle member skip wake-ups (see `rest`). Returns how long the thread may sleep beyond its next tick.
+    /// Lets a quiet member skip wake-ups (see `rest`). Returns how long the thread may sleep beyond its next tick.
     fn begin_rest(&mut self) -> Duration {
-        let timers = &mut self.timers;
-        timers.ticks.end_rest();
-        let until_ms = timers.rest.until_ms(self.shared.now_ms(), &self.shared, timers.last_heartbeat_ms);
-        let Some(until_ms) = until_ms else { return Duration::ZERO };
+        self.timers.ticks.end_rest();
+        let Some(until_ms) = self.rest_limit_ms(self.shared.now_ms()) else { return Duration::ZERO };
         // Times in milliseconds are rounded down. Without the `+ 1`, a limit that falls on a tick would seem to lie
         // just before that tick, and the rest would end one tick early.
-        timers.ticks.begin_rest(self.shared.instant(until_ms + 1))
+        self.timers.ticks.begin_rest(self.shared.instant(until_ms + 1))
+    }
+
+    /// Returns the time until which the thread may sleep, or `None` if it needs every tick.
+    fn rest_limit_ms(&self, now_ms: u64) -> Option<u64> {
+        let timers = &self.timers;
+        let until_ms = || timers.rest.until_ms(now_ms, &self.shared, timers.last_heartbeat_ms);
+        if timers.rest.is_idle(now_ms) {
+            return until_ms();
+        }
+        if !self.driver.has_applied_whole_log() || self.holds_back_writes() {
+            return None;
+        }
+
+        // Writes change what a poll finds, so polls keep their usual interval.
+        Some(until_ms()?.min(timers.last_poll_ms? + POLL_INTERVAL_MS))
+    }
+
+    /// Returns whether the member rests, although the last step has left it with work that needs regular ticks.
+    fn must_end_rest(&self, now_ms: u64) -> bool {
+        let Timers { ticks, rest, .. } = &self.timers;
+        ticks.is_resting() && !rest.is_idle(now_ms) && (!rest.is_quiet(now_ms) || self.holds_back_writes())
+    }
+
+    /// Returns whether any write waits for a later step, which no event may cause.
+    fn holds_back_writes(&self) -> bool {
+        self.turns.waiting() > 0 || self.driver.holds_back_writes()
     }
 
     /// Adds the ticks that a resting thread has slept through.
@@ -213,7 +237,6 @@ impl<Io: LogIo> RaftStage<Io> {
         let mut inputs = Vec::with_capacity(events.len() + SPARE_INPUTS);
         self.add_slept_ticks(now_ms, &mut inputs);
         events.iter().for_each(|event| self.timers.rest.observe(now_ms, event));
-        let ends_rest = self.timers.ticks.is_resting() && !self.timers.rest.is_idle(now_ms);
 
         let more_leases_expired = events.iter().any(|event| matches!(event, Event::MoreLeasesExpired));
         inputs.extend(self.release_renewals(now_ms, events));
@@ -254,7 +277,7 @@ impl<Io: LogIo> RaftStage<Io> {
         self.shared.raft_awaits_apply.store(awaits_apply, SeqCst);
         let has_work = effects.more || (awaits_apply && self.shared.applied() > applied);
         // The sleeping thread also needs a step to return to regular ticks.
-        let next_step_ms = if has_work || ends_rest { Some(now_ms) } else { effects.next_step_ms };
+        let next_step_ms = if has_work || self.must_end_rest(now_ms) { Some(now_ms) } else { effects.next_step_ms };
         self.execute_snapshot_actions(now_ms, &mut effects);
         self.execute(now_ms, effects);
         next_step_ms.map(|ms| self.shared.instant(ms))
@@ -264,7 +287,8 @@ impl<Io: LogIo> RaftStage<Io> {
     fn release_renewals(&mut self, now_ms: u64, events: &[Event]) -> Option<Input> {
         let is_heartbeat =
             |event: &Event| matches!(event, Event::Message(message) if message.kind == MessageKind::Heartbeat);
-        let is_convenient = self.timers.rest.is_idle(now_ms) || events.iter().any(is_heartbeat);
+        let sleeps_long = self.timers.rest.is_idle(now_ms) || self.timers.ticks.is_resting();
+        let is_convenient = sleeps_long || events.iter().any(is_heartbeat);
         if !self.timers.renewals.take_due(now_ms, is_convenient) {
             return None;
         }
@@ -360,7 +384,8 @@ impl<Io: LogIo> RaftStage<Io> {
         self.shared.set_coarse_ms(now_ms);
         self.propose_lease_commands(inputs, |lessor, term| lessor.due(term, &self.shared.throttle, now_ms));
 
-        let interval_ms = if self.timers.ticks.is_resting() { RESTING_POLL_INTERVAL_MS } else { POLL_INTERVAL_MS };
+        let rests_idle = self.timers.ticks.is_resting() && self.timers.rest.is_idle(now_ms);
+        let interval_ms = if rests_idle { RESTING_POLL_INTERVAL_MS } else { POLL_INTERVAL_MS };
         if self.timers.last_poll_ms.is_none_or(|last_ms| now_ms >= last_ms + interval_ms) {
             self.timers.last_poll_ms = Some(now_ms);
             self.poll_integrity(now_ms);

@@ -1,7 +1,12 @@
-//! Lets the Raft thread of an idle member sleep through its ticks, which are most of such a member's CPU time.
+//! Lets the Raft thread of a quiet member sleep through its ticks, which are much of such a member's CPU time.
 //!
 //! No tick is lost. The next step gives Raft the missed ticks before any event, so Raft sees the same sequence of inputs.
-//! A rest ends before a heartbeat, an election or a lease expiry is due, and with any event but a periodic message.
+//! A rest ends before a heartbeat, an election or a lease expiry is due.
+//!
+//! A member is *idle* if it handles only periodic messages, and *quiet* if it also handles writes. Any other event ends
+//! a rest. A write needs no ticks as long as each of its steps causes the next. So a member that is not idle begins a
+//! rest only when it has applied its whole log, and ends it when a write is held back. A write that stalls has regular
+//! ticks again after at most one rest.
 //!
 //! The Raft stage shows every event to [`Rest::observe`], and asks [`Rest::until_ms`] how long it may sleep.
 
@@ -12,7 +17,7 @@ use conclave_replica::raft::message::MessageKind;
 use crate::runtime::{event::Event, shared::Shared};
 
 const MAX_REST_MS: u64 = 100;
-/// A member is idle once it has handled only periodic messages for this long.
+/// A member is idle or quiet once it has handled no other events for this long.
 const IDLE_AFTER_MS: u64 = 1_000;
 /// A leader examines a limited number of leases for checkpoints in each step, so with more it needs every tick.
 const MAX_LEASES: u64 = 200;
@@ -21,37 +26,46 @@ const MAX_LEASES: u64 = 200;
 pub(super) struct Rest {
     heartbeat_ms: u64,
     election_ms: u64,
-    last_work_ms: u64,
+    last_write_ms: u64,
+    last_other_work_ms: u64,
     heartbeat_received_ms: u64,
 }
 
 impl Rest {
     pub(super) fn new(heartbeat_ms: u64, election_ms: u64) -> Self {
-        Self { heartbeat_ms, election_ms, last_work_ms: 0, heartbeat_received_ms: 0 }
+        Self { heartbeat_ms, election_ms, last_write_ms: 0, last_other_work_ms: 0, heartbeat_received_ms: 0 }
     }
 
     pub(super) fn observe(&mut self, now_ms: u64, event: &Event) {
-        let kind = if let Event::Message(message) = event { Some(message.kind) } else { None };
-        match kind {
-            Some(MessageKind::Heartbeat) => self.heartbeat_received_ms = now_ms,
-            Some(
+        match event {
+            Event::Message(message) => match message.kind {
+                MessageKind::Heartbeat => self.heartbeat_received_ms = now_ms,
                 MessageKind::HeartbeatResponse
                 | MessageKind::LeaseQueryResponse
                 | MessageKind::CompareRequest
-                | MessageKind::CompareResponse,
-            ) => {}
-            _ => self.last_work_ms = now_ms,
+                | MessageKind::CompareResponse => {}
+                MessageKind::Propose | MessageKind::Append | MessageKind::AppendResponse => self.last_write_ms = now_ms,
+                _ => self.last_other_work_ms = now_ms,
+            },
+            Event::Propose(_) | Event::Persisted(_) | Event::Applied | Event::TurnsEnded(_) => {
+                self.last_write_ms = now_ms;
+            }
+            _ => self.last_other_work_ms = now_ms,
         }
     }
 
     pub(super) fn is_idle(&self, now_ms: u64) -> bool {
-        now_ms >= self.last_work_ms + IDLE_AFTER_MS
+        self.is_quiet(now_ms) && now_ms >= self.last_write_ms + IDLE_AFTER_MS
+    }
+
+    pub(super) fn is_quiet(&self, now_ms: u64) -> bool {
+        now_ms >= self.last_other_work_ms + IDLE_AFTER_MS
     }
 
     /// Returns the time until which the thread may sleep, or `None` if it needs every tick. `heartbeat_sent_ms` is when
     /// this member last sent heartbeats, if it leads.
     pub(super) fn until_ms(&self, now_ms: u64, shared: &Shared, heartbeat_sent_ms: Option<u64>) -> Option<u64> {
-        if !self.is_idle(now_ms) || !shared.has_leader() {
+        if !self.is_quiet(now_ms) || !shared.has_leader() {
             return None;
         }
 

@@ -2,7 +2,7 @@
 //!
 //! Ticks fall due every [`TICK_MS`]. The thread can miss them in two ways:
 //!
-//! - In a *rest*, an idle member sleeps through them on purpose. Raft gets all of them afterwards.
+//! - In a *rest*, a quiet member sleeps through them on purpose. Raft gets all of them afterwards.
 //! - In a *pause*, the process is suspended or starved. Raft gets only a few of them ([`MAX_TICKS`]).
 
 use std::time::{Duration, Instant};

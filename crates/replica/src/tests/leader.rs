@@ -152,3 +152,26 @@ fn a_split_vote_after_leader_loss_resolves_early() {
     }
     assert!(split > 0, "no vote was split");
 }
+
+/// The Raft thread sleeps through ticks only if the whole log is applied and no write is held back.
+#[test]
+fn a_driver_reports_unfinished_writes() {
+    let mut group = Group::with_leader();
+    let report = |group: &mut Group, id| {
+        let driver = &group.running(id).driver;
+        (driver.has_applied_whole_log(), driver.holds_back_writes())
+    };
+    assert_eq!(report(&mut group, 1), (true, false));
+
+    group.propose(1, &["d"]);
+    assert_eq!(report(&mut group, 1), (false, false), "the write is being synced");
+    group.persist(1, 1);
+    assert_eq!(report(&mut group, 1), (false, false), "the write lacks a quorum");
+    group.propose(1, &["e"]);
+    assert_eq!(report(&mut group, 1), (false, true), "the second write waits for the next batch");
+
+    group.wait(100);
+    for id in 1..=3 {
+        assert_eq!(report(&mut group, id), (true, false), "n{id}");
+    }
+}

@@ -61,6 +61,21 @@ impl<Io: LogIo> Driver<Io> {
         self.raft_status.leading && self.raft_status.term_committed && self.applied >= self.own_term_index
     }
 
+    /// Returns whether every entry of this member's log is synced and applied, as of the last step.
+    #[must_use]
+    pub fn has_applied_whole_log(&self) -> bool {
+        !self.steps.is_syncing() && self.applied >= self.core.last_index()
+    }
+
+    /// Returns whether proposals or appends wait in the driver, which looks at them again only in its next step.
+    #[must_use]
+    pub fn holds_back_writes(&self) -> bool {
+        self.proposals.are_parked()
+            || !self.batcher.is_empty()
+            || !self.queued_changes.is_empty()
+            || !self.deferred_appends.is_empty()
+    }
+
     /// Returns the last entry that is both committed and on this member's disk.
     #[must_use]
     pub fn last_applicable(&self) -> LogIndex {
