@@ -10,7 +10,7 @@ use std::{
     net::TcpStream,
     pin::Pin,
     rc::Rc,
-    sync::{Arc, OnceLock},
+    sync::{Arc, LazyLock, OnceLock},
     thread::JoinHandle,
     time::Duration,
 };
@@ -36,7 +36,7 @@ use tokio::{
     runtime,
     sync::{Notify, mpsc, watch},
     task::{JoinHandle as TaskHandle, LocalSet},
-    time::{Interval, MissedTickBehavior},
+    time::{Instant, Interval, MissedTickBehavior},
 };
 
 use super::{
@@ -55,10 +55,13 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum idle timeout, regardless of the election timeout. A busy machine can stall this long.
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Ticks every [`POLL_INTERVAL`], and does not make up for missed ticks.
+/// Ticks at once and then every [`POLL_INTERVAL`], and does not make up for missed ticks. All tickers keep the same
+/// phase, so that one wake-up serves every connection.
 pub(super) fn poll_ticker() -> Interval {
-    let mut ticker = tokio::time::interval(POLL_INTERVAL);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    static FIRST_TICK: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+    let mut ticker = tokio::time::interval_at(*FIRST_TICK, POLL_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticker
 }
 
