@@ -16,12 +16,15 @@ tests:
       - {series: 'etcd_server_quota_backend_bytes{namespace="trial", cluster="orders", pod="orders-0"}', values: -1x60}
       - {series: 'etcd_mvcc_db_total_size_in_bytes{namespace="trial", cluster="orders", pod="orders-0"}', values: 100x60}
       - {series: 'conclave_disk_free_bytes{namespace="trial", cluster="orders", pod="orders-0"}', values: 50x60}
+      # One scrape finds the member full, after an election.
+      - {series: 'conclave_session_load_ratio{namespace="trial", cluster="orders", pod="orders-0"}', values: 0.2x55 2 0.2x4}
       - {series: 'conclave_disk_total_bytes{namespace="trial", cluster="orders", pod="orders-0"}', values: 100x60}
     alert_rule_test:
       - {eval_time: 1h, alertname: ConclaveNoLeader}
       - {eval_time: 1h, alertname: ConclaveQuorumAtRisk}
       - {eval_time: 1h, alertname: ConclaveMemberMissing}
       - {eval_time: 1h, alertname: ConclaveLeaderChanges}
+      - {eval_time: 1h, alertname: ConclaveSessionsNearLimit}
       - {eval_time: 1h, alertname: ConclaveQuotaNearlyUsed}
       - {eval_time: 1h, alertname: ConclaveDiskNearlyFull}
   - name: one of five goes, then a second one, then all
@@ -89,6 +92,7 @@ tests:
         values: 1x60
       - series: 'conclave_tls_certificate_not_after_seconds{namespace="trial", cluster="orders", pod="orders-0", door="client"}'
         values: 176400x120
+      - {series: 'conclave_session_load_ratio{namespace="trial", cluster="orders", pod="orders-0"}', values: 0.75x60}
       - {series: 'conclave_data_damaged{namespace="trial", cluster="orders", pod="orders-0"}', values: 1x60}
     alert_rule_test:
       - eval_time: 1h
@@ -115,6 +119,14 @@ tests:
               summary: trial/orders has failing writes
               description: 1.0 proposals fail per second.
               runbook_url: https://wiki.example.com/conclave#conclaveproposalsfail
+      - eval_time: 1h
+        alertname: ConclaveSessionsNearLimit
+        exp_alerts:
+          - exp_labels: *orders
+            exp_annotations:
+              summary: trial/orders has little room for more sessions
+              description: Renewals take 75% of the delay at which a member refuses new sessions.
+              runbook_url: https://wiki.example.com/conclave#conclavesessionsnearlimit
       - eval_time: 1h
         alertname: ConclaveQuotaNearlyUsed
         exp_alerts:

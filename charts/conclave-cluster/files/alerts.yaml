@@ -59,6 +59,15 @@ rules:
     annotations:
       summary: $namespace/$cluster has failing writes
       description: '{{ $value | printf "%.1f" }} proposals fail per second.'
+  - alert: ConclaveSessionsNearLimit
+    expr: |
+      max by (namespace, cluster)
+        (avg_over_time(conclave_session_load_ratio{namespace="$namespace", cluster="$cluster"}[5m])) > 0.7
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: $namespace/$cluster has little room for more sessions
+      description: 'Renewals take {{ $value | humanizePercentage }} of the delay at which a member refuses new sessions.'
   - alert: ConclaveQuotaNearlyUsed
     expr: |
       etcd_mvcc_db_total_size_in_bytes{namespace="$namespace", cluster="$cluster"}

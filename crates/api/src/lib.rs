@@ -53,6 +53,7 @@ use conclave_wire::etcdserverpb as pb;
 use tokio::sync::{Semaphore, watch::Receiver};
 
 use self::{
+    lock_session::sweepers::Sweepers,
     services::{inline_reads::InlineReads, session_streams::SessionStreams},
     traces::Traces,
 };
@@ -160,6 +161,7 @@ pub struct Api {
     waiter_permits: Arc<Semaphore>,
     wait_queues: wait_queue::registry::WaitQueues,
     session_streams: SessionStreams,
+    sweepers: Sweepers,
     queue_watchers: Arc<QueueWatchers>,
     registry: Arc<Registry>,
     certificates: Arc<Certificates>,
@@ -221,6 +223,7 @@ impl Api {
             waiter_permits: common.waiter_permits,
             wait_queues: wait_queue::registry::WaitQueues::default(),
             session_streams: SessionStreams::default(),
+            sweepers: Sweepers::new(),
             queue_watchers: common.queue_watchers,
             registry: common.registry,
             certificates: common.certificates,

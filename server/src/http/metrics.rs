@@ -37,6 +37,7 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     store(&mut text, handle, shared);
     store_memory(&mut text, handle);
     watchers(&mut text, handle);
+    sessions(&mut text, handle);
     health(&mut text, &shared.health);
     certificates(&mut text, &shared.certificates);
     text.collect(&CallCollector(shared));
@@ -198,6 +199,18 @@ fn consensus(text: &mut Text, handle: &Handle) {
     text.single("etcd_server_proposals_pending", Kind::Gauge, help, pending);
     let help = "Total number of bytes written in WAL.";
     text.single("etcd_disk_wal_write_bytes_total", Kind::Gauge, help, stats.log_bytes.load(Relaxed));
+}
+
+fn sessions(text: &mut Text, handle: &Handle) {
+    let help = "Delay of session renewals as a share of its limit. From 1 on, this member refuses new sessions.";
+    text.single(
+        "conclave_session_load_ratio",
+        Kind::Gauge,
+        help,
+        handle.with_session_load(|load, now_ms| load.get(now_ms)),
+    );
+    let help = "New sessions that this member refused because renewals were late.";
+    text.single("conclave_sessions_refused_total", Kind::Counter, help, handle.stats().sessions_refused.load(Relaxed));
 }
 
 fn disk_latencies(text: &mut Text, handle: &Handle) {

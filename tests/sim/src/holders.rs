@@ -9,7 +9,7 @@ use conclave_replica::raft::message::LeaseOp;
 use conclave_state::{
     mvcc::KeyRange,
     session::{
-        Hold, Rule, Terms, WaitMode, WaitOutcome, Waiters,
+        Hold, Rule, Terms, WaitMode, WaitOutcome, Waiters, leases_written,
         requests::{Enter, created_at, leave, ops},
         suffix,
     },
@@ -41,6 +41,8 @@ pub(super) const RESOURCE: &[u8] = b"resource";
 pub(super) const TOKEN: &str = "token ";
 pub(super) const GRACE_MS: u64 = 300;
 const HEARTBEAT_US: u64 = 100_000;
+/// Long sessions are renewed less often, but would outlast a run. A clock this much faster makes a short one look long.
+const LONG_SESSION_SPEED: u64 = 10;
 /// The first session ID, above all other lease IDs.
 const FIRST_SESSION: u64 = 1 << 40;
 
@@ -51,6 +53,12 @@ pub(super) fn queue_range() -> KeyRange {
 
 fn terms() -> Terms {
     Terms::new(2_000, GRACE_MS.cast_signed(), 0).expect("in range")
+}
+
+/// Returns the terms that a member sees if its session clock runs `speed` times as fast.
+fn terms_at(speed: u64) -> Terms {
+    let speed = speed.cast_signed();
+    Terms::new(terms().lease_ttl_ms() * speed, GRACE_MS.cast_signed() * speed, 0).expect("in range")
 }
 
 /// A client's lock state.
@@ -151,6 +159,11 @@ impl World {
         self.schedule.now_us() / 1_000
     }
 
+    /// Returns how fast the clock of a holder's [`Hold`] runs. Saved seeds have no situation, and keep their meaning.
+    fn speed(&self, at: usize) -> u64 {
+        if at == 0 && self.options.situation.is_some() { LONG_SESSION_SPEED } else { 1 }
+    }
+
     /// Runs a holder's next step.
     pub(super) fn holder(&mut self, at: usize) {
         let later = self.rng.random_range(HEARTBEAT_US / 2..=HEARTBEAT_US * 3 / 2);
@@ -224,10 +237,11 @@ impl World {
                 if !self.serving().contains(&member) {
                     return self.abandon(at);
                 }
+                let speed = self.speed(at);
                 let holder = &mut self.holders[at];
                 holder.session = Some(LeaseId(grant.id));
                 holder.stream = 1;
-                holder.hold = Some(Hold::granted(terms(), holder.requested_ms));
+                holder.hold = Some(Hold::granted(terms_at(speed), holder.requested_ms * speed));
                 self.counts.sessions += 1;
                 self.promise(at, 0);
             }
@@ -262,7 +276,7 @@ impl World {
             return;
         };
         self.promise(at, number);
-        if self.local_ms(member) >= hold.renew_ms() && !self.holders[at].renewing {
+        if self.local_ms(member) * self.speed(at) >= hold.renew_ms() && !self.holders[at].renewing {
             self.renew_session(at);
         }
     }
@@ -271,7 +285,7 @@ impl World {
         let holder = &self.holders[at];
         let (generation, stream, member) = (holder.generation, holder.stream, holder.member);
         let Some(hold) = holder.hold else { return };
-        let safe_ms = hold.safe_ms(self.local_ms(member));
+        let safe_ms = hold.safe_ms(self.local_ms(member) * self.speed(at)) / self.speed(at);
         let delay = self.stream_us();
         self.schedule.after(delay, Task::Promise { at, generation, stream, number, safe_ms });
     }
@@ -303,6 +317,7 @@ impl World {
     /// Handles the leader's renewal response. `None` means that the session has ended.
     pub(super) fn handle_session_renewal(&mut self, by: Requester, ttl_ms: Option<i64>) -> bool {
         let Requester::Stream { at, generation, stream, requested_ms } = by else { return true };
+        let speed = self.speed(at);
         let holder = &mut self.holders[at];
         if (holder.generation, holder.stream) != (generation, stream) {
             // The stream's handler is gone, so the client is not notified.
@@ -315,7 +330,7 @@ impl World {
             return true;
         };
         let is_new = holder.hold.is_none();
-        holder.hold = Some(Hold::renewed(terms(), requested_ms, ttl_ms));
+        holder.hold = Some(Hold::renewed(terms_at(speed), requested_ms * speed, ttl_ms * speed.cast_signed()));
         if is_new {
             self.counts.sessions_moved += 1;
             self.promise(at, 0);
@@ -401,6 +416,7 @@ impl World {
             }
             Lock::Waits(token) => match self.wait_outcome(at, token) {
                 Some((WaitOutcome::Granted, revision, early)) => {
+                    self.check_put_is_found(at, token);
                     self.counts.locks_early += u64::from(early);
                     self.observe(&Observation::Acquired { key: key.clone(), token, revision });
                     let until_us = now_us + self.rng.random_range(0..1_000_000);
@@ -450,6 +466,14 @@ impl World {
         }
         let (_, reported) = waiters.wait((holder.key(), token), Rule::Holders(1), WaitMode::WhileKeyExists, ());
         reported.first().map(|((), outcome)| (*outcome, view.position.revision, early))
+    }
+
+    /// A member sweeps a session's keys only after it has found a put on it, also across snapshots and compactions.
+    fn check_put_is_found(&self, at: usize, revision: Revision) {
+        let holder = &self.holders[at];
+        let Some((running, session)) = self.machines[holder.member].member.as_ref().zip(holder.session) else { return };
+        let written = leases_written(&running.state().published().load_full(), revision, usize::MAX);
+        assert!(written.is_none_or(|leases| leases.contains(&session)), "the put at {revision} was missed");
     }
 
     /// Reports to the checker which clients believe that they hold the lock.

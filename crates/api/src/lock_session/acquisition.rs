@@ -203,6 +203,8 @@ impl Acquisition {
 
         let event = self.wait_and_hold(&waiter).await?;
         self.context.keys_in_use.borrow_mut().remove(&waiter.key);
+        // An earlier stream may have written the key again while the sweep spared it.
+        self.context.sweep_needed.notify_one();
         Ok(event)
     }
 

@@ -63,7 +63,7 @@ pub(super) struct Context {
     /// arrives, and removed with its acquisition's final event. A try-lock first waits for all earlier releases.
     pub(super) pending_releases: watch::Sender<BTreeSet<u64>>,
     pub(super) offered_release: RefCell<Option<OfferedRelease>>,
-    /// Notified if a delayed write of this stream could still create a key.
+    /// Notified if the session may have an unwanted key, or a delayed write of this stream could still create one.
     pub(super) sweep_needed: Notify,
     pub(super) has_session_ended: Cell<bool>,
     /// Carries the events *waiting* and *held* to the client, so it holds at most two events for each acquisition.

@@ -5,7 +5,7 @@
 //! and sends the acquisitions that it still wants again.
 //!
 //! This file reads the stream. [`table`] starts a task for each [`acquisition`], and the tasks share a [`context`].
-//! [`sweep`] deletes the keys that earlier streams left behind.
+//! [`sweep`] deletes the keys that earlier streams left behind, whenever [`sweepers`] finds that there may be some.
 //!
 //! # Invariants
 //!
@@ -22,6 +22,7 @@
 mod acquisition;
 mod context;
 mod sweep;
+pub(crate) mod sweepers;
 mod table;
 mod timer;
 

@@ -4,9 +4,9 @@
 //! member then pauses. The client resumes the session on stream 2, without that request. When the first member
 //! continues, it may still write the key, which would block the lock for as long as the session lives.
 //!
-//! That write can arrive at any time, so a resumed stream repeatedly scans the lease's keys in the local store, and
-//! deletes those that none of its acquisitions uses. Stream 1 has no predecessor, and starts sweeping only if one of
-//! its own writes had an unknown outcome.
+//! That write can arrive at any time, so a resumed stream scans the lease's keys in the local store after each put on
+//! that lease, and deletes those that none of its acquisitions uses. Stream 1 has no predecessor, and starts sweeping
+//! only if one of its own writes had an unknown outcome.
 
 use std::{convert::Infallible, ops::ControlFlow, rc::Rc, time::Duration};
 
@@ -47,9 +47,9 @@ async fn sweep_repeatedly(context: &Rc<Context>) -> Result<Infallible, Error> {
     let handle = &context.api.handle;
     // Catch up with the leader, so that the first scan sees every key that is already committed.
     retry_transient(async || handle.linearizable().await).await?;
+    let _subscription = context.api.sweepers.subscribe(context);
 
     loop {
-        let revision = handle.read_view().position.revision;
         let Scan { examined, unwanted } = retry_transient(async || scan(context).await).await?;
         if !unwanted.is_empty() {
             delete_all(context, unwanted).await?;
@@ -59,19 +59,15 @@ async fn sweep_repeatedly(context: &Rc<Context>) -> Result<Infallible, Error> {
         // No key of an earlier stream is left. Wake the try-locks and releases that were waiting for that.
         context.finish_release(FIRST_SWEEP);
 
-        // Scan again once the store has changed or an acquisition asks for it, but at most once per interval.
-        let interval = MIN_INTERVAL.max(INTERVAL_PER_KEY * examined);
-        sleep_aligned(interval).await;
-        while handle.read_view().position.revision == revision {
-            tokio::select! {
-                () = sleep_aligned(interval) => {}
-                () = context.sweep_needed.notified() => break,
-            }
-        }
+        // Scan again when that is needed, but at most once per interval.
+        sleep_aligned(MIN_INTERVAL.max(INTERVAL_PER_KEY * examined)).await;
+        context.sweep_needed.notified().await;
     }
 }
 
 async fn scan(context: &Context) -> Result<Scan, Error> {
+    let _turn = context.api.sweepers.scans.acquire().await;
+
     // An acquisition adds its key to `keys_in_use` before it writes the key. With no await between these two lines,
     // every wanted key in the view is therefore in `in_use` too.
     let view = context.api.handle.read_view();

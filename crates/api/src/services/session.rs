@@ -3,10 +3,13 @@
 //! A session is a lease. If the client falls silent, the session ends after its TTL. If the stream breaks, the session
 //! ends after the shorter *grace period*, unless the client resumes it on a new stream. Each response has `safe_ms`:
 //! the time for which no other client can get the session's locks.
+//!
+//! While renewals are late (`state::session::SessionLoad`), the member creates no session, and still resumes any.
 
 use std::{
     pin::Pin,
     rc::Rc,
+    sync::atomic::Ordering::Relaxed,
     time::{Duration, Instant},
 };
 
@@ -43,6 +46,15 @@ use crate::{
 /// A renewal may wait for this many election timeouts, or for a third of the TTL if that is longer. The client then
 /// needs the remaining time to resume at another member.
 const RENEWAL_ELECTIONS: u32 = 2;
+
+/// Renewals are late if they take the election timeout divided by this. The member then sends each of them again.
+const LATE_DIVISOR: u64 = 2;
+
+/// Released clients recognize the start of this text, and back off as they do for `--max-leases`.
+const FULL: Status = Status::new(
+    Code::ResourceExhausted,
+    "conclave: too many leases: renewals are late, so this member accepts no new session; try again later",
+);
 
 /// The `beat` of a response that answers no heartbeat.
 const NO_BEAT: u64 = 0;
@@ -94,6 +106,8 @@ pub(crate) struct HeldSession {
     /// The renewal in progress. `renew_if_due` only creates it, and it advances only while `run` is polled. It is kept
     /// here so that cancelling `run`, as each incoming message does, does not cancel the renewal.
     renewal: Option<Renewal>,
+    /// When the latest renewal was requested.
+    requested_ms: u64,
     /// `None` if the client needs no login at a restarted member, because it has a certificate or a signed token.
     departure: Option<Turn>,
 }
@@ -116,6 +130,10 @@ impl HeldSession {
         // A hold counts from when it was requested. Time 0 is `started`, which precedes the requests below.
         let requested_ms = 0;
         let (id, hold, phase) = if is_new {
+            if api.handle.with_session_load(|load, now_ms| load.is_full(now_ms)) {
+                api.handle.stats().sessions_refused.fetch_add(1, Relaxed);
+                return Err(FULL);
+            }
             let id = lease::grant_for_session(api, metadata.caller.clone(), terms.lease_ttl_ms()).await?;
             (id, Hold::granted(terms, requested_ms), Phase::Held)
         } else {
@@ -133,7 +151,9 @@ impl HeldSession {
 
         let state = Rc::new(StreamState::new(SessionStream { session: id.0, stream }, &metadata, started, hold, phase));
         api.session_streams.insert(api, &state);
-        let mut held = Self { api: Rc::clone(api), metadata, id, stream, state, renewal: None, departure };
+        api.handle.with_session_load(|load, _| load.add_session());
+        let mut held =
+            Self { api: Rc::clone(api), metadata, id, stream, state, renewal: None, requested_ms, departure };
         held.renew_if_due();
         Ok(held)
     }
@@ -196,6 +216,7 @@ impl HeldSession {
                 }
                 Some(renewed) = OptionFuture::from(self.renewal.as_mut()) => {
                     self.renewal = None;
+                    self.record_delay();
                     match renewed {
                         Ok(Some(hold)) => self.state.hold.set(hold),
                         Ok(None) => return Ok(self.end()),
@@ -214,6 +235,7 @@ impl HeldSession {
         }
 
         let requested_ms = self.state.now_ms();
+        self.requested_ms = requested_ms;
         let Self { id, stream, .. } = *self;
         let hold = self.state.hold.get();
         let api = Rc::clone(&self.api);
@@ -229,6 +251,13 @@ impl HeldSession {
         self.renewal = Some(Box::pin(async move { timeout(patience, renewal).await.unwrap_or(Err(Error::Timeout)) }));
     }
 
+    /// Adds the renewal that has just ended to the member's load. It must precede the update of the hold.
+    fn record_delay(&self) {
+        let Some(delay_ms) = self.state.hold.get().delay_ms(self.requested_ms, self.state.now_ms()) else { return };
+        let limit_ms = self.api.limits.election_timeout.as_millis() as u64 / LATE_DIVISOR;
+        self.api.handle.with_session_load(|load, now_ms| load.record(now_ms, delay_ms, limit_ms));
+    }
+
     fn end(&mut self) -> HoldResponse {
         self.state.phase.set(Phase::Ended);
         self.status(NO_BEAT)
@@ -238,6 +267,7 @@ impl HeldSession {
 impl Drop for HeldSession {
     fn drop(&mut self) {
         self.api.session_streams.remove(&self.state);
+        self.api.handle.with_session_load(|load, _| load.remove_session());
 
         // If this member ends the stream, the client is still alive and will reconnect elsewhere.
         let handle = &self.api.handle;

@@ -15,8 +15,8 @@ use conclave_replica::{
     lease::pending_queries,
     raft::message::{LeaseOp, LeaseQuery, LeaseTime},
 };
-use conclave_state::{error::Error, lease::Pace};
-use conclave_storage::types::LeaseId;
+use conclave_state::{error::Error, lease::Pace, session::SessionLoad};
+use conclave_storage::{sync::lock, types::LeaseId};
 
 use super::{
     Handle,
@@ -64,6 +64,11 @@ impl Handle {
     #[must_use]
     pub fn revocations(&self) -> Revocations {
         self.shared.revocations.subscribe()
+    }
+
+    /// Calls `action` with the load of this member's sessions, and the current time in milliseconds.
+    pub fn with_session_load<T>(&self, action: impl FnOnce(&mut SessionLoad, u64) -> T) -> T {
+        action(&mut lock(&self.shared.stats.session_load), self.shared.now_ms())
     }
 
     /// Renews a lease and returns its TTL in milliseconds, or `None` if it does not exist.

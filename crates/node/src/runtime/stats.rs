@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use conclave_state::watch::HubStats;
+use conclave_state::{session::SessionLoad, watch::HubStats};
 use conclave_storage::{sync::lock, types::MemberId};
 
 /// Upper bounds of the buckets, in microseconds: etcd's for its sync and commit histograms, 1 ms doubled 13 times.
@@ -71,6 +71,9 @@ pub struct Stats {
     /// Current number of leases.
     pub leases: AtomicU64,
     pub leases_expired: AtomicU64,
+    pub(crate) session_load: Mutex<SessionLoad>,
+    /// New sessions that this member turned away because it was full.
+    pub sessions_refused: AtomicU64,
     pub messages_dropped: AtomicU64,
     traffic: RwLock<BTreeMap<MemberId, Arc<Traffic>>>,
     /// Peer messages rejected as invalid.

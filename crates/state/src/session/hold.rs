@@ -2,6 +2,7 @@
 //!
 //! A session is a lease that a client keeps alive with heartbeats on a stream to one member. That member renews the
 //! lease at the leader after each sixth of the TTL, which leaves time for an election and a move to another member.
+//! A long session has that time to spare, and is renewed after each quarter.
 //! It answers every heartbeat itself, with the time for which the client may rely on its locks ([`Hold::safe_ms`]).
 //!
 //! If the stream breaks, the leader shortens the lease to the *grace period*, so that the locks pass on quickly. A
@@ -20,6 +21,8 @@ const MAX_TTL_MS: i64 = 24 * 3_600_000;
 /// A shorter grace period would require constant heartbeats.
 const MIN_GRACE_MS: i64 = 100;
 const MAX_DELAY_MS: i64 = 3_600_000;
+/// Twice the default TTL of Conclave's clients.
+const LONG_TTL_MS: u64 = 20_000;
 
 /// A session's timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,7 +104,10 @@ impl Hold {
         // neither the lock delay nor the time by which the leader's clock may run fast, so subtract both.
         let ttl_ms = u64::try_from(lease_ttl_ms).unwrap_or(0).saturating_sub(terms.delay_ms);
         let until_ms = requested_ms + ttl_ms - ttl_ms / DRIFT;
-        Self { terms, until_ms, renew_ms: requested_ms + ttl_ms / 6, renewed_ms: Some(requested_ms) }
+        // A longer grace period could not be promised in full until the next renewal.
+        let is_long = ttl_ms >= LONG_TTL_MS && terms.grace_ms <= ttl_ms / 2;
+        let interval_ms = if is_long { ttl_ms / 4 } else { ttl_ms / 6 };
+        Self { terms, until_ms, renew_ms: requested_ms + interval_ms, renewed_ms: Some(requested_ms) }
     }
 
     #[must_use]
@@ -120,6 +126,19 @@ impl Hold {
     pub fn pace(&self, now_ms: u64) -> Pace {
         let Some(renewed_ms) = self.renewed_ms else { return Pace::Urgent };
         Pace::after(now_ms.saturating_sub(renewed_ms), self.until_ms - renewed_ms)
+    }
+
+    /// Returns the delay of a renewal that was requested at `requested_ms` and ends now.
+    ///
+    /// An overloaded member reads heartbeats late, and cannot see how long they waited. A heartbeat should prompt a
+    /// renewal within a sixth of the TTL after it is due, so the delay counts from then at the latest.
+    ///
+    /// The first renewal has no delay, because it may wait for the leader to apply the grant, and so for a disk.
+    #[must_use]
+    pub fn delay_ms(&self, requested_ms: u64, now_ms: u64) -> Option<u64> {
+        let renewed_ms = self.renewed_ms?;
+        let latest_ms = self.renew_ms + (self.until_ms - renewed_ms) / 6;
+        Some(now_ms.saturating_sub(requested_ms.min(latest_ms)))
     }
 
     /// Returns for how many milliseconds no other client can acquire the session's locks: the grace period, capped by
@@ -151,6 +170,27 @@ mod tests {
         ] {
             assert_eq!(Terms::new(ttl_ms, grace_ms, delay_ms), Err(error));
         }
+    }
+
+    #[test]
+    fn a_long_session_is_renewed_less_often_and_is_still_promised_its_grace_period() {
+        for (ttl_ms, grace_ms, renew_ms) in [(12_000, 6_000, 2_000), (30_000, 15_000, 7_500), (30_000, 20_000, 5_000)] {
+            let hold = Hold::renewed(Terms::new(ttl_ms, grace_ms, 0).expect("in range"), 0, ttl_ms);
+            assert_eq!(hold.renew_ms(), renew_ms);
+
+            let heartbeat_ms = renew_ms + ttl_ms.unsigned_abs() / 8;
+            assert_eq!((hold.safe_ms(heartbeat_ms), hold.pace(heartbeat_ms)), (grace_ms.unsigned_abs(), Pace::Shared));
+        }
+    }
+
+    #[test]
+    fn a_delay_includes_that_of_an_overdue_heartbeat() {
+        let terms = Terms::new(9_000, 9_000, 0).expect("in range");
+        assert_eq!(Hold::granted(terms, 0).delay_ms(0, 5_000), None);
+
+        let hold = Hold::renewed(terms, 1_000, terms.lease_ttl_ms());
+        assert_eq!(hold.delay_ms(3_900, 4_000), Some(100));
+        assert_eq!(hold.delay_ms(4_900, 5_000), Some(1_002));
     }
 
     #[test]

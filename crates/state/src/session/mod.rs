@@ -23,10 +23,14 @@
 //! lock-delay.
 
 mod hold;
+mod load;
 pub mod requests;
 mod wait_queue;
 mod waiters;
+mod written;
 
 pub use hold::{Hold, Terms, TermsError};
+pub use load::{MIN_SESSIONS, SessionLoad};
 pub use wait_queue::{Rule, is_shared, queue_prefix, suffix};
 pub use waiters::{WaitMode, WaitOutcome, WaiterId, Waiters};
+pub use written::leases_written;

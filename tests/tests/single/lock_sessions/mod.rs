@@ -1,6 +1,7 @@
 //! `conclave.v1.LockSession`: its protocol, permissions and costs, and the commands that use it.
 
 mod commands;
+mod full;
 mod protocol;
 mod rights;
 mod shared_heartbeats;

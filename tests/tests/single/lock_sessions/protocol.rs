@@ -7,6 +7,7 @@ use conclave_wire::conclave::v1::{
     AcquireLock, LockEvent, LockSessionRequest, LockSessionResponse, Open, ReleaseLock, StartSession,
     lock_event::State, lock_session_client::LockSessionClient, lock_session_request::Request,
 };
+use futures::future::try_join_all;
 use tokio::sync::mpsc;
 use tonic::{Code, Status, Streaming, transport::Channel};
 
@@ -114,6 +115,22 @@ async fn a_replaced_stream_neither_leaks_nor_deletes_a_key() -> Result<()> {
     let mut second = Stream::open(&server, vec![start_request(session, 2, 0), release(9)]).await?;
     second.expect(9, State::Released).await?;
     assert_eq!(client.leader("team/a").await?.map(|kv| kv.create_revision), Some(held.token));
+    Ok(())
+}
+
+/// A member finds the put in its change log. If that has too many changes, it looks at the keys of every session.
+#[tokio::test]
+async fn a_key_that_a_replaced_stream_writes_after_the_first_sweep_is_deleted() -> Result<()> {
+    let (server, client) = start(&[]).await?;
+    let (mut old, session) = Stream::of_new_session(&server).await?;
+    let mut new = Stream::open(&server, vec![start_request(session, 2, 0), release(9)]).await?;
+    new.expect(9, State::Released).await?;
+
+    for (id, earlier_puts) in [(1, 0), (2, 100)] {
+        try_join_all((0..earlier_puts).map(|_| client.put("other", vec![0; 2_000]))).await?;
+        old.acquire(lock(id, "a"), State::Held).await?;
+        until_queue_has(&client, "team/a", 0).await?;
+    }
     Ok(())
 }
 

@@ -1,0 +1,137 @@
+//! A member whose renewals are late turns new sessions away, and keeps those that it has.
+
+use std::{cell::Cell, time::Duration};
+
+use anyhow::{Context, Result, bail, ensure};
+use conclave_client::{Client, Error, Session, status::is_quota_error};
+use conclave_state::session::MIN_SESSIONS;
+use conclave_tests::{
+    client::in_time,
+    cluster::{eventually, eventually_within},
+    delay::delay,
+    etcdctl::Bare,
+    process::{Server, metric},
+};
+use conclave_wire::conclave::v1::{
+    Beat, HoldRequest, HoldResponse, Open, hold_request::Request, session_client::SessionClient,
+};
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::sync::mpsc;
+use tonic::{Streaming, transport::Channel};
+
+use super::{LONG, start};
+
+const LOAD: &str = "conclave_session_load_ratio";
+const REFUSED: &str = "conclave_sessions_refused_total";
+const REFUSAL: &str = "renewals are late";
+
+/// This many sessions send heartbeats. The others only fill the member.
+const RENEWING: u32 = 400;
+const RENEWING_TTL_MS: i64 = 24_000;
+const RESTING_TTL_MS: i64 = 900_000;
+/// A member expects a heartbeat within a third of the TTL. It cannot tell a late one from one that it read late.
+const LATE_INTERVAL: Duration = Duration::from_secs(9);
+const PUNCTUAL_INTERVAL: Duration = Duration::from_secs(2);
+const PATIENCE: Duration = Duration::from_secs(120);
+
+struct Stream {
+    session: i64,
+    requests: mpsc::UnboundedSender<HoldRequest>,
+    responses: Streaming<HoldResponse>,
+}
+
+impl Stream {
+    /// Resumes `session`, or creates one if that is 0.
+    async fn open(channel: &Channel, session: i64, ttl_ms: i64) -> Result<Self> {
+        let open = Open { session, stream: if session == 0 { 1 } else { 2 }, ttl_ms, grace_ms: ttl_ms, delay_ms: 0 };
+        let (requests, mut receiver) = mpsc::unbounded_channel();
+        requests.send(HoldRequest { request: Some(Request::Open(open)) })?;
+        let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx));
+        let responses = SessionClient::new(channel.clone()).hold(messages).await?.into_inner();
+
+        let mut stream = Self { session, requests, responses };
+        stream.expect_alive().await?;
+        Ok(stream)
+    }
+
+    async fn open_many(channel: &Channel, count: u64, ttl_ms: i64) -> Result<Vec<Self>> {
+        stream::iter(0..count).map(|_| Self::open(channel, 0, ttl_ms)).buffer_unordered(100).try_collect().await
+    }
+
+    async fn expect_alive(&mut self) -> Result<()> {
+        let status = in_time("status", self.responses.message()).await??.context("the stream ended")?;
+        ensure!(!status.ended, "an accepted session was lost");
+        self.session = status.session;
+        Ok(())
+    }
+}
+
+/// Spreads the heartbeats of `streams` evenly over each interval. Returns only if a session is lost.
+async fn send_heartbeats(streams: &mut [Stream], interval: &Cell<Duration>) -> Result<()> {
+    loop {
+        let mut ticker = tokio::time::interval(interval.get() / RENEWING);
+        for stream in streams.iter() {
+            ticker.tick().await;
+            stream.requests.send(HoldRequest { request: Some(Request::Beat(Beat { number: 1 })) })?;
+        }
+        for stream in streams.iter_mut() {
+            stream.expect_alive().await?;
+        }
+    }
+}
+
+async fn until_refused(client: &Client) -> Result<()> {
+    eventually_within(PATIENCE, "refusal", async || match Session::begin(client, LONG).await {
+        Err(Error::Refused { text, .. }) if text.contains(REFUSAL) && is_quota_error(&text) => Ok(()),
+        other => bail!("{other:?}"),
+    })
+    .await
+}
+
+async fn fill_and_relieve(
+    server: &Server,
+    client: &Client,
+    channel: &Channel,
+    interval: &Cell<Duration>,
+) -> Result<()> {
+    delay(LATE_INTERVAL * 3 / 2, "renewals are late from the second round on").await;
+    assert_eq!(metric(server.client, LOAD)?, 0.0, "few sessions are not the load");
+    let resting = Stream::open_many(channel, MIN_SESSIONS - u64::from(RENEWING), RESTING_TTL_MS).await?;
+    assert_eq!(metric(server.client, REFUSED)?, 0.0);
+
+    until_refused(client).await?;
+    let ctl = Bare::conclavectl(server.client)?;
+    eventually("refused command, and a resumed session", async || {
+        let output = ctl.run(&["lock", "job", "true"], "")?;
+        ensure!(!output.success && output.errors.concat().contains(REFUSAL), "{:?}", output.errors);
+        Stream::open(channel, resting[0].session, RESTING_TTL_MS).await?;
+        ensure!(metric(server.client, LOAD)? >= 1.0);
+        Ok(())
+    })
+    .await?;
+
+    // A worker waits until the member has room again.
+    let refused = metric(server.client, REFUSED)?;
+    let worker = client.with_session(LONG, |_| async { Ok::<_, Error>(()) });
+    let relief = async {
+        delay(Duration::from_secs(2), "the worker must meet the refusal").await;
+        interval.set(PUNCTUAL_INTERVAL);
+    };
+    tokio::join!(tokio::time::timeout(PATIENCE, worker), relief).0??;
+    let attempts = metric(server.client, REFUSED)? - refused;
+    ensure!(attempts < 60.0, "{attempts} attempts");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_full_member_refuses_only_new_sessions_until_renewals_are_punctual() -> Result<()> {
+    let (server, client) = start(&[]).await?;
+    let channel = Channel::from_shared(server.url())?.connect().await?;
+    let mut renewing = Stream::open_many(&channel, RENEWING.into(), RENEWING_TTL_MS).await?;
+    let interval = Cell::new(LATE_INTERVAL);
+
+    tokio::select! {
+        lost = send_heartbeats(&mut renewing, &interval) => lost,
+        outcome = fill_and_relieve(&server, &client, &channel, &interval) => outcome,
+    }
+}
