@@ -55,6 +55,8 @@ type router struct {
 	login     login
 	spreading *spreading
 	clock     *clock
+	// resuming has an element for each session that has its turn to resume.
+	resuming chan struct{}
 
 	mu      sync.Mutex
 	current *connection
@@ -89,6 +91,7 @@ func routerOf(client *clientv3.Client) *router {
 		login:     login{client: client, tokens: dialOptionOf[*tokenSource](client)},
 		spreading: newSpreading(),
 		clock:     systemClock,
+		resuming:  make(chan struct{}, maxResuming),
 		turn:      rand.IntN(1 << 16),
 	})
 	if !existed {

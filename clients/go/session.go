@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"time"
 
 	pb "github.com/conclave-dev/conclave/clients/go/conclavev1"
@@ -61,6 +62,7 @@ type Session struct {
 	// Used by NewSession, and afterwards only by the goroutine that runs keep.
 	streams   uint64    // the number of the latest stream
 	lastHeard time.Time // when the last request that got a status was sent
+	hasTurn   bool      // whether it counts towards maxResuming
 }
 
 // NewSession opens a session. ctx limits only the opening; call Close to end the session.
@@ -124,13 +126,13 @@ func (s *Session) Close() error {
 	return rpctypes.Error(err)
 }
 
-func thisProcess() *pb.ClientProcess {
+var thisProcess = sync.OnceValue(func() *pb.ClientProcess {
 	// Both are only for display, and are empty if unknown.
 	host, _ := os.Hostname()
 	path, _ := os.Executable()
 	_, program := filepath.Split(path)
 	return &pb.ClientProcess{Host: strings.ToValidUTF8(host, "?"), Pid: uint32(os.Getpid()), Program: strings.ToValidUTF8(program, "?")}
-}
+})
 
 // open makes one attempt to start a stream. Its member is probed if that takes longer than overdue.
 func (s *Session) open(ctx context.Context, overdue time.Duration) (opened *stream, err error) {
@@ -245,14 +247,11 @@ func (s *Session) keep(current *stream) error {
 	}
 }
 
-// catchUp advances lastHeard if another session's heartbeat has brought a newer promise, and returns whether it has.
-func (s *Session) catchUp(on *stream) bool {
-	promised := on.heartbeats.promisedAt()
-	isNewer := promised.After(s.lastHeard)
-	if isNewer {
+// catchUp advances lastHeard if another session's heartbeat has brought a newer promise.
+func (s *Session) catchUp(on *stream) {
+	if promised := on.heartbeats.promisedAt(); promised.After(s.lastHeard) {
 		s.lastHeard = promised
 	}
-	return isNewer
 }
 
 func (s *Session) sendHeartbeats(on *stream) error {
@@ -260,63 +259,83 @@ func (s *Session) sendHeartbeats(on *stream) error {
 	defer s.catchUp(on)
 	defer on.heartbeats.leave()
 
-	interval := on.heartbeats.interval
-	for number := uint64(1); pause(on.ctx, interval-time.Since(s.lastHeard)); number++ {
-		s.router.login.renewIfDue(s.router)
-		if s.catchUp(on) {
-			continue
+	for number := uint64(1); ; number++ {
+		waited, ok := on.heartbeats.awaitDue(on.ctx, s.lastHeard)
+		if !ok {
+			return context.Cause(on.ctx)
 		}
+		s.router.login.renewIfDue(s.router)
+		s.catchUp(on)
 
 		sent := time.Now()
-		timeout := s.responseTimeout()
-		others, isNamed := on.heartbeats.beginHeartbeat(s.lastHeard, sent)
-		if isNamed {
-			// The wait for the promise comes out of the timeout, so a silent member is noticed no later.
-			delay := min(interval, defaultHeartbeatInterval) / 4
-			if !pause(on.ctx, interval+delay-time.Since(s.lastHeard)) || s.catchUp(on) {
-				continue
-			}
-			sent = time.Now()
-			timeout -= delay
-		}
-
-		heartbeat := &pb.LockSessionRequest{Request: &pb.LockSessionRequest_Beat{Beat: &pb.Beat{Number: number}}, Others: others}
-		padIfBusy(heartbeat)
-		on.askedAt.Store(int64(s.table.clock.now()))
-		on.requests.push(heartbeat)
-		attempt, cancel := context.WithTimeout(s.ctx, timeout)
-		err := s.awaitStatus(attempt, on, sent)
+		await := s.sendHeartbeat(on, number, sent)
+		// The wait for a promise comes out of the timeout, so a silent member is noticed no later.
+		attempt, cancel := context.WithTimeout(s.ctx, s.responseTimeout()-waited)
+		err := await(attempt)
 		cancel()
 		if err == errSilent {
-			err = s.awaitLateStatus(on, sent)
+			err = s.awaitLateResponse(await, sent)
 		}
 		if err != nil {
 			return err
 		}
 	}
-	return context.Cause(on.ctx)
 }
 
-// awaitLateStatus goes on waiting for an overdue status, until the router has a connection on which to resume.
-func (s *Session) awaitLateStatus(on *stream, sent time.Time) error {
+// sendHeartbeat returns a function that waits for the response. It sends nothing if another session's heartbeat has
+// just named this one.
+func (s *Session) sendHeartbeat(on *stream, number uint64, now time.Time) func(context.Context) error {
+	others, answered := on.heartbeats.beginHeartbeat(s.lastHeard, now)
+	if answered != nil {
+		return func(attempt context.Context) error {
+			select {
+			case <-attempt.Done():
+				return errSilent
+			case <-on.ctx.Done():
+				return context.Cause(on.ctx)
+			case <-answered:
+				return nil
+			}
+		}
+	}
+
+	heartbeat := &pb.LockSessionRequest{Request: &pb.LockSessionRequest_Beat{Beat: &pb.Beat{Number: number}}, Others: others}
+	padIfBusy(heartbeat)
+	on.askedAt.Store(int64(s.table.clock.now()))
+	on.requests.push(heartbeat)
+	return func(attempt context.Context) error { return s.awaitStatus(attempt, on, now) }
+}
+
+// awaitLateResponse goes on waiting, until the session has its turn to resume and the router has a connection for that.
+func (s *Session) awaitLateResponse(await func(context.Context) error, sent time.Time) error {
 	if s.ctx.Err() != nil {
 		return errSilent
 	}
 	s.router.doubtIfChosenBefore(sent)
 
 	searching, stop := context.WithDeadline(s.ctx, s.lastHeard.Add(s.options.TTL))
-	defer stop()
-	go func() {
+	lastHeard := s.lastHeard
+	var search sync.WaitGroup
+	search.Go(func() {
 		defer stop()
+		s.awaitTurn(searching, lastHeard)
 		if conn, err := s.router.connect(searching); err == nil {
 			conn.release()
 		}
-	}()
-	return s.awaitStatus(searching, on, sent)
+	})
+	err := await(searching)
+	stop()
+	search.Wait()
+
+	if err == nil {
+		s.endTurn()
+	}
+	return err
 }
 
 // resume replaces a stream that failed with err.
 func (s *Session) resume(err error) (*stream, error) {
+	defer s.endTurn()
 	if err == ErrLost || s.ctx.Err() != nil {
 		return nil, err
 	}
@@ -325,10 +344,13 @@ func (s *Session) resume(err error) (*stream, error) {
 	// A process that was paused for a whole TTL still makes an attempt, because the cluster may have been paused too.
 	ctx, cancel := context.WithTimeout(s.ctx, max(2*s.responseTimeout(), s.options.TTL-time.Since(s.lastHeard)))
 	defer cancel()
-	for pause(ctx, min(retryPause, s.options.Grace/32)) {
+	// A session that has its turn has waited already, and a pause would hold up the others.
+	for s.hasTurn || pause(ctx, min(retryPause, s.options.Grace/32)) {
+		s.awaitTurn(ctx, s.lastHeard)
 		began := time.Now()
 		var next *stream
 		next, err = s.reopen(ctx)
+		s.endTurn()
 		switch {
 		case awaitNewPassword(ctx, s.router.client, err):
 		case err == nil || err == ErrLost || denied(err) || ctx.Err() != nil:

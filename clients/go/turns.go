@@ -1,0 +1,38 @@
+package conclave
+
+import (
+	"context"
+	"math/rand/v2"
+	"time"
+)
+
+// maxResuming is the most sessions without locks that one client resumes at a time.
+//
+// When a member fails, all of its sessions need a new stream. Thousands of simultaneous attempts would delay every
+// goroutine of the process, and so the heartbeats of the other sessions and of those that have just resumed.
+const maxResuming = 32
+
+// awaitTurn returns when the session may resume, or ctx has ended. Call endTurn afterwards.
+func (s *Session) awaitTurn(ctx context.Context, lastHeard time.Time) {
+	// Locks lose their protection before the session ends, so they go first.
+	if s.hasTurn || s.table.size() > 0 {
+		return
+	}
+
+	// A session that is running out of time goes without a turn. The jitter keeps many from doing so at once.
+	available := min(s.options.Grace, s.options.TTL/2)
+	patience := available/2 + rand.N(available/3)
+	select {
+	case s.router.resuming <- struct{}{}:
+		s.hasTurn = true
+	case <-time.After(patience - time.Since(lastHeard)):
+	case <-ctx.Done():
+	}
+}
+
+func (s *Session) endTurn() {
+	if s.hasTurn {
+		s.hasTurn = false
+		<-s.router.resuming
+	}
+}
