@@ -109,7 +109,7 @@ impl Consul {
             return Ok(self.access.retry_for_memory(cached).await?);
         }
 
-        // The cache keeps no reply to a `?filter` expression, and may have no room for a large one.
+        // The cache keeps no reply to a `?filter` expression, and a large one may exceed its capacity.
         let encode = || async {
             let body = if filter.keeps_all() {
                 self.access.retry_for_memory(cached).await?

@@ -1,7 +1,7 @@
 //! Merges the rapid changes of a large service, for the front ends that work through its whole list after each.
 //!
 //! The first change after a quiet time is shown at once, and starts an interval. Until that ends, paced readers get the
-//! same *held* snapshot, and so share what they build from it. The interval grows with the service, which makes the
+//! same *held* snapshot, and so share the lists built from it. The interval grows with the service, which makes the
 //! work per second about the same for any size. [`Catalog::lookup`] is never held back.
 
 use std::{sync::Arc, time::Duration};

@@ -103,7 +103,7 @@ impl Service {
     }
 
     /// Like [`Self::filtered`], but callers with the same `key` get the same snapshot of a large service, and so share
-    /// what is built from it. Equal keys must mean that `keep` selects the same instances.
+    /// the lists built from it. Equal keys must mean that `keep` selects the same instances.
     #[must_use]
     pub fn shared_part(
         self: Arc<Self>,
