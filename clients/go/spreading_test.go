@@ -5,6 +5,7 @@ import (
 	"io"
 	"iter"
 	"log"
+	"net"
 	"net/http"
 	"net/http/httputil"
 	"os"
@@ -46,6 +47,10 @@ func (w mutedWriter) Write(data []byte) (int, error) {
 }
 
 func startCallBalancer(t *testing.T) *callBalancer {
+	return startCallBalancerOn(t, listen("127.0.0.1:0"))
+}
+
+func startCallBalancerOn(t *testing.T, listener net.Listener) *callBalancer {
 	// The first endpoint may be dead.
 	members := strings.Split(os.Getenv("CONCLAVE_ENDPOINTS"), ",")[1:]
 	if len(members) < 2 {
@@ -63,7 +68,6 @@ func startCallBalancer(t *testing.T) *callBalancer {
 		},
 	}
 
-	listener := listen("127.0.0.1:0")
 	b := &callBalancer{address: listener.Addr().String()}
 	server := &http.Server{Protocols: &http2, Handler: http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
 		if b.swallows(path.Base(request.URL.Path)) {
@@ -127,6 +131,23 @@ func TestANewcomerPassesASilentMemberBehindAGRPCBalancer(t *testing.T) {
 	}
 }
 
+func TestALargeEventCrossesASlowLinkBehindAGRPCBalancer(t *testing.T) {
+	t.Parallel()
+	ctx := withinAMinute(t)
+	writer, _ := connect(t)
+	front := startCallBalancerOn(t, &slowListener{Listener: listen("127.0.0.1:0")})
+	write := func() { must(commit(ctx, kvOf(writer), nil, putChild(t.Name(), 1, 1_400_000))) }
+	write()
+
+	// If each event ends its watch, the listings go on until ctx ends.
+	must(0, children(connectTo(t, front.address), t.Name()).follow(ctx, func(_ snapshot, events []*clientv3.Event) bool {
+		if events == nil {
+			write()
+		}
+		return events == nil
+	}))
+}
+
 func TestAHealthyWatchPassesItsProbes(t *testing.T) {
 	t.Parallel()
 	client, _ := connect(t)
@@ -135,7 +156,7 @@ func TestAHealthyWatchPassesItsProbes(t *testing.T) {
 	watcher := must(children(client, t.Name()).openWatcher(t.Context(), cancel))
 	events := watcher.Watch(t.Context(), t.Name())
 
-	if awaitSilence(ctx, watcher); ctx.Err() == nil {
+	if awaitSilence(ctx, watcher, probeTimeout); ctx.Err() == nil {
 		t.Fatal("the member counts as silent")
 	}
 	must(commit(t.Context(), kvOf(client), nil, clientv3.OpPut(t.Name(), "")))

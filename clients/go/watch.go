@@ -25,6 +25,8 @@ const (
 	pageKeys     = 250
 	maxListings  = 5
 	restartPause = 500 * time.Millisecond
+	// With default settings, no value is larger.
+	maxValueBytes = 2 << 20
 )
 
 // Leadership describes an election's leader. It is the zero value while there is none.
@@ -74,6 +76,17 @@ type snapshot map[string]*mvccpb.KeyValue
 
 func (s snapshot) oldestFirst() []*mvccpb.KeyValue {
 	return slices.SortedFunc(maps.Values(s), compareAge)
+}
+
+// transferTime estimates how long one event can occupy the link, from the time that it took to list s.
+func (s snapshot) transferTime(listing time.Duration) time.Duration {
+	size := 1
+	for _, kv := range s {
+		size += len(kv.Value)
+	}
+	// A listing that was slower than the slowest link has probably waited for a member.
+	perByte := min(listing/time.Duration(size), uploadTimePerByte)
+	return perByte * time.Duration(min(size, maxValueBytes))
 }
 
 func compareAge(a, b *mvccpb.KeyValue) int {
@@ -144,12 +157,13 @@ func (r keyRange) readPages(ctx context.Context) (snapshot, int64, error) {
 func (r keyRange) follow(ctx context.Context, visit visitor) error {
 	ctx = clientv3.WithRequireLeader(ctx)
 	for {
+		began := time.Now()
 		// If a watch fails for a lasting cause, the next listing reports it.
 		keys, revision, err := r.list(ctx)
 		if err != nil && !awaitNewPassword(ctx, r.client, err) {
 			return err
 		}
-		if err == nil && !r.followListing(ctx, keys, revision, visit) {
+		if err == nil && !r.followListing(ctx, keys, revision, keys.transferTime(time.Since(began)), visit) {
 			return nil
 		}
 		if !pause(ctx, restartPause) {
@@ -159,7 +173,7 @@ func (r keyRange) follow(ctx context.Context, visit visitor) error {
 }
 
 // followListing visits keys and then their changes, until the watch ends. It returns false if visit does.
-func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int64, visit visitor) bool {
+func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int64, transferTime time.Duration, visit visitor) bool {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	watcher, err := r.openWatcher(ctx, cancel)
@@ -172,7 +186,8 @@ func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int
 	}
 	if r.router != nil {
 		defer context.AfterFunc(r.router.spreading.found, func() {
-			awaitSilence(ctx, watcher)
+			// The response to a probe waits behind a large event.
+			awaitSilence(ctx, watcher, probeTimeout+transferTime)
 			cancel()
 		})()
 	}
@@ -193,9 +208,9 @@ func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int
 
 // awaitSilence returns when ctx ends or the watcher's member stops responding. Behind a balancer that spreads calls,
 // only the watcher's own stream is sure to reach that member. It refuses an empty range, before it checks any permission.
-func awaitSilence(ctx context.Context, watcher clientv3.Watcher) {
+func awaitSilence(ctx context.Context, watcher clientv3.Watcher, timeout time.Duration) {
 	for wait := repeatInterval; pause(ctx, wait); wait = probeInterval {
-		probing, cancel := context.WithTimeout(ctx, probeTimeout)
+		probing, cancel := context.WithTimeout(ctx, timeout)
 		<-watcher.Watch(probing, "b", clientv3.WithRange("a"), clientv3.WithRev(-1), clientv3.WithCreatedNotify())
 		isSilent := probing.Err() != nil
 		cancel()

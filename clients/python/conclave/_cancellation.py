@@ -19,9 +19,8 @@ def acting_task() -> object:
     return _callers.get(task, task)
 
 
-def on_loop(action: Callable[[], object]) -> Callable[[], None]:
-    """Return a function with which any thread can have the running event loop call `action`."""
-    loop = asyncio.get_running_loop()
+def on_loop(loop: asyncio.AbstractEventLoop, action: Callable[[], object]) -> Callable[[], None]:
+    """Return a function with which any thread can have `loop` call `action`."""
 
     def schedule() -> None:
         with suppress(RuntimeError):  # The loop is closed.
@@ -38,7 +37,7 @@ async def run_until(signal: Signal, work: Callable[[], Awaitable[T]]) -> T:
     """
     checked = _CheckedWork(signal, work)
     try:
-        with signal.listening(on_loop(checked.cancel_if_signalled)):
+        with signal.listening(on_loop(asyncio.get_running_loop(), checked.cancel_if_signalled)):
             return await checked.task
     finally:
         if checked.task.done():  # Otherwise the garbage collector is closing this coroutine.

@@ -59,6 +59,16 @@ def as_bytes(text: str | bytes) -> bytes:
     return text.encode() if isinstance(text, str) else text
 
 
+def _connect(router: Router, timeout: float, give_up: Signal | None) -> Connection:
+    deadline = _clock.now() + timeout
+    while give_up and _clock.now() + RETRY_PAUSE_S < deadline:
+        if give_up.is_set():
+            raise UnavailableError("no member responded in time")
+        with suppress(UnavailableError):
+            return router.connect(RETRY_PAUSE_S)
+    return router.connect(deadline - _clock.now())
+
+
 class Client:
     """A cluster, reached through any of its members. Threads and tasks may share it; processes may not.
 
@@ -277,10 +287,11 @@ class Client:
         *,
         router: Router | None = None,
         overdue: float = CALL_OVERDUE_S,
+        give_up: Signal | None = None,
     ) -> T:
         """Repeat an idempotent attempt at one member after another. Its last argument is a deadline.
 
-        `overdue` applies to a login that the attempt needs.
+        `overdue` applies to a login that the attempt needs. `give_up` ends the retries before the timeout.
         """
         self._check_process()
         router = router or self._router
@@ -288,7 +299,7 @@ class Client:
         pause = _FIRST_PAUSE_S
         advice = ""
         while True:
-            connection = router.connect(max(deadline - _clock.now(), ATTEMPT_TIMEOUT_S))
+            connection = _connect(router, max(deadline - _clock.now(), ATTEMPT_TIMEOUT_S), give_up)
             limit = max(deadline, _clock.now() + ATTEMPT_TIMEOUT_S)
             max_pause = _MAX_PAUSE_S
             token = self._token_file.choose() if self._token_file else ""
@@ -330,40 +341,48 @@ class Client:
                     raise
                 break
 
-            if _clock.now() >= deadline:
+            if _clock.now() >= deadline or (give_up and give_up.is_set()):
                 raise UnavailableError(f"no member responded in time: {reason}{advice}")
             sleep(min(pause, deadline - _clock.now()))
             pause = min(pause * 1.5, max_pause)
         raise ClosedError("the client is closed")
 
-    def _call(self, path: str, request: Message, headers: Metadata = ()) -> bytes:
+    def _call(self, path: str, request: Message, headers: Metadata = (), give_up: Signal | None = None) -> bytes:
         self._check_process()  # A fork may have copied the backlog's mutex while it was held.
         encoded = request.SerializeToString()
         with self._writes_beside_heartbeats.adding(len(encoded)) as backlog:
             router = self._router_for(may_be_large=backlog > LARGE_BYTES)
             if router is self._router:
-                return self._write(router, path, encoded, headers)
-        return self._write(router, path, encoded, headers)
+                return self._write(router, path, encoded, headers, give_up)
+        return self._write(router, path, encoded, headers, give_up)
 
-    def _write(self, router: Router, path: str, encoded: bytes, headers: Metadata) -> bytes:
+    def _write(self, router: Router, path: str, encoded: bytes, headers: Metadata, give_up: Signal | None) -> bytes:
         def attempt(connection: Connection, metadata: Metadata, deadline: float) -> bytes:
-            response = _transfer.write(router, connection, path, encoded, metadata + headers, deadline)
+            response = _transfer.write(router, connection, path, encoded, metadata + headers, deadline, give_up)
             connection.record_response(response)
             self._record_success(metadata)
             return response
 
-        return self._retry(attempt, router=router)
+        return self._retry(attempt, router=router, give_up=give_up)
 
     def _record_success(self, metadata: Metadata) -> None:
         if self._token_file:
             self._token_file.record_success(dict(metadata)["token"])
 
-    def _transact(self, request: etcd.TxnRequest) -> bool:
+    def _transact(self, request: etcd.TxnRequest, give_up: Signal | None = None) -> bool:
         """Apply a transaction once, however often it is sent. Return whether its conditions held."""
-        response = self._call("/etcdserverpb.KV/Txn", request, (("conclave-idempotency-key", uuid.uuid4().hex),))
+        headers = (("conclave-idempotency-key", uuid.uuid4().hex),)
+        response = self._call("/etcdserverpb.KV/Txn", request, headers, give_up)
         return etcd.TxnResponse.FromString(response).succeeded
 
-    def _range(self, request: etcd.RangeRequest, *, may_be_large: bool = True) -> etcd.RangeResponse:
+    def _range(
+        self,
+        request: etcd.RangeRequest,
+        *,
+        may_be_large: bool = True,
+        timeout: float | None = None,
+        give_up: Signal | None = None,
+    ) -> etcd.RangeResponse:
         encoded = request.SerializeToString()
         router = self._router_for(may_be_large=may_be_large)
 
@@ -373,19 +392,28 @@ class Client:
             self._record_success(metadata)
             return response
 
-        return etcd.RangeResponse.FromString(self._retry(attempt, router=router))
+        return etcd.RangeResponse.FromString(self._retry(attempt, timeout, router=router, give_up=give_up))
 
-    def _list(self, first: bytes, end: bytes, *, may_be_large: bool = True) -> tuple[list[KeyValue], int]:
-        """Read a range in pages. Return its keys and the revision of all pages."""
+    def _list(
+        self,
+        first: bytes,
+        end: bytes,
+        *,
+        may_be_large: bool = True,
+        timeout: float | None = None,
+        give_up: Signal | None = None,
+    ) -> tuple[list[KeyValue], int]:
+        """Read a range in pages, each within `timeout`. Return its keys and the revision of all pages."""
+        read = partial(self._range, may_be_large=may_be_large, timeout=timeout, give_up=give_up)
         for _ in range(_MAX_LISTINGS):
             request = etcd.RangeRequest(key=first, range_end=end, limit=_PAGE_KEYS)
-            page = self._range(request, may_be_large=may_be_large)
+            page = read(request)
             found = list(page.kvs)
             request.revision = page.header.revision
             try:
                 while page.more:
                     request.key = found[-1].key + b"\0"
-                    page = self._range(request, may_be_large=may_be_large)
+                    page = read(request)
                     found += page.kvs
             except CompactedError:
                 continue

@@ -27,6 +27,7 @@ from collections.abc import Mapping
 from contextvars import ContextVar
 from weakref import WeakSet
 
+from . import _clock
 from . import _etcd_pb2 as etcd
 from ._client import as_bytes
 from ._connection import ATTEMPT_TIMEOUT_S
@@ -290,5 +291,18 @@ class LockBase(ABC):
                 request.success.add(delete=etcd.DeleteRangeRequest(key=self._client._key(key)))
             else:
                 request.success.add(put=etcd.PutRequest(key=self._client._key(key), value=as_bytes(value)))
-        if entry.error or not self._client._transact(request):
+        if entry.error or not self._transact_while_protected(request):
             raise LostError(f"lock {self._name!r} was lost, so nothing was written")
+
+    def _transact_while_protected(self, request: etcd.TxnRequest) -> bool:
+        """Give up once the session is unprotected, but leave time for one attempt, which may settle the outcome."""
+        earliest = _clock.now() + ATTEMPT_TIMEOUT_S
+        give_up = Signal()
+        give_up.causes.append(lambda: _clock.now() >= earliest and not self._session._is_protected)
+        try:
+            return self._client._transact(request, give_up)
+        except UnavailableError as error:
+            if not give_up.is_set():
+                raise
+            message = f"{error}; lock {self._name!r} may have expired, and the write may or may not be applied"
+            raise UnavailableError(message) from error.__cause__

@@ -17,7 +17,7 @@ import grpc
 from . import _clock
 from ._backlog import LARGE_BYTES
 from ._connection import ATTEMPT_TIMEOUT_S, Connection, Metadata, Probes
-from ._errors import ConclaveError
+from ._errors import ConclaveError, UnavailableError
 from ._gevent import native_grpc
 from ._overdue import CALL_OVERDUE_S, MisroutedError, await_response
 from ._router import Router
@@ -35,16 +35,26 @@ _MAX_TIMEOUT_S = 86400.0
 
 
 def write(
-    router: Router, connection: Connection, path: str, request: bytes, metadata: Metadata, deadline: float
+    router: Router,
+    connection: Connection,
+    path: str,
+    request: bytes,
+    metadata: Metadata,
+    deadline: float,
+    give_up: Signal | None,
 ) -> bytes:
-    """Make a call whose response is small."""
+    """Make a call whose response is small. It looks at `give_up` about once a second."""
     with _upload(connection, len(request)) as is_uploading:
         with native_grpc():
             call = connection.unary(path).future(request, timeout=_timeout(deadline), metadata=metadata)
         try:
             responded = Signal()
             call.add_done_callback(lambda _: responded.set())
+            if give_up:
+                responded.causes.append(give_up.is_set)
             await_response(router, connection, responded, math.inf, is_uploading=is_uploading)
+            if not call.done():
+                raise UnavailableError("no member responded in time: no response")
             return call.result()
         finally:
             call.cancel()

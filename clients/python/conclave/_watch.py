@@ -23,11 +23,12 @@ from ._errors import ConclaveError, OutdatedLoginError, UnavailableError, log
 from ._overdue import await_response
 from ._router import Router
 from ._threads import Job, Signal, new_lock, new_queue, spawn
-from ._watch_monitor import Watched
+from ._watch_monitor import Watched, transfer_time
 from .v1.watch_pb2 import Event, KeyValue, WatchCreate, WatchCreateRequest, WatchRequest, WatchResponse
 
 T = TypeVar("T")
 _RESTART_PAUSE_S = 0.5
+_MAX_LISTING_TIMEOUT_S = 900.0
 # A member always refuses this at once, without ending the stream. It may leave a request for progress unanswered.
 _SIGN_OF_LIFE = WatchRequest(create=WatchCreate(watch=WatchCreateRequest(key=b"b", range_end=b"a", start_revision=-1)))
 
@@ -51,6 +52,7 @@ class Mirror:
         self._unread: dict[bytes, bool] = {}
         self._first, self._end = keys
         self._may_be_large = may_be_large
+        self._listing_timeout = client._timeout
         self._cancel: Callable[[], object] = lambda: None
         spawn("watch", self._run)
 
@@ -81,23 +83,45 @@ class Mirror:
                 log.warning("cannot watch %r, retrying: %s", self._first, error)
                 self.client._await_new_password(self.closed)
             except ConclaveError as error:
+                if self.closed.is_set():
+                    return
                 if not self.version or not isinstance(error, UnavailableError):
                     self.error = error
                     return self.close()
                 log.warning("cannot watch %r, retrying: %s", self._first, error)
             self.closed.wait(_RESTART_PAUSE_S)
 
+    def _allow_twice(self, seconds: float) -> None:
+        """Set the timeout of the next listing. The range may have outgrown the client's timeout on a slow link."""
+        self._listing_timeout = max(self.client._timeout, min(2 * seconds, _MAX_LISTING_TIMEOUT_S))
+
     def _read_and_follow(self) -> None:
-        kvs, revision = self.client._list(self._first, self._end, may_be_large=self._may_be_large)
+        began = _clock.now()
+        try:
+            kvs, revision = self.client._list(
+                self._first,
+                self._end,
+                may_be_large=self._may_be_large,
+                timeout=self._listing_timeout,
+                give_up=self.closed,
+            )
+        except UnavailableError:
+            self._allow_twice(self._listing_timeout)
+            raise
+        elapsed = _clock.now() - began
+        self._allow_twice(max(elapsed, self.client._timeout))
+        transfer_s = transfer_time(sum(len(kv.value) for kv in kvs), elapsed)
         self._replace(kvs)
 
         router = self.client._router_for(may_be_large=self._may_be_large)
         # Watch only once (`timeout=0`), because a new watch needs a new listing. `_retry` still switches to another
         # member after a failure. An error can be ignored here: if its cause lasts, the next listing raises it.
         with suppress(ConclaveError):
-            self.client._retry(partial(self._follow, revision, router), timeout=0, router=router)
+            self.client._retry(partial(self._follow, revision, transfer_s, router), timeout=0, router=router)
 
-    def _follow(self, revision: int, router: Router, connection: Connection, metadata: Metadata, _: float) -> None:
+    def _follow(
+        self, revision: int, transfer_s: float, router: Router, connection: Connection, metadata: Metadata, _: float
+    ) -> None:
         create = WatchCreateRequest(key=self._first, range_end=self._end, start_revision=revision + 1)
         requests = new_queue()
         requests.put(WatchRequest(create=WatchCreate(watch=create)))
@@ -110,7 +134,7 @@ class Mirror:
             member = created.header.member_id
             connection.heard_at[member] = _clock.now()
 
-            watched = Watched(member, partial(requests.put, _SIGN_OF_LIFE), call.cancel)
+            watched = Watched(member, transfer_s, partial(requests.put, _SIGN_OF_LIFE), call.cancel)
             with self.client._watch_monitor.watching(router, connection, watched):
                 for response in itertools.chain([created], call):
                     connection.heard_at[member] = _clock.now()

@@ -3,6 +3,9 @@
 Watches have no heartbeats. A probe shows that the connection leads to a serving member, but a balancer may give it to
 another member than the watch's. So one watch for each quiet member is also *asked* for a response on its own stream.
 The heartbeats of sessions make both unnecessary where they prove the same.
+
+On a slow link, both wait behind a large event, and gRPC does not tell Python that its bytes are arriving. So the rounds
+last longer where a listing has shown a slow link and large values. A watch that was cancelled too early lists again.
 """
 
 import math
@@ -18,11 +21,21 @@ from ._threads import new_lock, sleep, spawn
 
 # A member may be quiet for this time, and then has as long again to respond.
 _INTERVAL_S = 3.0
+# With default settings, no value is larger.
+_MAX_VALUE_BYTES = 2 << 20
+# A listing that was slower than 0.8 Mbit/s has probably waited for a member.
+_MAX_S_PER_BYTE = 10e-6
+
+
+def transfer_time(listed_bytes: int, listing_s: float) -> float:
+    """Estimate how long one event of a range can occupy the link."""
+    return min(listed_bytes, _MAX_VALUE_BYTES) * min(listing_s / max(listed_bytes, 1), _MAX_S_PER_BYTE)
 
 
 @dataclass(frozen=True, eq=False)
 class Watched:
     member: int
+    transfer_s: float
     ask: Callable[[], object]
     cancel: Callable[[], object]
 
@@ -53,8 +66,9 @@ class WatchMonitor:
     def _run(self, router: Router, connection: Connection) -> None:
         asked: dict[int, Watched] = {}
         last_round = _clock.now()
+        interval = _INTERVAL_S
         while True:
-            sleep(last_round + _INTERVAL_S - _clock.now())
+            sleep(last_round + interval - _clock.now())
             with self._mutex:
                 watches = self._watches[connection].copy()
                 if not watches:
@@ -67,17 +81,18 @@ class WatchMonitor:
             needs_probe = any(self.served_at.get(watch.member, -math.inf) < last_round for watch in watches)
 
             last_round = _clock.now()
+            interval = _INTERVAL_S + max(watch.transfer_s for watch in watches)
             quiet_since = last_round - _INTERVAL_S / 2
             asked = {watch.member: watch for watch in watches if connection.heard_at[watch.member] < quiet_since}
             for watch in asked.values():
                 watch.ask()
             if needs_probe:
-                _leave_unless_serving(router, connection)
+                _leave_unless_serving(router, connection, interval)
 
 
-def _leave_unless_serving(router: Router, connection: Connection) -> None:
+def _leave_unless_serving(router: Router, connection: Connection, timeout: float) -> None:
     try:
-        connection.probe(_INTERVAL_S)
+        connection.probe(timeout)
     except ConnectionError:
         # Behind a balancer, the probe says nothing about the members of the watches.
         if not connection.is_balanced:

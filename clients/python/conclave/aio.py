@@ -47,9 +47,9 @@ T = TypeVar("T")
 Resource = TypeVar("Resource", bound=_session.Session | _service.Registration)
 
 
-def _forward(signal: Signal, event: asyncio.Event) -> Callable[[], None]:
+def _forward(signal: Signal, event: asyncio.Event, loop: asyncio.AbstractEventLoop) -> Callable[[], None]:
     """Set `event` when `signal` is set. Return the listener."""
-    listener = on_loop(event.set)
+    listener = on_loop(loop, event.set)
     signal.listen(listener)
     if signal.is_set():
         event.set()
@@ -59,10 +59,10 @@ def _forward(signal: Signal, event: asyncio.Event) -> Callable[[], None]:
 class _LostEvent(asyncio.Event):
     """An event that is up to date even if the event loop has not run."""
 
-    def __init__(self, signal: Signal) -> None:
+    def __init__(self, signal: Signal, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__()
         self.causes = [signal.is_set]
-        _forward(signal, self)
+        _forward(signal, self, loop)
 
     def is_set(self) -> bool:
         return super().is_set() or any(cause() for cause in self.causes)
@@ -87,7 +87,7 @@ class _LostEvent(asyncio.Event):
 
 async def _wait(signal: Signal, timeout: float | None) -> bool:
     event = asyncio.Event()
-    listener = _forward(signal, event)
+    listener = _forward(signal, event, asyncio.get_running_loop())
     try:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
@@ -190,6 +190,9 @@ class Lock(LockBase):
     when it first runs, which under `asyncio.gather` or `asyncio.wait_for` can be in another task.
     """
 
+    # The event loop of the latest acquisition.
+    _loop: asyncio.AbstractEventLoop
+
     def __init__(self, session: Session | _session.Session, name: str, *, value: bytes = b"") -> None:
         super().__init__(session._inner if isinstance(session, Session) else session, name, value)
         self._owners.is_contested = True
@@ -198,10 +201,14 @@ class Lock(LockBase):
 
     @property
     def lost(self) -> _LostEvent:
-        """An `asyncio.Event` whose `wait` also takes a timeout in seconds."""
+        """An `asyncio.Event` whose `wait` also takes a timeout in seconds. Any thread may call its `is_set`."""
         signal = self._lost_signal()
         if self._lost is None or self._lost[0] is not signal:
-            self._lost = (signal, _LostEvent(signal))
+            try:
+                loop = asyncio.get_running_loop()
+            except RuntimeError:  # A worker thread checks the lock.
+                loop = self._loop
+            self._lost = (signal, _LostEvent(signal, loop))
         return self._lost[1]
 
     def acquire(self, timeout: float | None = math.inf) -> Coroutine[Any, Any, "Guard"]:
@@ -236,6 +243,7 @@ class Lock(LockBase):
             raise loss
 
     async def _acquire(self, entry: Acquisition, limit: float | None) -> "Guard":
+        self._loop = asyncio.get_running_loop()
         if entry.owner is None:  # `acquire` was called outside the event loop.
             self._assign_to_caller(entry)
         try:
@@ -266,6 +274,7 @@ class Guard(Lock):
 
     def __init__(self, lock: Lock, granted: Acquisition) -> None:
         super().__init__(lock._session, lock._name, value=lock._value)
+        self._loop = lock._loop
         self._become_guard(lock, granted)
 
 

@@ -200,6 +200,15 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
             self.assertTrue(checked.is_set())
             self.assertTrue(on_loop.is_set())
 
+    async def test_a_worker_thread_may_be_the_first_to_check_an_async_lock(self) -> None:
+        lock = aio.Lock(self.session, "lock")
+        guard = await lock.acquire()
+        self.assertFalse(await asyncio.to_thread(lambda: guard.lost.is_set() or lock.lost.is_set()))
+
+        waiter = asyncio.create_task(guard.lost.wait())
+        await asyncio.to_thread(self.writer.write, {guard.key: None})
+        self.assertTrue(await asyncio.wait_for(waiter, TIMEOUT_S))
+
     async def test_time_in_a_suspended_machine_wakes_the_holder(self) -> None:
         lost = (await aio.Lock(self.session, "lock").acquire()).lost
         waiter = asyncio.create_task(lost.wait())
@@ -746,6 +755,7 @@ class Balancer(ExitStack):
         self._listener = self.enter_context(socket.create_server(("127.0.0.1", 0)))
         self.callback(self._listener.shutdown, socket.SHUT_RDWR)
         self.port = self._listener.getsockname()[1]
+        self.bytes_per_s = float("inf")
         self._accepted = 0
         self._silent_through = 0
         self._overloaded_at = float("inf")
@@ -776,6 +786,7 @@ class Balancer(ExitStack):
                     time.sleep(0.01)
                 if self._silent_through < number <= self._overloaded_at:
                     target.sendall(data)
+                    time.sleep(len(data) / self.bytes_per_s)
 
 
 class GrpcBalancer(grpc.GenericRpcHandler):
@@ -886,6 +897,43 @@ class FailoverTest(unittest.TestCase):
         pool = self.enterContext(ThreadPoolExecutor(4))
         for outcome in [pool.submit(stop_candidate, *case) for case in product((False, True), repeat=2)]:
             self.assertIsNone(outcome.exception(TIMEOUT_S))
+
+    def test_a_fenced_write_ends_with_its_protection_or_session(self) -> None:
+        def write_in_outage(ttl: float, ends_session: bool) -> None:
+            balancer = self.enterContext(Balancer())
+            client = Client(f"127.0.0.1:{balancer.port}", user="root", password="secret", timeout=10 * TIMEOUT_S)
+            session = Session(self.enterContext(client), ttl=ttl)
+            guard = Lock(session, uuid.uuid4().hex).acquire()
+            balancer.silence(10_000)
+            if ends_session:
+                threading.Timer(1, session._end).start()
+            self.assertRaisesRegex(UnavailableError, "may or may not be applied", guard.put, uuid.uuid4().hex, "")
+
+        pool = self.enterContext(ThreadPoolExecutor(2))
+        for outcome in pool.submit(write_in_outage, 20, False), pool.submit(write_in_outage, 600, True):
+            self.assertIsNone(outcome.exception(TIMEOUT_S))
+
+    def test_a_watch_follows_large_values_on_a_slow_link(self) -> None:
+        balancer = self.enterContext(Balancer())
+        writer = self.connect(ENDPOINTS)
+        reader = self.enterContext(Client(f"127.0.0.1:{balancer.port}", user="root", password="secret"))
+        name = uuid.uuid4().hex.encode()
+        put(writer, name + b"/old", bytes(600_000))
+        values = self.enterContext(watch_prefix(reader, name))
+        values.next(TIMEOUT_S)
+        balancer.bytes_per_s = 125_000
+
+        # The first event outlasts the watch, and the listing then outlasts the default timeout.
+        # A later event must arrive on the watch itself.
+        with patch.object(reader, "_list", wraps=reader._list) as listing:
+            for number in range(4):
+                listing.reset_mock()
+                value = bytes([number]) * 900_000
+                put(writer, name + b"/new", value)
+                self.assertTrue(values.next(2 * TIMEOUT_S)[name + b"/new"] == value)
+                if not listing.called:
+                    return
+        self.fail("each event needed a listing")
 
     def test_a_late_heartbeat_needs_no_new_connection(self) -> None:
         balancer = self.enterContext(Balancer())
@@ -1062,6 +1110,17 @@ class RetryTest(unittest.TestCase):
         with ThreadPoolExecutor() as pool:
             for call in pool.submit(get, client, "key"), pool.submit(put, client, "key", bytes(100_000)):
                 self.assertRaisesRegex(UnavailableError, "raise `timeout`", call.result)
+
+    def test_each_repeated_listing_of_a_watch_gets_more_time(self) -> None:
+        client = self.client_of(Mock(), timeout=200)
+        outcomes = [([], 1), *[UnavailableError("too slow")] * 3, DeniedError("the end")]
+        with (
+            patch.object(client, "_list", side_effect=outcomes) as listing,
+            patch.object(client, "_retry"),  # Each watch ends at once.
+            self.assertLogs("conclave"),
+        ):
+            self.assertRaises(DeniedError, list, watch_prefix(client, "key"))
+        self.assertEqual([call.kwargs["timeout"] for call in listing.call_args_list], [200, 400, 800, 900, 900])
 
     def test_a_login_outlives_an_impatient_caller(self) -> None:
         proceed = threading.Event()
