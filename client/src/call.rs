@@ -22,6 +22,7 @@
 use std::{
     error::Error as _,
     future::{pending, ready},
+    pin::{Pin, pin},
     time::Duration,
 };
 
@@ -134,7 +135,8 @@ impl Client {
         loop {
             let link = self.link(until).await?;
             let request = || self.keyed_request(message.clone(), idempotency_key.as_ref());
-            let send = || begin_unary(link.channel.clone(), path, request());
+            let last_arrival = LastArrival::now();
+            let send = || begin_unary(last_arrival.recording(link.channel.clone()), path, request());
             let may_copy = async {
                 tokio::time::sleep(upload_time).await;
                 self.until_repeatable(if is_maintenance(path) { Repeat::No } else { repeat }, until).await;
@@ -143,13 +145,13 @@ impl Client {
 
             let abandon = self.until_abandoned(&link, upload_time, repeat, until);
             let attempt = unavailable_on(abandon, async { link.first_response(may_copy, send).await?.finish().await });
-            let status = match timeout_at(until, attempt).await {
-                Ok(Ok(mut response)) => {
+            let status = match self.within_deadline(until, &last_arrival, pin!(attempt)).await {
+                Some(Ok(mut response)) => {
                     self.namespace.strip_from(&mut response);
                     return Ok(response);
                 }
-                Ok(Err(status)) => status,
-                Err(_) => {
+                Some(Err(status)) => status,
+                None => {
                     // The member may be hung, and a short deadline passes before a probe could show that.
                     self.disconnect(&link);
                     return Err(Error::Deadline);
@@ -181,6 +183,26 @@ impl Client {
                 return Err(Error::Deadline);
             }
             pause = (pause * 2).min(MAX_PAUSE);
+        }
+    }
+
+    /// Runs `attempt` up to `until`. With `finish_downloads`, a response that has begun fails only if it stalls.
+    async fn within_deadline<F: Future>(
+        &self,
+        until: Instant,
+        last_arrival: &LastArrival,
+        mut attempt: Pin<&mut F>,
+    ) -> Option<F::Output> {
+        let sent = last_arrival.time();
+        let timely = timeout_at(until, attempt.as_mut()).await.ok();
+        if timely.is_some() || !self.options().finishes_downloads || last_arrival.time() == sent {
+            return timely;
+        }
+
+        tokio::select! {
+            biased;
+            outcome = attempt => Some(outcome),
+            () = last_arrival.silence(self.options().deadline) => None,
         }
     }
 
@@ -349,7 +371,7 @@ impl Client {
         R: Message + Default + 'static,
     {
         let last_arrival = LastArrival::now();
-        let channel = RecordingChannel { channel: link.channel.clone(), last_arrival: last_arrival.clone() };
+        let channel = last_arrival.recording(link.channel.clone());
         let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
         grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
         let mut request = self.request(messages);
@@ -378,7 +400,7 @@ where
     T: Message + 'static,
     R: Message + Default + 'static,
 {
-    begin_unary(channel, path, request).await?.finish().await
+    begin_unary(LastArrival::now().recording(channel), path, request).await?.finish().await
 }
 
 /// Like [`unary`], for a small request that may be sent again if a balancer has picked a silent member.
@@ -415,7 +437,11 @@ impl<R> Arriving<R> {
 
 /// Sends one request, and waits until its member responds. A lease renewal is a streaming method, which this uses for a
 /// single exchange.
-async fn begin_unary<T, R>(channel: Channel, path: &'static str, request: Request<T>) -> Result<Arriving<R>, Status>
+async fn begin_unary<T, R>(
+    channel: RecordingChannel,
+    path: &'static str,
+    request: Request<T>,
+) -> Result<Arriving<R>, Status>
 where
     T: Message + 'static,
     R: Message + Default + 'static,

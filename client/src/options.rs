@@ -13,6 +13,7 @@ pub struct Options {
     pub(crate) links: TransportOptions,
     pub(crate) credentials: Option<Credentials>,
     pub(crate) deadline: Duration,
+    pub(crate) finishes_downloads: bool,
     pub(crate) trace: Trace,
 }
 
@@ -58,6 +59,7 @@ impl Options {
             links: TransportOptions::default(),
             credentials: None,
             deadline: Duration::from_secs(10),
+            finishes_downloads: false,
             trace: Trace::default(),
         }
     }
@@ -126,6 +128,14 @@ impl Options {
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
+        self
+    }
+
+    /// Lets a call outlast its deadline while its response keeps arriving. For long-running commands of `conclavectl`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn finish_downloads(mut self, is_enabled: bool) -> Self {
+        self.finishes_downloads = is_enabled;
         self
     }
 

@@ -78,6 +78,11 @@ impl LastArrival {
         *locked(&self.0)
     }
 
+    /// Returns a channel whose responses update this time.
+    pub(crate) fn recording(&self, channel: Channel) -> RecordingChannel {
+        RecordingChannel { channel, last_arrival: self.clone() }
+    }
+
     /// Completes once nothing has arrived for `limit`.
     pub(crate) async fn silence(&self, limit: Duration) {
         while self.time().elapsed() < limit {
@@ -88,8 +93,8 @@ impl LastArrival {
 
 /// A channel that records the arrival of its responses' bytes.
 pub(crate) struct RecordingChannel {
-    pub(crate) channel: Channel,
-    pub(crate) last_arrival: LastArrival,
+    channel: Channel,
+    last_arrival: LastArrival,
 }
 
 impl Service<http::Request<Body>> for RecordingChannel {

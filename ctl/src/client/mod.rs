@@ -68,6 +68,8 @@ pub(crate) struct Config {
     pub(crate) targets: Vec<Endpoint>,
     transport: TransportOptions,
     pub(crate) command_timeout: Duration,
+    /// Whether `command_timeout` spares a response to the client library that is still arriving.
+    pub(crate) is_long_running: bool,
     max_send: usize,
     pub(crate) max_recv: usize,
     credentials: Option<Credentials>,
@@ -128,6 +130,7 @@ impl Config {
                 keepalive: (globals.keepalive_time.max(MIN_KEEPALIVE), globals.keepalive_timeout),
             },
             command_timeout: globals.command_timeout,
+            is_long_running: false,
             max_send,
             max_recv,
             credentials: credentials(globals)?,
@@ -142,8 +145,10 @@ impl Config {
         // Rotate the list, so that the preferred target comes first.
         let endpoints = self.targets.iter().cycle().skip(self.preferred.load(Relaxed)).take(self.targets.len());
         let endpoints = endpoints.map(|target| target.text.clone());
-        let options =
-            conclave_client::Options::new(endpoints).transport(self.transport.clone()).deadline(self.command_timeout);
+        let options = conclave_client::Options::new(endpoints)
+            .transport(self.transport.clone())
+            .deadline(self.command_timeout)
+            .finish_downloads(self.is_long_running);
         match self.credentials.clone() {
             None => options,
             Some(Credentials::Password { user, password: Password { initial, file: None } }) => {

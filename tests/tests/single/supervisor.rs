@@ -398,6 +398,30 @@ async fn a_job_whose_background_work_is_interrupted_fails() -> Result<()> {
 }
 
 #[tokio::test]
+async fn workers_and_consumers_finish_reads_that_outlast_the_command_timeout() -> Result<()> {
+    let (server, _, ctl) = start().await?;
+    let line = "x".repeat(900_000) + "\n";
+    ensure!(ctl.run(&["queue", "create", "q"], "")?.success && ctl.run(&["queue", "put", "q"], &line)?.success);
+    ensure!(ctl.run(&["topic", "create", "t", "--partitions=1"], "")?.success);
+    ensure!(ctl.run(&["topic", "append", "t", "key"], &line)?.success);
+    let proxy = Proxy::start(1)?;
+    proxy.set_target(server.client);
+    // Each read takes 7 s.
+    proxy.faults.bytes_per_second.store(125_000, SeqCst);
+    let endpoints = format!("--endpoints={}", proxy.address);
+
+    for words in ["queue work q --count=1 -- cat", "topic consume t group --count=1"] {
+        let output = tempfile::tempfile()?;
+        let mut command = Command::new(conclavectl()?);
+        command.arg(&endpoints).args(words.split(' ')).stdin(Stdio::null()).stdout(output.try_clone()?);
+        let mut running = Running { child: command.spawn()?, dir: tempfile::tempdir()? };
+        let status = wait_for_end(&mut running.child, Duration::from_secs(120))?;
+        ensure!(status.success() && output.metadata()?.len() >= 900_000, "{words}: {status}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn sigint_from_a_process_is_forwarded_in_a_terminal() -> Result<()> {
     let (server, ..) = start().await?;
     // `script` runs the line in a new terminal. Because of `exec`, `$$` is the process ID of `conclavectl`.

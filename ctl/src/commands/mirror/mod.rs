@@ -57,7 +57,8 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<Mi
     let [destination] = &ends.args[..] else {
         return Err(Failure::bad_args(format!("{command} takes one destination argument")));
     };
-    let source_config = Invocation::new(globals)?.config;
+    let mut source_config = Invocation::new(globals)?.config;
+    source_config.is_long_running = true;
     let source = source_config.connect().await.map_err(Fault::from)?;
     let destination_config = Config::new(&Globals {
         endpoints: destination.split(',').map(str::to_owned).collect(),

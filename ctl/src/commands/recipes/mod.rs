@@ -26,7 +26,10 @@ use serde_json::{Value, json};
 
 use super::{Invocation, bytes};
 use crate::{
-    cli::{Globals, recipes::Recipe},
+    cli::{
+        Globals,
+        recipes::{Queue, Recipe, Topic},
+    },
     client::Fault,
     failure::Failure,
     input::{BOM, content},
@@ -47,7 +50,9 @@ struct RecipeContext {
 }
 
 pub(super) async fn run(globals: &Globals, command: Recipe) -> Result<(), Failure> {
-    let invocation = Invocation::new(globals)?;
+    let mut invocation = Invocation::new(globals)?;
+    invocation.config.is_long_running =
+        matches!(command, Recipe::Queue(Queue::Work { .. }) | Recipe::Topic(Topic::Consume { .. }));
     if !matches!(invocation.printer.format, Format::Simple | Format::Json) {
         return Err(invocation.printer.format.not_supported());
     }

@@ -27,7 +27,8 @@ use crate::{
 const DEFAULT_WITHDRAW_AFTER: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failure> {
-    let invocation = Invocation::new(globals)?;
+    let mut invocation = Invocation::new(globals)?;
+    invocation.config.is_long_running = matches!(command, Service::Watch { .. });
     let is_json = match invocation.printer.format {
         Format::Simple => false,
         Format::Json => true,
