@@ -12,7 +12,9 @@ pub(super) async fn log_in(release: &Release) -> Result<()> {
     release.apply("Pod", "client", client_pod(&format!("orders.{namespace}.svc")))?;
     release.kubectl("wait pod/client --for=condition=Ready --timeout=3m")?;
 
-    let write = "exec client -- /conclave/conclavectl lock web/lock -- /conclave/conclavectl put web/key value";
+    // A `lock` that may wait would retry a refused token without end.
+    let write =
+        "exec client -- /conclave/conclavectl lock --no-wait web/lock -- /conclave/conclavectl put web/key value";
     let refusal = release.kubectl(write).err().context("an unbound ServiceAccount has logged in")?;
     ensure!(refusal.to_string().contains("invalid auth token"), "{refusal}");
 
