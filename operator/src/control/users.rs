@@ -94,8 +94,7 @@ impl Operator {
             obstacles.insert(user, UserState::Incomplete { reason: "NotBound", message });
         }
         for pending in password_changes.to_status() {
-            let has_line_end = Passwords::declared(objects).users_with_line_end().any(|user| *user == pending.user);
-            obstacles.insert(pending.user, password_pending(&pending.due_at, has_line_end));
+            obstacles.insert(pending.user, password_pending(&pending.due_at));
         }
 
         let declared = declared_users(&objects.users);
