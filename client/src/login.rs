@@ -23,6 +23,8 @@ const MAX_REFRESH_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// A login waits in the member's queue for this long, or for the client's deadline if that is longer. Starting again
 /// would only move it to the end of the queue.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// A token that is never renewed, as in a CI job, is refused for as long as the client runs.
+const TOKEN_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The result of the last successful login.
 pub(crate) struct Login {
@@ -38,6 +40,8 @@ pub(crate) struct Login {
     is_stale: bool,
     /// Why the cluster has refused a later login.
     refusal: Option<Error>,
+    /// When a refusal was last logged.
+    warned_at: Option<Instant>,
 }
 
 impl Client {
@@ -125,6 +129,7 @@ impl Client {
             refresh_at,
             is_stale: false,
             refusal: None,
+            warned_at: None,
         });
         Ok(())
     }
@@ -158,8 +163,15 @@ impl Client {
 
     /// Records and logs a refused login, except the first, whose error [`Options::connect`](crate::Options::connect) returns.
     fn record_refusal(&self, user: Option<&str>, error: &Error) {
+        let is_token = user.is_none();
         match (error, &mut *locked(&self.shared.login)) {
-            (Error::Login(_), Some(login)) => login.refusal = Some(error.clone()),
+            (Error::Login(_), Some(login)) => {
+                login.refusal = Some(error.clone());
+                if is_token && login.warned_at.is_some_and(|at| at.elapsed() < TOKEN_WARNING_INTERVAL) {
+                    return;
+                }
+                login.warned_at = Some(Instant::now());
+            }
             _ => return,
         }
         tracing::warn!(user, %error, "login failed");

@@ -12,6 +12,9 @@ use std::{
     time::Duration,
 };
 
+use super::{Config, Credentials};
+use crate::{cli::Globals, print::warn};
+
 /// Passes a file's path and earlier values, one per line, to a `conclavectl` that this one runs. No other program gets it.
 pub(crate) const EARLIER_PASSWORDS: &str = "CONCLAVE_EARLIER_PASSWORDS";
 /// Enough for the newest value, the one before it, and the last accepted one.
@@ -84,6 +87,28 @@ impl CredentialFile {
         self.reread();
         conclavectl.env(EARLIER_PASSWORDS, format!("{}\n{}", self.path.display(), self.earlier().join("\n")));
     }
+}
+
+impl Config {
+    /// Names the mistakes that a member's refusal would not explain.
+    pub(crate) fn warn_about_credential_files(&self, globals: &Globals) {
+        match &self.credentials {
+            None if !globals.password_file.is_empty() => {
+                warn("the environment's password file is not used without a user; set CONCLAVECTL_USER or --user");
+            }
+            // Members log nothing about such a text, because it could be a token of Consul's clients.
+            Some(Credentials::TokenFile(file)) if !resembles_token(&file.newest()) => {
+                let path = file.path.display();
+                warn(format_args!("{path} holds no JWT; write only the token, without quotes, JSON or encoding"));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Whether `text` begins like a JWT, with `{"` in base64, or ends like a member's simple token, with a log index.
+fn resembles_token(text: &str) -> bool {
+    text.starts_with("eyJ") || text.split_once('.').is_some_and(|(_, index)| index.parse::<u64>().is_ok())
 }
 
 #[cfg(test)]

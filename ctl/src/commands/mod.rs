@@ -199,6 +199,7 @@ impl Invocation {
             eprintln!("debug: {displayed:?}");
         }
         let config = Config::new(globals)?;
+        config.warn_about_credential_files(globals);
         let printer = Printer::new(Format::parse(&globals.write_out)?, globals.hex);
         Ok(Self { config, printer })
     }

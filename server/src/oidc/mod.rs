@@ -52,6 +52,10 @@ pub(crate) fn start(sources: &[Source], data_dir: &Path) -> Result<Arc<Oidc>, St
             error: None,
         };
         let has_saved_keys = follower.restore();
+        if source.is_absent() {
+            // This is no warning, because the operator's members have no such file until a user needs one.
+            tracing::info!(%source, "--oidc-issuers-file does not exist; it lists no issuers until it appears");
+        }
 
         // An unusable file is most likely a mistake in the flags, unless it has worked before.
         let checked = source.remote().map_or_else(|| follower.update(), Remote::check_files);

@@ -95,9 +95,13 @@ impl Source {
         format!("{:08x}.json", crc32c::crc32c(self.to_string().as_bytes()))
     }
 
+    pub(super) fn is_absent(&self) -> bool {
+        matches!(self, Self::IssuersFile(path) if path.try_exists().is_ok_and(|exists| !exists))
+    }
+
     pub(super) fn read(&self) -> Result<IssuerList, String> {
         match self {
-            Self::IssuersFile(path) if path.try_exists().is_ok_and(|exists| !exists) => Ok(IssuerList::default()),
+            Self::IssuersFile(_) if self.is_absent() => Ok(IssuerList::default()),
             Self::IssuersFile(path) => read_json(path),
             Self::Flag { keys, audience, .. } => {
                 let (url, KeySet { keys }) = keys.read()?;
@@ -134,7 +138,11 @@ impl KeyLocation {
     /// Returns the issuer's URL and keys.
     fn read(&self) -> Result<(String, KeySet), String> {
         let remote = match self {
-            Self::File { url, path } => return Ok((url.clone(), read_json(path)?)),
+            Self::File { url, path } => {
+                let set = parse_json(&read_file(path)?)
+                    .map_err(|reason| format!("{}: {reason}; keys needs a JSON Web Key Set", path.display()))?;
+                return Ok((url.clone(), set));
+            }
             Self::Issuer(remote) | Self::Kubernetes(remote) => remote,
         };
 

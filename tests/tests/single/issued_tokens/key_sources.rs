@@ -56,6 +56,7 @@ async fn a_running_member_gains_and_loses_an_issuer() -> Result<()> {
     let cluster = start(issuer.url(), &[&format!("--oidc-issuers-file={}", file.display())])?;
     let token = issuer.token(SUBJECT, HOUR);
     assert_refused(&cluster, &token, "issuer is not trusted").await?;
+    ensure!(cluster.server(0)?.log().matches("--oidc-issuers-file does not exist").count() == 1);
 
     let entry = |audience| json!({ "url": issuer.url(), "audience": audience, "keys": issuer.key_set()["keys"] });
     fs::write(&file, json!({ "issuers": [entry("former"), entry(AUDIENCE)] }).to_string())?;
@@ -162,7 +163,7 @@ fn a_wrong_issuer_flag_names_its_mistake() -> Result<()> {
         ("url=URL,audience=a,keys=k,ca=c", "nothing is fetched"),
         ("url=http://issuer.invalid,audience=a,ca=absent", "only with https"),
         ("url=URL,audience=a,keys=absent", "absent: No such file"),
-        ("url=URL,audience=a,keys=key.pem", "key.pem: not the expected JSON"),
+        ("url=URL,audience=a,keys=key.pem", "needs a JSON Web Key Set"),
         ("kubernetes=URL,audience=a,token=absent", "absent: No such file"),
     ] {
         let mut command = Command::new(Kind::Conclave.program()?);

@@ -1,6 +1,12 @@
 //! What a Pod needs from `conclavectl`: its token's file, and a readiness probe.
 
-use std::{fs, net::SocketAddr, sync::atomic::Ordering::SeqCst, time::Duration};
+use std::{
+    fs,
+    net::SocketAddr,
+    process::Command,
+    sync::atomic::Ordering::SeqCst,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Result, ensure};
 use conclave_client::{Keys, admin::Access};
@@ -9,7 +15,7 @@ use conclave_tests::{
     etcdctl::Bare,
     http1::get,
     issuer::Issuer,
-    process::{Kind, Options, Server, free_ports},
+    process::{Kind, Options, Server, free_ports, run_to_end},
     proxy::Proxy,
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -96,6 +102,65 @@ async fn a_watch_follows_its_token_file() -> Result<()> {
     as_root(&unbind)?;
     as_root("put key with-renewed-token")?;
     watch.wait_for_log("with-renewed-token").await
+}
+
+#[tokio::test]
+async fn a_holder_reports_a_refused_token_once_a_minute() -> Result<()> {
+    let issuer = Issuer::new();
+    let flags = vec!["--initial-root-password=secret".to_owned(), "--bcrypt-cost=4".to_owned(), issuer.flag()];
+    let server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    let ctl = Bare::conclavectl(server.client)?;
+    let as_root = |line: &str| ctl.succeed(["--user=root:secret"].into_iter().chain(line.split(' ')), "");
+    let bind = format!("user bind app --issuer={} --subject=job", issuer.url());
+    as_root("user add app --no-password")?;
+    as_root("role add app")?;
+    as_root("role grant-permission app --prefix readwrite job")?;
+    as_root("user grant-role app app")?;
+    as_root(&bind)?;
+
+    let file = tempfile::NamedTempFile::new()?;
+    fs::write(&file, issuer.token("job", HOUR))?;
+    let flag = format!("--token-file={}", file.path().display());
+    let began = Instant::now();
+    let mut holder = Running::start(&server, &[&flag, "lock", "job"], "echo leading >&2; sleep 600")?;
+    holder.wait_for_log("leading").await?;
+
+    // The holder tries to log in until its session is about to expire.
+    as_root(&bind.replace("bind", "unbind"))?;
+    assert_eq!(holder.exit_code()?, Some(75));
+    let log = fs::read_to_string(holder.dir.path().join("log"))?;
+    let warnings = log.matches("login failed").count() as u64;
+    ensure!((1..=1 + began.elapsed().as_secs() / 60).contains(&warnings), "{log}");
+    Ok(())
+}
+
+#[test]
+fn a_credential_file_that_cannot_work_gets_a_warning() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let file = tempfile::NamedTempFile::new()?;
+    let stderr_with = |variable: &str, content: &str| -> Result<String> {
+        fs::write(&file, content)?;
+        let mut command = Command::new(conclavectl()?);
+        command.env_clear().env(variable, file.path()).args(["--endpoints", &server.url(), "get", "key"]);
+        Ok(run_to_end(command)?.stderr)
+    };
+
+    let token = Issuer::new().token("job", HOUR);
+    for (content, is_token) in [
+        (token.as_str(), true),
+        ("sOmErAnDoMtExT.17", true),
+        (&format!("{token:?}"), false),
+        (&format!(r#"{{"value":{token:?}}}"#), false),
+        ("ZXlKaGJHY2lPaUo=", false),
+        ("null", false),
+    ] {
+        let stderr = stderr_with("CONCLAVECTL_TOKEN_FILE", content)?;
+        ensure!(stderr.contains("holds no JWT") != is_token, "{content}: {stderr}");
+    }
+
+    let stderr = stderr_with("CONCLAVECTL_PASSWORD_FILE", "secret")?;
+    ensure!(stderr.contains("not used without a user"), "{stderr}");
+    Ok(())
 }
 
 #[tokio::test]
