@@ -197,7 +197,7 @@ impl<Io: LogIo> RaftStage<Io> {
             return None;
         }
 
-        // Writes change what a poll finds, so polls keep their usual interval.
+        // Writes change the state that a poll reads, so polls keep their usual interval.
         Some(until_ms()?.min(timers.last_poll_ms? + POLL_INTERVAL_MS))
     }
 
