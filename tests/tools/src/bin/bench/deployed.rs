@@ -122,5 +122,5 @@ pub(super) fn start_with_tls(kind: Kind) -> Result<Cluster> {
 /// Returns the flags with which a load connects to such a cluster.
 pub(super) fn certificate_flags(cluster: &Cluster) -> [String; 3] {
     let dir = cluster.dir().display();
-    [format!("-cacert={dir}/authority.pem"), format!("-cert={dir}/{APP}.pem"), format!("-key={dir}/{APP}.key")]
+    [format!("--cacert={dir}/authority.pem"), format!("--cert={dir}/{APP}.pem"), format!("--key={dir}/{APP}.key")]
 }

@@ -100,7 +100,7 @@ pub(super) fn run(size: Size) -> Result<Page> {
 }
 
 /// Runs `work` on one thread per item while `meanwhile` runs on this one.
-fn in_parallel<I: Send, T: Send, M>(
+pub(super) fn in_parallel<I: Send, T: Send, M>(
     items: impl IntoIterator<Item = I>,
     work: impl Fn(I) -> Result<T> + Sync,
     meanwhile: impl FnOnce() -> M,
@@ -214,6 +214,11 @@ pub(super) fn cpu_us(pid: u32, clients: u32, client: impl Fn(u32) -> Result<u32>
 
 pub(super) fn resident_mb(pid: u32) -> Result<f64> {
     cpu::wait_until_idle(pid, IDLE_PERIOD)?;
+    current_resident_mb(pid)
+}
+
+/// Like [`resident_mb`], without waiting for the process to become idle.
+pub(super) fn current_resident_mb(pid: u32) -> Result<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB")).context("no VmRSS")?;
     Ok(kib.trim().parse::<f64>()? * 1024.0 / 1e6)

@@ -3,24 +3,19 @@
 //! `clients/go/internal/fleet` runs the applications. Each fleet has a new cluster and the machine to itself, because
 //! resting costs are mostly wake-ups, which are cheaper on a busy machine.
 
-use std::{
-    io::{BufRead, BufReader, Lines, Write},
-    process::{Child, ChildStdout, Command, Stdio},
-    time::Instant,
-};
+use std::time::Instant;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use conclave_tests::{
     cluster::Cluster,
-    process::{ETCD_STAND_IN, Kind, script},
+    process::{ETCD_STAND_IN, Kind},
 };
 
 use super::{
     Plan,
     background::wait_one_period,
-    cpu,
     deployed::{certificate_flags, start_with_tls},
-    discovery::resident_mb,
+    load_program::{Language, LoadProgram},
     middle,
     page::Page,
     sample::Target,
@@ -61,7 +56,7 @@ async fn compare(plan: &Plan) -> Result<Page> {
     let (name, size) = REGISTRATIONS;
     if plan.has(name) {
         let rest_and_change = async |kind| {
-            let mut fleet = Fleet::start(plan, kind, size, WITHOUT_LOCKS).await?;
+            let fleet = Fleet::start(plan, kind, size, WITHOUT_LOCKS).await?;
             let costs = fleet.rest(plan).await?;
             anyhow::Ok((vec![fleet.cpu_us_per_change(CHANGES / plan.shrink, &costs)?], costs))
         };
@@ -85,42 +80,24 @@ struct RestingCosts {
 }
 
 struct Fleet {
-    applications: Child,
-    reports: Lines<BufReader<ChildStdout>>,
+    applications: LoadProgram,
     cluster: Cluster,
 }
 
 impl Fleet {
     async fn start(plan: &Plan, kind: Kind, size: u32, flags: &[&str]) -> Result<Self> {
-        let mut command = Command::new(script("scripts/clients.sh", &["current"])?.join("go-fleet"));
         let cluster = start_with_tls(kind)?;
+        let mut command = Language::Go.command("applications", &Target::all(&cluster).endpoints)?;
         command.args(flags).args(certificate_flags(&cluster));
         command.arg(format!("-size={}", (size / plan.shrink).next_multiple_of(10)));
-        command.arg(format!("-endpoints={}", Target::all(&cluster).endpoints.join(",")));
-
-        let mut applications = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let reports = BufReader::new(applications.stdout.take().context("the output is piped")?).lines();
-        let mut fleet = Self { applications, reports, cluster };
-        fleet.wait_for_step()?;
-        Ok(fleet)
-    }
-
-    fn wait_for_step(&mut self) -> Result<()> {
-        ensure!(self.reports.next().transpose()?.is_some_and(|line| line == "ok"), "the applications have failed");
-        Ok(())
-    }
-
-    fn change(&mut self, count: u32) -> Result<()> {
-        let input = self.applications.stdin.as_mut().context("the input is piped")?;
-        writeln!(input, "{count}").context("the applications have failed")?;
-        self.wait_for_step()
+        Ok(Self { applications: LoadProgram::start(&mut command)?, cluster })
     }
 
     fn cpu_us(&self) -> Result<f64> {
-        Target::all(&self.cluster).servers.iter().map(|server| cpu::threads_us(server.pid(), "")).sum()
+        Target::all(&self.cluster).cpu_us()
     }
 
-    async fn rest(&mut self, plan: &Plan) -> Result<RestingCosts> {
+    async fn rest(&self, plan: &Plan) -> Result<RestingCosts> {
         let seconds = plan.steady.steady_seconds;
         // The work of the start must not count.
         wait_one_period(seconds).await;
@@ -131,29 +108,20 @@ impl Fleet {
             wait_one_period(seconds).await;
             cpu_ms_per_s.push((self.cpu_us()? - before_us) / 1e3 / f64::from(seconds));
         }
-        let members = Target::all(&self.cluster).servers;
-        let resident_mb = members.iter().map(|server| resident_mb(server.pid())).sum::<Result<_>>()?;
+        let resident_mb = Target::all(&self.cluster).resident_mb()?;
 
         // The applications answer only if they have lost nothing.
-        self.change(0)?;
+        self.applications.counters()?;
         Ok(RestingCosts { cpu_ms_per_s, resident_mb })
     }
 
     /// Returns the CPU time beyond that of resting.
-    fn cpu_us_per_change(&mut self, count: u32, resting: &RestingCosts) -> Result<f64> {
+    fn cpu_us_per_change(&self, count: u32, resting: &RestingCosts) -> Result<f64> {
         let started = Instant::now();
         let before_us = self.cpu_us()?;
-        self.change(count)?;
+        self.applications.change(count)?;
 
         let resting_us = middle(&mut resting.cpu_ms_per_s.clone()) * 1e3 * started.elapsed().as_secs_f64();
         Ok((self.cpu_us()? - before_us - resting_us) / f64::from(count))
-    }
-}
-
-impl Drop for Fleet {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = self.applications.kill();
-        let _ = self.applications.wait();
     }
 }

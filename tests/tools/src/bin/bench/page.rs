@@ -6,7 +6,10 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::process::Kind;
 use serde::{Deserialize, Serialize};
 
-use super::{report, sample::Sample};
+use super::{
+    report::{self, Report},
+    sample::Sample,
+};
 
 /// The samples of one comparison. In each pair, Conclave's are first.
 #[derive(Debug, Default, Deserialize, Serialize)]
@@ -15,6 +18,9 @@ pub(super) struct Page {
     pub(super) versions: Vec<String>,
     pub(super) rows: Vec<Row>,
     pub(super) figures: Vec<Measurement>,
+    /// The results that are not pairs.
+    #[serde(default)]
+    pub(super) report: Report,
 }
 
 /// One load. Samples with the same index were taken consecutively.

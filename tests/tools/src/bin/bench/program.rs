@@ -7,8 +7,8 @@ use clap::{Parser, builder::PossibleValuesParser};
 use conclave_tests::{holder, process::ETCD_STAND_IN};
 
 use super::{
-    PAGES, Plan, agents, apiserver, availability, catch_up, changes, discovery, fan_out, leases, locks, profile,
-    queues, report, results, scale, size, stacks,
+    PAGES, Plan, agents, apiserver, availability, catch_up, changes, deployment, discovery, fan_out, leases, locks,
+    profile, queues, report, results, rust_client, scale, sessions, size, stacks,
 };
 
 /// The pages in which there is no etcd for another build to stand in for.
@@ -43,6 +43,8 @@ enum Command {
     CatchUp(catch_up::Plan),
     /// Latency during leadership transfer, member addition, backup and compaction
     Changes(changes::Plan),
+    /// CPU time per change for each way to follow a service, during a rolling deployment
+    Deployment(deployment::Plan),
     /// DNS queries, health queries, memory and the delay to watchers, beside Consul
     Discovery(discovery::Size),
     /// The time for an event to reach many watchers behind the gRPC proxy
@@ -57,11 +59,16 @@ enum Command {
     Queues(queues::Plan),
     /// Memory, restart and compaction with a million keys
     Scale(scale::Plan),
+    /// Up to 100,000 resting sessions beside etcd, and the cost of an application in each language
+    Sessions(sessions::Plan),
     /// Memory, restart, reads, backup and member addition at each store size
     Size(size::Plan),
     /// A lock holder, which a benchmark or test kills
     #[command(hide = true)]
     Hold { url: String, lock: String },
+    /// The Rust applications and watchers of other benchmarks
+    #[command(hide = true)]
+    RustClient(rust_client::Options),
     /// A queue worker, which a benchmark kills
     #[command(hide = true)]
     Work { url: String, batch: usize },
@@ -96,7 +103,7 @@ pub(crate) fn run() -> Result<()> {
 
     // Servers are built with this program's profile, unless one is named.
     let is_measurable = !cfg!(debug_assertions) || std::env::var_os("CONCLAVE_BIN").is_some();
-    let is_child = matches!(command, Command::Hold { .. } | Command::Work { .. });
+    let is_child = matches!(command, Command::Hold { .. } | Command::RustClient(_) | Command::Work { .. });
     ensure!(is_measurable || is_child, "build with --release: a debug build measures nothing");
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -108,6 +115,7 @@ pub(crate) fn run() -> Result<()> {
         Command::Availability(plan) => runtime.block_on(availability::report(&plan)),
         Command::CatchUp(plan) => runtime.block_on(catch_up::report(&plan)),
         Command::Changes(plan) => runtime.block_on(changes::report(&plan)),
+        Command::Deployment(plan) => runtime.block_on(deployment::measure(&plan))?.finish("CPU time per change"),
         Command::Discovery(size) => discovery::run(size).map(|page| report::print("discovery", &page)),
         Command::FanOut(plan) => runtime.block_on(fan_out::report(plan)),
         Command::Leases(plan) => runtime.block_on(leases::report(&plan)),
@@ -115,8 +123,10 @@ pub(crate) fn run() -> Result<()> {
         Command::Profile(plan) => profile::report(&plan),
         Command::Queues(plan) => runtime.block_on(queues::report(&plan)),
         Command::Scale(plan) => runtime.block_on(scale::report(plan)),
+        Command::Sessions(plan) => runtime.block_on(sessions::report(&plan)),
         Command::Size(plan) => runtime.block_on(size::report(&plan)),
         Command::Hold { url, lock } => holder::hold(&url, &lock),
+        Command::RustClient(options) => runtime.block_on(rust_client::run(&options)),
         Command::Work { url, batch } => runtime.block_on(queues::work(&url, batch)),
     }
 }

@@ -1,6 +1,7 @@
 //! Renders results as Markdown tables: the [`Page`] of a comparison, or the [`Report`] of another benchmark.
 
 use anyhow::{Result, ensure};
+use serde::{Deserialize, Serialize};
 
 use super::{
     middle,
@@ -104,7 +105,7 @@ pub(super) fn markdown(page: &Page) -> String {
             .to_vec()
     });
     let figures = table(&["Measure (lower is better)", "Median", "Ratio", "Goal"][..columns], figures);
-    table(headers, loads) + &figures
+    table(headers, loads) + &figures + &page.report.markdown()
 }
 
 pub(super) fn print(name: &str, page: &Page) {
@@ -131,20 +132,23 @@ impl std::fmt::Display for MissedLimits {
 }
 
 /// A table with a row for each measure, and a column for each case.
-#[derive(Default)]
+#[derive(Debug, Default, Deserialize, Serialize)]
 pub(super) struct Report {
     columns: Vec<Column>,
 }
 
+#[derive(Debug, Deserialize, Serialize)]
 pub(super) struct Column {
     name: String,
     cells: Vec<Cell>,
 }
 
+#[derive(Debug, Deserialize, Serialize)]
 struct Cell {
     measure: String,
     samples: Vec<f64>,
     /// The highest median that passes.
+    #[serde(skip)]
     limit: Option<f64>,
 }
 
@@ -154,22 +158,22 @@ impl Report {
         self.columns.last_mut().expect("a column was just added")
     }
 
-    /// Prints the table.
-    ///
-    /// # Errors
-    /// Fails if a result exceeds its limit.
-    pub(super) fn finish(self, title: &str) -> Result<()> {
+    /// Returns the named column, which is added if it is new.
+    pub(super) fn column(&mut self, name: &str) -> &mut Column {
+        match self.columns.iter().position(|column| column.name == name) {
+            Some(index) => &mut self.columns[index],
+            None => self.add_column(name),
+        }
+    }
+
+    fn markdown(&self) -> String {
         let mut headers = vec!["Measure"];
         let mut measures = Vec::new();
-        let mut missed = Vec::new();
         for column in &self.columns {
             headers.push(&column.name);
             for cell in &column.cells {
                 if !measures.contains(&&cell.measure) {
                     measures.push(&cell.measure);
-                }
-                if !cell.passes() {
-                    missed.push(format!("{}: {}: {}", column.name, cell.measure, cell.text()));
                 }
             }
         }
@@ -178,7 +182,23 @@ impl Report {
             let cells = self.columns.iter().map(|column| column.cells.iter().find(|cell| cell.measure == *measure));
             [measure.clone()].into_iter().chain(cells.map(|cell| cell.map_or("–".to_owned(), Cell::text))).collect()
         });
-        println!("{title}\n{}", table(&headers, rows));
+        table(&headers, rows)
+    }
+
+    /// Prints the table, and describes the results that exceed their limits.
+    pub(super) fn print(&self, title: &str) -> Vec<String> {
+        println!("{title}\n{}", self.markdown());
+        let cells = self.columns.iter().flat_map(|column| column.cells.iter().map(move |cell| (&column.name, cell)));
+        let missed = cells.filter(|(_, cell)| !cell.passes());
+        missed.map(|(column, cell)| format!("{column}: {}: {}", cell.measure, cell.text())).collect()
+    }
+
+    /// Prints the table.
+    ///
+    /// # Errors
+    /// Fails if a result exceeds its limit.
+    pub(super) fn finish(self, title: &str) -> Result<()> {
+        let missed = self.print(title);
         ensure!(missed.is_empty(), MissedLimits(missed));
         Ok(())
     }

@@ -1,22 +1,26 @@
 //! Measures the figures in the docs, stores their samples in `docs/benchmarks/SECTION.json`, and renders them.
 //!
-//! Only the text between `<!-- results: NAME -->` and `<!-- end -->` is generated. All figures are from one commit.
+//! Only the text between `<!-- results: NAME -->` and `<!-- end -->` is generated. The page names the commit and the
+//! machine of each section.
 
 use std::{
+    cmp::Reverse,
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
     time::Instant,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use clap::builder::PossibleValuesParser;
 use conclave_tests::process::root;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Measure, Page, Plan, Steady, consul_keys, deployed, discovery, fleet, flood, history, machine, many, middle, one,
-    report::{self, table},
+    Measure, Page, Plan, Steady, consul_keys, deployed, deployment, discovery, fleet, flood, history, machine, many,
+    middle, one,
+    report::{self, Report, table},
+    sessions::{self, Part},
     summary::Summary,
     threads, three, zookeeper,
 };
@@ -25,8 +29,12 @@ const START: &str = "<!-- results: ";
 const END: &str = "<!-- end -->";
 
 /// Each section's name, its comparison, and its loads if it does not show them all.
-const SECTIONS: [(&str, Measure, &[&str]); 11] = [
+const SECTIONS: [(&str, Measure, &[&str]); 15] = [
     ("fleet", fleet::run, &[]),
+    ("sessions", |plan| session_page(plan, Part::Cost), &[]),
+    ("crowd", |plan| session_page(plan, Part::Crowd), &[]),
+    ("applications", |plan| session_page(plan, Part::Applications), &[]),
+    ("deployment", |plan| page_of(deployment::measure(&deployment::Plan::published(plan.shrink))), &[]),
     // The headline figures get more and longer samples.
     ("deployed", |plan| deployed::run(&Plan { seconds: 2 * plan.seconds, rounds: 2, ..plan.clone() }), &[]),
     ("history", history::run, &[]),
@@ -50,6 +58,7 @@ const ONE_MEMBER: &[&str] = &[
     "noise: put 256 B, 64 clients, Conclave on both sides",
 ];
 const THREE_MEMBERS: &[&str] = &[
+    three::LONE_PUT,
     "put 256 B, 1 client, to the leader",
     "put 256 B, 1,000 clients, to all members",
     "get, 64 clients, to all members",
@@ -66,7 +75,7 @@ const ZOOKEEPER: &[&str] = &[
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Selection {
-    /// Measure only these sections, to complete an interrupted run at the same commit.
+    /// Measure only these sections, and keep the stored samples of the others.
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(SECTIONS.map(|(name, ..)| name)))]
     section: Vec<String>,
     /// The commit that the server was built from, if it is not the current one.
@@ -109,6 +118,16 @@ pub(super) fn publish(Selection { section: chosen, commit, trial, steady }: &Sel
     files.iter().try_for_each(|(path, text)| write(&output_dir.join(path), text))
 }
 
+fn session_page(plan: &Plan, part: Part) -> Result<Page> {
+    let Page { report, .. } = page_of(sessions::measure(&sessions::Plan::published(plan.shrink), part))?;
+    Ok(Page { report, ..Page::against_etcd()? })
+}
+
+fn page_of(measure: impl Future<Output = Result<Report>>) -> Result<Page> {
+    let report = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(measure)?;
+    Ok(Page { report, ..Page::default() })
+}
+
 fn write(path: &Path, text: &str) -> Result<()> {
     fs::create_dir_all(path.parent().context("a file has a directory")?)?;
     fs::write(path, text).with_context(|| path.display().to_string())
@@ -127,28 +146,38 @@ fn load(dir: &Path, section: &str) -> Result<Run> {
 /// Renders the pages and the chart from the stored samples. Returns each file's path in the repository and its content.
 ///
 /// # Errors
-/// Fails if a page's markers are invalid, or a section is missing or from another commit or machine.
+/// Fails if a page's markers are invalid, or stored samples cannot be read.
 fn generate_from(dir: &Path) -> Result<[(&'static str, String); 3]> {
-    // `fill_in` rejects a page that shows a section without samples.
-    let measured: Vec<_> = SECTIONS.iter().map(|(name, ..)| *name).filter(|name| path_of(dir, name).exists()).collect();
-    let Run { commit, machine, .. } = load(dir, measured.first().context("there are no samples")?)?;
     let mut pages = BTreeMap::new();
-    for name in measured {
-        let run = load(dir, name)?;
-        ensure!(run.commit == commit && run.machine == machine, "{name} was not measured at {commit} on {machine}");
-        pages.insert(name, run.page);
+    let mut sources: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for name in SECTIONS.iter().map(|(name, ..)| *name).filter(|name| path_of(dir, name).exists()) {
+        let Run { commit, machine, page } = load(dir, name)?;
+        sources.entry(format!("commit {commit} on {machine}")).or_default().push(name);
+        pages.insert(name, page);
     }
 
     let summary = Summary::of(&pages)?;
-    let mut texts: BTreeMap<_, _> = pages.iter().map(|(name, page)| (*name, report::markdown(page))).collect();
+    let text_of = |name: &str| pages.get(name).map_or("\nNot measured yet.\n".to_owned(), report::markdown);
+    let mut texts: BTreeMap<_, _> = SECTIONS.iter().map(|(name, ..)| (*name, text_of(name))).collect();
     texts.insert("summary", summary.table());
     texts.extend(pages.get("threads").map(|page| ("threads", thread_costs(page))));
-    texts.insert("source", format!("\nMeasured with `make bench` on the server of commit {commit} on {machine}.\n"));
+    texts.insert("source", describe_sources(sources));
     Ok([
         fill_in("docs/benchmarks.md", &texts)?,
         fill_in("docs/operations/sizing.md", &texts)?,
         ("docs/benchmarks/summary.svg", summary.chart()),
     ])
+}
+
+/// Names the commit and machine of most sections, and then those of the others.
+fn describe_sources(sections_by_source: BTreeMap<String, Vec<&str>>) -> String {
+    let mut sources = Vec::from_iter(sections_by_source);
+    sources.sort_by_key(|(_, sections)| Reverse(sections.len()));
+    let sentences = sources.iter().enumerate().map(|(index, (source, sections))| match index {
+        0 => format!("\nMeasured with `make bench` on the server of {source}.\n"),
+        _ => format!("The results named `{}` are of {source}.\n", sections.join("`, `")),
+    });
+    sentences.collect()
 }
 
 fn thread_costs(page: &Page) -> String {

@@ -13,7 +13,7 @@ use conclave_tests::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{background::wait_one_period, cpu};
+use super::{background::wait_one_period, cpu, discovery::current_resident_mb};
 
 /// A workload of `tests/peers/loadgen`.
 #[derive(Clone, Copy, Debug)]
@@ -75,6 +75,16 @@ impl<'a> Target<'a> {
         ])
     }
 
+    /// CPU time of all servers so far.
+    pub(super) fn cpu_us(&self) -> Result<f64> {
+        self.servers.iter().map(|server| cpu::threads_us(server.pid(), "")).sum()
+    }
+
+    /// Resident memory of all servers.
+    pub(super) fn resident_mb(&self) -> Result<f64> {
+        self.servers.iter().map(|server| current_resident_mb(server.pid())).sum()
+    }
+
     /// Peak memory of all servers, in megabytes.
     pub(super) fn memory(&self) -> Result<u64> {
         self.servers.iter().map(|server| peak_memory_mb(server.pid())).sum()
@@ -83,9 +93,7 @@ impl<'a> Target<'a> {
 
 /// Takes three samples of the CPU time of both targets without load, in milliseconds per second.
 pub(super) async fn idle_cpu(targets: &[Target<'_>; 2], seconds: u32) -> Result<[Vec<f64>; 2]> {
-    let used_us = |side: usize| -> Result<f64> {
-        targets[side].servers.iter().map(|server| cpu::threads_us(server.pid(), "")).sum()
-    };
+    let used_us = |side: usize| targets[side].cpu_us();
     let mut costs = [Vec::new(), Vec::new()];
     for _ in 0..3 {
         let before = [used_us(0)?, used_us(1)?];

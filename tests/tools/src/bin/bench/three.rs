@@ -22,6 +22,8 @@ const ROWS: [(&str, Load, bool, &[Goal]); 7] = [
     ("get, 64 clients, to all members", GET, true, &[]),
     ("lease keepalive, 1 client, to the leader", load("keepalive", 1, 1, 1), false, &[]),
 ];
+/// The usual write of a coordination service, which shares no sync or wake-up with another.
+pub(super) const LONE_PUT: &str = "put 256 B, 50 per second, to all members";
 pub(super) const IDLE: &str = "CPU of all members while idle, ms/s";
 pub(super) const GAP: &str = "write gap after the leader is killed, ms";
 
@@ -44,6 +46,12 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
     if plan.has(IDLE) {
         let [ours, theirs] = clusters.each_ref().map(|cluster| runtime.block_on(target(cluster, false)));
         page.measurement_with_goal(IDLE, Some(0.7), runtime.block_on(idle_cpu(&[ours?, theirs?], plan.seconds))?);
+    }
+    if plan.has(LONE_PUT) {
+        let load = Load { clients: 3, ..PUT };
+        let sample =
+            |side: usize| measure(&runtime.block_on(target(&clusters[side], true))?, load, Some(50.0), plan.seconds);
+        page.row(LONE_PUT, &[Goal::CpuAtMost(0.45)], interleaved(plan.rounds, sample)?)?;
     }
     for (name, load, all, goals) in ROWS.into_iter().filter(|(name, ..)| plan.has(name)) {
         let sample = |side: usize| measure(&runtime.block_on(target(&clusters[side], all))?, load, None, plan.seconds);

@@ -1,0 +1,122 @@
+//! Starts and queries the clients of the benchmarks `fleet`, `sessions` and `deployment`.
+//!
+//! The Go, Python and Rust programs take the same options. Each prints its counters once its job has started, and again
+//! for each line of input.
+
+use std::{
+    io::{BufRead, BufReader, Write},
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    sync::{OnceLock, mpsc},
+    thread,
+};
+
+use anyhow::{Context, Result, anyhow};
+use conclave_tests::process::script;
+use serde::{Deserialize, Serialize};
+
+use super::background::TIMEOUT;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Language {
+    Go,
+    Python,
+    Rust,
+}
+
+impl Language {
+    pub(super) fn command(self, job: &str, endpoints: &[String]) -> Result<Command> {
+        let mut command = match self {
+            Self::Go => Command::new(packages()?.join("go-fleet")),
+            Self::Python => {
+                let mut python = Command::new("python3");
+                python.arg(packages()?.join("source/python/tests/fleet.py"));
+                python.env("PYTHONPATH", packages()?.join("python"));
+                python
+            }
+            Self::Rust => {
+                let mut this_program = Command::new(std::env::current_exe()?);
+                this_program.arg("rust-client");
+                this_program
+            }
+        };
+        command.args([format!("--job={job}"), format!("--endpoints={}", endpoints.join(","))]);
+        Ok(command)
+    }
+}
+
+/// Returns the directory of the Go and Python packages, and builds them on first use.
+fn packages() -> Result<&'static Path> {
+    static BUILT: OnceLock<Result<PathBuf, String>> = OnceLock::new();
+    let built = BUILT.get_or_init(|| script("scripts/clients.sh", &["current"]).map_err(|error| format!("{error:#}")));
+    built.as_deref().map_err(|error| anyhow!("{error}"))
+}
+
+/// Totals since the program's start. A job leaves out those that it does not have.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Counters {
+    pub cpu_us: f64,
+    /// Sessions that were opened.
+    pub opened: f64,
+    /// Sessions that have ended, or the locks of applications that were lost.
+    pub lost: f64,
+    /// Locks whose protection has ended.
+    pub lapsed: f64,
+    /// Writes that failed.
+    pub failed: f64,
+    /// The latency of the writes that ended since the previous report.
+    pub p99_ms: Option<f64>,
+    /// The size of the service, as a watcher knows it.
+    pub instances: f64,
+    /// The lists or sets of changes that a watcher has received.
+    pub updates: f64,
+}
+
+pub(super) struct LoadProgram {
+    child: Child,
+    reports: mpsc::Receiver<String>,
+}
+
+impl LoadProgram {
+    /// Returns once the job has started.
+    pub(super) fn start(command: &mut Command) -> Result<Self> {
+        let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut child = spawned.with_context(|| format!("{command:?}"))?;
+        let output = BufReader::new(child.stdout.take().context("the output is piped")?);
+        let (sender, reports) = mpsc::sync_channel(1);
+        thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
+
+        let program = Self { child, reports };
+        program.next_report().with_context(|| format!("{command:?}"))?;
+        Ok(program)
+    }
+
+    pub(super) fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    pub(super) fn counters(&self) -> Result<Counters> {
+        self.change(0)
+    }
+
+    /// Lets Go applications change `count` registrations first.
+    pub(super) fn change(&self, count: u32) -> Result<Counters> {
+        let mut input = self.child.stdin.as_ref().context("the input is piped")?;
+        writeln!(input, "{count}").context("the load has failed")?;
+        self.next_report()
+    }
+
+    fn next_report(&self) -> Result<Counters> {
+        let line = self.reports.recv_timeout(TIMEOUT).context("the load has failed")?;
+        serde_json::from_str(&line).with_context(|| format!("the load printed {line:?}"))
+    }
+}
+
+impl Drop for LoadProgram {
+    fn drop(&mut self) {
+        // The process may have exited already.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
