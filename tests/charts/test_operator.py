@@ -155,15 +155,8 @@ class Applications(Operated):
         self.until("the change is applied", lambda: not self.pending_passwords())
         self.assertEqual(self.working_passwords(), ["second"])
 
-        for unusable_in_a_file in ["third\n", "\ufeffthird"]:
-            self.call("PATCH", "secrets/passwords", {"stringData": {"web": unusable_in_a_file}})
-            self.until_reported(USER, "the old password of web still works")
-            self.until("no change is due", lambda: not self.pending_passwords())
-            self.assertEqual(self.working_passwords(), ["second"])
-
-            self.call("PATCH", "secrets/passwords", {"stringData": {"web": "first"}})
-            self.until_reported(USER, "False PasswordPending")
-
+        self.call("PATCH", "secrets/passwords", {"stringData": {"web": "first"}})
+        self.until_reported(USER, "False PasswordPending")
         self.call("PATCH", "secrets/passwords", {"metadata": {"annotations": {"conclave.dev/apply-at-once": "true"}}})
         self.until_reported(USER, "True Known")
         self.assertEqual(self.working_passwords(), ["first"])

@@ -18,8 +18,7 @@ pub struct PasswordChanges(BTreeMap<String, Waiting>);
 
 #[derive(Clone)]
 struct Waiting {
-    /// `None` if the change is held back.
-    due_s: Option<u64>,
+    due_s: u64,
     /// `None` after a restart. Even a hash in the status would let its readers guess the password.
     password: Option<String>,
 }
@@ -27,7 +26,7 @@ struct Waiting {
 impl PasswordChanges {
     #[must_use]
     pub fn from_status(recorded: &[PendingPassword]) -> Self {
-        let waiting = |pending: &PendingPassword| Waiting { due_s: Some(seconds(&pending.due_at)), password: None };
+        let waiting = |pending: &PendingPassword| Waiting { due_s: seconds(&pending.due_at), password: None };
         Self(recorded.iter().map(|pending| (pending.user.clone(), waiting(pending))).collect())
     }
 
@@ -35,7 +34,7 @@ impl PasswordChanges {
     pub fn to_status(&self) -> Vec<PendingPassword> {
         let changes = self.0.iter();
         changes
-            .filter_map(|(user, waiting)| Some(PendingPassword { user: user.clone(), due_at: time(waiting.due_s?)? }))
+            .filter_map(|(user, waiting)| Some(PendingPassword { user: user.clone(), due_at: time(waiting.due_s)? }))
             .collect()
     }
 
@@ -43,17 +42,12 @@ impl PasswordChanges {
     /// change starts the wait again, because the kubelets must follow that one too.
     pub fn schedule(&mut self, user: &str, password: &str, now_s: u64) -> bool {
         let same = self.0.get(user).filter(|waiting| waiting.password.as_ref().is_none_or(|known| known == password));
-        let due_s = same.and_then(|waiting| waiting.due_s).unwrap_or(now_s + DELAY_S);
-        self.0.insert(user.to_owned(), Waiting { due_s: Some(due_s), password: Some(password.to_owned()) });
+        let due_s = same.map_or(now_s + DELAY_S, |waiting| waiting.due_s);
+        self.0.insert(user.to_owned(), Waiting { due_s, password: Some(password.to_owned()) });
         now_s >= due_s
     }
 
-    /// Records a change that never becomes due, so that its password is not checked again on each pass.
-    pub(crate) fn hold_back(&mut self, user: &str, password: &str) {
-        self.0.insert(user.to_owned(), Waiting { due_s: None, password: Some(password.to_owned()) });
-    }
-
-    pub(crate) fn is_waiting(&self, user: &str, password: &str) -> bool {
+    pub(crate) fn is_scheduled(&self, user: &str, password: &str) -> bool {
         self.0.get(user).is_some_and(|waiting| waiting.password.as_deref() == Some(password))
     }
 

@@ -14,8 +14,8 @@ use crate::{
     resource::declared_users,
 };
 
-const LINE_END_NOTE: &str = "the Secret's password has a line end or byte order mark, which clients drop from a \
-                             password file, so they cannot log in: write it with `printf %s`";
+const LINE_END_NOTE: &str = "the Secret's password has a line end, which clients drop from a password file, so they \
+                             cannot log in: write it with `printf %s`";
 
 /// The first obstacle of each user that has one, or else its first note.
 pub(super) type Obstacles = BTreeMap<String, UserState>;
@@ -32,7 +32,7 @@ pub(super) fn obstacles(objects: &Objects, issuer_error: Option<&ReconcileError>
 
     let passwords = Passwords::declared(objects);
     let mut notes: Vec<_> =
-        passwords.users_whose_files_fail().map(|user| (user.clone(), LINE_END_NOTE.to_owned())).collect();
+        passwords.users_with_line_end().map(|user| (user.clone(), LINE_END_NOTE.to_owned())).collect();
     for (destination, users) in delivery::requests(objects) {
         let Some(problem) = delivery.problems.get(&destination) else { continue };
         // Tokens work without the bundle, which applications can get in another way.
@@ -69,10 +69,11 @@ fn obstacle_to_tokens(objects: &Objects, issuer_error: Option<&ReconcileError>) 
     ))
 }
 
-pub(super) fn password_pending(Time(due_at): &Time) -> UserState {
+pub(super) fn password_pending(Time(due_at): &Time, has_line_end: bool) -> UserState {
     let message = format!(
         "the old password works until {due_at}, so that Pods receive the new one first; to revoke it now, annotate \
          the Secret with {APPLY_AT_ONCE}=true"
     );
+    let message = if has_line_end { format!("{message}; {LINE_END_NOTE}") } else { message };
     UserState::Incomplete { reason: "PasswordPending", message }
 }

@@ -25,13 +25,6 @@ struct Password {
     applies_at_once: bool,
 }
 
-impl Password {
-    /// Clients drop a line end and a byte order mark from a password file.
-    fn fails_in_a_file(&self) -> bool {
-        self.text.contains(['\n', '\r']) || self.text.starts_with('\u{feff}')
-    }
-}
-
 /// Why a password cannot be read from its Secret.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 enum SecretError {
@@ -52,9 +45,9 @@ impl Passwords {
         Self(passwords)
     }
 
-    pub(super) fn users_whose_files_fail(&self) -> impl Iterator<Item = &String> {
+    pub(super) fn users_with_line_end(&self) -> impl Iterator<Item = &String> {
         self.0.iter().filter_map(|(user, password)| {
-            matches!(password, Ok(Some(password)) if password.fails_in_a_file()).then_some(user)
+            matches!(password, Ok(Some(password)) if password.text.ends_with(['\n', '\r'])).then_some(user)
         })
     }
 
@@ -90,7 +83,6 @@ impl Passwords {
             match result {
                 Ok(Progress::Applied) => _ = applied.0.insert(user.clone(), password.clone()),
                 Ok(Progress::Waiting) => {}
-                Ok(Progress::HeldBack) => _ = failures.insert(user.clone(), explain_held_back(user)),
                 Err(reason) => {
                     _ = failures.insert(user.clone(), format!("cannot set the password of {user}: {reason}"))
                 }
@@ -105,16 +97,6 @@ impl Passwords {
 enum Progress {
     Applied,
     Waiting,
-    /// The new password would lock out the clients that read it from a file.
-    HeldBack,
-}
-
-fn explain_held_back(user: &str) -> String {
-    format!(
-        "the old password of {user} still works, because the new one has a line end or byte order mark, which clients \
-         drop from a password file: write it with `printf %s`, or annotate the Secret with {APPLY_AT_ONCE}=true to \
-         apply it as it is"
-    )
 }
 
 /// Sets or revokes a password. Only the replacement of one that clients may be using has to wait.
@@ -127,18 +109,14 @@ async fn apply(
     current: &ObservedAccess,
 ) -> Result<Progress, Status> {
     let may_be_in_use = current.has_role(user, PASSWORD_ROLE) && !current.has_role(user, RESTORED_ROLE);
-    if may_be_in_use && let Some(new @ Password { text, applies_at_once: false }) = password {
-        let check = if changes.is_waiting(user, text) {
+    if may_be_in_use && let Some(Password { text, applies_at_once: false }) = password {
+        let check = if changes.is_scheduled(user, text) {
             PasswordCheck::Wrong
         } else {
             check_password(url, tls, user, text).await?
         };
         match check {
             PasswordCheck::Correct => return Ok(Progress::Applied),
-            PasswordCheck::Wrong if new.fails_in_a_file() => {
-                changes.hold_back(user, text);
-                return Ok(Progress::HeldBack);
-            }
             PasswordCheck::Wrong if !changes.schedule(user, text, now_s()) => return Ok(Progress::Waiting),
             PasswordCheck::Wrong | PasswordCheck::UserHasNone => {}
         }

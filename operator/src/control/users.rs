@@ -94,7 +94,8 @@ impl Operator {
             obstacles.insert(user, UserState::Incomplete { reason: "NotBound", message });
         }
         for pending in password_changes.to_status() {
-            obstacles.insert(pending.user, password_pending(&pending.due_at));
+            let has_line_end = Passwords::declared(objects).users_with_line_end().any(|user| *user == pending.user);
+            obstacles.insert(pending.user, password_pending(&pending.due_at, has_line_end));
         }
 
         let declared = declared_users(&objects.users);
