@@ -63,6 +63,28 @@ async fn hints_after_mistakes_work() -> Result<()> {
     shell.finish("hints_after_mistakes_work")
 }
 
+#[test]
+fn hints_about_bindings_work() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let shell = Shell::new(&server.url())?;
+    let identity = "--issuer=https://issuer.example --subject=shop";
+    shell.set("NAME", "web");
+
+    let bind = format!("conclavectl user bind web {identity}");
+    shell.run(&shell.advice(&shell.fails(&bind, "no user")?, "user add")?)?;
+    shell.run(&bind)?;
+
+    let mistyped = shell.fails(&format!("conclavectl user unbind web {identity}s"), "no binding")?;
+    shell.follow(&mistyped, "user bindings", "shop")?;
+
+    let bind_another = format!("conclavectl user bind jobs {identity}");
+    shell.run("conclavectl user add jobs --no-password")?;
+    let unbind = shell.advice(&shell.fails(&bind_another, "already bound")?, "user unbind")?;
+    shell.run(&format!("{unbind} web {identity}"))?;
+    shell.run(&bind_another)?;
+    shell.finish("hints_about_bindings_work")
+}
+
 #[tokio::test]
 async fn examples_and_access_advice_work() -> Result<()> {
     let (server, _) = start_member(&["--bcrypt-cost=4"]).await?;
