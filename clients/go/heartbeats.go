@@ -56,7 +56,7 @@ type participant struct {
 	// lastPromise is when the latest heartbeat of another stream was sent that brought this one a promise.
 	lastPromise time.Time
 	aloneUntil  time.Time
-	// answered is set while the stream relies on another's heartbeat, and is closed by the response.
+	// answered is set while the stream relies on another's heartbeat, and is closed when that is answered or abandoned.
 	answered chan struct{}
 	// named are the streams that this one's unanswered heartbeat names. It was sent at namedAt.
 	named   []*participant
@@ -82,10 +82,23 @@ func (p *participant) join(name *pb.SessionStream, started time.Time) {
 	p.group.participants[p] = true
 }
 
-func (p *participant) leave() {
+// leave takes the stream out of its group. If it has ended, its heartbeat gets no response, so the streams that rely on
+// that must send their own. If it is only silent, they keep waiting: a new heartbeat would restart their timeouts.
+func (p *participant) leave(hasEnded bool) {
 	p.group.mu.Lock()
 	defer p.group.mu.Unlock()
 	delete(p.group.participants, p)
+	if !hasEnded {
+		return
+	}
+
+	for _, other := range p.named {
+		if other.lastSent.Equal(p.namedAt) {
+			other.lastSent = other.lastPromise
+			other.endWait()
+		}
+	}
+	p.named = nil
 }
 
 func (p *participant) promisedAt() time.Time {
@@ -174,15 +187,19 @@ func (p *participant) distribute(askedAt instant, safeMs []int64) {
 			other.lastPromise = p.namedAt
 			other.alarm.Reset(other.interval + other.promiseDelay() - now.Sub(p.namedAt))
 		}
-		if other.answered != nil {
-			close(other.answered)
-			other.answered = nil
-		}
+		other.endWait()
 	}
 	p.named = nil
 }
 
 // The remaining methods need the group's mutex.
+
+func (p *participant) endWait() {
+	if p.answered != nil {
+		close(p.answered)
+		p.answered = nil
+	}
+}
 
 func (p *participant) awaitsPromise() bool { return p.lastSent.After(p.lastPromise) }
 

@@ -3,6 +3,7 @@ package conclave
 import (
 	"context"
 	"fmt"
+	"math"
 	"net"
 	"os"
 	"strings"
@@ -100,6 +101,40 @@ func TestLongerSessionsOfOneConnectionOutlastAnOutageOfHalfAGracePeriod(t *testi
 	for number, lock := range locks {
 		must(lock.session.Lock(ctx, fmt.Sprint(t.Name(), "-after", number)))
 		must(0, context.Cause(lock.Context()))
+	}
+}
+
+func TestAStreamSendsItsOwnHeartbeatIfTheOneThatNamedItEnds(t *testing.T) {
+	t.Parallel()
+	for _, hasEnded := range []bool{false, true} {
+		now := time.Now()
+		lastHeard := now.Add(-time.Second)
+		group := &heartbeatGroup{}
+		join := func() *participant {
+			p := &participant{group: group, table: newLockTable(t.Context()), interval: time.Second, lastPromise: lastHeard}
+			p.table.safeUntil.Store(math.MaxInt64)
+			p.join(nil, lastHeard)
+			return p
+		}
+		sender := join()
+		named := join()
+		sender.beginHeartbeat(lastHeard, now)
+		_, answered := named.beginHeartbeat(lastHeard, now)
+		if answered == nil {
+			t.Fatal("the named stream does not wait")
+		}
+
+		sender.leave(hasEnded)
+		isWoken := false
+		select {
+		case <-answered:
+			isWoken = true
+		default:
+		}
+		_, answered = named.beginHeartbeat(lastHeard, now)
+		if sendsOwn := answered == nil; isWoken != hasEnded || sendsOwn != hasEnded {
+			t.Errorf("ended: %t, woken: %t, sends its own heartbeat: %t", hasEnded, isWoken, sendsOwn)
+		}
 	}
 }
 

@@ -257,7 +257,7 @@ func (s *Session) catchUp(on *stream) {
 func (s *Session) sendHeartbeats(on *stream) error {
 	on.heartbeats.join(&pb.SessionStream{Session: s.id, Stream: s.streams}, s.lastHeard)
 	defer s.catchUp(on)
-	defer on.heartbeats.leave()
+	defer func() { on.heartbeats.leave(s.ctx.Err() != nil || on.ctx.Err() != nil) }()
 
 	for number := uint64(1); ; number++ {
 		waited, ok := on.heartbeats.awaitDue(on.ctx, s.lastHeard)
