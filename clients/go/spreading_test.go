@@ -10,12 +10,14 @@ import (
 	"net/http/httputil"
 	"os"
 	"path"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
@@ -146,6 +148,22 @@ func TestALargeEventCrossesASlowLinkBehindAGRPCBalancer(t *testing.T) {
 		}
 		return events == nil
 	}))
+}
+
+func TestOnlyALargeValueExcusesTheSilenceOfAWatch(t *testing.T) {
+	t.Parallel()
+	keys := snapshot{}
+	for number := range 10_000 {
+		keys[strconv.Itoa(number)] = &mvccpb.KeyValue{Value: make([]byte, 200)}
+	}
+	if excused := keys.transferTime(30 * time.Second); excused > 10*time.Millisecond {
+		t.Error("small values:", excused)
+	}
+
+	keys["large"] = &mvccpb.KeyValue{Value: make([]byte, 1_000_000)}
+	if excused := keys.transferTime(24 * time.Second); excused.Round(time.Second) != 8*time.Second {
+		t.Error("a large value:", excused)
+	}
 }
 
 func TestAHealthyWatchPassesItsProbes(t *testing.T) {

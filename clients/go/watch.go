@@ -25,8 +25,6 @@ const (
 	pageKeys     = 250
 	maxListings  = 5
 	restartPause = 500 * time.Millisecond
-	// With default settings, no value is larger.
-	maxValueBytes = 2 << 20
 )
 
 // Leadership describes an election's leader. It is the zero value while there is none.
@@ -81,12 +79,14 @@ func (s snapshot) oldestFirst() []*mvccpb.KeyValue {
 // transferTime estimates how long one event can occupy the link, from the time that it took to list s.
 func (s snapshot) transferTime(listing time.Duration) time.Duration {
 	size := 1
+	largest := 0
 	for _, kv := range s {
 		size += len(kv.Value)
+		largest = max(largest, len(kv.Value))
 	}
 	// A listing that was slower than the slowest link has probably waited for a member.
 	perByte := min(listing/time.Duration(size), uploadTimePerByte)
-	return perByte * time.Duration(min(size, maxValueBytes))
+	return perByte * time.Duration(largest)
 }
 
 func compareAge(a, b *mvccpb.KeyValue) int {

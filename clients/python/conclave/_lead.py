@@ -25,19 +25,14 @@ _RESIGNATION_WAIT_S = 1.0
 
 
 class Backoff:
-    """The pauses between a candidate's attempts."""
+    """Growing, random pauses between the attempts of a candidate or a registration."""
 
-    def __init__(self, election: str) -> None:
-        self._election = election
+    def __init__(self) -> None:
         self._limit = RETRY_PAUSE_S
         self._last_failure = _clock.now()
 
     def after(self, error: ConclaveError) -> float:
-        """Log a failure, and return the seconds to wait."""
-        # An error of the work is discarded here, and may be a bug.
-        discarded = None if isinstance(error.__cause__, grpc.RpcError) else error.__cause__
-        log.warning("not leading %r, joining the election again: %s", self._election, error, exc_info=discarded)
-
+        """Return the seconds to wait after a failure."""
         now = _clock.now()
         is_repeated = now - self._last_failure < 2 * MAX_REJOIN_PAUSE_S
         self._limit = min(2 * self._limit, MAX_REJOIN_PAUSE_S) if is_repeated else RETRY_PAUSE_S
@@ -97,7 +92,7 @@ def lead(
     if inspect.iscoroutinefunction(work):
         raise TypeError("conclave.lead cannot await its work; conclave.aio has `lead` for asyncio")
 
-    backoff = Backoff(election)
+    backoff = Backoff()
     with _as_signal(stop) as stopped:
         while not stopped.is_set():
             try:
@@ -114,8 +109,15 @@ def lead(
                 if stopped.is_set():
                     log_last_error(election, error)
                 else:
+                    log_rejoining(election, error)
                     stopped.wait(backoff.after(error))
     return None
+
+
+def log_rejoining(election: str, error: ConclaveError) -> None:
+    # An error of the work is discarded here, and may be a bug.
+    discarded = None if isinstance(error.__cause__, grpc.RpcError) else error.__cause__
+    log.warning("not leading %r, joining the election again: %s", election, error, exc_info=discarded)
 
 
 def log_last_error(election: str, error: ConclaveError) -> None:

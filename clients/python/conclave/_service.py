@@ -8,12 +8,13 @@ from typing import Self, TypedDict, Unpack
 from . import _etcd_pb2 as etcd
 from ._client import Client
 from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, log
+from ._lead import Backoff
 from ._record import Instance, encode
 from ._session import Session
 from ._threads import Signal, spawn_beside_caller
 from ._watch import Mirror
 
-_RETRY_PAUSE_S = 1.0
+_LOGIN_PAUSE_S = 1.0
 _COMPARE_LEASE = 4
 
 
@@ -131,6 +132,7 @@ class Registration:
         self._client._transact(etcd.TxnRequest(success=[etcd.RequestOp(put=put)]))
 
     def _keep(self) -> None:
+        backoff = Backoff()
         while self._wake.wait():
             self._wake.clear()
             try:
@@ -142,7 +144,8 @@ class Registration:
                 return
             except ConclaveError as error:
                 log.warning("cannot register %r, retrying: %s", self._key, error)
-                self._closed.wait(_RETRY_PAUSE_S)
+                # A refused password has its own long pause, which a new password ends early.
+                self._closed.wait(_LOGIN_PAUSE_S if isinstance(error, OutdatedLoginError) else backoff.after(error))
                 self._client._await_new_password(self._closed)
                 self._wake.set()
 

@@ -110,7 +110,7 @@ class Mirror:
             raise
         elapsed = _clock.now() - began
         self._allow_twice(max(elapsed, self.client._timeout))
-        transfer_s = transfer_time(sum(len(kv.value) for kv in kvs), elapsed)
+        transfer_s = transfer_time([len(kv.value) for kv in kvs], elapsed)
         self._replace(kvs)
 
         router = self.client._router_for(may_be_large=self._may_be_large)

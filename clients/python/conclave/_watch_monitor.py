@@ -9,7 +9,7 @@ last longer where a listing has shown a slow link and large values. A watch that
 """
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -21,15 +21,13 @@ from ._threads import new_lock, sleep, spawn
 
 # A member may be quiet for this time, and then has as long again to respond.
 _INTERVAL_S = 3.0
-# With default settings, no value is larger.
-_MAX_VALUE_BYTES = 2 << 20
 # A listing that was slower than 0.8 Mbit/s has probably waited for a member.
 _MAX_S_PER_BYTE = 10e-6
 
 
-def transfer_time(listed_bytes: int, listing_s: float) -> float:
+def transfer_time(value_sizes: Sequence[int], listing_s: float) -> float:
     """Estimate how long one event of a range can occupy the link."""
-    return min(listed_bytes, _MAX_VALUE_BYTES) * min(listing_s / max(listed_bytes, 1), _MAX_S_PER_BYTE)
+    return max(value_sizes, default=0) * min(listing_s / max(sum(value_sizes), 1), _MAX_S_PER_BYTE)
 
 
 @dataclass(frozen=True, eq=False)

@@ -16,7 +16,7 @@ from . import _client, _discovery, _keys, _lock, _service, _session, _watch
 from ._cancellation import acting_task, on_loop, run_until
 from ._errors import log
 from ._interruption import PASSING_ERRORS, raise_interruption
-from ._lead import Backoff, log_last_error, resign
+from ._lead import Backoff, log_last_error, log_rejoining, resign
 from ._lock_base import Changes, LockBase
 from ._record import Instance
 from ._table import Acquisition
@@ -378,7 +378,7 @@ async def lead(
     if not isinstance(stop, asyncio.Event | None):
         raise TypeError("conclave.aio.lead needs an asyncio.Event")
     stop = stop or asyncio.Event()
-    backoff = Backoff(election)
+    backoff = Backoff()
     pause = 0.0
     task = asyncio.current_task()
     assert task is not None
@@ -403,6 +403,7 @@ async def lead(
             if stop.is_set() or is_cancelled():
                 log_last_error(election, error)
             else:
+                log_rejoining(election, error)
                 pause = backoff.after(error)
             # The work's clean-up, or a TaskGroup, can replace the cancellation with an error.
             if is_cancelled():

@@ -56,12 +56,13 @@ from conclave import (
 )
 from conclave._adapter import Adapter
 from conclave._connection import Connection, Endpoint
-from conclave._errors import OutdatedLoginError
+from conclave._errors import ClosedError, OutdatedLoginError
 from conclave._etcd_pb2 import AnyResponse, LeaseTimeToLiveResponse
 from conclave._heartbeats import heartbeat_interval
 from conclave._record import encode
 from conclave._stream import RunStream
 from conclave._transfer import _upload
+from conclave._watch_monitor import transfer_time
 from conclave.v1.lock_session_pb2 import AcquireLock, LockEvent, LockSessionResponse
 
 ENDPOINTS = os.environ["CONCLAVE_ENDPOINTS"]
@@ -1121,6 +1122,28 @@ class RetryTest(unittest.TestCase):
         ):
             self.assertRaises(DeniedError, list, watch_prefix(client, "key"))
         self.assertEqual([call.kwargs["timeout"] for call in listing.call_args_list], [200, 400, 800, 900, 900])
+
+    def test_only_a_large_value_excuses_the_silence_of_a_watch(self) -> None:
+        self.assertEqual(transfer_time([], listing_s=30), 0)
+        self.assertLess(transfer_time([200] * 10_000, listing_s=30), 0.01)
+        self.assertAlmostEqual(transfer_time([600_000, 400_000], listing_s=8), 4.8)
+
+    def test_a_refused_registration_backs_off(self) -> None:
+        refusals = [UnavailableError("conclave: too many leases")] * 10
+        with patch("conclave._service.spawn_beside_caller"), patch("conclave._service.Mirror"):
+            registration = self.enterContext(Registration(self.client_of(Mock()), "web", Instance("app.test:1")))
+        registration._wake.set()
+        with (
+            patch.object(registration, "_restore", side_effect=[*refusals, ClosedError("the end")]),
+            patch.object(registration, "_closed", Mock(is_set=lambda: False)) as closed,
+            self.assertLogs("conclave"),
+        ):
+            registration._keep()
+
+        pauses = [call.args[0] for call in closed.wait.call_args_list]
+        self.assertLessEqual(pauses[0], 0.2)
+        self.assertTrue(all(2.5 <= pause <= 5 for pause in pauses[5:]), pauses)
+        self.assertEqual(len(set(pauses)), len(refusals))
 
     def test_a_login_outlives_an_impatient_caller(self) -> None:
         proceed = threading.Event()
