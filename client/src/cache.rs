@@ -4,7 +4,8 @@
 //! Staleness is unbounded while the cluster is unreachable; [`Cache::refresh`] guarantees freshness.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
+    ops::Bound::{Excluded, Included},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -26,6 +27,8 @@ use crate::{Changes, Client, Error, Keys, Listing, Watcher, kv::size, locked};
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay before retrying a failed watch or range read.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The most writes whose keys a cache remembers. A reader that is further behind must read all keys.
+const MAX_RECENT_WRITES: usize = 1024;
 
 #[derive(Clone, Copy, Debug)]
 pub struct CacheOptions {
@@ -61,38 +64,67 @@ struct Shared {
 
 /// The cached data. Changes are applied in order.
 #[derive(Default)]
-struct CachedData {
+pub(crate) struct CachedData {
     kvs: BTreeMap<Bytes, KeyValue>,
     bytes: usize,
     revision: i64,
     /// Tells a [`ChangeListener`] that keys may have changed. It rises with each reload and each batch of events. The
     /// revision cannot serve for this: it also advances without events, and a restore can lower it.
     generation: i64,
+    /// Counts the events and reloads.
+    writes: usize,
+    /// The keys of the latest events since the last reload, oldest first. There are never more than in `kvs`.
+    recent: VecDeque<Bytes>,
     /// The error that stopped the cache.
     failed: Option<Error>,
 }
 
 impl CachedData {
-    fn replace(&mut self, listing: Listing) {
+    /// Returns the position to pass to a later call of [`Self::written_since`].
+    pub(crate) fn position(&self) -> usize {
+        self.writes
+    }
+
+    /// Returns the keys that were put or deleted after `position`, or `None` if they are no longer known.
+    pub(crate) fn written_since(&self, position: usize) -> Option<impl Iterator<Item = &Bytes>> {
+        let first = self.recent.len().checked_sub(self.writes.wrapping_sub(position))?;
+        Some(self.recent.range(first..))
+    }
+
+    /// Returns the entries from `first` up to, but not including, `end`.
+    pub(crate) fn range(&self, first: &[u8], end: &[u8]) -> Vec<KeyValue> {
+        self.kvs.range::<[u8], _>((Included(first), Excluded(end))).map(|(_, kv)| kv.clone()).collect()
+    }
+
+    pub(crate) fn replace(&mut self, listing: Listing) {
         // Even a lower revision is accepted: listings are linearizable, so it means that the cluster was restored.
         self.bytes = listing.kvs.iter().map(size).sum();
         self.kvs = listing.kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
         self.revision = listing.revision;
         self.generation = listing.revision.max(self.generation + 1);
+        self.writes = self.writes.wrapping_add(1);
+        self.recent.clear();
     }
 
-    fn apply(&mut self, changes: Changes) {
+    pub(crate) fn apply(&mut self, changes: Changes) {
         let generation = changes.revision.max(self.generation + 1);
         for event in changes.events {
             let is_put = event.r#type() == EventType::Put;
             let Some(kv) = event.kv else { continue };
             let key = kv.key.clone();
+            self.writes = self.writes.wrapping_add(1);
+            // A clone would keep the whole response in memory.
+            self.recent.push_back(Bytes::copy_from_slice(&key));
+
             let added = if is_put { size(&kv) } else { 0 };
             let former = if is_put { self.kvs.insert(key, kv) } else { self.kvs.remove(&key) };
             self.bytes = self.bytes + added - former.as_ref().map_or(0, size);
             self.generation = generation;
         }
         self.revision = self.revision.max(changes.revision);
+
+        let excess = self.recent.len().saturating_sub(self.kvs.len().min(MAX_RECENT_WRITES));
+        self.recent.drain(..excess);
     }
 }
 
@@ -139,6 +171,11 @@ impl Cache {
     pub fn list(&self) -> Listing {
         let data = locked(&self.shared.data);
         Listing { kvs: data.kvs.values().cloned().collect(), revision: data.revision }
+    }
+
+    /// Calls `read` with the data at one revision. The cache cannot advance meanwhile.
+    pub(crate) fn inspect<T>(&self, read: impl FnOnce(&CachedData) -> T) -> T {
+        read(&locked(&self.shared.data))
     }
 
     /// Returns false once the cache has failed and stopped updating.

@@ -11,7 +11,8 @@ use super::{BadRecord, Record, ServiceWatcher, roster::Roster};
 /// While the cluster is unreachable, the last known set is kept, so services can still call each other.
 #[derive(Clone)]
 pub struct Discovery {
-    cache: Cache,
+    pub(super) cache: Cache,
+    pub(super) prefix: Arc<str>,
     roster: Arc<Mutex<Roster>>,
 }
 
@@ -41,7 +42,8 @@ impl Discovery {
     pub async fn begin(client: &Client, service: &str) -> Result<Self, Error> {
         let prefix = format!("{service}/");
         let roster = Arc::new(Mutex::new(Roster::new(prefix.len())));
-        Ok(Self { cache: Cache::fill(client, Keys::prefix(prefix), CacheOptions::default()).await?, roster })
+        let cache = Cache::fill(client, Keys::prefix(prefix.clone()), CacheOptions::default()).await?;
+        Ok(Self { cache, prefix: prefix.into(), roster })
     }
 
     /// Returns all instances, including unhealthy and draining ones, in ID order, and any invalid records.

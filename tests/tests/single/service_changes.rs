@@ -39,6 +39,33 @@ async fn a_reader_that_is_behind_gets_only_the_net_changes() -> Result<()> {
 }
 
 #[tokio::test]
+async fn an_address_stays_until_its_last_registration_leaves() -> Result<()> {
+    const MAIN: &str = "web/a:1";
+    const SPARE: &str = "web/a:1#00000000000000ff";
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let client = conclave_client::Options::new([server.url()]).connect().await?;
+    client.put("web/a:10", Record::new("a:10").encode()).await?;
+    client.put(MAIN, Record::new("a:1").encode()).await?;
+    let service = Discovery::begin(&client, "web").await?;
+    let mut watcher = service.changes();
+    ensure!(watcher.next().await?.updated.len() == 2);
+
+    client.put(SPARE, Record { weight: 7, ..Record::new("a:1") }.encode()).await?;
+    let changes = watcher.next().await?;
+    ensure!(matches!(&changes.updated[..], [only] if only.id == "a:1" && only.record.weight == 7), "{changes:?}");
+
+    client.delete(&Keys::one(MAIN)).await?;
+    client.put("web/b:1", Record::new("b:1").encode()).await?;
+    let changes = watcher.next().await?;
+    ensure!(changes.removed.is_empty() && changes.updated.len() == 1, "{changes:?}");
+
+    client.delete(&Keys::one(SPARE)).await?;
+    let changes = watcher.next().await?;
+    ensure!(changes.removed == ["a:1"] && changes.updated.is_empty(), "{changes:?}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_channel_follows_an_instance_that_moves_fails_and_leaves() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let client = conclave_client::Options::new([server.url()]).connect().await?;
