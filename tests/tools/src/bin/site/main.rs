@@ -17,6 +17,7 @@ mod journal;
 mod losses;
 mod machines;
 mod planned;
+mod refusals;
 mod round;
 mod routes;
 mod rust_application;

@@ -3,7 +3,7 @@
 use std::{fmt, path::Path, time::Duration};
 
 use anyhow::Result;
-use conclave_tests::delay::delay;
+use conclave_tests::{delay::delay, process::Kind};
 
 use crate::{
     Args,
@@ -12,7 +12,7 @@ use crate::{
     events::{Event, Victim},
     losses::Baseline,
     machines::{MEMBERS, Machines},
-    name,
+    name, refusals,
     routes::{Route, start_relays},
     servers::{Servers, System},
     verdict,
@@ -65,6 +65,8 @@ pub(crate) async fn run(args: &Args, machines: &Machines, round: Round, dir: &Pa
     let mut beacon = Beacon { client: observer, written: Vec::new() };
     let baseline = Baseline::take(&applications, &mut beacon).await?;
 
+    check_refusals(&servers).await?;
+
     let has_slow_locks = applications.iter().any(|application| application.library == Library::ConsulLock);
     let length = Duration::from_secs(args.seconds.unwrap_or(if has_slow_locks { 50 } else { 15 }));
     let has_returned = beacon.during(event.apply(machines, &mut servers, victim, length, dir)).await?;
@@ -73,5 +75,13 @@ pub(crate) async fn run(args: &Args, machines: &Machines, round: Round, dir: &Pa
     let outcomes = baseline.outcomes(&applications, &beacon).await?;
     verdict::print(&outcomes);
     has_returned?;
+    check_refusals(&servers).await?;
     if args.system == System::Conclave { verdict::check(Some(event), &outcomes) } else { Ok(()) }
+}
+
+async fn check_refusals(servers: &Servers) -> Result<()> {
+    match servers.cluster() {
+        Some(cluster) if cluster.kind == Kind::Conclave => refusals::check(cluster).await,
+        _ => Ok(()),
+    }
 }

@@ -10,7 +10,7 @@ use conclave_tests::{
 };
 
 use super::cpu_limit;
-use crate::{machines::MEMBERS, settings::peer_url};
+use crate::{machines::MEMBERS, refusals, settings::peer_url};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
 /// Each column family takes several syncs.
@@ -65,6 +65,7 @@ impl Members {
 
     pub(super) async fn restart(&mut self, member: usize) -> Result<()> {
         self.run_when_safe(member, &format!("cluster can-stop {}", self.id(member).await?)).await?;
+        refusals::check_before_restart(&self.cluster, member).await?;
         self.cluster.stop(member).await?;
         self.start(member, "/readyz").await
     }

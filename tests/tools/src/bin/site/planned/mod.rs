@@ -21,7 +21,7 @@ use crate::{
     credentials,
     losses::Baseline,
     machines::{MEMBERS, Machines},
-    name,
+    name, refusals,
     routes::Route,
     servers::ETCD_PORT,
     settings, verdict,
@@ -120,6 +120,7 @@ impl Round {
             let seconds = baseline.taken_at.elapsed().as_secs();
             println!("  {:<18}{seconds:>4} s  {}", name(work), verdict::columns(&Vec::from_iter(&outcomes)));
             done.with_context(|| name(work))?;
+            refusals::check(&members.cluster).await?;
         }
         verdict::check(None, &outcomes)
     }
