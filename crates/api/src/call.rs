@@ -481,9 +481,9 @@ impl Api {
         mut metadata: Metadata,
         out: &Outgoing,
     ) -> Result<(), Status> {
-        self.authorize_method(method, &mut metadata).await?;
+        // Without the boxes, every open stream would take the memory of its largest step, or of the largest handler.
+        Box::pin(self.authorize_method(method, &mut metadata)).await?;
 
-        // Without the boxes, every open stream would take the memory of the largest handler.
         match method {
             Method::Watch => Box::pin(watch::watch(self, messages, &metadata, out, watch::decode_etcd_request)).await,
             Method::WatchMany => {

@@ -31,7 +31,9 @@ use std::rc::Rc;
 use bytes::Bytes;
 use conclave_state::error::{Code, Error};
 use conclave_wire::{
-    conclave::v1::{AcquireLock, HoldResponse, LockEvent, lock_event::State, lock_session_request::Request},
+    conclave::v1::{
+        AcquireLock, HoldResponse, LockEvent, StartSession, lock_event::State, lock_session_request::Request,
+    },
     lock_stream::{LockSessionRequest, LockSessionResponse, MAX_OTHERS},
 };
 
@@ -73,76 +75,134 @@ pub(crate) async fn run(
     metadata: Metadata,
     out: &Outgoing,
 ) -> Result<(), Status> {
-    let first_message = messages.next().await?.ok_or(OUT_OF_ORDER)?;
-    let Request::Start(start) = decode(first_message)? else { return Err(OUT_OF_ORDER) };
-    let open = start.open.filter(|open| (1..=u64::from(u32::MAX)).contains(&open.stream)).ok_or(BAD_STREAM_NUMBER)?;
-    // Opening and closing are boxed, so that a resting stream keeps no memory for them.
-    let mut session = Box::pin(HeldSession::open(api, metadata, open)).await?;
-    if session.has_ended() {
-        out.send(codec::encode(&with_status(session.status(NO_HEARTBEAT)))).await;
+    // The steps are boxed, so that a resting stream keeps no memory for them.
+    let Some((mut session, mut locks)) = Box::pin(begin(api, &mut messages, metadata, out)).await? else {
         return Ok(());
-    }
-
-    // A client that resumes its session first repeats the acquisitions that it still wants.
-    let mut table = Table::new(api, &session, &start);
-    let resumed = read_resumed(&mut messages, start.resumed).await?;
-    if !resumed.is_empty() {
-        // Their keys are looked up in the local store, which must be current.
-        api.handle.linearizable().await.map_err(|error| session.detach(error))?;
-    }
-    let first = LockSessionResponse {
-        events: table.resume(resumed)?,
-        status: Some(session.status(NO_HEARTBEAT)),
-        max_request_bytes: api.max_message_bytes() as u64,
-        key_prefix: start.key_prefix,
-        ..Default::default()
     };
-    out.send(codec::encode(&first)).await;
 
     while !session.has_ended() {
         let response = tokio::select! {
             biased;
             // Drives the lease's renewals, and completes only if the session ends or fails.
-            ended = session.run() => Some(with_status(ended?)),
-            event = table.next_event() => {
+            ended = session.run() => Some(codec::encode(&with_status(ended?))),
+            event = locks.next_event() => {
                 let event = event.map_err(|error| session.detach(error))?;
                 if event.state() == State::Lost {
                     session.record_lost_lock();
                 }
-                Some(with_event(event))
+                Some(codec::encode(&with_event(event)))
             }
             message = messages.next() => {
                 let Some(message) = message? else { return Ok(()) };
-                handle(codec::decode_streamed(message)?, &mut session, &mut table).await?
+                let response = Box::pin(handle(api, message, &mut session, &mut locks)).await?;
+                response.map(|response| codec::encode(&response))
             }
         };
         if let Some(response) = response {
-            out.send(codec::encode(&response)).await;
+            Box::pin(out.send(response)).await;
         }
     }
     // No other stream can resume these locks, so their hold times go to the metrics now.
-    table.end_with_session();
+    if let Locks::Used(table) = locks {
+        table.end_with_session();
+    }
     Ok(())
+}
+
+/// Opens or resumes the session, and sends the first response. Returns `None` if the session has ended.
+async fn begin(
+    api: &Rc<Api>,
+    messages: &mut Requests,
+    metadata: Metadata,
+    out: &Outgoing,
+) -> Result<Option<(Box<HeldSession>, Locks)>, Status> {
+    let first_message = messages.next().await?.ok_or(OUT_OF_ORDER)?;
+    let Request::Start(start) = decode(first_message)? else { return Err(OUT_OF_ORDER) };
+    let open = start.open.filter(|open| (1..=u64::from(u32::MAX)).contains(&open.stream)).ok_or(BAD_STREAM_NUMBER)?;
+    let mut session = Box::new(HeldSession::open(api, metadata, open).await?);
+    if session.has_ended() {
+        out.send(codec::encode(&with_status(session.status(NO_HEARTBEAT)))).await;
+        return Ok(None);
+    }
+
+    // A client that resumes its session first repeats the acquisitions that it still wants.
+    let resumed = read_resumed(messages, start.resumed).await?;
+    if !resumed.is_empty() {
+        // Their keys are looked up in the local store, which must be current.
+        api.handle.linearizable().await.map_err(|error| session.detach(error))?;
+    }
+    let key_prefix = start.key_prefix.clone();
+    let (locks, events) = if session.stream == 1 && resumed.is_empty() {
+        (Locks::Unused(Box::new(start)), Vec::new())
+    } else {
+        let mut table = Box::new(Table::new(api, &session, &start));
+        let events = table.resume(resumed)?;
+        (Locks::Used(table), events)
+    };
+
+    let first = LockSessionResponse {
+        events,
+        status: Some(session.status(NO_HEARTBEAT)),
+        max_request_bytes: api.max_message_bytes() as u64,
+        key_prefix,
+        ..Default::default()
+    };
+    out.send(codec::encode(&first)).await;
+    Ok(Some((session, locks)))
+}
+
+/// A stream's table. Many sessions never ask for a lock, so a first stream creates it only on demand.
+enum Locks {
+    Unused(Box<StartSession>),
+    Used(Box<Table>),
+}
+
+impl Locks {
+    fn table(&mut self, api: &Rc<Api>, session: &HeldSession) -> Result<&mut Table, Status> {
+        if let Self::Unused(start) = self {
+            let mut table = Box::new(Table::new(api, session, start));
+            table.resume(Vec::new())?;
+            *self = Self::Used(table);
+        }
+        let Self::Used(table) = self else { unreachable!("the table was just created") };
+        Ok(table)
+    }
+
+    fn is_empty(&self) -> bool {
+        match self {
+            Self::Unused(_) => true,
+            Self::Used(table) => table.is_empty(),
+        }
+    }
+
+    async fn next_event(&mut self) -> Result<LockEvent, Error> {
+        match self {
+            Self::Unused(_) => std::future::pending().await,
+            Self::Used(table) => table.next_event().await,
+        }
+    }
 }
 
 /// Handles one request, and returns its response if that is known at once.
 async fn handle(
-    LockSessionRequest { request, others }: LockSessionRequest,
+    api: &Rc<Api>,
+    message: Bytes,
     session: &mut HeldSession,
-    table: &mut Table,
+    locks: &mut Locks,
 ) -> Result<Option<LockSessionResponse>, Status> {
+    let LockSessionRequest { request, others } = codec::decode_streamed(message)?;
     Ok(match request.ok_or(OUT_OF_ORDER)? {
         Request::Beat(_) if others.len() > MAX_OTHERS => return Err(TOO_MANY_OTHERS),
         Request::Beat(beat) => {
             let status = session.heartbeat(beat.number);
-            if status.safe_ms == 0 && !table.is_empty() {
+            if status.safe_ms == 0 && !locks.is_empty() {
                 // No renewal has completed for a whole TTL. Another member may do better.
                 return Err(session.detach(Error::Timeout));
             }
             Some(LockSessionResponse { others_safe_ms: session.share_heartbeat(&others), ..with_status(status) })
         }
-        Request::Acquire(acquire) => table.acquire(acquire)?.map(with_event),
-        Request::Release(release) => table.release(release)?.map(with_event),
+        Request::Acquire(acquire) => locks.table(api, session)?.acquire(acquire)?.map(with_event),
+        Request::Release(release) => locks.table(api, session)?.release(release)?.map(with_event),
         Request::Close(_) => Some(with_status(Box::pin(session.close()).await?)),
         Request::Start(_) => return Err(OUT_OF_ORDER),
     })
