@@ -21,11 +21,11 @@ func (s *Session) awaitTurn(ctx context.Context, lastHeard time.Time) {
 
 	// A session that is running out of time goes without a turn. The jitter keeps many from doing so at once.
 	available := min(s.options.Grace, s.options.TTL/2)
-	patience := available/2 + rand.N(available/3)
+	maxWait := available/2 + rand.N(available/3)
 	select {
 	case s.router.resuming <- struct{}{}:
 		s.hasTurn = true
-	case <-time.After(patience - time.Since(lastHeard)):
+	case <-time.After(maxWait - time.Since(lastHeard)):
 	case <-ctx.Done():
 	}
 }

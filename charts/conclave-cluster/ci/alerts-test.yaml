@@ -124,7 +124,7 @@ tests:
         exp_alerts:
           - exp_labels: *orders
             exp_annotations:
-              summary: trial/orders has little room for more sessions
+              summary: trial/orders is near its capacity for sessions
               description: Renewals take 75% of the delay at which a member refuses new sessions.
               runbook_url: https://wiki.example.com/conclave#conclavesessionsnearlimit
       - eval_time: 1h

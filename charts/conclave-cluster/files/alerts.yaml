@@ -66,7 +66,7 @@ rules:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: $namespace/$cluster has little room for more sessions
+      summary: $namespace/$cluster is near its capacity for sessions
       description: 'Renewals take {{ $value | humanizePercentage }} of the delay at which a member refuses new sessions.'
   - alert: ConclaveQuotaNearlyUsed
     expr: |

@@ -1,13 +1,13 @@
-//! Decides from the delay of renewals whether a member has room for more sessions. Pure: callers pass `now_ms`.
+//! Decides from the delay of renewals whether a member can accept more sessions. Pure: callers pass `now_ms`.
 //!
 //! The *load* is the mean delay as a share of its limit, and a member is full at 1. Three rules keep other causes of
 //! delay from counting:
 //!
-//! - A member with few sessions has no load, because turning newcomers away would not help it.
+//! - A member with few sessions has no load, because refusing new ones would not help it.
 //! - The load is the lower of two successive periods. After an election, the delayed renewals end in one burst.
 //! - No delay counts as more than twice the limit, so a few slow clients cannot fill a member.
 
-/// With fewer sessions, they are not what makes a member slow.
+/// With fewer sessions, a slow member has another cause.
 pub const MIN_SESSIONS: u64 = 2_000;
 /// A period lasts until it has both this length and this many renewals.
 const PERIOD_MS: u64 = 1_000;

@@ -32,7 +32,7 @@ const RESTING_TTL_MS: i64 = 900_000;
 /// A member expects a heartbeat within a third of the TTL. It cannot tell a late one from one that it read late.
 const LATE_INTERVAL: Duration = Duration::from_secs(9);
 const PUNCTUAL_INTERVAL: Duration = Duration::from_secs(2);
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 struct Stream {
     session: i64,
@@ -81,7 +81,7 @@ async fn send_heartbeats(streams: &mut [Stream], interval: &Cell<Duration>) -> R
 }
 
 async fn until_refused(client: &Client) -> Result<()> {
-    eventually_within(PATIENCE, "refusal", async || match Session::begin(client, LONG).await {
+    eventually_within(TIMEOUT, "refusal", async || match Session::begin(client, LONG).await {
         Err(Error::Refused { text, .. }) if text.contains(REFUSAL) && is_quota_error(&text) => Ok(()),
         other => bail!("{other:?}"),
     })
@@ -110,14 +110,14 @@ async fn fill_and_relieve(
     })
     .await?;
 
-    // A worker waits until the member has room again.
+    // A worker waits until the member accepts sessions again.
     let refused = metric(server.client, REFUSED)?;
     let worker = client.with_session(LONG, |_| async { Ok::<_, Error>(()) });
     let relief = async {
         delay(Duration::from_secs(2), "the worker must meet the refusal").await;
         interval.set(PUNCTUAL_INTERVAL);
     };
-    tokio::join!(tokio::time::timeout(PATIENCE, worker), relief).0??;
+    tokio::join!(tokio::time::timeout(TIMEOUT, worker), relief).0??;
     let attempts = metric(server.client, REFUSED)? - refused;
     ensure!(attempts < 60.0, "{attempts} attempts");
     Ok(())

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc/stats"
 )
 
-// delayingListener delays what its clients receive, and can break their connections.
+// delayingListener delays its writes, and can break their connections.
 type delayingListener struct {
 	net.Listener
 	delay atomic.Int64
