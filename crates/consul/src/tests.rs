@@ -1,5 +1,6 @@
-use std::sync::Arc;
+use std::{cell::Cell, sync::Arc};
 
+use bytes::Bytes;
 use conclave_registry::{Catalog, Service};
 use conclave_state::memory::{Budget, Pool};
 use conclave_wire::conclave::v1::ServiceInstance;
@@ -13,6 +14,7 @@ use crate::{
     params::Params,
     registration::agent_service,
     route,
+    shared_replies::SharedReplies,
 };
 
 const FULL: &str = r#"{"Name":"web","ID":"a","Port":80,"Tags":["x"],"Meta":{"Some_Key":""},"Weights":{"Passing":3},
@@ -189,6 +191,27 @@ fn watchers_share_one_reply_and_one_charge_until_the_service_changes() {
     assert_ne!(get(&snapshot(r#"{"Name":"web"}"#)), replies[0]);
     drop(replies);
     assert_eq!(memory.used(), 0);
+}
+
+#[tokio::test]
+async fn a_reply_is_encoded_once_while_any_query_needs_it() {
+    let replies = SharedReplies::default();
+    let encodings = Cell::new(0);
+    let encode = || async {
+        encodings.set(encodings.get() + 1);
+        tokio::task::yield_now().await;
+        Ok(Bytes::from("reply"))
+    };
+
+    let being_sent = tokio::join!(replies.get("a", encode), replies.get("a", encode));
+    assert_eq!(replies.get("a", encode).await.unwrap(), "reply");
+    assert_eq!(encodings.get(), 1);
+    replies.get("b", encode).await.unwrap();
+    assert_eq!(encodings.get(), 2);
+
+    drop(being_sent);
+    replies.get("a", encode).await.unwrap();
+    assert_eq!(encodings.get(), 3);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use hickory_proto::{
         RecordType::{self, A, AAAA, ANY, AXFR, NS, PTR, SOA, SRV, TXT},
     },
 };
-use rand::{SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use crate::{
     Domain,
@@ -175,6 +175,33 @@ fn the_first_address_follows_the_weights() {
         let first = (0..10_000).filter(|_| weighted.sample(count, &mut random)[0].0 == 'a').count();
         assert!((6800..7200).contains(&first), "{first}");
     }
+}
+
+#[test]
+fn a_few_addresses_of_many_take_a_few_random_numbers() {
+    let weighted: Weighted<_> = (0..10_000).map(|value| (value, 1)).collect();
+    let mut random = StdRng::seed_from_u64(1);
+    assert_eq!(weighted.sample(8, &mut random).len(), 8);
+
+    let next: u32 = random.random();
+    let mut replay = StdRng::seed_from_u64(1);
+    assert!((0..100).any(|_| replay.random::<u32>() == next));
+}
+
+#[test]
+fn a_sample_of_many_addresses_is_complete_and_follows_the_weights() {
+    // Most draws repeat the first value, so some samples are completed by ranking.
+    let weighted: Weighted<_> = [(0, 300)].into_iter().chain((1..=100).map(|value| (value, 1))).collect();
+    let mut random = StdRng::seed_from_u64(1);
+    let mut first = 0;
+    for _ in 0..4_000 {
+        let mut sample = weighted.sample(8, &mut random);
+        first += usize::from(sample[0].0 == 0);
+        sample.sort();
+        sample.dedup();
+        assert_eq!(sample.len(), 8);
+    }
+    assert!((2880..3120).contains(&first), "{first}");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod catalog;
 mod formats;
 mod health;
+mod large_services;
 mod slots;
 mod targets;
 
