@@ -32,7 +32,7 @@ const END: &str = "<!-- end -->";
 const SECTIONS: [(&str, Measure, &[&str]); 15] = [
     ("fleet", fleet::run, &[]),
     ("sessions", |plan| session_page(plan, Part::Cost), &[]),
-    ("crowd", |plan| session_page(plan, Part::Crowd), &[]),
+    ("capacity", |plan| session_page(plan, Part::Capacity), &[]),
     ("applications", |plan| session_page(plan, Part::Applications), &[]),
     ("deployment", |plan| page_of(deployment::measure(&deployment::Plan::published(plan.shrink))), &[]),
     // The headline figures get more and longer samples.

@@ -33,8 +33,8 @@ const COST_WRITES_PER_SECOND: u32 = 4;
 const MAX_CPU_MULTIPLE: f64 = 3.0;
 const MAX_MEMORY_MULTIPLE: f64 = 2.5;
 
-const CROWD_SESSIONS: u32 = 100_000;
-const CROWD_WRITES_PER_SECOND: u32 = 50;
+const CAPACITY_SESSIONS: u32 = 100_000;
+const CAPACITY_WRITES_PER_SECOND: u32 = 50;
 const MAX_WRITE_P99_MS: f64 = 100.0;
 /// The time beyond a TTL in which a new leader is elected, and expires the sessions that were not renewed.
 const EXPIRY_MARGIN_SECONDS: u32 = 5;
@@ -48,7 +48,7 @@ pub(super) enum Part {
     /// What 10,000 sessions cost, beside plain leases
     Cost,
     /// 100,000 sessions and a writer, through the leader's death
-    Crowd,
+    Capacity,
     /// What a resting Go, Rust and Python application costs
     Applications,
 }
@@ -57,7 +57,7 @@ pub(super) enum Part {
 #[derive(Debug, clap::Args)]
 pub(super) struct Plan {
     /// The parts to run.
-    #[arg(long, value_delimiter = ',', default_value = "cost,crowd,applications")]
+    #[arg(long, value_delimiter = ',', default_value = "cost,capacity,applications")]
     part: Vec<Part>,
     /// Divide the numbers of sessions and applications by this, for a quick run.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
@@ -125,9 +125,9 @@ pub(super) async fn measure(plan: &Plan, part: Part) -> Result<Report> {
                 }
             }
         }
-        Part::Crowd => {
+        Part::Capacity => {
             for case in [ON_PACKAGE].into_iter().chain(etcd) {
-                crowd(plan, case, report.column(case.0)).await.context(case.0)?;
+                capacity(plan, case, report.column(case.0)).await.context(case.0)?;
             }
         }
         Part::Applications => {
@@ -215,11 +215,11 @@ async fn cost(plan: &Plan, (name, kind, uses_package): Case, report: &mut Report
     Ok(usage)
 }
 
-async fn crowd(plan: &Plan, (_, kind, uses_package): Case, column: &mut Column) -> Result<()> {
+async fn capacity(plan: &Plan, (_, kind, uses_package): Case, column: &mut Column) -> Result<()> {
     let limit = |value: f64| (kind == Kind::Conclave).then_some(value);
-    let size = CROWD_SESSIONS / plan.shrink;
+    let size = CAPACITY_SESSIONS / plan.shrink;
     let mut cluster = Cluster::unproxied(kind, 3, Vec::new())?;
-    let writer = start_writer(&cluster, CROWD_WRITES_PER_SECOND)?;
+    let writer = start_writer(&cluster, CAPACITY_WRITES_PER_SECOND)?;
     let add_write_latency = |column: &mut Column, period: &str, limit: Option<f64>| {
         // A cluster that has collapsed may complete no write in the period.
         let Some(p99_ms) = writer.counters()?.p99_ms else {
