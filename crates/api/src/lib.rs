@@ -118,6 +118,8 @@ pub struct Limits {
     pub max_learners: u32,
     /// Which clients are served while authentication is off (`--pre-auth-users`).
     pub pre_auth: PreAuth,
+    /// Serve `MemberList` and `Status` without a user, as etcd 3.4 and 3.5 did.
+    pub allow_anonymous_status: bool,
     pub znodes: ZnodeRules,
 }
 

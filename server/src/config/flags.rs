@@ -366,6 +366,8 @@ flags! {
         "client-cert-allowed-cn" Text, "", Works, "Accept only client certificates with one of these common names.";
         "client-cert-optional" Bool, "false", Works,
             "Also accept TLS clients without a certificate, so that they can log in with a password. They are not served while authentication is off.";
+        "allow-anonymous-status" Bool, "false", Works,
+            "Serve the member list and the status without a user while authentication is on, for clients of etcd 3.4 and 3.5.";
         "initial-root-password" Text, "", Works,
             "If authentication is off at the start, give root this password and enable it before serving clients. Prefer the variable.";
         "oidc-issuer" Text, "", Works,

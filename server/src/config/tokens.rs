@@ -16,10 +16,16 @@ pub struct TokensConfig {
     /// `None` selects etcd's simple tokens instead of JWTs.
     pub jwt: Option<JwtConfig>,
     pub issuers: Vec<Source>,
+    /// The member list and the status need no token.
+    pub allow_anonymous_status: bool,
 }
 
 pub(super) fn check(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<TokensConfig, String> {
-    Ok(TokensConfig { jwt: parse(&values.text("auth-token"), messages)?, issuers: oidc::check(values)? })
+    Ok(TokensConfig {
+        jwt: parse(&values.text("auth-token"), messages)?,
+        issuers: oidc::check(values)?,
+        allow_anonymous_status: values.boolean("allow-anonymous-status"),
+    })
 }
 
 /// Returns `None` for simple tokens.

@@ -41,6 +41,7 @@ fn api_limits(config: &Config) -> Limits {
         watch_outbox_bytes: config.watch_outbox_bytes,
         strict_reconfiguration: config.strict_reconfiguration,
         pre_auth: config.tls.pre_auth.clone(),
+        allow_anonymous_status: config.tokens.allow_anonymous_status,
         max_learners: config.max_learners,
         znodes: ZnodeRules {
             max_request_bytes: config.zookeeper.options.max_request_bytes,

@@ -110,6 +110,13 @@ impl Api {
         if !self.handle.readiness().is_open() {
             Box::pin(self.wait_until_ready(method, metadata)).await?;
         }
+        if self.limits.allow_anonymous_status && matches!(method, Method::MemberList | Method::Status) {
+            // This only names the user for the audit log and load reports. An invalid token is no error: Patroni lists
+            // the members with its old token to find one where it can log in again.
+            let _ = self.authorize_in_view(&self.handle.read_view(), metadata, &Request::Open);
+            return Ok(());
+        }
+
         let request = match requirement(method) {
             Requirement::Nothing | Requirement::ByMessage => return Ok(()),
             Requirement::OptionalToken => Request::Open,

@@ -182,6 +182,7 @@ pub(super) fn on_a_watched_member<F: Future>(
         let limits = Limits {
             strict_reconfiguration: true,
             pre_auth: crate::PreAuth::default(),
+            allow_anonymous_status: false,
             max_learners: 1,
             znodes: crate::ZnodeRules::default(),
             max_request_bytes: 1_572_864,
