@@ -72,7 +72,8 @@ async function post(method, request, signal) {
   }).catch(unreachable);
   if (response.ok) return response;
   const body = await response.json().catch(() => ({}));
-  const { code, message } = body.error ?? body;
+  // A stream wraps its status in `error`. In other responses, that field repeats the message.
+  const { code, message } = body.error?.code === undefined ? body : body.error;
   if (code === undefined) throw proxyError(response.status);
   if (session && STALE_TOKEN.test(message) && getSession()?.token === session.token)
     setSession({ ...session, expired: true });

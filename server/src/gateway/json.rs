@@ -9,6 +9,7 @@ use conclave_state::error::Code;
 use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde_json::json;
 
+use super::{http_status, old_bytes};
 use crate::transport::framed;
 
 const READ: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
@@ -25,18 +26,25 @@ pub(super) const RESULT_END: &str = "}\n";
 /// Converts a JSON value to a framed message.
 pub(super) fn read(value: &[u8], message_type: &MessageDescriptor) -> Result<Bytes, Status> {
     let max_values = MAX_VALUES.max(value.len() / 8);
-    if value.iter().filter(|byte| matches!(byte, b',' | b'{')).count() > max_values {
+    if value.iter().filter(|byte| matches!(byte, b',' | b'{' | b'[')).count() > max_values {
         return Err(Status::with(
             Code::ResourceExhausted,
             format!("conclave: the JSON body has more than {max_values} values"),
         ));
     }
 
-    let mut value = serde_json::Deserializer::from_slice(value);
-    let message = DynamicMessage::deserialize_with_options(message_type.clone(), &mut value, &READ);
-    let message = message
+    let mut parser = serde_json::Deserializer::from_slice(value);
+    let message = DynamicMessage::deserialize_with_options(message_type.clone(), &mut parser, &READ)
+        .or_else(|error| read_with_old_bytes(value, message_type).ok_or(error))
         .map_err(|error| Status::with(Code::InvalidArgument, format!("{}: {error}", message_type.full_name())))?;
     Ok(framed(&message))
+}
+
+/// The second attempt at a value, so that the usual forms cost nothing extra.
+fn read_with_old_bytes(value: &[u8], message_type: &MessageDescriptor) -> Option<DynamicMessage> {
+    let mut value = serde_json::from_slice(value).ok()?;
+    old_bytes::rewrite(&mut value, message_type);
+    DynamicMessage::deserialize_with_options(message_type.clone(), value, &READ).ok()
 }
 
 /// Converts a message to JSON. In a stream, it is wrapped in `result` and ends with a newline.
@@ -54,7 +62,21 @@ pub(super) fn write(message: Bytes, message_type: &MessageDescriptor, streamed: 
 }
 
 /// Formats an error status as JSON.
+///
+/// etcd 3.7 sends only `code` and `message`. Clients of etcd 3.4 and 3.5 read the other fields.
 pub(super) fn rejection(status: &Status, streamed: bool) -> String {
-    let rejection = json!({ "code": status.code as u8, "message": status.text });
-    if streamed { format!("{}\n", json!({ "error": rejection })) } else { rejection.to_string() }
+    let code = status.code as u8;
+    if !streamed {
+        return json!({ "code": code, "message": status.text, "error": status.text }).to_string();
+    }
+
+    let http = http_status(status.code);
+    let rejection = json!({
+        "code": code,
+        "message": status.text,
+        "grpc_code": code,
+        "http_code": http.as_u16(),
+        "http_status": http.canonical_reason().unwrap_or_default(),
+    });
+    format!("{}\n", json!({ "error": rejection }))
 }

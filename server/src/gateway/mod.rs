@@ -23,6 +23,7 @@
 //! client-visible behaviour; protobuf's "ProtoJSON format".
 
 mod json;
+mod old_bytes;
 mod replies;
 mod requests;
 mod routes;

@@ -92,6 +92,22 @@ fn json_requests_decode_to_protobuf() {
 }
 
 #[test]
+fn bytes_may_have_line_breaks_or_be_numbers() {
+    let txn = |key: &str| read("/v3/kv/txn", &format!(r#"{{"success": [{{"requestPut": {{"key": {key}}}}}]}}"#));
+    let expected = txn(r#""YWJjZA==""#).unwrap();
+    for key in [r#""YWJjZA==\n""#, r#""YWJj\r\nZA==""#, "[97, 98, 99, 100]"] {
+        assert_eq!(txn(key), Ok(expected.clone()), "{key}");
+    }
+    for key in [r#""YWJj ZA==""#, "[256]", r#"["YQ=="]"#] {
+        assert_eq!(txn(key).unwrap_err().code, Code::InvalidArgument, "{key}");
+    }
+
+    // Text keeps its line breaks.
+    let usual = read("/v3/auth/role/grant", r#"{"name": "a\n", "perm": {"key": "YQ=="}}"#).unwrap();
+    assert_eq!(read("/v3/auth/role/grant", r#"{"name": "a\n", "perm": {"key": "YQ==\n"}}"#), Ok(usual));
+}
+
+#[test]
 fn concatenated_json_values_form_a_stream() {
     let path = "/v3/lease/keepalive";
     let renew = |id| framed(&pb::LeaseKeepAliveRequest { id });
