@@ -8,6 +8,7 @@ use conclave_offline::{
 use conclave_state::members::Member;
 use futures::future::join_all;
 
+use super::older_etcd;
 use crate::{
     cli::{Conversion, EtcdDirs, Globals},
     failure::{Failure, code},
@@ -116,6 +117,7 @@ fn as_text(report: &DryRunReport) -> String {
     if !report.is_etcd_running && report.members.len() > 1 {
         lines.push("Warning:  etcd is stopped, so the peer URLs were not tried".to_owned());
     }
+    lines.extend(older_etcd::warnings(report.setup).iter().map(|warning| format!("Warning:  {warning}")));
     lines.push("Skipped:  etcd's flags and certificates, which this command cannot see".to_owned());
     lines.extend(report.blockers.iter().map(|blocker| format!("Blocker:  {blocker}")));
     lines.extend(report.blockers.is_empty().then(|| "Blockers: none".to_owned()));
@@ -138,6 +140,7 @@ fn as_json(report: &DryRunReport) -> String {
         "store_bytes": report.store_bytes,
         "needed_bytes": report.needed_bytes,
         "free_bytes": report.free_bytes,
+        "client_warnings": older_etcd::warnings(report.setup),
         "blockers": report.blockers.iter().map(ToString::to_string).collect::<Vec<_>>(),
     });
     format!("{json}\n")

@@ -61,6 +61,7 @@ mod import_export;
 mod load;
 mod member;
 mod move_leader;
+mod older_etcd;
 mod recover;
 mod restore;
 mod snapshot;

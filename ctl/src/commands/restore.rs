@@ -12,6 +12,7 @@ use conclave_node::{
 };
 use conclave_offline::restore::{Restore, RestoreFailed, Restored, Source, Stage};
 
+use super::older_etcd;
 use crate::{
     cli::{self, Globals, NewMember},
     failure::{Failure, code},
@@ -166,6 +167,9 @@ fn text_report(source: &str, restored: &Restored, options: &Restore) -> String {
         let name = alarm.kind.name().unwrap_or("of an unknown type");
         text += &format!("the alarm {name} of the old member {:x} was not restored\n", alarm.member.0);
     }
+    for warning in older_etcd::warnings(snapshot.setup) {
+        text += &format!("warning: {warning}\n");
+    }
     if members.len() > 1 {
         text += "restore the same data for each other member, changing these flags, then start all of them:\n";
         for other in options.initial.iter().filter(|other| other.name != options.name) {
@@ -180,7 +184,8 @@ fn json_report(restored: &Restored) -> String {
     let Restored { cluster, member, origin, held: snapshot, .. } = restored;
     format!(
         "{{\"cluster_id\":{},\"member_id\":{},\"revision\":{},\"compact_revision\":{},\"restored\":{{\"cluster_id\":{},\
-         \"revision\":{},\"totalKey\":{},\"totalSize\":{},\"sha256\":{},\"index\":{},\"counts\":{}}}}}\n",
+         \"revision\":{},\"totalKey\":{},\"totalSize\":{},\"sha256\":{},\"index\":{},\"counts\":{}}},\
+         \"client_warnings\":{}}}\n",
         cluster.0,
         member.0,
         origin.began,
@@ -192,5 +197,6 @@ fn json_report(restored: &Restored) -> String {
         quote(snapshot.digest.as_bytes()),
         origin.index,
         serde_json::json!(snapshot.counts),
+        serde_json::json!(older_etcd::warnings(snapshot.setup)),
     )
 }

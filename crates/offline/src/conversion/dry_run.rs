@@ -10,6 +10,8 @@ use std::{
 
 use conclave_state::{
     alarm::ActiveAlarms,
+    auth,
+    etcd_file::EtcdSetup,
     lease,
     members::{self, Member},
     mvcc,
@@ -41,6 +43,7 @@ pub struct DryRunReport {
     pub keys: u64,
     pub leases: u64,
     pub has_alarm: bool,
+    pub setup: EtcdSetup,
     pub is_etcd_running: bool,
     pub members: Vec<Member>,
     /// The time to read, check and convert the data.
@@ -119,6 +122,8 @@ fn measure(
         keys: mvcc::count_all(&view),
         leases: lease::count(&view),
         has_alarm: ActiveAlarms::read(&view) != ActiveAlarms::default(),
+        // The WAL may have changed the database's setting.
+        setup: EtcdSetup { release: etcd.release(), is_auth_enabled: auth::status(&view).enabled },
         ..DryRunReport::default()
     };
 

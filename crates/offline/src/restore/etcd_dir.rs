@@ -83,6 +83,11 @@ impl EtcdDir {
         self.contents.point.revision.0
     }
 
+    /// etcd's major and minor version.
+    pub(crate) fn release(&self) -> Option<(u32, u32)> {
+        self.contents.setup.release
+    }
+
     /// The reasons why this member must not take part in a conversion.
     #[must_use]
     pub fn blockers(&self, drop_v2_keys: bool) -> Vec<ConversionError> {

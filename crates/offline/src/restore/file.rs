@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use conclave_state::{
     alarm::{self, Alarm},
-    etcd_file::InvalidFile,
+    etcd_file::{EtcdSetup, InvalidFile},
     snapshot::{Checker, InvalidSnapshot, Records, SAVED_TAIL_BYTES, SavedValidator, SnapshotMeta},
     state::{self, LEVEL, Point},
 };
@@ -73,6 +73,8 @@ pub struct SnapshotSummary {
     pub hash: u32,
     /// etcd's schema version, if the file has one.
     pub version: String,
+    /// The default for a file in Conclave's format.
+    pub setup: EtcdSetup,
     pub keys: u64,
     pub counts: Counts,
     /// Active alarms, which are not restored.
@@ -254,6 +256,7 @@ impl SummaryBuilder {
             digest,
             hash,
             version: String::new(),
+            setup: EtcdSetup::default(),
             keys: self.census.keys,
             counts: self.census.counts(),
             alarms: self.alarms,

@@ -71,11 +71,12 @@ impl Source {
         let contents = file.check_and_visit(progress, &mut |change| census.add_change(change)).map_err(invalid)?;
         census.add_totals(&contents);
 
-        let Contents { point, digest, hash, bytes, version, keys, alarms, .. } = contents;
+        let Contents { point, digest, hash, bytes, version, keys, alarms, setup, .. } = contents;
         let Point { index, term, revision, conf_state, .. } = point.clone();
         // etcd's database does not record the cluster ID.
         let meta = SnapshotMeta { cluster: ClusterId(0), index, term, revision, conf_state };
-        let held = SnapshotSummary { meta, point, digest, hash, version, keys, counts: census.counts(), alarms, bytes };
+        let counts = census.counts();
+        let held = SnapshotSummary { meta, point, digest, hash, version, setup, keys, counts, alarms, bytes };
         Ok(Self {
             held,
             members: file.members().map_err(invalid)?,

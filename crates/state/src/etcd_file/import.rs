@@ -82,7 +82,16 @@ pub struct EtcdFile<R> {
     consistent_index: u64,
     auth: auth::Status,
     version: String,
+    release: Option<(u32, u32)>,
     digest: String,
+}
+
+/// What a database shows about the etcd that its clients have used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EtcdSetup {
+    /// The cluster's major and minor version. A file that Conclave wrote has none.
+    pub release: Option<(u32, u32)>,
+    pub is_auth_enabled: bool,
 }
 
 /// A summary of a valid file.
@@ -101,6 +110,7 @@ pub struct Contents {
     /// Has only the number of znodes and the zxid.
     pub tree: crate::znode::Summary,
     pub alarms: Vec<Alarm>,
+    pub setup: EtcdSetup,
 }
 
 /// A decoded record of the file.
@@ -161,8 +171,9 @@ impl<R: Read + Seek> EtcdFile<R> {
         let mut point = Point { index: LogIndex(1), term: Term(1), revision, compacted, conf_state: Bytes::new() };
         let mut auth = auth::Status::FIRST;
         let mut version = String::new();
+        let mut release = None;
         let mut consistent_index = 0;
-        for bucket in [schema::META, schema::AUTH] {
+        for bucket in [schema::META, schema::AUTH, schema::CLUSTER] {
             bolt.walk(bucket, &mut |key, value| {
                 let at_least_one =
                     || decode_number(&value).map(|number| number.max(1)).ok_or_else(|| unreadable(bucket, &key));
@@ -178,6 +189,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                         point.compacted = point.compacted.max(revision);
                     }
                     schema::STORAGE_VERSION => version = check_storage_version(&value)?,
+                    schema::CLUSTER_VERSION => release = str::from_utf8(&value).ok().and_then(major_and_minor),
                     schema::AUTH_ENABLED => auth.enabled = value[..] != [0],
                     schema::AUTH_REVISION => auth.revision = at_least_one()?,
                     _ => {}
@@ -185,7 +197,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                 Ok(())
             })?;
         }
-        Ok(Self { bolt, point, consistent_index, auth, version, digest })
+        Ok(Self { bolt, point, consistent_index, auth, version, release, digest })
     }
 
     /// Returns the members of the file's cluster.
@@ -283,6 +295,7 @@ impl<R: Read + Seek> EtcdFile<R> {
             users,
             tree,
             alarms,
+            setup: EtcdSetup { release: self.release, is_auth_enabled: self.auth.enabled },
         })
     }
 
@@ -405,12 +418,15 @@ fn hash_key(key: &[u8]) -> [u8; 16] {
     *ring::digest::digest(&SHA256, key).as_ref().first_chunk().expect("a digest has 32 bytes")
 }
 
+fn major_and_minor(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map_while(|number| number.parse().ok());
+    numbers.next().zip(numbers.next())
+}
+
 /// Returns a storage version such as `3.6.0` as text. Fails if it is malformed or newer than this program knows.
 fn check_storage_version(value: &[u8]) -> Result<String, InvalidFile> {
     let text = value[..value.len().min(MAX_QUOTED_BYTES)].escape_ascii().to_string();
-    let mut numbers = text.split('.').map_while(|number| number.parse().ok());
-    let major_and_minor = numbers.next().zip(numbers.next());
-    let is_known = major_and_minor.is_some_and(|version| version <= NEWEST_ETCD_VERSION);
+    let is_known = major_and_minor(&text).is_some_and(|version| version <= NEWEST_ETCD_VERSION);
     if is_known { Ok(text) } else { Err(InvalidFile::Newer(format!("the schema of etcd {text}"))) }
 }
 

@@ -42,7 +42,7 @@ use ring::digest::Context;
 
 pub use bolt::is_bolt as has_bolt_header;
 pub use export::Export;
-pub use import::{Contents, EtcdFile};
+pub use import::{Contents, EtcdFile, EtcdSetup};
 pub use membership::Membership;
 pub use replay::replay;
 pub use v2::V2Snapshot;

@@ -36,6 +36,8 @@ pub(super) const COMPACTED: &[u8] = b"finishedCompactRev";
 pub(super) const COMPACTING: &[u8] = b"scheduledCompactRev";
 pub(super) const STORAGE_VERSION: &[u8] = b"storageVersion";
 
+/// The key in `CLUSTER` for the version that etcd's members have agreed on, such as `3.5.0`.
+pub(super) const CLUSTER_VERSION: &[u8] = b"clusterVersion";
 /// Conclave's own key in `CLUSTER`. Absent at level 1.
 pub(super) const FEATURE_LEVEL: &[u8] = b"conclaveLevel";
 
