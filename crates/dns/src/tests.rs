@@ -56,7 +56,6 @@ fn every_form_of_name_resolves() {
         ("api.v1.service.", A, "192.0.2.5"),
         ("C0000201.addr.", A, "192.0.2.1"),
         ("20010db8000000000000000000000001.addr.dc1.", AAAA, "2001:db8::1"),
-        ("huge.service.", ANY, "RFC8482 "),
         ("", NS, "ns.conclave."),
         ("ns.", A, "127.0.0.1"),
         ("db.rack.node.dc1.", TXT, "os=linux"),
@@ -68,6 +67,14 @@ fn every_form_of_name_resolves() {
         assert_eq!(response.queries[0].name.to_ascii(), format!("{name}conclave."), "the case is kept");
         assert!(response.metadata.authoritative && !response.metadata.recursion_available);
     }
+}
+
+#[test]
+fn any_gets_the_addresses_of_both_families() {
+    assert_eq!(data(&resolve("web.service.", ANY).answers), ["192.0.2.1", "2001:db8::1"]);
+    assert_eq!(data(&resolve("proxied.service.", ANY).answers), ["192.0.2.5", "api.v1.service.conclave."]);
+    assert_eq!(resolve("huge.service.", ANY).answers.len(), 8);
+    assert_eq!(resolve("down.service.", ANY).answers.len(), 0);
 }
 
 #[test]

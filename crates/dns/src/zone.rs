@@ -17,7 +17,7 @@ use hickory_proto::{
     op::{Query, ResponseCode},
     rr::{
         DNSClass, Name, RData, Record, RecordType,
-        rdata::{CNAME, HINFO, NS, PTR, SOA, SRV, TXT},
+        rdata::{CNAME, NS, PTR, SOA, SRV, TXT},
     },
 };
 
@@ -205,7 +205,7 @@ impl Zone {
 
         let mut answer =
             self.find(view, &subject, query, capacity).unwrap_or_else(|| Answer::error(ResponseCode::NXDomain));
-        if matches!(query.query_type, RecordType::A | RecordType::AAAA) {
+        if matches!(query.query_type, RecordType::A | RecordType::AAAA | RecordType::ANY) {
             self.follow_aliases(view, query.query_type, capacity, &mut answer.records);
         }
         if answer.records.is_empty() {
@@ -253,14 +253,14 @@ impl Zone {
         }
     }
 
-    /// The A or AAAA records of a host inside or outside the zone, or its alias.
+    /// The A or AAAA records, or both for ANY, of a host inside or outside the zone, or its alias.
     fn resolve(&self, view: &View<'_>, host: &Name, kind: RecordType, capacity: usize) -> Vec<Record> {
         let query = Query::query(host.clone(), kind);
         if let Some(subject) = self.options.domain.subject(host, &self.options.datacenter) {
             return self.find(view, &subject, &query, capacity).unwrap_or_default().records;
         }
         let addresses = (view.external)(host).into_iter().map(RData::from);
-        self.answer_with(&query, addresses.filter(|data| data.record_type() == kind)).records
+        self.answer_with(&query, addresses.filter(|data| [data.record_type(), RecordType::ANY].contains(&kind))).records
     }
 
     /// Returns `None` if the name does not exist.
@@ -319,10 +319,11 @@ impl Zone {
 
     fn answer_service(&self, view: &View<'_>, selection: &Selection<'_>, query: &Query, capacity: usize) -> Answer {
         match query.query_type {
-            RecordType::A | RecordType::AAAA | RecordType::CNAME => self.answer_hosts(selection, query, capacity),
+            // Java's JNDI sends ANY when it wants several types. As from Consul, it gets the addresses.
+            RecordType::A | RecordType::AAAA | RecordType::CNAME | RecordType::ANY => {
+                self.answer_hosts(selection, query, capacity)
+            }
             RecordType::SRV => self.answer_srv(view, selection, query, capacity),
-            // RFC 8482 allows this placeholder in place of all records.
-            RecordType::ANY => self.answer_with(query, [RData::HINFO(HINFO::new("RFC8482".to_owned(), String::new()))]),
             _ => Answer::default(),
         }
     }
@@ -334,13 +335,15 @@ impl Zone {
             let alias = hosts.names.sample(1, &mut rand::rng()).pop();
             return self.answer_with(query, alias.map(|(name, _)| RData::CNAME(CNAME(name.clone()))));
         }
-        let addresses = match query.query_type {
-            RecordType::A => &hosts.ipv4,
-            RecordType::AAAA => &hosts.ipv6,
-            _ => return Answer::default(),
+        let families: &[_] = match query.query_type {
+            RecordType::A => &[&hosts.ipv4],
+            RecordType::AAAA => &[&hosts.ipv6],
+            RecordType::ANY => &[&hosts.ipv4, &hosts.ipv6],
+            _ => &[],
         };
-        let chosen = addresses.sample(self.options.max_addresses.min(capacity), &mut rand::rng());
-        self.answer_with(query, chosen.into_iter().map(|(address, _)| (*address).into()))
+        let count = self.options.max_addresses.min(capacity);
+        let chosen = families.iter().flat_map(|addresses| addresses.sample(count, &mut rand::rng()));
+        self.answer_with(query, chosen.take(capacity).map(|(address, _)| (*address).into()))
     }
 
     fn answer_srv(&self, view: &View<'_>, selection: &Selection<'_>, query: &Query, capacity: usize) -> Answer {
