@@ -514,6 +514,7 @@ fn settings(config: &Config) -> Settings {
         header_bytes: config.limits.header_bytes,
         pending_resets: config.limits.pending_resets,
         error_resets: config.limits.error_resets,
+        accepts_raw_targets: false,
     }
 }
 

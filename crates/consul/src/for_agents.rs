@@ -2,7 +2,9 @@
 //! additions to Consul's API.
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use bytes::Bytes;
 use conclave_registry::Check;
+use http::{Method, Response};
 use ring::digest;
 use serde_json::{Map, Value, json};
 
@@ -12,7 +14,7 @@ use crate::{
     catalog_entry::Registration,
     fields::Fields,
     registration::{self, AgentCheck},
-    session,
+    reply, session,
 };
 
 pub use crate::json::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
@@ -21,6 +23,12 @@ pub use crate::json::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
 pub const NODE_HEADER: &str = "x-conclave-node";
 /// In the replies of `status/`, the member's DNS port, or 0 if it has none.
 pub const DNS_PORT_HEADER: &str = "x-conclave-dns-port";
+
+/// The response to `/`. As in Consul, every method gets it: HAProxy's default probe is `OPTIONS /`.
+#[must_use]
+pub fn root_page(method: &Method) -> Response<Bytes> {
+    reply::text(if method == Method::HEAD { "" } else { "Consul Agent API, served by Conclave under /v1/\n" })
+}
 
 /// The notes of a liveness check that the holder of `secret` may renew through `agent/alive`, without a token.
 #[must_use]

@@ -32,6 +32,7 @@ mod listing;
 mod members;
 mod metrics;
 mod params;
+mod raw_targets;
 mod redirect;
 mod registration;
 mod reply;
@@ -55,7 +56,7 @@ use conclave_state::{
     error::Code,
     memory::{Backlog, Charge, attach},
 };
-use http::{Response, StatusCode, Uri, Version, request::Parts};
+use http::{Method, Response, StatusCode, Uri, Version, request::Parts};
 use http_body::Body;
 use http_body_util::BodyExt;
 
@@ -70,9 +71,10 @@ use shared_replies::SharedReplies;
 
 pub use caller::IdScope;
 pub use metrics::Metrics;
+pub use raw_targets::EncodedTargets;
 pub use session::reaper::run_reaper;
 
-/// The route label in the metrics for a request that is redirected or matches no route.
+/// The route label in the metrics for a request that is redirected or matches no route under `/v1/`.
 const OTHER_ROUTE: &str = "other";
 const MAX_BODY_BYTES: usize = 512 << 10;
 /// A body that is too large is read up to this size, so that its sender gets the error and not a reset connection.
@@ -144,6 +146,7 @@ impl Frontend {
 
         let backlog = parts.extensions.get::<Backlog>().cloned().unwrap_or_default();
         let (pattern, reply) = match route::find(&parts.method, parts.uri.path()) {
+            Err(_) if parts.uri.path() == "/" => (OTHER_ROUTE, self.answer_probe(&parts.method)),
             Ok(found) => (found.pattern, self.serve(found, parts, body, &backlog).await),
             Err(error) => (OTHER_ROUTE, Err(error)),
         };
@@ -159,6 +162,14 @@ impl Frontend {
             let pending = backlog.add(body.len());
             attach(body, pending)
         })
+    }
+
+    /// Load balancers probe `/`, so it fails while this member cannot serve their clients.
+    fn answer_probe(&self, method: &Method) -> Reply {
+        match self.gate.obstacle() {
+            Some(reason) => Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, reason)),
+            None => Ok(for_agents::root_page(method)),
+        }
     }
 
     async fn serve(

@@ -3,7 +3,7 @@
 //! [`Fields`] is a JSON object that is consumed: `take` removes a field or returns its type's default, and `finish`
 //! rejects any remaining field that is set.
 
-use std::{collections::BTreeMap, ops::RangeInclusive};
+use std::{collections::BTreeMap, net::Ipv4Addr, ops::RangeInclusive};
 
 use conclave_api::Status;
 use conclave_registry::{
@@ -86,18 +86,38 @@ pub(crate) fn take_checks(fields: &mut Fields) -> Result<Vec<Fields>, Error> {
 
 /// Finds the host in an address. Consul takes any text, and programs register URLs and `HOST:PORT`.
 fn host_in(address: &str) -> Option<Host> {
+    let address = address.trim();
     let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
     let authority = rest.split(['/', '?', '#']).next()?;
     let without_user = authority.rsplit('@').next()?;
+    // The zone of an IPv6 address, as in `[fe80::1%eth0]:80`, names an interface of the machine that registers it.
+    if let Some((ip, _zone)) = without_user.split_once('%') {
+        return Host::parse(&format!("[{}]", ip.trim_start_matches('[')));
+    }
+
     // Try the whole text first, because the last colon of a bare IPv6 address does not start a port.
-    Host::parse(without_user).or_else(|| {
-        let (host, _port) = without_user.rsplit_once(':')?;
-        Host::parse(host)
+    Host::parse(without_user).or_else(|| match without_user.rsplit_once(':')? {
+        // Go's way to write `0.0.0.0:PORT`.
+        ("", port) => port.parse::<u16>().ok().map(|_| Host::Ip(Ipv4Addr::UNSPECIFIED.into())),
+        (host, _port) => Host::parse(host),
     })
+}
+
+fn is_wildcard(host: &Host) -> bool {
+    host.ip().is_some_and(|ip| ip.is_unspecified())
+}
+
+/// Whether only the node's address can tell where a service with this address runs.
+fn names_no_machine(address: &str) -> bool {
+    let is_socket_path = address.starts_with('/') || address.contains(":///");
+    // Programs register what they listen on, such as `0.0.0.0:9100`. Consul refuses only the bare wildcard.
+    let is_listen_address = Host::parse(address).is_none() && host_in(address).as_ref().is_some_and(is_wildcard);
+    address.is_empty() || is_socket_path || is_listen_address
 }
 
 /// Returns an address that is more than a host, such as a URL, so that replies can repeat it. Empty for a plain host.
 pub(crate) fn address_unless_host(address: &str) -> Box<str> {
+    let address = address.trim();
     if Host::parse(address).is_some() { Box::default() } else { address.into() }
 }
 
@@ -130,15 +150,18 @@ pub(crate) fn service(mut fields: Fields, service: String, node: &str, node_addr
     weights.finish("Weights")?;
 
     let address: String = fields.take("Address")?;
-    // The path of a socket names no host.
-    let uses_node_address = address.is_empty() || address.starts_with('/') || address.contains(":///");
-    let host = host_in(if uses_node_address { node_address } else { &address })
-        .filter(|host| !host.ip().is_some_and(|ip| ip.is_unspecified()));
+    // `hostname -I` prints a trailing space.
+    let address = address.trim();
+    let uses_node_address = names_no_machine(address);
+    let effective = if uses_node_address { node_address } else { address };
+    let host = host_in(effective).filter(|host| !is_wildcard(host)).ok_or_else(|| {
+        Error::invalid(format!("Invalid service address {effective:?}: it must name one host that clients can reach"))
+    })?;
     let given = ServiceInstance {
         id: fields.text_or("ID", &service)?,
         service,
         node: node.to_owned(),
-        host: host.ok_or_else(|| Error::invalid("Invalid service address"))?.into(),
+        host: host.into(),
         port: fields.take::<u16>("Port")?.into(),
         tags: fields.take::<Vec<Option<String>>>("Tags")?.into_iter().map(Option::unwrap_or_default).collect(),
         meta: fields.take_map("Meta")?,
@@ -152,7 +175,7 @@ pub(crate) fn service(mut fields: Fields, service: String, node: &str, node_addr
     let tagged =
         tagged.map(|(tag, mut one)| Ok(TaggedAddress { tag, address: one.take("Address")?, port: one.take("Port")? }));
     let consul = ConsulFields {
-        address: address_unless_host(&address),
+        address: address_unless_host(address),
         tagged_addresses: tagged.collect::<Result<_, Error>>()?,
         uses_node_address,
         tag_override: fields.take("EnableTagOverride")?,

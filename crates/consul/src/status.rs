@@ -17,7 +17,8 @@ pub(crate) enum StatusRoute {
 impl Consul {
     pub(crate) fn status(&self, route: StatusRoute) -> Response<Bytes> {
         let handle = self.access.handle();
-        let leader = handle.status().leader;
+        // Readiness probes take any leader to mean that this member is ready.
+        let leader = handle.status().leader.filter(|_| !handle.readiness().get().is_catching_up);
         let members = members::all(&handle.read_view().view);
         let value: Value = match route {
             StatusRoute::Leader => members.iter().find(|member| Some(member.id) == leader).map_or("", address).into(),

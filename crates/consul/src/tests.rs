@@ -78,6 +78,24 @@ fn values_that_consul_tolerates_are_corrected() {
 }
 
 #[test]
+fn an_address_gives_a_host_and_keeps_its_text() {
+    for (given, host, text) in [
+        ("192.0.2.9 ", "192.0.2.9", ""),
+        (" db.example:80\n", "db.example", "db.example:80"),
+        (" ", "192.0.2.1", ""),
+        ("0.0.0.0:9100", "192.0.2.1", "0.0.0.0:9100"),
+        (":8080", "192.0.2.1", ":8080"),
+        ("http://[::]:80/a", "192.0.2.1", "http://[::]:80/a"),
+        ("fe80::1%eth0", "fe80::1", "fe80::1%eth0"),
+        ("[fe80::1%eth0]:80", "fe80::1", "[fe80::1%eth0]:80"),
+    ] {
+        let body = serde_json::json!({ "Name": "a", "Address": given }).to_string();
+        let instance = agent_service(body.as_bytes(), &remote()).unwrap();
+        assert_eq!((&*instance.host.to_string(), &*instance.consul.unwrap().address), (host, text), "{given:?}");
+    }
+}
+
+#[test]
 fn a_script_check_gets_consuls_refusal() {
     let error = agent_service(br#"{"Name":"a","Check":{"Args":["true"]}}"#, &remote()).unwrap_err();
     assert!(error.status == 500 && error.text.starts_with("Scripts are disabled"), "{error:?}");
@@ -87,6 +105,9 @@ fn a_script_check_gets_consuls_refusal() {
 fn an_invalid_registration_names_the_field() {
     for (fields, cause) in [
         (r#""Port":65536"#, "Port"),
+        (r#""Address":"0.0.0.0""#, r#"Invalid service address "0.0.0.0""#),
+        (r#""Address":"[::]""#, r#"Invalid service address "[::]""#),
+        (r#""Address":"192.0.2.8 192.0.2.9 ""#, r#"Invalid service address "192.0.2.8 192.0.2.9""#),
         (r#""Tags":"a""#, "Tags"),
         (r#""name":"b""#, "more than once"),
         (r#""Weights":{"Passing":0}"#, "Passing"),

@@ -11,6 +11,7 @@ use std::{future::Future, io, net::IpAddr, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use conclave_api::Origin;
+use conclave_consul::EncodedTargets;
 use conclave_http2::PREFACE;
 use conclave_net::tls;
 use conclave_state::watch::WatcherCount;
@@ -51,6 +52,8 @@ pub(super) struct Settings {
     pub(super) pending_resets: usize,
     /// Maximum streams that the server resets because of client errors (CVE-2025-8671).
     pub(super) error_resets: usize,
+    /// Whether HTTP/1 requests may have raw quotes and the like in their URLs. That rules out WebSockets.
+    pub(super) accepts_raw_targets: bool,
 }
 
 /// An accepted connection.
@@ -231,6 +234,7 @@ async fn serve(
 
     // Box the futures, or every connection would be as large as the largest of the three.
     if !is_http2 {
+        let stream = if settings.accepts_raw_targets { with_encoded_targets(stream) } else { stream };
         return Box::pin(http1::serve(stream, &handler_with_extensions, settings, shutdown)).await;
     }
     let calls = ActiveCalls::default();
@@ -242,6 +246,11 @@ async fn serve(
             Box::pin(http2::serve_with_hyper(stream, calls, handler_with_extensions, *settings, shutdown)).await
         }
     }
+}
+
+/// Keeps the stream's type, so that the HTTP/1 server is compiled only once.
+fn with_encoded_targets(stream: Prefixed<Box<dyn Duplex>>) -> Prefixed<Box<dyn Duplex>> {
+    Prefixed { prefix: Bytes::new(), stream: Box::new(EncodedTargets::new(stream)) }
 }
 
 /// Reads until the protocol is known. Returns the bytes read and whether it is HTTP/2.

@@ -115,8 +115,9 @@ pub(super) fn start(
     let settings = super::settings(config);
     let stopping = services.stopping();
     let mut threads = Threads { node, services, tls, limits, settings, stopping, started: Vec::new() };
-    threads
-        .serve_http("xds", sockets.xds.open()?, |gate| move |request| transport::xds::serve(gate.clone(), request))?;
+    threads.serve_http("xds", settings, sockets.xds.open()?, |gate| {
+        move |request| transport::xds::serve(gate.clone(), request)
+    })?;
     if !config.front_ends.listen_consul.is_empty() && config.compaction.automatic.is_none() {
         tracing::warn!(
             "Consul's clients never compact, so history will fill the quota; set --auto-compaction-retention"
@@ -206,7 +207,8 @@ impl Threads<'_> {
     ) -> Result<(), String> {
         let Some(metrics) = self.services.http().front_ends.consul.clone() else { return Ok(()) };
         let hosts = self.services.http().access.clone();
-        self.serve_http("consul", sockets, move |gate| {
+        let settings = Settings { accepts_raw_targets: true, ..self.settings };
+        self.serve_http("consul", settings, sockets, move |gate| {
             let consul = Rc::new(conclave_consul::Frontend::new(gate, options, metrics));
             move |request: Request<Incoming>| {
                 let (mut parts, mut body) = request.into_parts();
@@ -223,6 +225,7 @@ impl Threads<'_> {
     fn serve_http<H, R>(
         &mut self,
         name: &str,
+        settings: Settings,
         sockets: Vec<(ListenSocket, Schemes)>,
         make_handler: impl FnOnce(Gate) -> H + Send + 'static,
     ) -> Result<(), String>
@@ -235,7 +238,6 @@ impl Threads<'_> {
         }
 
         let listeners = Port::all(sockets, &self.tls);
-        let settings = self.settings;
         let limits = Arc::clone(self.limits);
         let stopping = self.stopping.clone();
 

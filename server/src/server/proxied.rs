@@ -352,6 +352,7 @@ fn settings(flags: &ProxyFlags) -> Settings {
         header_bytes: HEADER_BYTES,
         pending_resets: PENDING_RESETS,
         error_resets: ERROR_RESETS,
+        accepts_raw_targets: false,
     }
 }
 

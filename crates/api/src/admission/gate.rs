@@ -27,6 +27,12 @@ impl Gate {
         self.api.handle.readiness().get().sheds_sessions()
     }
 
+    /// Returns why this member serves no clients, or `None` if it does.
+    #[must_use]
+    pub fn obstacle(&self) -> Option<&'static str> {
+        self.api.handle.readiness().get().obstacle()
+    }
+
     #[must_use]
     pub fn new(api: Rc<Api>) -> Self {
         Self { identities: Rc::new(Identities::new(Rc::clone(&api))), api }

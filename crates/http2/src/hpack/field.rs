@@ -42,7 +42,7 @@ fn meaning(name: &[u8], value: Bytes) -> Option<FieldKind> {
         b":scheme" => Scheme::try_from(&value[..]).map_or(FieldKind::GrpcOnly, FieldKind::Scheme),
         // gRPC clients send their dial target here: a URL, a list of addresses or an escaped socket path.
         b":authority" => Authority::from_maybe_shared(value).map_or(FieldKind::GrpcOnly, FieldKind::Authority),
-        b":path" if !value.is_empty() => FieldKind::Path(PathAndQuery::from_maybe_shared(value).ok()?),
+        b":path" if !value.is_empty() => FieldKind::Path(PathAndQuery::from_maybe_shared(encoded(value)).ok()?),
         _ => {
             let name = HeaderName::from_lowercase(name).ok()?;
             if is_connection_specific(&name) || (name == TE && value != "trailers") {
@@ -52,6 +52,24 @@ fn meaning(name: &[u8], value: Bytes) -> Option<FieldKind> {
             FieldKind::Header(name, HeaderValue::from_maybe_shared(value).ok()?)
         }
     })
+}
+
+/// Percent-encodes the bytes of a path that Go's server accepts and [`PathAndQuery`] may reject or drop. curl sends a
+/// URL as it was typed, such as Consul's `?filter=Service=="web"`.
+fn encoded(path: Bytes) -> Bytes {
+    let needs_encoding = |byte: &u8| matches!(byte, b'"' | b'#' | b'<' | b'>' | b'`' | 0x80..);
+    if !path.iter().any(needs_encoding) {
+        return path;
+    }
+    let mut encoded = Vec::with_capacity(path.len());
+    for byte in path {
+        if needs_encoding(&byte) {
+            encoded.extend_from_slice(format!("%{byte:02X}").as_bytes());
+        } else {
+            encoded.push(byte);
+        }
+    }
+    encoded.into()
 }
 
 /// Returns whether this is a connection-specific HTTP/1 header (RFC 9113, 8.2.2).

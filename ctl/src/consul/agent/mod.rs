@@ -13,6 +13,7 @@ use std::{convert::Infallible, io, rc::Rc, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use conclave_consul::{EncodedTargets, for_agents::root_page};
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
@@ -132,7 +133,7 @@ async fn serve_connection(stream: TcpStream, machine: Rc<Machine>) -> io::Result
     });
     let mut builder = http1::Builder::new();
     builder.title_case_headers(true).timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
-    builder.serve_connection(TokioIo::new(stream), service).await.map_err(io::Error::other)
+    builder.serve_connection(TokioIo::new(EncodedTargets::new(stream)), service).await.map_err(io::Error::other)
 }
 
 async fn answer(machine: Rc<Machine>, peer: Peer, request: http::Request<Incoming>) -> Reply {
@@ -141,6 +142,10 @@ async fn answer(machine: Rc<Machine>, peer: Peer, request: http::Request<Incomin
         |_| Refusal(StatusCode::REQUEST_TIMEOUT, format!("the request body took more than {BODY_TIMEOUT:?}"));
     let body = timeout(BODY_TIMEOUT, read_body(body)).await.map_err(timed_out)??;
 
+    if parts.uri.path() == "/" {
+        access::admit(&machine, peer, &parts)?;
+        return Ok(root_page(&parts.method));
+    }
     let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
     let Some(path) = target.trim_start_matches('/').strip_prefix("v1/") else {
         return Err(Refusal(
