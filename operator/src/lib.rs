@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 pub mod access;
+pub mod api_client;
 pub mod backup;
 pub mod certificates;
 pub mod control;

@@ -12,6 +12,7 @@ use std::{
 
 use clap::{Args, Parser, Subcommand};
 use conclave_operator::{
+    api_client,
     control::{self, Lease, Observation},
     members::UnreachableSince,
     metrics::{self, Metrics},
@@ -121,7 +122,7 @@ async fn run(args: Run) -> Done {
     let listener = listen(args.listen).await.map_err(|error| format!("cannot listen on {}: {error}", args.listen))?;
     tokio::spawn(metrics::serve(listener, Arc::clone(&metrics)));
 
-    let client = connect().await?;
+    let client = connect()?;
     // Operators compete only with those that manage the same clusters.
     let lease_name = args
         .namespace
@@ -152,11 +153,8 @@ async fn run(args: Run) -> Done {
     Ok(())
 }
 
-async fn connect() -> Result<Client, kube::Error> {
-    let mut config = kube::Config::infer().await.map_err(kube::Error::InferConfig)?;
-    config.read_timeout = Some(API_READ_TIMEOUT);
-    config.reset_reader_on_write = true;
-    Client::try_from(config)
+fn connect() -> Result<Client, api_client::Error> {
+    api_client::connect(api_client::Options { read_timeout: Some(API_READ_TIMEOUT), ..Default::default() })
 }
 
 /// `[::]` falls back to IPv4 on a kernel without IPv6.
@@ -170,7 +168,7 @@ async fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 }
 
 async fn print_plans(args: Show) -> Done {
-    let client = connect().await?;
+    let client = connect()?;
     let namespace = args.namespace.unwrap_or_else(|| client.default_namespace().to_owned());
     let names = match args.cluster {
         Some(name) => vec![name],

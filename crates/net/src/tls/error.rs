@@ -9,6 +9,8 @@ use rustls::CertificateError;
 pub enum TlsError {
     #[error("{flag} {path}: {reason}")]
     File { flag: String, path: PathBuf, reason: String },
+    #[error("{setting}: {reason}")]
+    Embedded { setting: String, reason: String },
     #[error(
         "KeyFile and CertFile must both be present[key: {key}, cert: {certificate}] (--{prefix}key-file, \
          --{prefix}cert-file)"

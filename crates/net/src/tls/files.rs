@@ -20,10 +20,19 @@ use super::{certificate::CertificateInfo, der, ecdsa, error::TlsError, leaf::Lea
 const MAX_BYTES: u64 = 16 << 20;
 
 /// A file, and the flag that names it.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct File {
     pub flag: String,
     pub path: PathBuf,
+    /// The content, if a setting holds it in place of a path.
+    embedded: Option<Arc<[u8]>>,
+}
+
+/// Omits the content, which may be a private key.
+impl std::fmt::Debug for File {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("File").field("flag", &self.flag).field("path", &self.path).finish_non_exhaustive()
+    }
 }
 
 /// A certificate and its key.
@@ -37,14 +46,26 @@ impl File {
     /// `flag` includes its leading dashes.
     #[must_use]
     pub fn new(flag: &str, path: &Path) -> Self {
-        Self { flag: flag.to_owned(), path: path.to_owned() }
+        Self { flag: flag.to_owned(), path: path.to_owned(), embedded: None }
+    }
+
+    /// A file whose content is the value of `setting`, as in a kubeconfig.
+    #[must_use]
+    pub fn embedded(setting: &str, content: &[u8]) -> Self {
+        Self { flag: setting.to_owned(), path: PathBuf::new(), embedded: Some(content.into()) }
     }
 
     pub(super) fn fail(&self, reason: impl std::fmt::Display) -> TlsError {
+        if self.embedded.is_some() {
+            return TlsError::Embedded { setting: self.flag.clone(), reason: reason.to_string() };
+        }
         TlsError::File { flag: self.flag.clone(), path: self.path.clone(), reason: reason.to_string() }
     }
 
     pub(super) fn read(&self) -> Result<Vec<u8>, TlsError> {
+        if let Some(content) = &self.embedded {
+            return Ok(content.to_vec());
+        }
         let mut bytes = Vec::new();
         let file = fs::File::open(&self.path).map_err(|error| self.fail(error))?;
         let read = file.take(MAX_BYTES + 1).read_to_end(&mut bytes).map_err(|error| self.fail(error))?;

@@ -1,7 +1,10 @@
 //! The cluster that a command targets.
 
+use std::path::PathBuf;
+
 use clap::Args;
 use conclave_operator::{
+    api_client,
     control::{self, Observation},
     manifest::Names,
     members::UnreachableSince,
@@ -9,7 +12,7 @@ use conclave_operator::{
     resource::ConclaveCluster,
 };
 use k8s_openapi::{NamespaceResourceScope, api::core::v1::Pod};
-use kube::{Api, Client, Config, Resource, ResourceExt, config::KubeConfigOptions};
+use kube::{Api, Client, Resource, ResourceExt};
 
 use crate::{Done, forward::forward};
 
@@ -22,6 +25,9 @@ pub(crate) struct ContextArgs {
     /// kubeconfig context [default: the current context]
     #[arg(long, global = true)]
     context: Option<String>,
+    /// kubeconfig file [default: the files in KUBECONFIG, or ~/.kube/config]
+    #[arg(long, global = true, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
 }
 
 pub(crate) struct TargetCluster {
@@ -34,14 +40,11 @@ impl TargetCluster {
     /// # Errors
     /// Fails if the cluster does not exist or access is denied.
     pub(crate) async fn find(place: &ContextArgs, name: String) -> Done<Self> {
-        let config = match &place.context {
-            None => Config::infer().await?,
-            Some(context) => {
-                let options = KubeConfigOptions { context: Some(context.clone()), ..KubeConfigOptions::default() };
-                Config::from_kubeconfig(&options).await?
-            }
-        };
-        let client = Client::try_from(config)?;
+        let client = api_client::connect(api_client::Options {
+            kubeconfig: place.kubeconfig.as_deref(),
+            context: place.context.as_deref(),
+            read_timeout: None,
+        })?;
         let namespace = place.namespace.clone().unwrap_or_else(|| client.default_namespace().to_owned());
         let target = Self { client, namespace, name };
         target.api::<ConclaveCluster>().get_opt(&target.name).await?.ok_or_else(|| target.missing())?;
