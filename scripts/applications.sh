@@ -4,6 +4,7 @@
 #   scripts/applications.sh coredns | traefik | patroni | go-client-3.5.0 | etcd-3.4 | etcd-3.5 | etcd-3.6 | etcdctl-3.4
 #   scripts/applications.sh consul | consul-go | consul-java | consul-python | consul-spring | consul-template
 #   scripts/applications.sh haproxy | prometheus | terraform | vault
+#   scripts/applications.sh patroni-3.0 | patroni-4.0     a Python that can import the Patroni of Debian 12 or 13
 #
 # Consul, CoreDNS, Prometheus, Terraform, Traefik, Vault and PostgreSQL come from conda-forge and need micromamba.
 # Vault's licence (BUSL 1.1) permits testing. Nothing here is distributed with Conclave.
@@ -22,17 +23,32 @@ from_conda() {
   micromamba create --quiet --yes --prefix "$out" --channel conda-forge "$@"
 }
 
-# Unpacks the etcd server of a Debian release, using package lists of its own.
-etcd_from_debian() {
-  local package=${2:-etcd-server}
+# Unpacks packages of a Debian release into $out/debian, using package lists of its own.
+from_debian() {
   mkdir -p "$out/apt/partial" "$out/bin"
   echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian $1 main" >"$out/sources.list"
   local apt=(apt-get -qq -o "Dir::Etc::SourceList=$out/sources.list" -o Dir::Etc::SourceParts=- -o "Dir::State::Lists=$out/apt"
     -o "Dir::Cache=$out/apt")
   "${apt[@]}" update
-  (cd "$out/apt" && "${apt[@]}" download "$package" && dpkg-deb -x "$package"_*.deb package)
-  mv "$out/apt/package/usr/bin/${name%-*}" "$out/bin/$name"
+  (cd "$out/apt" && "${apt[@]}" download "${@:2}")
+  for package in "${@:2}"; do dpkg-deb -x "$out/apt/$package"_*.deb "$out/debian"; done
   rm -r "$out/apt"
+}
+
+etcd_from_debian() {
+  from_debian "$1" "${2:-etcd-server}"
+  mv "$out/debian/usr/bin/${name%-*}" "$out/bin/$name"
+  rm -r "$out/debian"
+}
+
+# Debian's builds of the compiled libraries fit only that release's Python, so those come from PyPI.
+patroni_from_debian() {
+  from_debian "$1" patroni python3-{dateutil,dnspython,etcd,six,urllib3}
+  python3 -m venv "$out/python"
+  "$out/python/bin/pip" -q --disable-pip-version-check install psutil==7.0.0 psycopg2-binary==2.9.10 PyYAML==6.0.2
+  printf '#!/bin/sh\nPYTHONPATH="%s" exec "%s" "$@"\n' "$out/debian/usr/lib/python3/dist-packages" \
+    "$out/python/bin/python" >"$out/bin/$name"
+  chmod +x "$out/bin/$name"
 }
 
 # For a release that neither Debian nor conda-forge has. `go install` rejects a module that has replace directives.
@@ -82,6 +98,8 @@ if ! [ -e "$out/complete" ]; then
       "$out/python/bin/pip" -q --disable-pip-version-check install 'patroni[consul,etcd3,psycopg2-binary]==4.1.5'
       ln -s ../python/bin/patroni "$out/bin/patroni"
       ;;
+    patroni-3.0) patroni_from_debian bookworm ;;
+    patroni-4.0) patroni_from_debian trixie ;;
     go-client-3.5.0 | consul-go) CGO_ENABLED=0 "$(scripts/setup.sh oracle)" build -C "tests/foreign/$name" -trimpath -o "$out/bin/$name" ;;
     etcd-3.4) etcd_from_debian bookworm ;;
     etcdctl-3.4) etcd_from_debian bookworm etcd-client ;;
