@@ -9,7 +9,7 @@ const AUTH_WARNINGS: [&str; 3] = [
     "authentication is on, and MemberList and Status will need a user. That locks out RabbitMQ, and Patroni before \
      4.1.1. For such clients, start every member with --allow-anonymous-status",
     "all lease calls and the list of alarms will need a user, even with that flag. Compacting, disarming an alarm and \
-     moving the leader will need the role root",
+     moving the leader will need the role root. Permissions will apply to every part of a transaction",
     "renewing a lease will need a valid token. With --auth-token=jwt, first upgrade Patroni to 4.1.1 or later, or it \
      loses its leader key when its token expires",
 ];
