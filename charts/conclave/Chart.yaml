@@ -6,7 +6,7 @@ version: 0.5.0
 appVersion: 0.5.0
 kubeVersion: ">=1.30.0-0"
 home: https://github.com/conclave-dev/conclave
-keywords: [conclave, etcd, coordination]
+keywords: [conclave, etcd, zookeeper, consul, coordination]
 annotations:
   artifacthub.io/license: Apache-2.0
   artifacthub.io/prerelease: "true"

@@ -33,9 +33,29 @@ server:
   ## @param server.extraArgs Further server flags, as `--name=value`
   extraArgs: []
 
+## @section Other protocols
+
+zookeeper:
+  ## @param zookeeper.enabled Serve ZooKeeper's protocol on port 2181
+  enabled: false
+  ## @param zookeeper.plaintext Serve it without TLS, even if the client port has TLS
+  plaintext: false
+  ## @param zookeeper.saslUsersSecret SASL users, one `user:password` per line, as `{name: SECRET, key: KEY}`
+  saslUsersSecret: {}
+  ## @param zookeeper.allowAnonymous Admit clients without a login although the cluster has a password
+  allowAnonymous: false
+
 discovery:
   ## @param discovery.dns Answer DNS queries for registered services on port 53 of the Service
   dns: false
+  ## @param discovery.consul Serve Consul's HTTP API on port 8500
+  consul: false
+  ## @param discovery.plaintext Serve that API without TLS, even if the client port has TLS
+  plaintext: false
+  ## @param discovery.anonymousUser User for DNS queries, and for Consul's clients without a token
+  anonymousUser: ""
+  ## @param discovery.healthCheckTargets Networks that health checks may probe, as `[10.244.0.0/16]`
+  healthCheckTargets: []
 
 ## @section Security
 
@@ -58,6 +78,14 @@ tls:
   extraDnsNames: []
   ## @param tls.requireClientCertificates Accept only clients with a certificate from the CA
   requireClientCertificates: false
+
+networkPolicy:
+  ## @param networkPolicy.enabled Admit only the listed clients and this chart's own Pods
+  enabled: false
+  ## @param networkPolicy.clients [array, default: Pods of the namespace] NetworkPolicy peers that may use any protocol
+  clients: [{podSelector: {}}]
+  ## @param networkPolicy.dnsClients [array, default: Pods of kube-system] Further peers that may send DNS queries
+  dnsClients: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: kube-system}}}]
 
 ## @section Pods and Service
 
@@ -127,6 +155,11 @@ backup:
     requests:
       cpu: 50m
       memory: 128Mi
+  pod:
+    ## @param backup.pod.labels Extra labels for a backup's Pod
+    labels: {}
+    ## @param backup.pod.annotations Annotations for that Pod
+    annotations: {}
 
 restore:
   ## @param restore.backup Name of the backup with which empty volumes start

@@ -4,7 +4,9 @@ fromBitnami: true
 image: {tag: 0.5.0-1, pullSecrets: [{name: own}]}
 global: {imageRegistry: registry.example.com, imagePullSecrets: [shared], storageClass: fast}
 server: {autoCompaction: 1000000, quotaBytes: 4294967296, extraArgs: [--max-txn-ops=256]}
-discovery: {dns: true}
+discovery: {dns: true, consul: true, plaintext: true, anonymousUser: dns, healthCheckTargets: [10.244.0.0/16]}
+zookeeper: {enabled: true, saslUsersSecret: {name: zookeeper, key: users}}
+networkPolicy: {enabled: true}
 auth: {rootPassword: secret, serviceAccountTokens: true}
 tls: {issuerRef: {name: authority}, extraDnsNames: [conclave.example.com], requireClientCertificates: true}
 commonLabels: {team: shop}
@@ -22,5 +24,6 @@ metrics:
   prometheusRule: {enabled: true, labels: {release: prometheus}, runbooks: runbooks}
 backup:
   schedule: 0 * * * *
+  pod: {labels: {sidecar.istio.io/inject: "false"}, annotations: {linkerd.io/inject: disabled}}
   place: {url: "s3://bucket/shop", endpoint: "https://store.example.com", credentials: bucket, encryptionKeySecret: {name: backup, key: key}}
 restore: {snapshot: snapshot.db, place: {claim: old}}

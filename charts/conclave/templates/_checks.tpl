@@ -23,6 +23,7 @@
 {{- if and .Values.fromBitnami (not .Values.clusterDomain) }}
 {{- fail "fromBitnami needs clusterDomain, which is part of the members' URLs" }}
 {{- end }}
+{{- include "conclave.checkZooKeeper" . }}
 {{- end }}
 
 {{- /* Takes the root context and the server's container. Like etcd, the server exits if a flag is also set as a variable. */}}
@@ -41,7 +42,7 @@
 
 {{- range $argument := concat (rest $container.command) $container.args }}
 {{- $flag := first (splitList "=" $argument) }}
-{{- $prefixes := list (ternary "CONCLAVE" "ETCD" (has $flag (list "--bootstrap-or-join" "--listen-dns"))) }}
+{{- $prefixes := list (ternary "CONCLAVE" "ETCD" (regexMatch "bootstrap-or-join|dns|consul|zookeeper|registry|health-checks" $flag)) }}
 {{- $cure := default "The chart sets that flag, so remove the variable from pod.env" (get $cures $flag) }}
 {{- if has $argument $extraArgs }}
 {{- $prefixes = list "CONCLAVE" "ETCD" }}

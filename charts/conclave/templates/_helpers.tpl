@@ -61,6 +61,11 @@ labels: {{- merge (include "conclave.labels" $root | fromYaml) (index . 2) | toY
 {{ include "conclave.name" . }}-headless.{{ .Release.Namespace }}.svc
 {{- end }}
 
+{{- /* The URL of the client Service. */}}
+{{- define "conclave.url" -}}
+{{ include "conclave.scheme" . }}://{{ include "conclave.name" . }}.{{ .Release.Namespace }}.svc:2379
+{{- end }}
+
 {{- /* The client URLs of all members, separated by commas. A parent chart can call this with .Subcharts.conclave. */}}
 {{- define "conclave.endpoints" -}}
 {{- range $ordinal := until (int .Values.replicas) }}

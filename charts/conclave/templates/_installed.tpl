@@ -1,35 +1,62 @@
 {{- /* Compares the values with what is installed. `lookup` finds nothing under `helm template`, so Argo CD skips all of this. */}}
 
+{{- /* Lists the claims that an uninstalled release has left, and that have no volume and no source for one. */}}
+{{- define "conclave.unboundClaims" -}}
+{{- $name := include "conclave.name" . }}
+{{- $unbound := list }}
+{{- if not (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
+{{- range until 7 }}
+{{- with lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name .) }}
+{{- $mayHaveData := or .spec.volumeName .spec.dataSource .spec.dataSourceRef .spec.selector }}
+{{- if and (dig "annotations" "conclave.dev/replicas" "" .metadata) (not $mayHaveData) }}
+{{- $unbound = append $unbound .metadata.name }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- toYaml $unbound }}
+{{- end }}
+
 {{- /* The members store each other's URLs. Claims outlive the StatefulSet, so they are checked too. */}}
 {{- define "conclave.checkVolumes" -}}
 {{- $name := include "conclave.name" . }}
 {{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- if and $installed (not (dig "spec" "selector" "matchLabels" "conclave.dev/member-of" "" $installed)) }}
-{{- fail (printf "the StatefulSet %s belongs to another chart. To replace Bitnami's etcd, follow docs/kubernetes/from-bitnami.md. Otherwise set another fullnameOverride" $name) }}
+{{- fail (printf "the StatefulSet %s belongs to another chart. To replace Bitnami's etcd, follow docs/kubernetes/from-bitnami.md. For ZooKeeper or Consul, set another fullnameOverride and import the data" $name) }}
 {{- end }}
 
 {{- $ownClaims := dig "spec" "volumeClaimTemplates" list $installed }}
 {{- $etcdClaims := list }}
+{{- $discarded := include "conclave.unboundClaims" . | fromYamlArray }}
 {{- range until 7 }}
 {{- with lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name .) }}
 {{- $labels := default dict .metadata.labels }}
 {{- $application := cat (get $labels "app.kubernetes.io/name") (get $labels "app.kubernetes.io/component") }}
 {{- if dig "annotations" "conclave.dev/replicas" "" .metadata }}
+{{- if not (has .metadata.name $discarded) }}
 {{- $ownClaims = append $ownClaims . }}
+{{- end }}
 {{- else if or $.Values.fromBitnami (contains "etcd" $application) }}
 {{- $etcdClaims = append $etcdClaims .metadata.name }}
+{{- else if and (not $installed) (regexMatch "zookeeper|consul" $application) }}
+{{- fail (printf "the claim %s comes from a chart for ZooKeeper or Consul, whose files members cannot read. Set another fullnameOverride, and import the data as docs/kubernetes/without-operator.md describes" .metadata.name) }}
 {{- end }}
 {{- end }}
 {{- end }}
 
+{{- /* Helm cannot see whether a volume has served a client. */}}
+{{- $ifUnused := "" }}
+{{- if not (or $installed .Values.fromBitnami) }}
+{{- $ifUnused = printf ". If no member ever became ready, discard the volumes with `kubectl delete pvc --namespace %s --selector conclave.dev/member-of=%s`" .Release.Namespace $name }}
+{{- end }}
 {{- range $ownClaims }}
 {{- $size := get .metadata.annotations "conclave.dev/replicas" }}
 {{- if ne (int $size) (int $.Values.replicas) }}
-{{- fail (printf "%s has the volumes of %s members, and this chart cannot change replicas. To scale, restore a backup into a cluster of the operator (the charts conclave-operator and conclave-cluster)" $name $size) }}
+{{- fail (printf "%s has the volumes of %s members, and this chart cannot change replicas. To scale, restore a backup into a cluster of the operator (the charts conclave-operator and conclave-cluster)%s" $name $size $ifUnused) }}
 {{- end }}
 {{- $scheme := get .metadata.annotations "conclave.dev/scheme" }}
 {{- if ne $scheme (include "conclave.scheme" $) }}
-{{- fail (printf "the members of %s use %s. To turn TLS on or off, restore a backup onto new volumes" $name $scheme) }}
+{{- fail (printf "the members of %s use %s. To turn TLS on or off, restore a backup onto new volumes%s" $name $scheme $ifUnused) }}
 {{- end }}
 {{- $domain := get .metadata.annotations "conclave.dev/bitnami-cluster-domain" }}
 {{- if and $domain (not (and $.Values.fromBitnami (eq $domain $.Values.clusterDomain))) }}

@@ -4,9 +4,10 @@
 {{- $scheme := include "conclave.scheme" . }}
 {{- $domain := include "conclave.domain" . }}
 {{- $tls := include "conclave.tlsFiles" . | fromYaml }}
-{{- $volumes := $tls.volumes }}
+{{- $protocols := include "conclave.protocols" . | fromYaml }}
+{{- $volumes := concat $tls.volumes $protocols.volumes }}
 {{- $dataMount := dict "name" "data" "mountPath" "/var/lib/conclave" }}
-{{- $mounts := append $tls.mounts $dataMount }}
+{{- $mounts := concat $tls.mounts $protocols.mounts (list $dataMount) }}
 {{- $pod := .Values.pod -}}
 metadata:
   labels: {{- merge dict $selector (include "conclave.labels" . | fromYaml) $pod.labels | toYaml | nindent 4 }}
@@ -45,9 +46,7 @@ spec:
         - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
         - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
         - --listen-metrics-urls=http://0.0.0.0:2381
-        {{- if .Values.discovery.dns }}
-        - --listen-dns=0.0.0.0:8600
-        {{- end }}
+        {{- with $protocols.args }}{{ toYaml . | nindent 8 }}{{ end }}
         {{- $retention := include "conclave.text" .Values.server.autoCompaction }}
         - --auto-compaction-mode={{ ternary "revision" "periodic" (regexMatch "^[0-9]+$" $retention) }}
         - --auto-compaction-retention={{ $retention }}
@@ -79,12 +78,15 @@ spec:
         {{- with include "conclave.passwordSource" . }}
         - {name: CONCLAVE_INITIAL_ROOT_PASSWORD, valueFrom: {{ . }}}
         {{- end }}
-        {{- include "conclave.clientEnv" . | nindent 8 }}
+        {{- include "conclave.clientEnv" (list . (include "conclave.endpoints" .)) | nindent 8 }}
         {{- with $pod.env }}{{ toYaml . | nindent 8 }}{{ end }}
       ports:
         - {name: client, containerPort: 2379}
         - {name: peer, containerPort: 2380}
         - {name: metrics, containerPort: 2381}
+        {{- range $name, $port := $protocols.ports }}
+        - {name: {{ $name }}, containerPort: {{ $port }}}
+        {{- end }}
       # Start-up reads the log and may wait for other members, which a restart would not speed up.
       startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 360}
       livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}

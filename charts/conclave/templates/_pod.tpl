@@ -33,18 +33,23 @@ terminationMessagePolicy: FallbackToLogsOnError
 securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
 {{- end }}
 
-{{- /* Lets conclavectl reach the cluster as root. */}}
+{{- /* Takes the root context and endpoints. Lets conclavectl reach the cluster as root. */}}
 {{- define "conclave.clientEnv" -}}
-- {name: CONCLAVECTL_ENDPOINTS, value: {{ include "conclave.endpoints" . | quote }}}
-{{- if include "conclave.tlsSecret" . }}
+- {name: CONCLAVECTL_ENDPOINTS, value: {{ last . | quote }}}
+{{- if include "conclave.tlsSecret" (first .) }}
 - {name: CONCLAVECTL_CACERT, value: /etc/conclave/tls/ca.crt}
 - {name: CONCLAVECTL_CERT, value: /etc/conclave/tls/tls.crt}
 - {name: CONCLAVECTL_KEY, value: /etc/conclave/tls/tls.key}
 {{- end }}
-{{- with include "conclave.passwordSource" . }}
+{{- with include "conclave.passwordSource" (first .) }}
 - {name: CONCLAVECTL_USER, value: root}
 - {name: CONCLAVECTL_PASSWORD, valueFrom: {{ . }}}
 {{- end }}
+{{- end }}
+
+{{- /* Takes the root context and extra labels. The members' label would make the Services send clients to this Pod. */}}
+{{- define "conclave.clientLabels" -}}
+{{- merge (include "conclave.labels" (first .) | fromYaml) (omit (default dict (last .)) "conclave.dev/member-of") | toYaml }}
 {{- end }}
 
 {{- /* Returns the `mounts` and `volumes` of the certificate. */}}

@@ -15,7 +15,10 @@ spec:
       activeDeadlineSeconds: 21600
       template:
         metadata:
-          labels: {{- include "conclave.labels" . | nindent 12 }}
+          labels: {{- include "conclave.clientLabels" (list . (.Values.backup.pod).labels) | nindent 12 }}
+          {{- with (.Values.backup.pod).annotations }}
+          annotations: {{- toYaml . | nindent 12 }}
+          {{- end }}
         spec:
           {{- include "conclave.podSettings" . | nindent 10 }}
           restartPolicy: Never
@@ -25,7 +28,7 @@ spec:
               {{- include "conclave.containerSettings" . | nindent 14 }}
               command: [conclavectl, backup, create, --verify]
               args: {{ append $place.args (printf "--to=%s" $place.url) | toJson }}
-              env: {{- include "conclave.clientEnv" . | nindent 16 }}
+              env: {{- include "conclave.clientEnv" (list . (include "conclave.endpoints" .)) | nindent 16 }}
               envFrom: {{ toJson $place.envFrom }}
               resources: {{ toJson .Values.backup.resources }}
               volumeMounts: {{ concat $place.mounts $tls.mounts | default list | toJson }}

@@ -1,4 +1,5 @@
 {{- $selector := include "conclave.selector" . | fromYaml }}
+{{- $ports := (include "conclave.protocols" . | fromYaml).ports }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -11,6 +12,9 @@ spec:
   selector: {{ toJson $selector }}
   ports:
     - {name: client, port: 2379}
+    {{- range $name, $port := $ports }}
+    - {name: {{ $name }}, port: {{ $port }}}
+    {{- end }}
     {{- if .Values.discovery.dns }}
     - {name: dns, port: 53, targetPort: 8600, protocol: UDP}
     - {name: dns-tcp, port: 53, targetPort: 8600, protocol: TCP}
@@ -28,3 +32,6 @@ spec:
     - {name: client, port: 2379}
     - {name: peer, port: 2380}
     - {name: metrics, port: 2381}
+    {{- range $name, $port := $ports }}
+    - {name: {{ $name }}, port: {{ $port }}}
+    {{- end }}
