@@ -148,6 +148,10 @@ refuse conclave "flag --data-dir" --set 'pod.env[0].name=ETCD_DATA_DIR'
 refuse conclave "flag --listen-dns" --set 'pod.env[0].name=CONCLAVE_LISTEN_DNS,discovery.dns=true'
 refuse conclave "from server.extraArgs" --set 'pod.env[0].name=ETCD_LOG_LEVEL,server.extraArgs={--log-level=warn}'
 refuse conclave "whether the cluster exists" --set 'pod.env[0].name=ETCD_INITIAL_CLUSTER_STATE,pod.env[0].value=existing'
+refuse conclave "flag --listen-zookeeper-urls" --set 'pod.env[0].name=CONCLAVE_LISTEN_ZOOKEEPER_URLS,zookeeper.enabled=true'
+refuse conclave "no ZooKeeper client could log in" --set zookeeper.enabled=true,auth.rootPassword=secret
+refuse conclave saslUsersSecret --set zookeeper.saslUsersSecret.name=logins
+refuse conclave podselector --set 'networkPolicy.clients[0].podselector.a=b'
 refuse conclave replicaCount --set replicaCount=3
 refuse conclave rbac --set auth.rbac.rootPassword=secret
 refuse conclave "only one of" --set auth.rootPassword=secret,auth.existingSecret=login
