@@ -23,7 +23,7 @@ backup:
   continuous: {fullEverySeconds: 21600, incrementEverySeconds: 10}
   keep: {last: 8, days: 14}
 
-# These are left out if the Prometheus operator is not installed.
+# These are left out if the Prometheus operator is not installed. `helm template` needs `--api-versions monitoring.coreos.com/v1`.
 metrics:
   podMonitor: {enabled: true}
   prometheusRule: {enabled: true}

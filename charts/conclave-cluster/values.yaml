@@ -36,6 +36,8 @@ tls:
   hosts: []
   ## @param tls.secrets Secret names for mode `Secrets`, as `{members: …, client: …}`
   secrets: {}
+  ## @param tls.trustBundle Trusted CAs for mode `Secrets`, as `{name: SECRET, key: KEY}`, in place of each `ca.crt`. The Secret needs the label `conclave.dev/cluster`
+  trustBundle: {}
   ## @param tls.clientCertificates `Required`, or `Optional` to let clients log in with only a password. `Optional` needs `auth: Enabled`
   clientCertificates: Required
 
@@ -112,6 +114,8 @@ restore: {}
 ## @section Monitoring
 
 metrics:
+  ## @param metrics.clusterLabel Label that names the cluster in series and alerts. Change it if Thanos or Mimir use `cluster`, in both charts alike
+  clusterLabel: cluster
   podMonitor:
     ## @param metrics.podMonitor.enabled Create a PodMonitor for the Prometheus operator
     enabled: false
@@ -136,6 +140,16 @@ networkPolicy:
   dnsClients: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: kube-system}}}]
   ## @param networkPolicy.operatorNamespace Namespace in which the operator runs
   operatorNamespace: conclave-system
+
+## @section The Pod of `helm test`
+
+test:
+  ## @param test.labels [object, default: no Istio sidecar] Labels of the Pod. An injected sidecar would keep it from ending
+  labels: {sidecar.istio.io/inject: "false"}
+  ## @param test.annotations [object, default: no Linkerd sidecar] Annotations of the Pod
+  annotations: {linkerd.io/inject: disabled}
+  ## @param test.resources CPU and memory. Defaults to requests of 50m and 64Mi, and the limits of the members
+  resources: {}
 
 ## @section Names
 

@@ -50,12 +50,14 @@ rbac:
   nodes: true
 
 delivery:
-  ## @param delivery.enabled Deliver CA bundles and users' Secrets to applications' namespaces. Adds permissions for ConfigMaps, namespaces and deleting Secrets
+  ## @param delivery.enabled Deliver CA bundles and users' Secrets to applications' namespaces. Adds permissions for ConfigMaps and namespaces
   enabled: false
 
 ## @section Monitoring
 
 metrics:
+  ## @param metrics.clusterLabel Label that names the cluster in series, alerts and dashboards. Change it if Thanos or Mimir use `cluster`, in both charts alike
+  clusterLabel: cluster
   serviceMonitor:
     ## @param metrics.serviceMonitor.enabled Create a ServiceMonitor for the Prometheus operator
     enabled: false

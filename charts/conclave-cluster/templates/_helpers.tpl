@@ -7,11 +7,16 @@
 {{- $name }}
 {{- end }}
 
+{{- /* A version may be too long for a label, or contain "+", which Flux appends with a digest. */}}
+{{- define "conclave-cluster.labelValue" -}}
+{{ regexReplaceAll "[^A-Za-z0-9._-]" . "_" | trunc 63 | trimAll "._-" | quote }}
+{{- end }}
+
 {{- define "conclave-cluster.labels" -}}
 app.kubernetes.io/name: conclave
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
+helm.sh/chart: {{ include "conclave-cluster.labelValue" (printf "%s-%s" .Chart.Name .Chart.Version) }}
 {{- with .Values.commonLabels }}
 {{ toYaml . }}
 {{- end }}

@@ -62,6 +62,9 @@ spec:
     {{- with .Values.tls.secrets }}
     secrets: {{- toYaml . | nindent 6 }}
     {{- end }}
+    {{- with .Values.tls.trustBundle }}
+    trustBundle: {{- toYaml . | nindent 6 }}
+    {{- end }}
   {{- if ne .Values.auth "Unmanaged" }}
   auth: {{ .Values.auth }}
   {{- end }}

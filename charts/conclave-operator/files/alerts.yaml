@@ -20,7 +20,7 @@ rules:
       description: '{{ $value | printf "%.0f" }} reconciliation failures in 15 minutes.'
   - alert: ConclaveClusterNeedsAPerson
     expr: |
-      conclave_cluster_condition{condition=~"ClusterIDConsistent|MembersReady|StorageReady", job="$name"} == 0
+      conclave_cluster_condition{condition=~"CertificatesReady|ClusterIDConsistent|MembersReady|StorageReady", job="$name"} == 0
     for: 15m
     labels: {severity: warning}
     annotations:

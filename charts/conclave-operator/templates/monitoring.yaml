@@ -1,6 +1,7 @@
 {{- $name := include "conclave-operator.fullname" . }}
 {{- $labels := include "conclave-operator.labels" . }}
 {{- $metrics := .Values.metrics }}
+{{- $clusterLabel := default "cluster" $metrics.clusterLabel }}
 {{- if and $metrics.prometheusRule.enabled (not $metrics.serviceMonitor.enabled) }}
 {{- fail "metrics.prometheusRule needs metrics.serviceMonitor: an operator that is not scraped would be reported as missing" }}
 {{- end }}
@@ -16,11 +17,16 @@ spec:
   selector:
     matchLabels: {{- include "conclave-operator.selector" . | nindent 6 }}
   # Per-cluster series keep the cluster's namespace label.
-  endpoints: [{port: metrics, honorLabels: true}]
+  endpoints:
+    - port: metrics
+      honorLabels: true
+      {{- if ne $clusterLabel "cluster" }}
+      metricRelabelings: [{sourceLabels: [cluster], targetLabel: {{ quote $clusterLabel }}}, {action: labeldrop, regex: cluster}]
+      {{- end }}
 {{- end }}
 {{- if $metrics.prometheusRule.enabled }}
 {{- $text := .Files.Get "files/alerts.yaml" | replace "$namespace" .Release.Namespace | replace "$name" $name }}
-{{- $rules := (fromYaml $text).rules }}
+{{- $rules := (replace "$labels.cluster" (printf "$labels.%s" $clusterLabel) $text | fromYaml).rules }}
 {{- range $rules }}
 {{- $_ := set .annotations "runbook_url" (printf "%s#%s" $metrics.prometheusRule.runbooks (lower .alert)) }}
 {{- end }}
@@ -36,6 +42,8 @@ spec:
     - name: {{ $name | quote }}
       rules: {{- toYaml $rules | nindent 8 }}
 {{- end }}
+{{- else if $metrics.serviceMonitor.enabled }}
+# SKIPPED: the monitor and alerts need the Prometheus operator. If it is installed, pass `--api-versions monitoring.coreos.com/v1` to `helm template`.
 {{- end }}
 {{- if $metrics.dashboards.enabled }}
 ---
@@ -49,5 +57,9 @@ metadata:
   {{- with $metrics.dashboards.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
-data: {{- (.Files.Glob "files/dashboards/*.json").AsConfig | nindent 2 }}
+data:
+  {{- range $path, $_ := .Files.Glob "files/dashboards/*.json" }}
+  {{- /* In queries and legends, the label follows a brace or a comma. */}}
+  {{ base $path }}: {{- regexReplaceAll `(\{|, )cluster\b` ($.Files.Get $path) (printf "${1}%s" $clusterLabel) | toYaml | indent 2 }}
+  {{- end }}
 {{- end }}

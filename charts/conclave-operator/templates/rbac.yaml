@@ -38,7 +38,8 @@ rules:
   - {apiGroups: [""], resources: [pods], verbs: [list, watch, create, patch, delete]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list, watch, create, patch, delete]}
   # The operator reads the data of Secrets with a cluster's label only, but RBAC cannot express that.
-  - {apiGroups: [""], resources: [secrets], verbs: [list, watch, create, update]}
+  # OpenShift requires `delete` for changing an object's owners, as `storage.whenDeleted` does for the CA.
+  - {apiGroups: [""], resources: [secrets], verbs: [list, watch, create, update, delete]}
   - {apiGroups: [""], resources: [services], verbs: [list, watch, create, patch, delete]}
   - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch, create, patch, delete]}
   - {apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch]}
@@ -46,7 +47,6 @@ rules:
   # Copies in the namespaces of applications, and the annotation with which a namespace agrees to them.
   - {apiGroups: [""], resources: [configmaps], verbs: [list, watch, create, update, delete]}
   {{- if not $one }}
-  - {apiGroups: [""], resources: [secrets], verbs: [delete]}
   - {apiGroups: [""], resources: [namespaces], verbs: [list, watch]}
   {{- end }}
   {{- end }}
