@@ -137,7 +137,11 @@ impl Replay {
         let ttl_ms = if opcode == Opcode::CreateTtl { fields.i64()? } else { 0 };
 
         if let Some(parent) = self.parent(&path) {
-            parent.children_created = siblings_created;
+            // At the end of a sequence, ZooKeeper logs a number that has overflowed. Since 3.6 it does not apply that.
+            let has_overflowed = parent.children_created == i32::MAX && siblings_created < 0;
+            if !has_overflowed {
+                parent.children_created = siblings_created;
+            }
             parent.pzxid = zxid;
         }
         let stat =
@@ -157,5 +161,27 @@ impl Replay {
     fn parent(&mut self, path: &str) -> Option<&mut Record> {
         let (parent_path, _) = split_path(path)?;
         self.nodes.get_mut(parent_path).map(|node| &mut node.record)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_zookeeper::codec::Writer;
+
+    use super::*;
+
+    #[test]
+    fn a_logged_overflow_does_not_wrap_a_counter_and_a_wrapped_one_continues() {
+        for (before, logged, expected) in [(i32::MAX, i32::MIN, i32::MAX), (i32::MAX, 7, 7), (-8, -7, -7)] {
+            let mut replay = Replay::default();
+            let root = Record { path: "/".to_owned(), children_created: before, ..Record::default() };
+            replay.insert(root, Some(Vec::new()), None);
+
+            let mut body = Vec::new();
+            Writer(&mut body).string("/n").buffer(None).acls(&[]).bool(false).i32(logged);
+            let create = Transaction { session: 1, zxid: 1, time_ms: 0, opcode: Opcode::Create.number(), body: &body };
+            replay.apply(create).expect("the transaction is valid");
+            assert_eq!(replay.nodes["/"].record.children_created, expected);
+        }
     }
 }

@@ -88,7 +88,11 @@ pub async fn start_cluster(size: usize, flags: &[&str]) -> Result<(Cluster, Vec<
     Ok((cluster, addresses))
 }
 
-fn add_listener(flags: &mut Vec<String>, more: &[&str]) -> Result<SocketAddr> {
+/// Adds a ZooKeeper listener and `more` to a member's flags, and returns the listener's address.
+///
+/// # Errors
+/// Fails if no ports are free.
+pub fn add_listener(flags: &mut Vec<String>, more: &[&str]) -> Result<SocketAddr> {
     let (address, _) = free_ports()?;
     flags.push(format!("--listen-zookeeper-urls=zk://{address}"));
     flags.extend(more.iter().map(ToString::to_string));

@@ -23,6 +23,8 @@ use super::{
 
 /// Larger data has its own record, so that listing or changing a znode's children does not touch it.
 const MAX_INLINE_BYTES: usize = 512;
+/// The feature level from which a parent's count of created children no longer wraps to a negative number.
+const SEQUENCE_STOP_LEVEL: u32 = 5;
 
 /// Uncommitted changes to the tree. The caller checks that each one is permitted and keeps the tree connected.
 pub(super) struct Edit<'b> {
@@ -111,8 +113,10 @@ impl<'b> Edit<'b> {
         self.insert_silently(path, node);
 
         let (parent, _) = split_path(path).expect("the path is valid");
+        let created = self.existing(parent).fields.children_created;
+        let wraps = created == i64::from(i32::MAX) && self.level() < SEQUENCE_STOP_LEVEL;
         let fields = &mut self.existing(parent).fields;
-        fields.children_created = fields.children_created.wrapping_add(1);
+        fields.children_created = if wraps { i64::from(i32::MIN) } else { created + 1 };
         fields.pzxid = zxid;
 
         quota::account(self, path, usage);

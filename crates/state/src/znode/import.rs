@@ -164,16 +164,16 @@ pub fn visit_records<E>(read: &impl Read, visit: impl FnMut(Record) -> Result<()
 }
 
 pub(super) fn to_node(record: Record) -> Node {
-    let Record { czxid, mzxid, pzxid, ctime, mtime, version, aversion, children_created, container, ttl_ms, .. } =
-        record;
+    let Record { czxid, mzxid, pzxid, ctime, mtime, version, aversion, container, ttl_ms, .. } = record;
+    let children_created = record.children_created.into();
     let base = Fields { inline: record.data, container, ttl_ms, ..Fields::default() };
     let fields = Fields { czxid, mzxid, pzxid, ctime, mtime, version, aversion, children_created, ..base };
     Node { acl: acl::from_stored(record.acl), fields }
 }
 
 fn to_record(data: Option<Bytes>, path: String, node: &Node) -> Record {
-    let Fields { czxid, mzxid, pzxid, ctime, mtime, version, aversion, children_created, container, ttl_ms, .. } =
-        node.fields;
+    let Fields { czxid, mzxid, pzxid, ctime, mtime, version, aversion, container, ttl_ms, .. } = node.fields;
+    let children_created = node.fields.next_sequence();
     let acl = acl::to_stored(&node.acl);
     Record {
         path,

@@ -64,9 +64,9 @@ pub(super) struct Fields {
     pub(super) version: i32,
     #[prost(int32, tag = "7")]
     pub(super) aversion: i32,
-    /// The number of children ever created, which is the next sequence number.
-    #[prost(int32, tag = "8")]
-    pub(super) children_created: i32,
+    /// The number of children ever created. Below feature level 5 it wraps as an `int32`, which has the same encoding.
+    #[prost(int64, tag = "8")]
+    pub(super) children_created: i64,
     #[prost(uint32, tag = "9")]
     pub(super) children: u32,
     /// The size of the *child list*, a separate record with each child's name after its length.
@@ -88,6 +88,14 @@ pub(super) struct Fields {
     /// The length of data that has its own record, or 0.
     #[prost(uint64, tag = "16")]
     pub(super) external_bytes: u64,
+}
+
+impl Fields {
+    /// Returns the number of the next sequential child. As in ZooKeeper, it stays at its maximum. Clients order children
+    /// by that number, and would overlook one that sorts before those that they have seen.
+    pub(super) fn next_sequence(&self) -> i32 {
+        i32::try_from(self.children_created).unwrap_or(i32::MAX)
+    }
 }
 
 #[derive(prost::Message)]
@@ -117,7 +125,7 @@ impl Node {
         let num_children = self.fields.children.cast_signed();
         // `cversion` is creations plus deletions, and the deletions are the creations minus the remaining children.
         // It wraps like Java's int.
-        let cversion = children_created.wrapping_mul(2).wrapping_sub(num_children);
+        let cversion = (children_created as i32).wrapping_mul(2).wrapping_sub(num_children);
         let data_length = i32::try_from(self.data_bytes()).unwrap_or(i32::MAX);
         Stat {
             czxid,

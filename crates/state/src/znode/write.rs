@@ -105,17 +105,17 @@ impl Executor<'_, '_> {
         let fields = self.new_fields(create)?;
         let parent = parent_of(&create.path)?;
         let acl = self.resolve_acl(&create.acl)?;
-        let Fields { children_created, owner: parent_owner, .. } = self.access(parent, perms::CREATE)?.fields;
+        let parent_fields = &self.access(parent, perms::CREATE)?.fields;
+        let is_parent_ephemeral = parent_fields.owner != 0;
         let path = match create.flags {
             mode::SEQUENTIAL | mode::EPHEMERAL_SEQUENTIAL | mode::TTL_SEQUENTIAL => {
-                format!("{}{children_created:010}", create.path)
+                format!("{}{:010}", create.path, parent_fields.next_sequence())
             }
             _ => create.path.clone(),
         };
 
         require(is_valid_path(&path), Code::BadArguments)?;
         require(self.edit.node(&path).is_none(), Code::NodeExists)?;
-        let is_parent_ephemeral = parent_owner != 0;
         require(!is_parent_ephemeral, Code::NoChildrenForEphemerals)?;
 
         let node = Node { acl, fields };

@@ -4,6 +4,7 @@ mod data;
 mod finalize;
 mod interfaces;
 mod messages;
+mod sequences;
 mod upgrade;
 
 use std::{path::Path, process::Command};

@@ -90,15 +90,6 @@ impl Upgrade {
         Ok(())
     }
 
-    /// Restarts each member as a version of the same feature level, which leaves nothing to finalize.
-    async fn restart_all_at_level(&mut self, program: Option<PathBuf>, level: u32) -> Result<()> {
-        for member in 0..3 {
-            self.restart(member, program.clone()).await?;
-        }
-        self.expect_metric("conclave_feature_level", level).await?;
-        self.expect_metric("conclave_upgrade_finalization_pending", 0).await
-    }
-
     async fn expect_metric(&self, name: &str, expected: u32) -> Result<()> {
         eventually(name, async || {
             for member in &self.cluster.members {
@@ -123,7 +114,7 @@ impl Upgrade {
         }
         self.restart(2, None).await?;
         self.expect_metric("conclave_upgrade_finalization_pending", 1).await?;
-        self.expect_metric("conclave_feature_level", LAST_AUTOMATIC_LEVEL).await
+        self.expect_metric("conclave_feature_level", old_level.max(LAST_AUTOMATIC_LEVEL)).await
     }
 
     /// Finalizes, and checks that the release then refuses the data and that no write was lost.
@@ -163,24 +154,14 @@ async fn a_rolling_upgrade_loses_no_write() -> Result<()> {
 #[tokio::test]
 #[ignore = "long: builds the released commit once"]
 async fn all_members_roll_back_until_the_upgrade_is_finalized() -> Result<()> {
-    let mut upgrade = Upgrade::from(Release::Second).await?;
-    upgrade.upgrade_all(Release::Second.level()).await?;
-    for member in 0..3 {
-        upgrade.restart(member, Some(upgrade.released.clone())).await?;
-    }
-    upgrade.upgrade_all(Release::Second.level()).await?;
-    upgrade.finish().await
-}
-
-#[tokio::test]
-#[ignore = "long: builds the released commit once"]
-async fn a_release_of_the_same_level_upgrades_and_rolls_back_without_finalizing() -> Result<()> {
-    for release in [Release::Third, Release::Fourth, Release::Fifth] {
+    for release in [Release::Second, Release::Third, Release::Fourth, Release::Fifth] {
         let mut upgrade = Upgrade::from(release).await?;
-        for program in [None, Some(upgrade.released.clone()), None] {
-            upgrade.restart_all_at_level(program, release.level()).await?;
+        upgrade.upgrade_all(release.level()).await?;
+        for member in 0..3 {
+            upgrade.restart(member, Some(upgrade.released.clone())).await?;
         }
-        upgrade.check_writes().await?;
+        upgrade.upgrade_all(release.level()).await?;
+        upgrade.finish().await?;
     }
     Ok(())
 }
@@ -188,8 +169,8 @@ async fn a_release_of_the_same_level_upgrades_and_rolls_back_without_finalizing(
 #[tokio::test]
 async fn an_upgrade_from_the_latest_release_loses_no_write() -> Result<()> {
     let mut upgrade = Upgrade::from(Release::LATEST).await?;
-    upgrade.restart_all_at_level(None, Release::LATEST.level()).await?;
-    upgrade.check_writes().await
+    upgrade.upgrade_all(Release::LATEST.level()).await?;
+    upgrade.finish().await
 }
 
 #[tokio::test]

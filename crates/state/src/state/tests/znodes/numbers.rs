@@ -1,13 +1,34 @@
-//! Session IDs and versions that must not repeat.
+//! Session IDs and versions that must not repeat, and sequence numbers that must not fall.
 
 use conclave_storage::{engine::Batch, types::MemberId};
 
 use super::*;
-use crate::{members, version, znode::mark_restored};
+use crate::{
+    members, version,
+    znode::{mark_restored, visit_records},
+};
 
 const NOW_MS: i64 = 1_800_000_000_000;
+const SEQUENTIAL: i32 = 2;
 
 impl Fixture {
+    /// Returns a tree that has only the given root, in a cluster at `level`.
+    fn with_root(root: Record, level: u32) -> Self {
+        let mut fixture = Self::new();
+        let nodes = vec![Record { path: "/".into(), ..root }];
+        fixture.apply(import(1, Step::Begin(ZnodeImportBegin { replace: true }))).unwrap();
+        fixture.apply(import(1, Step::Batch(ZnodeImportBatch { offset: 0, nodes }))).unwrap();
+        fixture.apply(import(1, Step::Finish(ZnodeImportFinish { total: 1, zxid: 0 }))).unwrap();
+        fixture.restore(level, 1, NOW_MS);
+        fixture
+    }
+
+    fn create_sequential(&mut self, prefix: &str) -> Result<String, Code> {
+        let results = self.write([create(prefix, "", SEQUENTIAL)])?;
+        let [OpResult::Created { path, .. }] = &results[..] else { panic!("{results:?}") };
+        Ok(path.clone())
+    }
+
     /// Restores the state into a cluster of one member, and returns the first session's ID.
     fn restore(&mut self, level: u32, member: u64, time_ms: i64) -> i64 {
         let mut batch = Batch::new(self.world.engine.view());
@@ -53,14 +74,42 @@ fn restores_ahead_of_the_clock_differ_by_their_members() {
 #[test]
 fn a_version_skips_the_wildcard_from_level_4() {
     for (level, expected) in [(3, -1), (4, 0)] {
-        let mut fixture = Fixture::new();
-        let nodes = vec![Record { path: "/".into(), version: -2, ..Record::default() }];
-        fixture.apply(import(1, Step::Begin(ZnodeImportBegin { replace: true }))).unwrap();
-        fixture.apply(import(1, Step::Batch(ZnodeImportBatch { offset: 0, nodes }))).unwrap();
-        fixture.apply(import(1, Step::Finish(ZnodeImportFinish { total: 1, zxid: 0 }))).unwrap();
-        fixture.restore(level, 1, NOW_MS);
-
+        let mut fixture = Fixture::with_root(Record { version: -2, ..Record::default() }, level);
         fixture.write([set("/", "")]).unwrap();
         assert_eq!(fixture.tree().node("/").unwrap().stat().version, expected);
+    }
+}
+
+#[test]
+fn a_sequence_stops_at_its_maximum_from_level_5() {
+    for (level, expected) in [(4, Ok("/n-2147483648".to_owned())), (5, Err(Code::NodeExists))] {
+        let mut fixture = Fixture::with_root(Record { children_created: i32::MAX, ..Record::default() }, level);
+        assert_eq!(fixture.create_sequential("/n").unwrap(), "/n2147483647");
+        assert_eq!(fixture.create_sequential("/n"), expected);
+    }
+}
+
+#[test]
+fn a_parent_whose_sequence_has_stopped_still_counts_changes_and_is_exported() {
+    let mut fixture = Fixture::with_root(Record { children_created: i32::MAX, ..Record::default() }, 5);
+    let cversion = |fixture: &Fixture| fixture.tree().node("/").unwrap().stat().cversion;
+    let first = cversion(&fixture);
+    for (changes, op) in (1..).zip([create("/a", "", 0), delete("/a"), create("/b", "", SEQUENTIAL)]) {
+        fixture.write([op]).unwrap();
+        assert_eq!(cversion(&fixture), first.wrapping_add(changes));
+    }
+    assert!(fixture.has("/b2147483647"));
+
+    let root = visit_records(&fixture.world.engine.view(), Err).unwrap_err();
+    assert_eq!((root.path.as_str(), root.children_created), ("/", i32::MAX));
+}
+
+#[test]
+fn a_sequence_that_has_already_wrapped_continues() {
+    let mut fixture = Fixture::with_root(Record { children_created: i32::MAX, ..Record::default() }, 4);
+    fixture.create_sequential("/n").unwrap();
+    fixture.restore(5, 1, NOW_MS);
+    for expected in ["/n-2147483648", "/n-2147483647"] {
+        assert_eq!(fixture.create_sequential("/n").unwrap(), expected);
     }
 }
