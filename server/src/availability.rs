@@ -30,7 +30,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
 #[repr(u8)]
 pub(crate) enum Availability {
     Serving = b'+',
-    /// The member is drained or reaches no leader yet. Others are preferable, but its connections may stay.
+    /// The member is drained, catches up or reaches no leader yet. Others are preferable, but connections may stay.
     Reluctant = b'~',
     Unable = b'-',
     Starting = b'.',
@@ -42,7 +42,7 @@ impl Availability {
         let readiness = handle.readiness();
         if !readiness.is_open() || readiness.get().sheds_sessions() || !status.serves_clients() {
             Self::Unable
-        } else if handle.is_draining() || !reaches_leader(handle) {
+        } else if handle.is_draining() || readiness.get().is_catching_up || !reaches_leader(handle) {
             Self::Reluctant
         } else {
             Self::Serving

@@ -29,6 +29,7 @@
 //! The services themselves are in `api` and `http`; `node` runs its own threads.
 
 pub mod allocator;
+mod catch_up;
 mod causes;
 mod coalesce;
 mod connection;
@@ -410,6 +411,7 @@ impl Server {
         let mut stop_signals = self.stop_signals;
         let removed = self.main_runtime.block_on(LocalSet::new().run_until(async {
             let handle = self.node.handle();
+            handle.readiness().set_catching_up(true);
             let prepare = async {
                 // If the initial corruption check is on, compare this member's data with the voters' first.
                 corruption::before_serving(&handle, &self.dialer, &self.config).await?;
@@ -457,6 +459,7 @@ impl Server {
 /// Starts the main thread's tasks that follow the member's status.
 fn spawn_monitors(node: &Node, handle: Handle, config: &Config, leader_lost: watch::Sender<bool>) {
     staleness::enforce(&handle, config.read_replica_max_staleness);
+    tokio::task::spawn_local(catch_up::track(handle.clone(), config.election_timeout));
     tokio::task::spawn_local(watch_leader(handle.clone(), config.election_timeout, leader_lost));
     tokio::task::spawn_local(log_when_ready(handle, config.clone()));
 
@@ -658,16 +661,16 @@ async fn watch_leader(handle: Handle, election_timeout: Duration, lost: watch::S
     }
 }
 
-/// Logs that the member is ready once it can serve requests. Tools wait for this line.
+/// Logs that the member is ready once it has caught up and can serve requests. Tools wait for this line.
 async fn log_when_ready(handle: Handle, config: Config) {
     start_log::listeners(&config);
     // After a conversion of etcd's data, this waits until the converted cluster has committed an entry.
     conversion::record_commit(&handle, config.data_dir.clone()).await;
 
     let readiness = handle.readiness();
-    let until_ready = || readiness.wait_for(|now| now.obstacle().is_none());
+    let until_ready = || readiness.wait_for(|now| now.probe_failure().is_none());
     while tokio::time::timeout(NOT_READY_LOG_INTERVAL, until_ready()).await.is_err() {
-        let reason = readiness.get().obstacle();
+        let reason = readiness.get().probe_failure();
         let status = handle.status();
         tracing::warn!(reason, applied = status.applied.0, commit = status.committed.0, "not serving clients yet");
     }

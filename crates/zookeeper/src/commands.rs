@@ -69,7 +69,8 @@ fn mode(worker: &Worker) -> Option<&'static str> {
     let status = worker.handle.status();
     let opens_sessions = worker.handle.agreed_versions().level >= znode::LEVEL
         && worker.frontend.registry.tree().summary().importing.is_none()
-        && !has_alarm(worker, Kind::CORRUPT);
+        && !has_alarm(worker, Kind::CORRUPT)
+        && !worker.is_catching_up();
     if !worker.is_serving() || !opens_sessions {
         return None;
     }

@@ -125,6 +125,11 @@ impl Worker {
             && self.handle.status().serves_clients()
     }
 
+    /// Returns whether a handshake would have to wait for this member to receive or apply old writes.
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.handle.readiness().get().is_catching_up
+    }
+
     /// Returns whether clients need verified credentials.
     pub(crate) fn requires_credentials(&self) -> bool {
         let options = self.options();

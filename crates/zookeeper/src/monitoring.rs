@@ -111,13 +111,13 @@ impl Fields {
     fn add_followers(&mut self, handle: &Handle) {
         let members = members::all(&handle.read_view().view);
         let connected = || members.iter().filter(|member| handle.connected_for(member.id).is_some());
-        let voters = connected().filter(|member| member.votes()).count();
+        let (voters, observers) = handle.zk_count_synced();
         // In ZooKeeper, a learner is any server other than the leader.
         self.add("learners", connected().count());
         // The same number, under its name before 3.6.
         self.add("followers", connected().count());
         self.add("synced_followers", voters);
-        self.add("synced_observers", connected().count().saturating_sub(voters));
+        self.add("synced_observers", observers);
         self.add("synced_non_voting_followers", 0);
         // ZooKeeper's leader holds a `sync` until its open proposals commit. Conclave has no such queue.
         self.add("pending_syncs", 0);

@@ -79,7 +79,7 @@ impl Http {
             let counts = &self.shared.health.probes[number];
             // A member may be turning clients away, for example while it replays its log. `obstacle` gives the reason.
             // A probe's own read is not turned away, so the read checks of `/readyz` are failed here.
-            let obstacle = if probe.kind == "readyz" { self.handle.readiness().get().obstacle() } else { None };
+            let obstacle = if probe.kind == "readyz" { self.read_obstacle(probe.check) } else { None };
             let checked = match (obstacle, probe.check) {
                 (Some(reason), Check::SerializableRead | Check::LinearizableRead) => Err(reason.to_owned()),
                 _ => self.check(probe.check).await,
@@ -106,6 +106,16 @@ impl Http {
         }
         let verbose = values(query, "verbose").next().is_some();
         plain(StatusCode::OK, if verbose { report + "ok\n" } else { "ok\n".to_owned() })
+    }
+
+    fn read_obstacle(&self, check: Check) -> Option<&'static str> {
+        let readiness = self.handle.readiness().get();
+        // Without a leader there is nothing to catch up with. The checks then only report that.
+        let lacks_leader = match check {
+            Check::SerializableRead => readiness.is_cut_off,
+            _ => self.handle.status().leader.is_none(),
+        };
+        if lacks_leader { readiness.obstacle() } else { readiness.probe_failure() }
     }
 
     async fn check(&self, check: Check) -> Result<(), String> {
@@ -149,7 +159,7 @@ impl Http {
             Some(alarm)
         } else if !serializable && self.handle.status().leader.is_none() {
             Some("RAFT NO LEADER".to_owned())
-        } else if !serializable && let Some(cause) = self.handle.readiness().get().obstacle() {
+        } else if !serializable && let Some(cause) = self.handle.readiness().get().probe_failure() {
             // The serializable form is used as a liveness probe, so it ignores whether clients are served.
             Some(cause.to_owned())
         } else {

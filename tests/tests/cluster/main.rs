@@ -3,6 +3,7 @@
 mod advice;
 mod auth;
 mod backup;
+mod catching_up;
 mod changing_permissions;
 mod clients;
 mod consul;

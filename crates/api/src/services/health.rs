@@ -1,5 +1,6 @@
 //! The gRPC health service. Only the whole server (the empty service name) has a status. It reports serving, except
-//! while the member sheds its sessions, and during a defragmentation with etcd's `StopGRPCServiceOnDefrag` feature gate.
+//! while the member catches up or sheds its sessions, and during a defragmentation with etcd's
+//! `StopGRPCServiceOnDefrag` feature gate.
 
 use std::sync::Arc;
 
@@ -50,7 +51,8 @@ impl Drop for NotServingGuard {
 
 fn status(api: &Api) -> ServingStatus {
     let is_busy = api.busy.0.as_ref().is_some_and(|busy| *busy.borrow() > 0);
-    if is_busy || api.handle.readiness().get().sheds_sessions() {
+    let readiness = api.handle.readiness().get();
+    if is_busy || readiness.is_catching_up || readiness.sheds_sessions() {
         ServingStatus::NotServing
     } else {
         ServingStatus::Serving

@@ -9,10 +9,11 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use bytes::Bytes;
-use conclave_replica::raft::{call::Interest, message::LeaseOp};
+use conclave_replica::raft::{call::Interest, driver::lag_limit_ms, message::LeaseOp};
 use conclave_state::{
     error::Error,
     lease::Pace,
@@ -208,6 +209,21 @@ impl Handle {
             more = reply == state::Reply::ZooKeeper(Reply::Reaped { more: true });
         }
         Ok(())
+    }
+
+    /// Returns how many other voters, and how many members without a vote, have caught up with this leader. Scripts for
+    /// rolling restarts wait for these numbers.
+    #[must_use]
+    pub fn zk_count_synced(&self) -> (usize, usize) {
+        let survey = self.progress().unwrap_or_default();
+        let lag_limit = Duration::from_millis(lag_limit_ms(self.limits.election_ms));
+        let synced = survey.members.iter().filter(|member| {
+            // A member that has just returned may lack many entries that are not due yet.
+            let has_settled = |connected_for: Duration| connected_for >= lag_limit || member.matched >= survey.commit;
+            survey.is_healthy(member) && self.connected_for(member.id).is_some_and(has_settled)
+        });
+        let voters = synced.clone().filter(|member| member.voter).count();
+        (voters, synced.count() - voters)
     }
 
     fn zk_command(&self, action: Action) -> Kind {

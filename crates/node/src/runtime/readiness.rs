@@ -34,6 +34,11 @@ pub struct Readiness {
     /// See [`Health::is_cut_off`]. A member that cannot answer the leader is cut off too. This is no obstacle, because
     /// the whole cluster may have lost its quorum. Local reads are then the best that any member can offer.
     pub is_cut_off: bool,
+    /// See [`Health::lacks_entries`].
+    pub lacks_entries: bool,
+    /// This member has started, been absent or fallen behind, and has not yet shown that it is current again. It fails
+    /// readiness probes, so that a rolling restart waits for it. This is no obstacle, and ends no call.
+    pub is_catching_up: bool,
 }
 
 impl Readiness {
@@ -54,6 +59,12 @@ impl Readiness {
     #[must_use]
     pub fn waits_only_for_leader(self) -> bool {
         self.replay == Replay::NeedsLeader && self.integrity != Integrity::Diverged && !self.is_stale
+    }
+
+    /// Why readiness probes fail, or `None` if they may pass.
+    #[must_use]
+    pub fn probe_failure(self) -> Option<&'static str> {
+        self.obstacle().or(self.is_catching_up.then_some("the member is catching up with the leader"))
     }
 
     /// Why clients are not served, or `None` if they are.
@@ -111,8 +122,11 @@ impl ReadinessGate {
         }
     }
 
-    pub(crate) fn set_health(&self, Health { is_cut_off, is_disk_stalled, .. }: Health) {
+    pub(crate) fn set_health(&self, Health { is_cut_off, is_disk_stalled, lacks_entries, .. }: Health) {
         let before = self.get();
+        if lacks_entries != before.lacks_entries {
+            self.update(|state| state.lacks_entries = lacks_entries);
+        }
         if (is_cut_off, is_disk_stalled) == (before.is_cut_off, before.is_disk_stalled) {
             return;
         }
@@ -130,6 +144,10 @@ impl ReadinessGate {
 
     pub fn set_stale(&self, is_stale: bool) {
         self.update(|state| state.is_stale = is_stale);
+    }
+
+    pub fn set_catching_up(&self, is_catching_up: bool) {
+        self.update(|state| state.is_catching_up = is_catching_up);
     }
 
     /// Has no effect on a member that has diverged.

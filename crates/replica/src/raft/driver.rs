@@ -56,7 +56,7 @@ use crate::{
 
 pub use self::{
     effects::{ConfirmedReads, Effects, Held, Persist},
-    health::Health,
+    health::{Health, lag_limit_ms},
     input::Input,
     recovery::RecoveryTarget,
     replay::Replay,

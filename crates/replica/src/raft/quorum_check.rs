@@ -43,7 +43,9 @@ pub struct QuorumCheck {
 }
 
 impl Survey {
-    fn is_healthy(&self, member: &MemberProgress) -> bool {
+    /// Returns whether the member responds and keeps up with the cluster.
+    #[must_use]
+    pub fn is_healthy(&self, member: &MemberProgress) -> bool {
         member.alive && !member.installing && member.matched >= self.due
     }
 

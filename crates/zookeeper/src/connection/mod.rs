@@ -362,6 +362,9 @@ impl Connection {
             return Err(Close::Finished);
         }
         if let Some(mut connect) = self.input.take_frame(self.worker.options().max_request_bytes, Connect::decode)? {
+            if self.worker.is_catching_up() {
+                return Err(Close::Unavailable);
+            }
             if connect.session == 0 {
                 // The client asks for a new session.
                 connect.password = self.random[..PASSWORD_BYTES].to_vec();

@@ -22,6 +22,14 @@ const SAMPLES: u64 = 30;
 const VOTER_SILENCE_ELECTIONS: u64 = 2;
 /// A member without a vote hears nothing of an election, which may take a second round.
 const NON_VOTER_SILENCE_ELECTIONS: u64 = 4;
+/// A follower judges itself more leniently than the leader does, so that one near the limit keeps its verdict.
+const OWN_LAG_LIMITS: u64 = 2;
+
+/// Returns how long after its commit an entry is due.
+#[must_use]
+pub fn lag_limit_ms(election_ms: u64) -> u64 {
+    MIN_LAG_LIMIT_MS.max(LAG_LIMIT_ELECTIONS * election_ms)
+}
 
 /// A member's judgement, as of its last tick.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,6 +42,8 @@ pub struct Health {
     pub is_disk_stalled: bool,
     /// This member is transferring leadership to a live voter, or is syncing its term or vote.
     pub is_changing_leader: bool,
+    /// This member has long known of a committed entry that has still not reached it.
+    pub lacks_entries: bool,
 }
 
 #[derive(Debug)]
@@ -45,6 +55,10 @@ pub(super) struct HealthMonitor {
     commits: VecDeque<(u64, LogIndex)>,
     /// The highest commit index that a ReadIndex round has returned.
     confirmed_commit: LogIndex,
+    /// The highest commit index that a leader has sent with entries. A heartbeat names only what the follower has.
+    leader_commit: LogIndex,
+    /// A time, and the value of `leader_commit` then. It is replaced once this member has reached that index.
+    awaited_commit: (u64, LogIndex),
     /// This and the next field count ticks, so that a pause of the process adds next to nothing.
     silence_ms: u64,
     syncing_ms: u64,
@@ -55,9 +69,11 @@ impl HealthMonitor {
         Self {
             current: Health::default(),
             election_ms,
-            lag_limit_ms: MIN_LAG_LIMIT_MS.max(LAG_LIMIT_ELECTIONS * election_ms),
+            lag_limit_ms: lag_limit_ms(election_ms),
             commits: VecDeque::new(),
             confirmed_commit: LogIndex(0),
+            leader_commit: LogIndex(0),
+            awaited_commit: (0, LogIndex(0)),
             silence_ms: 0,
             syncing_ms: 0,
         }
@@ -69,6 +85,19 @@ impl HealthMonitor {
 
     pub(super) fn record_read_index(&mut self, index: LogIndex) {
         self.confirmed_commit = self.confirmed_commit.max(index);
+    }
+
+    pub(super) fn record_leader_commit(&mut self, index: LogIndex) {
+        self.leader_commit = self.leader_commit.max(index);
+    }
+
+    fn judge_own_lag(&mut self, now_ms: u64, commit: LogIndex) {
+        let (_, awaited) = self.awaited_commit;
+        if commit >= awaited {
+            self.awaited_commit = (now_ms, self.leader_commit);
+        }
+        let (since_ms, _) = self.awaited_commit;
+        self.current.lacks_entries = now_ms >= since_ms + OWN_LAG_LIMITS * self.lag_limit_ms;
     }
 
     fn record_commit(&mut self, now_ms: u64, commit: LogIndex) {
@@ -110,6 +139,7 @@ impl<Io: LogIo> Driver<Io> {
         let status = self.raft_status;
         let health = &mut self.health;
         health.record_commit(now_ms, status.commit);
+        health.judge_own_lag(now_ms, status.commit);
 
         let is_syncing_vote = self.core.is_syncing_vote();
         let has_live_successor = self.core.transfer_target().is_some_and(|target| self.links.is_alive(target, now_ms));
@@ -155,6 +185,23 @@ mod tests {
             }
             assert_eq!(health.current.due, LogIndex(14 * entries_per_second));
             assert_eq!(health.commits.len() as u64, SAMPLES + 1);
+        }
+    }
+
+    #[test]
+    fn a_follower_lacks_entries_only_if_it_is_far_behind() {
+        for (lag_ms, expected) in [(0, false), (5_000, false), (7_000, true)] {
+            let mut health = HealthMonitor::new(1_000);
+            let mut has_lacked_entries = false;
+            for now_ms in (0..=60_000).step_by(10) {
+                health.record_leader_commit(LogIndex(now_ms));
+                health.judge_own_lag(now_ms, LogIndex(now_ms.saturating_sub(lag_ms)));
+                has_lacked_entries |= health.current.lacks_entries;
+            }
+            assert_eq!(has_lacked_entries, expected, "{lag_ms}");
+
+            health.judge_own_lag(60_010, LogIndex(60_000));
+            assert!(!health.current.lacks_entries);
         }
     }
 }

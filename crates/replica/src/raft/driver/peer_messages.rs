@@ -60,6 +60,9 @@ impl<Io: LogIo> Driver<Io> {
             let log_end = || (self.core.term_at(self.core.last_index()), self.core.last_index());
             self.proposals.isolation.record_message(now_ms, &message, log_end);
             self.record_sign_of_quorum(now_ms, message.kind);
+            if message.kind == MessageKind::Append {
+                self.health.record_leader_commit(message.commit);
+            }
         }
 
         match message.kind {
