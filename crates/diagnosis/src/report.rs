@@ -30,6 +30,8 @@ pub struct ClusterReport {
     pub alarms: Vec<pb::AlarmMember>,
     /// Whether a linearizable read succeeded.
     pub is_linearizable: bool,
+    /// The cluster's feature level. etcd has none.
+    pub level: Option<u32>,
     /// The feature level that awaits the finalization of an upgrade.
     pub finalizable_level: Option<u32>,
     pub inspection: DeepInspection,

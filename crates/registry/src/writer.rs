@@ -53,8 +53,9 @@ impl Registry {
         authorize: &dyn Fn(&ReadView) -> Result<(), Error>,
     ) -> Result<Revision, RegistryError> {
         if matches!(write.change, Change::Register { .. }) && !handle.has_level(REQUIRED_LEVEL).await {
-            let reason =
-                format!("the service registry needs feature level {REQUIRED_LEVEL}; upgrade all members first");
+            let reason = format!(
+                "the service registry needs feature level {REQUIRED_LEVEL}; start and upgrade all members first"
+            );
             return Err(RegistryError::Rejected(reason));
         }
 

@@ -163,8 +163,8 @@ errors! {
     PrefixBusy => ResourceExhausted, "conclave: write rate quota exceeded for the key's prefix; slow down or raise the quota";
     TooManyReadReplicas => FailedPrecondition, "conclave: too many read replicas in cluster";
     ReadReplicaCannotVote => FailedPrecondition, "conclave: a read replica cannot become a voter; add a learner instead";
-    ReadReplicasNotEnabled => FailedPrecondition, "conclave: read replicas need feature level 3; upgrade every member first";
-    UpgradeNotFinalized => FailedPrecondition, "conclave: this feature needs a finalized upgrade; upgrade every member, then run `conclavectl upgrade finalize`";
+    ReadReplicasNotEnabled => FailedPrecondition, "conclave: read replicas need feature level 3; start and upgrade every member first";
+    UpgradeNotFinalized => FailedPrecondition, "conclave: this feature needs a finalized upgrade; upgrade every member, then run `conclavectl upgrade finalize`. In a new cluster, only start every initial member";
     TooManyLeases => ResourceExhausted, "conclave: too many leases; revoke some or raise --max-leases";
     TooManyQuotas => ResourceExhausted, "conclave: there are as many quotas as there may be";
     ZnodePathInvalid => InvalidArgument, "conclave: invalid znode path; it must start with a slash and have no trailing slash, no empty, \".\" or \"..\" name, and no control character";

@@ -11,7 +11,7 @@ pub enum Close {
     SessionEnded,
     #[error("the session moved to another connection")]
     SessionMoved,
-    #[error("the member has no leader, is a learner, or is recovering or stopping")]
+    #[error("the member has no leader, is a learner, or is recovering, catching up or stopping")]
     Unavailable,
     #[error("a request failed: {}", .0.text())]
     Failed(Error),
@@ -21,7 +21,10 @@ pub enum Close {
     EventsLost,
     #[error("the handshake timed out")]
     HandshakeTimeout,
-    #[error("ZooKeeper sessions need feature level 3; upgrade every member")]
+    #[error(
+        "ZooKeeper sessions need feature level 3; a new cluster reaches it once every initial member has started, \
+         and an older one once all are upgraded"
+    )]
     FeatureLevel,
     #[error("the client has seen zxid {0:#x}, which is ahead of this cluster; restart the client")]
     ClientAhead(i64),

@@ -32,8 +32,8 @@ pub(super) async fn run(globals: &Globals, command: Upgrade) -> Result<(), Failu
     emit(text.as_bytes())
 }
 
-/// Returns the level that awaits finalization, or `None` if there is none or the server does not say.
-pub(super) async fn finalizable_level(client: &mut Client) -> Option<u32> {
-    let info = rpc!(*client, Repeat::Yes, AdminClient.info, admin::InfoRequest {}).ok()?;
-    Some(info.finalizable_level).filter(|level| *level > 0)
+/// Returns the cluster's level, and the one that awaits finalization. Each is `None` if the server names none.
+pub(super) async fn levels(client: &mut Client) -> [Option<u32>; 2] {
+    let info = rpc!(*client, Repeat::Yes, AdminClient.info, admin::InfoRequest {}).unwrap_or_default();
+    [info.cluster_level, info.finalizable_level].map(|level| (level > 0).then_some(level))
 }

@@ -8,6 +8,7 @@ use conclave_tests::{
     cluster::{Cluster, eventually},
     drop_in::Started,
     process::{Kind, run_to_end},
+    zookeeper::{Session, add_listener},
 };
 use conclave_wire::etcdserverpb as pb;
 
@@ -44,6 +45,27 @@ async fn late_members_join_in_either_state_but_only_once() -> Result<()> {
         let ended = run_to_end(command)?;
         ensure!(ended.status.code() == Some(78) && ended.stderr.contains("disk-emptied"), "{ended:?}");
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_log_and_status_say_that_zookeeper_clients_wait_for_an_absent_member() -> Result<()> {
+    let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
+    let address = add_listener(&mut cluster.members[0].flags, &[])?;
+    cluster.start_members(&[0, 1])?;
+    let status = || -> Result<String> { Ok(run_to_end(cluster.conclavectl(0, "status")?)?.stdout) };
+    eventually("the explanations", async || {
+        ensure!(Session::open(address).await.is_err());
+        ensure!(cluster.server(0)?.log().contains("once every initial member has started"));
+        let status = status()?;
+        ensure!(status.contains("until the first start of") && status.contains("ZooKeeper sessions"), "{status}");
+        Ok(())
+    })
+    .await?;
+
+    cluster.start_members(&[2])?;
+    eventually("a session", async || Session::open(address).await).await?;
+    ensure!(!run_to_end(cluster.conclavectl(0, "status")?)?.stdout.contains("first start"));
     Ok(())
 }
 

@@ -79,6 +79,7 @@ fn cluster_report(api: &Api, sample: &ClusterSample, inspection: DeepInspection)
         alarms: alarms.map(|alarm| AlarmMember { member_id: alarm.member.0, alarm: alarm.kind.0 }).collect(),
         // A sample names the leader only if a linearizable read succeeded.
         is_linearizable: sample.leader.is_some(),
+        level: Some(api.handle.agreed_versions().level),
         finalizable_level: version::finalizable_level(&api.handle.read_view().view),
         inspection,
     }

@@ -88,6 +88,22 @@ pub(super) fn versions(report: &ClusterReport) -> Vec<Finding> {
     )]
 }
 
+/// A cluster stays at feature level 1 until every voter has said which levels it supports.
+pub(super) fn first_start(report: &ClusterReport) -> Vec<Finding> {
+    let unstarted = report.voters().filter(|voter| voter.member.client_ur_ls.is_empty() && !voter.is_running());
+    let names: Vec<_> = unstarted.map(|voter| name(&voter.member)).collect();
+    if report.level != Some(1) || names.is_empty() {
+        return Vec::new();
+    }
+    vec![finding(
+        "first-start",
+        Severity::Note,
+        format!("the new cluster stays at feature level 1 until the first start of {}", names.join(", ")),
+        "ZooKeeper sessions, Consul's keys and sessions, service registration and read replicas are unavailable",
+        "start every initial member once, or remove those that will never start",
+    )]
+}
+
 pub(super) fn finalization(report: &ClusterReport) -> Vec<Finding> {
     let Some(level) = report.finalizable_level else { return Vec::new() };
     vec![finding(

@@ -24,6 +24,7 @@ const RULES: &[Rule] = &[
     member::member_errors,
     cluster::alarms,
     cluster::versions,
+    cluster::first_start,
     cluster::finalization,
     cluster::voters,
     cluster::clocks,

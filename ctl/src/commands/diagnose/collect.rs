@@ -88,13 +88,15 @@ impl ClusterPoller {
         let alarms = alarms.map(|response| response.alarms).unwrap_or_default();
 
         let cluster = list.header.unwrap_or_default().cluster_id;
+        let [level, finalizable_level] = upgrade::levels(&mut self.client).await;
         let mut report = ClusterReport {
             cluster,
             members,
             read_replicas,
             alarms,
             is_linearizable,
-            finalizable_level: upgrade::finalizable_level(&mut self.client).await,
+            level,
+            finalizable_level,
             inspection: DeepInspection::default(),
         };
         let other_witness = if is_linearizable { None } else { self.client_with_quorum(&report).await };
