@@ -2,8 +2,9 @@
 //!
 //! The whole tree is read and validated in memory, as ZooKeeper holds it, before any of it is imported.
 //! `snapshot` can also write a tree as a ZooKeeper snapshot, to migrate back from Conclave. `settings` translates a
-//! ZooKeeper server's configuration.
+//! ZooKeeper server's configuration, and `differences` finds what a move changes for the tree's clients.
 
+pub(crate) mod differences;
 pub(crate) mod files;
 pub(crate) mod live;
 mod log;

@@ -5,7 +5,7 @@
 //! tree, and builds the new one in the last step. It stages them if it already holds a complete tree and has feature
 //! level 4, which the user-facing messages call *finalized*. An import below `--chroot` is always staged.
 
-use std::{collections::BTreeMap, iter::Peekable, path::Path};
+use std::{iter::Peekable, path::Path};
 
 use conclave_state::{
     error::Error,
@@ -29,7 +29,7 @@ use crate::{
     commands::{Invocation, rpc},
     failure::{Failure, code},
     print::{Format, Progress, emit, humanize, warn},
-    zookeeper::{SourceTree, files, live},
+    zookeeper::{SourceTree, differences, files, live},
 };
 
 /// Small enough that a batch delays the cluster's other writes only briefly. A larger znode is sent alone.
@@ -39,6 +39,8 @@ const NODE_OVERHEAD_BYTES: usize = 128;
 /// The last step of a staged import builds the whole tree, which can take longer than `--command-timeout`. The step is
 /// therefore allowed one retry for each multiple of this many znodes.
 const ZNODES_PER_RETRY: u64 = 20_000;
+/// On a busy machine, that step takes seconds for this many znodes.
+const LARGE_TREE_ZNODES: usize = 100_000;
 
 pub(super) async fn run(invocation: &Invocation, args: &ZookeeperImport) -> Result<(), Failure> {
     if args.chroot.is_some() && (args.replace || args.abort) {
@@ -56,7 +58,10 @@ pub(super) async fn run(invocation: &Invocation, args: &ZookeeperImport) -> Resu
         _ => return Err(Failure::bad_args("zookeeper import needs either a SOURCE, or --abort without --replace")),
     };
     tree.warnings.iter().for_each(warn);
-    warn_about_acls(&tree);
+    differences::warnings(&tree).iter().for_each(warn);
+    if (args.chroot.is_some() || args.replace) && tree.nodes.len() >= LARGE_TREE_ZNODES {
+        warn("the last step holds all writes while it builds this large tree; waiting clients may be disconnected");
+    }
     let report = report(&tree, args, invocation.printer.format);
 
     if !args.dry_run {
@@ -83,29 +88,6 @@ fn is_protected(node: &Record) -> bool {
     // An empty list stands for the ACL that permits everything.
     // `/zookeeper/config` is read-only by default, so its ACL is no sign that the user protects any data.
     !is_open && !node.acl.is_empty() && node.path != CONFIG
-}
-
-/// Warns once about each kind of ACL entry that clients cannot match as they did in ZooKeeper.
-fn warn_about_acls(tree: &SourceTree) {
-    /// The length of a SHA-1 hash in base64.
-    const HASH_LENGTH: usize = 28;
-
-    let mut first_paths = BTreeMap::new();
-    for (node, entry) in tree.nodes.values().flat_map(|node| node.acl.iter().map(move |entry| (node, entry))) {
-        let problem = match entry.scheme.as_str() {
-            "sasl" if entry.id.contains(['@', '/']) => "name Kerberos principals, but Kerberos is not supported",
-            "sasl" => "match only users in --zookeeper-sasl-users-file, and none that log in with Kerberos",
-            "digest" if entry.id.rsplit(':').next().is_some_and(|hash| hash.len() != HASH_LENGTH) => {
-                "have a hash other than SHA-1, so no client can match them"
-            }
-            "world" | "digest" | "ip" | "x509" => continue,
-            _ => "are kept, but no client can match them",
-        };
-        first_paths.entry((&entry.scheme, problem)).or_insert(&node.path);
-    }
-    for ((scheme, problem), path) in first_paths {
-        warn(format_args!("ACL entries of the scheme {scheme:?} {problem}; the first is on {path:?}"));
-    }
 }
 
 fn read_source(source: &Path, args: &ZookeeperImport) -> Result<SourceTree, Failure> {

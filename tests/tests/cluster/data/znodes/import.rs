@@ -133,6 +133,22 @@ async fn a_tree_that_does_not_fit_replaces_nothing() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test]
+async fn a_dry_run_names_the_ancestor_that_locks_a_client_out() -> Result<()> {
+    let (_source, from) = start_member(&[]).await?;
+    let mut admin = log_in(from).await?;
+    let private = [request::acl(31, "auth", "")];
+    admin.succeed(&Request::new(Opcode::Create, |out| out.string("/teams").string("").acls(&private).i32(0))).await?;
+
+    let dir = tempfile::tempdir()?;
+    let dry_run = format!("conclavectl zookeeper import --dry-run zk://{from} --digest={CREDENTIALS}");
+    ensure!(typed(dir.path(), &dry_run)?.stderr.is_empty());
+    admin.succeed(&request::create("/teams/flink", b"", PERSISTENT)).await?;
+    let warned = typed(dir.path(), &dry_run)?;
+    ensure!(warned.status.success() && warned.stderr.contains("the read permission on \"/teams\""), "{warned:?}");
+    Ok(())
+}
+
 /// Moves a tree from ZooKeeper through Conclave to an ensemble of this size, and then below a chroot.
 async fn round_trip(size: usize) -> Result<()> {
     let (server, address) = start_member(&[LONG_SESSIONS]).await?;
