@@ -74,6 +74,8 @@ tls:
   existingSecret: ""
   ## @param tls.issuerRef Enables TLS, with a certificate from this cert-manager issuer, as `{name: NAME}`
   issuerRef: {}
+  ## @param tls.trustBundle Trusted CAs in place of the certificate's `ca.crt`, as `{name: SECRET, key: KEY}`
+  trustBundle: {}
   ## @param tls.extraDnsNames Further names for the certificate from cert-manager
   extraDnsNames: []
   ## @param tls.requireClientCertificates Accept only clients with a certificate from the CA
@@ -124,7 +126,17 @@ service:
   ## @param service.annotations Annotations for the client Service
   annotations: {}
 
+test:
+  ## @param test.labels Extra labels for the Pod of `helm test`
+  labels: {}
+  ## @param test.annotations Annotations for that Pod
+  annotations: {}
+  ## @param test.resources Its resources. The default requests 50m of CPU and 64Mi, with the members' limits
+  resources: {}
+
 metrics:
+  ## @param metrics.clusterLabel Label that names the cluster in alerts. Change it if Thanos or Mimir use `cluster`
+  clusterLabel: cluster
   serviceMonitor:
     ## @param metrics.serviceMonitor.enabled Create a ServiceMonitor for the Prometheus operator
     enabled: false

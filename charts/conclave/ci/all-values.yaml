@@ -8,7 +8,12 @@ discovery: {dns: true, consul: true, plaintext: true, anonymousUser: dns, health
 zookeeper: {enabled: true, saslUsersSecret: {name: zookeeper, key: users}}
 networkPolicy: {enabled: true}
 auth: {rootPassword: secret, serviceAccountTokens: true}
-tls: {issuerRef: {name: authority}, extraDnsNames: [conclave.example.com], requireClientCertificates: true}
+tls:
+  issuerRef: {name: authority}
+  trustBundle: {name: authorities, key: bundle.pem}
+  extraDnsNames: [conclave.example.com]
+  requireClientCertificates: true
+test: {labels: {sidecar.istio.io/inject: "false"}, annotations: {linkerd.io/inject: disabled}, resources: {requests: {cpu: 100m}}}
 commonLabels: {team: shop}
 pod:
   antiAffinity: hard

@@ -11,8 +11,10 @@
 {{- if and .Values.tls.issuerRef .Values.tls.existingSecret }}
 {{- fail "set only one of tls.issuerRef and tls.existingSecret" }}
 {{- end }}
-{{- if and .Values.tls.requireClientCertificates (not (include "conclave.tlsSecret" .)) }}
-{{- fail "tls.requireClientCertificates needs tls.existingSecret or tls.issuerRef" }}
+{{- range list "requireClientCertificates" "trustBundle" }}
+{{- if and (get $.Values.tls .) (not (include "conclave.tlsSecret" $)) }}
+{{- fail (printf "tls.%s needs tls.existingSecret or tls.issuerRef" .) }}
+{{- end }}
 {{- end }}
 {{- if and .Values.restore.backup .Values.restore.snapshot }}
 {{- fail "set only one of restore.backup and restore.snapshot" }}

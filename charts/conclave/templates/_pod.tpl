@@ -54,9 +54,18 @@ securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true,
 
 {{- /* Returns the `mounts` and `volumes` of the certificate. */}}
 {{- define "conclave.tlsFiles" -}}
-{{- with include "conclave.tlsSecret" . }}
+{{- with $secret := include "conclave.tlsSecret" . }}
 mounts: [{name: tls, mountPath: /etc/conclave/tls, readOnly: true}]
-volumes: [{name: tls, secret: {secretName: {{ quote . }}}}]
+{{- with $.Values.tls.trustBundle }}
+volumes:
+  - name: tls
+    projected:
+      sources:
+        - secret: {name: {{ quote $secret }}, items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]}
+        - secret: {name: {{ quote .name }}, items: [{key: {{ quote .key }}, path: ca.crt}]}
+{{- else }}
+volumes: [{name: tls, secret: {secretName: {{ quote $secret }}}}]
+{{- end }}
 {{- else }}
 mounts: []
 volumes: []

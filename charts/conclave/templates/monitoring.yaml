@@ -2,6 +2,7 @@
 {{- $monitor := .Values.metrics.serviceMonitor }}
 {{- /* `--reuse-values` leaves out the defaults that the installed chart did not have. */}}
 {{- $alerts := default dict .Values.metrics.prometheusRule }}
+{{- $clusterLabel := default "cluster" .Values.metrics.clusterLabel }}
 {{- if $monitor.enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
@@ -11,7 +12,7 @@ spec:
   endpoints:
     - port: metrics
       {{- if $alerts.enabled }}
-      relabelings: [{targetLabel: cluster, replacement: {{ quote $name }}}]
+      relabelings: [{targetLabel: {{ quote $clusterLabel }}, replacement: {{ quote $name }}}]
       {{- end }}
 {{- else if $alerts.enabled }}
 {{- fail "metrics.prometheusRule needs metrics.serviceMonitor: the alerts select members by the label that it adds" }}
@@ -28,6 +29,7 @@ spec:
 {{- $rules = concat $rules (replace "$replicas" (toString $.Values.replicas) $text | fromYaml).rules }}
 {{- end }}
 {{- range $rule := $rules }}
+{{- $_ := set $rule "expr" (replace ", cluster" (printf ", %s" $clusterLabel) $rule.expr) }}
 {{- with $alerts.runbooks }}
 {{- $_ := set $rule.annotations "runbook_url" (printf "%s#%s" . (lower $rule.alert)) }}
 {{- end }}
