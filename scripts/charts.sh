@@ -65,7 +65,9 @@ for chart in conclave conclave-operator conclave-cluster; do
   template "$chart" "$values" --api-versions monitoring.coreos.com/v1 >"$work/$chart/all.yaml"
   cp "charts/$chart/ci/alerts-test.yaml" "$work/$chart"
   [ "$chart" != conclave ] || continue
-  if template "$chart" "$values" | grep monitoring.coreos.com; then fail "$chart cannot be without the Prometheus operator"; fi
+  template "$chart" "$values" >"$work/log"
+  if grep '^apiVersion: monitoring' "$work/log"; then fail "$chart cannot be without the Prometheus operator"; fi
+  grep -q '^# SKIPPED' "$work/log" || fail "$chart skips its alerts silently"
 done
 "$cache/bin/python" - "$work" <<'P'
 import glob, json, re, sys, yaml
@@ -179,6 +181,10 @@ omits ': 2024([,}]|$)' trial conclave-operator --set-string namespace=2024
 omits '^kind: (Cluster|Custom)' trial conclave-operator --values charts/conclave-operator/ci/namespaced-values.yaml
 omits '^  name: "conclave-operator-(nodes|view|edit)"' conclave conclave-operator --set namespace=shop
 omits '^  name: "conclave-operator"' con conclave-operator
+for chart in conclave-operator conclave-cluster; do
+  omits '(\{|, |targetLabel: "?|labels\.)cluster\b' trial "$chart" --values "charts/$chart/ci/all-values.yaml" \
+    --api-versions monitoring.coreos.com/v1 --set metrics.clusterLabel=conclave
+done
 
 # Both charts work as dependencies. An alias never renames a cluster, and two clusters cannot share a name.
 mkdir "$work/shop"
