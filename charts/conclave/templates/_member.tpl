@@ -75,6 +75,10 @@ spec:
         {{- with .Values.server.extraArgs }}{{ toYaml . | nindent 8 }}{{ end }}
       env:
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+        {{- /* An older image ignores an unknown variable, but rejects an unknown flag. */}}
+        {{- if not (regexMatch "(?i)auto.disarm.nospace" (toJson (list .Values.server.extraArgs $pod.env))) }}
+        - {name: CONCLAVE_AUTO_DISARM_NOSPACE, value: "true"}
+        {{- end }}
         {{- with include "conclave.passwordSource" . }}
         - {name: CONCLAVE_INITIAL_ROOT_PASSWORD, valueFrom: {{ . }}}
         {{- end }}
