@@ -136,6 +136,31 @@ fn only_a_quorum_without_disk_space_stops_writes() {
 }
 
 #[test]
+fn a_stall_is_not_taken_for_a_lack_of_disk_space() {
+    // In the first case, the member that is low on space has exited. In the second, it is the only one left.
+    for low in [2, 5] {
+        let mut group = five_members();
+        group.running(low).driver.set_low_on_space(true);
+        assert_eq!(quorum_has_space(&mut group, 1), Some(true));
+
+        for id in 2..=4 {
+            group.stop(id);
+        }
+        let mut verdicts = Vec::new();
+        for _ in 0..300 {
+            group.wait(10);
+            let now_ms = group.now_ms;
+            let driver = &mut group.running(1).driver;
+            if driver.raft_status().leading {
+                verdicts.push(driver.quorum_has_space(now_ms));
+            }
+        }
+        verdicts.dedup();
+        assert_eq!(verdicts, [Some(true), None], "member {low} is low");
+    }
+}
+
+#[test]
 fn a_leader_without_disk_space_resigns_only_to_a_member_with_space() {
     let mut group = Group::with_leader();
     (1..=3).for_each(|id| group.running(id).driver.set_low_on_space(true));

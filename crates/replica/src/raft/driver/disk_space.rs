@@ -61,9 +61,9 @@ impl<Io: LogIo> Driver<Io> {
     /// Returns whether a quorum of live voters has free space:
     ///
     /// - `Some(true)` if enough voters are in contact and report space.
-    /// - `Some(false)` if too few do, and at least one reports that it is low. A new leader first waits until every voter
-    ///   has reported, or for an election timeout.
-    /// - `None` if this member does not lead, is still waiting, or lacks a quorum although no voter is low.
+    /// - `Some(false)` if too few do, although a majority is in contact, and one of those reports that it is low. A new
+    ///   leader first waits until every voter has reported, or for an election timeout.
+    /// - `None` otherwise: this member does not lead, is still waiting, or has lost its quorum for another reason.
     pub fn quorum_has_space(&mut self, now_ms: u64) -> Option<bool> {
         if !self.raft_status.leading {
             return None;
@@ -71,28 +71,33 @@ impl<Io: LogIo> Driver<Io> {
 
         // The wait for reports begins with the first call as leader.
         let reports_due_ms = *self.space.reports_due_ms.get_or_insert(now_ms + self.space.election_ms);
-        let is_low_by_voter: Vec<_> =
-            self.other_voters().map(|voter| self.space.is_low(voter)).chain([Some(self.space.low)]).collect();
-        // A majority is needed. The mutant is a planted defect for tests.
-        let needed = if mutants::is(Mutant::OneFullDiskStopsAll) {
-            is_low_by_voter.len()
-        } else {
-            is_low_by_voter.len() / 2 + 1
-        };
+        let voters = self.other_voters().count() + 1;
+        let majority = voters / 2 + 1;
+        // The mutant is a planted defect for tests.
+        let needed = if mutants::is(Mutant::OneFullDiskStopsAll) { voters } else { majority };
         if usize::from(!self.space.low) + self.other_voters_with_space(now_ms) >= needed {
             return Some(true);
         }
 
-        let any_is_low = is_low_by_voter.contains(&Some(true));
-        let all_have_reported = !is_low_by_voter.contains(&None);
-        (any_is_low && (now_ms >= reports_due_ms || all_have_reported)).then_some(false)
+        // Without a majority in contact, space is not what stops writes. An alarm proposed then would commit when the
+        // others return, although they may have space.
+        let in_contact: Vec<_> = self.other_voters().filter(|voter| self.is_in_contact(*voter, now_ms)).collect();
+        let has_majority = in_contact.len() + 1 >= majority;
+        let any_is_low = self.space.low || in_contact.iter().any(|voter| self.space.is_low(*voter) == Some(true));
+        let all_have_reported = self.other_voters().all(|voter| self.space.is_low(voter).is_some());
+        (has_majority && any_is_low && (now_ms >= reports_due_ms || all_have_reported)).then_some(false)
+    }
+
+    /// Returns whether `member` has sent this one a message within an election timeout. Only a leader hears from all.
+    #[must_use]
+    pub fn is_in_contact(&self, member: MemberId, now_ms: u64) -> bool {
+        self.links.in_contact_since_ms(member, now_ms).is_some()
     }
 
     pub(super) fn other_voters_with_space(&self, now_ms: u64) -> usize {
         // Recent contact is enough, because a connection that drops for a moment must not raise the NOSPACE alarm.
-        let has_space = |voter: &MemberId| {
-            self.space.is_low(*voter) == Some(false) && self.links.in_contact_since_ms(*voter, now_ms).is_some()
-        };
+        let has_space =
+            |voter: &MemberId| self.space.is_low(*voter) == Some(false) && self.is_in_contact(*voter, now_ms);
         self.other_voters().filter(has_space).count()
     }
 }
