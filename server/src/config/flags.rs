@@ -307,6 +307,8 @@ flags! {
             "Maximum number of expired leases that the leader revokes per second. 0 means no limit.";
         "self-heal" Bool, "true", Works,
             "Exit when the local state is corrupt or differs from the majority, and fetch a snapshot at the next start.";
+        "auto-disarm-nospace" Bool, "false", Works,
+            "Disarm the NOSPACE alarm of the quota once an eighth of the quota has been free for 5 seconds. Set it on all voters.";
         "max-open-files" Number, "1024", Works, "Maximum number of store files kept open. 0 means no limit.";
         "api-threads" Number, "0", Works, "Number of threads that serve clients, at most 192. 0 means one per core.";
         "http2" Choice(&["own", "hyper", "tonic"]), "own", Works,

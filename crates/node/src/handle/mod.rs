@@ -243,6 +243,7 @@ impl Handle {
         if self.try_overdraw_quota(quota_bytes) {
             return Ok(());
         }
+        shared.quota.record_refusal(quota_bytes);
         Err(Alarm { kind: alarm::Kind::NO_SPACE, member: shared.identity.member })
     }
 

@@ -7,8 +7,17 @@
 //!   clears the alarm once enough of them have space again.
 //! - It clears an alarm that names a removed member or a member without a vote, because the voters do not depend on
 //!   those.
+//!
+//! With `--auto-disarm-nospace`, every member also calls `clear_quota_alarm`, whose rules are in `quota_alarms`.
 
-use conclave_replica::{housekeeping::proposer, raft::driver::Input};
+use bytes::Bytes;
+use conclave_replica::{
+    housekeeping::proposer,
+    raft::{
+        driver::{Input, Proposal, Replay},
+        request::RequestToken,
+    },
+};
 use conclave_state::{
     alarm::{self, Alarm},
     auth,
@@ -23,6 +32,7 @@ use conclave_storage::{
 use conclave_wire::conclave::raft::v1::{self as entry, Caller, command::Kind};
 use prost::Message as _;
 
+use super::quota_alarms::ActiveAlarm;
 use crate::{handle::Handle, runtime::shared::Shared, stages::raft::RaftStage};
 
 /// How long an alarm that names a learner or read replica lasts. Only an administrator or a member of version 0.1 raises
@@ -78,9 +88,37 @@ impl<Io: LogIo> RaftStage<Io> {
             _ => clear(self.obsolete_alarm(&alarms, &view, now_ms)?, &view),
         };
 
+        Some(Input::ProposeAsLeader(vec![self.alarm_entry(command, caller)]))
+    }
+
+    /// Proposes to clear a NOSPACE alarm for the quota, if space has returned.
+    pub(crate) fn clear_quota_alarm(&mut self, now_ms: u64) -> Option<Input> {
+        let quota_alarms = self.quota_alarms.as_mut()?;
+        // Read before the view, which then holds every alarm from before the start.
+        let has_caught_up = self.shared.readiness.get().replay == Replay::Done;
+        let view = self.shared.published.load_full();
+        let status = self.driver.raft_status();
+
+        let may_clear = |member| {
+            let is_own = member == self.shared.identity.member;
+            status.leader.is_some() && (is_own || (status.leading && !self.driver.is_in_contact(member, now_ms)))
+        };
+        let active: Vec<_> = alarm::all(&view.view)
+            .into_iter()
+            .filter(|alarm| alarm.kind == alarm::Kind::NO_SPACE && members::get(&view.view, alarm.member).is_some())
+            .map(|Alarm { member, .. }| ActiveAlarm { member, may_clear: may_clear(member) })
+            .collect();
+        let member = quota_alarms.poll(now_ms, &self.shared.quota, &active, has_caught_up)?;
+
+        tracing::info!(target: "conclave", member = %format_args!("{:x}", member.0), "space has returned; disarming the NOSPACE alarm");
+        let (command, caller) = clear(Alarm { kind: alarm::Kind::NO_SPACE, member }, &view);
+        Some(Input::Propose(vec![Proposal::new(RequestToken::NONE, self.alarm_entry(command, caller))]))
+    }
+
+    fn alarm_entry(&self, command: Kind, caller: Option<Caller>) -> Bytes {
         let mut entry = self.shared.entry(self.driver.raft_status().term, Default::default(), command);
         entry.header.get_or_insert_default().caller = caller;
-        Some(Input::ProposeAsLeader(vec![entry.encode_to_vec().into()]))
+        entry.encode_to_vec().into()
     }
 
     /// Returns an alarm that must no longer stop the voters.

@@ -12,5 +12,6 @@ pub(crate) mod compare;
 pub(crate) mod findings;
 pub mod history;
 pub mod integrity;
+pub(crate) mod quota_alarms;
 pub(crate) mod scrub;
 pub mod space;

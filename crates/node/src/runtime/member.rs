@@ -210,6 +210,7 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, RaftS
         is_upgraded,
         digest_comparison: DigestComparison::new(identity.member),
         non_voter_alarm: None,
+        quota_alarms: config.auto_disarm_nospace.then(Default::default),
         heals: config.integrity.heals,
         catch_up_reader: Arc::clone(&fetches),
         by_runtime: OutcomesByRuntime::default(),

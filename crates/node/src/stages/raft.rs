@@ -47,7 +47,7 @@ use tokio::sync::oneshot;
 use super::{apply::ApplyItem, leader_link::LeaderLink, rest::Rest, tick_clock::TickClock};
 use crate::{
     handle::mailbox::Outcome,
-    maintenance::compare::DigestComparison,
+    maintenance::{compare::DigestComparison, quota_alarms::QuotaAlarms},
     peers::transport::Transport,
     runtime::{
         event::Event,
@@ -95,6 +95,8 @@ pub(crate) struct RaftStage<Io: LogIo> {
     pub(crate) digest_comparison: DigestComparison,
     /// An active alarm that names a member without a vote, and when this leader first saw the alarm.
     pub(crate) non_voter_alarm: Option<(Alarm, u64)>,
+    /// `None` if only an administrator clears a NOSPACE alarm for the quota.
+    pub(crate) quota_alarms: Option<QuotaAlarms>,
     /// Whether damaged data is repaired from the peers, instead of only reported.
     pub(crate) heals: bool,
     /// Reads old entries for followers.
@@ -391,6 +393,7 @@ impl<Io: LogIo> RaftStage<Io> {
             self.poll_integrity(now_ms);
             self.propose_housekeeping(now_ms, inputs);
             inputs.extend(self.update_alarms(now_ms));
+            inputs.extend(self.clear_quota_alarm(now_ms));
             self.poll_snapshots(now_ms, inputs);
         }
 

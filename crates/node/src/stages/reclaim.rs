@@ -30,6 +30,7 @@ use conclave_replica::log::LogReader;
 use conclave_state::{
     mvcc,
     state::{Point, State},
+    znode::Tree,
 };
 use conclave_storage::{
     engine::{CompactionRange, Engine, MetaKey},
@@ -121,8 +122,11 @@ struct Rewrite {
     /// The store's smallest size since the last rewrite, from which its growth is measured. It is reset to 0 while the
     /// quota is not tight, so that the whole size counts as growth once the quota becomes tight.
     smallest_size: u64,
-    /// Whether history was compacted since the last rewrite began.
+    /// Whether history was compacted or dropped since the last rewrite began. A backup or snapshot can delay the drop
+    /// until after the compaction's own rewrite, which then frees nothing.
     has_new_compaction: bool,
+    /// The most bytes that the znodes have had, while the quota was tight, since the last full compaction began.
+    most_znode_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -311,12 +315,19 @@ impl<Io: LogIo> Reclaim<Io> {
     }
 
     /// A rewrite is due on request. It is also due if the quota is tight, and the store may have new
-    /// garbage: since the last rewrite, history was compacted or the store has grown by `quota.step()` bytes.
+    /// garbage: since the last rewrite, history was compacted or the store has grown by `quota.step()` bytes. Or as many
+    /// bytes of znodes were deleted, and the alarm stands. No compaction follows those deletions.
     fn begin_rewrite_if_due(&mut self, size: u64) {
         let quota = &self.shared.quota;
         self.rewrite.smallest_size = self.rewrite.smallest_size.min(size);
         let growth = size - self.rewrite.smallest_size;
-        let may_have_new_garbage = self.rewrite.has_new_compaction || growth >= quota.step();
+        let znode_bytes = self.znode_bytes();
+        self.rewrite.most_znode_bytes = self.rewrite.most_znode_bytes.max(znode_bytes);
+        let has_deleted_znodes = self.rewrite.most_znode_bytes - znode_bytes > quota.step();
+
+        let may_have_new_garbage = self.rewrite.has_new_compaction
+            || growth >= quota.step()
+            || (has_deleted_znodes && self.shared.has_space_alarm());
         // A rewrite uses space before it frees any, so with low disk space it runs only on request.
         let is_automatic = quota.is_tight() && !self.is_low_on_space && may_have_new_garbage;
         let is_requested = self.rewrite.requested > self.rewrite.done;
@@ -332,9 +343,13 @@ impl<Io: LogIo> Reclaim<Io> {
         }
     }
 
+    fn znode_bytes(&self) -> u64 {
+        Tree::new(self.shared.published.load().view.clone()).summary().bytes
+    }
+
     fn begin_rewrite(&mut self, scope: RewriteScope) {
-        self.rewrite.has_new_compaction = false;
         if scope == RewriteScope::WholeStore {
+            self.rewrite.most_znode_bytes = self.znode_bytes();
             // Tell the quota before flushing, because the rewrite may miss writes that arrive during the flush.
             self.shared.quota.begin_full_compaction(self.engine.logical_bytes());
         }
@@ -342,6 +357,7 @@ impl<Io: LogIo> Reclaim<Io> {
         // Delete obsolete history files first, so that the chunks need not read them.
         self.engine.flush();
         self.drop_flushed_data();
+        self.rewrite.has_new_compaction = false;
 
         let quota = &self.shared.quota;
         self.rewrite.in_progress = Some(if scope == RewriteScope::WholeStore {
@@ -357,7 +373,10 @@ impl<Io: LogIo> Reclaim<Io> {
     fn drop_flushed_data(&mut self) {
         let keep = if self.is_low_on_space { self.keep.on_a_full_disk() } else { self.keep };
         let snapshots = &self.shared.snapshots;
-        let rewrite_remainder = |floor| self.history_rewrite.plan(&self.engine, floor);
+        let rewrite_remainder = |floor| {
+            self.history_rewrite.plan(&self.engine, floor);
+            self.rewrite.has_new_compaction = true;
+        };
         // The floor is the revision below which history is dropped. `Revision::NEVER` drops nothing.
         let choose_floor = |compacted| {
             // The hash of a compaction is computed lazily, from the history that is about to be dropped.

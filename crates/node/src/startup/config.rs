@@ -94,6 +94,8 @@ pub struct NodeConfig {
     pub max_writes: usize,
     /// The storage quota, or `None` for no limit.
     pub quota_bytes: Option<u64>,
+    /// Whether to clear a NOSPACE alarm for the quota once space has returned.
+    pub auto_disarm_nospace: bool,
     pub auto_compaction: Option<AutoCompaction>,
     /// How often the leader checks whether a downgrade is complete. 0 disables the check.
     pub downgrade_check_ms: u64,
@@ -137,6 +139,7 @@ impl NodeConfig {
             max_reply_bytes: 1 << 30,
             max_writes: MAX_IN_FLIGHT,
             quota_bytes: None,
+            auto_disarm_nospace: false,
             auto_compaction: None,
             downgrade_check_ms: 5_000,
             elections: Elections { early: true, pre_vote: true },

@@ -60,6 +60,8 @@ pub struct Quota {
     compacting_znode_bytes: AtomicU64,
     /// Cost of the requests admitted above the quota since the last full compaction ended.
     excess: AtomicU64,
+    /// The largest cost of a request that was refused since [`Quota::take_refused_cost`], or 0.
+    refused_cost: AtomicU64,
 }
 
 impl Quota {
@@ -73,6 +75,7 @@ impl Quota {
             recent_znode_bytes: AtomicU64::new(0),
             compacting_znode_bytes: AtomicU64::new(0),
             excess: AtomicU64::new(0),
+            refused_cost: AtomicU64::new(0),
         }
     }
 
@@ -183,6 +186,26 @@ impl Quota {
         }
         self.admitted_cost.fetch_add(cost, Relaxed);
         true
+    }
+
+    /// Records that a request of this cost was refused, which raises the alarm.
+    pub fn record_refusal(&self, cost: u64) {
+        self.refused_cost.fetch_max(cost, Relaxed);
+    }
+
+    /// Returns the largest cost that was refused since the last call, if any was.
+    pub fn take_refused_cost(&self) -> Option<u64> {
+        Some(self.refused_cost.swap(0, Relaxed)).filter(|cost| *cost > 0)
+    }
+
+    /// Returns whether writes could resume after an alarm: the quota is not tight, and the refused request would fit.
+    ///
+    /// Only the measured size counts, because apply rejects the requests that are admitted during an alarm.
+    pub fn has_room_to_resume(&self, refused_cost: u64) -> bool {
+        let Some(limit) = self.limit() else { return true };
+        // Without an upper bound, one request that can never fit would stop all others for good.
+        let needed = refused_cost.clamp(limit / TIGHT_DIVISOR, limit / 2);
+        self.measured.load(Relaxed) < limit - needed
     }
 
     /// Estimates the store's size. Returns [`UNMEASURED`] before the first measurement.

@@ -54,8 +54,8 @@ pub struct Alarm {
 }
 
 impl Alarm {
-    /// The alarm for a cluster in which no quorum has free disk space. The leader may clear this alarm, whereas only an
-    /// administrator clears a `NO_SPACE` alarm for the quota. A reserved member ID lets any leader tell the two apart.
+    /// The alarm for a cluster in which no quorum has free disk space. The leader always clears this alarm, whereas a
+    /// `NO_SPACE` alarm for the quota stays by default. A reserved member ID lets any leader tell the two apart.
     pub const DISKS_FULL: Self = Self { kind: Kind::NO_SPACE, member: MemberId(u64::MAX) };
 }
 
