@@ -38,6 +38,8 @@ pub enum TrustPolicy {
     File(File),
     /// Servers certified by a system CA.
     System,
+    /// Servers certified by a CA in one of these files, or by a system CA if `with_system` is set.
+    Files { files: Vec<File>, with_system: bool },
     /// Any server. A man in the middle can read and modify all traffic.
     Any,
 }
@@ -52,6 +54,13 @@ impl TrustPolicy {
         let servers = match self {
             Self::File(file) => Servers::Trusted(Trust::load(Some(file), provider)?),
             Self::System => Servers::Trusted(Trust::load(None, provider)?),
+            Self::Files { files, with_system } => {
+                let mut all = if *with_system { rustls_native_certs::load_native_certs().certs } else { Vec::new() };
+                for file in files {
+                    all.extend(file.ca_certificates()?);
+                }
+                Servers::Trusted(Trust::of(&all, None, provider)?)
+            }
             Self::Any => Servers::Any(provider),
         };
         Ok(Arc::new(servers))

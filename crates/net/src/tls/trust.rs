@@ -65,8 +65,17 @@ impl Trust {
             Some(file) => file.ca_certificates()?,
             None => rustls_native_certs::load_native_certs().certs,
         };
+        Self::of(&certificates, file, provider)
+    }
+
+    /// Trusts `certificates`. An unusable one is an error in `file`, or is skipped if that is `None`.
+    pub(super) fn of(
+        certificates: &[CertificateDer<'_>],
+        file: Option<&File>,
+        provider: Arc<CryptoProvider>,
+    ) -> Result<Self, TlsError> {
         let mut anchors = Vec::new();
-        for certificate in &certificates {
+        for certificate in certificates {
             let reason = match (anchor_from_trusted_cert(certificate), CertificateInfo::read(certificate)) {
                 (Ok(anchor), Ok(info)) => {
                     anchors.push((anchor.to_owned(), info));
