@@ -1,7 +1,7 @@
 //! Tells request handlers which feature level the cluster has agreed on.
 //!
 //! The *feature level* says which commands and formats all members understand. An upgrade is *finalized* once the
-//! cluster has agreed on the highest level of this version. Every proposal needs the level, so the handle caches it.
+//! cluster has agreed on a level that it does not reach by itself. Every proposal needs the level, so the handle caches it.
 //! The level never decreases, so the store is read again only if the cached value is too low.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
@@ -40,14 +40,16 @@ impl Handle {
         agreed >= level
     }
 
-    /// Returns whether the cluster is at this version's level. Reads the store at most once a second.
-    pub(super) fn is_finalized(&self) -> bool {
-        if self.known_level.load(Relaxed) >= state::LEVEL {
-            return true;
+    /// Returns the level of the last finalized upgrade, if there was one. Reads the store at most once a second.
+    pub(super) fn finalized_level(&self) -> Option<u32> {
+        if self.known_level.load(Relaxed) < state::LEVEL {
+            let now_s = self.shared.coarse_ms() / 1_000;
+            if self.finalization_checked_s.swap(now_s, Relaxed) != now_s {
+                self.known_level.fetch_max(self.agreed_versions().level, Relaxed);
+            }
         }
-        let now_s = self.shared.coarse_ms() / 1_000;
-        let last_checked_s = self.finalization_checked_s.swap(now_s, Relaxed);
-        last_checked_s != now_s && self.is_at_level(state::LEVEL)
+        let level = self.known_level.load(Relaxed).min(state::LEVEL);
+        (level > version::LAST_AUTOMATIC_LEVEL).then_some(level)
     }
 
     /// Waits for a new cluster to agree on its feature level, which happens a moment after it begins to serve requests.

@@ -310,11 +310,12 @@ impl Handle {
         }
         // This rejects an entry that some member could not store or decode.
         encode::fit_to_cluster(&mut entry, size, |level| self.is_at_level(level))?;
-        // Once an upgrade is finalized, every entry requires this version's level, so that a member of an earlier
+        // Once an upgrade is finalized, every entry requires the cluster's level, so that a member of an earlier
         // version stops at the next write. Such a member checks the cluster's level only when it starts. Several could
         // otherwise join, look healthy, and then stop together at the first use of a new feature.
-        if self.is_finalized() {
-            entry.header.as_mut().expect("encode::entry makes a header").required_level = state::LEVEL;
+        if let Some(level) = self.finalized_level() {
+            let header = entry.header.as_mut().expect("encode::entry makes a header");
+            header.required_level = header.required_level.max(level);
         }
 
         let command = entry.command.as_ref().and_then(|command| command.kind.as_ref());
