@@ -17,6 +17,8 @@ pub struct Compaction {
     /// The number of revisions to reclaim before pausing for `pause`.
     pub batch: u64,
     pub pause: Duration,
+    /// Whether the NOSPACE alarm ends once enough space is reclaimed.
+    pub auto_disarm_nospace: bool,
 }
 
 /// How much history automatic compaction keeps.
@@ -33,6 +35,7 @@ pub(super) fn check(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Res
         automatic: auto_compaction(values, messages)?,
         batch: batch.unwrap_or(DEFAULT_BATCH),
         pause: pause.unwrap_or(DEFAULT_PAUSE),
+        auto_disarm_nospace: values.boolean("auto-disarm-nospace"),
     })
 }
 

@@ -154,7 +154,6 @@ pub struct Config {
     pub reuse_port: bool,
     /// The storage quota that clients are shown. Negative means no limit.
     pub quota_bytes: i64,
-    pub auto_disarm_nospace: bool,
     pub compaction: Compaction,
     pub throttle: ThrottleConfig,
     /// How often the leader checks whether a downgrade has finished. Zero disables the check.
@@ -381,7 +380,6 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
         keepalive_timeout: values.duration("grpc-keepalive-timeout"),
         reuse_port: values.boolean("socket-reuse-port"),
         quota_bytes: Some(values.signed("quota-backend-bytes")).filter(|quota| *quota != 0).unwrap_or(DEFAULT_QUOTA),
-        auto_disarm_nospace: values.boolean("auto-disarm-nospace"),
         compaction: compaction::check(&values, &mut deferred_logs)?,
         throttle: throttle::check(&values)?,
         checks: checks(&values)?,

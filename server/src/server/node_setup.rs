@@ -86,7 +86,7 @@ pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
         max_writes: config.limits.writes,
         // A negative quota means unlimited.
         quota_bytes: u64::try_from(config.quota_bytes).ok(),
-        auto_disarm_nospace: config.auto_disarm_nospace,
+        auto_disarm_nospace: config.compaction.auto_disarm_nospace,
         auto_compaction: config.compaction.automatic.map(|mode| match mode {
             config::AutoCompaction::Periodic(retention) => {
                 AutoCompaction::Periodic { retention_ms: milliseconds(retention) }
