@@ -124,7 +124,7 @@ fn ending_sequence(node: &Record) -> Option<String> {
         _ => return None,
     };
     Some(format!(
-        "the sequence counter of {:?} is {} and {problem}; if it has sequential children, create that znode anew",
+        "the sequence counter of {:?} is {} and {problem}; if it has sequential children, recreate that znode",
         node.path, node.children_created
     ))
 }
