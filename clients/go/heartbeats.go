@@ -2,6 +2,9 @@ package conclave
 
 import (
 	"context"
+	"maps"
+	"math"
+	"slices"
 	"sync"
 	"time"
 
@@ -11,7 +14,10 @@ import (
 // maxOthers is the most streams that one heartbeat may name.
 const maxOthers = 256
 
-// timeAlone is how long a stream stays out of its group after a refusal. Earlier releases always refuse, and so can the
+// maxSenderLocks is the most locks of a stream that sends heartbeats for others. Its responses wait behind their events.
+const maxSenderLocks = 100
+
+// timeAlone is how long a stream stays out of any team after a refusal. Earlier releases always refuse, and so can the
 // members behind a balancer.
 const timeAlone = time.Minute
 
@@ -30,37 +36,47 @@ func heartbeatInterval(options Options) time.Duration {
 
 // heartbeatGroup lets the sessions of one connection share their heartbeats.
 //
-// A heartbeat names the other streams that have used half of their interval, and the member's response has a promise
-// for each. A named stream sleeps on, and sends no heartbeat of its own, unless that promise is late or missing.
-//
-// Promises are late when the member or this process is busy, so the streams must not all send heartbeats then. The first
-// one does, and names the others again. They wait for its response as they would for their own.
+// Streams with equal timeouts form teams. A heartbeat of a team's sender names the other streams, and the member's
+// response has a promise for each. A stream that got a promise is on the sender's member, so it sleeps
+// until the sender wakes it. A pause of the process, such as a garbage collection, therefore wakes one goroutine for each
+// team. If it woke every session, their work would delay the next heartbeats, and the process would never catch up.
 type heartbeatGroup struct {
-	mu           sync.Mutex
-	participants map[*participant]bool
-	lastStatus   time.Time
+	mu         sync.Mutex
+	teams      map[*team]bool
+	lastStatus time.Time
+}
+
+// team is guarded by its group's mutex.
+type team struct {
+	sender *participant
+	others map[*participant]bool
 }
 
 // participant is one stream's place in a group.
 type participant struct {
-	group    *heartbeatGroup
-	table    *lockTable
-	interval time.Duration
+	group   *heartbeatGroup
+	table   *lockTable
+	options Options
+	// changed wakes the stream when it can no longer rely on a sender.
+	changed chan struct{}
 
 	// Guarded by the group's mutex.
-	name *pb.SessionStream
-	// alarm wakes the stream for its next heartbeat. Each promise postpones it.
-	alarm *time.Timer
-	// lastSent is when the latest heartbeat of this stream, or that names it, was sent.
-	lastSent time.Time
+	name       *pb.SessionStream
+	team       *team
+	aloneUntil time.Time
+	// reliesOnSender is set by a promise.
+	reliesOnSender bool
 	// lastPromise is when the latest heartbeat of another stream was sent that brought this one a promise.
 	lastPromise time.Time
-	aloneUntil  time.Time
-	// answered is set while the stream relies on another's heartbeat, and is closed when that is answered or abandoned.
-	answered chan struct{}
+	// silentSince is when the heartbeat was sent that this stream's sender has given up on.
+	silentSince time.Time
 	// named are the streams that this one's unanswered heartbeat names. It was sent at namedAt.
 	named   []*participant
 	namedAt time.Time
+}
+
+func newParticipant(group *heartbeatGroup, table *lockTable, options Options) *participant {
+	return &participant{group: group, table: table, options: options, changed: make(chan struct{}, 1)}
 }
 
 // silence returns the time since the member last sent a status to any session.
@@ -70,35 +86,44 @@ func (g *heartbeatGroup) silence() time.Duration {
 	return time.Since(g.lastStatus)
 }
 
-func (p *participant) join(name *pb.SessionStream, started time.Time) {
+func (p *participant) join(name *pb.SessionStream) {
 	p.group.mu.Lock()
 	defer p.group.mu.Unlock()
-	if p.group.participants == nil {
-		p.group.participants = map[*participant]bool{}
-	}
 	p.name = name
-	p.alarm = time.NewTimer(p.interval)
-	p.lastSent = started
-	p.group.participants[p] = true
+	p.joinTeam()
 }
 
-// leave takes the stream out of its group. If it has ended, its heartbeat gets no response, so the streams that rely on
-// that must send their own. If it is only silent, they keep waiting: a new heartbeat would restart their timeouts.
+// leave takes the stream out of its group. If it has not ended, its member is silent, and so is that of its team.
 func (p *participant) leave(hasEnded bool) {
 	p.group.mu.Lock()
 	defer p.group.mu.Unlock()
-	delete(p.group.participants, p)
-	if !hasEnded {
-		return
-	}
-
-	for _, other := range p.named {
-		if other.lastSent.Equal(p.namedAt) {
-			other.lastSent = other.lastPromise
-			other.endWait()
+	if !hasEnded && p.isSender() {
+		for other := range p.team.others {
+			p.reportSilence(other)
 		}
 	}
-	p.named = nil
+	p.leaveTeam()
+}
+
+// splitLargeTeam is called when a heartbeat is overdue. In a large team, it passes that on to the streams with locks,
+// which have little time, and returns whether this stream should wait longer for the sake of the rest. A process with
+// many sessions is often late itself, and resuming them all would make it later.
+func (p *participant) splitLargeTeam() (shouldWait bool) {
+	p.group.mu.Lock()
+	defer p.group.mu.Unlock()
+	if !p.isSender() || len(p.team.others) < maxResuming {
+		return false
+	}
+
+	for other := range p.team.others {
+		if other.table.size() > 0 {
+			p.reportSilence(other)
+		}
+	}
+	if p.table.size() > 0 {
+		p.leaveTeam()
+	}
+	return p.isSender()
 }
 
 func (p *participant) promisedAt() time.Time {
@@ -107,68 +132,65 @@ func (p *participant) promisedAt() time.Time {
 	return p.lastPromise
 }
 
-// promiseDelay is how long a stream waits for a promise after its interval.
-func (p *participant) promiseDelay() time.Duration {
-	return min(p.interval, defaultHeartbeatInterval) / 4
+func (p *participant) sendsForOthers() bool {
+	p.group.mu.Lock()
+	defer p.group.mu.Unlock()
+	return p.isSender() && len(p.team.others) > 0
 }
 
-// awaitDue returns when the stream needs a heartbeat, with the time that it has waited for a promise beyond its
-// interval. It returns false if ctx ends first.
-func (p *participant) awaitDue(ctx context.Context, lastHeard time.Time) (waited time.Duration, ok bool) {
+// awaitDue returns when the stream needs a heartbeat of its own, or false if ctx ends first. If the team's sender has
+// waited for a response in vain, silentSince is when it began.
+func (p *participant) awaitDue(ctx context.Context, lastHeard time.Time) (silentSince time.Time, ok bool) {
 	for ctx.Err() == nil {
-		if waited, isDue := p.setAlarm(lastHeard); isDue {
-			return waited, true
+		remaining, silentSince := p.timeUntilDue(lastHeard)
+		if remaining <= 0 {
+			return silentSince, true
 		}
 		select {
 		case <-ctx.Done():
-		case <-p.alarm.C:
+		case <-p.changed:
+		case <-time.After(remaining):
 		}
 	}
-	return 0, false
+	return time.Time{}, false
 }
 
-func (p *participant) setAlarm(lastHeard time.Time) (delay time.Duration, isDue bool) {
+func (p *participant) timeUntilDue(lastHeard time.Time) (remaining time.Duration, silentSince time.Time) {
 	p.group.mu.Lock()
 	defer p.group.mu.Unlock()
-	hasPromise := !p.lastPromise.Before(lastHeard)
-	if hasPromise {
-		lastHeard = p.lastPromise
+	switch {
+	case !p.silentSince.IsZero():
+		silentSince = p.silentSince
+		p.silentSince = time.Time{}
+		return 0, silentSince
+	case p.reliesOnSender:
+		return math.MaxInt64, time.Time{}
+	default:
+		return heartbeatInterval(p.options) - min(time.Since(lastHeard), time.Since(p.lastPromise)), time.Time{}
 	}
-	if (hasPromise || p.lastSent.After(lastHeard)) && time.Now().After(p.aloneUntil) {
-		delay = p.promiseDelay()
-	}
-
-	remaining := p.interval + delay - time.Since(lastHeard)
-	if remaining > 0 {
-		p.alarm.Reset(remaining)
-	}
-	return delay, remaining <= 0
 }
 
-// beginHeartbeat returns the streams that a heartbeat sent at now must name. If another heartbeat has just named this
-// stream, it instead returns a channel that the response closes.
-func (p *participant) beginHeartbeat(lastHeard, now time.Time) (others []*pb.SessionStream, answered <-chan struct{}) {
+// beginHeartbeat returns the streams that a heartbeat sent at now must name.
+func (p *participant) beginHeartbeat(now time.Time) []*pb.SessionStream {
 	p.group.mu.Lock()
 	defer p.group.mu.Unlock()
-	if now.Before(p.aloneUntil) {
-		return nil, nil
+	if p.team == nil && now.After(p.aloneUntil) {
+		p.joinTeam()
 	}
-	// Only an earlier promise shows that no balancer has sent this stream to another member than the rest.
-	acceptsPromises := !p.lastPromise.IsZero() && p.table.isProtected()
-	if acceptsPromises && p.awaitsPromise() && p.lastSent.After(lastHeard) && !p.isPromiseLate(now) {
-		p.answered = make(chan struct{})
-		return nil, p.answered
+	if p.isSender() && p.table.size() > maxSenderLocks {
+		p.leaveTeam()
+	}
+	if !p.isSender() {
+		return nil
 	}
 
-	p.lastSent = now
 	p.namedAt = now
-	// Those that this stream named last time come first. Otherwise a large group would regroup, and wake, in every round.
-	p.nameOthers(func(other *participant) bool { return other.lastPromise.Equal(lastHeard) })
-	p.nameOthers(func(*participant) bool { return true })
-	for _, other := range p.named {
-		others = append(others, other.name)
+	p.named = slices.AppendSeq(p.named[:0], maps.Keys(p.team.others))
+	names := make([]*pb.SessionStream, len(p.named))
+	for i, other := range p.named {
+		names[i] = other.name
 	}
-	return others, nil
+	return names
 }
 
 // distribute passes the promises that came with a status to the sessions that the heartbeat named.
@@ -177,52 +199,82 @@ func (p *participant) distribute(askedAt instant, safeMs []int64) {
 	defer p.group.mu.Unlock()
 	now := time.Now()
 	p.group.lastStatus = now
+
 	for i, other := range p.named {
-		if i >= len(safeMs) || safeMs[i] <= 0 {
+		switch {
+		case !p.isSender() || other.team != p.team:
+			// One of the two has left since.
+		case i >= len(safeMs) || safeMs[i] <= 0:
 			other.aloneUntil = now.Add(timeAlone)
-			other.alarm.Reset(0)
-		} else if other.table.isProtected() && p.namedAt.After(other.lastPromise) {
-			// Protection returns only by a session's own stream, where the loss of a lock comes before the status.
-			other.table.extend(askedAt, safeMs[i])
+			other.leaveTeam()
+		case other.table.extend(askedAt, safeMs[i]):
 			other.lastPromise = p.namedAt
-			other.alarm.Reset(other.interval + other.promiseDelay() - now.Sub(p.namedAt))
+			other.reliesOnSender = true
+		default:
+			other.wake()
 		}
-		other.endWait()
 	}
-	p.named = nil
+	clear(p.named)
+	p.named = p.named[:0]
 }
 
 // The remaining methods need the group's mutex.
 
-func (p *participant) endWait() {
-	if p.answered != nil {
-		close(p.answered)
-		p.answered = nil
+func (p *participant) isSender() bool { return p.team != nil && p.team.sender == p }
+
+func (p *participant) wake() {
+	p.reliesOnSender = false
+	notify(p.changed)
+}
+
+func (p *participant) reportSilence(to *participant) {
+	if to.reliesOnSender {
+		to.silentSince = p.namedAt
 	}
+	to.leaveTeam()
 }
 
-func (p *participant) awaitsPromise() bool { return p.lastSent.After(p.lastPromise) }
-
-func (p *participant) isPromiseLate(now time.Time) bool {
-	return now.Sub(p.lastSent) >= p.promiseDelay()/2
-}
-
-// needsNaming reports whether the stream has used half of its interval, or all of it without getting its promise.
-func (p *participant) needsNaming(now time.Time) bool {
-	// A stream whose own heartbeat is the latest has no promise to wait for.
-	wasNamed := p.awaitsPromise() && p.lastSent.After(p.namedAt) && !p.lastPromise.IsZero()
-	isOverdue := wasNamed && p.isPromiseLate(now) && now.Sub(p.lastPromise) >= p.interval
-	return now.After(p.aloneUntil) && (isOverdue || now.Sub(p.lastSent) >= p.interval/2)
-}
-
-func (p *participant) nameOthers(isChosen func(*participant) bool) {
-	for other := range p.group.participants {
-		if len(p.named) == maxOthers {
+func (p *participant) joinTeam() {
+	for found := range p.group.teams {
+		theirs := found.sender.options
+		if len(found.others) < maxOthers && theirs.TTL == p.options.TTL && theirs.Grace == p.options.Grace {
+			p.team = found
+			found.others[p] = true
 			return
 		}
-		if isChosen(other) && other.needsNaming(p.namedAt) {
-			other.lastSent = p.namedAt
-			p.named = append(p.named, other)
+	}
+
+	if p.group.teams == nil {
+		p.group.teams = map[*team]bool{}
+	}
+	p.team = &team{sender: p, others: map[*participant]bool{}}
+	p.group.teams[p.team] = true
+}
+
+// leaveTeam appoints another sender if necessary.
+func (p *participant) leaveTeam() {
+	left := p.team
+	if left == nil {
+		return
+	}
+	p.team = nil
+	p.wake()
+	delete(left.others, p)
+	if left.sender != p {
+		return
+	}
+	if len(left.others) == 0 {
+		delete(p.group.teams, left)
+		return
+	}
+
+	// Behind a balancer, only a stream that got a promise is known to be on the team's member.
+	for other := range left.others {
+		left.sender = other
+		if other.reliesOnSender {
+			break
 		}
 	}
+	delete(left.others, left.sender)
+	left.sender.wake()
 }

@@ -3,9 +3,9 @@ package conclave
 import (
 	"context"
 	"fmt"
-	"math"
 	"net"
 	"os"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -49,7 +49,7 @@ func TestARestingClientSendsOneHeartbeatForAllSessionsAndNoProbe(t *testing.T) {
 		locks = append(locks, must(session.Lock(t.Context(), fmt.Sprint(t.Name(), number))))
 	}
 
-	// The heartbeats take a few rounds to join. The period is longer than one promise, and than the interval of probes.
+	// The period is longer than one promise, and than the interval of probes.
 	eventually(t, func(context.Context) (any, error) {
 		sent.calls.Store(0)
 		sent.messages.Store(0)
@@ -104,38 +104,89 @@ func TestLongerSessionsOfOneConnectionOutlastAnOutageOfHalfAGracePeriod(t *testi
 	}
 }
 
-func TestAStreamSendsItsOwnHeartbeatIfTheOneThatNamedItEnds(t *testing.T) {
-	t.Parallel()
-	for _, hasEnded := range []bool{false, true} {
-		now := time.Now()
-		lastHeard := now.Add(-time.Second)
-		group := &heartbeatGroup{}
-		join := func() *participant {
-			p := &participant{group: group, table: newLockTable(t.Context()), interval: time.Second, lastPromise: lastHeard}
-			p.table.safeUntil.Store(math.MaxInt64)
-			p.join(nil, lastHeard)
-			return p
-		}
-		sender := join()
-		named := join()
-		sender.beginHeartbeat(lastHeard, now)
-		_, answered := named.beginHeartbeat(lastHeard, now)
-		if answered == nil {
-			t.Fatal("the named stream does not wait")
-		}
+// newTeam returns a sender, and streams that have each had one promise from it.
+func newTeam(t *testing.T, size int) (sender *participant, others []*participant) {
+	group := &heartbeatGroup{}
+	for range size + 1 {
+		joined := newParticipant(group, newLockTable(t.Context()), Options{TTL: 10 * time.Second, Grace: 5 * time.Second})
+		joined.join(nil)
+		others = append(others, joined)
+	}
+	sender = others[0]
+	sender.beginHeartbeat(time.Now().Add(-time.Hour))
+	sender.distribute(systemClock.now(), slices.Repeat([]int64{time.Hour.Milliseconds()}, size))
+	return sender, others[1:]
+}
 
-		sender.leave(hasEnded)
-		isWoken := false
-		select {
-		case <-answered:
-			isWoken = true
-		default:
-		}
-		_, answered = named.beginHeartbeat(lastHeard, now)
-		if sendsOwn := answered == nil; isWoken != hasEnded || sendsOwn != hasEnded {
-			t.Errorf("ended: %t, woken: %t, sends its own heartbeat: %t", hasEnded, isWoken, sendsOwn)
+// countDue returns how many of the streams want a heartbeat of their own, and how many of those know of a silence.
+func countDue(streams []*participant) (due, silent int) {
+	for _, stream := range streams {
+		if remaining, silentSince := stream.timeUntilDue(time.Time{}); remaining <= 0 {
+			due++
+			if !silentSince.IsZero() {
+				silent++
+			}
 		}
 	}
+	return due, silent
+}
+
+func TestAPauseOfTheProcessWakesOnlyTheSender(t *testing.T) {
+	t.Parallel()
+	sender, others := newTeam(t, maxOthers)
+	if due, _ := countDue(append(others, sender)); due != 1 {
+		t.Errorf("%d streams are due an hour after their promise", due)
+	}
+}
+
+func TestOneStreamTakesOverFromASenderThatEnds(t *testing.T) {
+	t.Parallel()
+	sender, others := newTeam(t, 3)
+	sender.leave(true)
+	if due, silent := countDue(others); due != 1 || silent != 0 {
+		t.Errorf("%d streams are due, and %d know of a silence", due, silent)
+	}
+}
+
+func TestAWholeTeamLearnsThatItsMemberIsSilent(t *testing.T) {
+	t.Parallel()
+	sender, others := newTeam(t, 3)
+	if sender.splitLargeTeam() {
+		t.Error("a small team waits longer than a single session")
+	}
+	sender.leave(false)
+	if _, silent := countDue(others); silent != len(others) {
+		t.Errorf("%d streams know of the silence", silent)
+	}
+}
+
+func TestLocksDoNotWaitLongerInALargeTeam(t *testing.T) {
+	t.Parallel()
+	sender, others := newTeam(t, maxResuming)
+	others[0].table.entries[1] = &acquisition{}
+	shouldWait := sender.splitLargeTeam()
+	_, holders := countDue(others[:1])
+	rest, _ := countDue(others[1:])
+	if !shouldWait || holders != 1 || rest != 0 {
+		t.Errorf("the sender waits: %t; %d holders and %d others were woken", shouldWait, holders, rest)
+	}
+}
+
+func TestManySessionsAndTheirLocksLeaveASilentMember(t *testing.T) {
+	t.Parallel()
+	ctx := withinAMinute(t)
+	options := Options{TTL: 30 * time.Second}
+	front := startBalancer(t, listen("127.0.0.1:0"))
+	sessions := openSessions(t, connectTo(t, front.Addr().String()), 2*maxResuming, options)
+	lock := must(sessions[0].Lock(ctx, t.Name()))
+	time.Sleep(2 * heartbeatInterval(options))
+
+	front.silence(0)
+	time.Sleep(options.TTL / 2)
+	for number, session := range sessions {
+		must(session.Lock(ctx, fmt.Sprint(t.Name(), "-after", number)))
+	}
+	must(0, context.Cause(lock.Context()))
 }
 
 // burstListener records the most bytes that a client has received without sending anything.

@@ -196,7 +196,7 @@ func (s *Session) startAtAnyMember(attempt context.Context, conn *connection, us
 
 func (s *Session) start(conn *connection, useAdapter bool) *stream {
 	opened := newStream(s.ctx, s.table)
-	opened.heartbeats = &participant{group: &conn.heartbeats, table: s.table, interval: heartbeatInterval(s.options)}
+	opened.heartbeats = newParticipant(&conn.heartbeats, s.table, s.options)
 	conn.retain()
 	context.AfterFunc(opened.ctx, conn.release)
 
@@ -255,26 +255,30 @@ func (s *Session) catchUp(on *stream) {
 }
 
 func (s *Session) sendHeartbeats(on *stream) error {
-	on.heartbeats.join(&pb.SessionStream{Session: s.id, Stream: s.streams}, s.lastHeard)
+	on.heartbeats.join(&pb.SessionStream{Session: s.id, Stream: s.streams})
 	defer s.catchUp(on)
 	defer func() { on.heartbeats.leave(s.ctx.Err() != nil || on.ctx.Err() != nil) }()
 
 	for number := uint64(1); ; number++ {
-		waited, ok := on.heartbeats.awaitDue(on.ctx, s.lastHeard)
+		silentSince, ok := on.heartbeats.awaitDue(on.ctx, s.lastHeard)
 		if !ok {
 			return context.Cause(on.ctx)
 		}
 		s.router.login.renewIfDue(s.router)
 		s.catchUp(on)
 
+		// If another stream has found the member silent, this heartbeat has only until the session's turn to resume.
 		sent := time.Now()
-		await := s.sendHeartbeat(on, number, sent)
-		// The wait for a promise comes out of the timeout, so a silent member is noticed no later.
-		attempt, cancel := context.WithTimeout(s.ctx, s.responseTimeout()-waited)
-		err := await(attempt)
-		cancel()
+		err := errSilent
+		if silentSince.IsZero() {
+			silentSince = sent
+			s.sendHeartbeat(on, number, on.heartbeats.beginHeartbeat(sent))
+			err = s.awaitTimelyResponse(on, sent)
+		} else {
+			s.sendHeartbeat(on, number, nil)
+		}
 		if err == errSilent {
-			err = s.awaitLateResponse(await, sent)
+			err = s.awaitLateResponse(on, sent, silentSince)
 		}
 		if err != nil {
 			return err
@@ -282,48 +286,47 @@ func (s *Session) sendHeartbeats(on *stream) error {
 	}
 }
 
-// sendHeartbeat returns a function that waits for the response. It sends nothing if another session's heartbeat has
-// just named this one.
-func (s *Session) sendHeartbeat(on *stream, number uint64, now time.Time) func(context.Context) error {
-	others, answered := on.heartbeats.beginHeartbeat(s.lastHeard, now)
-	if answered != nil {
-		return func(attempt context.Context) error {
-			select {
-			case <-attempt.Done():
-				return errSilent
-			case <-on.ctx.Done():
-				return context.Cause(on.ctx)
-			case <-answered:
-				return nil
-			}
-		}
-	}
-
+func (s *Session) sendHeartbeat(on *stream, number uint64, others []*pb.SessionStream) {
 	heartbeat := &pb.LockSessionRequest{Request: &pb.LockSessionRequest_Beat{Beat: &pb.Beat{Number: number}}, Others: others}
 	padIfBusy(heartbeat)
 	on.askedAt.Store(int64(s.table.clock.now()))
 	on.requests.push(heartbeat)
-	return func(attempt context.Context) error { return s.awaitStatus(attempt, on, now) }
+}
+
+func (s *Session) awaitTimelyResponse(on *stream, sent time.Time) error {
+	attempt, cancel := context.WithTimeout(s.ctx, s.responseTimeout())
+	defer cancel()
+	err := s.awaitStatus(attempt, on, sent)
+	if err != errSilent || !on.heartbeats.splitLargeTeam() {
+		return err
+	}
+
+	longer, stop := context.WithTimeout(s.ctx, s.responseTimeout())
+	defer stop()
+	return s.awaitStatus(longer, on, sent)
 }
 
 // awaitLateResponse goes on waiting, until the session has its turn to resume and the router has a connection for that.
-func (s *Session) awaitLateResponse(await func(context.Context) error, sent time.Time) error {
+func (s *Session) awaitLateResponse(on *stream, sent, silentSince time.Time) error {
 	if s.ctx.Err() != nil {
 		return errSilent
 	}
-	s.router.doubtIfChosenBefore(sent)
+	s.router.doubtIfChosenBefore(silentSince)
 
 	searching, stop := context.WithDeadline(s.ctx, s.lastHeard.Add(s.options.TTL))
 	lastHeard := s.lastHeard
 	var search sync.WaitGroup
 	search.Go(func() {
 		defer stop()
-		s.awaitTurn(searching, lastHeard)
+		// The sessions that rely on this heartbeat may have locks, which must not wait for a turn.
+		if !on.heartbeats.sendsForOthers() {
+			s.awaitTurn(searching, lastHeard)
+		}
 		if conn, err := s.router.connect(searching); err == nil {
 			conn.release()
 		}
 	})
-	err := await(searching)
+	err := s.awaitStatus(searching, on, sent)
 	stop()
 	search.Wait()
 

@@ -163,11 +163,16 @@ func (t *lockTable) yieldToLateHeartbeat() {
 	}
 }
 
-// extend records a promise that came on another session's stream.
-func (t *lockTable) extend(askedAt instant, safeMs int64) {
+// extend records a promise that came on another session's stream. It returns false if the session has locks whose
+// protection has lapsed. That returns only by its own stream, where the loss of a lock comes before the status.
+func (t *lockTable) extend(askedAt instant, safeMs int64) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if len(t.entries) > 0 && !t.isProtected() {
+		return false
+	}
 	t.applyPromise(askedAt, safeMs)
+	return true
 }
 
 // reportLapse stops all holders if the session can have expired. Otherwise it sets the timer, which a suspend delays.
@@ -197,6 +202,10 @@ func (t *lockTable) applyPromise(askedAt instant, safeMs int64) {
 
 	t.safeUntil.Store(int64(safeUntil))
 	t.lateFrom.Store(int64(askedAt.add(promised / 3)))
+	if len(t.entries) == 0 {
+		return
+	}
+
 	t.lapse.Reset(t.clock.until(safeUntil))
 	for _, entry := range t.entries {
 		t.grant(entry)
@@ -222,6 +231,8 @@ func (t *lockTable) grant(entry *acquisition) {
 			t.clock.subscribe(t)
 			context.AfterFunc(t.session, func() { t.clock.unsubscribe(t) })
 		}
+		// A table without locks sets no timer.
+		t.lapse.Reset(t.clock.until(instant(t.safeUntil.Load())))
 		entry.isGranted = true
 		entry.granted <- entry.request.Last
 	}
