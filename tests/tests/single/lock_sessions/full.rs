@@ -10,7 +10,7 @@ use conclave_tests::{
     cluster::{eventually, eventually_within},
     delay::delay,
     etcdctl::Bare,
-    process::{Server, metric},
+    process::{Server, SlowDisk, metric},
 };
 use conclave_wire::conclave::v1::{
     Beat, HoldRequest, HoldResponse, Open, hold_request::Request, session_client::SessionClient,
@@ -32,6 +32,8 @@ const RESTING_TTL_MS: i64 = 900_000;
 /// A member expects a heartbeat within a third of the TTL. It cannot tell a late one from one that it read late.
 const LATE_INTERVAL: Duration = Duration::from_secs(9);
 const PUNCTUAL_INTERVAL: Duration = Duration::from_secs(2);
+/// Longer than a renewal may take.
+const SLOW_SYNC: Duration = Duration::from_millis(800);
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 struct Stream {
@@ -133,5 +135,33 @@ async fn a_full_member_refuses_only_new_sessions_until_renewals_are_punctual() -
     tokio::select! {
         lost = send_heartbeats(&mut renewing, &interval) => lost,
         outcome = fill_and_relieve(&server, &client, &channel, &interval) => outcome,
+    }
+}
+
+async fn open_on_a_slow_disk(server: &Server, channel: &Channel) -> Result<()> {
+    let _resting = Stream::open_many(channel, MIN_SESSIONS, RESTING_TTL_MS).await?;
+    let _slow = SlowDisk::of(server, SLOW_SYNC)?;
+
+    // Each new session is a write, so the disk stays busy for several rounds of renewals.
+    let mut highest_load: f64 = 0.0;
+    for _ in 0..20 {
+        Stream::open(channel, 0, RESTING_TTL_MS).await?;
+        highest_load = highest_load.max(metric(server.client, LOAD)?);
+    }
+    ensure!(highest_load > 0.0, "the member must have measured its renewals");
+    assert_eq!(metric(server.client, REFUSED)?, 0.0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_slow_disk_refuses_no_session() -> Result<()> {
+    let (server, _) = start(&[]).await?;
+    let channel = Channel::from_shared(server.url())?.connect().await?;
+    let mut renewing = Stream::open_many(&channel, RENEWING.into(), RENEWING_TTL_MS).await?;
+    let interval = Cell::new(PUNCTUAL_INTERVAL);
+
+    tokio::select! {
+        lost = send_heartbeats(&mut renewing, &interval) => lost,
+        outcome = open_on_a_slow_disk(&server, &channel) => outcome,
     }
 }
