@@ -283,6 +283,8 @@ impl Call {
     ) -> Responses {
         let Self { api, method, metadata, connection, tally, .. } = self;
         let requests = Requests::new(requests, &api.calls, method);
+        // Each future that it passes through would keep room for it, for as long as the stream is open.
+        let metadata = Box::new(metadata);
         Responses::run(tally, Outgoing::new(&api.memory, connection.backlog()), |out| async move {
             let interrupted = stopped_or_leaderless(api.signals.clone(), metadata.require_leader);
             let is_shed = is_shed(method, &metadata);
@@ -478,7 +480,7 @@ impl Api {
         self: &Rc<Self>,
         method: Method,
         messages: Requests,
-        mut metadata: Metadata,
+        mut metadata: Box<Metadata>,
         out: &Outgoing,
     ) -> Result<(), Status> {
         // Without the boxes, every open stream would take the memory of its largest step, or of the largest handler.

@@ -72,7 +72,7 @@ const TOO_MANY_OTHERS: Status =
 pub(crate) async fn run(
     api: &Rc<Api>,
     mut messages: Requests,
-    metadata: Metadata,
+    metadata: Box<Metadata>,
     out: &Outgoing,
 ) -> Result<(), Status> {
     // The steps are boxed, so that a resting stream keeps no memory for them.
@@ -113,13 +113,13 @@ pub(crate) async fn run(
 async fn begin(
     api: &Rc<Api>,
     messages: &mut Requests,
-    metadata: Metadata,
+    metadata: Box<Metadata>,
     out: &Outgoing,
 ) -> Result<Option<(Box<HeldSession>, Locks)>, Status> {
     let first_message = messages.next().await?.ok_or(OUT_OF_ORDER)?;
     let Request::Start(start) = decode(first_message)? else { return Err(OUT_OF_ORDER) };
     let open = start.open.filter(|open| (1..=u64::from(u32::MAX)).contains(&open.stream)).ok_or(BAD_STREAM_NUMBER)?;
-    let mut session = Box::new(HeldSession::open(api, metadata, open).await?);
+    let mut session = Box::new(HeldSession::open(api, *metadata, open).await?);
     if session.has_ended() {
         out.send(codec::encode(&with_status(session.status(NO_HEARTBEAT)))).await;
         return Ok(None);
