@@ -164,9 +164,9 @@ impl Frontend {
         })
     }
 
-    /// Load balancers probe `/`, so it fails while this member cannot serve their clients.
+    /// Load balancers probe `/`, so it fails while this member is not ready.
     fn answer_probe(&self, method: &Method) -> Reply {
-        match self.gate.obstacle() {
+        match self.gate.probe_failure() {
             Some(reason) => Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, reason)),
             None => Ok(for_agents::root_page(method)),
         }

@@ -27,10 +27,10 @@ impl Gate {
         self.api.handle.readiness().get().sheds_sessions()
     }
 
-    /// Returns why this member serves no clients, or `None` if it does.
+    /// Returns why readiness probes fail, or `None` if they may pass.
     #[must_use]
-    pub fn obstacle(&self) -> Option<&'static str> {
-        self.api.handle.readiness().get().obstacle()
+    pub fn probe_failure(&self) -> Option<&'static str> {
+        self.api.handle.readiness().get().probe_failure()
     }
 
     #[must_use]
