@@ -49,12 +49,23 @@ class Pod:
         for volume in self.spec.get("volumes", []):
             if volume["name"] == name and "secret" in volume:
                 return self.site.directory(volume["secret"]["secretName"])
+            if volume["name"] == name and "projected" in volume:
+                return self._project(name, volume["projected"]["sources"])
             if volume["name"] == name and "emptyDir" in volume:
                 return self.site.directory(f"{name}-{self.name}")
             if volume["name"] == name:
                 return self.site.directory(volume["persistentVolumeClaim"]["claimName"])
         assert name == "data", f"{self.name} mounts the unknown volume {name}"
         return self.site.directory(f"data-{self.name}")
+
+    def _project(self, name: str, sources: list[Manifest]) -> Path:
+        directory = self.site.directory(f"{name}-{self.name}")
+        for secret in (source["secret"] for source in sources):
+            for item in secret["items"]:
+                link = directory / item["path"]
+                if not link.is_symlink():
+                    link.symlink_to(self.site.directory(secret["name"]) / item["key"])
+        return directory
 
     def localize(self, text: str, container: Manifest, variables: dict[str, str]) -> str:
         text = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], text)

@@ -88,6 +88,7 @@ class Members(Site):
         values["tls"] = {"issuerRef": {"name": "authority"}}
         manifests = render(values)
         pods = self.install(manifests)
+        self.addresses["shop-conclave"] = pods[1].address
         self.issue_rendered_certificate(manifests)
         self.run_until_ready(pods)
         self.assert_serves_only_root(pods[2], "https", "restored")
@@ -101,11 +102,35 @@ class Members(Site):
         self.assert_serves_only_root(pods[2], "https", "newer")
 
         helm_test = Pod(self, "test", first(manifests, "Pod")["spec"])
+        endpoints = {"name": "CONCLAVECTL_ENDPOINTS", "value": "https://shop-conclave.shop.svc:2379"}
+        self.assertIn(endpoints, helm_test.spec["containers"][0]["env"])
         self.assertEqual(helm_test.start().exit_code(), 0, helm_test.log.read_text())
         self.assertEqual(pods[0].ctl("get", "conclave.dev/test", "--print-value-only"), "written")
         (self.directory("login") / "root").write_text("changed only in the Secret")
         self.assertNotEqual(helm_test.start().exit_code(), 0)
         self.assertIn("invalid user ID or password", helm_test.log.read_text())
+
+    def test_a_trust_bundle_lets_two_authorities_overlap(self) -> None:
+        bundle = {"name": "bundle", "key": "ca.crt"}
+        tls = {"issuerRef": {"name": "old"}, "trustBundle": bundle, "requireClientCertificates": True}
+        manifests = render({"tls": tls, "backup": {"schedule": "@daily", "place": {"claim": "backups"}}})
+        pods = self.install(manifests)
+        self.addresses["shop-conclave"] = pods[0].address
+        self.issue_rendered_certificate(manifests)
+        self.issue("new", "new")
+        self.trust("bundle", "old", "new")
+
+        # Kubelets update a Secret at different times. Here two members still have the old certificate.
+        shutil.copytree(self.directory("shop-conclave-tls"), self.root / "not-updated")
+        for pod in pods[:2]:
+            pod.spec = json.loads(json.dumps(pod.spec).replace("shop-conclave-tls", "not-updated"))
+        names = first(manifests, "Certificate")["spec"]["dnsNames"]
+        self.issue("shop-conclave-tls", "shop-conclave", "new", tuple(names))
+
+        self.run_until_ready(pods)
+        self.back_up(manifests)
+        helm_test = Pod(self, "test", first(manifests, "Pod")["spec"])
+        self.assertEqual(helm_test.start().exit_code(), 0, helm_test.log.read_text())
 
     def back_up(self, manifests: list[Manifest]) -> str:
         job = Pod(self, "backup", first(manifests, "CronJob")["spec"]["jobTemplate"]["spec"]["template"]["spec"])

@@ -1,7 +1,7 @@
 """What charts/conclave refuses or warns about, depending on what is installed."""
 
 from control_plane import ControlPlane
-from pods import ROOT
+from pods import ROOT, Manifest
 
 UPGRADE = ["upgrade", "--install", "--reset-values", "shop", str(ROOT / "charts/conclave")]
 DRY_RUN = "--dry-run=server"
@@ -10,7 +10,7 @@ DRY_RUN = "--dry-run=server"
 class Mistakes(ControlPlane):
     def test_a_mistake_is_refused_or_names_its_cure(self) -> None:
         # The parts share one API server, which takes seconds to start.
-        for check in [self.check_quorum, self.check_passwords, self.check_bitnami]:
+        for check in [self.check_quorum, self.check_passwords, self.check_bitnami, self.check_leftover_claims]:
             with self.subTest(check.__name__):
                 check()
 
@@ -70,15 +70,51 @@ class Mistakes(ControlPlane):
         self.assertIn("WARNING: A Pod cannot connect", notes)
 
         with_dns = "auth.rootPassword=old,discovery.dns=true"
-        for values in ["auth.existingSecret=own", f"{with_dns},server.extraArgs={{--registry-anonymous-user=dns}}"]:
+        for values in ["auth.existingSecret=own", f"{with_dns},discovery.anonymousUser=dns"]:
             self.assertNotIn("WARNING", self.accept(values, DRY_RUN))
         for values, cure in [
             ("auth.rootPassword=new", "user passwd root"),
             ("auth.existingSecret=own,auth.existingSecretPasswordKey=next", "user passwd root"),
             ("auth.rootPassword=", "auth disable"),
-            (with_dns, "--registry-anonymous-user"),
+            (with_dns, "discovery.anonymousUser"),
         ]:
             self.assertIn(cure, self.accept(values, DRY_RUN).partition("WARNING")[2], values)
+
+    def add_claims(self, *specs: Manifest) -> None:
+        """Creates claims as the StatefulSet's controller does, with these additions."""
+        members = self.call("GET", f"/apis/apps/v1/namespaces/{self.namespace}/statefulsets/shop-conclave")
+        [template] = members["spec"]["volumeClaimTemplates"]
+        for ordinal, spec in enumerate(specs):
+            metadata = {**template["metadata"], "name": f"data-shop-conclave-{ordinal}"}
+            self.call("POST", "persistentvolumeclaims", {"metadata": metadata, "spec": {**template["spec"], **spec}})
+
+    def claims(self) -> list[str]:
+        return [claim["metadata"]["uid"] for claim in self.call("GET", "persistentvolumeclaims")["items"]]
+
+    def check_leftover_claims(self) -> None:
+        self.enter_namespace("leftovers")
+        self.accept("replicas=5,storage.storageClassName=mistyped,tls.existingSecret=own")
+        self.add_claims({}, {}, {}, {}, {})
+        self.assertEqual(self.helm("uninstall", "shop").returncode, 0)
+        self.accept("replicas=3")
+        self.assertEqual(self.claims(), [])
+
+        # An installed StatefulSet keeps even a claim without a volume.
+        snapshot = {"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "monday"}
+        self.add_claims({"volumeName": "with-data"}, {"dataSource": snapshot}, {})
+        claims = self.claims()
+        self.accept("replicas=3")
+        self.assertEqual(self.claims(), claims)
+
+        self.assertEqual(self.helm("uninstall", "shop").returncode, 0)
+        self.refuse("replicas=1", "If no member ever became ready")
+        self.accept("replicas=3")
+        self.assertEqual(self.claims(), claims[:2])
+
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        metadata = {"name": "data-shop-zookeeper-0", "labels": {"app.kubernetes.io/name": "zookeeper"}}
+        self.call("POST", "persistentvolumeclaims", {"metadata": metadata, "spec": spec})
+        self.refuse("fullnameOverride=shop-zookeeper", "comes from a chart for ZooKeeper")
 
     def check_bitnami(self) -> None:
         self.enter_namespace("bitnami")

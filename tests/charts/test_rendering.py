@@ -44,6 +44,30 @@ class Rendering(Site):
         self.assertEqual(set(re.findall(r"https://(?!0\.)[^.]+\.([^:]+)", json.dumps(members))), {domain})
         self.assertIn(f"*.{domain}", first(manifests, "Certificate")["spec"]["dnsNames"])
 
+    def test_a_platform_can_adapt_client_pods_and_alerts(self) -> None:
+        own = {"labels": {"inject": "no", "conclave.dev/member-of": "shop-conclave"}, "annotations": {"inject": "no"}}
+        resources = {"requests": {"cpu": "100m"}}
+        monitoring = {"serviceMonitor": {"enabled": True}, "prometheusRule": {"enabled": True}}
+        manifests = render(
+            {
+                "backup": {"schedule": "@daily", "place": {"claim": "backups"}, "pod": own},
+                "test": {**own, "resources": resources},
+                "metrics": {**monitoring, "clusterLabel": "store"},
+            }
+        )
+
+        test = first(manifests, "Pod")
+        self.assertEqual(test["spec"]["containers"][0]["resources"], resources)
+        for pod in [test, first(manifests, "CronJob")["spec"]["jobTemplate"]["spec"]["template"]]:
+            self.assertEqual([pod["metadata"][field]["inject"] for field in own], ["no", "no"])
+            self.assertNotIn("conclave.dev/member-of", pod["metadata"]["labels"])
+
+        [endpoint] = first(manifests, "ServiceMonitor")["spec"]["endpoints"]
+        self.assertEqual(endpoint["relabelings"][0]["targetLabel"], "store")
+        queries = " ".join(rule["expr"] for rule in first(manifests, "PrometheusRule")["spec"]["groups"][0]["rules"])
+        self.assertIn('store="shop-conclave"', queries)
+        self.assertNotRegex(queries, r"\bcluster\b")
+
     def test_packed_charts_use_the_publishers_image(self) -> None:
         image = "registry.example.com/owner/conclave"
         subprocess.run([ROOT / "scripts/pack-charts.sh", image, self.root], check=True, capture_output=True)
