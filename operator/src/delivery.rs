@@ -171,17 +171,21 @@ fn data(objects: &Objects, destination: &Destination) -> Result<Value, String> {
     let may_be_copied = |secret: &&Secret| {
         destination.kind == Kind::ConfigMap || cluster_of(&secret.metadata) == cluster.metadata.name.as_deref()
     };
-    let original = objects.secret(&name).filter(may_be_copied).and_then(|secret| secret.data.as_ref());
-    let file = |key: &str| {
-        let missing = || format!("there is no Secret {name} with {key} and the label {CLUSTER}={}", cluster.name_any());
-        original.and_then(|files| files.get(key)).ok_or_else(missing)
+    let missing = |name: &str, key: &str| {
+        format!("there is no Secret {name} with {key} and the label {CLUSTER}={}", cluster.name_any())
     };
+    let original = objects.secret(&name).filter(may_be_copied).and_then(|secret| secret.data.as_ref());
+    let file = |key: &str| original.and_then(|files| files.get(key)).ok_or_else(|| missing(&name, key));
+
+    let trust = Names::of(cluster).trust_source(name.clone());
+    let trusted = objects.secret(&trust.name).and_then(|secret| secret.data.as_ref()?.get(&trust.key));
+    let trusted = trusted.ok_or_else(|| missing(&trust.name, &trust.key));
 
     let is_auth_on = cluster.status.as_ref().is_some_and(|status| status.auth_enabled == Some(true));
     match destination.kind {
-        Kind::ConfigMap => Ok(json!({ TRUSTED: String::from_utf8_lossy(&file(TRUSTED)?.0) })),
+        Kind::ConfigMap => Ok(json!({ TRUSTED: String::from_utf8_lossy(&trusted?.0) })),
         Kind::Secret if !is_auth_on => Err("authentication is not on yet".to_owned()),
-        Kind::Secret => Ok(json!({ TRUSTED: file(TRUSTED)?, CERTIFICATE: file(CERTIFICATE)?, KEY: file(KEY)? })),
+        Kind::Secret => Ok(json!({ TRUSTED: trusted?, CERTIFICATE: file(CERTIFICATE)?, KEY: file(KEY)? })),
     }
 }
 

@@ -3,15 +3,15 @@
 use conclave_operator::{
     manifest,
     members::{MemberResponses, UnreachableSince},
-    observe::{MEMBER, Objects},
-    plan::{ClusterId, Disk, MemberId, Mode, Observed, OperationKind, Reason, Serial, Stage, Status, Step},
-    resource::Unreadable,
+    observe::{MEMBER, Objects, UNUSED},
+    plan::{ClusterId, Disk, DiskState, MemberId, Mode, Observed, OperationKind, Reason, Serial, Stage, Status, Step},
+    resource::{Progress, TlsMode, Unreadable},
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     observing::{objects, stored},
-    situations::{CLUSTER, NOW_S, begins, disk, empty_state, id, member, reason, settled, step, with},
+    situations::{CLUSTER, NOW_S, begins, disk, empty_state, id, member, pod, reason, settled, step, waits, with},
 };
 
 const OTHER: Option<ClusterId> = Some(ClusterId(0xc2));
@@ -96,4 +96,63 @@ fn a_claim_from_another_namespace_is_refused() {
     objects.cluster.metadata.namespace = Some("copy".to_owned());
     let observed = objects.observed(NOW_S, &MemberResponses::default(), &UnreachableSince::default());
     assert!(matches!(observed, Err(Unreadable::MovedDisk { .. })), "{observed:?}");
+}
+
+#[test]
+fn a_failed_first_install_is_cleared_away_pod_first() {
+    let unused = Disk { member: None, cluster: None, disposable: true, ..disk(1) };
+    let mut observed = with_disks(&[(1, unused.clone())]);
+    observed.pods.insert(Serial(1), pod(1));
+    assert_eq!(step(&observed), Step::DeletePod { serial: Serial(1), force: false });
+    observed.pods.clear();
+    assert_eq!(step(&observed), Step::DeleteDisk { serial: Serial(1) });
+    assert!(waits(&with_disks(&[(1, Disk { state: DiskState::Leaving, ..unused.clone() })])).contains("deleted"));
+
+    // Nothing is deleted beside a disk that may have served.
+    adopted(&with_disks(&[(1, unused.clone()), (2, disk(2))]));
+    let unknown = Disk { disposable: false, ..unused.clone() };
+    assert_eq!(reason(&with_disks(&[(1, unused.clone()), (2, unknown)])), Reason::DisksOfBefore);
+    assert_eq!(reason(&with_disks(&[(1, Disk { retained: true, ..unused })])), Reason::DisksOfBefore);
+}
+
+#[test]
+fn only_an_unused_claim_or_that_of_a_deleted_owner_is_disposable() {
+    let mut objects = objects(&json!({ "version": "0.4.1" }));
+    let own_uid = json!(objects.cluster.metadata.uid);
+    let owner =
+        |name: &str, uid: &Value| json!({ "apiVersion": "v1", "kind": "ConclaveCluster", "name": name, "uid": uid });
+    let earlier = owner("orders", &json!("earlier"));
+    let other = owner("books", &json!("other"));
+    let claim = manifest::disk(&objects.cluster, Serial(0), 8 << 30);
+    // The new resource has another TLS setting, which only a disposable claim allows.
+    objects.cluster.spec.tls.mode = TlsMode::Disabled;
+
+    for (metadata, is_disposable) in [
+        (json!({}), false),
+        (json!({ "labels": { UNUSED: "true" } }), true),
+        (json!({ "labels": { UNUSED: "true", MEMBER: "ab" } }), false),
+        (json!({ "labels": { MEMBER: "ab" }, "ownerReferences": [earlier] }), true),
+        (json!({ "ownerReferences": [owner("orders", &own_uid)] }), false),
+        (json!({ "ownerReferences": [other] }), false),
+        (json!({ "ownerReferences": [earlier, other] }), false),
+    ] {
+        objects.claims = vec![stored(&claim, &json!({ "metadata": metadata }))];
+        let observed = objects.observed(NOW_S, &MemberResponses::default(), &UnreachableSince::default());
+        let expected = is_disposable.then_some(Step::DeleteDisk { serial: Serial(0) });
+        assert_eq!(observed.ok().as_ref().map(step), expected, "{metadata}");
+    }
+}
+
+#[test]
+fn a_resource_owns_no_claim_before_it_has_adopted_it() {
+    let mut cluster = objects(&json!({ "version": "0.4.1" })).cluster;
+    let mut claim = manifest::disk(&cluster, Serial(0), 8 << 30);
+    assert_eq!(manifest::disk_owners(&cluster, &claim, true), []);
+
+    cluster.status.get_or_insert_default().progress = Some(Progress::of(&settled(1).status));
+    let owners = manifest::disk_owners(&cluster, &claim, true);
+    // OpenShift would require a further permission for `blockOwnerDeletion`.
+    assert!(matches!(&owners[..], [owner] if owner.name == "orders" && owner.block_owner_deletion.is_none()));
+    claim.metadata.owner_references = Some(owners);
+    assert_eq!(manifest::disk_owners(&cluster, &claim, false), []);
 }

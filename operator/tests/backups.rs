@@ -69,6 +69,26 @@ fn a_backup_is_taken_once() {
 }
 
 #[test]
+fn a_backup_ends_while_a_sidecar_keeps_its_pod_running() {
+    let mut without_pruning = backup(&Value::Null);
+    without_pruning.spec.keep = None;
+    let only_stores =
+        Pod { spec: manifest::backup(&cluster(), &without_pruning, 1).spec, ..pod(1, "Running", &[stored()]) };
+    for pod in [only_stores, pod(1, "Running", &[stored(), container("prune", 0, "")])] {
+        let done = next_action(&Value::Null, Some(&pod), 0);
+        assert_eq!((done.action, done.status.phase), (BackupAction::DeletePod, BackupPhase::Succeeded));
+    }
+}
+
+#[test]
+fn a_resource_that_velero_has_restored_is_not_run_again() {
+    let mut restored = backup(&Value::Null);
+    restored.metadata.labels = Some([("velero.io/restore-name".to_owned(), "shop".to_owned())].into());
+    let refused = next(&restored, Some(&cluster()), None, ENDED_S);
+    assert_eq!((refused.action, refused.status.phase), (BackupAction::Idle, BackupPhase::Failed));
+}
+
+#[test]
 fn a_failed_prune_does_not_fail_the_backup() {
     let pod = pod(1, "Failed", &[stored(), container("prune", 1, "Error: AccessDenied\nHint:  ask somebody\n")]);
     let done = next_action(&Value::Null, Some(&pod), 0).status;

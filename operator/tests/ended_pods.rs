@@ -44,8 +44,8 @@ fn a_terminal_phase_overrides_container_states() {
 }
 
 #[test]
-fn a_recovery_command_that_fails_rejects_its_disk() {
-    for (code, expected) in [(1, PodState::Rejected), (137, PodState::Waiting)] {
+fn a_recovery_is_judged_by_its_command_while_a_sidecar_keeps_the_pod_running() {
+    for (code, expected) in [(0, PodState::Done), (1, PodState::Rejected), (137, PodState::Waiting)] {
         let status = container("Running", &json!({ "waiting": {} }), &json!({ "terminated": { "exitCode": code } }));
         let recovery = pod(&Start::Recover { lost: ClusterId(1) }, &status);
         assert_eq!(observe::pods(&plain_cluster(), &[recovery], &BTreeMap::new()).unwrap()[&Serial(3)].state, expected);

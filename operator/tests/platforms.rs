@@ -3,7 +3,7 @@
 use conclave_operator::{
     manifest::{self, Names, Start},
     plan::{ClusterId, Serial},
-    resource::{ConclaveBackupSchedule, ConclaveCluster},
+    resource::{ConclaveBackupSchedule, ConclaveCluster, PodTemplate},
 };
 use k8s_openapi::api::core::v1::Pod;
 use kube::core::cel::validate_cel;
@@ -56,6 +56,29 @@ fn any_user_id_can_read_the_certificates() {
         assert_eq!(spec["securityContext"]["runAsNonRoot"], true);
         assert_eq!(spec["volumes"][1]["secret"]["defaultMode"], mode);
     }
+}
+
+#[test]
+fn a_trust_bundle_reaches_members_and_backups_through_a_rollout() {
+    let secrets = json!({ "members": "members", "client": "client" });
+    let before = with("tls", &json!({ "mode": "Secrets", "secrets": secrets }));
+    let mut cluster =
+        with("tls", &json!({ "mode": "Secrets", "secrets": secrets, "trustBundle": { "name": "cas", "key": "pem" } }));
+    validate_cel(&cluster).unwrap();
+    assert!(validate_cel(&with("tls", &json!({ "trustBundle": { "name": "cas", "key": "pem" } }))).is_err());
+
+    let mut member = seed(&cluster);
+    manifest::omit_default_ids(&cluster, &mut member);
+    let of_member = &json!(member.spec)["volumes"][1]["projected"];
+    let backup = manifest::backup(&cluster, &backup(&json!({ "claim": "b" }), &Value::Null), 1);
+    let bundle = json!({ "name": "cas", "items": [{ "key": "pem", "path": "ca.crt" }] });
+    assert_eq!(of_member["sources"][1]["secret"], bundle);
+    assert_eq!(of_member["defaultMode"], 0o444);
+    assert_eq!(json!(backup.spec)["volumes"][0]["projected"]["sources"][1]["secret"], bundle);
+
+    assert_ne!(manifest::template(&cluster), manifest::template(&before));
+    cluster.status.get_or_insert_default().working_template = Some(PodTemplate::of(&before.spec));
+    assert_eq!(cluster.with_working_template().unwrap().spec, before.spec);
 }
 
 #[test]

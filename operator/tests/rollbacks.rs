@@ -154,7 +154,7 @@ fn a_lower_disk_size_is_explained_and_shrinks_no_member() {
     observed.desired.replicas = 5;
     operation(&mut observed, OperationKind::Add { serial: Serial(4), replaces: None });
     member_list(&mut observed).members.insert(id(4), ListedMember { voter: false, started: false, ..voter(4) });
-    assert_eq!(step(&observed), Step::CreateDisk { serial: Serial(4), bytes: 8, read_replica: false });
+    assert_eq!(step(&observed), Step::CreateDisk { serial: Serial(4), bytes: 8, read_replica: false, seed: false });
 }
 
 #[test]

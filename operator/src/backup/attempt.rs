@@ -7,6 +7,7 @@ use k8s_openapi::{
     api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod},
     apimachinery::pkg::apis::meta::v1::Time,
 };
+use kube::ResourceExt;
 use serde::Deserialize;
 
 use crate::{
@@ -26,6 +27,8 @@ const START_TIMEOUT_S: u64 = 600;
 const CLUSTER_POLL_S: u64 = 30;
 /// A failure time so early that every retry delay has passed.
 const LONG_AGO_S: u64 = 0;
+/// Label that Velero puts on every object that it restores.
+const RESTORED_BY_VELERO: &str = "velero.io/restore-name";
 
 /// The decision for one backup.
 #[derive(Clone, Debug, PartialEq)]
@@ -82,7 +85,9 @@ fn follow_attempt(old: BackupStatus, pod: &Pod, now_s: u64) -> Next {
         Some(end) if end.exit_code == 0 => {
             let manifest = end.message.as_deref().unwrap_or_default();
             match with_manifest(&old, manifest) {
-                Ok(status) if is_terminal(pod) || now_s >= deadline_s => succeeded(status, termination(pod, PRUNE)),
+                Ok(status) if has_nothing_left_to_do(pod) || now_s >= deadline_s => {
+                    succeeded(status, termination(pod, PRUNE))
+                }
                 // The backup is stored. Record that, and wait for pruning to end.
                 Ok(status) => Next { status, action: until_deadline },
                 Err(error) => {
@@ -135,6 +140,13 @@ pub fn after_pod_rejection(backup: &ConclaveBackup, status: BackupStatus, now_s:
     BackupStatus { phase: BackupPhase::Failed, ..status }
 }
 
+/// Returns whether pruning has ended or was not requested. The phase is not enough, because an injected sidecar keeps it
+/// at `Running`.
+fn has_nothing_left_to_do(pod: &Pod) -> bool {
+    let prunes = pod.spec.iter().flat_map(|spec| &spec.containers).any(|container| container.name == PRUNE);
+    !prunes || termination(pod, PRUNE).is_some() || is_terminal(pod)
+}
+
 fn has_started(pod: &Pod) -> bool {
     let state = container(pod, STORE).and_then(|store| store.state.as_ref());
     state.is_some_and(|state| state.running.is_some() || state.terminated.is_some())
@@ -147,6 +159,14 @@ fn without_pod(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, old: 
     // `with_manifest` sets `name` once the backup is stored. So the Pod was deleted during pruning.
     if old.name.is_some() {
         return succeeded(old, None);
+    }
+    // Velero restores a resource without its status. Repeating every old backup would prune the real ones.
+    if old.attempts == 0 && backup.labels().contains_key(RESTORED_BY_VELERO) {
+        let message = "this resource was restored by Velero, and is not run again".to_owned();
+        return Next {
+            status: BackupStatus { phase: BackupPhase::Failed, message, ..old },
+            action: BackupAction::Idle,
+        };
     }
     if old.attempts >= MAX_ATTEMPTS {
         let status = abandoned(&old, "its Pod was deleted");

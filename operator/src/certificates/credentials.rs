@@ -6,7 +6,7 @@ use super::{
     stored::StoredCas,
 };
 use crate::{
-    manifest::{CERTIFICATE, KEY, Names, TRUSTED},
+    manifest::{CERTIFICATE, KEY, Names},
     members::Credentials,
     observe::Objects,
     resource::TlsMode,
@@ -24,10 +24,15 @@ pub fn credentials(objects: &Objects, now_s: u64) -> Option<Credentials> {
     Some(Credentials { trusted, certificate, key, host: Names::of(&objects.cluster).shared_member_host() })
 }
 
-/// Returns the trusted CAs in PEM format, and the certificate and key, from the Secret that clients share.
+/// Returns the trusted CAs in PEM format, and the certificate and key that clients share.
 fn from_client_secret(objects: &Objects) -> Option<(String, Pair)> {
-    let secret = objects.secret(&Names::of(&objects.cluster).client_secret())?;
-    Some((text(secret, TRUSTED)?, Pair { certificate: text(secret, CERTIFICATE)?, key: text(secret, KEY)? }))
+    let names = Names::of(&objects.cluster);
+    let secret = objects.secret(&names.client_secret())?;
+    let trust = names.trust_source(names.client_secret());
+    Some((
+        text(objects.secret(&trust.name)?, &trust.key)?,
+        Pair { certificate: text(secret, CERTIFICATE)?, key: text(secret, KEY)? },
+    ))
 }
 
 /// Returns the CAs that members trust, in PEM format, and a new certificate for the operator.

@@ -31,7 +31,7 @@ pub use hosts::domain;
 pub use next::{CertificateState, Next, next};
 pub use request::progress_of;
 
-/// A Secret is missing or has invalid contents.
+/// A Secret is missing, has invalid contents, or does not fit the members' certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum Unusable {
     #[error("Secret {0} holds no valid CA; delete it, and the operator rotates to a new CA without downtime")]
@@ -42,6 +42,10 @@ pub enum Unusable {
         "there is no Secret {secret} with the label conclave.dev/cluster={cluster} and a client certificate for the operator"
     )]
     Missing { secret: String, cluster: String },
+    #[error("there is no Secret {secret} with the label conclave.dev/cluster={cluster} and a CA certificate in {key}")]
+    NoTrust { secret: String, key: String, cluster: String },
+    #[error("{0}")]
+    Refused(String),
     #[error("cannot create a certificate: {0}")]
     NotCreated(#[from] rcgen::Error),
 }

@@ -25,7 +25,7 @@ use crate::{
     members::Loaded,
     observe::Objects,
     plan::{self, CertificateSet, Rotation, Serial, Trust},
-    resource::{TlsMode, declared_users},
+    resource::{SecretKey, TlsMode, declared_users},
 };
 
 /// How long a delivered copy that cannot be renewed holds up each of two steps of a rotation.
@@ -64,15 +64,8 @@ pub fn next(
 ) -> Result<Next, Unusable> {
     let cluster = &objects.cluster;
     let names = Names::of(cluster);
-    // The user provides the certificates. Only check the one that the operator connects with.
     if cluster.spec.tls.mode == TlsMode::Secrets {
-        let secret = objects.secret(&names.client_secret());
-        let cert = secret.and_then(|secret| CertificateInfo::read(&text(secret, CERTIFICATE)?));
-        let missing = || Unusable::Missing { secret: names.client_secret(), cluster: cluster.name_any() };
-        if cert.as_ref().is_some_and(|info| info.ends_s <= now_s) {
-            return Err(Unusable::Expired(names.client_secret()));
-        }
-        return cert.map(|info| valid(&info)).ok_or_else(missing);
+        return check_provided(objects, now_s);
     }
 
     // Create whatever is missing: first the CA, then the members' certificate.
@@ -81,10 +74,6 @@ pub fn next(
             StoredCas { desired: CertificateAuthority::new(&cluster.name_any(), now_s)?, former: None, request: None };
         return Ok(write_cas(objects, &cas, "created the cluster's CA"));
     };
-    let aligned = manifest::with_lifetime_of_disks(cluster, secret.clone());
-    if aligned != *secret {
-        return Ok(Next::Write { secret: Box::new(aligned), reason: "applied `storage.whenDeleted` to the CA" });
-    }
 
     let inputs = Inputs { objects, now_s, stored_cas: StoredCas::read(secret)?, hosts: hosts(cluster, domain) };
     let members = objects.secret(&names.members_secret()).and_then(|secret| TlsIdentity::read(secret, now_s));
@@ -101,6 +90,25 @@ pub fn next(
         return Ok(update);
     }
     inputs.rotate(&members, loaded, outdated_copy)
+}
+
+/// Checks those of the user's Secrets that the operator connects with.
+fn check_provided(objects: &Objects, now_s: u64) -> Result<Next, Unusable> {
+    let names = Names::of(&objects.cluster);
+    let cluster = objects.cluster.name_any();
+    let read = |secret: &str, key: &str| CertificateInfo::read(&text(objects.secret(secret)?, key)?);
+
+    let secret = names.client_secret();
+    let Some(info) = read(&secret, CERTIFICATE) else { return Err(Unusable::Missing { secret, cluster }) };
+    if info.ends_s <= now_s {
+        return Err(Unusable::Expired(secret));
+    }
+
+    let SecretKey { name: secret, key } = names.trust_source(secret);
+    if read(&secret, &key).is_none() {
+        return Err(Unusable::NoTrust { secret, key, cluster });
+    }
+    Ok(valid(&info))
 }
 
 struct Inputs<'a> {

@@ -12,29 +12,25 @@ use std::time::Duration;
 use k8s_openapi::{apimachinery::pkg::apis::meta::v1::Time, jiff::Timestamp};
 use kube::{
     Api, ResourceExt,
-    api::{DeleteParams, Patch, PatchParams, Preconditions},
+    api::{DeleteParams, Preconditions},
     runtime::events::EventType,
 };
-use serde_json::json;
 
 use super::{
     ClusterMemory, Operator, backups::update_status, copies::Delivery, error::ReconcileError, live,
-    observation::Observation, obstacles::obstacles, status::Outcome,
+    observation::Observation, obstacles::obstacles, retention::has_finalizer, status::Outcome,
 };
 use crate::{
-    certificates,
+    certificates::{self, Unusable},
     members::UnreachableSince,
     observe::{Objects, has_outlived_ttl, progress_of},
     plan::{Plan, PlannedStep, Stage, Step, plan},
     report,
-    resource::{ConclaveCluster, ConclaveOperation, Retention, Task, TlsMode},
+    resource::{ConclaveCluster, ConclaveOperation, Task, TlsMode},
 };
 
 /// A step that is stale this many times in a row counts as failed.
 const MAX_STALE_STEPS: u32 = 20;
-
-/// Keeps the resource until its disks are deleted. Set only if the spec requests their deletion.
-const FINALIZER: &str = "conclave.dev/disks";
 
 /// Requeue delay after a step. Watches report changes to objects, but not to members.
 const STEP_DELAY: Duration = Duration::from_millis(300);
@@ -54,20 +50,29 @@ impl Operator {
         memory: &mut ClusterMemory,
     ) -> Result<Option<Duration>, ReconcileError> {
         let deleted = cluster.metadata.deletion_timestamp.is_some();
-        // Without the finalizer, Kubernetes deletes the Pods and the disks stay, so there is nothing to do.
+        // Without the finalizer, Kubernetes deletes what the resource owns, so there is nothing to do.
         if deleted && !has_finalizer(cluster) {
             return Ok(None);
         }
 
-        // Certificates come first, because the operator needs them to query the members.
         let is_managed = !deleted && !cluster.spec.paused;
         let mut objects = self.caches.objects(cluster).await;
         let mut outcome = Outcome::default();
+        // A change to `whenDeleted: Retain` protects data, so it waits neither for the members nor for a pause to end.
+        if !deleted {
+            outcome.failures.extend(self.sync_claim_owners(&objects).await.err());
+        }
+        // The operator needs the certificates to query the members.
         if is_managed && cluster.spec.tls.mode != TlsMode::Disabled {
             outcome.certificates = Some(self.reconcile_certificates(&mut objects).await);
             outcome.issuer_error = self.publish_issuer(&mut objects).await.err();
+            outcome.failures.extend(self.sync_ca_owner(&mut objects).await.err());
         }
+
         let observation = self.observe(cluster, objects, memory).await?;
+        if let (Some(state @ Ok(_)), Some(refusal)) = (&mut outcome.certificates, &observation.responses.refusal) {
+            *state = Err(Unusable::Refused(refusal.clone()).into());
+        }
         if is_managed {
             match self.sync_finalizer(cluster).await {
                 // The finalizer changed, and with it the resource version that later writes depend on.
@@ -192,27 +197,6 @@ impl Operator {
         Ok(())
     }
 
-    /// Adds or removes the finalizer to match the disk retention policy. Returns whether it changed.
-    async fn sync_finalizer(&self, cluster: &ConclaveCluster) -> Result<bool, ReconcileError> {
-        let desired = cluster.spec.storage.when_deleted == Retention::Delete;
-        let is_present = has_finalizer(cluster);
-        if desired != is_present {
-            self.set_finalizer(cluster, desired).await?;
-        }
-        Ok(desired != is_present)
-    }
-
-    async fn set_finalizer(&self, cluster: &ConclaveCluster, should_be_present: bool) -> Result<(), ReconcileError> {
-        let mut finalizers: Vec<_> = cluster.finalizers().iter().filter(|name| *name != FINALIZER).cloned().collect();
-        if should_be_present {
-            finalizers.push(FINALIZER.to_owned());
-        }
-        let version = cluster.resource_version();
-        let change = json!({ "metadata": { "resourceVersion": version, "finalizers": finalizers } });
-        self.api(cluster).patch(&cluster.name_any(), &PatchParams::default(), &Patch::Merge(change)).await?;
-        Ok(())
-    }
-
     /// Updates the status of unfinished operations, and deletes those that have outlived their TTL.
     ///
     /// A write fails if the operation has changed since it was read. Otherwise an outdated view could mark an operation
@@ -244,10 +228,6 @@ impl Operator {
     pub(super) fn api(&self, cluster: &ConclaveCluster) -> Api<ConclaveCluster> {
         Api::namespaced(self.client.clone(), &cluster.namespace().unwrap_or_default())
     }
-}
-
-fn has_finalizer(cluster: &ConclaveCluster) -> bool {
-    cluster.finalizers().iter().any(|name| name == FINALIZER)
 }
 
 /// Returns the step's name in events and metrics.

@@ -18,13 +18,16 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use super::{error::ReconcileError, observation::Observation, ownership::check_name_conflict, platform::Platform};
+use super::{
+    error::ReconcileError, observation::Observation, ownership::check_name_conflict, platform::Platform,
+    retention::changed_owners,
+};
 use crate::{
     access,
     certificates::credentials,
     manifest::{self, CLUSTER, INSTANCE, Names, PEER_URL, READ_REPLICA, Start},
     members::{self, Change},
-    observe::{CLUSTER_ID, LAST_NODE, LAST_ZONE, MEMBER, RETAINED_LABEL},
+    observe::{CLUSTER_ID, LAST_NODE, LAST_ZONE, MEMBER, RETAINED_LABEL, UNUSED},
     plan::{ClusterId, MemberId, Mode, Operation, OperationKind, PodState, Serial, Stage, Stamp, Status, Step},
     resource::{ConclaveCluster, PodTemplate, Progress, write_id, write_uid},
 };
@@ -44,9 +47,11 @@ impl Observation {
 
         match *step {
             Step::WriteStatus(ref status) => self.write_status(&clusters, status).await?,
-            Step::CreateDisk { serial, bytes, read_replica } => {
+            Step::CreateDisk { serial, bytes, read_replica, seed } => {
                 let mut claim = manifest::disk(cluster, serial, bytes);
                 claim.labels_mut().extend(read_replica.then(|| (READ_REPLICA.to_owned(), "true".to_owned())));
+                claim.labels_mut().extend(seed.then(|| (UNUSED.to_owned(), "true".to_owned())));
+                claim.metadata.owner_references = changed_owners(client, cluster, &claim);
                 let created = claims.create(&create, &claim).await;
                 check_name_conflict(client, &claim, CLUSTER, created).await?;
             }
@@ -178,7 +183,9 @@ impl Observation {
         let cluster = &self.objects.cluster;
         // Earlier releases set `INSTANCE`. A null removes it, unless the user asks for it.
         let instance = cluster.spec.storage.labels.get(INSTANCE);
-        let labels = json!({ MEMBER: write_id(member.0), CLUSTER_ID: write_id(cluster_id.0), INSTANCE: instance });
+        let labels = json!({
+            MEMBER: write_id(member.0), CLUSTER_ID: write_id(cluster_id.0), INSTANCE: instance, UNUSED: null,
+        });
 
         let mut annotations = json!({ PEER_URL: Names::of(cluster).peer_url(serial) });
         if let Some(location) = self.observed.pods.get(&serial).and_then(|pod| pod.location.as_ref()) {

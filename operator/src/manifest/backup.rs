@@ -20,7 +20,7 @@ use super::{
     labels::{Names, owned_by},
     pod::{DATA_DIR, common_spec, data_mount, image},
     pod_resources,
-    secret::{CERTIFICATE, KEY, TRUSTED},
+    secret::{CERTIFICATE, KEY, TRUSTED, tls_volume},
     security::restricted,
 };
 use crate::{
@@ -95,7 +95,7 @@ fn cluster_access(cluster: &ConclaveCluster) -> Access {
         // certificate, provided that the operator issues it.
         let uses_member_certificate = cluster.spec.auth == Auth::Enabled && cluster.spec.tls.mode == TlsMode::Auto;
         let secret = if uses_member_certificate { names.members_secret() } else { names.client_secret() };
-        access.mount_secret("client", secret, CLIENT_DIR);
+        access.mount(tls_volume(cluster, "client", secret, None), CLIENT_DIR, MountMode::ReadOnly);
         let files = [("cacert", TRUSTED), ("cert", CERTIFICATE), ("key", KEY)];
         access.flags.extend(files.map(|(flag, file)| format!("--{flag}={CLIENT_DIR}/{file}")));
     }

@@ -8,10 +8,10 @@ use std::{collections::BTreeMap, net::SocketAddr};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use kube::{Resource, ResourceExt};
 
-use super::{CLIENT_PORT, PEER_PORT, front_ends::ZOOKEEPER, hash};
+use super::{CLIENT_PORT, PEER_PORT, front_ends::ZOOKEEPER, hash, secret::TRUSTED};
 use crate::{
     plan::Serial,
-    resource::{ConclaveCluster, TlsMode},
+    resource::{ConclaveCluster, SecretKey, TlsMode},
 };
 
 /// Label: the name of the owning `ConclaveCluster`.
@@ -137,6 +137,12 @@ impl<'c> Names<'c> {
     pub fn client_secret(self) -> String {
         let named = self.0.spec.tls.secrets.as_ref();
         named.map_or_else(|| format!("{}-client", self.0.name_any()), |named| named.client.clone())
+    }
+
+    /// Returns where the holder of the certificate in `secret` finds the CAs to trust.
+    #[must_use]
+    pub fn trust_source(self, secret: String) -> SecretKey {
+        self.0.spec.tls.trust_bundle.clone().unwrap_or_else(|| SecretKey { name: secret, key: TRUSTED.to_owned() })
     }
 
     /// Returns the name of the Secret with a user's certificate. A user name that Kubernetes does not allow there is

@@ -6,8 +6,7 @@
 use k8s_openapi::{
     api::core::v1::{
         Container, ContainerStateTerminated, ContainerStatus, EmptyDirVolumeSource, EnvVar, HTTPGetAction, Lifecycle,
-        LifecycleHandler, PersistentVolumeClaimVolumeSource, Pod, PodSpec, Probe, SecretVolumeSource, SleepAction,
-        Volume, VolumeMount,
+        LifecycleHandler, PersistentVolumeClaimVolumeSource, Pod, PodSpec, Probe, SleepAction, Volume, VolumeMount,
     },
     apimachinery::pkg::util::intstr::IntOrString,
 };
@@ -23,7 +22,7 @@ use super::{
     placement::{max_learners_argument, spread},
     pod_resources::{resources, set_resources_hash},
     ports::{CLIENT, METRICS, PEER, Port},
-    secret::{CERTIFICATE, KEY, TRUSTED},
+    secret::{CERTIFICATE, KEY, TRUSTED, tls_volume},
     security::{pod_context, restricted, share_secrets},
 };
 use crate::{
@@ -79,6 +78,7 @@ pub fn template(cluster: &ConclaveCluster) -> u64 {
     let mut inputs =
         vec![json!(POD_FORMAT_VERSION), json!(spec.version), json!(spec.image), json!(spec.server), json!(pod)];
     inputs.extend(feature_arguments(cluster).into_iter().map(Into::into));
+    inputs.extend(spec.tls.trust_bundle.iter().map(|bundle| json!(bundle)));
     hash(&inputs.into())
 }
 
@@ -409,12 +409,7 @@ fn volumes(names: Names<'_>, serial: Serial) -> Vec<Volume> {
         volumes.push(Volume { name: TMP_VOLUME.to_owned(), empty_dir, ..Volume::default() });
     }
     if names.has_tls() {
-        let secret = SecretVolumeSource {
-            secret_name: Some(names.members_secret()),
-            default_mode: Some(0o440),
-            ..SecretVolumeSource::default()
-        };
-        volumes.push(Volume { name: CERTIFICATES.to_owned(), secret: Some(secret), ..Volume::default() });
+        volumes.push(tls_volume(names.0, CERTIFICATES, names.members_secret(), Some(0o440)));
     }
     volumes
 }

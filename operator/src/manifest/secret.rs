@@ -1,6 +1,11 @@
-//! Builds empty Secrets, which `certificates` fills.
+//! Builds empty Secrets, which `certificates` fills, and the volumes that give their files to Pods.
 
-use k8s_openapi::{api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::ObjectMeta};
+use k8s_openapi::{
+    api::core::v1::{
+        KeyToPath, ProjectedVolumeSource, Secret, SecretProjection, SecretVolumeSource, Volume, VolumeProjection,
+    },
+    apimachinery::pkg::apis::meta::v1::ObjectMeta,
+};
 use kube::{Resource, ResourceExt};
 
 use super::labels::{INSTANCE, MANAGED_BY, Names, OPERATOR, owned_by};
@@ -44,6 +49,27 @@ pub fn with_lifetime_of_disks(cluster: &ConclaveCluster, mut secret: Secret) -> 
         secret.labels_mut().remove(INSTANCE);
     }
     secret
+}
+
+/// Builds a volume with [`CERTIFICATE`] and [`KEY`] from `secret`, and [`TRUSTED`] from the cluster's trust bundle or
+/// else from `secret` too.
+pub(super) fn tls_volume(cluster: &ConclaveCluster, name: &str, secret: String, default_mode: Option<i32>) -> Volume {
+    let volume = Volume { name: name.to_owned(), ..Volume::default() };
+    let Some(bundle) = &cluster.spec.tls.trust_bundle else {
+        let files = SecretVolumeSource { secret_name: Some(secret), default_mode, ..SecretVolumeSource::default() };
+        return Volume { secret: Some(files), ..volume };
+    };
+
+    let file = |key: &str, path: &str| KeyToPath { key: key.to_owned(), path: path.to_owned(), mode: None };
+    let source = |name, items| VolumeProjection {
+        secret: Some(SecretProjection { name, items: Some(items), optional: None }),
+        ..VolumeProjection::default()
+    };
+    let sources = vec![
+        source(secret, vec![file(CERTIFICATE, CERTIFICATE), file(KEY, KEY)]),
+        source(bundle.name.clone(), vec![file(&bundle.key, TRUSTED)]),
+    ];
+    Volume { projected: Some(ProjectedVolumeSource { default_mode, sources: Some(sources) }), ..volume }
 }
 
 fn of(metadata: ObjectMeta) -> Secret {

@@ -47,6 +47,8 @@ pub(super) fn share_secrets(spec: &mut PodSpec) {
     if spec.security_context.as_ref().is_some_and(|context| context.fs_group.is_some()) {
         return;
     }
-    let volumes = spec.volumes.iter_mut().flatten().filter(|volume| volume.name == CERTIFICATES);
-    volumes.filter_map(|volume| volume.secret.as_mut()).for_each(|secret| secret.default_mode = Some(0o444));
+    for volume in spec.volumes.iter_mut().flatten().filter(|volume| volume.name == CERTIFICATES) {
+        volume.secret.iter_mut().for_each(|files| files.default_mode = Some(0o444));
+        volume.projected.iter_mut().for_each(|files| files.default_mode = Some(0o444));
+    }
 }

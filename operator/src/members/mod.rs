@@ -8,6 +8,7 @@
 
 mod change;
 mod credentials;
+mod failure;
 mod loaded;
 mod passwords;
 mod permissions;

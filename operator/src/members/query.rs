@@ -14,7 +14,7 @@ use conclave_wire::{
 use tokio::task::JoinSet;
 use tonic::{Code, Status, transport::Channel};
 
-use super::Credentials;
+use super::{Credentials, failure::Failure};
 use crate::plan::{ClusterId, MemberId, QuorumRisk};
 
 /// Timeout for one call. A healthy member responds within milliseconds.
@@ -24,8 +24,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The name lookup comes before the connect timeout. A silent name server costs 5 s per search domain.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Part of the error with which a member rejects calls during its replay.
-const REPLAYING: &str = "replaying its Raft log";
+const CERTIFICATE_REJECTED: &str = "the TLS handshake fails (the member rejects the operator's certificate)";
 
 /// The combined responses of all members.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -39,6 +38,8 @@ pub struct MemberResponses {
     /// Some member rejected the query because it is replaying its log after a restart. That member may be the leader,
     /// so a missing `leader_view` does not prove that there is none.
     pub replaying: bool,
+    /// Why the operator cannot log in to a member that runs. Set only if no leader responded.
+    pub refusal: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -69,6 +70,7 @@ pub struct QuorumChecks {
 pub async fn query_members(urls: impl IntoIterator<Item = String>, tls: Option<&Credentials>) -> MemberResponses {
     let mut calls: JoinSet<_> = urls.into_iter().map(|url| query_member(url, tls.cloned())).collect();
     let mut responses = MemberResponses::default();
+    let mut refusals = BTreeSet::new();
     while let Some(joined) = calls.join_next().await {
         // A panic in a query is a bug, and counts as no response.
         let Ok(result) = joined else { continue };
@@ -78,9 +80,12 @@ pub async fn query_members(urls: impl IntoIterator<Item = String>, tls: Option<&
                 responses.infos.insert(member, info);
                 responses.leader_view = responses.leader_view.or(leader_view);
             }
-            Err(status) => responses.replaying |= status.message().contains(REPLAYING),
+            Err(Failure::Replaying) => responses.replaying = true,
+            Err(Failure::Refused(cause)) => _ = refusals.insert(cause),
+            Err(Failure::Silent | Failure::Closed) => {}
         }
     }
+    responses.refusal = refusals.pop_first().filter(|_| responses.leader_view.is_none());
     responses
 }
 
@@ -92,8 +97,24 @@ struct MemberResponse {
     leader_view: Option<LeaderView>,
 }
 
-async fn query_member(url: String, tls: Option<Credentials>) -> Result<MemberResponse, Status> {
-    let channel = connect(&url, tls.as_ref(), DEADLINE).await.ok_or_else(|| Status::unavailable("cannot connect"))?;
+/// In TLS 1.3, a server rejects a client's certificate after the client's handshake has ended, and its alert may be lost
+/// when it closes the connection. So a second attempt decides: a member that was stopping completes no new handshake.
+async fn query_member(url: String, tls: Option<Credentials>) -> Result<MemberResponse, Failure> {
+    let result = match query_once(&url, tls.as_ref()).await {
+        Err(Failure::Closed) if tls.is_some() => match query_once(&url, tls.as_ref()).await {
+            Err(Failure::Closed) => Err(Failure::Refused(CERTIFICATE_REJECTED.to_owned())),
+            result => result,
+        },
+        result => result,
+    };
+    result.map_err(|failure| match failure {
+        Failure::Refused(cause) => Failure::Refused(format!("cannot log in to the member at {url}: {cause}")),
+        failure => failure,
+    })
+}
+
+async fn query_once(url: &str, tls: Option<&Credentials>) -> Result<MemberResponse, Failure> {
+    let channel = try_connect(url, tls, DEADLINE).await?;
     let status = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await?.into_inner();
     let header = status.header.as_ref().ok_or_else(|| Status::internal("the response has no header"))?;
     let cluster = ClusterId(header.cluster_id);
@@ -102,19 +123,34 @@ async fn query_member(url: String, tls: Option<Credentials>) -> Result<MemberRes
     if status.leader != header.member_id {
         return Ok(MemberResponse { cluster, member, info, leader_view: None });
     }
-    // A member that has just lost leadership is treated as a follower.
-    let leader_view = query_leader(url, &channel, &status).await.ok().flatten();
+    let leader_view = match query_leader(url.to_owned(), &channel, &status).await.map_err(Failure::from) {
+        Err(refused @ Failure::Refused(_)) => return Err(refused),
+        // A member that has just lost leadership is treated as a follower.
+        result => result.ok().flatten(),
+    };
     Ok(MemberResponse { cluster, member, info, leader_view })
 }
 
 /// `deadline` applies to each call.
 pub(super) async fn connect(url: &str, tls: Option<&Credentials>, deadline: Duration) -> Option<Channel> {
-    let endpoint = Channel::from_shared(url.to_owned()).ok()?.connect_timeout(CONNECT_TIMEOUT).timeout(deadline);
+    try_connect(url, tls, deadline).await.ok()
+}
+
+async fn try_connect(url: &str, tls: Option<&Credentials>, deadline: Duration) -> Result<Channel, Failure> {
+    let endpoint = Channel::from_shared(url.to_owned()).map_err(|_| Failure::Silent)?;
+    let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(deadline);
     let endpoint = match tls {
-        Some(tls) => endpoint.tls_config(tls.config().timeout(DEADLINE)).ok()?,
+        Some(tls) => {
+            endpoint.tls_config(tls.config().timeout(DEADLINE)).map_err(|error| Failure::of_credentials(&error))?
+        }
+        None if url.starts_with("https:") => {
+            return Err(Failure::Refused("the operator has no certificate, key or CAs".to_owned()));
+        }
         None => endpoint,
     };
-    tokio::time::timeout(LOOKUP_TIMEOUT + CONNECT_TIMEOUT + DEADLINE, endpoint.connect()).await.ok()?.ok()
+
+    let connected = tokio::time::timeout(LOOKUP_TIMEOUT + CONNECT_TIMEOUT + DEADLINE, endpoint.connect()).await;
+    connected.map_err(|_| Failure::Silent)?.map_err(|error| Failure::of_connecting(&error))
 }
 
 /// Asks the leader about all members. Fails unless there is a quorum, because it reads the member list linearizably.

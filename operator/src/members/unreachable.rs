@@ -13,6 +13,8 @@ use crate::plan::MemberId;
 pub struct UnreachableSince {
     /// The time since which there has been no leader.
     leaderless_since_s: Option<u64>,
+    /// Whether a member refused the operator in the previous observation.
+    was_refused: bool,
     /// The time of the previous observation.
     observed_s: u64,
     /// For each member that the leader cannot reach, when that was first observed.
@@ -24,6 +26,12 @@ impl UnreachableSince {
     pub fn record(&mut self, now_s: u64, responses: &MemberResponses) {
         let elapsed_s = now_s.saturating_sub(self.observed_s);
         self.observed_s = now_s;
+
+        // The cluster may have had a leader for as long as the operator was refused, so the two are timed separately.
+        if self.was_refused != responses.refusal.is_some() {
+            self.was_refused = responses.refusal.is_some();
+            self.leaderless_since_s = None;
+        }
 
         let Some(leader_view) = &responses.leader_view else {
             // A restarted member rejects calls while it replays its log, and may be the leader. That time does not count

@@ -3,7 +3,7 @@
 use crate::{
     manifest::Names,
     members::{LeaderView, MemberResponses, UnreachableSince},
-    plan::{Cluster, ListedMember, MemberId, MemberList, QuorumRisk},
+    plan::{Cluster, ListedMember, MemberId, MemberList, Observed, QuorumRisk},
     resource::ConclaveCluster,
 };
 
@@ -19,7 +19,11 @@ pub fn members(
         return Cluster::Split(responses.clusters.iter().copied().collect());
     }
     let Some(leader_view) = &responses.leader_view else {
-        return Cluster::Silent { since_s: unreachable.leaderless_since_s().unwrap_or(now_s) };
+        let since_s = unreachable.leaderless_since_s().unwrap_or(now_s);
+        return match responses.refusal.clone() {
+            Some(cause) => Cluster::Unverified { since_s, cause },
+            None => Cluster::Silent { since_s },
+        };
     };
 
     let names = Names::of(cluster);
@@ -45,6 +49,19 @@ pub fn members(
         finalizable: info.is_some_and(|info| info.finalizable_level != 0),
         members: members.collect(),
     })
+}
+
+/// Keeps a long silence from counting as a lost quorum while a Pod is ready, because its probe needs a quorum. A short
+/// silence proves nothing, because readiness lags behind the members.
+pub(super) fn doubt_silence(names: Names<'_>, observed: &mut Observed) {
+    let ready = observed.pods.iter().find(|(_, pod)| pod.ready_since_s.is_some() && !pod.node_gone);
+    if let Cluster::Silent { since_s } = observed.cluster
+        && observed.now_s.saturating_sub(since_s) >= observed.desired.lost_after_s
+        && let Some((serial, _)) = ready
+    {
+        let cause = format!("Pod {} is ready, but no leader responds to the operator", names.member(*serial));
+        observed.cluster = Cluster::Unverified { since_s, cause };
+    }
 }
 
 /// Returns a member's state without its identity. Values that the leader did not report default to the worst case.

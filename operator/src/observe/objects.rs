@@ -63,7 +63,8 @@ impl Objects {
     pub(crate) fn named_secrets(&self) -> impl Iterator<Item = &String> {
         let spec = &self.cluster.spec;
         let passwords = self.users.iter().map(|user| &user.spec.password_secret).chain([&spec.root_password_secret]);
-        passwords.flatten().map(|key| &key.name).chain(spec.tls.secrets.iter().map(|tls| &tls.client))
+        let keys = passwords.chain([&spec.tls.trust_bundle]).flatten();
+        keys.map(|key| &key.name).chain(spec.tls.secrets.iter().map(|tls| &tls.client))
     }
 
     /// Returns whether a labelled Secret belongs to the cluster, or is named by it or by one of its users. A restored
@@ -89,11 +90,11 @@ impl Objects {
         // Refuse disks that were copied from another namespace or used with another TLS setting, because their members
         // would contact the original peers. Deleting the cluster must remain possible.
         if self.cluster.metadata.deletion_timestamp.is_none() {
-            disks::check_origin(Names::of(&self.cluster), &self.claims)?;
+            disks::check_origin(&self.cluster, &self.claims)?;
         }
 
         let status = status(&self.cluster)?;
-        let mut disks = disks(&self.claims)?;
+        let mut disks = disks(&self.cluster, &self.claims)?;
         // A new resource adopts the claims of an earlier cluster. Older operators did not label them with the cluster
         // ID, so take it from the member that runs on the claim.
         if status.stage == Stage::New && responses.clusters.len() == 1 {
@@ -104,7 +105,7 @@ impl Objects {
             }
         }
 
-        Ok(Observed {
+        let mut observed = Observed {
             now_s,
             desired: Desired { recovery, requests: requests(self), ..desired(&self.cluster)? },
             status,
@@ -113,6 +114,8 @@ impl Objects {
             cluster: members(&self.cluster, now_s, responses, unreachable),
             // `self.nodes` has only the nodes with members. A caller that can list all nodes fills this in.
             nodes: Vec::new(),
-        })
+        };
+        members::doubt_silence(Names::of(&self.cluster), &mut observed);
+        Ok(observed)
     }
 }

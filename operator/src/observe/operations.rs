@@ -13,7 +13,7 @@ use kube::ResourceExt;
 use super::Objects;
 use crate::{
     manifest::{Names, serial_of},
-    plan::{Observed, Recovery, Request, RequestStatus, Serial, Stage, request_status},
+    plan::{Cluster, Observed, Recovery, Request, RequestStatus, Serial, Stage, request_status},
     resource::{
         ConclaveCluster, ConclaveOperation, OperationStatus, Phase, RecoverQuorum, Task, Unreadable, read_uid, seconds,
     },
@@ -151,6 +151,8 @@ fn recovery_phase(
         reported(Phase::Rejected, "the survivor is not a member of this cluster; use the name of its Pod")
     } else if has_leader {
         reported(Phase::Rejected, "the cluster has a quorum, so there is nothing to recover")
+    } else if let Cluster::Unverified { cause, .. } = &observed.cluster {
+        (Phase::Rejected, format!("the cluster may have a quorum: {cause}"))
     } else if is_expired(&operation.metadata, observed.now_s) {
         reported(Phase::Rejected, EXPIRED)
     } else if observed.desired.recovery.is_some_and(|desired| desired.request != request) {

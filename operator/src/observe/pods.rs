@@ -121,6 +121,8 @@ fn state_and_since_s(pod: &KubePod) -> (PodState, u64) {
     }
     // Between restarts, the last exit decides.
     match last_exit(server) {
+        // An injected sidecar keeps the Pod's phase at `Running`.
+        Some(Exit { code: 0, at_s }) if mode_of(pod) == Some(Mode::Recover) => (PodState::Done, at_s),
         // The recovery command reads only its disk, and reports no cause. Higher codes come from signals.
         Some(Exit { code: 1..128, at_s }) if mode_of(pod) == Some(Mode::Recover) => (PodState::Rejected, at_s),
         Some(Exit { at_s, .. }) if rejected_its_disk(server) => (PodState::Rejected, at_s),

@@ -155,7 +155,8 @@ fn bring_up(context: &Context<'_>, addition: Addition, learner: Learner<'_>, nee
     }
 
     if !observed.disks.contains_key(&serial) {
-        let step = Step::CreateDisk { serial, bytes: maintenance::new_disk_bytes(observed), read_replica: false };
+        let step =
+            Step::CreateDisk { serial, bytes: maintenance::new_disk_bytes(observed), read_replica: false, seed: false };
         return Plan::act(step, format!("creating the disk of {serial}"));
     }
     let pod_step = maintenance::ensure_pod(observed, serial)

@@ -1,6 +1,7 @@
 //! Resumes a cluster from its disks after the resource was recreated or lost its status.
 //!
 //! An empty cluster is never started beside existing disks, and `bootstrap` is ignored: the disks hold the newer data.
+//! Only *disposable* disks, such as that of a failed first install, are deleted so that the cluster can start anew.
 //!
 //! - A *disk* is a member's `PersistentVolumeClaim`. Messages for users call it a *claim*.
 //! - A *retained* disk has the label `conclave.dev/kept`. No member runs on it, and it is not adopted.
@@ -10,14 +11,14 @@ use std::collections::BTreeSet;
 
 use super::{
     maintenance,
-    observed::{Cluster, DiskState, MemberList, Observed, Serial, Stage, Status},
+    observed::{Cluster, DiskState, MemberList, Observed, Retention, Serial, Stage, Status},
     step::{Plan, Reason, Step},
 };
 
 /// Identifies the cluster that the existing disks belong to, and records it as running.
 pub(super) fn adopt(observed: &Observed) -> Plan {
-    if observed.disks.values().all(|disk| disk.state == DiskState::Leaving) {
-        return Plan::wait("the claims of the earlier cluster to be deleted");
+    if let Some(plan) = start_anew(observed) {
+        return plan;
     }
 
     let member_disks = || observed.disks.values().filter(|disk| !disk.retained && disk.member.is_some());
@@ -57,6 +58,26 @@ pub(super) fn adopt(observed: &Observed) -> Plan {
     let stage = Stage::Running { cluster, operation: None };
     let status = Status { next_serial: unused_serial(observed), stage, ..observed.status.clone() };
     Plan::act(Step::WriteStatus(status), format!("resuming cluster {:x} from its existing disks", cluster.0))
+}
+
+/// Deletes the disposable disks, and waits until they are gone. Returns `None` if there may be a cluster to resume.
+///
+/// A seed's disk is not reused, because the new resource may have another storage class, size or backup to restore.
+fn start_anew(observed: &Observed) -> Option<Plan> {
+    let active: Vec<_> = observed.disks.iter().filter(|(_, disk)| !disk.retained).collect();
+    if active.is_empty() || !active.iter().all(|(_, disk)| disk.disposable || disk.state == DiskState::Leaving) {
+        return None;
+    }
+
+    let reason = "deleting what an earlier install has left, which holds no data to keep";
+    let deletion = active.iter().filter(|(_, disk)| disk.disposable).find_map(|&(&serial, _)| {
+        if observed.pods.contains_key(&serial) {
+            observed.delete_pod(serial, reason)
+        } else {
+            observed.release_disk(serial, Retention::Delete, reason)
+        }
+    });
+    deletion.or_else(|| Some(Plan::wait("the claims of the earlier cluster to be deleted")))
 }
 
 /// Returns the serial for a new member, which is above that of every disk, Pod and listed member.

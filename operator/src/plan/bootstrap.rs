@@ -33,7 +33,7 @@ pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
         None => {
             let bytes = observed.desired.disk_bytes;
             return Plan::act(
-                Step::CreateDisk { serial: seed, bytes, read_replica: false },
+                Step::CreateDisk { serial: seed, bytes, read_replica: false, seed: true },
                 format!("creating the disk of {seed}"),
             );
         }
@@ -65,7 +65,7 @@ pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
         return Plan::blocked(
             Reason::BootstrapFailed,
             "the first member cannot bootstrap the cluster",
-            "check its log; to start over, delete this resource and its claims, then create it again",
+            "check its log; to start over, delete this resource and create it again",
         );
     }
 

@@ -60,11 +60,13 @@
 //! 3. Missing Pods are recreated (`maintenance`), members with lost disks are replaced (`repair`), and outdated Pods are
 //!    replaced, followers first (`restart`), with the revision that `trial` chooses. `rollout` does the rest of an
 //!    update: it replaces broken Pods, and records the new working revision.
-//! 4. A lost quorum is recovered only when a user names the survivor (`recovery`).
+//! 4. A lost quorum is recovered only when a user names the survivor (`recovery`), and never while the cluster is merely
+//!    [`Cluster::Unverified`].
 //! 5. Users request compactions, leadership transfers, restarts and replacements (`requests`). The last two are carried
 //!    out as operations, so they wait for the current operation to end.
 //! 6. The cluster hibernates or is deleted (`shutdown`). Disks are deleted only on request.
-//! 7. A new resource that finds the disks of one earlier cluster resumes that cluster (`adoption`).
+//! 7. A new resource that finds the disks of one earlier cluster resumes that cluster, or starts anew if that never
+//!    served a client (`adoption`).
 //!
 //! In addition, `read_replicas` maintains members that never vote, `budget` computes the disruption budget, and `trust`
 //! plans CA rotation.

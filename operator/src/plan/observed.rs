@@ -262,6 +262,9 @@ pub struct Disk {
     pub retained: bool,
     /// The disk was created for a read replica.
     pub read_replica: bool,
+    /// A new resource may delete the disk: it is a seed's that has never served a client, or Kubernetes is about to
+    /// delete it with the resource that owned it.
+    pub disposable: bool,
     pub state: DiskState,
     /// Where the member last ran. The Pod of a member whose node is drained does not tell.
     pub location: Option<Location>,
@@ -349,6 +352,8 @@ pub enum PodState {
 pub enum Cluster {
     /// No leader responds. The membership is unknown, not empty.
     Silent { since_s: u64 },
+    /// No leader responds, but there may be one: the operator cannot log in to a member, or cannot reach a ready one.
+    Unverified { since_s: u64, cause: String },
     /// Members of different clusters respond.
     Split(Vec<ClusterId>),
     /// The membership, from a leader that has just confirmed its leadership.

@@ -74,7 +74,8 @@ pub(super) fn ensure_disks(context: &Context<'_>) -> Option<Plan> {
         let status = Status { next_serial: adoption::unused_serial(observed), ..observed.status.clone() };
         return Some(Plan::act(Step::WriteStatus(status), format!("{serial} is a read replica")));
     }
-    let step = Step::CreateDisk { serial, bytes: maintenance::new_disk_bytes(observed), read_replica: true };
+    let step =
+        Step::CreateDisk { serial, bytes: maintenance::new_disk_bytes(observed), read_replica: true, seed: false };
     Some(Plan::act(step, format!("creating the disk of {serial}")))
 }
 

@@ -83,7 +83,25 @@ pub(super) fn advance(observed: &Observed, cluster: ClusterId, operation: Option
             next.or_else(|| maintenance::await_backoff(observed))
                 .unwrap_or_else(|| report_no_leader(observed, *since_s))
         }
+        // The same, without a recovery: it would destroy a quorum that may exist.
+        Cluster::Unverified { since_s, cause } => maintenance::ensure_pods(observed, None)
+            .or_else(|| rollout::replace_silent_voter(observed, *since_s))
+            .or_else(|| maintenance::await_backoff(observed))
+            .unwrap_or_else(|| report_unverified(observed, *since_s, cause)),
     }
+}
+
+/// Waits at first, because renewed certificates reach the operator and the members at different times.
+fn report_unverified(observed: &Observed, since_s: u64, cause: &str) -> Plan {
+    if !observed.has_passed(since_s, observed.desired.lost_after_s) {
+        return Plan::wait("the operator and the members to accept each other's certificates");
+    }
+    Plan::blocked(
+        Reason::Unverified,
+        format!("the cluster may be serving, but cannot be managed ({cause})"),
+        "check that the operator can reach the members' client port, that each side trusts the other's CA, and that the \
+         operator's certificate names `root` if authentication is on",
+    )
 }
 
 fn report_split_brain(cluster: ClusterId, ids: &[ClusterId]) -> Plan {

@@ -45,6 +45,8 @@ pub enum Reason {
     NotAlone,
     SplitBrain,
     QuorumLost,
+    /// The operator cannot tell whether the cluster has a quorum.
+    Unverified,
     NoSuchSurvivor,
     RecoveryFailed,
     RepairDisabled,
@@ -53,7 +55,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::NoReplicas,
         Self::DisksOfBefore,
         Self::DisksDeleted,
@@ -61,6 +63,7 @@ impl Reason {
         Self::NotAlone,
         Self::SplitBrain,
         Self::QuorumLost,
+        Self::Unverified,
         Self::NoSuchSurvivor,
         Self::RecoveryFailed,
         Self::RepairDisabled,
@@ -74,7 +77,11 @@ impl Reason {
         match self {
             Self::DisksOfBefore | Self::DisksDeleted => "StorageReady",
             Self::NotAlone | Self::SplitBrain => "ClusterIDConsistent",
-            Self::BootstrapFailed | Self::QuorumLost | Self::NoSuchSurvivor | Self::RecoveryFailed => "Available",
+            Self::BootstrapFailed
+            | Self::QuorumLost
+            | Self::Unverified
+            | Self::NoSuchSurvivor
+            | Self::RecoveryFailed => "Available",
             Self::NoReplicas | Self::PodsDoNotStart => "Progressing",
             Self::RepairDisabled => "Degraded",
             Self::UnknownMember => "MembersReady",
@@ -93,6 +100,8 @@ pub enum Step {
         serial: Serial,
         bytes: u64,
         read_replica: bool,
+        /// Marks the disk as unused until [`Step::MarkDisk`], which precedes the cluster's first client.
+        seed: bool,
     },
     /// Labels the disk with the member that runs on it, and records where its Pod runs.
     MarkDisk {

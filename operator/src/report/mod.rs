@@ -1,7 +1,7 @@
 //! Builds the user-facing status: the cluster's health, the work in progress, and any required manual action.
 //!
 //! Only a leader reports the membership. `Observed::member_list` is therefore `None` if no leader responds
-//! (`Cluster::Silent`), or if members of different clusters respond (`Cluster::Split`).
+//! (`Cluster::Silent` or `Unverified`), or if members of different clusters respond (`Cluster::Split`).
 //!
 //! # Invariants
 //!
@@ -201,6 +201,7 @@ fn available(observed: &Observed) -> ConditionState {
         (Cluster::HasLeader(_), _) => {
             ConditionState::new(true, "QuorumServes", "the cluster has a leader and a quorum")
         }
+        (Cluster::Unverified { cause, .. }, _) => ConditionState::new(false, "Unverified", cause),
         (Cluster::Split(_), _) => ConditionState::new(false, "SplitBrain", "members of more than one cluster respond"),
         (Cluster::Silent { .. }, _) if observed.desired.lifecycle == Lifecycle::Hibernating => {
             ConditionState::new(false, "Hibernated", "all Pods are stopped; the disks are kept")
@@ -233,8 +234,9 @@ fn finalization(cluster: &ConclaveCluster, member_list: &MemberList) -> Conditio
 
 fn degraded(observed: &Observed) -> ConditionState {
     let Some(member_list) = observed.member_list() else {
-        return match observed.desired.lifecycle {
-            Lifecycle::Hibernating => ConditionState::new(false, "Hibernated", "the cluster is hibernated"),
+        return match (observed.desired.lifecycle, &observed.cluster) {
+            (Lifecycle::Hibernating, _) => ConditionState::new(false, "Hibernated", "the cluster is hibernated"),
+            (_, Cluster::Unverified { cause, .. }) => ConditionState::new(true, "Unverified", cause),
             _ => ConditionState::new(true, "NobodyLeads", "no leader with a quorum responds"),
         };
     };

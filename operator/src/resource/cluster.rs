@@ -227,6 +227,9 @@ pub enum Retention {
     validation = Rule::new("self.mode == 'Auto' || !has(self.hosts)")
         .message("`hosts` requires the mode Auto")
         .field_path(".hosts"),
+    validation = Rule::new("self.mode == 'Secrets' || !has(self.trustBundle)")
+        .message("`trustBundle` requires the mode Secrets")
+        .field_path(".trustBundle"),
     validation = Rule::new(
         "self.mode == oldSelf.mode && has(self.secrets) == has(oldSelf.secrets) && \
          (!has(self.secrets) || self.secrets == oldSelf.secrets)"
@@ -240,6 +243,9 @@ pub struct Tls {
     pub mode: TlsMode,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets: Option<TlsSecrets>,
+    /// The trusted CAs, in place of the `ca.crt` of each Secret. The Secret needs the label `conclave.dev/cluster`, with any value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trust_bundle: Option<SecretKey>,
     /// Extra DNS names and IP addresses for the server certificate.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(max = 16), inner(length(max = 253), regex(pattern = "^[0-9A-Za-z.:*-]+$")))]

@@ -8,7 +8,8 @@ use schemars::{Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClientCertificates, ClusterSpec, ConclaveCluster, Console, Discovery, Image, PodSpecPart, ServerSpec, ZooKeeper,
+    ClientCertificates, ClusterSpec, ConclaveCluster, Console, Discovery, Image, PodSpecPart, SecretKey, ServerSpec,
+    ZooKeeper,
 };
 
 /// The settings of a member's Pod. They must include every input of [`template`](crate::manifest::template).
@@ -24,6 +25,8 @@ pub struct PodTemplate {
     #[serde(skip_serializing_if = "Option::is_none")]
     console: Option<Console>,
     client_certificates: ClientCertificates,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    trust_bundle: Option<SecretKey>,
     ip_families: Vec<String>,
 }
 
@@ -41,6 +44,7 @@ impl PodTemplate {
             zookeeper,
             console,
             client_certificates,
+            trust_bundle: tls.trust_bundle,
             ip_families: service.ip_families,
         }
     }
@@ -64,11 +68,13 @@ impl ConclaveCluster {
             zookeeper,
             console,
             client_certificates,
+            trust_bundle,
             ip_families,
         } = self.status.as_ref()?.working_template.clone()?;
         let mut cluster = self.clone();
         cluster.spec = ClusterSpec { version, image, server, pod, discovery, zookeeper, console, ..cluster.spec };
         cluster.spec.tls.client_certificates = client_certificates;
+        cluster.spec.tls.trust_bundle = trust_bundle;
         cluster.spec.service.ip_families = ip_families;
         Some(cluster)
     }

@@ -1,6 +1,7 @@
 //! Tests the certificates in the Secrets with complete handshakes and a real verifier.
 
 mod handshake;
+mod unverified;
 mod world;
 
 use conclave_operator::{
@@ -148,6 +149,7 @@ fn the_ca_lives_as_long_as_the_disks() {
     for (retention, is_owned) in [(Retention::Retain, false), (Retention::Delete, true), (Retention::Retain, false)] {
         world.objects.cluster.spec.storage.when_deleted = retention;
         world.settle();
+        world.sync_ca_owner();
         assert_eq!(world.secret("orders-authority").metadata.owner_references.is_some(), is_owned);
     }
 
@@ -168,7 +170,7 @@ fn a_ca_that_the_user_supplied_is_never_deleted_with_the_cluster() {
     }
 
     world.objects.cluster.spec.storage.when_deleted = Retention::Delete;
-    world.settle();
+    world.sync_ca_owner();
     assert_eq!(world.secret("orders-authority").metadata.owner_references, None);
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use conclave_operator::{
     certificates::{CertificateState, Next, Unusable, credentials, next, progress_of},
+    manifest::with_lifetime_of_disks,
     members::Loaded,
     observe::Objects,
     plan::{CaFingerprint, Serial},
@@ -51,6 +52,12 @@ impl World {
 
     pub(crate) fn secret(&self, name: &str) -> Secret {
         self.objects.secret(name).unwrap().clone()
+    }
+
+    pub(crate) fn sync_ca_owner(&mut self) {
+        let aligned = with_lifetime_of_disks(&self.objects.cluster, self.secret("orders-authority"));
+        self.objects.secrets.retain(|old| old.name_any() != aligned.name_any());
+        self.objects.secrets.push(aligned);
     }
 
     pub(crate) fn start_members(&mut self, count: u32) {

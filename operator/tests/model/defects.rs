@@ -115,7 +115,7 @@ fn recreate_disk(observed: &Observed) -> Option<(Step, Guard)> {
     let members = observed.member_list()?.members.values().filter(|member| member.started);
     let has_disk = |serial: &Serial| observed.disks.get(serial).is_some_and(|disk| disk.state == DiskState::Intact);
     let serial = members.filter_map(|member| member.serial).find(|serial| !has_disk(serial))?;
-    let create = (Step::CreateDisk { serial, bytes: 1, read_replica: false }, Guard::Unused(serial));
+    let create = (Step::CreateDisk { serial, bytes: 1, read_replica: false, seed: false }, Guard::Unused(serial));
     let delete = observed.disks.get(&serial).map(|disk| (Step::DeleteDisk { serial }, Guard::Disk(serial, disk.stamp)));
     let stop =
         observed.pods.get(&serial).map(|pod| (Step::DeletePod { serial, force: false }, Guard::Pod(serial, pod.stamp)));

@@ -105,7 +105,9 @@ impl World {
         if self.old.is_some() {
             moves.push(Move::OperateOnStaleView);
         }
-        if self.faults.lost_statuses > 0 && matches!(self.status.stage, Stage::Running { .. }) {
+        if self.faults.lost_statuses > 0
+            && matches!(self.status.stage, Stage::Bootstrapping { .. } | Stage::Running { .. })
+        {
             moves.extend([false, true].map(|recreated| Move::LoseStatus { recreated }));
         }
         if self.faults.delays > 0 {
@@ -253,7 +255,7 @@ impl World {
                 self.status = status.clone();
                 self.change_status();
             }
-            Step::CreateDisk { serial, bytes, read_replica } if !self.disks.contains_key(serial) => {
+            Step::CreateDisk { serial, bytes, read_replica, seed } if !self.disks.contains_key(serial) => {
                 let had = self.raft.as_ref().and_then(|raft| raft.members.get(&raft.find(*serial)?));
                 if had.is_some_and(|member| member.started) && !call.excused {
                     return Err(format!("a new disk for {serial}, who has run on another one"));
@@ -268,6 +270,7 @@ impl World {
                         bytes: *bytes,
                         retained: false,
                         read_replica: *read_replica,
+                        disposable: *seed,
                         state: DiskState::Intact,
                         location: None,
                     },
@@ -308,6 +311,7 @@ impl World {
         self.change_disk(serial, |disk| {
             disk.cluster = Some(cluster);
             disk.member = Some(member);
+            disk.disposable = false;
             disk.location = location.or(disk.location.take());
         });
     }
@@ -376,7 +380,8 @@ impl World {
                 id.zip(raft.as_ref()).is_some_and(|(id, raft)| raft.members.contains_key(&id)),
             ),
         };
-        if id.is_some() && (in_use || policy == Retention::Retain) {
+        let starts_anew = self.status.stage == Stage::New && self.served.is_none();
+        if id.is_some() && !starts_anew && (in_use || policy == Retention::Retain) {
             return Err(format!("the disk of {serial} is deleted, which holds data that nobody gave up"));
         }
         self.change_disk(serial, |disk| disk.state = DiskState::Leaving);

@@ -41,10 +41,16 @@ pub(crate) async fn connect(
     if cluster.spec.tls.mode != TlsMode::Disabled {
         let secret_name = user.map_or_else(|| names.client_secret(), |user| names.user_secret(user));
         let secret = target.api::<Secret>().get(&secret_name).await?;
-        for (variable, key) in [("ETCDCTL_CACERT", TRUSTED), ("ETCDCTL_CERT", CERTIFICATE), ("ETCDCTL_KEY", KEY)] {
-            let file = dir.path().join(key);
+        let trust = names.trust_source(secret_name);
+        let bundle = target.api::<Secret>().get(&trust.name).await?;
+        for (variable, file_name, secret, key) in [
+            ("ETCDCTL_CACERT", TRUSTED, &bundle, trust.key.as_str()),
+            ("ETCDCTL_CERT", CERTIFICATE, &secret, CERTIFICATE),
+            ("ETCDCTL_KEY", KEY, &secret, KEY),
+        ] {
+            let file = dir.path().join(file_name);
             let data = secret.data.as_ref().and_then(|data| data.get(key));
-            fs::write(&file, &data.ok_or_else(|| format!("the Secret {secret_name} has no {key}"))?.0)?;
+            fs::write(&file, &data.ok_or_else(|| format!("the Secret {} has no {key}", secret.name_any()))?.0)?;
             environment.push((variable, file.display().to_string()));
         }
     }

@@ -74,9 +74,13 @@ impl TargetCluster {
         let objects = objects.ok_or_else(|| self.missing())?;
         // Nodes are cluster-scoped. A user who cannot read them still gets the rest.
         let nodes = control::nodes(&self.client, &objects.pods).await.unwrap_or_default();
-        // With TLS, use the client certificate if the user can read it.
+        // With TLS, use the client certificate and the trust bundle if the user can read them.
         let names = Names::of(&objects.cluster);
-        let secrets = self.api().get(&names.client_secret()).await.into_iter().collect();
+        let mut secrets = Vec::from_iter(self.api().get(&names.client_secret()).await);
+        if let Some(bundle) = &objects.cluster.spec.tls.trust_bundle {
+            secrets.extend(self.api().get(&bundle.name).await);
+        }
+
         let mut urls = Vec::new();
         for pod in objects.pods.iter().filter(|pod| runs(pod)) {
             let any_free_port = 0;

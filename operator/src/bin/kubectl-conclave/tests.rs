@@ -116,6 +116,7 @@ fn observation(objects: Objects) -> Observation {
     };
     let responses = MemberResponses {
         replaying: false,
+        refusal: None,
         clusters: BTreeSet::from([CLUSTER]),
         infos: (1..=2).map(info).collect(),
         leader_view: Some(leader_view),

@@ -3,6 +3,7 @@
 mod disk_full;
 mod operator;
 mod operator_passwords;
+mod operator_refusals;
 mod power_loss;
 mod queues;
 mod reference;

@@ -177,6 +177,8 @@ async fn check_permissions(client: &Client, state: &Path) -> Result<()> {
     // Applying a new object needs both `patch` and `create`.
     let created = log.iter().filter(|call| call["verb"] == "patch" && call["responseStatus"]["code"] == 201);
     used.extend(created.filter_map(right).map(|(group, resource, _)| (group, resource, "create".to_owned())));
+    // No request shows this one: admission requires it for changing the owner of the CA.
+    used.insert((String::new(), "secrets".to_owned(), "delete".to_owned()));
     let mut granted = BTreeSet::new();
     let clusterwide: Api<ClusterRole> = Api::all(client.clone());
     for name in ["conclave-operator", "conclave-operator-nodes"] {

@@ -1,0 +1,64 @@
+//! The operator tells a member that it cannot log in to from one that is down.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use conclave_operator::{
+    access::{DesiredAccess, ObservedAccess, changes},
+    members::{Credentials, change_access, query_members},
+};
+use conclave_tests::{
+    pki::{CertOptions, CertificateAuthority, Issued},
+    process::{Kind, Options, Server, free_ports},
+};
+
+fn credentials(trusted: &CertificateAuthority, own: &Issued) -> Result<Credentials> {
+    Ok(Credentials {
+        trusted: fs::read_to_string(&trusted.file)?,
+        certificate: fs::read_to_string(&own.certificate)?,
+        key: fs::read_to_string(&own.key)?,
+        host: "localhost".to_owned(),
+    })
+}
+
+#[tokio::test]
+async fn every_failed_login_is_a_refusal_and_a_stopped_member_is_none() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let ca = CertificateAuthority::new(dir.path(), "ca", (-1, 30))?;
+    let other_ca = CertificateAuthority::new(dir.path(), "other", (-1, 30))?;
+    let as_root = CertOptions { common_name: "root", ..CertOptions::default() };
+    let root = ca.issue("root", &as_root)?;
+
+    let addresses = free_ports()?;
+    let url = format!("https://{}", addresses.0);
+    let mut flags = vec!["--client-cert-auth".to_owned()];
+    flags.extend(["listen", "advertise"].map(|flag| format!("--{flag}-client-urls={url}")));
+    let files = [("trusted-ca", &ca.file), ("cert", &root.certificate), ("key", &root.key)];
+    flags.extend(files.map(|(flag, file)| format!("--{flag}-file={}", file.display())));
+    let server = Server::start(Kind::Conclave, &Options { flags, addresses: Some(addresses), ..Options::default() })?;
+
+    let valid = credentials(&ca, &root)?;
+    let with_auth = DesiredAccess { auth_enabled: Some(true), ..DesiredAccess::default() };
+    change_access(&url, Some(&valid), changes(&with_auth, &ObservedAccess::default())).await?;
+    ensure!(query_members([url.clone()], Some(&valid)).await.leader_view.is_some());
+
+    let expired =
+        ca.issue("expired", &CertOptions { common_name: "root", days: (-9, -1), ..CertOptions::default() })?;
+    for (tls, cause) in [
+        (Some(credentials(&other_ca, &root)?), "handshake fails (invalid peer certificate"),
+        (Some(Credentials { host: "elsewhere".to_owned(), ..valid.clone() }), "not valid for name"),
+        (Some(credentials(&ca, &other_ca.issue("untrusted", &as_root)?)?), "rejects the operator's certificate"),
+        (Some(credentials(&ca, &expired)?), "rejects the operator's certificate"),
+        (Some(credentials(&ca, &ca.issue("somebody", &CertOptions::default())?)?), "is not admitted"),
+        (Some(Credentials { key: "no key".to_owned(), ..valid.clone() }), "are invalid"),
+        (None, "has no certificate"),
+    ] {
+        let refusal = query_members([url.clone()], tls.as_ref()).await.refusal;
+        ensure!(refusal.as_ref().is_some_and(|refusal| refusal.contains(cause)), "{cause}: {refusal:?}");
+    }
+
+    drop(server);
+    let responses = query_members([url], Some(&valid)).await;
+    ensure!(responses.leader_view.is_none() && responses.refusal.is_none(), "{responses:?}");
+    Ok(())
+}
