@@ -4,13 +4,14 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::{
     error::Error,
-    instance::{Calls, Instance, Member, Pick, find},
+    instance::{Calls, Instance, Member, Pick},
+    members::Members,
     method::{Candidates, Chooser, Method},
     zone::local_share,
 };
 use crate::hash::{fraction, xxh64};
 
-/// Maximum instances per balancer; larger updates are rejected. A ring of this size uses 130 MB.
+/// Maximum instances per balancer; larger updates are rejected. A ring of this size uses about 170 MB.
 pub const MAX_INSTANCES: usize = 16_384;
 
 /// Chooses an instance for each call, using a [`Method`].
@@ -31,15 +32,14 @@ debug_fields!(Balancer { zone: zone });
 
 /// A set of instances and the method's state for it.
 struct Group {
-    /// Sorted by ID.
-    members: Vec<Member>,
+    members: Members,
     chooser: Box<dyn Chooser>,
 }
 
 impl Balancer {
     /// Creates an empty balancer. Pass a random `seed`: clients with the same seed make the same choices.
     pub fn new(method: Method, seed: u64) -> Result<Self, Error> {
-        let group = || Ok(Group { members: Vec::new(), chooser: method.chooser()? });
+        let group = || Ok(Group { members: Members::default(), chooser: method.chooser()? });
         let rng = SmallRng::seed_from_u64(seed);
         Ok(Self { zone: None, local: group()?, remote: group()?, local_share: 1.0, rng })
     }
@@ -64,19 +64,33 @@ impl Balancer {
             return Err(Error::NamedTwice { id: pair[0].id.clone() });
         }
 
-        let mut local = Vec::new();
-        let mut remote = Vec::new();
-        for Instance { id, weight, zone, healthy } in instances {
-            let is_local = self.zone.as_ref().is_none_or(|local_zone| *local_zone == zone);
-            let group = if is_local { &mut local } else { &mut remote };
-            // A known instance keeps its count of calls in flight, even if its zone has changed.
-            let known_calls = self.local.calls(&id).or_else(|| self.remote.calls(&id));
-            group.push(Member { calls: known_calls.unwrap_or_else(|| Calls::new(id)), weight, healthy });
-        }
-        self.local_share = local_share(&local, &remote);
-        self.local.update(local, &mut self.rng);
-        self.remote.update(remote, &mut self.rng);
+        let known = self.local.members.list().iter().chain(self.remote.members.list()).map(Member::id);
+        let has_left = |id: &&str| instances.binary_search_by(|instance| instance.id.as_str().cmp(id)).is_err();
+        let removed = known.filter(has_left).map(str::to_owned).collect::<Vec<_>>();
+        self.change(instances, &removed);
         Ok(())
+    }
+
+    /// Like [`Self::update`], but takes only the differences, at O(log n) each. No ID may be in both lists, and the
+    /// caller must keep the set within [`MAX_INSTANCES`].
+    pub(crate) fn change(&mut self, updated: Vec<Instance>, removed: &[String]) {
+        for id in removed {
+            self.local.members.remove(id);
+            self.remote.members.remove(id);
+        }
+        for Instance { id, weight, zone, healthy } in updated {
+            let is_local = self.zone.as_ref().is_none_or(|local_zone| *local_zone == zone);
+            let Self { local, remote, .. } = self;
+            let (group, other) = if is_local { (local, remote) } else { (remote, local) };
+            // A known instance keeps its count of calls in flight, even if its zone has changed.
+            let known = other.members.remove(&id).or_else(|| group.members.get(&id).cloned());
+            let calls = known.map_or_else(|| Calls::new(id), |member| member.calls);
+            group.members.set(Member { calls, weight, healthy });
+        }
+
+        self.local_share = local_share(self.local.members.totals(), self.remote.members.totals());
+        self.local.update_chooser(&mut self.rng);
+        self.remote.update_chooser(&mut self.rng);
     }
 
     /// Picks an instance for the next call. Hashing methods send equal keys to the same instance, and calls without a
@@ -97,14 +111,15 @@ impl Balancer {
     }
 
     fn no_instance_error(&self, tried: usize) -> Error {
-        let members = || self.local.members.iter().chain(&self.remote.members);
-        let instances = members().count();
-        let healthy = members().filter(|member| member.healthy).count();
+        let local = self.local.members.totals();
+        let remote = self.remote.members.totals();
+        let instances = self.local.members.list().len() + self.remote.members.list().len();
+        let healthy = local.healthy + remote.healthy;
         if instances == 0 {
             Error::NoInstances
         } else if healthy == 0 {
             Error::NoneHealthy { instances }
-        } else if members().all(|member| member.effective_weight() == 0) {
+        } else if local.effective_weight + remote.effective_weight == 0 {
             Error::NoWeight { healthy }
         } else {
             Error::NoOther { tried }
@@ -113,21 +128,17 @@ impl Balancer {
 }
 
 impl Group {
-    fn calls(&self, id: &str) -> Option<std::sync::Arc<Calls>> {
-        find(&self.members, id).map(|index| self.members[index].calls.clone())
-    }
-
-    fn update(&mut self, members: Vec<Member>, rng: &mut SmallRng) {
-        self.chooser.update(&self.members, &members, rng);
-        self.members = members;
+    fn update_chooser(&mut self, rng: &mut SmallRng) {
+        let replaced = self.members.take_replaced();
+        self.chooser.update(&self.members, &replaced, rng);
     }
 
     fn pick(&mut self, tried: &[Pick], key_hash: u64, rng: &mut SmallRng) -> Option<Pick> {
-        let mut tried = tried.iter().filter_map(|pick| find(&self.members, pick.id())).collect::<Vec<_>>();
+        let mut tried = tried.iter().filter_map(|pick| self.members.index_of(pick.id())).collect::<Vec<_>>();
         tried.sort_unstable();
         tried.dedup();
         let candidates = Candidates { members: &self.members, tried: &tried };
         let picked = self.chooser.pick(&candidates, key_hash, rng)?;
-        Some(Pick::new(&self.members[picked].calls))
+        Some(Pick::new(&self.members.list()[picked].calls))
     }
 }

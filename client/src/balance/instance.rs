@@ -64,6 +64,7 @@ impl Calls {
 }
 
 /// An instance that a balancing method can choose.
+#[derive(Clone)]
 pub(super) struct Member {
     pub(super) calls: Arc<Calls>,
     pub(super) weight: u32,
@@ -83,9 +84,4 @@ impl Member {
     pub(super) fn in_flight(&self) -> u64 {
         u64::from(self.calls.in_flight.load(Ordering::Relaxed))
     }
-}
-
-/// Returns the index of `id` in `members`, which must be sorted by ID.
-pub(super) fn find(members: &[Member], id: &str) -> Option<usize> {
-    members.binary_search_by(|member| member.id().cmp(id)).ok()
 }

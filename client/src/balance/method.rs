@@ -5,6 +5,7 @@ use rand::rngs::SmallRng;
 use super::{
     error::{Error, check},
     instance::Member,
+    members::{Members, Replaced},
     random::{Random, TwoChoices},
     rendezvous::Rendezvous,
     ring::Ring,
@@ -15,8 +16,8 @@ use super::{
 /// The algorithm of a [`Balancer`](super::Balancer). See the module documentation for how to choose one.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Method {
-    /// Rotates through instances in ID order, ignoring weights. Each of n stable instances gets every n-th call. O(1),
-    /// or O(n) when skipping unavailable instances.
+    /// Rotates through instances in ID order, ignoring weights. Each of n stable instances gets every n-th call.
+    /// O(log n), or O(n) when skipping unavailable instances.
     RoundRobin,
     /// Weighted round-robin without bursts: weights 5, 1, 1 give a a b a c a a. In each full cycle, an instance gets
     /// exactly as many calls as its weight. O(n). Source: nginx, `upstream round robin`.
@@ -31,9 +32,8 @@ pub enum Method {
     TwoChoices,
     /// Consistent hashing on a ring with up to 512 points per instance, depending on weight. Only the keys of a joining
     /// or leaving instance move, unless the largest weight crosses a power of two, which rescales all points. Shares
-    /// are within about 5% of ideal (one standard deviation, for the heaviest instance). O(log n) and 8 KiB per
-    /// instance; a join or leave walks the ring. Source: Karger and others, "Consistent hashing and random trees",
-    /// 1997.
+    /// are within about 5% of ideal (one standard deviation, for the heaviest instance). O(log n) and about
+    /// 10 KiB per instance. Source: Karger and others, "Consistent hashing and random trees", 1997.
     Ring,
     /// Like `Ring`, but skips to the next instance while one has 1 + `epsilon` times its share of in-flight calls.
     /// `epsilon` is from 0.01 to 10; smaller values balance better but displace more keys. O(n). Source: Mirrokni,
@@ -64,11 +64,11 @@ impl Method {
     }
 }
 
-/// Implements a method over a set of instances that the balancer owns, sorted by ID. A `Member` is one instance of
-/// that set, not a member of the cluster.
+/// Implements a method over a set of instances that the balancer owns. A `Member` is one instance of that set, not a
+/// member of the cluster.
 pub(super) trait Chooser: Send {
-    /// Replaces `former` with `members`.
-    fn update(&mut self, former: &[Member], members: &[Member], rng: &mut SmallRng);
+    /// Catches up with the `replaced` indices. Those beyond the end of `members` no longer exist.
+    fn update(&mut self, members: &Members, replaced: &Replaced, rng: &mut SmallRng);
 
     /// Returns the index of the chosen instance, or `None` if none is eligible. A call without a key has a random
     /// `key_hash`.
@@ -77,7 +77,7 @@ pub(super) trait Chooser: Send {
 
 /// The current instances, and those already tried for this call.
 pub(super) struct Candidates<'a> {
-    pub(super) members: &'a [Member],
+    pub(super) members: &'a Members,
     /// Unique indices into `members`, ascending.
     pub(super) tried: &'a [usize],
 }
@@ -85,10 +85,10 @@ pub(super) struct Candidates<'a> {
 impl Candidates<'_> {
     /// Returns the eligible instances with their indices.
     pub(super) fn eligible(&self) -> impl Iterator<Item = (usize, &Member)> {
-        self.members.iter().enumerate().filter(|(index, _)| self.is_eligible(*index))
+        self.members.list().iter().enumerate().filter(|(index, _)| self.is_eligible(*index))
     }
 
     pub(super) fn is_eligible(&self, index: usize) -> bool {
-        self.members[index].effective_weight() > 0 && !self.tried.contains(&index)
+        self.members.list()[index].effective_weight() > 0 && !self.tried.contains(&index)
     }
 }

@@ -61,7 +61,7 @@
 //!   bit-exact (`key_placement_is_stable`). [`Method::Ring`] and [`Method::Rendezvous`] are specified next to their
 //!   implementations.
 //! - A join or leave moves no key between other instances (`only_keys_of_added_or_removed_instances_move`).
-//! - Memory is bounded by the last update, which has at most [`MAX_INSTANCES`]. Call statistics have a fixed size.
+//! - Memory is bounded by the largest set, which has at most [`MAX_INSTANCES`]. Call statistics have a fixed size.
 //! - No input causes a panic. Invalid settings and sets are errors (`bad_input_is_refused`), and time that goes
 //!   backwards counts as no elapsed time.
 //!
@@ -73,6 +73,7 @@ mod budget;
 mod error;
 mod hedging;
 mod instance;
+mod members;
 mod method;
 mod outliers;
 mod random;

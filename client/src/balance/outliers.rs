@@ -1,7 +1,7 @@
 //! Temporarily ejects instances that fail.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -60,8 +60,7 @@ impl Default for OutlierSettings {
 /// [`record`](Self::record) or [`sweep`](Self::sweep) returns true. At most `max_share` of the eligible instances are
 /// ejected, so that a service-wide or client-side fault does not eject them all.
 ///
-/// O(log n) per call, O(n) for a call that may eject, and O(n log n) per update or sweep. Only instances in the last
-/// update are tracked.
+/// O(log n) per call, and O(n log n) per update or sweep. Only instances in the last update are tracked.
 ///
 /// Source: Envoy, "outlier detection".
 #[derive(Debug)]
@@ -69,6 +68,8 @@ pub struct Outliers {
     settings: OutlierSettings,
     /// The *eligible* instances by ID: those that discovery reports as healthy and with a weight, even if ejected.
     records: BTreeMap<String, Record>,
+    /// The start and the ID of each current ejection, oldest first.
+    ejected: BTreeSet<(Instant, String)>,
     /// When rates were last compared.
     compared: Instant,
 }
@@ -99,21 +100,41 @@ impl Outliers {
         check("min_calls", f64::from(min_calls), 1.0..=f64::from(u32::MAX))?;
         check("deviations", deviations, 0.0..=100.0)?;
         check("max_share", max_share, 0.0..=1.0)?;
-        Ok(Self { settings, records: BTreeMap::new(), compared: now })
+        Ok(Self { settings, records: BTreeMap::new(), ejected: BTreeSet::new(), compared: now })
     }
 
     /// Sets the instances, and returns them with ejected ones marked unhealthy. Pass the set from discovery, not an
     /// earlier result: unhealthy or absent instances lose their history.
     pub fn update(&mut self, discovered: &[Instance], now: Instant) -> Vec<Instance> {
         let mut former = std::mem::take(&mut self.records);
-        for instance in discovered.iter().filter(|instance| instance.healthy && instance.weight > 0) {
+        for instance in discovered.iter().filter(|instance| is_eligible(instance)) {
             let record = former.remove(&instance.id).unwrap_or_else(|| Record::new(now));
             self.records.insert(instance.id.clone(), record);
         }
+        self.ejected.retain(|(_, id)| self.records.get(id).is_some_and(Record::is_ejected));
         self.end_ejections(now);
-        let is_ejected = |id: &str| self.records.get(id).is_some_and(Record::is_ejected);
-        let marked = discovered.iter().cloned();
-        marked.map(|instance| Instance { healthy: instance.healthy && !is_ejected(&instance.id), ..instance }).collect()
+        discovered.iter().map(|instance| self.marked(instance)).collect()
+    }
+
+    /// Like [`Self::update`], but takes only the differences, and visits no other instances than the ejected ones.
+    /// Returns the IDs of those that it readmits.
+    pub(crate) fn change(&mut self, updated: &[Instance], removed: &[String], now: Instant) -> Vec<String> {
+        let ineligible = updated.iter().filter(|instance| !is_eligible(instance)).map(|instance| &instance.id);
+        for id in removed.iter().chain(ineligible) {
+            if let Some(Record { state: EjectionState::Ejected { since, .. }, .. }) = self.records.remove(id) {
+                self.ejected.remove(&(since, id.clone()));
+            }
+        }
+        for instance in updated.iter().filter(|instance| is_eligible(instance)) {
+            self.records.entry(instance.id.clone()).or_insert_with(|| Record::new(now));
+        }
+        self.end_ejections(now)
+    }
+
+    /// Returns a copy of `instance` that is unhealthy if it is ejected.
+    pub(crate) fn marked(&self, instance: &Instance) -> Instance {
+        let is_ejected = self.records.get(&instance.id).is_some_and(Record::is_ejected);
+        Instance { healthy: instance.healthy && !is_ejected, ..instance.clone() }
     }
 
     /// Records a call's outcome. Returns true if the instance was ejected and the balancer needs an update.
@@ -134,6 +155,11 @@ impl Outliers {
     /// the balancer needs an update.
     #[must_use = "pass the restored instances to the balancer"]
     pub fn sweep(&mut self, now: Instant) -> bool {
+        !self.sweep_ids(now).is_empty()
+    }
+
+    /// Like [`Self::sweep`], but returns the IDs of the instances that it ejects or readmits.
+    pub(crate) fn sweep_ids(&mut self, now: Instant) -> Vec<String> {
         let mut changed = self.end_ejections(now);
         if now.saturating_duration_since(self.compared) < self.settings.interval {
             return changed;
@@ -141,7 +167,9 @@ impl Outliers {
 
         self.compared = now;
         for id in self.success_rate_outliers() {
-            changed |= self.eject(&id, now);
+            if self.eject(&id, now) {
+                changed.push(id);
+            }
         }
         for record in self.records.values_mut() {
             record.calls = 0;
@@ -179,13 +207,9 @@ impl Outliers {
         (self.settings.max_share * self.records.len() as f64) as usize
     }
 
-    fn ejected_count(&self) -> usize {
-        self.records.values().filter(|record| record.is_ejected()).count()
-    }
-
     /// Ejects an instance if `max_share` allows it, and returns whether it did.
     fn eject(&mut self, id: &str, now: Instant) -> bool {
-        if self.ejected_count() >= self.max_ejections() {
+        if self.ejected.len() >= self.max_ejections() {
             return false;
         }
         let Some(record) = self.records.get_mut(id) else { return false };
@@ -197,6 +221,7 @@ impl Outliers {
             record.ejections = ejections;
         }
         record.state = EjectionState::Ejected { since: now, duration };
+        self.ejected.insert((now, id.to_owned()));
         record.failures_in_a_row = 0;
         record.calls = 0;
         record.successes = 0;
@@ -204,35 +229,40 @@ impl Outliers {
     }
 
     /// Ends expired ejections, and also the oldest ones if the set has shrunk and too many are ejected.
-    /// Returns whether any ended.
-    fn end_ejections(&mut self, now: Instant) -> bool {
-        let before = self.ejected_count();
-        let active = EjectionState::Active { since: now };
-        for record in self.records.values_mut() {
-            if let EjectionState::Ejected { since, duration } = record.state
-                && now.saturating_duration_since(since) >= duration
-            {
-                record.state = active;
+    /// Returns their IDs.
+    fn end_ejections(&mut self, now: Instant) -> Vec<String> {
+        let mut ended = Vec::new();
+        self.ejected.retain(|(_, id)| {
+            let has_expired = self.records.get(id).is_some_and(|record| record.has_served_ejection(now));
+            if has_expired {
+                ended.push(id.clone());
             }
+            !has_expired
+        });
+        while self.ejected.len() > self.max_ejections() {
+            ended.extend(self.ejected.pop_first().map(|(_, id)| id));
         }
 
-        let excess = self.ejected_count().saturating_sub(self.max_ejections());
-        for _ in 0..excess {
-            let ejected = self.records.values_mut().filter_map(|record| match record.state {
-                EjectionState::Ejected { since, .. } => Some((since, record)),
-                EjectionState::Active { .. } => None,
-            });
-            if let Some((_, oldest)) = ejected.min_by_key(|(since, _)| *since) {
-                oldest.state = active;
+        for id in &ended {
+            if let Some(record) = self.records.get_mut(id) {
+                record.state = EjectionState::Active { since: now };
             }
         }
-        self.ejected_count() < before
+        ended
     }
+}
+
+fn is_eligible(instance: &Instance) -> bool {
+    instance.healthy && instance.weight > 0
 }
 
 impl Record {
     fn new(now: Instant) -> Self {
         Self { state: EjectionState::Active { since: now }, ejections: 0, failures_in_a_row: 0, calls: 0, successes: 0 }
+    }
+
+    fn has_served_ejection(&self, now: Instant) -> bool {
+        matches!(self.state, EjectionState::Ejected { since, duration } if now.saturating_duration_since(since) >= duration)
     }
 
     fn is_ejected(&self) -> bool {

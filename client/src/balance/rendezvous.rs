@@ -3,7 +3,7 @@
 use rand::rngs::SmallRng;
 
 use super::{
-    instance::Member,
+    members::{Members, Replaced},
     method::{Candidates, Chooser},
 };
 use crate::hash::{fraction, ln, xxh64};
@@ -18,8 +18,11 @@ pub(super) struct Rendezvous {
 }
 
 impl Chooser for Rendezvous {
-    fn update(&mut self, _former: &[Member], members: &[Member], _rng: &mut SmallRng) {
-        self.seeds = members.iter().map(|member| xxh64(member.id().as_bytes(), 0)).collect();
+    fn update(&mut self, members: &Members, replaced: &Replaced, _rng: &mut SmallRng) {
+        self.seeds.resize(members.list().len(), 0);
+        for (&index, _) in replaced.range(..self.seeds.len()) {
+            self.seeds[index] = xxh64(members.list()[index].id().as_bytes(), 0);
+        }
     }
 
     fn pick(&mut self, candidates: &Candidates<'_>, key_hash: u64, _rng: &mut SmallRng) -> Option<usize> {

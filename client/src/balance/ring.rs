@@ -2,10 +2,13 @@
 //!
 //! A [`Member`] is a service instance. Its *effective weight* is its weight while it is healthy, and otherwise 0.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use rand::rngs::SmallRng;
 
 use super::{
-    instance::{Member, find},
+    instance::Member,
+    members::{Members, Replaced},
     method::{Candidates, Chooser},
 };
 use crate::hash::xxh64;
@@ -13,24 +16,56 @@ use crate::hash::xxh64;
 /// Maximum points per instance. With p points, a share deviates by 1/√p: 4.4% here. Never change this, or client
 /// versions will disagree.
 const POINTS: u64 = 512;
+/// If more than one member in this many gets other points, sorting all points is faster than inserting theirs.
+const REBUILD_RATIO: usize = 8;
 
 /// Point j of an instance is XXH64 of its ID with seed j. A key hashes with XXH64 and seed 0, and belongs to the first
 /// point at or after it, wrapping around.
+#[derive(Default)]
 pub(super) struct Ring {
     /// The fraction by which an instance's load may exceed its share. `None` sets no bound.
     epsilon: Option<f64>,
-    /// Sorted (position, instance index) pairs. Unhealthy instances keep their points and are skipped, so frequent
-    /// health changes need no rebuild.
-    points: Vec<(u64, u32)>,
+    /// Unhealthy instances keep their points and are skipped, so a change of health moves no points.
+    points: BTreeSet<Point>,
+    /// The number of members with each weight.
+    weights: BTreeMap<u32, usize>,
+}
+
+/// Packed, because a ring can have millions.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(C, packed(4))]
+struct Point {
+    position: u64,
+    /// The member's index.
+    owner: u32,
 }
 
 impl Ring {
     pub(super) fn unbounded() -> Self {
-        Self { epsilon: None, points: Vec::new() }
+        Self::default()
     }
 
     pub(super) fn bounded(epsilon: f64) -> Self {
-        Self { epsilon: Some(epsilon), points: Vec::new() }
+        Self { epsilon: Some(epsilon), ..Self::default() }
+    }
+
+    /// Returns the weight that gets [`POINTS`] points: the largest, rounded up to a power of two. Scaling by the sum
+    /// would change every instance's points on each join.
+    fn unit(&self) -> u64 {
+        self.weights.last_key_value().map_or(0, |(weight, _)| u64::from(*weight)).next_power_of_two()
+    }
+
+    fn count_weights(&mut self, members: &[Member], replaced: &Replaced) {
+        for (index, former) in replaced {
+            if let Some(member) = members.get(*index) {
+                *self.weights.entry(member.weight).or_default() += 1;
+            }
+            if let Some(former) = former
+                && let Some(count) = self.weights.remove(&former.weight).filter(|count| *count > 1)
+            {
+                self.weights.insert(former.weight, count - 1);
+            }
+        }
     }
 
     /// Returns a predicate for instances below 1 + ε times their share of calls, including this call. At least one
@@ -53,51 +88,56 @@ impl Ring {
     }
 }
 
-/// Returns the number of points of each member.
-fn point_counts(members: &[Member]) -> Vec<u64> {
-    // Scale by the largest weight, rounded up to a power of two. Scaling by the sum would change every instance's
-    // points on each join.
-    let heaviest = members.iter().map(|member| u64::from(member.weight)).max().unwrap_or(0);
-    let unit = heaviest.next_power_of_two();
-    let count = |weight: u32| if weight == 0 { 0 } else { (POINTS * u64::from(weight) / unit).max(1) };
-    members.iter().map(|member| count(member.weight)).collect()
+/// Returns the points of the member at `index`.
+fn points_of(member: &Member, index: usize, unit: u64) -> impl Iterator<Item = Point> {
+    let count = if member.weight == 0 { 0 } else { (POINTS * u64::from(member.weight) / unit).max(1) };
+    (0..count).map(move |seed| Point { position: xxh64(member.id().as_bytes(), seed), owner: index as u32 })
+}
+
+/// Returns what a member's points depend on, apart from the unit.
+fn placement(member: &Member) -> (&str, u32) {
+    (member.id(), member.weight)
 }
 
 impl Chooser for Ring {
-    fn update(&mut self, former: &[Member], members: &[Member], _rng: &mut SmallRng) {
-        let same = |(a, b): (&Member, &Member)| a.id() == b.id() && a.weight == b.weight;
-        if former.len() == members.len() && former.iter().zip(members).all(same) {
+    fn update(&mut self, members: &Members, replaced: &Replaced, _rng: &mut SmallRng) {
+        let members = members.list();
+        let former_unit = self.unit();
+        self.count_weights(members, replaced);
+        let unit = self.unit();
+
+        let mut moved = replaced.iter().map(|(index, former)| (*index, former.as_ref())).collect::<Vec<_>>();
+        moved.retain(|(index, former)| former.map(placement) != members.get(*index).map(placement));
+        if unit != former_unit || moved.len() * REBUILD_RATIO > members.len() {
+            // Free the former points first, to lower the peak of memory.
+            self.points.clear();
+            self.points =
+                members.iter().enumerate().flat_map(|(index, member)| points_of(member, index, unit)).collect();
             return;
         }
 
-        let former_counts = point_counts(former);
-        // For each former member whose points stay, its index in `members`.
-        let mut new_owners = vec![None; former.len()];
-        let mut added = Vec::new();
-        for ((owner, member), count) in (0..).zip(members).zip(point_counts(members)) {
-            match find(former, member.id()).filter(|index| former_counts[*index] == count) {
-                Some(index) => new_owners[index] = Some(owner),
-                None => added.extend((0..count).map(|point| (xxh64(member.id().as_bytes(), point), owner))),
+        for (index, former) in moved {
+            for point in former.into_iter().flat_map(|former| points_of(former, index, unit)) {
+                self.points.remove(&point);
+            }
+            if let Some(member) = members.get(index) {
+                self.points.extend(points_of(member, index, unit));
             }
         }
-
-        self.points.retain_mut(|(_, owner)| {
-            let Some(new_owner) = new_owners[*owner as usize] else { return false };
-            *owner = new_owner;
-            true
-        });
-        self.points.reserve_exact(added.len());
-        self.points.extend(added);
-        // Unlike the unstable sort, this merges the new points with those that are already in order.
-        self.points.sort();
     }
 
     fn pick(&mut self, candidates: &Candidates<'_>, key_hash: u64, _rng: &mut SmallRng) -> Option<usize> {
-        let has_capacity = self.has_capacity(candidates.members);
+        let members = candidates.members.list();
+        let has_capacity = self.has_capacity(members);
         // Avoid a full walk of the ring when no instance is eligible.
         candidates.eligible().find(|(_, member)| has_capacity(member))?;
-        let start = self.points.partition_point(|(point, _)| *point < key_hash);
-        let mut onwards = self.points[start..].iter().chain(&self.points[..start]).map(|(_, owner)| *owner as usize);
-        onwards.find(|owner| candidates.is_eligible(*owner) && has_capacity(&candidates.members[*owner]))
+
+        let is_usable = |owner: &usize| candidates.is_eligible(*owner) && has_capacity(&members[*owner]);
+        let start = Point { position: key_hash, owner: 0 };
+        let mut onwards = self.points.range(start..).chain(self.points.range(..start));
+        let first = onwards.find(|point| is_usable(&(point.owner as usize)))?;
+        // Indices differ between clients, so the ID decides between points at the same position.
+        let tied = onwards.take_while(|point| point.position == first.position).chain([first]);
+        tied.map(|point| point.owner as usize).filter(is_usable).min_by_key(|owner| members[*owner].id())
     }
 }

@@ -3,7 +3,7 @@
 use rand::{RngExt, rngs::SmallRng};
 
 use super::{
-    instance::Member,
+    members::{Members, Replaced},
     method::{Candidates, Chooser},
 };
 
@@ -14,21 +14,21 @@ pub(super) struct RoundRobin {
 }
 
 impl Chooser for RoundRobin {
-    fn update(&mut self, former: &[Member], members: &[Member], rng: &mut SmallRng) {
-        self.next = match former.get(self.next) {
+    fn update(&mut self, members: &Members, replaced: &Replaced, rng: &mut SmallRng) {
+        let former_next = replaced.get(&self.next).map_or(members.list().get(self.next), Option::as_ref);
+        self.next = match former_next {
             // If the next instance was removed, use its successor.
-            Some(next) => members.partition_point(|member| member.id() < next.id()),
-            None => rng.random_range(0..members.len().max(1)),
+            Some(next) => members.rotation_from(next.id()).next().unwrap_or(0),
+            None => rng.random_range(0..members.list().len().max(1)),
         };
-        if self.next >= members.len() {
-            self.next = 0;
-        }
     }
 
     fn pick(&mut self, candidates: &Candidates<'_>, _position: u64, _rng: &mut SmallRng) -> Option<usize> {
-        let count = candidates.members.len();
-        let picked = (self.next..count).chain(0..self.next).find(|index| candidates.is_eligible(*index))?;
-        self.next = (picked + 1) % count;
+        let members = candidates.members;
+        let mut rotation = members.rotation_from(members.list().get(self.next)?.id());
+        let picked = rotation.find(|index| candidates.is_eligible(*index))?;
+        // After a full turn, the same instance is next again.
+        self.next = rotation.next().unwrap_or(self.next);
         Some(picked)
     }
 }

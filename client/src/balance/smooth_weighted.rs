@@ -1,11 +1,11 @@
 //! Weighted round-robin that interleaves the instances.
 //!
-//! A [`Member`] is a service instance. Its *effective weight* is its weight while it is healthy, and otherwise 0.
+//! An instance's *effective weight* is its weight while it is healthy, and otherwise 0.
 
 use rand::{RngExt, rngs::SmallRng};
 
 use super::{
-    instance::{Member, find},
+    members::{Members, Replaced},
     method::{Candidates, Chooser},
 };
 
@@ -18,46 +18,66 @@ const MAX_SKIPPED: usize = 256;
 pub(super) struct SmoothWeighted {
     /// Credit per instance. Bounded by the total weight times the instance count, so it cannot overflow.
     credits: Vec<i64>,
+    /// The total effective weight for which the credits are scaled.
+    scale: u64,
+    /// Whether the members have changed since [`Self::rescale`]. A pick visits all members anyway, so it does that.
+    is_stale: bool,
 }
 
 impl Chooser for SmoothWeighted {
-    fn update(&mut self, former: &[Member], members: &[Member], rng: &mut SmallRng) {
-        let total = |members: &[Member]| members.iter().map(Member::effective_weight).sum::<u64>();
-        let old_total = total(former);
-        let new_total = total(members);
+    fn update(&mut self, members: &Members, replaced: &Replaced, _rng: &mut SmallRng) {
+        // An instance keeps its credit, unless it is new or was not eligible.
+        let kept = replaced.iter().filter_map(|(index, former)| {
+            let former = former.as_ref().filter(|former| former.effective_weight() > 0)?;
+            Some((members.index_of(former.id())?, self.credits[*index]))
+        });
+        let kept = kept.collect::<Vec<_>>();
+        self.credits.resize(members.list().len(), 0);
+        for (&index, _) in replaced.range(..self.credits.len()) {
+            self.credits[index] = 0;
+        }
+        for (index, credit) in kept {
+            self.credits[index] = credit;
+        }
 
-        // An instance keeps its credit, unless it is new or was not eligible. Credits are of the order of the total
-        // weight, so they are rescaled to the new total. Otherwise, after a heavy instance left, a light one could need
-        // many calls to earn back a large negative credit.
-        let scaled = |credit: i64| (i128::from(credit) * i128::from(new_total) / i128::from(old_total.max(1))) as i64;
-        let kept = |member: &Member| {
-            let index = find(former, member.id()).filter(|index| former[*index].effective_weight() > 0)?;
-            Some(scaled(self.credits[index]))
-        };
-        let mut credits = members.iter().map(|member| kept(member).unwrap_or(0)).collect::<Vec<_>>();
-
-        // Spread the credit of removed instances over the others, to keep the sum near 0, where new instances start.
-        let eligible_count = members.iter().filter(|member| member.effective_weight() > 0).count() as i64;
-        let eligible = credits.iter().zip(members).filter(|(_, member)| member.effective_weight() > 0);
-        let surplus = eligible.map(|(credit, _)| credit).sum::<i64>() / eligible_count.max(1);
-        credits.iter_mut().for_each(|credit| *credit -= surplus);
-        self.credits = credits;
-
-        if old_total == 0 {
-            // Skip a few picks, as Envoy does, so that clients do not all start with the heaviest instance.
-            let candidates = Candidates { members, tried: &[] };
-            for _ in 0..rng.random_range(0..members.len().clamp(1, MAX_SKIPPED)) {
-                self.next_index(&candidates);
-            }
+        self.is_stale = true;
+        if members.totals().effective_weight == 0 {
+            self.scale = 0;
         }
     }
 
-    fn pick(&mut self, candidates: &Candidates<'_>, _position: u64, _rng: &mut SmallRng) -> Option<usize> {
+    fn pick(&mut self, candidates: &Candidates<'_>, _position: u64, rng: &mut SmallRng) -> Option<usize> {
+        if std::mem::take(&mut self.is_stale) {
+            self.rescale(candidates.members, rng);
+        }
         self.next_index(candidates)
     }
 }
 
 impl SmoothWeighted {
+    /// Credits are of the order of the total weight, so they must follow it. Otherwise, after a heavy instance left, a
+    /// light one could need many calls to earn back a large negative credit.
+    fn rescale(&mut self, members: &Members, rng: &mut SmallRng) {
+        let new_total = members.totals().effective_weight;
+        let old_total = std::mem::replace(&mut self.scale, new_total);
+        let scaled = |credit: i64| (i128::from(credit) * i128::from(new_total) / i128::from(old_total.max(1))) as i64;
+        for (credit, member) in self.credits.iter_mut().zip(members.list()) {
+            *credit = if member.effective_weight() > 0 { scaled(*credit) } else { 0 };
+        }
+
+        // Spread the credit of removed instances over the others, to keep the sum near 0, where new instances start.
+        let candidates = Candidates { members, tried: &[] };
+        let surplus = self.credits.iter().sum::<i64>() / candidates.eligible().count().max(1) as i64;
+        self.credits.iter_mut().for_each(|credit| *credit -= surplus);
+
+        if old_total == 0 && new_total > 0 {
+            // Skip a few picks, as Envoy does, so that clients do not all start with the heaviest instance.
+            for _ in 0..rng.random_range(0..members.list().len().min(MAX_SKIPPED)) {
+                self.next_index(&candidates);
+            }
+        }
+    }
+
     fn next_index(&mut self, candidates: &Candidates<'_>) -> Option<usize> {
         let mut total = 0;
         let mut best = None;
@@ -65,7 +85,12 @@ impl SmoothWeighted {
             let weight = i64::from(member.weight);
             self.credits[index] += weight;
             total += weight;
-            if best.is_none_or(|best: usize| self.credits[index] > self.credits[best]) {
+            // Of equal credits, the lowest ID wins.
+            let beats = |best: usize| {
+                let by_id = || candidates.members.list()[best].id().cmp(member.id());
+                self.credits[index].cmp(&self.credits[best]).then_with(by_id).is_gt()
+            };
+            if best.is_none_or(beats) {
                 best = Some(index);
             }
         }

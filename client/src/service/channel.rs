@@ -23,24 +23,21 @@ use tokio::sync::oneshot;
 use tonic::{Code, ConnectError, Status, body::Body, codegen::Service, transport};
 
 use super::{
-    Discovery, ServiceChanges, ServiceWatcher,
+    DiscoveredInstance, Discovery, ServiceChanges, ServiceWatcher,
     attempt::{Outgoing, ReportingBody, code_of},
+    pool::Pool,
 };
 use crate::{
     Endpoint, TransportOptions,
     balance::{
-        self, Balancer, BreakerSettings, CircuitBreaker, HedgeDelay, Instance, Method, OutlierSettings, Outliers,
-        Permit, Pick, RetryBudget,
+        self, Balancer, BreakerSettings, CircuitBreaker, HedgeDelay, Method, OutlierSettings, Outliers, Permit, Pick,
+        RetryBudget,
     },
     locked,
 };
 
 /// Interval between calls to [`Outliers::sweep`].
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// After an update of the instances, further changes are merged for this many times as long as it took.
-const UPDATE_PAUSE_FACTOR: u32 = 20;
-/// The longest such pause.
-const MAX_UPDATE_PAUSE: Duration = Duration::from_millis(250);
 /// How long a call or a retry counts in the retry budget.
 const RETRY_BUDGET_WINDOW: Duration = Duration::from_secs(10);
 /// The ping interval and timeout. By default, a gRPC server closes a connection that pings more often.
@@ -132,10 +129,7 @@ struct Shared {
 }
 
 struct State {
-    /// Sorted by ID.
-    discovered: Vec<Instance>,
-    balancer: Balancer,
-    outliers: Outliers,
+    pool: Pool,
     budget: RetryBudget,
     breaker: Option<CircuitBreaker>,
     hedge: Option<HedgeDelay>,
@@ -161,13 +155,12 @@ impl Channel {
         let now = Instant::now();
         let seed = rand::random();
         let (retry_ratio, min_retries_per_second) = options.retries;
+        let balancer = match options.zone {
+            Some(zone) => Balancer::nearest_zone(zone, options.method, seed)?,
+            None => Balancer::new(options.method, seed)?,
+        };
         let state = State {
-            discovered: Vec::new(),
-            balancer: match options.zone {
-                Some(zone) => Balancer::nearest_zone(zone, options.method, seed)?,
-                None => Balancer::new(options.method, seed)?,
-            },
-            outliers: Outliers::new(options.outliers, now)?,
+            pool: Pool::new(balancer, Outliers::new(options.outliers, now)?),
             budget: RetryBudget::new(retry_ratio, min_retries_per_second, RETRY_BUDGET_WINDOW, now)?,
             breaker: options.breaker.map(CircuitBreaker::new).transpose()?,
             hedge: options.hedge.map(|(quantile, range)| HedgeDelay::new(quantile, range)).transpose()?,
@@ -184,7 +177,7 @@ impl Channel {
         tokio::spawn(async move {
             let follow = task.follow(watcher);
             // Runs until the last clone of the channel is dropped.
-            crate::store::cancel_on(dropped, maintain(follow, || locked(&task.state).sweep())).await;
+            crate::store::cancel_on(dropped, maintain(follow, || locked(&task.state).pool.sweep(Instant::now()))).await;
         });
         Ok(Self { shared, _stop_on_drop: Arc::new(stop) })
     }
@@ -207,21 +200,6 @@ async fn maintain(follow: impl Future<Output = crate::Error>, mut sweep: impl Fn
 }
 
 impl State {
-    /// Updates the balancer after a change in instances or ejections.
-    fn update(&mut self, now: Instant) {
-        let instances = self.outliers.update(&self.discovered, now);
-        if let Err(error) = self.balancer.update(instances) {
-            tracing::error!(%error, "cannot update the channel's instances; keeping the previous set");
-        }
-    }
-
-    fn sweep(&mut self) {
-        let now = Instant::now();
-        if self.outliers.sweep(now) {
-            self.update(now);
-        }
-    }
-
     /// Credits the call to the retry budget, and asks the breaker for a permit. Returns `None` if there is no breaker.
     fn admit_call(&mut self) -> Result<Option<Permit>, Status> {
         let now = Instant::now();
@@ -239,9 +217,8 @@ impl State {
     fn record_outcome(&mut self, id: &str, permit: Option<Permit>, code: Code) {
         let now = Instant::now();
         let is_ok = !is_instance_fault(code);
-        if self.outliers.record(id, is_ok, now) {
+        if self.pool.record(id, is_ok, now) {
             tracing::warn!(instance = id, "temporarily ejected a failing instance");
-            self.update(now);
         }
         if let (Some(breaker), Some(permit)) = (&mut self.breaker, permit) {
             breaker.record(permit, is_ok, now);
@@ -280,30 +257,23 @@ impl Shared {
     /// Applies the service's changes until discovery fails.
     async fn follow(&self, mut watcher: ServiceWatcher) -> crate::Error {
         loop {
-            let changes = match watcher.next().await {
-                Ok(changes) => changes,
+            match watcher.next().await {
+                Ok(changes) => self.apply(changes),
                 Err(error) => return error,
-            };
-            let started = Instant::now();
-            self.apply(changes);
-            // The balancer is rebuilt as a whole while calls wait, so a large service must not do that for each change.
-            tokio::time::sleep((started.elapsed() * UPDATE_PAUSE_FACTOR).min(MAX_UPDATE_PAUSE)).await;
+            }
         }
     }
 
     /// Updates the instances and their connections.
     fn apply(&self, changes: ServiceChanges) {
         let mut state = locked(&self.state);
-        state.discovered.retain(|instance| changes.removed.binary_search(&instance.id).is_err());
+        let updated = changes.updated.iter().map(DiscoveredInstance::instance).collect();
+        state.pool.change(updated, &changes.removed, Instant::now());
+
         for id in &changes.removed {
             state.connections.remove(id);
         }
-
         for found in changes.updated {
-            match state.discovered.binary_search_by(|known| known.id.cmp(&found.id)) {
-                Ok(index) => state.discovered[index] = found.instance(),
-                Err(index) => state.discovered.insert(index, found.instance()),
-            }
             let address = found.record.address;
             if state.connections.get(&found.id).is_none_or(|connection| connection.address != address) {
                 let channel =
@@ -312,7 +282,6 @@ impl Shared {
                 state.connections.insert(found.id, connection);
             }
         }
-        state.update(Instant::now());
     }
 
     fn is_idempotent(&self, path: &str) -> bool {
@@ -370,7 +339,7 @@ impl Shared {
     /// Picks an untried instance, appends it to `tried`, and returns its channel.
     fn pick_untried(&self, key: Option<&[u8]>, tried: &mut Vec<Pick>) -> Result<transport::Channel, Status> {
         let mut state = locked(&self.state);
-        let pick = state.balancer.pick_other(key, tried).map_err(reject)?;
+        let pick = state.pool.pick_other(key, tried).map_err(reject)?;
         let channel = state.connections.get(pick.id()).map(|connection| connection.channel.clone());
         tried.push(pick);
         channel.unwrap_or_else(|| Err(Status::unavailable("the instance was just deregistered")))
@@ -463,6 +432,7 @@ impl Service<Request<Body>> for Channel {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::balance::Instance;
 
     /// Two instances that cannot be reached. One of them is ejected after `consecutive_failures`.
     fn dead_service(consecutive_failures: u32) -> Arc<Shared> {
@@ -474,22 +444,21 @@ mod tests {
             (id.to_owned(), Connection { address, channel: channel.map_err(Status::unavailable) })
         };
         let settings = OutlierSettings { consecutive_failures, ..OutlierSettings::default() };
-        let mut state = State {
-            discovered: vec![Instance::new("a"), Instance::new("b")],
-            balancer: Balancer::new(Method::RoundRobin, 0).expect("a valid method"),
-            outliers: Outliers::new(settings, now).expect("valid settings"),
+        let balancer = Balancer::new(Method::RoundRobin, 0).expect("a valid method");
+        let mut pool = Pool::new(balancer, Outliers::new(settings, now).expect("valid settings"));
+        pool.change(vec![Instance::new("a"), Instance::new("b")], &[], now);
+        let state = State {
+            pool,
             budget: RetryBudget::new(0.2, 10, RETRY_BUDGET_WINDOW, now).expect("a valid budget"),
             breaker: None,
             hedge: None,
             connections: [connection("a"), connection("b")].into(),
         };
-        state.update(now);
         Arc::new(Shared { state: Mutex::new(state), repeatable: Repeatable::All, key: None, transport_options: links })
     }
 
     fn has_ejected(shared: &Shared) -> bool {
-        let state = &mut *locked(&shared.state);
-        state.outliers.update(&state.discovered, Instant::now()).iter().any(|instance| !instance.healthy)
+        locked(&shared.state).pool.instances().iter().any(|instance| !instance.healthy)
     }
 
     #[tokio::test]

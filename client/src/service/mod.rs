@@ -23,6 +23,7 @@ mod changes;
 mod channel;
 mod checked;
 mod discovery;
+mod pool;
 mod record;
 mod registration;
 mod roster;

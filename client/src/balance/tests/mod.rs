@@ -1,5 +1,6 @@
 mod breaker;
 mod budget;
+mod changes;
 mod hashing;
 mod hedging;
 mod outliers;
