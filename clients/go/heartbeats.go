@@ -50,6 +50,8 @@ type heartbeatGroup struct {
 type team struct {
 	sender *participant
 	others map[*participant]bool
+	// unansweredSince outlives a sender, so that its successor does not start the timeout again.
+	unansweredSince time.Time
 }
 
 // participant is one stream's place in a group.
@@ -132,6 +134,16 @@ func (p *participant) promisedAt() time.Time {
 	return p.lastPromise
 }
 
+// waitingSince returns when the timeout began for a heartbeat that was sent at sent.
+func (p *participant) waitingSince(sent time.Time) time.Time {
+	p.group.mu.Lock()
+	defer p.group.mu.Unlock()
+	if p.isSender() && !p.team.unansweredSince.IsZero() {
+		return p.team.unansweredSince
+	}
+	return sent
+}
+
 func (p *participant) sendsForOthers() bool {
 	p.group.mu.Lock()
 	defer p.group.mu.Unlock()
@@ -184,6 +196,9 @@ func (p *participant) beginHeartbeat(now time.Time) []*pb.SessionStream {
 		return nil
 	}
 
+	if p.team.unansweredSince.IsZero() {
+		p.team.unansweredSince = now
+	}
 	p.namedAt = now
 	p.named = slices.AppendSeq(p.named[:0], maps.Keys(p.team.others))
 	names := make([]*pb.SessionStream, len(p.named))
@@ -199,6 +214,9 @@ func (p *participant) distribute(askedAt instant, safeMs []int64) {
 	defer p.group.mu.Unlock()
 	now := time.Now()
 	p.group.lastStatus = now
+	if p.isSender() {
+		p.team.unansweredSince = time.Time{}
+	}
 
 	for i, other := range p.named {
 		switch {

@@ -148,6 +148,26 @@ func TestOneStreamTakesOverFromASenderThatEnds(t *testing.T) {
 	}
 }
 
+func TestASendersSuccessorDoesNotStartTheTimeoutAgain(t *testing.T) {
+	t.Parallel()
+	sender, others := newTeam(t, 1)
+	successor := others[0]
+	first := time.Now()
+	later := first.Add(time.Second)
+	sender.beginHeartbeat(first)
+	sender.leave(true)
+
+	successor.beginHeartbeat(later)
+	if !successor.waitingSince(later).Equal(first) {
+		t.Error("the timeout must count from the first unanswered heartbeat")
+	}
+	successor.distribute(systemClock.now(), nil)
+	successor.beginHeartbeat(later)
+	if !successor.waitingSince(later).Equal(later) {
+		t.Error("a response must end the timeout")
+	}
+}
+
 func TestAWholeTeamLearnsThatItsMemberIsSilent(t *testing.T) {
 	t.Parallel()
 	sender, others := newTeam(t, 3)

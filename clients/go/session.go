@@ -294,14 +294,15 @@ func (s *Session) sendHeartbeat(on *stream, number uint64, others []*pb.SessionS
 }
 
 func (s *Session) awaitTimelyResponse(on *stream, sent time.Time) error {
-	attempt, cancel := context.WithTimeout(s.ctx, s.responseTimeout())
+	began := on.heartbeats.waitingSince(sent)
+	attempt, cancel := context.WithDeadline(s.ctx, began.Add(s.responseTimeout()))
 	defer cancel()
 	err := s.awaitStatus(attempt, on, sent)
 	if err != errSilent || !on.heartbeats.splitLargeTeam() {
 		return err
 	}
 
-	longer, stop := context.WithTimeout(s.ctx, s.responseTimeout())
+	longer, stop := context.WithDeadline(s.ctx, began.Add(2*s.responseTimeout()))
 	defer stop()
 	return s.awaitStatus(longer, on, sent)
 }
