@@ -33,7 +33,7 @@ impl Problem {
     #[must_use]
     pub fn no_space() -> Self {
         let message = "the NOSPACE alarm is raised and writes are rejected: delete keys and compact, or increase \
-                       `server.quotaBytes` or `storage.size`; then run `conclavectl alarm disarm`";
+                       `server.quotaBytes` or `storage.size`; if the alarm stays, run `conclavectl alarm disarm`";
         Self { reason: NO_SPACE.to_owned(), message: message.to_owned(), needs_user: true }
     }
 
