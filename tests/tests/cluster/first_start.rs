@@ -58,7 +58,7 @@ async fn the_log_and_status_say_that_zookeeper_clients_wait_for_an_absent_member
         ensure!(Session::open(address).await.is_err());
         ensure!(cluster.server(0)?.log().contains("once every initial member has started"));
         let status = status()?;
-        ensure!(status.contains("until the first start of") && status.contains("ZooKeeper sessions"), "{status}");
+        ensure!(status.contains("wait for the first start of") && status.contains("ZooKeeper sessions"), "{status}");
         Ok(())
     })
     .await?;

@@ -95,11 +95,12 @@ pub(super) fn first_start(report: &ClusterReport) -> Vec<Finding> {
     if report.level != Some(1) || names.is_empty() {
         return Vec::new();
     }
+    let names = names.join(", ");
     vec![finding(
         "first-start",
         Severity::Note,
-        format!("the new cluster stays at feature level 1 until the first start of {}", names.join(", ")),
-        "ZooKeeper sessions, Consul's keys and sessions, service registration and read replicas are unavailable",
+        format!("ZooKeeper sessions, Consul's keys and service registration wait for the first start of {names}"),
+        "until then the cluster stays at feature level 1, which also lacks read replicas",
         "start every initial member once, or remove those that will never start",
     )]
 }

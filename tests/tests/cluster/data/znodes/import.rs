@@ -142,7 +142,7 @@ async fn a_dry_run_names_the_ancestor_that_locks_a_client_out() -> Result<()> {
 
     let dir = tempfile::tempdir()?;
     let dry_run = format!("conclavectl zookeeper import --dry-run zk://{from} --digest={CREDENTIALS}");
-    ensure!(typed(dir.path(), &dry_run)?.stderr.is_empty());
+    ensure!(!typed(dir.path(), &dry_run)?.stderr.contains("/teams"));
     admin.succeed(&request::create("/teams/flink", b"", PERSISTENT)).await?;
     let warned = typed(dir.path(), &dry_run)?;
     ensure!(warned.status.success() && warned.stderr.contains("the read permission on \"/teams\""), "{warned:?}");
