@@ -54,9 +54,14 @@ tests/lab/example.sh "$LAB_STATE/images/example.tar" docker.io/lab/example:1 "$p
 tests/lab/example.sh "$LAB_STATE/images/python.tar" docker.io/lab/python:1
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 scripts/image.sh "$LAB_STATE/images/conclave.tar" "ghcr.io/conclave-dev/conclave:$version" "$programs"
+arguments=$*
+runs() {
+  [[ $arguments == *"$1"* || ($arguments == *production* && $arguments != *--scenarios*) || ("$arguments " == "lab "* && $arguments != *--only*) ]]
+}
+if runs curator; then tests/lab/curator.sh "$LAB_STATE/images/curator.tar"; fi
 for start in upgrade=d9c8979 finalize=191e86dd previous=efcaf7d0 no-zones=efcaf7d0; do
   scenario=${start%=*} commit=${start#*=}
-  if [[ "$*" == *"$scenario"* || ("$*" == *production* && "$*" != *--scenarios*) || ($1 = lab && "$*" != *--only*) ]]; then
+  if runs "$scenario"; then
     released=${LAB_RELEASED:-}
     if [ -z "$released" ] || [ "$scenario" != upgrade ]; then released=$(scripts/released.sh "$commit"); fi
     tag=$(git show "$commit:charts/conclave-cluster/Chart.yaml" | sed -n 's/^appVersion: //p' | tr -d '"')

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Packs an application's image from this machine's Python and any further programs.
-# Usage: example.sh OUT.tar NAME [PROGRAM...]
+# Packs an application's image from this machine's Python and any further programs. A directory is copied to /opt.
+# Usage: example.sh OUT.tar NAME [PROGRAM|DIRECTORY...]
 set -euo pipefail
 umask 022
 out=$1 name=$2
@@ -11,10 +11,18 @@ trap 'rm -rf "$work"' EXIT
 mkdir "$work/root"
 tools=(/usr/bin/{python3,getent,sleep})
 modules=$(/usr/bin/python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')
-mapfile -t libraries < <(ldd "${tools[@]}" "$@" 2>/dev/null | grep -oP '/\S+(?= \()' | sort -u)
+mapfile -t linked < <(find -H "${tools[@]}" "$@" -type f \( -executable -o -name '*.so' \))
+mapfile -t libraries < <(ldd "${linked[@]}" 2>/dev/null | grep -oP '(?<=\s)/(usr/)?lib\S+(?= \()' | sort -u)
 tar --create --dereference --exclude={__pycache__,'config-*',test} -C / "${tools[@]#/}" "${libraries[@]#/}" "${modules#/}" |
   tar --extract -C "$work/root"
-for program; do strip -o "$work/root/usr/bin/${program##*/}" "$program"; done
+for path; do
+  if [ -d "$path" ]; then
+    mkdir -p "$work/root/opt"
+    cp --recursive --dereference "$path" "$work/root/opt"
+  else
+    strip -o "$work/root/usr/bin/${path##*/}" "$path"
+  fi
+done
 
 tar -C "$work/root" -cf "$work/layer.tar" .
 sum=$(sha256sum "$work/layer.tar" | cut -d' ' -f1)

@@ -21,7 +21,7 @@ else
 fi
 # Kubelets end unknown Pods in their control group, so labs that run at once must not share one.
 group=conclave-$(basename "$state")
-export PATH=$bin:/usr/sbin:/sbin:$PATH KUBECONFIG=$state/admin.conf
+export PATH=$bin:/usr/sbin:/sbin:$PATH KUBECONFIG=$state/admin.conf LAB_HOST=$host LAB_SERVICES=$services
 
 say() { echo "lab: $*" >&2; }
 
@@ -137,7 +137,7 @@ network() {
       [ "$other" = "$n" ] || ip -n "n$n" route add "${node_pods/N/$other}" via "${host}$other"
     done
   done
-  # Services are reached through the rules of one node.
+  # Services are reached through the rules of one node. A test that cuts off that node moves the route first.
   ip route add "$services" via "${host}1"
 }
 
@@ -180,12 +180,13 @@ control_plane() {
   local pki=$state/pki
   audit_policy >"$state/audit.yaml"
   # It is killed by a trial, and comes back.
+  # It checks owner references as OpenShift does.
   # It compares its caches with the store, and ends if they differ.
   export KUBE_WATCHCACHE_CONSISTENCY_CHECKER=true
   run apiserver bash -c 'while true; do "$@"; done' again kube-apiserver --etcd-servers="$(store)" --bind-address=$host --secure-port=6443 \
     --service-cluster-ip-range=$services --allow-privileged --authorization-mode=Node,RBAC \
     --audit-policy-file="$state/audit.yaml" --audit-log-path="$state/logs/audit.jsonl" \
-    --enable-admission-plugins=NodeRestriction --client-ca-file="$pki/ca.crt" \
+    --enable-admission-plugins=NodeRestriction,OwnerReferencesPermissionEnforcement --client-ca-file="$pki/ca.crt" \
     --tls-cert-file="$pki/apiserver.crt" --tls-private-key-file="$pki/apiserver.key" \
     --kubelet-certificate-authority="$pki/ca.crt" --kubelet-preferred-address-types=InternalIP \
     --kubelet-client-certificate="$pki/kubelets.crt" --kubelet-client-key="$pki/kubelets.key" \

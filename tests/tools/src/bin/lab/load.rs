@@ -30,7 +30,7 @@ pub(crate) struct Load {
 pub(crate) struct LoadResults {
     pub history: Summary,
     zero: Instant,
-    /// Sorted response times, in nanoseconds since `zero`.
+    /// Sorted times of the responses to writes, in nanoseconds since `zero`.
     responses: Vec<u64>,
 }
 
@@ -67,10 +67,10 @@ impl Load {
     }
 }
 
-/// Returns the response time of a request that needs a leader.
+/// Returns the response time of a write.
 fn returned(op: &Op) -> Option<u64> {
     match (&op.call, &op.outcome) {
-        (Call::Read { linearizable: false, .. }, _) => None,
+        (Call::Read { .. }, _) => None,
         (_, Outcome::Done { returned, .. }) => Some(*returned),
         _ => None,
     }
@@ -89,7 +89,7 @@ async fn last_write(url: &str, zero: Instant) -> Result<(Op, i64)> {
 }
 
 impl LoadResults {
-    /// Returns the longest gap between responses in an interval. Clients send hundreds of requests per second.
+    /// Returns the longest gap between acknowledged writes in an interval. Clients send hundreds of requests per second.
     ///
     /// # Errors
     /// Never fails: without responses, the gap is the full interval.

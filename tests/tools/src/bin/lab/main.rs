@@ -16,6 +16,7 @@ mod many;
 mod misconfiguration;
 mod monitoring;
 mod operator;
+mod pauses;
 mod production;
 mod scenarios;
 mod test_cluster;
@@ -172,11 +173,10 @@ async fn live(subject: &TestCluster, seed: u64) -> Result<()> {
     let load = Load::start(&subject.url().await?, seed);
     let rows = scenarios::all(subject).await?;
     let seen = load.check().await?;
-    println!("\nlongest outage of writes and linearizable reads:");
-    for row in rows {
-        println!("{:>6.2} s  {}", seen.longest_gap(row.from, row.to)?.as_secs_f32(), row.description);
-    }
     println!("{:?}", seen.history);
+    for row in rows {
+        row.step.check(row.description, seen.longest_gap(row.from, row.to)?)?;
+    }
     Ok(())
 }
 

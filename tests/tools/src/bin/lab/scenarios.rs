@@ -1,6 +1,6 @@
 //! Lifecycle scenarios that the operator must handle.
 
-use std::{process::Command, time::Instant};
+use std::{env, process::Command, time::Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_operator::resource::Phase;
@@ -10,11 +10,12 @@ use kube::api::{DeleteParams, PostParams};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use super::{TestCluster, process, test_cluster::BOUND};
+use super::{TestCluster, pauses::Step, process, test_cluster::BOUND};
 
-/// A scenario's name, start and end.
+/// A scenario's kind, name, start and end.
 #[derive(Clone, Debug)]
 pub(crate) struct Row {
+    pub step: Step,
     pub description: &'static str,
     pub from: Instant,
     pub to: Instant,
@@ -182,24 +183,32 @@ fn conclave(subject: &TestCluster, description: &str, member: &str) -> Result<()
 pub(crate) async fn all(subject: &TestCluster) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     macro_rules! row {
-        ($what:literal, $trial:expr) => {
+        ($step:ident, $what:literal, $trial:expr) => {
             let from = Instant::now();
             $trial.await.context($what)?;
-            rows.push(Row { description: $what, from, to: Instant::now() });
+            rows.push(Row { step: Step::$step, description: $what, from, to: Instant::now() });
             println!("{:>6.1} s  {}", from.elapsed().as_secs_f32(), $what);
         };
     }
-    row!("three members become five", scale(subject, 5));
-    row!("five members become three", scale(subject, 3));
-    row!("every Pod is exchanged", roll(subject, "warn", || Ok(())));
-    row!("every Pod is exchanged, and the API server crashes meanwhile", roll(subject, "info", kill_api_server));
-    row!("the leader crashes", kill_leader(subject));
-    row!("a disk is lost", lose_disk(subject));
-    row!("an image that does not exist, and the right one again", bad_image(subject));
-    row!("every Pod is evicted", evict_all(subject));
-    row!("a leader is moved, a member restarted, and one replaced, by `kubectl conclave`", manual_operations(subject));
-    row!("three members become one", scale(subject, 1));
-    row!("one member becomes three", scale(subject, 3));
+    row!(Planned, "three members become five", scale(subject, 5));
+    row!(Planned, "five members become three", scale(subject, 3));
+    row!(Planned, "every Pod is exchanged", roll(subject, "warn", || Ok(())));
+    row!(
+        Failure,
+        "every Pod is exchanged, and the API server crashes meanwhile",
+        roll(subject, "info", kill_api_server)
+    );
+    row!(Failure, "the leader crashes", kill_leader(subject));
+    row!(Failure, "a disk is lost", lose_disk(subject));
+    row!(Planned, "an image that does not exist, and the right one again", bad_image(subject));
+    row!(Planned, "every Pod is evicted", evict_all(subject));
+    row!(
+        Planned,
+        "a leader is moved, a member restarted, and one replaced, by `kubectl conclave`",
+        manual_operations(subject)
+    );
+    row!(Planned, "three members become one", scale(subject, 1));
+    row!(Planned, "one member becomes three", scale(subject, 3));
     Ok(rows)
 }
 
@@ -226,9 +235,19 @@ pub(crate) async fn lose_node(subject: &TestCluster) -> Result<()> {
     Ok(())
 }
 
+/// Sets a node's link `up` or `down`.
 pub(super) fn connect_node(node: &str, state: &str) -> Result<()> {
-    let status = Command::new("ip").args(["link", "set", &format!("lab-{node}"), state]).status()?;
-    ensure!(status.success(), "the link of {node} cannot be set {state}");
+    // This program reaches Services through one node. Cutting that one would cut off the test's own clients.
+    if state == "down" {
+        let gateway = format!("{}{}", env::var("LAB_HOST")?, if node == "n1" { 2 } else { 1 });
+        ip(&["route", "replace", &env::var("LAB_SERVICES")?, "via", &gateway])?;
+    }
+    ip(&["link", "set", &format!("lab-{node}"), state])
+}
+
+fn ip(arguments: &[&str]) -> Result<()> {
+    let status = Command::new("ip").args(arguments).status()?;
+    ensure!(status.success(), "ip {}: {status}", arguments.join(" "));
     Ok(())
 }
 

@@ -16,7 +16,7 @@ use super::{
     run,
     writer::{Target, Writer},
 };
-use crate::{backups, test_cluster::BOUND};
+use crate::{backups, pauses::Step, test_cluster::BOUND};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// An upgrade from this version has nothing to finalize.
@@ -44,15 +44,16 @@ pub(super) async fn finalize(release: &Release, state: &Path, commit: &str, old_
     release.install(&values).await?;
     let has_new_format = old_version != SAME_FORMAT_VERSION;
     ensure_version(release, VERSION, if has_new_format { "True" } else { "False" }).await?;
-    writer.progress().await?;
+    writer.end_step(Step::Planned, "an upgrade").await?;
 
     release.helm(ROLL_BACK)?;
     ensure_version(release, old_version, "False").await?;
-    writer.progress().await?;
+    writer.end_step(Step::Planned, "a rollback").await?;
 
     values["finalizeVersion"] = VERSION.into();
     release.install(&values).await?;
     ensure_version(release, VERSION, "False").await?;
+    writer.end_step(Step::Planned, "a finalized upgrade").await?;
 
     if has_new_format {
         // The old version now refuses the data. The second rollback undoes the first.
@@ -61,6 +62,7 @@ pub(super) async fn finalize(release: &Release, state: &Path, commit: &str, old_
         writer.progress().await?;
         release.helm(ROLL_BACK)?;
         ensure_version(release, VERSION, "False").await?;
+        writer.end_step(Step::Planned, "a refused rollback").await?;
     }
 
     ensure!(release.disks()? == disks, "a member was replaced");
@@ -80,18 +82,19 @@ pub(super) async fn rollback(release: &Release) -> Result<()> {
         // The condition is also false while the old Pod ends.
         release.until("to update a Pod", async || Ok(pods_with(release, "mistyped").await? > 0)).await?;
         release.kubectl("wait ccl/orders --for=condition=MembersReady=False --timeout=3m")?;
-        writer.progress().await?;
+        writer.end_step(Step::Planned, "a broken upgrade").await?;
 
         let pods = release.cluster.members().await?;
         let healthy = pods.iter().find(|pod| !mentions(pod, "mistyped")).context("no Pod has the old settings")?;
         release.kubectl(&format!("delete pod {}", healthy.name_any()))?;
         let is_back = format!("wait pod/{} --for=condition=Ready --timeout=5s", healthy.name_any());
         release.until("to recreate a Pod", async || Ok(release.kubectl(&is_back).is_ok())).await?;
-        writer.progress().await?;
+        writer.end_step(Step::Failure, "a second Pod is deleted").await?;
         ensure!(pods_with(release, "mistyped").await? == 1, "{broken} reached a second Pod");
 
         release.helm(ROLL_BACK)?;
         ensure!(pods_with(release, "mistyped").await? == 0, "{broken} was not rolled back");
+        writer.end_step(Step::Planned, "a rollback").await?;
     }
     ensure!(release.disks()? == disks, "a member was replaced");
     writer.finish().await
@@ -144,6 +147,7 @@ pub(super) async fn recover_quorum(release: &Release) -> Result<()> {
     ensure!(phase == Phase::Succeeded, "the recovery is {phase:?}");
     release.cluster.settled(BOUND).await?;
     release.reports("Serving").await?;
+    writer.end_step(Step::Failure, "a lost quorum").await?;
     ensure!(can_log_in(release, "billing", "of-billing").await?);
     writer.finish().await
 }

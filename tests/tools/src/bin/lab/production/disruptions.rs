@@ -9,6 +9,7 @@ use kube::ResourceExt;
 use serde_json::json;
 
 use super::{Release, writer::Writer};
+use crate::pauses::Step;
 
 /// Overfills an `emptyDir` of the leader and a follower, so that their kubelets end the Pods for good.
 pub(super) async fn evict_two(release: &Release, state: &Path) -> Result<()> {
@@ -34,6 +35,7 @@ pub(super) async fn evict_two(release: &Release, state: &Path) -> Result<()> {
     cluster.change(json!({ "paused": false })).await?;
     release.reports("Serving").await?;
     ensure!(release.disks()? == disks, "a member was replaced");
+    writer.end_step(Step::Failure, "two Pods end").await?;
     writer.finish().await
 }
 
@@ -45,7 +47,7 @@ pub(super) async fn drain(release: &Release) -> Result<()> {
     pods.sort_by_key(|pod| pod.name_any() != leader);
     let (first, second) = node_of(&pods[0]).zip(node_of(&pods[1])).context("a Pod is not scheduled")?;
     release.kubectl(&format!("drain {first} --timeout=3m"))?;
-    writer.progress().await?;
+    writer.end_step(Step::Planned, "the leader's node is drained").await?;
     let blocked = release.kubectl(&format!("drain {second} --timeout=10s"));
     let message = blocked.err().context("a second node was drained, although the quorum needs it")?.to_string();
     ensure!(message.contains("disruption budget"), "{message}");
@@ -53,6 +55,7 @@ pub(super) async fn drain(release: &Release) -> Result<()> {
     release.kubectl(&format!("uncordon {first} {second}"))?;
     release.reports("Serving").await?;
     ensure!(release.disks()? == disks, "a member was replaced");
+    writer.end_step(Step::Planned, "the node returns").await?;
     writer.finish().await
 }
 
@@ -68,7 +71,7 @@ pub(super) async fn reinstall(release: &Release) -> Result<()> {
         }
         release.install(&values).await?;
         release.helm("test")?;
-        writer.progress().await?;
+        writer.end_step(Step::Failure, "a reinstall").await?;
         ensure!(release.disks()? == disks, "another cluster or member appeared");
     }
     writer.finish().await

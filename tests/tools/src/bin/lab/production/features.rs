@@ -18,6 +18,7 @@ use kube::ResourceExt;
 use serde_json::json;
 
 use super::{Release, run, writer::Writer};
+use crate::pauses::Step;
 
 pub(super) async fn read_replicas(release: &Release) -> Result<()> {
     release.install(&json!({})).await?;
@@ -27,6 +28,7 @@ pub(super) async fn read_replicas(release: &Release) -> Result<()> {
     release.target_of("orders-read").verify(&writer.progress().await?).await?;
     let budgeted = release.kubectl("get pdb orders --output=jsonpath={.status.currentHealthy}")?;
     ensure!(budgeted == "3", "the disruption budget counts {budgeted} Pods");
+    writer.end_step(Step::Planned, "replicas are added").await?;
 
     release.kubectl("delete pvc/orders-3 pod/orders-3")?;
     let names = async || anyhow::Ok(cluster.members().await?.iter().map(ResourceExt::name_any).collect::<Vec<_>>());
@@ -34,10 +36,12 @@ pub(super) async fn read_replicas(release: &Release) -> Result<()> {
     release.reports("Serving").await?;
     ensure!(cluster.get().await?.status.and_then(|status| status.read_replicas) == Some(2), "a replica is missing");
     release.target_of("orders-read").verify(&writer.progress().await?).await?;
+    writer.end_step(Step::Failure, "a replica loses its disk").await?;
 
     release.install(&json!({})).await?;
     release.kubectl("wait service/orders-read pvc/orders-4 pvc/orders-5 --for=delete --timeout=2m")?;
     ensure!(release.pod_uids().await? == voters && release.disks()? == disks, "a voter was restarted or replaced");
+    writer.end_step(Step::Planned, "replicas are removed").await?;
     writer.finish().await
 }
 

@@ -1,10 +1,27 @@
-//! The procedures of `docs/kubernetes/repair-without-operator.md`, for a cluster of three members.
+//! The manual's procedures for the chart without the operator, on a cluster of three members.
 
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use serde_json::{Value, json};
 
 use super::{Release, run};
+
+/// Returns the files of a Secret, with the names that the manual asks for. Clients can use it too, as `root`.
+pub(super) fn issue_certificate(release: &Release) -> Result<Value> {
+    let mut authority = CertificateParams::default();
+    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate()?)?;
+
+    let name = &release.cluster.name;
+    let hosts = [name.clone(), format!("{name}-headless"), format!("*.{name}-headless")];
+    let mut params = CertificateParams::new(hosts.map(|host| format!("{host}.{}.svc", release.namespace)))?;
+    params.distinguished_name.push(DnType::CommonName, "root");
+    let key = KeyPair::generate()?;
+    let certificate = params.signed_by(&key, &authority)?;
+    Ok(json!({ "ca.crt": authority.pem(), "tls.crt": certificate.pem(), "tls.key": key.serialize_pem() }))
+}
 
 pub(super) async fn await_ready_members(release: &Release, count: usize) -> Result<()> {
     let ready = format!("get statefulset {} --output=jsonpath={{.status.availableReplicas}}", release.cluster.name);

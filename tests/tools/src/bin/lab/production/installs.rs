@@ -7,7 +7,7 @@ use conclave_tests::process::root;
 use serde_json::json;
 
 use super::{Release, install_operator, release::ADMIN, run, writer::Writer};
-use crate::{backups, process, test_cluster::BOUND};
+use crate::{backups, pauses::Step, process, test_cluster::BOUND};
 
 const FIRST_RELEASE: &str = "d9c8979";
 pub(super) const LAST_RELEASE: &str = "efcaf7d0";
@@ -53,7 +53,7 @@ pub(super) async fn upgrade(release: &Release, state: &Path) -> Result<()> {
     // The new operator's Pods must work with the old image.
     run(&format!("kubectl-conclave restart orders orders-1 --namespace={}", release.namespace))?;
     run(&format!("kubectl-conclave backup orders --namespace={}", release.namespace))?;
-    writer.progress().await?;
+    writer.end_step(Step::Planned, "a new operator, a restart and a backup").await?;
 
     let (pods, disks) = (release.pod_uids().await?, release.disks()?);
     values["image"] = json!({});
@@ -62,6 +62,7 @@ pub(super) async fn upgrade(release: &Release, state: &Path) -> Result<()> {
     ensure!(release.pod_uids().await?.is_disjoint(&pods), "a member still runs the old image");
     ensure!(release.disks()? == disks, "a member was replaced");
     release.helm("test")?;
+    writer.end_step(Step::Planned, "an upgrade").await?;
     writer.finish().await
 }
 
@@ -121,11 +122,13 @@ async fn exercise(release: &Release) -> Result<()> {
     let plugin = |arguments: &str| run(&format!("kubectl-conclave {arguments} --namespace={}", release.namespace));
     plugin("restart orders")?;
     release.reports("Serving").await?;
+    writer.end_step(Step::Planned, "a rolling restart").await?;
     release.helm("test")?;
     backups::disk(&release.cluster, "backups").await?;
     let backed_up = writer.acknowledged();
     plugin("backup orders --claim=backups")?;
     plugin("restore orders copy --claim=backups")?;
     Release::new(&release.client, &release.namespace, "copy").target().verify(&backed_up).await?;
+    writer.end_step(Step::Planned, "a backup").await?;
     writer.finish().await
 }

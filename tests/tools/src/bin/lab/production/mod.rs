@@ -1,10 +1,12 @@
 //! Scenarios from production clusters. Each installs the charts with their default TLS into a `restricted` namespace.
 //! While it disrupts a cluster, a client keeps writing, and no acknowledged write may be lost.
+//! [`crate::pauses`] bounds how long each step may stop the writes.
 
 mod api_server;
 mod bitnami;
 mod chart_tokens;
 mod control_loop;
+mod curator;
 mod day_two;
 mod disruptions;
 mod elections;
@@ -69,6 +71,8 @@ pub(crate) enum Scenario {
     NodeFailures,
     /// A namespace's `admin` runs the chart without the operator as a subchart, from installation to reinstallation.
     Subchart,
+    /// A Curator program's chart depends on it in place of ZooKeeper. A first install and an upgrade fail.
+    Curator,
     /// A namespace's `admin` installs the operator and a cluster.
     Confined,
     /// The production values and the two example Deployments. One keeps its lock while its token and all keys change.
@@ -106,6 +110,7 @@ impl Scenario {
                 | Self::Previous
                 | Self::Deploy
                 | Self::Subchart
+                | Self::Curator
                 | Self::Confined
                 | Self::NoZones
                 | Self::NoZonesChart
@@ -176,6 +181,7 @@ async fn run_one(scenario: Scenario, state: &Path, seed: u64) -> Result<()> {
         Scenario::BitnamiBack => bitnami::move_and_return(&release, state).await,
         Scenario::NodeFailures => node_failures::after_maintenance(&release, state).await,
         Scenario::Subchart => subchart::lifecycle(&release, state).await,
+        Scenario::Curator => curator::replace_zookeeper(&release, state).await,
         Scenario::Confined => installs::confined(&release).await,
         Scenario::Examples => examples::deploy(&release, state).await,
         Scenario::ChartTokens => chart_tokens::log_in(&release).await,

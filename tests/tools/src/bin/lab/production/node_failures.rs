@@ -7,7 +7,7 @@ use conclave_operator::observe::node_of;
 use serde_json::json;
 
 use super::{Release, holders::Holders, writer::Writer};
-use crate::{scenarios::connect_node, test_cluster::BOUND};
+use crate::{pauses::Step, scenarios::connect_node, test_cluster::BOUND};
 
 pub(super) const NODES: [&str; 3] = ["n1", "n2", "n3"];
 /// The Service picks a member at random, so a cut hits about a third of the holders.
@@ -31,19 +31,22 @@ pub(super) async fn after_maintenance(release: &Release, state: &Path) -> Result
     release.kubectl("uncordon n3")?;
     ensure_spread(release, [1, 1, 1]).await.context("after a drain")?;
     ensure!(release.disks()? == disks, "the drained member was replaced");
+    writer.end_step(Step::Planned, "a long drain").await?;
 
     release.empty_volume("orders-1", state)?;
     release.kubectl("delete pod orders-1")?;
     release.kubectl("wait pvc/orders-1 --for=delete --timeout=3m")?;
     ensure_spread(release, [1, 1, 1]).await.context("after a lost volume")?;
+    writer.end_step(Step::Failure, "a lost volume").await?;
 
     for (replicas, spread) in [(5, [1, 2, 2]), (3, [1, 1, 1])] {
         values["replicas"] = replicas.into();
         release.install(&values).await?;
         ensure_spread(release, spread).await.with_context(|| format!("after scaling to {replicas}"))?;
+        writer.end_step(Step::Planned, &format!("scaling to {replicas}")).await?;
     }
 
-    cut_each_node(release, "orders-client").await?;
+    cut_each_node(release, &writer, "orders-client").await?;
     ensure_spread(release, [1, 1, 1]).await?;
     writer.finish().await
 }
@@ -60,7 +63,7 @@ async fn ensure_spread(release: &Release, expected: [usize; 3]) -> Result<()> {
 
 /// Cuts off each node in turn. The lock holders on the others know only the Service, and must keep running. `secret`
 /// holds their certificate.
-pub(super) async fn cut_each_node(release: &Release, secret: &str) -> Result<()> {
+pub(super) async fn cut_each_node(release: &Release, writer: &Writer, secret: &str) -> Result<()> {
     let certificate = ["--cert=/tls/tls.crt", "--key=/tls/tls.key"];
     for cut in NODES {
         let others: Vec<_> = NODES.into_iter().filter(|node| *node != cut).collect();
@@ -75,6 +78,7 @@ pub(super) async fn cut_each_node(release: &Release, secret: &str) -> Result<()>
         release.kubectl("wait nodes,pods --all --for=condition=Ready --timeout=3m")?;
         holders.finish().await?;
         println!("        {} holders kept their locks without {cut}", 2 * HOLDERS_PER_NODE);
+        writer.end_step(Step::NodeCut, &format!("{cut} is cut off")).await?;
     }
     Ok(())
 }

@@ -3,16 +3,16 @@
 use std::{fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::json;
 
 use super::{
     Release,
-    fixed_size::{lose_volume, restore},
+    fixed_size::{issue_certificate, lose_volume, restore},
     node_failures::{NODES, cut_each_node},
     run,
     writer::Writer,
 };
+use crate::pauses::Step;
 
 const IMAGE: &str = "ghcr.io/conclave-dev/conclave";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -23,22 +23,25 @@ pub(super) async fn lifecycle(scenario: &Release, state: &Path) -> Result<()> {
     let release = &Release::new(&scenario.client, &scenario.namespace, "shop-conclave");
     release.appoint_admin().await?;
     release.shared_claim("backups", &state.join("volumes/subchart"))?;
-    issue_certificate(release)?;
+    release.apply("Secret", TLS_SECRET, json!({ "stringData": issue_certificate(release)? }))?;
     let chart = write_parent_chart(state)?;
 
     release.helm_as_admin(&format!("install shop {chart}"))?;
     let writer = Writer::start(release.target()).await?;
     refuse_scaling(release, &chart)?;
     upgrade(release, &chart, state).context("upgrade")?;
+    writer.end_step(Step::Planned, "an upgrade").await?;
 
     release.kubectl("drain n3 --timeout=3m")?;
-    writer.progress().await?;
+    writer.end_step(Step::Planned, "a drain").await?;
     ensure_refused(release.kubectl("drain n2 --timeout=10s").map(drop), "disruption budget")?;
     release.kubectl("uncordon n2 n3")?;
     release.kubectl(AWAIT_PODS)?;
+    writer.end_step(Step::Planned, "the node returns").await?;
 
     lose_volume(release, state).await.context("lost volume")?;
-    cut_each_node(release, TLS_SECRET).await?;
+    writer.end_step(Step::Planned, "a member is replaced").await?;
+    cut_each_node(release, &writer, TLS_SECRET).await?;
     let writes = writer.progress().await?;
     drop(writer);
 
@@ -55,21 +58,6 @@ pub(super) async fn lifecycle(scenario: &Release, state: &Path) -> Result<()> {
 fn ensure_refused(result: Result<()>, reason: &str) -> Result<()> {
     ensure!(result.as_ref().is_err_and(|error| error.to_string().contains(reason)), "expected {reason:?}: {result:?}");
     Ok(())
-}
-
-/// The certificate has the names that the manual asks for. The scenario's clients use it too, as `root`.
-fn issue_certificate(release: &Release) -> Result<()> {
-    let mut authority = CertificateParams::default();
-    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate()?)?;
-
-    let hosts = ["shop-conclave", "shop-conclave-headless", "*.shop-conclave-headless"];
-    let mut params = CertificateParams::new(hosts.map(|host| format!("{host}.{}.svc", release.namespace)))?;
-    params.distinguished_name.push(DnType::CommonName, "root");
-    let key = KeyPair::generate()?;
-    let certificate = params.signed_by(&key, &authority)?;
-    let files = json!({ "ca.crt": authority.pem(), "tls.crt": certificate.pem(), "tls.key": key.serialize_pem() });
-    release.apply("Secret", TLS_SECRET, json!({ "stringData": files }))
 }
 
 fn write_parent_chart(state: &Path) -> Result<String> {

@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{Secret, Service};
 use kube::Api;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
 
-use crate::test_cluster::BOUND;
+use crate::{pauses::Step, test_cluster::BOUND};
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -56,8 +56,7 @@ impl Target {
         let stored = eventually("response to a read", read).await?;
         check_kept(writes, &stored)?;
 
-        let gap = writes.windows(2).map(|pair| pair[1].at - pair[0].at).max().context("too few writes")?;
-        println!("        {} acknowledged writes kept; longest gap {:.1} s", writes.len(), gap.as_secs_f32());
+        println!("        {} acknowledged writes kept", writes.len());
         stored.iter().map(|kv| kv.mod_revision).max().context("no keys")
     }
 }
@@ -93,6 +92,18 @@ impl Writer {
     pub(super) async fn progress(&self) -> Result<Vec<Write>> {
         self.writers.more_within(BOUND, PROGRESS).await?;
         Ok(self.acknowledged())
+    }
+
+    /// Ends a step, which began when the previous one ended. Waits for further acknowledgements, and checks the longest
+    /// pause between them.
+    pub(super) async fn end_step(&self, step: Step, description: &str) -> Result<()> {
+        self.progress().await?;
+        // Scenarios run side by side.
+        let place = match &self.target {
+            Target::Url(url) => url,
+            Target::Service { namespace, .. } => namespace,
+        };
+        step.check(&format!("{place}, {description}"), self.writers.gap())
     }
 
     /// Checks that the cluster accepts writes and has lost none.
