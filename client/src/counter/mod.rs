@@ -18,7 +18,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{RangeRequest, TxnRequest};
+use conclave_proto::etcdserverpb::TxnRequest;
 use tokio::time::Instant;
 
 use crate::{Client, Error, Keys, Listing, locked, store::Layout, txn};
@@ -89,7 +89,7 @@ impl Counter {
             let request = TxnRequest {
                 compare: vec![txn::written_at(tally::fence(&self.name), seen.fence_revision)],
                 success: tally::addition(&self.name, amount, &marker),
-                failure: vec![txn::read(self.keys())],
+                failure: tally::reads(&self.name, 0),
             };
             match self.client.txn(request).await {
                 Ok(response) => {
@@ -122,11 +122,15 @@ impl Counter {
     /// # Errors
     /// Fails if the request fails.
     pub async fn get(&self) -> Result<i64, Error> {
-        Ok(self.record(self.client.list(&self.keys()).await?))
+        Ok(self.record(self.read_at(0).await?))
     }
 
-    fn keys(&self) -> Keys {
-        Keys::prefix(format!("{}/", self.name))
+    /// Reads the counter's keys at `revision`, or at the latest if that is 0.
+    async fn read_at(&self, revision: i64) -> Result<Listing, Error> {
+        let success = tally::reads(&self.name, revision);
+        let response = self.client.txn_with_retry(TxnRequest { success, ..Default::default() }).await?;
+        let revision = response.header.unwrap_or_default().revision;
+        Ok(Listing { kvs: txn::found(response), revision })
     }
 
     /// Returns the last observed state, after reading it again if it is too old.
@@ -150,9 +154,7 @@ impl Counter {
     }
 
     async fn total_at(&self, revision: i64) -> Result<i64, Error> {
-        let Keys { key, end: range_end } = self.keys();
-        let response = self.client.range(RangeRequest { key, range_end, revision, ..Default::default() }).await?;
-        let (total, _) = tally::total(&self.name, &response.kvs);
+        let (total, _) = tally::total(&self.name, &self.read_at(revision).await?.kvs);
         Ok(total)
     }
 
@@ -168,7 +170,7 @@ impl Counter {
         }
 
         // The addition can no longer apply, so it is either in the history before the fence or nowhere.
-        let mut history = self.client.watch(self.keys(), since + 1);
+        let mut history = self.client.watch(Keys::prefix(format!("{}/", self.name)), since + 1);
         loop {
             let changes = history.next().await?;
             let mut kvs = changes.events.iter().filter_map(|event| event.kv.as_ref());

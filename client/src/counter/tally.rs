@@ -4,7 +4,10 @@
 //! `NAME/minus/P` subtracts it.
 
 use bytes::Bytes;
-use conclave_proto::{etcdserverpb::RequestOp, mvccpb::KeyValue};
+use conclave_proto::{
+    etcdserverpb::{RangeRequest, RequestOp, request_op::Request},
+    mvccpb::KeyValue,
+};
 
 use crate::{Keys, txn};
 
@@ -15,6 +18,17 @@ pub(super) fn fence(name: &str) -> String {
     format!("{name}/fence")
 }
 
+/// Returns the reads of the counter's own keys at `revision`, or at the latest if that is 0. Other counters may be nested
+/// under its name.
+pub(super) fn reads(name: &str, revision: i64) -> Vec<RequestOp> {
+    let powers = |sign| Keys::between(format!("{name}/{sign}/00"), format!("{name}/{sign}/{}", u64::BITS));
+    let read = |Keys { key, end: range_end }| {
+        let range = RangeRequest { key, range_end, revision, ..Default::default() };
+        RequestOp { request: Some(Request::RequestRange(range)) }
+    };
+    [Keys::one(fence(name)), powers("minus"), powers("plus")].map(read).into()
+}
+
 /// Returns operations that write one key per set bit of `amount`, then read all keys.
 /// `marker` is a random value by which the client can recognize this addition in the history.
 pub(super) fn addition(name: &str, amount: i64, marker: &Bytes) -> Vec<RequestOp> {
@@ -22,7 +36,7 @@ pub(super) fn addition(name: &str, amount: i64, marker: &Bytes) -> Vec<RequestOp
     let size = amount.unsigned_abs();
     let powers = (0..u64::BITS).filter(|power| size >> power & 1 == 1);
     let puts = powers.map(|power| txn::put(format!("{name}/{sign}/{power:02}"), marker.clone()));
-    puts.chain([txn::read(Keys::prefix(format!("{name}/")))]).collect()
+    puts.chain(reads(name, 0)).collect()
 }
 
 /// Returns the total, saturated to `i64`, and the fence's revision.
@@ -51,8 +65,6 @@ pub(super) fn total(name: &str, kvs: &[KeyValue]) -> (i64, i64) {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-
-    use conclave_proto::etcdserverpb::request_op::Request;
 
     use super::*;
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use conclave_client::{Counter, Keys, Options};
+use conclave_tests::process::metric;
 use tokio::{sync::watch, task::JoinSet};
 
 use super::{Store, with_timeout};
@@ -94,6 +95,20 @@ pub(crate) async fn a_deleted_counter_restarts(store: Store) {
     assert_eq!(counter.add(5).await.unwrap(), 10);
     store.client.delete(&Keys::prefix(format!("{}/", store.name))).await.unwrap();
     assert_eq!(counter.add(2).await.unwrap(), 2);
+}
+
+pub(crate) async fn a_counter_needs_only_its_own_keys(store: Store) {
+    let total = store.client.counter("views");
+    total.add(1).await.unwrap();
+    store.client.counter("views/page").add(7).await.unwrap();
+    let large = 1 << 20;
+    store.put_directly("views/large/plus/00", &"x".repeat(large)).await;
+
+    let address = store.endpoint.trim_start_matches("http://").parse().unwrap();
+    let sent = || metric(address, "etcd_network_client_grpc_sent_bytes_total").unwrap();
+    let before = sent();
+    assert_eq!((total.add(-3).await.unwrap(), total.get().await.unwrap()), (-2, -2));
+    assert!(sent() - before < large as f64, "a nested counter was read");
 }
 
 pub(crate) async fn sequence_numbers_are_unique(store: Store) {
