@@ -132,16 +132,25 @@ impl KeyPrefix {
     /// Returns the stored settings and their revision. Fails if the name belongs to another kind of recipe or layout.
     async fn recipe_info(&self, recipe: &str) -> Result<(Option<serde_json::Value>, i64), Error> {
         require(!self.name.is_empty(), "the name is empty")?;
-        let (about, mod_revision) = self.get::<RecipeInfo<serde_json::Value>>("about").await?;
-        match about {
-            Some(about) if about.recipe != recipe => {
-                Err(self.foreign(format!("its recipe is {}, not {recipe}", about.recipe)))
-            }
-            Some(about) if about.version != VERSION => {
-                Err(self.foreign(format!("its layout has version {}: use a later library", about.version)))
-            }
-            about => Ok((about.map(|about| about.settings), mod_revision)),
+        let ([found], _) = self.read([txn::read(self.one("about"))]).await?;
+        let Some(about) = found.kvs.first() else { return Ok((None, 0)) };
+        Ok((Some(self.settings_in(recipe, about)?), about.mod_revision))
+    }
+
+    /// Returns the settings in this recipe's `about` key. Fails if that belongs to another kind of recipe or layout.
+    pub(crate) fn settings_in<T: DeserializeOwned>(&self, recipe: &str, about: &KeyValue) -> Result<T, Error> {
+        let about: RecipeInfo<serde_json::Value> = decode(about)?;
+        if about.recipe != recipe {
+            return Err(self.foreign(format!("its recipe is {}, not {recipe}", about.recipe)));
         }
+        if about.version != VERSION {
+            return Err(self.foreign(format!("its layout has version {}: use a later library", about.version)));
+        }
+        serde_json::from_value(about.settings).map_err(|error| self.foreign(error))
+    }
+
+    pub(crate) fn put_settings(&self, recipe: &str, settings: &impl Serialize) -> RequestOp {
+        txn::put(self.key("about"), encode(&RecipeInfo { recipe: recipe.to_owned(), version: VERSION, settings }))
     }
 
     fn foreign(&self, reason: impl Display) -> Error {
@@ -200,13 +209,11 @@ impl KeyPrefix {
                 return Ok(replacement);
             }
 
-            let about = RecipeInfo { recipe: recipe.to_owned(), version: VERSION, settings: &settings };
             // A new recipe's keys must not overlap another recipe's. `check_nesting` verifies that, and returns
             // conditions that fail if an overlapping name is declared meanwhile.
             let mut conditions = if former.is_none() { self.check_nesting().await? } else { Vec::new() };
             conditions.push(txn::written_at(self.key("about"), mod_revision));
-            let put = vec![txn::put(self.key("about"), encode(&about))];
-            if self.write(conditions, put).await?.is_some() {
+            if self.write(conditions, vec![self.put_settings(recipe, &settings)]).await?.is_some() {
                 return Ok(replacement);
             }
             attempts.back_off(&*self.store).await?;
