@@ -1,57 +1,26 @@
 //! Distributed cron: each scheduled run happens on one process.
 
-use std::str::FromStr;
+mod schedule;
 
-use chrono::DateTime;
-use croner::{
-    Cron,
-    parser::{CronParser, Seconds, Year},
-};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+pub use self::schedule::Schedule;
+use self::schedule::{History, Plan};
 use crate::{
-    Error,
+    Error, KeyValue,
     placement::{Assigner, Member, Shard},
     store::{KeyPrefix, Lease, Store, decode, encode},
     txn,
 };
 
 const LAST_RUN_KEY: &str = "last";
+/// The schedule in force. Only the leader writes it. It is not in `about`, which earlier releases overwrite.
+const PLAN_KEY: &str = "plan";
+/// The schedule of the candidate that joined last, attached to its lease. The leader already watches `office/`.
+const WANTED_KEY: &str = "office/schedule";
 /// Maximum interval between wall clock checks, in case the clock is adjusted.
 const POLL_INTERVAL_MS: u64 = 60_000;
-
-/// A cron schedule in UTC: minute, hour, day, month and weekday, with an optional leading field for seconds.
-#[derive(Clone, Debug)]
-pub struct Schedule(Box<Cron>);
-
-impl FromStr for Schedule {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self, Error> {
-        let parsed = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed).build().parse(text);
-        let invalid = |reason: String| Error::BadArgument(format!("invalid schedule {text:?}: {reason}"));
-        let schedule = Self(parsed.map_err(|error| invalid(error.to_string()))?.into());
-        if schedule.after(0).is_none() {
-            return Err(invalid("it matches no date".to_owned()));
-        }
-        Ok(schedule)
-    }
-}
-
-impl Schedule {
-    /// Returns the first scheduled time after `time_s`.
-    fn after(&self, time_s: i64) -> Option<i64> {
-        let inclusive = false;
-        Some(self.0.find_next_occurrence(&DateTime::from_timestamp(time_s, 0)?, inclusive).ok()?.timestamp())
-    }
-
-    /// Returns the last scheduled time at or before `time_s`.
-    fn latest(&self, time_s: i64) -> Option<i64> {
-        let inclusive = true;
-        Some(self.0.find_previous_occurrence(&DateTime::from_timestamp(time_s, 0)?, inclusive).ok()?.timestamp())
-    }
-}
 
 #[derive(Serialize, Deserialize)]
 struct RunRecord {
@@ -71,6 +40,25 @@ impl RunRecord {
     fn done(time_s: i64) -> Self {
         Self { is_done: true, ..Self::started(time_s) }
     }
+
+    /// The first record only says when the scheduler began.
+    fn history(&self, kv: &KeyValue) -> History {
+        let is_first = kv.version == 1 && self.is_done && self.result.is_none();
+        if is_first { History::Began(self.time_s) } else { History::Ran(self.time_s) }
+    }
+}
+
+/// The plan in force and the last run, as of `revision`.
+struct Progress {
+    plan: Plan,
+    last: RunRecord,
+    /// When the last run was written.
+    mod_revision: i64,
+    revision: i64,
+}
+
+fn now_s(prefix: &KeyPrefix) -> i64 {
+    (prefix.store.wall_ms() / 1_000) as i64
 }
 
 /// The latest run of a schedule. A run that is neither done nor running was interrupted.
@@ -97,6 +85,7 @@ pub struct LastRun {
 pub struct Scheduler {
     prefix: KeyPrefix,
     schedule: Schedule,
+    replaced: Option<Schedule>,
     /// This candidate's membership in an assigner with a single shard, the *office*. Its owner is the leader.
     member: Member,
 }
@@ -118,7 +107,10 @@ pub struct Run {
 }
 
 impl Scheduler {
-    /// Joins the scheduler, which owns all keys under `name/`. The leader's schedule applies.
+    /// Joins the scheduler, which owns all keys under `name/`.
+    ///
+    /// `schedule` applies from now on, whichever candidate leads, until another joins. If this session ends first, the
+    /// leader returns to its own. The earlier times of a changed schedule do not count as missed.
     ///
     /// # Errors
     /// [`Error::SessionLost`] or [`Error::Foreign`].
@@ -130,10 +122,21 @@ impl Scheduler {
     ) -> Result<Self, Error> {
         let prefix = KeyPrefix::new(store, name);
         prefix.declare("scheduler", json!({}), None).await?;
+        let (former, _) = prefix.get::<Plan>(PLAN_KEY).await?;
+        let replaced = former.map(|plan| plan.schedule).filter(|former| *former != schedule);
+        let wanted = encode(&Plan { schedule: schedule.clone(), since_s: now_s(&prefix) });
+        prefix.write(Vec::new(), vec![txn::put_on(session.id(), prefix.key(WANTED_KEY), wanted)]).await?;
+
         let assigner = Assigner { prefix: prefix.below("office"), shards: 1 };
         let weight = 1;
         let member = assigner.join(session, "scheduler", weight).await?;
-        Ok(Self { prefix, schedule, member })
+        Ok(Self { prefix, schedule, replaced, member })
+    }
+
+    /// Returns the schedule that was in force when this candidate joined, if that was another one.
+    #[must_use]
+    pub fn replaced_schedule(&self) -> Option<&Schedule> {
+        self.replaced.as_ref()
     }
 
     /// Returns the latest run of the scheduler `name`, or `None` before its first run.
@@ -147,11 +150,11 @@ impl Scheduler {
         let ([last, leaders], _) = prefix.read(reads).await?;
         let Some(last) = last.kvs.first() else { return Ok(None) };
 
-        let RunRecord { time_s, is_done, result, host } = decode(last)?;
-        // The first record only says when the schedule began.
-        let is_first_record = last.version == 1 && is_done && result.is_none();
+        let record: RunRecord = decode(last)?;
+        let has_run = matches!(record.history(last), History::Ran(_));
+        let RunRecord { time_s, is_done, result, host } = record;
         let is_running = !is_done && leaders.kvs.iter().any(|leader| leader.create_revision < last.mod_revision);
-        Ok((!is_first_record).then_some(LastRun { time_s, is_done, is_running, result, host }))
+        Ok(has_run.then_some(LastRun { time_s, is_done, is_running, result, host }))
     }
 
     /// Waits until this process leads and a run is due. A cancelled or failed call may consume that run.
@@ -159,7 +162,6 @@ impl Scheduler {
     /// # Errors
     /// [`Error::SessionLost`], or any request error.
     pub async fn next(&mut self) -> Result<Run, Error> {
-        let prefix = &self.prefix;
         loop {
             // Wait to become the leader.
             let Some(office) = self.member.shards().next().cloned() else {
@@ -167,16 +169,17 @@ impl Scheduler {
                 continue;
             };
 
-            let (last, mod_revision) = prefix.get::<RunRecord>(LAST_RUN_KEY).await?;
-            let now_s = (prefix.store.wall_ms() / 1_000) as i64;
-            let Some(last) = last else {
-                // A new scheduler does not catch up on earlier times.
-                prefix.swap(LAST_RUN_KEY, mod_revision, encode(&RunRecord::done(now_s))).await?;
+            let Some(Progress { plan, last, mod_revision, revision: read_revision }) = self.progress(&office).await?
+            else {
+                // Find out whether this process still leads.
+                self.member.step().await?;
                 continue;
             };
 
             // If a run is due, record its start before returning it.
-            if let Some(time_s) = self.schedule.latest(now_s).filter(|time_s| *time_s > last.time_s) {
+            let prefix = &self.prefix;
+            let now_s = now_s(prefix);
+            if let Some(time_s) = plan.due(last.time_s, now_s) {
                 if !office.is_protected() {
                     // A run would be cancelled at once, and would not be repeated. This revokes the office instead.
                     self.member.next().await?;
@@ -195,13 +198,44 @@ impl Scheduler {
 
             // Sleep until the next run, or until the candidates change.
             let (moves, revision) = self.member.step().await?;
-            let next_ms = self.schedule.after(now_s).map_or(u64::MAX, |next_s| next_s.unsigned_abs() * 1_000);
+            let next_ms = plan.schedule.after(now_s).map_or(u64::MAX, |next_s| next_s.unsigned_abs() * 1_000);
             let remaining_ms = next_ms.saturating_sub(prefix.store.wall_ms()).min(POLL_INTERVAL_MS);
             // A revoked office is released only by the next call on `member`, so do not sleep before that.
             if moves.revoked.is_empty() {
-                prefix.wait(&*self.member.lease, prefix.all("office/"), revision, Some(remaining_ms)).await?;
+                let after = revision.min(read_revision);
+                prefix.wait(&*self.member.lease, prefix.all("office/"), after, Some(remaining_ms)).await?;
             }
         }
+    }
+
+    /// Reads the plan and the last run. If either has to be stored first, it does that and returns `None`.
+    async fn progress(&self, office: &Shard) -> Result<Option<Progress>, Error> {
+        let prefix = &self.prefix;
+        let reads = [LAST_RUN_KEY, PLAN_KEY, WANTED_KEY].map(|key| txn::read(prefix.one(key)));
+        let ([last, stored, wanted], revision) = prefix.read(reads).await?;
+        let now_s = now_s(prefix);
+        let stored: Option<Plan> = stored.kvs.first().map(decode).transpose()?;
+        let wanted: Option<Plan> = wanted.kvs.first().map(decode).transpose()?;
+        let wanted = wanted.unwrap_or_else(|| Plan { schedule: self.schedule.clone(), since_s: now_s });
+
+        let mut writes = Vec::new();
+        let plan = if let Some(kv) = last.kvs.first() {
+            let last: RunRecord = decode(kv)?;
+            let plan = wanted.succeed(stored.as_ref(), last.history(kv), now_s);
+            if stored.as_ref() == Some(&plan) {
+                return Ok(Some(Progress { plan, last, mod_revision: kv.mod_revision, revision }));
+            }
+            plan
+        } else {
+            // A new scheduler does not catch up on earlier times.
+            writes.push(txn::put(prefix.key(LAST_RUN_KEY), encode(&RunRecord::done(now_s))));
+            Plan { since_s: now_s, ..wanted }
+        };
+
+        writes.push(txn::put(prefix.key(PLAN_KEY), encode(&plan)));
+        let unchanged = [LAST_RUN_KEY, PLAN_KEY].map(|key| txn::none_written_after(prefix.one(key), revision));
+        prefix.write([office.fence()].into_iter().chain(unchanged).collect(), writes).await?;
+        Ok(None)
     }
 }
 
