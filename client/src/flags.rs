@@ -86,17 +86,30 @@ impl Flags {
     /// # Errors
     /// [`Error::Invalid`], [`Error::Contended`], or any request error.
     pub async fn set(&self, name: &str, flag: Option<Flag>) -> Result<(), Error> {
+        self.update(name, |_| flag.clone()).await.map(drop)
+    }
+
+    /// Stores and returns what `change` makes of one flag. It is called again if another client writes first, so no
+    /// change is lost.
+    ///
+    /// # Errors
+    /// Same as [`Flags::set`].
+    pub async fn update(
+        &self,
+        name: &str,
+        change: impl Fn(Option<Flag>) -> Option<Flag>,
+    ) -> Result<Option<Flag>, Error> {
         let mut attempts = Attempts::default();
         loop {
             let seen = self.config.current();
             let mut all = BTreeMap::clone(&seen.value);
-            all.remove(name);
+            let flag = change(all.remove(name));
             if let Some(flag) = &flag {
                 all.insert(name.to_owned(), flag.clone());
             }
             match self.config.write(&all, &seen).await {
                 Err(Error::Conflict) => attempts.back_off(&self.client).await?,
-                written => return written.map(drop),
+                written => return written.map(|_| flag),
             }
         }
     }

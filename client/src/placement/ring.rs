@@ -68,6 +68,12 @@ impl Placement {
         self.behind.get(&slot).map(String::as_str).or_else(|| self.goal.node(slot))
     }
 
+    /// Returns the nodes of the current plan, with their weights.
+    #[must_use]
+    pub fn weights(&self) -> BTreeMap<String, u32> {
+        self.goal.nodes.iter().cloned().collect()
+    }
+
     /// Returns the pending moves.
     #[must_use]
     pub fn moves(&self) -> Vec<Move> {

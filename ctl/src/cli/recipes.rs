@@ -72,9 +72,9 @@ The program gets CONCLAVE_CRON_TIME (seconds since 1970) and CONCLAVE_CRON_TOKEN
         /// Length of the period, such as 10m
         #[arg(value_name = "TIME", value_parser = millis)]
         per_ms: u32,
-        /// Number of permits that can accumulate while idle
-        #[arg(long, default_value_t = 1)]
-        burst: u32,
+        /// Number of permits that can accumulate while idle [default: the stored value, or 1]
+        #[arg(long)]
+        burst: Option<u32>,
         /// Fail instead of waiting
         #[arg(long)]
         now: bool,
@@ -207,15 +207,16 @@ pub(crate) enum Ring {
     /// Create a ring
     Create {
         name: String,
-        /// Number of slots; allow ten or more per future node, because it cannot be changed
-        #[arg(long, default_value_t = 256)]
-        slots: u32,
+        /// Number of slots; allow ten or more per future node, because it cannot be changed [default: 256]
+        #[arg(long)]
+        slots: Option<u32>,
     },
     /// Set the nodes of a ring and show the slots that must move
     Plan {
         name: String,
+        /// A node without a weight keeps its weight; a new or drained one gets 1
         #[arg(value_name = "NODE[=WEIGHT]", required = true, value_parser = node)]
-        nodes: Vec<(String, u32)>,
+        nodes: Vec<(String, Option<u32>)>,
         /// Show the moves without saving the plan
         #[arg(long)]
         dry_run: bool,
@@ -261,7 +262,7 @@ fn millis(text: &str) -> Result<u32, String> {
     value::duration(text)?.as_millis().try_into().map_err(|_| "it must be below 49 days".to_owned())
 }
 
-fn node(text: &str) -> Result<(String, u32), String> {
-    let (name, weight) = text.rsplit_once('=').unwrap_or((text, "1"));
-    Ok((name.to_owned(), weight.parse().map_err(|_| "the weight must be an integer")?))
+fn node(text: &str) -> Result<(String, Option<u32>), String> {
+    let Some((name, weight)) = text.rsplit_once('=') else { return Ok((text.to_owned(), None)) };
+    Ok((name.to_owned(), Some(weight.parse().map_err(|_| "the weight must be an integer")?)))
 }

@@ -7,6 +7,7 @@ mod flag;
 mod queue;
 mod ring;
 mod running;
+mod throttle;
 mod topic;
 
 use std::{
@@ -17,7 +18,7 @@ use std::{
 use bytes::Bytes;
 use chrono::{DateTime, SecondsFormat};
 use conclave_client::{
-    Client, Error, Rate, RateLimiter, Scheduler,
+    Client, Error, Scheduler,
     commit::{Saga, TwoPhase},
     placement::Assigner,
     store::{MAX_BATCH, MAX_BATCH_BYTES},
@@ -57,7 +58,6 @@ pub(super) async fn run(globals: &Globals, command: Recipe) -> Result<(), Failur
         return Err(invocation.printer.format.not_supported());
     }
     let context = RecipeContext { client: invocation.config.connect().await?, invocation };
-    let client = &context.client;
     match command {
         Recipe::Queue(command) => queue::run(&context, command).await,
         Recipe::Topic(command) => topic::run(&context, command).await,
@@ -68,8 +68,8 @@ pub(super) async fn run(globals: &Globals, command: Recipe) -> Result<(), Failur
             running::cron(&context, &name, schedule, &program).await
         }
         Recipe::Throttle { name, permits, per_ms, burst, now } => {
-            let limiter = RateLimiter::declare(client, &name, Rate { permits, per_ms, burst }).await?;
-            Ok(if now { limiter.try_acquire(1).await } else { limiter.acquire(1).await }?)
+            let limiter = throttle::declare(&context, &name, permits, per_ms, burst).await?;
+            if now { Ok(limiter.try_acquire(1).await?) } else { throttle::wait(&context, &limiter).await }
         }
         Recipe::Shards { name } => show_shards(&context, &name).await,
         Recipe::Transactions { name } => show_transactions(&context, &name).await,

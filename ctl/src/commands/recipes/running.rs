@@ -31,7 +31,7 @@ use crate::{
         session::{Holder, Holding, Stop},
     },
     failure::Failure,
-    print::warn,
+    print::{notice, warn},
 };
 
 /// A claim is extended this many times per visibility timeout, so that it survives a failed extension.
@@ -190,6 +190,9 @@ pub(super) async fn cron(
     let stop = Stop::for_command(/* has_program */ true)?;
     run_in_session(context, program.ttl, program.count, stop, async |holder, stop, remaining| {
         let mut scheduler = Scheduler::join(&context.client, holder.session(), name, schedule.clone()).await?;
+        if let Some(replaced) = scheduler.replaced_schedule() {
+            notice(format_args!("The schedule is now '{schedule}' instead of '{replaced}'"));
+        }
         while *remaining > 0 {
             let Some(run) =
                 retry_until_stopped(&context.invocation.config, stop, async || scheduler.next().await).await?

@@ -11,6 +11,7 @@ mod counting;
 mod link;
 mod locking;
 mod queues;
+mod settings;
 mod sharing;
 mod steps;
 
@@ -153,6 +154,7 @@ recipes! {
     counting::counting_resumes_after_a_disconnect,
     counting::a_delayed_duplicate_addition_is_ignored,
     counting::a_deleted_counter_restarts,
+    counting::a_counter_needs_only_its_own_keys,
     counting::sequence_numbers_are_unique,
     barriers::a_gate_blocks_until_opened,
     barriers::a_latch_counts_each_part_once,
@@ -173,6 +175,11 @@ recipes! {
     committing::a_blocked_transaction_is_reported,
     committing::the_timeout_rule_is_safe_only_without_a_partition,
     committing::a_saga_resumes_after_a_crash_at_each_step,
+    settings::a_new_rate_applies_to_open_limiters_and_keeps_the_permits_in_use,
+    settings::a_waiter_follows_a_corrected_rate,
+    settings::cancelled_waiters_delay_nobody,
+    settings::a_changed_schedule_misses_nothing_and_reaches_the_leader,
+    settings::commands_keep_the_settings_that_they_do_not_name,
     sharing::shards_move_after_their_owner_releases_them,
     sharing::a_ring_moves_by_plan_and_caches_follow,
     sharing::stm_retries_according_to_its_isolation_level,
