@@ -10,6 +10,7 @@
 //! - T7: every STM attempt sees the same sum.
 //! - T8: a worker is told of each shard whose work was cancelled. Once the pauses end, all shards are served and the
 //!   schedule runs.
+//! - T9: a limiter grants no more than its highest rate and its bursts allow. After a raise, it grants permits again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -50,6 +51,10 @@ pub(super) struct RecipeChecker {
     /// The shards whose work has run since the pauses ended.
     pub(super) resumed_shards: BTreeSet<u32>,
     pub(super) has_schedule_resumed: bool,
+    pub(super) permits_granted: u64,
+    /// The sum of the bursts that were declared.
+    pub(super) burst_permits: u64,
+    pub(super) has_limiter_resumed: bool,
 }
 
 pub(super) fn number(value: Option<&Bytes>) -> i64 {
@@ -116,6 +121,7 @@ impl RecipeChecker {
                 && self.count("topic/record/") == self.handled.iter().map(Vec::len).sum::<usize>()
                 && self.resumed_shards.len() == SHARDS as usize
                 && self.has_schedule_resumed
+                && self.has_limiter_resumed
     }
 
     pub(super) fn check_end(&self) {

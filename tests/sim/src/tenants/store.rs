@@ -19,6 +19,7 @@ use super::{checker::RecipeChecker, locked};
 
 /// Shorter than the server's timeout, so an abandoned request may still execute.
 const DEADLINE_MS: u64 = 1_500;
+pub(super) const MAX_CLOCK_OFFSET_MS: u64 = 3_000;
 
 #[derive(Clone)]
 pub(super) struct SimStore {
@@ -47,7 +48,7 @@ impl SimStore {
     pub(super) fn new(session: i64, seed: u64, checker: Arc<Mutex<RecipeChecker>>) -> Self {
         Self {
             session,
-            clock_offset_ms: seed % 3_000,
+            clock_offset_ms: seed % MAX_CLOCK_OFFSET_MS,
             rng: Arc::new(ChaCha8Rng::seed_from_u64(seed).into()),
             wire: Arc::default(),
             checker,

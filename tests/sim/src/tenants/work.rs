@@ -3,7 +3,7 @@
 use std::{cell::RefCell, future::poll_fn, sync::Arc, task::Poll, time::Duration};
 
 use conclave_client::{
-    Error, Isolation, Scheduler, Stm,
+    Error, Isolation, Stm,
     commit::{Participant, Stage, TwoPhase, TwoPhaseOptions},
     placement::{Assigner, Shard},
     queue::{Claim, Job, Queue, QueueOptions},
@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use super::{
     checker::{Held, MAX_JOBS, SHARDS, number},
+    pacing,
     store::SimStore,
 };
 
@@ -39,7 +40,8 @@ pub(super) async fn all(store: SimStore) {
             shards(store),
             transactions(store),
             transfers(store),
-            cron(store)
+            pacing::cron(store),
+            pacing::permits(store)
         )
     };
     tokio::select! {
@@ -49,13 +51,13 @@ pub(super) async fn all(store: SimStore) {
     }
 }
 
-async fn random_delay(store: &SimStore, up_to_ms: u64) {
+pub(super) async fn random_delay(store: &SimStore, up_to_ms: u64) {
     let up_to_ms = if store.checker().is_busy { up_to_ms } else { 100 };
     store.pause(1 + store.random() % up_to_ms).await;
 }
 
 /// Retries until the attempt succeeds.
-async fn retry<T>(store: &SimStore, mut attempt: impl AsyncFnMut() -> Result<T, Error>) -> T {
+pub(super) async fn retry<T>(store: &SimStore, mut attempt: impl AsyncFnMut() -> Result<T, Error>) -> T {
     loop {
         match attempt().await {
             Ok(done) => return done,
@@ -67,7 +69,10 @@ async fn retry<T>(store: &SimStore, mut attempt: impl AsyncFnMut() -> Result<T, 
     }
 }
 
-async fn repeat_forever(store: &SimStore, mut step: impl AsyncFnMut() -> Result<(), Error>) -> Result<(), Error> {
+pub(super) async fn repeat_forever(
+    store: &SimStore,
+    mut step: impl AsyncFnMut() -> Result<(), Error>,
+) -> Result<(), Error> {
     loop {
         retry(store, &mut step).await;
     }
@@ -251,18 +256,4 @@ async fn transfers(store: &SimStore) -> Result<(), Error> {
         Stm::run(store, isolation, body).await
     };
     make(store, transfer).await
-}
-
-async fn cron(store: &SimStore) -> Result<(), Error> {
-    let mut scheduler = Scheduler::join(store, store, "t/cron", "* * * * * *".parse()?).await?;
-    let step = async || {
-        let run = scheduler.next().await?;
-        assert!(store.checker().times.insert(run.time_s), "T6 is broken: {}", run.time_s);
-        store.checker().counts.times_run += 1;
-        if !store.checker().is_busy {
-            store.checker().has_schedule_resumed = true;
-        }
-        run.done().await
-    };
-    repeat_forever(store, step).await
 }
