@@ -34,6 +34,7 @@ pub struct Claim {
     pub(super) is_lost: Arc<AtomicBool>,
     /// Sets `is_lost` while the work blocks. The first check starts it, so that other claims cost no watch.
     pub(super) monitor: OnceLock<BackgroundTask>,
+    /// Has the options with which the job was claimed.
     pub(super) queue: Queue,
     pub(super) lease: Arc<dyn Lease>,
 }
@@ -57,6 +58,12 @@ impl Claim {
     #[must_use]
     pub fn token(&self) -> i64 {
         self.token
+    }
+
+    /// Returns how long the claim lasts unless it is extended: the queue's timeout when the job was claimed.
+    #[must_use]
+    pub fn visibility(&self) -> Duration {
+        Duration::from_millis(self.queue.options.visibility_ms.into())
     }
 
     /// Returns a condition that is true only while the claim is held.
@@ -135,7 +142,9 @@ impl Claim {
     /// # Errors
     /// [`Error::Fenced`] if the claim was lost.
     pub async fn fail(self, reason: &str, retry_in: Duration) -> Result<(), Error> {
-        self.abandon(reason, millis(retry_in), self.queue.options.max_attempts).await
+        // The limit may have been raised while the job ran.
+        let ([about], _) = self.queue.prefix.read([self.queue.read_options()]).await?;
+        self.abandon(reason, millis(retry_in), self.queue.options_in(&about)?.max_attempts).await
     }
 
     /// Makes the job a dead letter without further attempts.

@@ -20,19 +20,21 @@
 //!   `claimed/` and `dead/`.
 //! - A claim is revoked when its session ends, or when another worker has seen it unchanged for its full visibility
 //!   timeout. That worker uses only its own clock, so clocks need not agree.
-//! - The queue holds at most `max_jobs` jobs, including dead letters.
+//! - The queue holds at most `max_jobs` jobs, including dead letters. Lowering that limit deletes none.
 //!
 //! Guarantees, costs and failures: `docs/clients/recipes.md`.
 
 mod claim;
+mod line;
 mod record;
+mod sweep;
 mod worker;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 pub use claim::Claim;
-use conclave_proto::etcdserverpb::RequestOp;
+use conclave_proto::etcdserverpb::{RangeResponse, RequestOp};
 use record::JobRecord;
 use serde::{Deserialize, Serialize};
 pub use worker::Worker;
@@ -40,8 +42,8 @@ pub use worker::Worker;
 use crate::{
     Error,
     store::{
-        Attempts, IdempotencyKeys, KeyPrefix, Lease, MAX_BATCH, MAX_BATCH_BYTES, Store, check_name, decode, millis,
-        require,
+        Attempts, IdempotencyKeys, KeyPrefix, Lease, MAX_BATCH, MAX_BATCH_BYTES, Store, check_name, decode,
+        decode_settings, millis, require,
     },
     txn,
 };
@@ -50,16 +52,16 @@ const RECIPE: &str = "queue";
 /// Every `put` that adds jobs writes this empty key, so its version counts the batches.
 const BATCHES_KEY: &str = "batches";
 
-/// Settings shared by all users of a queue. They are stored with it and read on open.
+/// Settings shared by all users of a queue. They are stored with it, and running clients follow a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueOptions {
     /// Limit on waiting, claimed and dead jobs combined. Defaults to 100,000.
     pub max_jobs: u32,
     /// Unsuccessful claims after which a job becomes a dead letter. Defaults to 5.
     pub max_attempts: u32,
-    /// How long a claim lasts unless extended. Defaults to 30 s.
+    /// How long a claim lasts unless extended. Defaults to 30 s. A change applies to later claims.
     pub visibility_ms: u32,
-    /// Minimum time that a deduplication key is kept. Defaults to one hour.
+    /// Minimum time that a deduplication key is kept. Defaults to one hour. A change applies to later keys.
     pub remember_ms: u32,
 }
 
@@ -167,9 +169,19 @@ impl Queue {
         Ok(Self { options: prefix.settings(RECIPE).await?, prefix })
     }
 
+    /// Returns the options as they were when the queue was opened. Puts and claims always apply the current ones.
     #[must_use]
     pub fn options(&self) -> QueueOptions {
         self.options
+    }
+
+    /// Returns the read whose response [`Self::options_in`] takes.
+    fn read_options(&self) -> RequestOp {
+        txn::read(self.prefix.one("about"))
+    }
+
+    fn options_in(&self, about: &RangeResponse) -> Result<QueueOptions, Error> {
+        about.kvs.first().map_or(Ok(self.options), decode_settings)
     }
 
     /// Creates a worker whose claims end with the session.
@@ -210,12 +222,17 @@ impl Queue {
     async fn try_put(&self, jobs: &[Job]) -> Result<Option<Vec<String>>, Error> {
         let prefix = &self.prefix;
         let dedup_keys = IdempotencyKeys(prefix);
-        let mut reads =
-            vec![txn::read(prefix.one(BATCHES_KEY)), txn::count(prefix.all("job/")), dedup_keys.read_expired()];
+        let mut reads = vec![
+            self.read_options(),
+            txn::read(prefix.one(BATCHES_KEY)),
+            txn::count(prefix.all("job/")),
+            dedup_keys.read_expired(),
+        ];
         reads.extend(jobs.iter().filter_map(|job| Some(dedup_keys.read(job.key.as_ref()?))));
         let (responses, _) = prefix.read_each(reads).await?;
         let mut responses = responses.into_iter();
-        let [batches, stored_jobs, expired] = std::array::from_fn(|_| responses.next().unwrap_or_default());
+        let [about, batches, stored_jobs, expired] = std::array::from_fn(|_| responses.next().unwrap_or_default());
+        let options = self.options_in(&about)?;
         dedup_keys.delete_expired(&expired).await?;
 
         // Job IDs sort by batch. Concurrent producers can read the same number, so a nonce keeps their IDs distinct.
@@ -238,7 +255,7 @@ impl Queue {
             ];
             if let Some(key) = &job.key {
                 conditions.push(dedup_keys.is_new(key));
-                job_writes.extend(dedup_keys.add(key, record.id.clone().into(), self.options.remember_ms.into()));
+                job_writes.extend(dedup_keys.add(key, record.id.clone().into(), options.remember_ms.into()));
             }
             // Nested, so that a job counts as one operation of the outer transaction.
             writes.push(txn::when(Vec::new(), job_writes));
@@ -249,9 +266,9 @@ impl Queue {
             // Every job was a duplicate.
             return Ok(Some(ids));
         }
-        let room_left = i64::from(self.options.max_jobs) - stored_jobs.count - writes.len() as i64;
+        let room_left = i64::from(options.max_jobs) - stored_jobs.count - writes.len() as i64;
         if room_left < 0 {
-            return Err(Error::Full { most: self.options.max_jobs });
+            return Err(Error::Full { most: options.max_jobs });
         }
 
         // Other producers may have added jobs since the count. Each of their batches raises the version of `batches` by

@@ -1,90 +1,69 @@
-//! Claims jobs, and *sweeps* the queue to make jobs ready when their delay or claim expires. Only workers do this
-//! maintenance.
+//! Claims jobs in order, at a cost that does not grow with the number of workers.
 //!
-//! A job's record is under `later/` while it is delayed, `ready/` while it waits, and `claimed/` while it runs. A worker
-//! that has claimed jobs has a key under `worker/`, which is deleted when the worker's lease ends. A claim expires with
-//! that key, or after its *visibility timeout*.
-//!
-//! `0` follows `/` in ASCII, so a range that ends at `later0` includes all of `later/`.
+//! *Rivals* may take the first jobs between a worker's read and its write. The write therefore also names the jobs
+//! after them, and claims the first ones that are still ready. A worker that gets none waits in the
+//! [line](super::line).
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Arc, OnceLock},
-};
+use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use conclave_proto::{etcdserverpb::RequestOp, mvccpb::KeyValue};
 
 use super::{
     Claim, Queue,
+    line::{LINE, Place, Position, worker_key},
     record::{ClaimTerms, JobRecord},
+    sweep::{Sweeper, View},
 };
 use crate::{
     Error, Keys,
-    store::{Attempts, KeyPrefix, Lease, MAX_BATCH, decode, encode, until_protected},
+    store::{Attempts, Lease, cancel_on, decode, encode, until_protected},
     txn,
 };
 
-/// Sweep interval of a busy worker.
-const SWEEP_MS: u64 = 250;
-/// Makes a requeued job ready at once.
-const NO_DELAY_MS: u64 = 0;
-/// Job records per page of a sweep.
-const PAGE_RECORDS: usize = 1_024;
-/// Each of two clocks may be off by a millisecond through rounding.
-const CLOCK_ROUNDING_MS: u64 = 2;
+/// Limit on the rivals that a claim allows for. Each one makes the write larger.
+const MAX_RIVALS: usize = 16;
+/// Limit on the jobs that a claim names. Servers allow 128 operations in a transaction and a nested one together.
+const MAX_CANDIDATES: usize = 120;
+/// How long the other waiters leave a task to the first one.
+const PATIENCE_MS: u64 = 500;
 
 /// Claims jobs from a queue. Reuse it: it tracks the age of other workers' claims.
 pub struct Worker {
+    /// Its options are those of the latest read.
     queue: Queue,
     lease: Arc<dyn Lease>,
-    /// When each current claim was first seen, keyed by the `mod_revision` of its record.
-    first_seen_ms: BTreeMap<i64, u64>,
-    next_sweep_ms: u64,
+    sweeper: Sweeper,
+    /// The rivals that the next claim allows for. It falls to 0 while there are none.
+    rivals: usize,
 }
 
 debug_fields!(Worker { queue: queue });
 
-/// The worker can sleep for `for_ms` (forever if `None`), unless keys change after `revision`.
-struct IdlePeriod {
-    revision: i64,
-    for_ms: Option<u64>,
-}
-
-impl IdlePeriod {
-    fn shorten_to(&mut self, ms: u64) {
-        self.for_ms = Some(self.for_ms.unwrap_or(ms).min(ms));
-    }
-}
-
 impl Worker {
     pub(super) fn new(queue: Queue, lease: Arc<dyn Lease>) -> Self {
-        Self { queue, lease, first_seen_ms: BTreeMap::new(), next_sweep_ms: 0 }
+        Self { queue, lease, sweeper: Sweeper::default(), rivals: MAX_RIVALS }
     }
 
-    /// Waits for jobs without polling, and claims the first `max` (up to [`MAX_BATCH`]). Jobs claimed by a cancelled
-    /// or failed call are requeued like dropped claims.
+    /// Waits for jobs without polling, and claims the first `max` (up to [`MAX_BATCH`](crate::store::MAX_BATCH)). Jobs
+    /// claimed by a cancelled or failed call are requeued like dropped claims.
     ///
     /// # Errors
     /// [`Error::SessionLost`], [`Error::Foreign`], or any request error.
     pub async fn claim(&mut self, max: usize) -> Result<Vec<Claim>, Error> {
+        txn::check_batch(max)?;
         loop {
             // An unprotected claim would only cost the job an attempt.
             until_protected(&*self.queue.prefix.store, &*self.lease).await?;
-            match self.try_claim(max).await {
-                Ok(claims) if claims.is_empty() => {}
-                Err(Error::Contended) => {}
-                claimed => return claimed,
-            }
+            let (ready, revision) = self.read_ready(max).await?;
+            let can_try_more_jobs = ready.len() == self.candidates(max) && self.rivals < MAX_RIVALS;
 
-            // Sleep until a job is ready. `later/`, `ready/` and `worker/` sort in this order, so one range covers
-            // them.
-            loop {
-                let idle = self.sweep().await?;
-                if idle.for_ms == Some(0) {
-                    break;
-                }
-                let prefix = &self.queue.prefix;
-                prefix.wait(&*self.lease, prefix.between("later/", "worker0"), idle.revision, idle.for_ms).await?;
+            let mut claims = self.claim_jobs(&ready, max, None).await?;
+            if claims.is_empty() && !can_try_more_jobs {
+                claims = self.claim_in_line(max, revision).await?;
+            }
+            if !claims.is_empty() {
+                return Ok(claims);
             }
         }
     }
@@ -95,175 +74,202 @@ impl Worker {
     /// Same as [`Worker::claim`], or [`Error::Contended`].
     pub async fn try_claim(&mut self, max: usize) -> Result<Vec<Claim>, Error> {
         txn::check_batch(max)?;
-        if self.queue.prefix.store.steady_ms() >= self.next_sweep_ms {
-            self.sweep().await?;
-        }
-
-        let prefix = &self.queue.prefix;
         let mut retries = Attempts::default();
         loop {
-            let ([ready], _) = prefix.read([txn::first(prefix.all("ready/"), max)]).await?;
-            if ready.kvs.is_empty() {
-                return Ok(Vec::new());
-            }
-            let claims = self.claim_jobs(&ready.kvs).await?;
-            if !claims.is_empty() {
+            let (ready, _) = self.read_ready(max).await?;
+            let claims = self.claim_jobs(&ready, max, None).await?;
+            if ready.is_empty() || !claims.is_empty() {
                 return Ok(claims);
             }
-            retries.back_off(&*prefix.store).await?;
+            retries.back_off(&*self.queue.prefix.store).await?;
         }
     }
 
-    /// Claims the jobs in `ready` that no other worker claims first.
-    async fn claim_jobs(&self, ready: &[KeyValue]) -> Result<Vec<Claim>, Error> {
+    /// Returns how many ready jobs to read for a claim of `max`.
+    fn candidates(&self, max: usize) -> usize {
+        (max * (self.rivals + 1)).min(MAX_CANDIDATES)
+    }
+
+    /// Returns the first ready jobs and the revision of the read. Sweeps first if that is due.
+    async fn read_ready(&mut self, max: usize) -> Result<(Vec<KeyValue>, i64), Error> {
+        let candidates = self.candidates(max);
+        if self.sweeper.is_due(&self.queue) {
+            let view = self.sweeper.sweep(&mut self.queue, candidates, None).await?;
+            if !view.has_moved_jobs {
+                return Ok((view.ready, view.revision));
+            }
+        }
+
+        let prefix = &self.queue.prefix;
+        let ([about, ready], revision) =
+            prefix.read([self.queue.read_options(), txn::first(prefix.all("ready/"), candidates)]).await?;
+        self.queue.options = self.queue.options_in(&about)?;
+        Ok((ready.kvs, revision))
+    }
+
+    /// Joins the line, and claims jobs when it is this worker's turn. The result is empty if the worker has no place.
+    async fn claim_in_line(&mut self, max: usize, revision: i64) -> Result<Vec<Claim>, Error> {
+        match Place::enter(&self.queue.prefix, self.lease.id(), revision).await {
+            Ok(Some(mut place)) => {
+                let turn = cancel_on(place.leave_when_blocked(), self.claim_in_turn(max, &place)).await;
+                let claims = turn.transpose()?.unwrap_or_default();
+                place.forget();
+                Ok(claims)
+            }
+            Ok(None) => Ok(Vec::new()),
+            // A store that has no space for the key must not stop a worker that only waits.
+            Err(Error::Refused { .. }) => {
+                let view = self.sweeper.sweep(&mut self.queue, 1, None).await?;
+                if view.ready.is_empty() && !view.has_moved_jobs {
+                    self.sleep(&view).await?;
+                }
+                Ok(Vec::new())
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns once the key of `place` is deleted: with the claims, or with none if another write deleted it.
+    async fn claim_in_turn(&mut self, max: usize, place: &Place) -> Result<Vec<Claim>, Error> {
+        // The first waiter, and since when this worker has seen it leave jobs ready.
+        let mut suspect: Option<(Option<Bytes>, u64)> = None;
+        loop {
+            until_protected(&*self.queue.prefix.store, &*self.lease).await?;
+            let candidates = self.candidates(max);
+            let view = self.sweeper.sweep(&mut self.queue, candidates, Some(place)).await?;
+            if view.has_moved_jobs {
+                continue;
+            }
+
+            let now_ms = self.queue.prefix.store.steady_ms();
+            let known_suspect = suspect.take().filter(|(waiter, _)| *waiter == view.first_waiter);
+            let since_ms = known_suspect.map_or(now_ms, |(_, since_ms)| since_ms);
+            let leaving = match view.position {
+                Position::Outside => return Ok(Vec::new()),
+                _ if view.ready.is_empty() => None,
+                Position::First => Some(place.keys()),
+                _ if now_ms >= since_ms + PATIENCE_MS => Some(self.queue.prefix.all(LINE)),
+                _ => {
+                    suspect = Some((view.first_waiter.clone(), since_ms));
+                    None
+                }
+            };
+            if leaving.is_none() {
+                self.sleep(&view).await?;
+                continue;
+            }
+
+            let claims = self.claim_jobs(&view.ready, max, leaving).await?;
+            if !claims.is_empty() {
+                return Ok(claims);
+            }
+        }
+    }
+
+    /// Waits until a worker at this position may have something to do.
+    async fn sleep(&self, view: &View) -> Result<(), Error> {
+        let prefix = &self.queue.prefix;
+        let wait = |keys: Keys, for_ms: Option<u64>| prefix.wait(&*self.lease, keys, view.revision, for_ms);
+        // `later/`, `ready/` and `worker/` sort in this order, so one range covers them.
+        let jobs_and_workers = prefix.between("later/", LINE);
+        let next_sweep_in_ms = view.due_in_ms.into_iter().chain(view.expiry_in_ms).min();
+
+        match &view.position {
+            Position::Outside | Position::First => wait(jobs_and_workers, next_sweep_in_ms).await,
+            Position::Middle(neighbours) => {
+                let for_ms = view.expiry_in_ms.map(|ms| ms + PATIENCE_MS);
+                wait(neighbours.clone(), for_ms).await
+            }
+            Position::Last(neighbours) => {
+                let first_had_its_time = async {
+                    if view.ready.is_empty() {
+                        wait(jobs_and_workers, next_sweep_in_ms).await?;
+                    }
+                    prefix.store.pause(PATIENCE_MS).await;
+                    Ok(())
+                };
+                tokio::select! {
+                    biased;
+                    outcome = wait(neighbours.clone(), None) => outcome,
+                    outcome = first_had_its_time => outcome,
+                }
+            }
+        }
+    }
+
+    /// Claims the first `max` jobs of `ready` that no rival claims first. If there are any, it also deletes `leaving`.
+    async fn claim_jobs(&mut self, ready: &[KeyValue], max: usize, leaving: Option<Keys>) -> Result<Vec<Claim>, Error> {
+        if ready.is_empty() {
+            return Ok(Vec::new());
+        }
         let Queue { prefix, options } = &self.queue;
         let lease = self.lease.id();
         let mut records = ready.iter().map(decode).collect::<Result<Vec<JobRecord>, _>>()?;
-        records.truncate(batch_len(&records, options.max_attempts));
+        let max = isolate_last_attempts(&mut records, max, options.max_attempts);
 
         let mut writes = Vec::new();
-        for (record, kv) in records.iter_mut().zip(ready) {
+        for (index, record) in records.iter_mut().enumerate() {
             record.attempts = record.attempts.saturating_add(1);
             record.claim = Some(ClaimTerms { lease, visibility_ms: options.visibility_ms });
-            writes.push(txn::replace_if_unchanged(kv, vec![txn::put(record.claimed_key(prefix), encode(record))]));
+            let mut job_writes = vec![txn::put(record.claimed_key(prefix), encode(record))];
+            job_writes.extend(leaving.clone().map(txn::delete));
+            writes.push(replace_if_among_first(ready, index, max, job_writes));
         }
-        writes.push(txn::put_on(lease, prefix.key(format_args!("worker/{lease:x}")), ""));
+        // Each write of this key wakes a waiter, so it is written only once.
+        let key = worker_key(prefix, lease);
+        writes.push(txn::when(vec![txn::written_at(key.clone(), 0)], vec![txn::put_on(lease, key, "")]));
         let sent_ms = prefix.store.steady_ms();
         // The revision of the write is the fencing token of all these claims.
         let (succeeded, token) = prefix.write_each(writes).await?;
 
-        let won = records.into_iter().zip(succeeded).filter_map(|(record, is_won)| is_won.then_some(record)).collect();
-        let claim = |(record, body)| {
-            let queue = self.queue.clone();
-            let lease = Arc::clone(&self.lease);
-            Claim {
-                body,
-                record,
-                token,
-                since_ms: sent_ms.into(),
-                is_lost: Arc::default(),
-                monitor: OnceLock::new(),
-                queue,
-                lease,
-            }
+        self.rivals = match succeeded.iter().take(records.len()).position(|is_won| *is_won) {
+            Some(skipped) => (2 * skipped.div_ceil(max)).max(self.rivals * 3 / 4).min(MAX_RIVALS),
+            None => MAX_RIVALS,
         };
-        Ok(self.queue.with_bodies(won).await?.into_iter().map(claim).collect())
-    }
-
-    /// Makes due jobs ready, and revokes expired claims. Returns how long there will be nothing more to do.
-    async fn sweep(&mut self) -> Result<IdlePeriod, Error> {
-        let prefix = &self.queue.prefix;
-        let first_not_due = format!("later/{:016}", prefix.store.wall_ms() + 1);
-        let reads = [
-            txn::first(prefix.between("later/", &first_not_due), PAGE_RECORDS),
-            txn::first(prefix.between(&first_not_due, "later0"), 1),
-            txn::first(prefix.all("ready/"), 1),
-            txn::first(prefix.all("claimed/"), PAGE_RECORDS),
-            txn::read(prefix.all("worker/")),
-        ];
-        let ([due, next_delayed, ready, mut claimed, mut workers], revision) = prefix.read(reads).await?;
-
-        // The worker may sleep until the next delay or claim expires, but not at all if a job is ready or gets moved.
-        let mut idle = IdlePeriod { revision, for_ms: None };
-        if !ready.kvs.is_empty() {
-            idle.shorten_to(0);
-        }
-        if let Some(kv) = next_delayed.kvs.first() {
-            idle.shorten_to(due_time_ms(prefix, kv)?.saturating_sub(prefix.store.wall_ms()));
-        }
-        let mut moves = Vec::new();
-        for kv in &due.kvs {
-            moves.push(txn::replace_if_unchanged(kv, vec![decode::<JobRecord>(kv)?.enqueue(prefix, NO_DELAY_MS)]));
-        }
-
-        // Each page of claims is read together with the workers, so that a new worker is not taken for a dead one.
-        let mut next_first_seen_ms = BTreeMap::new();
-        loop {
-            moves.extend(self.revocations(&claimed.kvs, &workers.kvs, &mut next_first_seen_ms, &mut idle)?);
-            for batch in std::mem::take(&mut moves).chunks(MAX_BATCH) {
-                prefix.write_each(batch.to_vec()).await?;
-                idle.shorten_to(0);
-            }
-
-            if !claimed.more {
-                break;
-            }
-            let Some(last) = claimed.kvs.last() else { break };
-            let after_last = [&last.key[..], &[0]].concat();
-            let rest = Keys::between(after_last, prefix.key("claimed0"));
-            let (next_page, _) =
-                prefix.read([txn::first(rest, PAGE_RECORDS), txn::read(prefix.all("worker/"))]).await?;
-            [claimed, workers] = next_page;
-        }
-
-        // If more jobs are due than one page held, the next claim sweeps again.
-        self.next_sweep_ms = if due.more { 0 } else { prefix.store.steady_ms() + SWEEP_MS };
-        self.first_seen_ms = next_first_seen_ms;
-        Ok(idle)
-    }
-
-    /// Returns the writes that revoke expired claims. Shortens `idle` to the next expiry.
-    ///
-    /// Adds each claim to `next_first_seen_ms`. That map replaces `self.first_seen_ms` after the sweep, so that
-    /// finished claims are forgotten.
-    fn revocations(
-        &self,
-        claims: &[KeyValue],
-        workers: &[KeyValue],
-        next_first_seen_ms: &mut BTreeMap<i64, u64>,
-        idle: &mut IdlePeriod,
-    ) -> Result<Vec<RequestOp>, Error> {
-        let Queue { prefix, options } = &self.queue;
-        let live_leases: BTreeSet<_> = workers.iter().map(|kv| kv.lease).collect();
-        let now_ms = prefix.store.steady_ms();
-
-        let mut writes = Vec::new();
-        for kv in claims {
-            let record: JobRecord = decode(kv)?;
-            let terms = record.claim.unwrap_or_default();
-            // Clocks need not agree, so the timeout runs from when this worker first saw the claim at this revision.
-            let since_ms = *self.first_seen_ms.get(&kv.mod_revision).unwrap_or(&now_ms);
-            next_first_seen_ms.insert(kv.mod_revision, since_ms);
-
-            let expires_ms = since_ms + with_clock_margin(u64::from(terms.visibility_ms));
-            let reason = if !live_leases.contains(&terms.lease) {
-                "its worker is gone"
-            } else if now_ms >= expires_ms {
-                "it was not done in time"
-            } else {
-                idle.shorten_to(expires_ms - now_ms);
-                continue;
-            };
-            let requeue = record.after_failure(prefix, reason, NO_DELAY_MS, options.max_attempts);
-            writes.push(txn::replace_if_unchanged(kv, vec![requeue]));
-        }
-        Ok(writes)
+        let won = records.into_iter().zip(succeeded).filter_map(|(record, is_won)| is_won.then_some(record)).collect();
+        let jobs = self.queue.with_bodies(won).await?;
+        let claim = |(record, body)| Claim {
+            body,
+            record,
+            token,
+            since_ms: sent_ms.into(),
+            is_lost: Arc::default(),
+            monitor: OnceLock::new(),
+            queue: self.queue.clone(),
+            lease: Arc::clone(&self.lease),
+        };
+        Ok(jobs.into_iter().map(claim).collect())
     }
 }
 
-/// Returns how many of the leading `records` may be claimed together.
+/// Deletes `ready[index]` and applies `writes`, if that key is unchanged and all but the `max - 1` keys just before it
+/// are gone. Servers evaluate all conditions of a transaction before its first write, so at most `max` of these apply.
+fn replace_if_among_first(ready: &[KeyValue], index: usize, max: usize, mut writes: Vec<RequestOp>) -> RequestOp {
+    let kv = &ready[index];
+    let mut conditions = vec![txn::written_at(kv.key.clone(), kv.mod_revision)];
+    if let Some(last_gone) = index.checked_sub(max) {
+        // The single key decides most cases, and spares the server a scan of the range.
+        conditions.push(txn::written_at(ready[last_gone].key.clone(), 0));
+        let earlier = Keys::between(ready[0].key.clone(), ready[last_gone + 1].key.clone());
+        conditions.push(txn::none_written_after(earlier, 0));
+    }
+    writes.push(txn::delete(Keys::one(kv.key.clone())));
+    txn::when(conditions, writes)
+}
+
+/// Drops the `records` that a batch must not reach, and returns the size of the batch.
 ///
 /// A job that crashes its worker costs every job in the batch an attempt. So that no job loses its last attempt through
 /// another's fault, a last attempt runs alone. First attempts are exempt, or a queue with `max_attempts` of 1 could
 /// never batch.
-fn batch_len(records: &[JobRecord], max_attempts: u32) -> usize {
+fn isolate_last_attempts(records: &mut Vec<JobRecord>, max: usize, max_attempts: u32) -> usize {
     let must_run_alone = |record: &JobRecord| record.attempts > 0 && record.attempts.saturating_add(1) >= max_attempts;
     match records.iter().position(must_run_alone) {
         Some(0) => 1,
-        Some(jobs_before) => jobs_before,
-        None => records.len(),
+        Some(jobs_before) if max > 1 => {
+            records.truncate(jobs_before);
+            max
+        }
+        _ => max,
     }
-}
-
-/// Lengthens a timeout so that it ends here no earlier than on the clock of the claim's holder, which may be 0.1%
-/// slower.
-fn with_clock_margin(timeout_ms: u64) -> u64 {
-    let drift_ms = timeout_ms / 1_000;
-    timeout_ms + drift_ms + CLOCK_ROUNDING_MS
-}
-
-/// Reads the time from a key `later/TIME/ID`.
-fn due_time_ms(prefix: &KeyPrefix, kv: &KeyValue) -> Result<u64, Error> {
-    let time = prefix.suffix(kv).split('/').next().and_then(|ms| ms.parse().ok());
-    time.ok_or_else(|| Error::foreign(kv, "the key has no due time"))
 }
