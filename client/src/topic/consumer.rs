@@ -5,7 +5,7 @@
 //! `extent/PARTITION` holds the range of offsets that a partition retains, `offset/GROUP/PARTITION` a group's position
 //! in it, and `group/GROUP/` the keys of the group's assigner.
 
-use std::ops::Range;
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use bytes::Bytes;
 use conclave_proto::mvccpb::KeyValue;
@@ -15,7 +15,7 @@ use super::{Record, Topic, extent::Extent};
 use crate::{
     Error,
     placement::{Assigner, Member, Shard},
-    store::{KeyPrefix, Lease, check_name, decode, encode, require},
+    store::{KeyPrefix, Lease, check_name, decode, encode, millis, require},
     txn,
 };
 
@@ -55,7 +55,13 @@ impl Topic {
     pub async fn consumer(&self, session: &(impl Lease + Clone), group: &str, name: &str) -> Result<Consumer, Error> {
         let weight = 1;
         let member = self.group(group)?.join(session, name, weight).await?;
-        Ok(Consumer { topic: self.clone(), group: group.to_owned(), member, next_partition: 0 })
+        Ok(Consumer {
+            topic: self.clone(),
+            group: group.to_owned(),
+            member,
+            next_partition: 0,
+            postponed_until_ms: BTreeMap::new(),
+        })
     }
 
     /// Returns the group's position in each partition.
@@ -117,9 +123,12 @@ pub struct Consumer {
     member: Member,
     /// The partition to check first.
     next_partition: u32,
+    /// By partition.
+    postponed_until_ms: BTreeMap<u32, u64>,
 }
 
 /// Consecutive records of one partition, redelivered until committed.
+#[derive(Clone)]
 #[must_use = "uncommitted records are delivered again"]
 pub struct Batch {
     /// The partition's number, fencing token and ownership state.
@@ -140,6 +149,12 @@ pub struct Batch {
 debug_fields!(Batch { partition: partition, offset: offset });
 
 impl Consumer {
+    /// Gives up a batch, and makes [`poll`](Self::poll) skip its partition for `delay`. The other partitions continue.
+    pub fn retry_in(&mut self, batch: &Batch, delay: Duration) {
+        let until_ms = self.topic.prefix.store.steady_ms() + millis(delay);
+        self.postponed_until_ms.insert(batch.partition.number(), until_ms);
+    }
+
     /// Waits for up to `max` records from the group's offset, rotating through partitions. Partitions move only during
     /// this call, so graceful joins and exits cause no duplicate batches. Cancel-safe.
     ///
@@ -161,14 +176,18 @@ impl Consumer {
             // Of the owned partitions with unread records, take the first at or after `next_partition`. For lower
             // numbers the subtraction wraps to a large value, so they come last: from 2, the order is 2, 3, 0, 1.
             let progress = topic.progress(&self.group).await?;
-            let own = self.member.shards().filter_map(|shard| Some((shard, progress.get(shard.number() as usize)?)));
+            let now_ms = prefix.store.steady_ms();
+            self.postponed_until_ms.retain(|_, until_ms| *until_ms > now_ms);
+            let due = self.member.shards().filter(|shard| !self.postponed_until_ms.contains_key(&shard.number()));
+            let own = due.filter_map(|shard| Some((shard, progress.get(shard.number() as usize)?)));
             let with_unread = own.filter(|(_, position)| position.next_offset() < position.kept.end);
             let Some((shard, position)) =
                 with_unread.min_by_key(|(shard, _)| shard.number().wrapping_sub(self.next_partition))
             else {
                 // The range covers `extent/`, `group/` and `offset/`: new records, reassignments and seeks.
                 // It ends at `offset0` because `0` is the character after `/`.
-                prefix.wait(&*self.member.lease, prefix.between("extent/", "offset0"), revision, None).await?;
+                let for_ms = self.postponed_until_ms.values().min().map(|until_ms| until_ms - now_ms);
+                prefix.wait(&*self.member.lease, prefix.between("extent/", "offset0"), revision, for_ms).await?;
                 continue;
             };
             self.next_partition = shard.number() + 1;

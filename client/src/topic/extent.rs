@@ -1,7 +1,8 @@
 //! Tracks a partition's offsets in *segments*, which retention drops whole without reading records. Performs no I/O.
 //!
 //! A segment is the count, size and start time of a run of consecutive records. New records join the last segment while
-//! it is *open*, which it is until it reaches 1/16 of a retention limit.
+//! it is *open*, which it is until it reaches 1/16 of a retention limit. After a limit is lowered, one segment can hold
+//! most of what the new limit keeps. Such a segment is dropped in parts, and not before its newest record expires.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -26,6 +27,27 @@ struct Segment {
     records: u64,
     bytes: u64,
     began_ms: u64,
+    /// The time of the latest append, if there were several. Producers older than 0.5.0 remove it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    ended_ms: Option<u64>,
+}
+
+impl Segment {
+    fn has_expired(&self, now_ms: u64, keep_ms: u64) -> bool {
+        // A segment's newest record can be younger than the segment by as long as a segment stays open.
+        let newest_ms = self.began_ms.saturating_add(keep_ms / SEGMENTS).max(self.ended_ms.unwrap_or(0));
+        now_ms.saturating_sub(newest_ms) > keep_ms
+    }
+
+    /// Returns how many records to drop from this segment, given by how much the partition exceeds its limits.
+    fn surplus(&self, excess_records: u64, excess_bytes: u64, limits: &TopicOptions) -> u64 {
+        // The size of each record is unknown, so the average stands for it.
+        let scaled_bytes = u128::from(excess_bytes) * u128::from(self.records);
+        let for_bytes = u64::try_from(scaled_bytes.div_ceil(self.bytes.max(1).into())).unwrap_or(u64::MAX);
+        let is_oversized =
+            self.records / 2 > limits.keep_records / SEGMENTS || self.bytes / 2 > limits.keep_bytes / SEGMENTS;
+        if is_oversized { excess_records.max(for_bytes).min(self.records) } else { self.records }
+    }
 }
 
 impl Extent {
@@ -35,34 +57,48 @@ impl Extent {
 
     /// Applies retention and appends records. New records are kept even if they alone exceed a limit.
     pub(super) fn append_and_apply_retention(&mut self, records: u64, bytes: u64, now_ms: u64, limits: &TopicOptions) {
-        let age_ms = |segment: &Segment| now_ms.saturating_sub(segment.began_ms);
-
-        // Drop the oldest segments until the new records fit and no segment has expired.
+        // Drop the oldest records until the new ones fit and no segment has expired.
         while let Some(oldest) = self.segments.front() {
-            let fits = self.sum(|segment| segment.records).saturating_add(records) <= limits.keep_records
-                && self.sum(|segment| segment.bytes).saturating_add(bytes) <= limits.keep_bytes;
-            // A segment's newest record can be younger than the segment by as long as a segment stays open.
-            let max_age_ms = limits.keep_ms.saturating_add(limits.keep_ms / SEGMENTS);
-            if fits && age_ms(oldest) <= max_age_ms {
+            let all_records = self.sum(|segment| segment.records).saturating_add(records);
+            let all_bytes = self.sum(|segment| segment.bytes).saturating_add(bytes);
+            let excess_records = all_records.saturating_sub(limits.keep_records);
+            let excess_bytes = all_bytes.saturating_sub(limits.keep_bytes);
+            if oldest.has_expired(now_ms, limits.keep_ms) {
+                self.drop_oldest(oldest.records);
+            } else if excess_records > 0 || excess_bytes > 0 {
+                self.drop_oldest(oldest.surplus(excess_records, excess_bytes, limits));
+            } else {
                 break;
             }
-            self.first = self.first.saturating_add(oldest.records);
-            self.segments.pop_front();
         }
 
         let is_open = |last: &Segment| {
             last.records < limits.keep_records / SEGMENTS
                 && last.bytes <= limits.keep_bytes / SEGMENTS
-                && age_ms(last) <= limits.keep_ms / SEGMENTS
+                && now_ms.saturating_sub(last.began_ms) <= limits.keep_ms / SEGMENTS
         };
         match self.segments.back_mut() {
+            // The caller only wanted to apply retention.
+            _ if records == 0 => {}
             Some(last) if is_open(last) => {
                 last.records += records;
                 last.bytes += bytes;
+                last.ended_ms = last.ended_ms.max(Some(now_ms));
             }
-            // The caller only wanted to apply retention.
-            _ if records == 0 => {}
-            _ => self.segments.push_back(Segment { records, bytes, began_ms: now_ms }),
+            _ => self.segments.push_back(Segment { records, bytes, began_ms: now_ms, ended_ms: None }),
+        }
+    }
+
+    /// Drops some or all records of the oldest segment.
+    fn drop_oldest(&mut self, records: u64) {
+        self.first = self.first.saturating_add(records);
+        match self.segments.front_mut() {
+            Some(oldest) if records < oldest.records => {
+                let share = u128::from(oldest.bytes) * u128::from(records) / u128::from(oldest.records);
+                oldest.bytes -= u64::try_from(share).unwrap_or(oldest.bytes);
+                oldest.records -= records;
+            }
+            _ => drop(self.segments.pop_front()),
         }
     }
 
@@ -92,6 +128,30 @@ mod tests {
             }
             extent.append_and_apply_retention(0, 0, u64::MAX, &keep);
             assert_eq!(extent.offsets(), 1_000..1_000);
+        }
+    }
+
+    /// The default limits put the first thousand records into one segment.
+    #[test]
+    fn a_lowered_limit_keeps_the_records_within_it() {
+        let wide = TopicOptions::default();
+        for (lowered, kept_at_first) in [
+            (TopicOptions { keep_records: 160, ..wide }, 160),
+            (TopicOptions { keep_bytes: 1_600, ..wide }, 160),
+            (TopicOptions { keep_ms: 160, ..wide }, 1_001),
+        ] {
+            let mut extent = Extent::default();
+            for now_ms in 1..=1_000 {
+                extent.append_and_apply_retention(1, 10, now_ms, &wide);
+            }
+
+            extent.append_and_apply_retention(1, 10, 1_001, &lowered);
+            assert_eq!(extent.offsets().count(), kept_at_first, "{lowered:?}");
+            for now_ms in 1_002..=1_200 {
+                extent.append_and_apply_retention(1, 10, now_ms, &lowered);
+                assert!(extent.offsets().count() >= 140, "{lowered:?}: {extent:?}");
+            }
+            assert!(extent.offsets().count() <= 171, "{lowered:?}: {extent:?}");
         }
     }
 }

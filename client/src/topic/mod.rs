@@ -191,11 +191,14 @@ impl Topic {
             let mut writes: Vec<_> = (before.end..).zip(records).map(put).collect();
             writes.push(txn::put(prefix.key(&extent_suffix), encode(&extent)));
             let dropped = before.start..extent.offsets().start;
+            let mut conditions = vec![txn::written_at(prefix.key(&extent_suffix), mod_revision)];
             if !dropped.is_empty() {
+                // A delayed write must not delete records after their limit was raised.
+                conditions
+                    .push(txn::written_at(prefix.key("about"), about.kvs.first().map_or(0, |kv| kv.mod_revision)));
                 writes.push(txn::delete(self.record_keys(partition, dropped)));
             }
-            let extent_is_unchanged = txn::written_at(prefix.key(&extent_suffix), mod_revision);
-            let is_committed = prefix.write(vec![extent_is_unchanged], writes).await?.is_some();
+            let is_committed = prefix.write(conditions, writes).await?.is_some();
             if is_committed {
                 return Ok(before.end);
             }

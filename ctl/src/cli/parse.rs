@@ -21,7 +21,7 @@ const PREFIXES: [&str; 2] = ["CONCLAVECTL_", "ETCDCTL_"];
 /// Variables that have no flag. `watch`, `contexts` and `recover` read them.
 const VARIABLES_WITHOUT_FLAG: [&str; 4] = ["WATCH_KEY", "WATCH_RANGE_END", "CONFIG", "LOST_CLUSTER_ID"];
 /// The commands whose last arguments are a program.
-const PROGRAM_COMMANDS: [&str; 4] = ["lock", "cron", "queue work", "service register"];
+const PROGRAM_COMMANDS: [&str; 5] = ["lock", "cron", "queue work", "topic consume", "service register"];
 
 /// The result of parsing a command line.
 pub(crate) enum Read {
@@ -317,6 +317,7 @@ mod tests {
             "lock x --ttl=5 ls --all",
             "cron c @daily ls",
             "queue work q ls",
+            "topic consume t g ls",
             "service register s a:1 ls",
         ] {
             let failure = cli(line).unwrap_err().to_string();

@@ -186,13 +186,25 @@ pub(crate) enum Topic {
         record_key: OsString,
         value: Option<OsString>,
     },
-    /// Print records as a member of a consumer group, and commit them
+    /// Join a consumer group, and print its records or run a program for each batch of them
+    #[command(after_help = "\
+Examples:
+  conclavectl topic consume orders billing
+  conclavectl topic consume orders billing -w json -- ./bill.py
+
+The program reads up to 64 records of one partition from its standard input, one per line. They are committed if it succeeds.
+It gets CONCLAVE_TOPIC_PARTITION, CONCLAVE_TOPIC_OFFSET and CONCLAVE_TOPIC_TOKEN.
+Without a program, records are committed once they are printed, so a reader that crashes loses them.")]
+    #[command(mut_arg("count", |count| count.help("Exit after this many records are committed")))]
+    #[command(mut_arg("words", |words| words.required(false)))]
     Consume {
         name: String,
         group: String,
-        /// Exit after this many records
-        #[arg(long)]
-        count: Option<u64>,
+        /// Delay before a failed batch runs again; other partitions continue meanwhile
+        #[arg(long, default_value = "5s", value_parser = value::duration)]
+        retry_in: Duration,
+        #[command(flatten)]
+        program: Program,
     },
     /// Show the offsets of each partition, and the lag of a group
     Status { name: String, group: Option<String> },

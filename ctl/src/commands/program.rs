@@ -1,6 +1,6 @@
-//! Runs the user's program for `lock`, `queue work` and `cron`, and stops it before another machine can take over.
+//! Runs the user's program for `lock` and the recipes' commands, and stops it before another machine can take over.
 //!
-//! The program may run only while this process has a `Holding`: a lock, a claimed job, or the leadership of a schedule.
+//! The program may run only while this process has a `Holding`: a lock, a job, a partition, or a schedule's leadership.
 //! The holding depends on the session of the `Holder`, which is a lease that heartbeats renew. If the cluster becomes
 //! unreachable, the lease can expire without this process being told. The program is therefore stopped shortly before
 //! the earliest time at which that can happen. The watchdog, a separate process that is the program's parent, is told

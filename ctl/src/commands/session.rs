@@ -51,7 +51,7 @@ pub(super) enum Holding<'a> {
     Lock(&'a Guard),
     /// A claimed job, and its queue's visibility timeout: the time that a claim lasts unless it is extended.
     Job(&'a Claim, Duration),
-    /// The leadership of a `cron` schedule, which the library represents as the ownership of a shard.
+    /// A topic's partition, or the leadership of a `cron` schedule. The library represents both as shards.
     Shard(&'a Shard),
 }
 

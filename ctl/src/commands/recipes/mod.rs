@@ -3,6 +3,7 @@
 //! `run` connects and dispatches. The rest of this file is shared by the subcommands: `show!` prints an item on one
 //! line, as `name=value` pairs or JSON, and `each_batch` reads the input of `queue put` and `topic append`.
 
+mod consume;
 mod flag;
 mod queue;
 mod ring;
@@ -146,6 +147,10 @@ use show;
 
 impl RecipeContext {
     fn show(&self, fields: &[(&str, Value)]) -> Result<(), Failure> {
+        emit(self.line(fields).as_bytes())
+    }
+
+    fn line(&self, fields: &[(&str, Value)]) -> String {
         let plain = |(name, value): &(&str, Value)| match value {
             Value::Null => None,
             Value::String(word) if word.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"') => {
@@ -157,7 +162,7 @@ impl RecipeContext {
             Format::Json => fields.iter().cloned().collect::<Value>().to_string(),
             _ => fields.iter().filter_map(plain).collect::<Vec<_>>().join(" "),
         };
-        emit(format!("{}\n", escaped_json(&line)).as_bytes())
+        format!("{}\n", escaped_json(&line))
     }
 }
 

@@ -3,7 +3,7 @@
 //! Both work under a *session*: a lease that a `Holder` owns and renews. In each round they wait for a job or a
 //! scheduled time, and pass the program to `supervise`.
 //! `supervise` stops the program if the job's claim, the schedule's leadership or the session is about to be lost.
-//! `run_in_session` then opens a new session and continues.
+//! `run_in_session` then opens a new session and continues. `topic consume` uses the same parts.
 
 use std::{
     convert::Infallible,
@@ -38,7 +38,7 @@ use crate::{
 const EXTENSIONS_PER_TIMEOUT: u32 = 4;
 
 /// Whether the same request can succeed later: after an outage, with a new password, or once a quota allows it.
-fn can_retry(config: &Config, error: &Error) -> bool {
+pub(super) fn can_retry(config: &Config, error: &Error) -> bool {
     config.can_retry(error) || is_quota_error(&error.to_string())
 }
 
@@ -75,8 +75,8 @@ pub(super) async fn retry_until_stopped<T>(
 
 /// Runs `work`, and again with a new session after each retryable failure, until it succeeds or a signal arrives.
 ///
-/// `count` limits the runs of the program across all sessions, and `None` means no limit. The last argument of `work`
-/// is the number of runs left, which `work` decrements before each run.
+/// `count` limits the runs or records across all sessions, and `None` means no limit. The last argument of `work` is
+/// the number that is left, which `work` decrements.
 pub(super) async fn run_in_session(
     context: &RecipeContext,
     ttl: i64,
@@ -99,6 +99,13 @@ pub(super) async fn run_in_session(
     done.map(drop)
 }
 
+/// Returns a program's standard input. Unlike a pipe, a file in memory never blocks its writer.
+pub(super) fn input_file(content: &[u8]) -> std::io::Result<File> {
+    let input = File::from(memfd_create("input", MemfdFlags::CLOEXEC)?);
+    input.write_all_at(content, 0)?;
+    Ok(input)
+}
+
 /// `queue work`: runs the program once for each job, with the job's body as its standard input.
 pub(super) async fn work(
     context: &RecipeContext,
@@ -107,8 +114,6 @@ pub(super) async fn work(
     program: &Program,
 ) -> Result<(), Failure> {
     check_executable(&program.words)?;
-    // A claim on a job lasts this long unless it is extended.
-    let visibility = Duration::from_millis(queue.options().visibility_ms.into());
     let stop = Stop::for_command(/* has_program */ true)?;
     run_in_session(context, program.ttl, program.count, stop, async |holder, stop, remaining| {
         let mut worker = queue.worker(holder.session());
@@ -117,8 +122,8 @@ pub(super) async fn work(
             let Some(claim) = claims.and_then(|mut claims| claims.pop()) else { break };
             *remaining -= 1;
 
-            let input = File::from(memfd_create("job", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?);
-            input.write_all_at(&claim.body, 0)?;
+            let visibility = claim.visibility();
+            let input = input_file(&claim.body)?;
             let prepare = |command: &mut Command| {
                 command.stdin(input).env("CONCLAVE_JOB_ID", claim.id());
                 command.env("CONCLAVE_JOB_ATTEMPT", claim.attempt().to_string());

@@ -1,18 +1,9 @@
-//! `topic`: creates topics, appends records and consumes them.
+//! `topic`: creates topics, appends records, and shows or moves the offsets of groups.
 
-use conclave_client::{
-    store::MAX_BATCH,
-    topic::{Record, Topic, TopicOptions},
-};
+use conclave_client::topic::{Record, Topic, TopicOptions};
 
-use super::{
-    RecipeContext, bytes, duration_argument, each_batch,
-    running::{retry_until_stopped, run_in_session},
-    show, text,
-};
-use crate::{cli::recipes::Topic as Command, failure::Failure, supervisor::Stop};
-
-const CONSUMER_SESSION_TTL_S: i64 = 10;
+use super::{RecipeContext, bytes, consume, duration_argument, each_batch, show};
+use crate::{cli::recipes::Topic as Command, failure::Failure};
 
 pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(), Failure> {
     let open = async |name: String| Topic::open(&context.client, &name).await;
@@ -47,7 +38,9 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
             })
             .await?;
         }
-        Command::Consume { name, group, count } => consume(context, &open(name).await?, &group, count).await?,
+        Command::Consume { name, group, retry_in, program } => {
+            consume::run(context, &name, &group, retry_in, &program).await?;
+        }
         Command::Status { name, group } => {
             let topic = open(name).await?;
             let owners = match &group {
@@ -70,36 +63,11 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
                 )?;
             }
         }
-        Command::Seek { name, group, partition, offset } => open(name).await?.seek(&group, partition, offset).await?,
+        Command::Seek { name, group, partition, offset } => {
+            open(name).await?.seek(&group, partition, offset).await?;
+            eprintln!("The group now continues at offset {offset} of partition {partition}");
+        }
         Command::Trim { name } => open(name).await?.trim().await?,
     }
     Ok(())
-}
-
-async fn consume(context: &RecipeContext, topic: &Topic, group: &str, count: Option<u64>) -> Result<(), Failure> {
-    run_in_session(context, CONSUMER_SESSION_TTL_S, count, Stop::new()?, async |holder, stop, remaining| {
-        let mut consumer =
-            topic.consumer(holder.session(), group, &format!("conclavectl-{}", std::process::id())).await?;
-        while *remaining > 0 {
-            let max = usize::try_from(*remaining).unwrap_or(MAX_BATCH).min(MAX_BATCH);
-            let Some(batch) =
-                retry_until_stopped(&context.invocation.config, stop, async || consumer.poll(max).await).await?
-            else {
-                break;
-            };
-            for (offset, Record { key, value }) in (batch.offset..).zip(&batch.records) {
-                show!(
-                    context,
-                    partition = batch.partition.number(),
-                    offset = offset,
-                    key = text(key),
-                    value = text(value)
-                )?;
-            }
-            *remaining -= batch.records.len() as u64;
-            batch.commit().await?;
-        }
-        Ok(())
-    })
-    .await
 }
