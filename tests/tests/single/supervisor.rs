@@ -187,11 +187,13 @@ async fn the_lock_waits_for_background_processes() -> Result<()> {
 async fn workers_stop_their_program_and_rejoin() -> Result<()> {
     let (server, client, ctl) = start().await?;
     ensure!(ctl.run(&["queue", "create", "q"], "")?.success && ctl.run(&["queue", "put", "q"], "1\n2\n")?.success);
+    ensure!(ctl.run(&["topic", "create", "t"], "")?.success && ctl.run(&["topic", "append", "t", "k"], "1\n")?.success);
     for (args, leased, held) in [
-        (["queue", "work", "q"], "q/worker", "q/claimed/"),
-        (["cron", "c", "* * * * * *"], "c/office/worker", "c/office/owner/"),
+        (&["queue", "work", "q"][..], "q/worker", "q/claimed/"),
+        (&["topic", "consume", "t", "g"], "t/group/g/worker", "t/group/g/owner/"),
+        (&["cron", "c", "* * * * * *"], "c/office/worker", "c/office/owner/"),
     ] {
-        let worker = Running::start(&server, &args, IGNORES_SIGNALS)?;
+        let worker = Running::start(&server, args, IGNORES_SIGNALS)?;
         let (_, first) = worker.watchdog_and_orphan().await?;
         client.revoke_lease(client.participants(leased, 1).await?.pop().context("the worker's key")?.lease).await?;
         let (_, second) = worker.watchdog_and_orphan().await?;

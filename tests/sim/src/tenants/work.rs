@@ -93,6 +93,16 @@ async fn queue(store: &SimStore) -> Result<(), Error> {
     let queue = retry(store, async || Queue::declare(store, "t/queue", options).await).await;
     let mut worker = queue.worker(store);
     let puts = make(store, async |number| {
+        if store.random().is_multiple_of(4) {
+            // No limit may lose a job, or forget a key that a retry needs.
+            let change = |options: &mut QueueOptions| match number % 4 {
+                0 => options.max_jobs = 2 + (number >> 8) as u32 % (MAX_JOBS - 1),
+                1 => options.max_attempts = 1_000 + (number >> 8) as u32 % 1_000,
+                2 => options.visibility_ms = 500 + (number >> 8) as u32 % 2_000,
+                _ => options.remember_ms = 3_600_000 + (number >> 8) as u32 % 3_600_000,
+            };
+            Queue::configure(store, "t/queue", change).await?;
+        }
         let job = Job::new(number.to_string()).key(number.to_string()).priority(number as u8);
         queue.put(&[job.delay(Duration::from_millis(number % 2 * 300))]).await?;
         store.checker().jobs.push(number);
@@ -122,6 +132,16 @@ async fn topic(store: &SimStore) -> Result<(), Error> {
     let topic = retry(store, async || Topic::declare(store, "t/topic", options).await).await;
     let mut consumer = topic.consumer(store, "all", "tenant").await?;
     let appends = make(store, async |number| {
+        if store.random().is_multiple_of(4) {
+            // Each limit stays above what a run appends, so no change may delete a record.
+            let factor = 1 << ((number >> 8) % 8);
+            let change = |options: &mut TopicOptions| match number % 3 {
+                0 => options.keep_records = 1_000 * factor,
+                1 => options.keep_bytes = 20_000 * factor,
+                _ => options.keep_ms = 3_600_000 * factor,
+            };
+            Topic::configure(store, "t/topic", change).await?;
+        }
         let (partition, record) = (number as usize % 4, Record::new("", number.to_string()));
         let offset = topic.append(partition as u32, std::slice::from_ref(&record)).await?;
         store.checker().appended.push((partition, offset as usize, record.value));

@@ -4,6 +4,7 @@ mod data;
 mod finalize;
 mod interfaces;
 mod messages;
+mod queues;
 mod pacing;
 mod sequences;
 mod upgrade;

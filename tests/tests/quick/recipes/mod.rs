@@ -14,6 +14,7 @@ mod queues;
 mod settings;
 mod sharing;
 mod steps;
+mod workers;
 
 use std::{future::Future, process::Command, time::Duration};
 
@@ -170,6 +171,10 @@ recipes! {
     queues::an_empty_queue_costs_nothing,
     queues::a_group_consumes_in_order_with_minimal_rebalancing,
     queues::a_consumer_overtaken_by_retention_is_notified,
+    workers::ten_times_the_workers_cost_at_most_twice_the_requests,
+    workers::a_stuck_or_cancelled_waiter_keeps_no_job_waiting,
+    workers::running_clients_follow_the_limits_of_a_queue,
+    workers::a_program_handles_each_record_at_least_once,
     committing::a_commit_is_atomic_with_a_fault_at_each_step,
     committing::a_recovery_may_crash_at_each_step,
     committing::a_blocked_transaction_is_reported,
