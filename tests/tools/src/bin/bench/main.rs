@@ -40,6 +40,7 @@ mod one;
 mod page;
 mod profile;
 mod program;
+mod queue_crowds;
 mod queues;
 mod report;
 mod results;

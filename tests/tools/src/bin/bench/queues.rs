@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use super::{
     background::wait_one_period,
     cpu::seconds_of,
+    queue_crowds,
     report::{Column, Report},
 };
 
@@ -232,12 +233,15 @@ pub(super) struct Plan {
     /// Only the jobs, on Conclave, in batches of this size.
     #[arg(long)]
     batch: Option<usize>,
+    /// Only the backlog with 4 and 40 workers, beside PostgreSQL.
+    #[arg(long, conflicts_with = "batch")]
+    backlog: bool,
 }
 
 pub(super) async fn report(plan: &Plan) -> Result<()> {
     match plan.batch {
         Some(batch) => jobs(Kind::Conclave, plan.jobs, batch).await.map(|result| println!("{result}")),
-        None => run(plan.jobs).await,
+        None => run(plan).await,
     }
 }
 
@@ -245,7 +249,7 @@ pub(super) async fn report(plan: &Plan) -> Result<()> {
 ///
 /// # Errors
 /// Fails if a server or a client fails, or a guarantee is violated.
-async fn run(count: usize) -> Result<()> {
+async fn run(plan: &Plan) -> Result<()> {
     const JOB_MEASURES: [(&str, &str); 5] = [
         ("jobs", "jobs"),
         ("kills", "workers killed"),
@@ -254,8 +258,13 @@ async fn run(count: usize) -> Result<()> {
         ("cpu_us", "server CPU per job, µs"),
     ];
     let mut report = Report::default();
-    for (kind, count) in [(Kind::Conclave, count), (Kind::Etcd, count / 10)] {
-        let column = report.add_column(kind.name());
+    queue_crowds::compare(&mut report, (plan.jobs / 10).clamp(1, 10_000)).await?;
+    if plan.backlog {
+        return report.finish("queues");
+    }
+
+    for (kind, count) in [(Kind::Conclave, plan.jobs), (Kind::Etcd, plan.jobs / 10)] {
+        let column = report.column(kind.name());
         for (name, count, batch) in [("Batches of 64", count, 64), ("Single jobs", count.min(5_000), 1)] {
             let result = jobs(kind, count, batch).await?;
             for (field, measure) in JOB_MEASURES {
