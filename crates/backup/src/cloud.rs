@@ -6,18 +6,17 @@ use std::{ffi::OsString, sync::Arc, time::Duration};
 
 use conclave_storage::mutants::{self, Mutant};
 use object_store::{
-    BackoffConfig, Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig,
-    aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum},
-    azure::MicrosoftAzureBuilder,
+    BackoffConfig, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig, azure::MicrosoftAzureBuilder,
     gcp::GoogleCloudStorageBuilder,
 };
 use url::Url;
 
 use super::{
     BackupError,
+    http_client::Connector,
     location::Kind,
+    s3,
     store_error::{self, Operation},
-    transport::Connector,
     variables::Variables,
 };
 
@@ -29,8 +28,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(40);
 const RETRY_BUDGET: Duration = Duration::from_secs(60);
 const MIN_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-
-pub(super) const CHECKSUM_VARIABLE: &str = "AWS_REQUEST_CHECKSUM_CALCULATION";
 
 /// The `--store-*` flags. An empty string means that the flag is not set.
 #[derive(Clone, Debug, Default)]
@@ -57,7 +54,16 @@ pub(super) enum Cloud {
     Azure,
 }
 
-type StoreResult = object_store::Result<Arc<dyn ObjectStore>>;
+impl Cloud {
+    /// Returns the start of the names of its environment variables.
+    pub(super) fn variable_prefix(self) -> &'static str {
+        match self {
+            Self::S3 => "AWS_",
+            Self::Gcs => "GOOGLE_",
+            Self::Azure => "AZURE_",
+        }
+    }
+}
 
 impl Bucket {
     /// Reads the CA and credential files, and builds a client. Sends no request.
@@ -68,27 +74,35 @@ impl Bucket {
         // Two dependencies need a default crypto provider when several are compiled in.
         let _ = rustls::crypto::ring::default_provider().install_default();
 
-        let prefix = match self.cloud {
-            Cloud::S3 => "AWS_",
-            Cloud::Gcs => "GOOGLE_",
-            Cloud::Azure => "AZURE_",
-        };
+        let prefix = self.cloud.variable_prefix();
         let variables = Variables::new(prefix, environment);
         let options = self.access.options(&variables)?;
+        let connector = Connector::new(prefix, &options, &self.access.cacert)?;
+        let endpoint = self.access.endpoint();
 
         let built = match self.cloud {
             Cloud::S3 => {
-                let builder = variables.configure(s3_defaults(&variables), AmazonS3Builder::with_config)?;
-                self.access.s3(builder.with_bucket_name(&self.name), options)
+                let builder = s3::builder(&self.name, endpoint, &variables)?;
+                shared(builder.with_client_options(options).with_retry(retry()).with_http_connector(connector).build())
             }
             Cloud::Gcs => {
-                let builder =
-                    variables.configure(GoogleCloudStorageBuilder::new(), GoogleCloudStorageBuilder::with_config)?;
-                self.access.gcs(builder.with_bucket_name(&self.name), options)
+                let mut builder = variables
+                    .configure(GoogleCloudStorageBuilder::new(), GoogleCloudStorageBuilder::with_config)?
+                    .with_bucket_name(&self.name);
+                if let Some(endpoint) = endpoint {
+                    builder = builder.with_base_url(endpoint);
+                }
+                shared(builder.with_client_options(options).with_retry(retry()).with_http_connector(connector).build())
             }
             Cloud::Azure => {
-                let builder = variables.configure(MicrosoftAzureBuilder::new(), MicrosoftAzureBuilder::with_config)?;
-                self.access.azure(builder.with_container_name(&self.name), options)
+                let mut builder = variables
+                    .configure(MicrosoftAzureBuilder::new(), MicrosoftAzureBuilder::with_config)?
+                    .with_container_name(&self.name);
+                if let Some(endpoint) = endpoint {
+                    // With AZURE_STORAGE_USE_EMULATOR `object_store` ignores the endpoint.
+                    builder = builder.with_use_emulator(false).with_endpoint(endpoint.to_owned());
+                }
+                shared(builder.with_client_options(options).with_retry(retry()).with_http_connector(connector).build())
             }
         };
         let bucket = format!("the bucket {}", self.name);
@@ -96,12 +110,8 @@ impl Bucket {
     }
 }
 
-/// Object Lock needs a checksum on each upload. A few other stores reject it, so Amazon's variable turns it off.
-fn s3_defaults(variables: &Variables) -> AmazonS3Builder {
-    match variables.get(CHECKSUM_VARIABLE) {
-        Some(value) if value.eq_ignore_ascii_case("when_required") => AmazonS3Builder::new(),
-        _ => AmazonS3Builder::new().with_checksum_algorithm(Checksum::SHA256),
-    }
+fn shared(built: object_store::Result<impl ObjectStore>) -> object_store::Result<Arc<dyn ObjectStore>> {
+    Ok(Arc::new(built?))
 }
 
 /// Returns whether `endpoint`, the value of the flag or variable `setting`, disables TLS.
@@ -136,49 +146,14 @@ impl Access {
         }
 
         if !self.cacert.is_empty() {
-            let fail =
-                |reason: String| BackupError::invalid_option(format!("--store-cacert {}: {reason}", self.cacert));
-            let pem = std::fs::read(&self.cacert).map_err(|error| fail(error.to_string()))?;
-            // Skip a byte order mark.
-            let pem = pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem);
-            let certificates = Certificate::from_pem_bundle(pem).map_err(|error| fail(error.to_string()))?;
-            if certificates.is_empty() {
-                return Err(fail("the file contains no PEM certificate".to_owned()));
-            }
             // The flag overrides an environment variable that disables verification.
             options = options.with_allow_invalid_certificates(false);
-            options = certificates.into_iter().fold(options, ClientOptions::with_root_certificate);
         }
         Ok(if self.skip_tls_verify { options.with_allow_invalid_certificates(true) } else { options })
     }
 
     fn endpoint(&self) -> Option<&str> {
         (!self.endpoint.is_empty()).then(|| self.endpoint.trim_end_matches('/'))
-    }
-
-    fn s3(&self, mut builder: AmazonS3Builder, options: ClientOptions) -> StoreResult {
-        if let Some(endpoint) = self.endpoint() {
-            // `object_store` prefers `S3Endpoint`, which is AWS_ENDPOINT_URL_S3, to the generic endpoint.
-            let has_planted_defect = mutants::is(Mutant::EnvironmentEndpointWins);
-            let key = if has_planted_defect { AmazonS3ConfigKey::Endpoint } else { AmazonS3ConfigKey::S3Endpoint };
-            builder = builder.with_config(key, endpoint);
-        }
-        Ok(Arc::new(builder.with_client_options(options).with_retry(retry()).with_http_connector(Connector).build()?))
-    }
-
-    fn gcs(&self, mut builder: GoogleCloudStorageBuilder, options: ClientOptions) -> StoreResult {
-        if let Some(endpoint) = self.endpoint() {
-            builder = builder.with_base_url(endpoint);
-        }
-        Ok(Arc::new(builder.with_client_options(options).with_retry(retry()).with_http_connector(Connector).build()?))
-    }
-
-    fn azure(&self, mut builder: MicrosoftAzureBuilder, options: ClientOptions) -> StoreResult {
-        if let Some(endpoint) = self.endpoint() {
-            // With AZURE_STORAGE_USE_EMULATOR `object_store` ignores the endpoint.
-            builder = builder.with_use_emulator(false).with_endpoint(endpoint.to_owned());
-        }
-        Ok(Arc::new(builder.with_client_options(options).with_retry(retry()).with_http_connector(Connector).build()?))
     }
 }
 

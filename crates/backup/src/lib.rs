@@ -21,10 +21,13 @@
 mod cipher;
 mod cloud;
 mod error;
+mod http_client;
 mod location;
 mod manifest;
 mod name;
+mod s3;
 mod store_error;
+mod store_hint;
 mod transport;
 mod variables;
 

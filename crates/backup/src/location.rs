@@ -17,7 +17,8 @@ use url::Url;
 
 use super::{
     Access, BackupError, Keys, Manifest,
-    cloud::{Bucket, CHECKSUM_VARIABLE, Cloud},
+    cloud::{Bucket, Cloud},
+    s3::CHECKSUM_VARIABLE,
     store_error::{self, Operation},
     variables::fits_in_host_name,
 };
@@ -263,12 +264,13 @@ impl Location {
 
     /// Writes a small object. The write is unconditional, because in a directory a conditional one needs hard links.
     pub(super) async fn create(&self, name: &str, payload: PutPayload) -> Result<(), BackupError> {
-        let Err(error) = self.store().put(&self.path(name), payload.clone()).await else { return Ok(()) };
-        if let Some(store) = self.fallback_store(&error)
-            && store.put(&self.path(name), payload.clone()).await.is_ok()
-        {
-            self.set_store(store);
-            return Ok(());
+        let Err(mut error) = self.store().put(&self.path(name), payload.clone()).await else { return Ok(()) };
+        if let Some(store) = self.fallback_store(&error) {
+            let Err(second) = store.put(&self.path(name), payload.clone()).await else {
+                self.set_store(store);
+                return Ok(());
+            };
+            error = store_error::after_fallback(error, second);
         }
 
         // If only the response was lost, a store that forbids overwriting has rejected the retry.

@@ -1,5 +1,8 @@
 //! Backups in memory and in a directory. `tests/tests/cluster/backup.rs` uses real stores.
 
+mod addresses;
+mod certificates;
+mod hints;
 mod histories;
 mod stores;
 

@@ -1,34 +1,23 @@
 //! An HTTP layer below `object_store` that adapts its retries and listings to backups.
 //!
-//! It works around four behaviours:
+//! It works around five behaviours:
 //!
 //! - Every request of ours is safe to repeat, but `object_store` repeats only some after a broken connection.
 //! - Its retry budget counts from the first attempt, so it never repeats a request that hung for longer than the budget.
-//! - It spends the whole budget on some permanent errors: status 501 and an untrusted certificate.
+//! - It spends the whole budget on some permanent errors: status 501 and a failed TLS negotiation.
+//! - It never repeats a request with status 400, which Amazon also uses for a timeout and for throttling.
 //! - It fails a whole listing if one foreign key (an object that is not part of a backup) is not a valid `Path`.
 
-use std::{error::Error, io, pin::Pin};
+use std::{io, pin::Pin};
 
 use conclave_storage::mutants::{self, Mutant};
-use object_store::{
-    ClientOptions,
-    client::{
-        HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
-    },
-};
+use object_store::client::{HttpClient, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService};
 use reqwest::StatusCode;
 
-#[derive(Debug)]
-pub(super) struct Connector;
-
-impl HttpConnector for Connector {
-    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(Transport(ReqwestConnector::default().connect(options)?)))
-    }
-}
+use super::store_error::{causes, element};
 
 #[derive(Debug)]
-struct Transport(HttpClient);
+pub(super) struct Transport(pub(super) HttpClient);
 
 type Outcome = Result<HttpResponse, HttpError>;
 
@@ -42,6 +31,7 @@ impl HttpService for Transport {
             // Repeat a timed-out request once here, because it may have used up the retry budget.
             let outcome = match self.send(request.clone()).await {
                 Err(error) if error.kind() == HttpErrorKind::Timeout => self.send(request).await,
+                Ok(response) if response.status() == StatusCode::REQUEST_TIMEOUT => self.send(request).await,
                 outcome => outcome,
             };
             outcome.map_err(classify)
@@ -52,11 +42,22 @@ impl HttpService for Transport {
 impl Transport {
     async fn send(&self, request: HttpRequest) -> Outcome {
         let is_listing = request.uri().query().is_some_and(|query| query.contains("delimiter="));
-        let (head, body) = self.0.execute(request).await?.into_parts();
+        let (mut head, body) = self.0.execute(request).await?.into_parts();
         let body = match head.status {
             // `object_store` would retry this status, but not an error of the kind `Unknown`.
             StatusCode::NOT_IMPLEMENTED => {
-                return Err(HttpError::new(HttpErrorKind::Unknown, io::Error::other(head.status.to_string())));
+                let explanation = body.bytes().await?;
+                let text = format!("status code: {}: {}", head.status, String::from_utf8_lossy(&explanation));
+                return Err(HttpError::new(HttpErrorKind::Unknown, io::Error::other(text)));
+            }
+            StatusCode::BAD_REQUEST => {
+                let explanation = body.bytes().await?;
+                head.status = match element(&String::from_utf8_lossy(&explanation), "Code") {
+                    Some("RequestTimeout") => StatusCode::REQUEST_TIMEOUT,
+                    Some("Throttling" | "SlowDown") => StatusCode::TOO_MANY_REQUESTS,
+                    _ => head.status,
+                };
+                explanation.into()
             }
             // Read here, so that a stalled download is repeated like a stalled request.
             StatusCode::PARTIAL_CONTENT => body.bytes().await?.into(),
@@ -72,10 +73,12 @@ impl Transport {
 
 /// Sets the error's kind to control retries: `object_store` always retries the kind `Request`, and never `Unknown`.
 fn classify(error: HttpError) -> HttpError {
-    let is_untrusted = std::iter::successors(error.source(), |cause| (*cause).source())
-        .any(|cause| cause.to_string().contains("invalid peer certificate"));
+    // The second is what rustls makes of a response in plain HTTP.
+    const PERMANENT: [&str; 2] = ["invalid peer certificate", "InvalidContentType"];
+
+    let is_permanent = causes(&error).any(|cause| PERMANENT.iter().any(|words| cause.to_string().contains(words)));
     match error.kind() {
-        _ if is_untrusted => HttpError::new(HttpErrorKind::Unknown, error),
+        _ if is_permanent => HttpError::new(HttpErrorKind::Unknown, error),
         HttpErrorKind::Timeout | HttpErrorKind::Interrupted => HttpError::new(HttpErrorKind::Request, error),
         _ => error,
     }

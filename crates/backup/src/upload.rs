@@ -11,7 +11,7 @@ use super::{
     location::{FOLLOW_UP_TIMEOUT, Location},
     name::{Name, Part},
     part_buffer::PartBuffer,
-    store_error::Operation,
+    store_error::{self, Operation},
 };
 
 /// Minimum part size. Stores require at least 5 MiB.
@@ -91,7 +91,9 @@ impl Upload {
         let Some(store) = self.location.fallback_store(&error) else { return Err(error) };
 
         self.abort_parts().await;
-        self.start_parts(Arc::clone(&store), part).await.or(Err(error))?;
+        self.start_parts(Arc::clone(&store), part)
+            .await
+            .map_err(|second| store_error::after_fallback(error, second))?;
         self.location.set_store(store);
         Ok(())
     }

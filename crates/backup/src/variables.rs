@@ -96,6 +96,15 @@ fn is_valid(name: &str, value: &str) -> bool {
     }
 }
 
+/// Accepts the same words as `object_store`.
+pub(super) fn parse_boolean(text: &str) -> Result<bool, &'static str> {
+    match text.to_ascii_lowercase().as_str() {
+        "1" | "true" | "on" | "yes" | "y" => Ok(true),
+        "0" | "false" | "off" | "no" | "n" => Ok(false),
+        _ => Err("it must be true or false"),
+    }
+}
+
 pub(super) fn fits_in_host_name(text: &str) -> bool {
     text.parse::<Authority>().is_ok()
 }

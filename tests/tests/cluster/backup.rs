@@ -2,7 +2,7 @@
 //! take minutes to build.
 
 use std::{
-    io::{BufRead, BufReader},
+    io::{BufRead, BufReader, Write},
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -189,6 +189,24 @@ fn torn(cloud: Cloud) -> Result<()> {
     ok(setup.store.run(&["verify", &setup.from()])?)?;
     ensure!(setup.counts()? == (1, 0, 0));
     Ok(())
+}
+
+#[test]
+fn a_store_without_tls_needs_no_system_cas() -> Result<()> {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let endpoint = format!("--store-endpoint=http://{}", listener.local_addr()?);
+    let store = std::thread::spawn(move || -> Result<()> {
+        let (mut socket, _) = listener.accept()?;
+        BufReader::new(&socket).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).for_each(drop);
+        Ok(socket.write_all(b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n")?)
+    });
+
+    let no_cas = tempfile::tempdir()?;
+    let mut list = Command::new(conclavectl()?);
+    list.args(["backup", "list", "--from=s3://bucket/prod", &endpoint]).env_clear();
+    list.env("SSL_CERT_DIR", no_cas.path()).envs([("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "secret")]);
+    assert_rejected(run_to_end(list)?, "here is no such bucket")?;
+    store.join().ok().context("the store panicked")?
 }
 
 #[test]

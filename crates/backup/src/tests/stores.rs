@@ -25,7 +25,7 @@ const HANG: u16 = 0;
 const CLOSE: u16 = 1;
 
 /// Responds to one request per connection, in order. Returns the flags that reach it, and the request heads.
-fn serve(script: Vec<(u16, Vec<u8>)>) -> (Access, Receiver<String>) {
+pub(super) fn serve(script: Vec<(u16, Vec<u8>)>) -> (Access, Receiver<String>) {
     let (listener, (seen, requests)) = (TcpListener::bind("127.0.0.1:0").unwrap(), mpsc::channel());
     let access = Access { endpoint: format!("http://{}", listener.local_addr().unwrap()), ..Access::default() };
     std::thread::spawn(move || {
@@ -60,7 +60,12 @@ fn statuses(script: &[u16]) -> (Access, Receiver<String>) {
 /// Opens a bucket with static credentials and `more` variables. The environment names `endpoint` as the store.
 ///
 /// Each value ends with a line break, as in a Secret that was made from a file.
-fn open(cloud: Cloud, access: &Access, endpoint: &str, more: &[(&str, &str)]) -> Result<Location, BackupError> {
+pub(super) fn open(
+    cloud: Cloud,
+    access: &Access,
+    endpoint: &str,
+    more: &[(&str, &str)],
+) -> Result<Location, BackupError> {
     let (prefix, account) = match cloud {
         Cloud::S3 => {
             ("AWS", vec![("ENDPOINT_URL_S3", endpoint), ("ACCESS_KEY_ID", "id"), ("SECRET_ACCESS_KEY", "secret")])
@@ -86,7 +91,7 @@ fn clouds(access: &Access, endpoint: &str) -> [Location; 3] {
     [Cloud::S3, Cloud::Gcs, Cloud::Azure].map(|cloud| open(cloud, access, endpoint, &[]).unwrap())
 }
 
-fn s3(access: &Access) -> Location {
+pub(super) fn s3(access: &Access) -> Location {
     open(Cloud::S3, access, &access.endpoint, &[]).unwrap()
 }
 
@@ -262,10 +267,14 @@ async fn listings_ignore_foreign_keys() {
     }
 }
 
-/// Opens an S3 location that can rebuild its client, on a server that responds with `script`.
 fn reloadable_s3(script: &[u16]) -> (Location, Receiver<String>) {
     let body = "<R><UploadId>1</UploadId><ETag>1</ETag></R>";
-    let (access, requests) = serve(script.iter().map(|status| (*status, body.into())).collect());
+    reloadable_s3_with(script.iter().map(|status| (*status, body.into())).collect())
+}
+
+/// Opens an S3 location that can rebuild its client, on a server that responds with `script`.
+pub(super) fn reloadable_s3_with(script: Vec<(u16, Vec<u8>)>) -> (Location, Receiver<String>) {
+    let (access, requests) = serve(script);
     let location = Location::open_in("s3://b/p", &access, || {
         let variables = [
             ("AWS_ACCESS_KEY_ID", "id"),
@@ -292,6 +301,21 @@ async fn checksums_are_dropped_only_if_that_helps() {
         }
         assert_eq!(checksum_use(&requests), [true, false, true, false, false]);
     }
+}
+
+#[tokio::test]
+async fn amazons_request_timeout_is_retried_with_the_checksum() {
+    let timeout = (400, b"<Error><Code>RequestTimeout</Code></Error>".to_vec());
+    let (location, requests) = reloadable_s3_with([vec![timeout; 3], vec![(200, Vec::new())]].concat());
+    location.create("x", "data".into()).await.unwrap();
+    assert_eq!(checksum_use(&requests), [true; 4]);
+}
+
+#[tokio::test]
+async fn s3_objects_are_deleted_without_bulk_requests() {
+    let (access, requests) = statuses(&[204]);
+    assert!(s3(&access).delete("x").await.unwrap());
+    assert!(requests.recv().unwrap().starts_with("DELETE /b/pre/fix/x "));
 }
 
 #[tokio::test]

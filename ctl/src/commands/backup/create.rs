@@ -163,9 +163,11 @@ async fn open_snapshot_stream(invocation: &Invocation, allow_stale: bool) -> Res
         }
     }
     let failure = failure.unwrap_or_else(|| Failure::new(code::BAD_CONNECTION, "etcdclient: no available endpoints"));
+    let rejections = ["permission denied", "authentication failed", "user name is empty", "certificate"];
+    let is_rejected = rejections.iter().any(|words| failure.text().contains(words));
     Err(if failure.text().contains("code = Unimplemented") {
         failure.hint("Backups need a Conclave member. For etcd, use `conclavectl snapshot save FILE`.")
-    } else if allow_stale {
+    } else if allow_stale || is_rejected {
         failure
     } else {
         failure.hint("If the cluster has no quorum, --consistency=s backs up one member's possibly stale state.")
