@@ -1,4 +1,4 @@
-//! Tells the owner of an older etcd what changes for its clients, because Conclave behaves as etcd 3.7 does.
+//! Tells the owner of an older etcd of the changes for its clients, because Conclave behaves as etcd 3.7 does.
 //!
 //! The data does not show which calls the clients make, so these are warnings and never blockers.
 
@@ -13,11 +13,12 @@ const AUTH_WARNINGS: [&str; 3] = [
     "renewing a lease will need a valid token. With --auth-token=jwt, first upgrade Patroni to 4.1.1 or later, or it \
      loses its leader key when its token expires",
 ];
-/// What etcd 3.6 removed.
-const REMOVED_APIS: &str = "the v2 API, and client calls on the peer port, will not be served";
-/// What etcd 3.5 changed.
-const MONITORING: &str = "/health will add the field \"reason\", logs will be JSON, and five etcd_debugging_mvcc_* \
-                          metrics will exist only as etcd_mvcc_*";
+const CHANGE_IN_3_6: &str = "the v2 API, and client calls on the peer port, will not be served";
+const CHANGES_IN_3_5: [&str; 2] = [
+    "the JSON API will report a failed precondition with the HTTP status 400 instead of 412",
+    "/health will add the field \"reason\", logs will be JSON, and five etcd_debugging_mvcc_* metrics will exist only \
+     as etcd_mvcc_*",
+];
 
 /// Returns the warnings that apply, each as one line.
 pub(super) fn warnings(setup: EtcdSetup) -> Vec<&'static str> {
@@ -26,7 +27,9 @@ pub(super) fn warnings(setup: EtcdSetup) -> Vec<&'static str> {
     if setup.is_auth_enabled && is_before((3, 7)) {
         warnings.extend(AUTH_WARNINGS);
     }
-    warnings.extend(is_before((3, 6)).then_some(REMOVED_APIS));
-    warnings.extend(is_before((3, 5)).then_some(MONITORING));
+    warnings.extend(is_before((3, 6)).then_some(CHANGE_IN_3_6));
+    if is_before((3, 5)) {
+        warnings.extend(CHANGES_IN_3_5);
+    }
     warnings
 }
