@@ -1,6 +1,7 @@
 //! Conclave starts on the data directories that etcd and etcdutl leave behind.
 
 mod commands;
+mod older_clients;
 mod older_versions;
 
 use std::{fs, os::unix::fs::FileExt, path::Path, process::Command};

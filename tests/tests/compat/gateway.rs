@@ -40,10 +40,16 @@ const VOLATILE_FIELDS: &[&str] = &[
 /// Fields that the server chooses if the request omits them.
 const CHOSEN: &[&str] = &["ID", "key", "lease"];
 
-/// Reduces the ignored fields to their type.
+/// The fields that Conclave adds to an error. `binary_swap::older_clients` compares them with etcd 3.4.
+const OLD_ERROR_FIELDS: [&str; 4] = ["error", "grpc_code", "http_code", "http_status"];
+
+/// Reduces the ignored fields to their type, and removes [`OLD_ERROR_FIELDS`].
 fn plain(value: Value, but: &[&str]) -> Value {
     match value {
-        Value::Object(fields) => {
+        Value::Object(mut fields) => {
+            if fields.contains_key("code") {
+                fields.retain(|name, _| !OLD_ERROR_FIELDS.contains(&name.as_str()));
+            }
             let one = |(name, value): (String, Value)| {
                 let value = match value {
                     Value::String(_) if but.contains(&name.as_str()) => json!("a string"),
@@ -234,7 +240,7 @@ fn bad_requests_fail_as_in_etcd() -> Result<()> {
     for method in ["GET", "PUT", "DELETE", "PATCH"] {
         let response = |server: &Server| -> Result<_> {
             let response = send_request(TcpStream::connect(server.client)?, method, "/v3/kv/range", &[], "{}")?;
-            Ok((response.status, content_headers(&response), response.value()?))
+            Ok((response.status, content_headers(&response), plain(response.value()?, &[])))
         };
         assert_eq!(response(&pair.0[0])?, response(&pair.0[1])?, "{method}");
     }
@@ -577,10 +583,12 @@ fn certificates_do_not_authenticate_gateway_calls() -> Result<()> {
                 "a request without Accept must also be anonymous"
             );
         }
-        all.push(rejected.map(|(status, text)| (status, text.replace(' ', ""))));
+        // The first response is plain text, and the second is JSON.
+        let parse = |text: String| serde_json::from_str(&text).unwrap_or_else(|_| json!(text));
+        all.push(rejected.map(|(status, text)| (status, plain(parse(text), &[]))));
     }
     assert_eq!(all[0], all[1]);
-    ensure!(all[1][0].0 == 400 && all[1][1].1.contains("usernameisempty"), "{all:?}");
+    ensure!(all[1][0].0 == 400 && all[1][1].1["message"] == "etcdserver: user name is empty", "{all:?}");
     Ok(())
 }
 

@@ -44,6 +44,10 @@ fn check_release(release: Release, restore: Option<&str>) -> Result<()> {
         for value in [&mut found, &mut response] {
             value["header"] = value["header"]["revision"].take();
         }
+        // An error now repeats its message in the field that clients of etcd 3.4 read.
+        if let Some(message) = response.get("message").cloned() {
+            response["error"] = message;
+        }
         assert_eq!(found, response, "{path} {request}");
     }
     let ctl = |line: &str| ctl(dir, &format!("--endpoints={} --command-timeout=30s {line}", server.client));
