@@ -19,8 +19,6 @@ use super::{
 use crate::{backups, pauses::Step, test_cluster::BOUND};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// An upgrade from this version has nothing to finalize.
-const SAME_FORMAT_VERSION: &str = "0.4.0";
 const ROLL_BACK: &str = "rollback --wait --timeout=10m";
 
 pub(super) async fn finalize(release: &Release, state: &Path, commit: &str, old_version: &str) -> Result<()> {
@@ -42,8 +40,7 @@ pub(super) async fn finalize(release: &Release, state: &Path, commit: &str, old_
 
     values["image"] = json!({});
     release.install(&values).await?;
-    let has_new_format = old_version != SAME_FORMAT_VERSION;
-    ensure_version(release, VERSION, if has_new_format { "True" } else { "False" }).await?;
+    ensure_version(release, VERSION, "True").await?;
     writer.end_step(Step::Planned, "an upgrade").await?;
 
     release.helm(ROLL_BACK)?;
@@ -55,15 +52,13 @@ pub(super) async fn finalize(release: &Release, state: &Path, commit: &str, old_
     ensure_version(release, VERSION, "False").await?;
     writer.end_step(Step::Planned, "a finalized upgrade").await?;
 
-    if has_new_format {
-        // The old version now refuses the data. The second rollback undoes the first.
-        release.helm("rollback")?;
-        release.until("to refuse the old version", async || Ok(pods_with(release, "newer-data").await? == 1)).await?;
-        writer.progress().await?;
-        release.helm(ROLL_BACK)?;
-        ensure_version(release, VERSION, "False").await?;
-        writer.end_step(Step::Planned, "a refused rollback").await?;
-    }
+    // The old version now refuses the data. The second rollback undoes the first.
+    release.helm("rollback")?;
+    release.until("to refuse the old version", async || Ok(pods_with(release, "newer-data").await? == 1)).await?;
+    writer.progress().await?;
+    release.helm(ROLL_BACK)?;
+    ensure_version(release, VERSION, "False").await?;
+    writer.end_step(Step::Planned, "a refused rollback").await?;
 
     ensure!(release.disks()? == disks, "a member was replaced");
     ensure!(can_log_in(release, "billing", "of-billing").await?);
