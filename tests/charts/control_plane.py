@@ -71,6 +71,8 @@ class ControlPlane(Site):
             f"--service-account-issuer=https://{self.host}",
             "--service-account-key-file=kubernetes/tls.crt",
             "--service-account-signing-key-file=kubernetes/tls.key",
+            # As on OpenShift.
+            "--enable-admission-plugins=OwnerReferencesPermissionEnforcement",
             # These would wait for controllers.
             "--disable-admission-plugins=ServiceAccount,TaintNodesByCondition,StorageObjectInUseProtection",
         )

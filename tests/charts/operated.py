@@ -103,6 +103,8 @@ class Operated(ControlPlane):
             for volume in pod["spec"]["volumes"]:
                 if name := volume.get("secret", {}).get("secretName"):
                     self.mount(self.find(f"secrets/{name}"), name)
+                for source in volume.get("projected", {}).get("sources", []):
+                    self.mount(self.find(f"secrets/{source['secret']['name']}"), source["secret"]["name"])
 
             if pod["metadata"]["uid"] != self.member_uid:
                 if self.member:

@@ -2048,6 +2048,26 @@ spec:
                     - client
                     - members
                     type: object
+                  trustBundle:
+                    description: >-
+                      The trusted CAs, in place of the `ca.crt` of each Secret. The Secret needs the
+                      label `conclave.dev/cluster`, with any value.
+                    nullable: true
+                    properties:
+                      key:
+                        description: Key within the Secret.
+                        maxLength: 253
+                        pattern: ^[A-Za-z0-9._-]+$
+                        type: string
+                      name:
+                        description: Name of the Secret.
+                        maxLength: 253
+                        minLength: 1
+                        type: string
+                    required:
+                    - key
+                    - name
+                    type: object
                 type: object
                 x-kubernetes-validations:
                 - fieldPath: .secrets
@@ -2056,6 +2076,9 @@ spec:
                 - fieldPath: .hosts
                   message: "`hosts` requires the mode Auto"
                   rule: self.mode == 'Auto' || !has(self.hosts)
+                - fieldPath: .trustBundle
+                  message: "`trustBundle` requires the mode Secrets"
+                  rule: self.mode == 'Secrets' || !has(self.trustBundle)
                 - message: >-
                     the TLS mode and Secret names are immutable; to change them, restore a backup
                     into a new cluster
