@@ -31,7 +31,7 @@ const PAGE_RECORDS: usize = 1_024;
 /// Each of two clocks may be off by a millisecond through rounding.
 const CLOCK_ROUNDING_MS: u64 = 2;
 
-/// What a sweep found at `revision`.
+/// The state of the queue at `revision`.
 pub(super) struct View {
     pub(super) revision: i64,
     /// The sweep tried to move jobs, so the other fields are outdated.
@@ -46,7 +46,7 @@ pub(super) struct View {
     pub(super) expiry_in_ms: Option<u64>,
 }
 
-/// What a worker remembers between its sweeps.
+/// The state that a worker keeps between its sweeps.
 #[derive(Default)]
 pub(super) struct Sweeper {
     /// When each current claim was first seen, keyed by the `mod_revision` of its record.

@@ -26,7 +26,7 @@ const MAX_RIVALS: usize = 16;
 /// Limit on the jobs that a claim names. Servers allow 128 operations in a transaction and a nested one together.
 const MAX_CANDIDATES: usize = 120;
 /// How long the other waiters leave a task to the first one.
-const PATIENCE_MS: u64 = 500;
+const TAKEOVER_MS: u64 = 500;
 
 /// Claims jobs from a queue. Reuse it: it tracks the age of other workers' claims.
 pub struct Worker {
@@ -148,7 +148,7 @@ impl Worker {
                 Position::Outside => return Ok(Vec::new()),
                 _ if view.ready.is_empty() => None,
                 Position::First => Some(place.keys()),
-                _ if now_ms >= since_ms + PATIENCE_MS => Some(self.queue.prefix.all(LINE)),
+                _ if now_ms >= since_ms + TAKEOVER_MS => Some(self.queue.prefix.all(LINE)),
                 _ => {
                     suspect = Some((view.first_waiter.clone(), since_ms));
                     None
@@ -177,7 +177,7 @@ impl Worker {
         match &view.position {
             Position::Outside | Position::First => wait(jobs_and_workers, next_sweep_in_ms).await,
             Position::Middle(neighbours) => {
-                let for_ms = view.expiry_in_ms.map(|ms| ms + PATIENCE_MS);
+                let for_ms = view.expiry_in_ms.map(|ms| ms + TAKEOVER_MS);
                 wait(neighbours.clone(), for_ms).await
             }
             Position::Last(neighbours) => {
@@ -185,7 +185,7 @@ impl Worker {
                     if view.ready.is_empty() {
                         wait(jobs_and_workers, next_sweep_in_ms).await?;
                     }
-                    prefix.store.pause(PATIENCE_MS).await;
+                    prefix.store.pause(TAKEOVER_MS).await;
                     Ok(())
                 };
                 tokio::select! {

@@ -40,7 +40,7 @@ mod one;
 mod page;
 mod profile;
 mod program;
-mod queue_crowds;
+mod queue_backlog;
 mod queues;
 mod report;
 mod results;

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use super::{
     background::wait_one_period,
     cpu::seconds_of,
-    queue_crowds,
+    queue_backlog,
     report::{Column, Report},
 };
 
@@ -258,7 +258,7 @@ async fn run(plan: &Plan) -> Result<()> {
         ("cpu_us", "server CPU per job, µs"),
     ];
     let mut report = Report::default();
-    queue_crowds::compare(&mut report, (plan.jobs / 10).clamp(1, 10_000)).await?;
+    queue_backlog::compare(&mut report, (plan.jobs / 10).clamp(1, 10_000)).await?;
     if plan.backlog {
         return report.finish("queues");
     }

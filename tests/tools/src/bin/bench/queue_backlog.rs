@@ -26,7 +26,7 @@ use super::{
     report::{Column, Report},
 };
 
-const CROWDS: [usize; 2] = [4, 40];
+const WORKERS: [usize; 2] = [4, 40];
 const BODY_BYTES: usize = 100;
 /// PostgreSQL refuses to run as root.
 const NOBODY: u32 = 65_534;
@@ -41,8 +41,8 @@ DELETE FROM jobs WHERE id = :id;
 /// Measures each store with about `jobs` jobs.
 pub(super) async fn compare(report: &mut Report, jobs: usize) -> Result<()> {
     // Each worker does the same number of jobs.
-    let jobs = jobs.next_multiple_of(CROWDS[1]);
-    for workers in CROWDS {
+    let jobs = jobs.next_multiple_of(WORKERS[1]);
+    for workers in WORKERS {
         for kind in [Kind::Conclave, Kind::Etcd] {
             drain_queue(kind, workers, jobs, report.column(kind.name())).await?;
         }
@@ -63,16 +63,17 @@ async fn drain_queue(kind: Kind, workers: usize, jobs: usize, column: &mut Colum
     for batch in vec![Job::new(vec![b'x'; BODY_BYTES]); jobs].chunks(64) {
         producer.put(batch).await?;
     }
-    let mut crowd = Vec::new();
+    let mut connections = Vec::new();
     for _ in 0..workers {
         let client = connect().await?;
-        crowd.push((Queue::open(&client, "jobs").await?, Session::begin(&client, SessionOptions::default()).await?));
+        connections
+            .push((Queue::open(&client, "jobs").await?, Session::begin(&client, SessionOptions::default()).await?));
     }
 
     let cpu_before = seconds_of(server.pid())?;
     let started = Instant::now();
     let unclaimed = Cell::new(jobs);
-    let runs = crowd.iter().map(async |(queue, session)| {
+    let runs = connections.iter().map(async |(queue, session)| {
         let mut worker = queue.worker(session);
         while unclaimed.get() > 0 {
             unclaimed.set(unclaimed.get() - 1);
