@@ -13,24 +13,36 @@
 //!
 //! If a caller gives up before its claim has a response, the claim may still be applied later. The operation would then
 //! have an owner that never advances it. So a caller that gives up writes the cancel key of its lease, and a claim
-//! fails if that key was written after the read on which the claim is based.
+//! fails if that key was written after the read on which the claim is based. That also fails the session's other claims
+//! in flight. They are repeated, each with a random one of the cancel keys `void/LEASE/N`, so that frequent
+//! cancellations cannot starve them.
 
-use conclave_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex},
+};
+
+use conclave_proto::etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest, request_op::Request};
 use serde::{Serialize, de::DeserializeOwned};
 
+use super::recovery::Lanes;
 use crate::{
-    Bytes, Error, Keys,
-    store::{IdempotencyKeys, KeyPrefix, Lease, MAX_BATCH, check_name, decode, encode},
+    Bytes, Error, KeyValue, Keys, locked,
+    store::{Attempts, BoxFuture, IdempotencyKeys, KeyPrefix, Lease, MAX_BATCH, check_name, decode, encode},
     txn,
 };
 
-/// Limit on unfinished operations. Concurrent starts may exceed it.
-const MAX_OPEN: u32 = 1_000;
 /// Maximum size of an operation's initial state, which every step rewrites.
 const MAX_INITIAL_STATE_BYTES: usize = 256 << 10;
-const OUTCOME_RETENTION_MS: u64 = 24 * 3_600 * 1_000;
+const DEFAULT_REMEMBER_MS: u64 = 24 * 3_600 * 1_000;
 /// Delay before each look for unowned operations, so that a blocked operation is not retried in a tight loop.
-const RETRY_DELAY_MS: u64 = 1_000;
+pub(super) const RETRY_DELAY_MS: u64 = 1_000;
+/// The number of a lease's cancel keys for repeated claims.
+const SPARE_CANCEL_KEYS: u64 = 64;
+/// How many nonces of dropped entries a journal remembers.
+const MAX_ABANDONED: usize = 1_000;
+/// Keys per request when values are not read.
+const KEYS_PER_PAGE: usize = 1_000;
 /// The revision that a comparison sees for a key that does not exist.
 const ABSENT: i64 = 0;
 
@@ -46,8 +58,35 @@ pub struct Unfinished<T> {
 /// The ID and outcome of each recovered operation.
 pub type Recovered<T> = Vec<(String, Result<T, Error>)>;
 
-#[derive(Clone, Debug)]
-pub(super) struct Journal(pub(super) KeyPrefix);
+/// What a journal needs from [`Saga`](super::Saga) or [`TwoPhase`](super::TwoPhase).
+pub(super) trait Coordinator: Sync {
+    type State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static;
+
+    fn journal(&self) -> &Journal;
+
+    /// Fails with [`Error::Full`] if a new operation may not join the `unfinished` ones.
+    fn admit<'a>(&'a self, new: &'a Self::State, unfinished: i64) -> BoxFuture<'a, Result<(), Error>>;
+
+    /// Takes a claimed operation as far as it can go.
+    fn resume<'a>(
+        &'a self,
+        session: &'a dyn Lease,
+        lanes: &'a Lanes,
+        claimed: ClaimOutcome<Self::State>,
+    ) -> BoxFuture<'a, Result<Self::State, Error>>;
+}
+
+#[derive(Clone)]
+pub(super) struct Journal {
+    pub(super) prefix: KeyPrefix,
+    /// How long the outcomes that this process records are kept.
+    pub(super) remember_ms: u64,
+    /// The nonces of the entries that were dropped last. Their release may still be on its way, and must not make a
+    /// caller who retries at once believe that the operation is running.
+    abandoned: Arc<Mutex<VecDeque<String>>>,
+}
+
+debug_fields!(Journal { name: prefix.name, remember_ms: remember_ms });
 
 /// The result of claiming an operation, with its state.
 pub(super) enum ClaimOutcome<T> {
@@ -60,7 +99,7 @@ pub(super) enum ClaimOutcome<T> {
 
 /// Ownership of one operation, released on drop.
 pub(super) struct Entry {
-    prefix: KeyPrefix,
+    journal: Journal,
     id: String,
     /// The random value that the claim wrote to the owner key.
     nonce: String,
@@ -75,30 +114,62 @@ pub(super) struct Entry {
 }
 
 impl Journal {
+    pub(super) fn new(prefix: KeyPrefix) -> Self {
+        Self { prefix, remember_ms: DEFAULT_REMEMBER_MS, abandoned: Arc::default() }
+    }
+
     /// Claims the operation, creating it from `initial` if it is new. Also deletes outcomes that have expired.
     ///
-    /// Fails with [`Error::Held`] if the operation has an owner, or if the claim lost a race with another write.
-    pub(super) async fn claim<T: Serialize + DeserializeOwned>(
+    /// Fails with [`Error::Held`] if the operation has an owner.
+    pub(super) async fn claim<C: Coordinator>(
         &self,
+        coordinator: &C,
         lease: &dyn Lease,
         id: &str,
-        initial: Option<T>,
-    ) -> Result<ClaimOutcome<T>, Error> {
+        initial: Option<&C::State>,
+    ) -> Result<ClaimOutcome<C::State>, Error> {
         check_name("an id", id)?;
-        let prefix = &self.0;
+        let store = &*self.prefix.store;
+        let mut cancel_key = self.prefix.key(format_args!("void/{:x}", lease.id()));
+        let mut attempts = Attempts::default();
+        loop {
+            if let Some(claimed) = self.try_claim(coordinator, lease, id, initial, cancel_key).await? {
+                return Ok(claimed);
+            }
+            attempts.back_off(store).await?;
+            let spare = store.random() % SPARE_CANCEL_KEYS;
+            cancel_key = self.prefix.key(format_args!("void/{:x}/{spare}", lease.id()));
+        }
+    }
+
+    /// Returns `None` if the claim lost a race with another write.
+    async fn try_claim<C: Coordinator>(
+        &self,
+        coordinator: &C,
+        lease: &dyn Lease,
+        id: &str,
+        initial: Option<&C::State>,
+        cancel_key: Bytes,
+    ) -> Result<Option<ClaimOutcome<C::State>>, Error> {
+        let prefix = &self.prefix;
         let outcomes = IdempotencyKeys(prefix);
         let progress_key = prefix.key(format_args!("open/{id}"));
         let owner_key = prefix.key(format_args!("runs/{id}"));
 
         let reads = [
             txn::read(Keys::one(progress_key.clone())),
+            txn::read(Keys::one(owner_key.clone())),
             outcomes.read(id),
             txn::count(prefix.all("open/")),
             outcomes.read_expired(),
         ];
-        let ([progress, outcome, unfinished, expired], read_at) = prefix.read(reads).await?;
+        let ([progress, owner, outcome, unfinished, expired], read_at) = prefix.read(reads).await?;
         if let Some(kv) = outcome.kvs.first() {
-            return decode(kv).map(ClaimOutcome::Finished);
+            return Ok(Some(ClaimOutcome::Finished(decode(kv)?)));
+        }
+        let owner = owner.kvs.first();
+        if owner.is_some_and(|owner| !self.is_abandoned(owner, lease)) {
+            return Err(Error::Held);
         }
         outcomes.delete_expired(&expired).await?;
 
@@ -108,61 +179,60 @@ impl Journal {
         let state = match (progress, initial) {
             (Some(kv), _) => decode(kv)?,
             (None, None) => return Err(Error::NoSuch(format!("id {id:?}"))),
-            (None, Some(_)) if unfinished.count >= MAX_OPEN.into() => return Err(Error::Full { most: MAX_OPEN }),
             (None, Some(initial)) => {
-                let value = encode(&initial);
-                if value.len() > MAX_INITIAL_STATE_BYTES {
-                    return Err(Error::TooLarge { max_bytes: MAX_INITIAL_STATE_BYTES });
-                }
-                writes.push(txn::put(progress_key.clone(), value));
-                initial
+                coordinator.admit(initial, unfinished.count).await?;
+                writes.push(txn::put(progress_key.clone(), encode_initial(initial)?));
+                initial.clone()
             }
         };
 
-        // The operation must be unchanged, unowned and unfinished, and this claim must not have been cancelled.
-        let cancel_key = prefix.key(format_args!("void/{:x}", lease.id()));
-        let cancel_claim = vec![txn::put_on(lease.id(), cancel_key.clone(), "")];
+        // The operation and its owner must be unchanged, and this claim must not have been cancelled.
         let conditions = vec![
             txn::written_at(progress_key, progress.map_or(ABSENT, |kv| kv.mod_revision)),
-            txn::written_at(owner_key, ABSENT),
+            txn::written_at(owner_key, owner.map_or(ABSENT, |kv| kv.mod_revision)),
             outcomes.is_new(id),
-            txn::none_written_after(Keys::one(cancel_key), read_at),
+            txn::none_written_after(Keys::one(cancel_key.clone()), read_at),
         ];
 
         // Create the `Entry` before sending the claim. If this future is dropped during the write, the entry's `drop`
-        // releases or cancels the claim. `start_revision` and `token` are filled in from the response.
-        let mut entry = Entry {
-            prefix: prefix.clone(),
-            id: id.to_owned(),
-            nonce,
-            start_revision: 0,
-            token: 0,
-            needs_release: true,
-            cancel_claim,
-        };
+        // releases or cancels the claim.
+        let mut entry = Entry::unconfirmed(self, id, nonce, txn::put_on(lease.id(), cancel_key, ""));
         // `None` means that a condition failed, so there is nothing to release.
         let claimed_at = prefix.write(conditions, writes).await?;
         entry.needs_release = claimed_at.is_some();
         entry.cancel_claim.clear();
-        entry.token = claimed_at.ok_or(Error::Held)?;
-        entry.start_revision = progress.map_or(entry.token, |kv| kv.create_revision);
-        Ok(if progress.is_some() { ClaimOutcome::Resumed(entry, state) } else { ClaimOutcome::New(entry, state) })
+        Ok(claimed_at.map(|token| {
+            entry.token = token;
+            entry.start_revision = progress.map_or(token, |kv| kv.create_revision);
+            if progress.is_some() { ClaimOutcome::Resumed(entry, state) } else { ClaimOutcome::New(entry, state) }
+        }))
     }
 
-    pub(super) async fn unfinished<T: DeserializeOwned>(&self) -> Result<Vec<Unfinished<T>>, Error> {
-        let prefix = &self.0;
-        let mut all = Vec::<Unfinished<T>>::new();
+    fn is_abandoned(&self, owner: &KeyValue, lease: &dyn Lease) -> bool {
+        owner.lease == lease.id() && locked(&self.abandoned).iter().any(|nonce| nonce.as_bytes() == &owner.value[..])
+    }
+
+    /// Returns all progress keys, and whether each operation has an owner.
+    pub(super) async fn list(&self, keys_only: bool) -> Result<Vec<(KeyValue, bool)>, Error> {
+        let prefix = &self.prefix;
+        let limit = if keys_only { KEYS_PER_PAGE } else { MAX_BATCH } as i64;
+        let mut all = Vec::<(KeyValue, bool)>::new();
         loop {
             // A zero byte starts the page just after the last ID. `open0` is the first key after all of `open/`.
-            let last_id = all.last().map_or("", |last| &last.id);
-            let rest = prefix.between(format_args!("open/{last_id}\0"), "open0");
-            let reads = [txn::first(rest, MAX_BATCH), txn::read(prefix.all("runs/"))];
+            let last_id = all.last().map_or("", |(last, _)| prefix.suffix(last));
+            let reads = ["open", "runs"].map(|folder| {
+                let key = prefix.key(format_args!("{folder}/{last_id}\0"));
+                let range_end = prefix.key(format_args!("{folder}0"));
+                let page = RangeRequest { key, range_end, limit, keys_only, ..Default::default() };
+                RequestOp { request: Some(Request::RequestRange(page)) }
+            });
+            // Only an unfinished operation has an owner, so the page of owners reaches at least as far as the other.
             let ([page, owners], _) = prefix.read(reads).await?;
 
-            for progress in &page.kvs {
-                let id = prefix.suffix(progress);
-                let has_owner = owners.kvs.iter().any(|owner| prefix.suffix(owner) == id);
-                all.push(Unfinished { id: id.to_owned(), is_driven: has_owner, state: decode(progress)? });
+            for progress in page.kvs {
+                let id = prefix.suffix(&progress);
+                let has_owner = owners.kvs.binary_search_by(|owner| prefix.suffix(owner).cmp(id)).is_ok();
+                all.push((progress, has_owner));
             }
             if !page.more {
                 return Ok(all);
@@ -170,16 +240,25 @@ impl Journal {
         }
     }
 
+    pub(super) async fn unfinished<T: DeserializeOwned>(&self) -> Result<Vec<Unfinished<T>>, Error> {
+        let mut all = Vec::new();
+        for (progress, is_driven) in self.list(false).await? {
+            all.push(Unfinished { id: self.prefix.suffix(&progress).to_owned(), is_driven, state: decode(&progress)? });
+        }
+        Ok(all)
+    }
+
     /// Returns the IDs of operations with no owner.
     pub(super) async fn unowned(&self) -> Result<Vec<String>, Error> {
-        let all = self.unfinished::<serde::de::IgnoredAny>().await?;
-        Ok(all.into_iter().filter(|operation| !operation.is_driven).map(|operation| operation.id).collect())
+        let all = self.list(true).await?;
+        let unowned = all.iter().filter(|(_, has_owner)| !has_owner);
+        Ok(unowned.map(|(progress, _)| self.prefix.suffix(progress).to_owned()).collect())
     }
 
     /// Waits until some unfinished operation has no owner. After the first check, it waits for an owner key to change
     /// before checking again.
     pub(super) async fn wait_until_unowned(&self, lease: &dyn Lease) -> Result<(), Error> {
-        let prefix = &self.0;
+        let prefix = &self.prefix;
         loop {
             prefix.store.pause(RETRY_DELAY_MS).await;
             let ([unfinished, owned], revision) =
@@ -192,10 +271,31 @@ impl Journal {
     }
 }
 
+fn encode_initial(state: &impl Serialize) -> Result<Bytes, Error> {
+    let value = encode(state);
+    if value.len() > MAX_INITIAL_STATE_BYTES {
+        return Err(Error::TooLarge { max_bytes: MAX_INITIAL_STATE_BYTES });
+    }
+    Ok(value)
+}
+
 impl Entry {
+    /// Returns the entry for a claim that has no response yet. The response supplies `start_revision` and `token`.
+    fn unconfirmed(journal: &Journal, id: &str, nonce: String, cancel_claim: RequestOp) -> Self {
+        Self {
+            journal: journal.clone(),
+            id: id.to_owned(),
+            nonce,
+            start_revision: 0,
+            token: 0,
+            needs_release: true,
+            cancel_claim: vec![cancel_claim],
+        }
+    }
+
     /// Returns a name for external systems, unique even if the ID is reused after its outcome has expired.
     pub(super) fn name(&self) -> String {
-        format!("{}/{}@{}", self.prefix.name, self.id, self.start_revision)
+        format!("{}/{}@{}", self.journal.prefix.name, self.id, self.start_revision)
     }
 
     /// Saves the state, and keeps ownership.
@@ -212,7 +312,7 @@ impl Entry {
     /// Replaces the progress with the final outcome, and releases ownership.
     pub(super) async fn finish(self, state: &impl Serialize) -> Result<(), Error> {
         let mut writes = vec![txn::delete(Keys::one(self.progress_key()))];
-        writes.extend(IdempotencyKeys(&self.prefix).add(&self.id, encode(state), OUTCOME_RETENTION_MS));
+        writes.extend(IdempotencyKeys(&self.journal.prefix).add(&self.id, encode(state), self.journal.remember_ms));
         self.write_and_release(writes).await
     }
 
@@ -228,7 +328,7 @@ impl Entry {
     }
 
     async fn write_as_owner(&self, writes: Vec<RequestOp>) -> Result<(), Error> {
-        let written_at = self.prefix.write(self.still_owner(), writes).await?;
+        let written_at = self.journal.prefix.write(self.still_owner(), writes).await?;
         if written_at.is_some() { Ok(()) } else { Err(Error::SessionLost) }
     }
 
@@ -238,11 +338,11 @@ impl Entry {
     }
 
     fn progress_key(&self) -> Bytes {
-        self.prefix.key(format_args!("open/{}", self.id))
+        self.journal.prefix.key(format_args!("open/{}", self.id))
     }
 
     fn owner_key(&self) -> Bytes {
-        self.prefix.key(format_args!("runs/{}", self.id))
+        self.journal.prefix.key(format_args!("runs/{}", self.id))
     }
 }
 
@@ -255,7 +355,11 @@ impl Drop for Entry {
                 failure: std::mem::take(&mut self.cancel_claim),
             };
             // `drop` cannot wait, so `give_back` sends the request in the background.
-            self.prefix.store.give_back(release_or_cancel);
+            self.journal.prefix.store.give_back(release_or_cancel);
+
+            let mut abandoned = locked(&self.journal.abandoned);
+            abandoned.truncate(MAX_ABANDONED - 1);
+            abandoned.push_front(std::mem::take(&mut self.nonce));
         }
     }
 }

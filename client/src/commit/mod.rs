@@ -9,12 +9,15 @@
 //!
 //! - Each action is logged before it runs, so any process can resume it.
 //! - One session at a time owns a transaction or saga, and only the owner can record its outcome.
-//! - An ID runs once. Repeating it within a day returns the original outcome.
+//! - An ID runs once. Repeating it returns the original outcome, which is kept for a day by default.
+//! - A stuck operation delays only those that need the same participant or step.
 //!
 //! Guarantees, costs and failures: `docs/clients/recipes.md`.
 
+mod backlog;
 mod journal;
 mod participant;
+mod recovery;
 mod saga;
 #[cfg(feature = "sqlite")]
 mod sqlite;

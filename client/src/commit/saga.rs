@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use super::{
     Recovered, Unfinished,
-    journal::{ClaimOutcome, Entry, Journal},
+    journal::{ClaimOutcome, Coordinator, Entry, Journal},
+    recovery::{self, Callee, Lanes},
     truncate_message,
 };
 use crate::{
@@ -20,7 +21,14 @@ const RECIPE: &str = "saga";
 const MAX_OUTPUT_BYTES: usize = 16 << 10;
 /// How often [`SagaOptions::pause`] is doubled at most.
 const MAX_DOUBLINGS: u32 = 10;
+/// Limit on unfinished sagas. Concurrent starts may exceed it.
+const MAX_UNFINISHED: u32 = 1_000;
+/// The setback that is stored before an attempt. It remains if the process crashes.
+const NOT_ENDED: &str = "it did not come to an end";
+/// Separates [`NOT_ENDED`] from the setback of the attempt before.
+const EARLIER: &str = "; the attempt before: ";
 
+/// The options of one process. They are not stored, and also apply to the sagas that the process resumes.
 #[derive(Clone, Copy, Debug)]
 pub struct SagaOptions {
     /// Maximum attempts per step, including those interrupted by a crash. Defaults to 5.
@@ -84,6 +92,22 @@ pub struct SagaRecord {
 }
 
 impl SagaRecord {
+    /// Returns the name of the step to run or undo, or `None` if the saga has ended.
+    #[must_use]
+    pub fn current_step(&self) -> Option<&str> {
+        self.next_step().map(|index| self.steps[index].as_str())
+    }
+
+    /// Counts an attempt before it starts, so that a step that crashes the process is not retried forever.
+    fn begin_attempt(&mut self) {
+        self.attempts += 1;
+        self.setback = match self.setback.as_str() {
+            "" => NOT_ENDED.to_owned(),
+            earlier if earlier.starts_with(NOT_ENDED) => format!("{NOT_ENDED}{EARLIER}{NOT_ENDED}"),
+            earlier => format!("{NOT_ENDED}{EARLIER}{earlier}"),
+        };
+    }
+
     /// Returns the index of the step to run or undo next, or `None` if the saga has ended.
     fn next_step(&self) -> Option<usize> {
         // Steps are undone from the last to the first. Going forward, each completed step has left one output.
@@ -111,17 +135,32 @@ impl Saga {
         require(options.attempts > 0, "a step needs at least one attempt")?;
         let prefix = KeyPrefix::new(store, name);
         prefix.declare(RECIPE, json!({}), None).await?;
-        Ok(Self { journal: Journal(prefix), options, steps: Vec::new() })
+        Ok(Self { journal: Journal::new(prefix), options, steps: Vec::new() })
     }
 
-    /// Lists running and blocked sagas with their state.
+    /// Lists running and blocked sagas with their state. While a step runs, the setback is that of its attempt before.
     ///
     /// # Errors
     /// [`Error::NoSuch`] or [`Error::Foreign`].
     pub async fn unfinished(store: &(impl Store + Clone), name: &str) -> Result<Vec<Unfinished<SagaRecord>>, Error> {
         let prefix = KeyPrefix::new(store, name);
         prefix.settings::<Value>(RECIPE).await?;
-        Journal(prefix).unfinished().await
+
+        let mut all = Journal::new(prefix).unfinished::<SagaRecord>().await?;
+        for saga in all.iter_mut().filter(|saga| saga.is_driven) {
+            if let Some(rest) = saga.state.setback.strip_prefix(NOT_ENDED) {
+                saga.state.setback = rest.strip_prefix(EARLIER).unwrap_or_default().to_owned();
+            }
+        }
+        Ok(all)
+    }
+
+    /// Sets how long a finished saga is kept, with its input and outputs. Defaults to a day. Afterwards, its ID can run
+    /// again. The period applies to the sagas that this process finishes from now on.
+    #[must_use]
+    pub fn remember_for(mut self, period: Duration) -> Self {
+        self.journal.remember_ms = millis(period);
+        self
     }
 
     #[must_use]
@@ -134,7 +173,7 @@ impl Saga {
     ///
     /// # Errors
     /// After [`Error::Blocked`] (a step cannot be undone) or [`Error::SessionLost`], the saga is left for
-    /// [`recover`](Self::recover). [`Error::Held`] if another session is running it. After [`Error::Full`] or
+    /// [`recover`](Self::recover). [`Error::Held`] if another call is running it. After [`Error::Full`] or
     /// [`Error::TooLarge`], it was not started.
     pub async fn run(&self, session: &dyn Lease, id: &str, input: Value) -> Result<SagaRecord, Error> {
         let steps: Vec<_> = self.steps.iter().map(|(name, _)| name.clone()).collect();
@@ -143,19 +182,19 @@ impl Saga {
             (1..=MAX_BATCH).contains(&steps.len()) && are_distinct,
             "a saga must have 1 to 64 steps with unique names",
         )?;
-        self.drive(session, id, Some(SagaRecord { steps, input, ..SagaRecord::default() })).await
+
+        let initial = SagaRecord { steps, input, ..SagaRecord::default() };
+        let claimed = self.journal.claim(self, session, id, Some(&initial)).await?;
+        self.drive(session, &Lanes::default(), claimed).await
     }
 
-    /// Resumes all sagas that have no owner.
+    /// Resumes all sagas that have no owner, like [`TwoPhase::recover`](super::TwoPhase::recover). The limits on
+    /// concurrent calls apply to each step and to each undo.
     ///
     /// # Errors
     /// Fails if the log cannot be read.
     pub async fn recover(&self, session: &dyn Lease) -> Result<Recovered<SagaRecord>, Error> {
-        let mut all = Vec::new();
-        for id in self.journal.unowned().await? {
-            all.push((id.clone(), self.drive(session, &id, None).await));
-        }
-        Ok(all)
+        recovery::recover(self, session).await
     }
 
     /// Waits until a saga needs recovery, like [`TwoPhase::needs_recovery`](super::TwoPhase::needs_recovery).
@@ -166,19 +205,23 @@ impl Saga {
         self.journal.wait_until_unowned(session).await
     }
 
-    /// Claims the saga, and runs or undoes its remaining steps.
+    /// Runs or undoes the remaining steps of a claimed saga.
     ///
     /// The journal stores each saga's record in the cluster. A claim makes this session the saga's owner, and returns
-    /// the `Entry` through which it updates the record. `initial` is the record for a new saga, or `None` to only
-    /// resume.
-    async fn drive(&self, session: &dyn Lease, id: &str, initial: Option<SagaRecord>) -> Result<SagaRecord, Error> {
-        let (entry, mut record) = match self.journal.claim(session, id, initial).await? {
+    /// the `Entry` through which it updates the record.
+    async fn drive(
+        &self,
+        session: &dyn Lease,
+        lanes: &Lanes,
+        claimed: ClaimOutcome<SagaRecord>,
+    ) -> Result<SagaRecord, Error> {
+        let (entry, mut record) = match claimed {
             ClaimOutcome::Finished(record) => return Ok(record),
             ClaimOutcome::New(entry, record) | ClaimOutcome::Resumed(entry, record) => (entry, record),
         };
 
         while let Some(step) = record.next_step() {
-            let outcome = self.attempt_step(session, &entry, &mut record, step).await?;
+            let outcome = self.attempt_step(session, lanes, &entry, &mut record, step).await?;
             let is_undoing = record.failure.is_some();
             record.attempts = 0;
             // `outcome` is `None` if the step failed for good. Going forward, that starts the rollback. During the
@@ -209,24 +252,31 @@ impl Saga {
     async fn attempt_step(
         &self,
         session: &dyn Lease,
+        lanes: &Lanes,
         entry: &Entry,
         record: &mut SagaRecord,
         index: usize,
     ) -> Result<Option<Value>, Error> {
-        let store = &self.journal.0.store;
+        let store = &self.journal.prefix.store;
         // Look the step up by name, because the process that started the saga may have had another list of steps.
         let known = self.steps.iter().find(|(name, _)| *name == record.steps[index]);
         let (name, step) = known.ok_or_else(|| Error::NoSuch(format!("step {:?}", record.steps[index])))?;
 
+        // An attempt that a crash interrupted says nothing about the step.
+        let mut has_failed = !["", NOT_ENDED].contains(&record.setback.as_str());
         while record.attempts < self.options.attempts {
-            if record.attempts > 0 {
-                let doublings = (record.attempts - 1).min(MAX_DOUBLINGS);
-                store.pause(millis(self.options.pause) << doublings).await;
-            }
-            // Count the attempt first, so that a step that crashes the process is not retried forever.
-            record.attempts += 1;
-            // This reason remains if the attempt times out or the process crashes.
-            record.setback = "it did not come to an end".to_owned();
+            let turn = async {
+                if record.attempts > 0 {
+                    let doublings = (record.attempts - 1).min(MAX_DOUBLINGS);
+                    store.pause(millis(self.options.pause) << doublings).await;
+                }
+                let callee =
+                    if record.failure.is_some() { Callee::Undo(name.clone()) } else { Callee::Step(name.clone()) };
+                lanes.enter(callee, has_failed).await
+            };
+            // A saga that only waits for its turn loses no attempt with the session.
+            let Some(_slot) = cancel_on(session.unprotected(), turn).await else { return Err(Error::SessionLost) };
+            record.begin_attempt();
             entry.record(record).await?;
 
             let key = format!("{}/{name}", entry.name());
@@ -248,13 +298,36 @@ impl Saga {
                 Some(Err(StepError::Final(reason))) => (reason, true),
                 Some(Err(StepError::Passing(reason))) => (reason, false),
                 // The attempt timed out.
-                None => continue,
+                None => (NOT_ENDED.to_owned(), false),
             };
+            has_failed = true;
             record.setback = truncate_message(&reason);
             if is_final {
                 break;
             }
         }
         Ok(None)
+    }
+}
+
+impl Coordinator for Saga {
+    type State = SagaRecord;
+
+    fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    fn admit<'a>(&'a self, _: &'a SagaRecord, unfinished: i64) -> BoxFuture<'a, Result<(), Error>> {
+        let has_room = unfinished < MAX_UNFINISHED.into();
+        Box::pin(async move { if has_room { Ok(()) } else { Err(Error::Full { most: MAX_UNFINISHED }) } })
+    }
+
+    fn resume<'a>(
+        &'a self,
+        session: &'a dyn Lease,
+        lanes: &'a Lanes,
+        claimed: ClaimOutcome<SagaRecord>,
+    ) -> BoxFuture<'a, Result<SagaRecord, Error>> {
+        Box::pin(self.drive(session, lanes, claimed))
     }
 }

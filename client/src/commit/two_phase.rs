@@ -11,7 +11,9 @@ use serde_json::{Value, json};
 
 use super::{
     Participant, Recovered, Stage, Unfinished,
-    journal::{ClaimOutcome, Entry, Journal},
+    backlog::Backlog,
+    journal::{ClaimOutcome, Coordinator, Entry, Journal},
+    recovery::{self, Callee, Lanes, concurrently},
     truncate_message,
 };
 use crate::{
@@ -21,6 +23,7 @@ use crate::{
 
 const RECIPE: &str = "two-phase";
 
+/// The options of one process. They are not stored, and a logged decision keeps its number of phases.
 #[derive(Clone, Copy, Debug)]
 pub struct TwoPhaseOptions {
     /// Timeout for each participant response. Defaults to 10 s.
@@ -86,6 +89,7 @@ enum ParticipantError {
 #[derive(Clone)]
 pub struct TwoPhase {
     journal: Journal,
+    backlog: Arc<Backlog>,
     options: TwoPhaseOptions,
     participants: BTreeMap<String, Arc<dyn Participant>>,
 }
@@ -100,7 +104,7 @@ impl TwoPhase {
     pub async fn declare(store: &(impl Store + Clone), name: &str, options: TwoPhaseOptions) -> Result<Self, Error> {
         let prefix = KeyPrefix::new(store, name);
         prefix.declare(RECIPE, json!({}), None).await?;
-        Ok(Self { journal: Journal(prefix), options, participants: BTreeMap::new() })
+        Ok(Self { journal: Journal::new(prefix), backlog: Arc::default(), options, participants: BTreeMap::new() })
     }
 
     /// Lists running and blocked transactions, and the participants they wait for.
@@ -110,7 +114,15 @@ impl TwoPhase {
     pub async fn unfinished(store: &(impl Store + Clone), name: &str) -> Result<Vec<Unfinished<Transaction>>, Error> {
         let prefix = KeyPrefix::new(store, name);
         prefix.settings::<Value>(RECIPE).await?;
-        Journal(prefix).unfinished().await
+        Journal::new(prefix).unfinished().await
+    }
+
+    /// Sets how long the outcome of a transaction is kept. Defaults to a day. Afterwards, its ID can run again. The
+    /// period applies to the transactions that this process finishes from now on.
+    #[must_use]
+    pub fn remember_for(mut self, period: Duration) -> Self {
+        self.journal.remember_ms = millis(period);
+        self
     }
 
     #[must_use]
@@ -124,6 +136,7 @@ impl TwoPhase {
     ///
     /// # Errors
     /// [`Error::NoSuch`] (unknown participant), [`Error::Full`] and [`Error::BadArgument`] mean that nothing started.
+    /// `Full` is returned while 100 transactions wait for one of the participants.
     /// [`Error::Held`] means that another coordinator owns the ID. After [`Error::Blocked`], [`Error::SessionLost`] or
     /// other errors, the outcome is unknown: retry with the same ID.
     pub async fn run(&self, session: &dyn Lease, id: &str, works: &[(&str, Value)]) -> Result<Transaction, Error> {
@@ -136,10 +149,11 @@ impl TwoPhase {
         sorted.keys().try_for_each(|name| self.participant(name).map(drop))?;
 
         let initial = Transaction { participants: sorted.keys().cloned().collect(), ..Transaction::default() };
-        let (entry, mut state) = match self.journal.claim(session, id, Some(initial)).await? {
+        let lanes = Lanes::default();
+        let (entry, mut state) = match self.journal.claim(self, session, id, Some(&initial)).await? {
             ClaimOutcome::New(entry, state) => (entry, state),
             // The ID was used before, so `works` is not prepared again.
-            claimed => return self.resume(claimed).await,
+            claimed => return self.take_over(&lanes, claimed).await,
         };
 
         // Collect the votes. The stage is not logged or sent until all participants have prepared or one has failed.
@@ -151,20 +165,19 @@ impl TwoPhase {
             }
         }
         log_decision(&entry, &state).await?;
-        self.complete(entry, state).await
+        self.complete(&lanes, entry, state).await
     }
 
     /// Finishes all transactions that have no owner, aborting undecided ones.
     ///
+    /// They run concurrently, and those that lose their owner meanwhile join them. Each participant gets at most 64
+    /// calls at once, and another 64 that have failed before. Returns the last outcome of each transaction, once all
+    /// have been tried.
+    ///
     /// # Errors
     /// Fails if the log cannot be read.
     pub async fn recover(&self, session: &dyn Lease) -> Result<Recovered<Transaction>, Error> {
-        let mut all = Vec::new();
-        for id in self.journal.unowned().await? {
-            let outcome = async { self.resume(self.journal.claim(session, &id, None).await?).await }.await;
-            all.push((id, outcome));
-        }
-        Ok(all)
+        recovery::recover(self, session).await
     }
 
     /// Waits at least a second, until there is a transaction to [recover](Self::recover).
@@ -176,7 +189,7 @@ impl TwoPhase {
     }
 
     /// Continues a transaction that an earlier owner began. One without a logged decision is aborted.
-    async fn resume(&self, claimed: ClaimOutcome<Transaction>) -> Result<Transaction, Error> {
+    async fn take_over(&self, lanes: &Lanes, claimed: ClaimOutcome<Transaction>) -> Result<Transaction, Error> {
         let (entry, mut state) = match claimed {
             ClaimOutcome::Finished(state) => return Ok(state),
             ClaimOutcome::New(entry, state) | ClaimOutcome::Resumed(entry, state) => (entry, state),
@@ -185,15 +198,15 @@ impl TwoPhase {
             state.abort("its coordinator ended before it had decided");
             log_decision(&entry, &state).await?;
         }
-        self.complete(entry, state).await
+        self.complete(lanes, entry, state).await
     }
 
     /// Delivers the logged decision, after the precommit round if there is one.
-    async fn complete(&self, entry: Entry, mut state: Transaction) -> Result<Transaction, Error> {
+    async fn complete(&self, lanes: &Lanes, entry: Entry, mut state: Transaction) -> Result<Transaction, Error> {
         if state.stage == Stage::Precommitted {
             // Participants that timed out may have decided among themselves (`resolve_in_doubt`). Adopt their decision.
             // If none reports one, commit only once all have responded, because an unreachable one may have aborted.
-            let stages: Vec<_> = self.notify(&entry, &mut state).await.into_values().collect();
+            let stages: Vec<_> = self.notify(lanes, &entry, &mut state).await.into_values().collect();
             let any_committed = stages.contains(&Stage::Committed);
             let all_responded = state.waiting.is_empty();
             if stages.contains(&Stage::Aborted) && !any_committed {
@@ -210,7 +223,7 @@ impl TwoPhase {
 
         // A participant that reports another stage has decided differently on its own.
         let mut split = None;
-        for (participant, stage) in self.notify(&entry, &mut state).await {
+        for (participant, stage) in self.notify(lanes, &entry, &mut state).await {
             if stage != state.stage {
                 state.waiting.insert(participant.clone(), format!("split: it is {stage:?} there"));
                 split = Some(Error::Split { id: entry.name(), participant });
@@ -225,25 +238,42 @@ impl TwoPhase {
         split.map_or(Ok(state), Err)
     }
 
-    /// Sends the stage to all participants and returns their stages. Replaces `waiting` with those that fail.
-    async fn notify(&self, entry: &Entry, state: &mut Transaction) -> BTreeMap<String, Stage> {
-        let mut stages = BTreeMap::new();
-        state.waiting.clear();
+    /// Sends the stage to all participants at once, so that a silent one keeps no other locked. Returns their stages,
+    /// and replaces `waiting` with those that fail.
+    async fn notify(&self, lanes: &Lanes, entry: &Entry, state: &mut Transaction) -> BTreeMap<String, Stage> {
+        let id = entry.name();
+        let failed_before = std::mem::take(&mut state.waiting);
+        let mut calls = Vec::<BoxFuture<'_, _>>::new();
         for name in &state.participants {
-            let response = match self.participant(name) {
-                Ok(participant) => self.with_timeout(participant.advance(&entry.name(), state.stage)).await,
-                Err(unknown) => Err(ParticipantError::Unknown(unknown)),
-            };
+            let response = self.advance(lanes, name, &id, state.stage, failed_before.contains_key(name));
+            calls.push(Box::pin(async move { (name.clone(), response.await) }));
+        }
+
+        let mut stages = BTreeMap::new();
+        for (name, response) in concurrently(calls).await {
             match response {
                 Ok(stage) => {
-                    stages.insert(name.clone(), stage);
+                    stages.insert(name, stage);
                 }
                 Err(reason) => {
-                    state.waiting.insert(name.clone(), reason.to_string());
+                    state.waiting.insert(name, reason.to_string());
                 }
             }
         }
         stages
+    }
+
+    async fn advance(
+        &self,
+        lanes: &Lanes,
+        name: &str,
+        id: &str,
+        goal: Stage,
+        has_failed: bool,
+    ) -> Result<Stage, ParticipantError> {
+        let participant = self.participant(name).map_err(ParticipantError::Unknown)?;
+        let _slot = lanes.enter(Callee::Participant(name.to_owned()), has_failed).await;
+        self.with_timeout(participant.advance(id, goal)).await
     }
 
     fn participant(&self, name: &str) -> Result<&Arc<dyn Participant>, Error> {
@@ -251,9 +281,30 @@ impl TwoPhase {
     }
 
     async fn with_timeout<T>(&self, response: BoxFuture<'_, Result<T, String>>) -> Result<T, ParticipantError> {
-        let response = cancel_on(self.journal.0.store.pause(millis(self.options.patience)), response).await;
+        let response = cancel_on(self.journal.prefix.store.pause(millis(self.options.patience)), response).await;
         let answer = response.ok_or(ParticipantError::TimedOut)?;
         answer.map_err(|reason| ParticipantError::Reported(truncate_message(&reason)))
+    }
+}
+
+impl Coordinator for TwoPhase {
+    type State = Transaction;
+
+    fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    fn admit<'a>(&'a self, new: &'a Transaction, unfinished: i64) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(self.backlog.admit(&self.journal, new, unfinished))
+    }
+
+    fn resume<'a>(
+        &'a self,
+        _: &'a dyn Lease,
+        lanes: &'a Lanes,
+        claimed: ClaimOutcome<Transaction>,
+    ) -> BoxFuture<'a, Result<Transaction, Error>> {
+        Box::pin(self.take_over(lanes, claimed))
     }
 }
 

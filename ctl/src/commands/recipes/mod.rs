@@ -123,15 +123,19 @@ async fn show_transactions(context: &RecipeContext, name: &str) -> Result<(), Fa
 }
 
 /// Prints the unfinished sagas. `done` counts the completed steps, and `setback` is the current step's last error.
+/// `step` and `attempt` appear only while a step is run or undone.
 async fn show_sagas(context: &RecipeContext, name: &str) -> Result<(), Failure> {
     for saga in Saga::unfinished(&context.client, name).await? {
+        let is_running = saga.is_driven && saga.state.attempts > 0;
         show!(
             context,
             id = saga.id,
             driven = saga.is_driven,
             done = saga.state.outputs.len(),
             failure = saga.state.failure,
-            setback = saga.state.setback
+            setback = saga.state.setback,
+            step = saga.state.current_step().filter(|_| is_running),
+            attempt = is_running.then_some(saga.state.attempts)
         )?;
     }
     Ok(())

@@ -5,7 +5,8 @@
 //! - T3: every enqueued job completes, its result is written once, and a queue never exceeds its limit.
 //! - T4: a partition's records are handled in order without gaps. The offset never decreases or passes the handled
 //!   records.
-//! - T5: a transaction commits at all participants or none, as reported to its caller.
+//! - T5: a transaction commits at all participants or none, as reported to its caller. A saga completes its steps in
+//!   order, or undoes them in reverse order.
 //! - T6: no scheduled time is delivered twice.
 //! - T7: every STM attempt sees the same sum.
 //! - T8: a worker is told of each shard whose work was cancelled. Once the pauses end, all shards are served and the
@@ -117,7 +118,7 @@ impl RecipeChecker {
 
     pub(super) fn is_settled(&self) -> bool {
         self.store.is_empty()
-            || self.count("queue/job/") + self.count("commit/open/") == 0
+            || self.count("queue/job/") + self.count("commit/open/") + self.count("saga/open/") == 0
                 && self.count("topic/record/") == self.handled.iter().map(Vec::len).sum::<usize>()
                 && self.resumed_shards.len() == SHARDS as usize
                 && self.has_schedule_resumed

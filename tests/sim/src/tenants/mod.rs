@@ -1,11 +1,12 @@
-//! Simulated services that run the client library's production recipes: queue, topic, assigner, two-phase commit, STM,
-//! scheduler and rate limiter.
+//! Simulated services that run the client library's production recipes: queue, topic, assigner, two-phase commit, saga,
+//! STM, scheduler and rate limiter.
 //!
 //! Each uses the session of a [holder](super::holders). It suffers pauses, lost responses and clock skew. When its
 //! session is abandoned, it either dies at once or runs on for a while as if partitioned. The invariants are in
 //! [`checker`].
 
 mod checker;
+mod commits;
 mod pacing;
 mod store;
 mod work;

@@ -4,17 +4,15 @@ use std::{cell::RefCell, future::poll_fn, sync::Arc, task::Poll, time::Duration}
 
 use conclave_client::{
     Error, Isolation, Stm,
-    commit::{Participant, Stage, TwoPhase, TwoPhaseOptions},
     placement::{Assigner, Shard},
     queue::{Claim, Job, Queue, QueueOptions},
     store::{BoxFuture, Store},
     topic::{Record, Topic, TopicOptions},
 };
-use serde_json::Value;
 
 use super::{
     checker::{Held, MAX_JOBS, SHARDS, number},
-    pacing,
+    commits, pacing,
     store::SimStore,
 };
 
@@ -38,7 +36,8 @@ pub(super) async fn all(store: SimStore) {
             queue(store),
             topic(store),
             shards(store),
-            transactions(store),
+            commits::transactions(store),
+            commits::sagas(store),
             transfers(store),
             pacing::cron(store),
             pacing::permits(store)
@@ -79,7 +78,7 @@ pub(super) async fn repeat_forever(
 }
 
 /// Generates work items, each with its own number.
-async fn make(store: &SimStore, mut chunk: impl AsyncFnMut(u64) -> Result<(), Error>) -> Result<(), Error> {
+pub(super) async fn make(store: &SimStore, mut chunk: impl AsyncFnMut(u64) -> Result<(), Error>) -> Result<(), Error> {
     while store.checker().is_busy {
         let number = store.random();
         retry(store, async || chunk(number).await).await;
@@ -211,50 +210,6 @@ async fn shards(store: &SimStore) -> Result<(), Error> {
         shard.put(format!("t/fenced/{}", shard.number()), shard.token().to_string()).await.map(drop)
     };
     futures::try_join!(run_tasks, repeat_forever(store, step)).map(drop)
-}
-
-/// A slow participant that loses responses.
-struct Bank(SimStore, usize);
-
-impl Bank {
-    async fn change(&self, id: &str, change: impl Fn(Stage) -> Stage) -> Result<Stage, String> {
-        random_delay(&self.0, 200).await;
-        let mut checker = self.0.checker();
-        let is_lost = checker.is_busy && self.0.random().is_multiple_of(10);
-        let stage = &mut checker.stages.entry(id.to_owned()).or_default()[self.1];
-        *stage = change(*stage);
-        if is_lost { Err("no response".to_owned()) } else { Ok(*stage) }
-    }
-}
-
-impl Participant for Bank {
-    fn prepare<'a>(&'a self, id: &'a str, _: &'a Value) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async {
-            let stage = self.change(id, |stage| if stage == Stage::Begun { Stage::Prepared } else { stage }).await?;
-            (stage == Stage::Prepared).then_some(()).ok_or_else(|| "too late".to_owned())
-        })
-    }
-
-    fn advance<'a>(&'a self, id: &'a str, goal: Stage) -> BoxFuture<'a, Result<Stage, String>> {
-        Box::pin(self.change(id, move |stage| stage.towards(goal)))
-    }
-}
-
-async fn transactions(store: &SimStore) -> Result<(), Error> {
-    let options = TwoPhaseOptions { three_phases: store.random().is_multiple_of(2), ..Default::default() };
-    let banks = retry(store, async || TwoPhase::declare(store, "t/commit", options).await).await;
-    let banks = banks.with("a", Arc::new(Bank(store.clone(), 0))).with("b", Arc::new(Bank(store.clone(), 1)));
-    let runs = make(store, async |number| {
-        let done = banks.run(store, &number.to_string(), &[("a", Value::Null), ("b", Value::Null)]).await?;
-        store.checker().outcomes.push((number.to_string(), done.stage));
-        Ok(())
-    });
-    let recovers = repeat_forever(store, async || {
-        banks.needs_recovery(store).await?;
-        let all = banks.recover(store).await?;
-        all.into_iter().try_for_each(|(_, outcome)| outcome.map(|_| store.checker().counts.commits_recovered += 1))
-    });
-    futures::try_join!(runs, recovers).map(drop)
 }
 
 async fn transfers(store: &SimStore) -> Result<(), Error> {

@@ -28,9 +28,9 @@ const BANKS: [&str; 2] = ["east", "west"];
 /// More than the west bank's balance.
 const TOO_MUCH: i64 = 1_000_000;
 /// The steps that precede writing the first record, writing the decision, and first notifying west.
-const BEGINNING: u32 = 4;
+pub(super) const BEGINNING: u32 = 4;
 const DECIDING: u32 = 10;
-const NOTIFYING_WEST: u32 = 14;
+const NOTIFYING_WEST: u32 = 13;
 
 /// Reopens the files on each use, so that only persisted state survives.
 struct Banks {
@@ -213,6 +213,7 @@ pub(crate) async fn the_timeout_rule_is_safe_only_without_a_partition(store: Sto
     }
     banks.run_with_fault(&Steps::with(Fault::Halts, NOTIFYING_WEST), "apart").await;
     let id = east.in_doubt().await.unwrap().unwrap();
+    east.advance(&id, Stage::Precommitted).await.unwrap();
     for (alone, stage) in [(&east as &dyn Participant, Stage::Committed), (&west, Stage::Aborted)] {
         assert_eq!(resolve_in_doubt(&id, &[alone]).await.unwrap(), stage);
     }

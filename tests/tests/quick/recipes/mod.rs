@@ -14,6 +14,7 @@ mod queues;
 mod settings;
 mod sharing;
 mod steps;
+mod stuck;
 mod workers;
 
 use std::{future::Future, process::Command, time::Duration};
@@ -180,6 +181,12 @@ recipes! {
     committing::a_blocked_transaction_is_reported,
     committing::the_timeout_rule_is_safe_only_without_a_partition,
     committing::a_saga_resumes_after_a_crash_at_each_step,
+    stuck::a_failed_participant_stops_only_its_own_transactions,
+    stuck::a_silent_participant_delays_no_other_recovery,
+    stuck::blocked_sagas_delay_no_other_recovery,
+    stuck::a_cancelled_call_fails_no_other,
+    stuck::a_running_step_is_shown_with_its_last_error,
+    stuck::a_new_retention_applies_to_later_outcomes,
     settings::a_new_rate_applies_to_open_limiters_and_keeps_the_permits_in_use,
     settings::a_waiter_follows_a_corrected_rate,
     settings::cancelled_waiters_delay_nobody,

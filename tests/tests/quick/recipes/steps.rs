@@ -90,7 +90,12 @@ impl Participant for Stepping<Sqlite> {
     }
 
     fn advance<'a>(&'a self, id: &'a str, goal: Stage) -> BoxFuture<'a, Result<Stage, String>> {
-        Box::pin(self.call("gone".to_owned(), self.inner.advance(id, goal)))
+        // Participants are notified concurrently. Yielding makes the steps before their calls consecutive.
+        let advance = async move {
+            tokio::task::yield_now().await;
+            self.inner.advance(id, goal).await
+        };
+        Box::pin(self.call("gone".to_owned(), advance))
     }
 }
 
