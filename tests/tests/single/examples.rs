@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal, kill_process};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Cargo builds examples beside the tests.
-fn example(name: &str) -> Result<PathBuf> {
+pub(super) fn example(name: &str) -> Result<PathBuf> {
     let test = std::env::current_exe()?;
     let program =
         test.parent().and_then(|deps| deps.parent()).context("no target directory")?.join("examples").join(name);

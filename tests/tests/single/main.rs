@@ -21,6 +21,7 @@ mod memory;
 mod mirror;
 mod mirror_recipes;
 mod pauses;
+mod postgres;
 mod proxies;
 mod proxy_namespace;
 mod restarts;
