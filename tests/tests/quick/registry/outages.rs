@@ -5,6 +5,7 @@ use conclave_client::registry::Health::{Critical, Maintenance, Passing, Warning}
 use conclave_tests::{
     cluster::eventually,
     consul::Connection,
+    http1,
     process::{Tracer, wait_for_metric},
 };
 use conclave_wire::etcdserverpb::{LeaseGrantRequest, LeaseLeasesRequest};
@@ -111,5 +112,6 @@ async fn a_member_without_a_quorum_serves_only_those_who_accept_stale_data() -> 
     cluster.spawn(0)?;
     let found = eventually("a stale lookup", async || consul.get("health/service/web?stale")).await?;
     assert_eq!(found[0]["Service"]["ID"], "web");
+    assert_eq!(http1::get(consul.http, "/")?.0, 503, "a load balancer must not take the member for ready");
     Ok(())
 }

@@ -5,6 +5,7 @@ mod agent_changes;
 mod agent_ports;
 mod life_cycle;
 mod retirement;
+mod typed_urls;
 
 use std::{fs, net::TcpListener, path::Path, process::Command};
 
