@@ -4,6 +4,7 @@
 
 mod access;
 mod adoption;
+mod api_client;
 mod auth_guard;
 mod backups;
 mod certificates;
