@@ -97,7 +97,7 @@ Version: $version
 Architecture: $machine
 Maintainer: $maintainer
 Installed-Size: $(find "$package" -type f -printf '%s\n' | awk '{ n += int($1 / 1024) + 1 } END { print n }')
-Depends: ${libraries#*=}, systemd | systemd-standalone-sysusers
+Depends: ${libraries#*=}, ca-certificates, systemd | systemd-standalone-sysusers
 Section: net
 Priority: optional
 Description: coordination service that speaks the etcd v3 API
@@ -105,7 +105,8 @@ Description: coordination service that speaks the etcd v3 API
  discovery, leader election, locks and configuration. Every etcd client works
  unchanged. With conclavectl, its command line.
 C
-dpkg-deb --root-owner-group --build "$package" "$out/conclave_${version}_$machine.deb" >&2
+# Ubuntu's default is Zstandard, which Debian 11 cannot unpack.
+dpkg-deb -Zxz --root-owner-group --build "$package" "$out/conclave_${version}_$machine.deb" >&2
 
 scripts/image.sh "$out/conclave-$version-image-$machine.tar" "ghcr.io/${owner,,}/conclave:$version" "$programs"
 scripts/image.sh "$out/conclave-$version-kubeadm-$machine.tar" "ghcr.io/${owner,,}/etcd:$version" "$programs" 0:0

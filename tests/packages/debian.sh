@@ -18,6 +18,8 @@ until_read() {
   done
 }
 
+grep -qa 'control\.tar\.xz' /mnt/dist/*.deb || fail "Debian 11 cannot unpack the package"
+dpkg-deb --field /mnt/dist/*.deb Depends | grep ca-certificates || fail "stores and issuers need the system's CAs"
 dpkg --install /mnt/dist/*.deb
 systemd-analyze verify conclave.service conclave-backup.service conclave-consul-agent.service
 [ "$(property ActiveState)" = inactive ] || fail "the package founded a cluster without being asked"
@@ -46,8 +48,32 @@ until_passing() {
 mkdir -p /etc/consul.d
 define_service web
 echo 'AGENT_MEMBERS=127.0.0.1:8501' >>/etc/default/conclave-consul-agent
-systemctl enable --now conclave-consul-agent
+# The agent starts as it did up to 0.4.0, with a dynamic user and its state in /var/lib/private.
+systemctl cat conclave-consul-agent | sed '/^Group=/d; s/^User=.*/DynamicUser=yes/' >/run/dynamic.service
+mv /run/dynamic.service /run/systemd/system/conclave-consul-agent.service
+systemctl daemon-reload
+systemctl start conclave-consul-agent
 until_passing web
+curl --fail --silent --request PUT --data '{"Name":"job"}' 127.0.0.1:8500/v1/agent/service/register
+rm /run/systemd/system/conclave-consul-agent.service
+systemctl daemon-reload
+systemctl enable conclave-consul-agent
+
+# A script sees the files, privileges and system calls that any user has.
+echo 'readlink /proc/self/ns/mnt; grep -E "^(Umask|CapBnd|NoNewPrivs|Seccomp)" /proc/self/status' >/tmp/view
+sh /tmp/view >/tmp/ordinary
+cat >/etc/consul.d/script.hcl <<'END'
+enable_local_script_checks = true
+service {
+  name = "script"
+  check { args = ["sh", "-c", "sh /tmp/view | diff /tmp/ordinary - && ! ls /var/lib/conclave"], interval = "1s" }
+}
+END
+systemctl restart conclave-consul-agent
+until_passing script
+[ "$(stat --format %U:%a /var/lib/conclave-consul-agent)" = conclave-agent:700 ] || fail "others may read the agent's tokens"
+grep -rq job /var/lib/conclave-consul-agent || fail "the agent lost the registrations of its programs"
+curl --fail --silent 127.0.0.1:8500/v1/agent/service/job
 define_service cache
 systemctl reload conclave-consul-agent
 until_passing cache
