@@ -149,7 +149,7 @@ impl RateLimiter {
                 }
             };
 
-            // Every conflict means that another waiter made progress, so a crowd is no reason to give up.
+            // Every conflict means that another waiter made progress, so many conflicts are no reason to give up.
             match sleep {
                 Some((duration, revision)) => self.sleep_unless_rate_changes(millis(duration), revision).await?,
                 None if attempts.back_off(&*self.prefix.store).await.is_err() => attempts = Attempts::default(),

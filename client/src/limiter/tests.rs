@@ -100,7 +100,7 @@ impl Store for Memory {
 }
 
 /// Returns the permits that `waiters` get from ten a second, and the requests per permit.
-fn crowd(waiters: usize) -> (u64, f64) {
+fn measure(waiters: usize) -> (u64, f64) {
     let store = Memory::default();
     let rate = Rate { permits: 10, per_ms: 1_000, burst: 1 };
     let limiter = RateLimiter { prefix: KeyPrefix::new(&store, "l"), rate };
@@ -123,8 +123,8 @@ fn crowd(waiters: usize) -> (u64, f64) {
 
 #[test]
 fn ten_times_the_waiters_cost_at_most_twice_the_requests() {
-    let (few_permits, few) = crowd(5);
-    let (many_permits, many) = crowd(50);
+    let (few_permits, few) = measure(5);
+    let (many_permits, many) = measure(50);
     assert!(many <= 2.0 * few, "{few:.1} requests per permit, and then {many:.1}");
     for permits in [few_permits, many_permits] {
         assert!((540..=601).contains(&permits), "{permits} permits in a minute");
