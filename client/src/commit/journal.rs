@@ -220,9 +220,9 @@ impl Journal {
         loop {
             // A zero byte starts the page just after the last ID. `open0` is the first key after all of `open/`.
             let last_id = all.last().map_or("", |(last, _)| prefix.suffix(last));
-            let reads = ["open", "runs"].map(|folder| {
-                let key = prefix.key(format_args!("{folder}/{last_id}\0"));
-                let range_end = prefix.key(format_args!("{folder}0"));
+            let reads = ["open", "runs"].map(|kind| {
+                let key = prefix.key(format_args!("{kind}/{last_id}\0"));
+                let range_end = prefix.key(format_args!("{kind}0"));
                 let page = RangeRequest { key, range_end, limit, keys_only, ..Default::default() };
                 RequestOp { request: Some(Request::RequestRange(page)) }
             });

@@ -318,8 +318,8 @@ impl Coordinator for Saga {
     }
 
     fn admit<'a>(&'a self, _: &'a SagaRecord, unfinished: i64) -> BoxFuture<'a, Result<(), Error>> {
-        let has_room = unfinished < MAX_UNFINISHED.into();
-        Box::pin(async move { if has_room { Ok(()) } else { Err(Error::Full { most: MAX_UNFINISHED }) } })
+        let is_below_limit = unfinished < MAX_UNFINISHED.into();
+        Box::pin(async move { if is_below_limit { Ok(()) } else { Err(Error::Full { most: MAX_UNFINISHED }) } })
     }
 
     fn resume<'a>(

@@ -74,13 +74,13 @@ impl Step for Bank {
 }
 
 /// Returns a timeout that some calls exceed while the tenants are busy.
-fn patience(store: &SimStore) -> Duration {
+fn call_timeout(store: &SimStore) -> Duration {
     let is_short = store.checker().is_busy && store.random().is_multiple_of(4);
     Duration::from_millis(if is_short { 150 } else { 10_000 })
 }
 
 async fn coordinator(store: &SimStore) -> Result<TwoPhase, Error> {
-    let options = TwoPhaseOptions { three_phases: store.random().is_multiple_of(2), patience: patience(store) };
+    let options = TwoPhaseOptions { three_phases: store.random().is_multiple_of(2), patience: call_timeout(store) };
     let banks = TwoPhase::declare(store, "t/commit", options).await?;
     // The checker expects each ID to run once, so no outcome may expire.
     let banks = banks.remember_for(Duration::from_secs(3_600 + store.random() % 3_600));
@@ -107,7 +107,7 @@ async fn saga(store: &SimStore) -> Result<Saga, Error> {
     let options = SagaOptions {
         attempts: 1 + store.random() as u32 % 3,
         pause: Duration::from_millis(store.random() % 200),
-        patience: patience(store),
+        patience: call_timeout(store),
     };
     let saga = Saga::declare(store, "t/saga", options).await?;
     let saga = saga.remember_for(Duration::from_millis(store.random() % 20_000));
