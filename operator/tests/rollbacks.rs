@@ -38,7 +38,7 @@ console: ReadOnly
 rootPasswordSecret: {name: a, key: b}
 image: {repository: a, tag: a, digest: a, pullPolicy: Always, pullSecrets: [{name: a}]}
 storage: {size: 20Gi, whenDeleted: Delete, whenScaled: Retain, labels: {a: b}, annotations: {a: b}}
-tls: {hosts: [a], clientCertificates: Optional}
+tls: {hosts: [a], clientCertificates: Optional, trustBundle: {name: a, key: b}}
 server: {quotaBytes: 1, autoCompaction: 1h, heartbeatMs: 50, electionMs: 2000, maxRequestBytes: 1, logLevel: warn, extraArgs: ["--a"]}
 pod:
   labels: {a: b}

@@ -384,6 +384,10 @@ impl World {
         if id.is_some() && !starts_anew && (in_use || policy == Retention::Retain) {
             return Err(format!("the disk of {serial} is deleted, which holds data that nobody gave up"));
         }
+        if starts_anew {
+            // The seed's cluster ends with its only disk.
+            self.raft = None;
+        }
         self.change_disk(serial, |disk| disk.state = DiskState::Leaving);
         Ok(())
     }

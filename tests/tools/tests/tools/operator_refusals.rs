@@ -44,12 +44,13 @@ async fn every_failed_login_is_a_refusal_and_a_stopped_member_is_none() -> Resul
 
     let expired =
         ca.issue("expired", &CertOptions { common_name: "root", days: (-9, -1), ..CertOptions::default() })?;
+    let nameless = ca.issue("nameless", &CertOptions { common_name: "", ..CertOptions::default() })?;
     for (tls, cause) in [
         (Some(credentials(&other_ca, &root)?), "handshake fails (invalid peer certificate"),
         (Some(Credentials { host: "elsewhere".to_owned(), ..valid.clone() }), "not valid for name"),
         (Some(credentials(&ca, &other_ca.issue("untrusted", &as_root)?)?), "rejects the operator's certificate"),
         (Some(credentials(&ca, &expired)?), "rejects the operator's certificate"),
-        (Some(credentials(&ca, &ca.issue("somebody", &CertOptions::default())?)?), "is not admitted"),
+        (Some(credentials(&ca, &nameless)?), "is not admitted"),
         (Some(Credentials { key: "no key".to_owned(), ..valid.clone() }), "are invalid"),
         (None, "has no certificate"),
     ] {
