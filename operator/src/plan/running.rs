@@ -99,8 +99,8 @@ fn report_unverified(observed: &Observed, since_s: u64, cause: &str) -> Plan {
     Plan::blocked(
         Reason::Unverified,
         format!("the cluster may be serving, but cannot be managed ({cause})"),
-        "check that the operator can reach the members' client port, that each side trusts the other's CA, and that the \
-         operator's certificate names `root` if authentication is on",
+        "check that the operator can reach the members' client port, that each side trusts the other's CA, and that \
+         authentication is on only with TLS",
     )
 }
 

@@ -22,7 +22,7 @@ fn credentials(trusted: &CertificateAuthority, own: &Issued) -> Result<Credentia
 }
 
 #[tokio::test]
-async fn every_failed_login_is_a_refusal_and_a_stopped_member_is_none() -> Result<()> {
+async fn every_failed_handshake_is_a_refusal_and_a_stopped_member_is_none() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let ca = CertificateAuthority::new(dir.path(), "ca", (-1, 30))?;
     let other_ca = CertificateAuthority::new(dir.path(), "other", (-1, 30))?;
@@ -38,19 +38,15 @@ async fn every_failed_login_is_a_refusal_and_a_stopped_member_is_none() -> Resul
     let server = Server::start(Kind::Conclave, &Options { flags, addresses: Some(addresses), ..Options::default() })?;
 
     let valid = credentials(&ca, &root)?;
-    let with_auth = DesiredAccess { auth_enabled: Some(true), ..DesiredAccess::default() };
-    change_access(&url, Some(&valid), changes(&with_auth, &ObservedAccess::default())).await?;
-    ensure!(query_members([url.clone()], Some(&valid)).await.leader_view.is_some());
+    ensure!(!query_members([url.clone()], Some(&valid)).await.clusters.is_empty());
 
     let expired =
         ca.issue("expired", &CertOptions { common_name: "root", days: (-9, -1), ..CertOptions::default() })?;
-    let nameless = ca.issue("nameless", &CertOptions { common_name: "", ..CertOptions::default() })?;
     for (tls, cause) in [
         (Some(credentials(&other_ca, &root)?), "handshake fails (invalid peer certificate"),
         (Some(Credentials { host: "elsewhere".to_owned(), ..valid.clone() }), "not valid for name"),
         (Some(credentials(&ca, &other_ca.issue("untrusted", &as_root)?)?), "rejects the operator's certificate"),
         (Some(credentials(&ca, &expired)?), "rejects the operator's certificate"),
-        (Some(credentials(&ca, &nameless)?), "is not admitted"),
         (Some(Credentials { key: "no key".to_owned(), ..valid.clone() }), "are invalid"),
         (None, "has no certificate"),
     ] {
@@ -61,5 +57,17 @@ async fn every_failed_login_is_a_refusal_and_a_stopped_member_is_none() -> Resul
     drop(server);
     let responses = query_members([url], Some(&valid)).await;
     ensure!(responses.leader_view.is_none() && responses.refusal.is_none(), "{responses:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn authentication_without_tls_is_a_refusal() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let url = format!("http://{}", server.client);
+    let with_auth = DesiredAccess { auth_enabled: Some(true), ..DesiredAccess::default() };
+    change_access(&url, None, changes(&with_auth, &ObservedAccess::default())).await?;
+
+    let responses = query_members([url], None).await;
+    ensure!(responses.refusal.as_ref().is_some_and(|refusal| refusal.contains("is not admitted")), "{responses:?}");
     Ok(())
 }
