@@ -3,11 +3,11 @@
 use conclave_operator::{
     manifest,
     members::{MemberResponses, UnreachableSince},
-    observe::{MEMBER, Objects, UNUSED},
+    observe::{MEMBER, Objects, SEED},
     plan::{ClusterId, Disk, DiskState, MemberId, Mode, Observed, OperationKind, Reason, Serial, Stage, Status, Step},
-    resource::{Progress, TlsMode, Unreadable},
+    resource::{TlsMode, Unreadable},
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::{
     observing::{objects, stored},
@@ -100,7 +100,7 @@ fn a_claim_from_another_namespace_is_refused() {
 
 #[test]
 fn a_failed_first_install_is_cleared_away_pod_first() {
-    let unused = Disk { member: None, cluster: None, disposable: true, ..disk(1) };
+    let unused = Disk { member: None, cluster: None, seed: true, disposable: true, ..disk(1) };
     let mut observed = with_disks(&[(1, unused.clone())]);
     observed.pods.insert(Serial(1), pod(1));
     assert_eq!(step(&observed), Step::DeletePod { serial: Serial(1), force: false });
@@ -116,43 +116,33 @@ fn a_failed_first_install_is_cleared_away_pod_first() {
 }
 
 #[test]
-fn only_an_unused_claim_or_that_of_a_deleted_owner_is_disposable() {
+fn a_first_claim_is_deleted_only_without_a_volume_and_otherwise_used_again() {
     let mut objects = objects(&json!({ "version": "0.4.1" }));
-    let own_uid = json!(objects.cluster.metadata.uid);
-    let owner =
-        |name: &str, uid: &Value| json!({ "apiVersion": "v1", "kind": "ConclaveCluster", "name": name, "uid": uid });
-    let earlier = owner("orders", &json!("earlier"));
-    let other = owner("books", &json!("other"));
     let claim = manifest::disk(&objects.cluster, Serial(0), 8 << 30);
-    // The new resource has another TLS setting, which only a disposable claim allows.
-    objects.cluster.spec.tls.mode = TlsMode::Disabled;
+    let observe =
+        |objects: &Objects| objects.observed(NOW_S, &MemberResponses::default(), &UnreachableSince::default());
+    let seed = json!({ "labels": { SEED: "true" } });
 
-    for (metadata, is_disposable) in [
-        (json!({}), false),
-        (json!({ "labels": { UNUSED: "true" } }), true),
-        (json!({ "labels": { UNUSED: "true", MEMBER: "ab" } }), false),
-        (json!({ "labels": { MEMBER: "ab" }, "ownerReferences": [earlier] }), true),
-        (json!({ "ownerReferences": [owner("orders", &own_uid)] }), false),
-        (json!({ "ownerReferences": [other] }), false),
-        (json!({ "ownerReferences": [earlier, other] }), false),
+    for with_volume in [
+        json!({ "metadata": seed, "spec": { "volumeName": "data" }, "status": { "phase": "Pending" } }),
+        json!({ "metadata": seed, "status": { "phase": "Bound" } }),
     ] {
-        objects.claims = vec![stored(&claim, &json!({ "metadata": metadata }))];
-        let observed = objects.observed(NOW_S, &MemberResponses::default(), &UnreachableSince::default());
-        let expected = is_disposable.then_some(Step::DeleteDisk { serial: Serial(0) });
-        assert_eq!(observed.ok().as_ref().map(step), expected, "{metadata}");
+        objects.claims = vec![stored(&claim, &with_volume)];
+        let Step::WriteStatus(status) = step(&observe(&objects).unwrap()) else { panic!("not used again") };
+        assert_eq!((status.stage, status.next_serial), (Stage::Bootstrapping { seed: Serial(0) }, Serial(1)));
     }
-}
 
-#[test]
-fn a_resource_owns_no_claim_before_it_has_adopted_it() {
-    let mut cluster = objects(&json!({ "version": "0.4.1" })).cluster;
-    let mut claim = manifest::disk(&cluster, Serial(0), 8 << 30);
-    assert_eq!(manifest::disk_owners(&cluster, &claim, true), []);
-
-    cluster.status.get_or_insert_default().progress = Some(Progress::of(&settled(1).status));
-    let owners = manifest::disk_owners(&cluster, &claim, true);
-    // OpenShift would require a further permission for `blockOwnerDeletion`.
-    assert!(matches!(&owners[..], [owner] if owner.name == "orders" && owner.block_owner_deletion.is_none()));
-    claim.metadata.owner_references = Some(owners);
-    assert_eq!(manifest::disk_owners(&cluster, &claim, false), []);
+    // Another TLS setting changes the peer URL, which only a disposable claim allows.
+    objects.cluster.spec.tls.mode = TlsMode::Disabled;
+    for (change, is_disposable) in [
+        (json!({ "metadata": seed, "status": { "phase": "Pending" } }), true),
+        (json!({ "metadata": seed, "status": { "phase": "Bound" } }), false),
+        (json!({ "metadata": seed, "status": { "phase": "Lost" } }), false),
+        (json!({ "metadata": { "labels": { SEED: "true", MEMBER: "ab" } } }), false),
+        (json!({ "metadata": {} }), false),
+    ] {
+        objects.claims = vec![stored(&claim, &change)];
+        let expected = is_disposable.then_some(Step::DeleteDisk { serial: Serial(0) });
+        assert_eq!(observe(&objects).ok().as_ref().map(step), expected, "{change}");
+    }
 }

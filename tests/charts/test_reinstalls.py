@@ -41,6 +41,7 @@ class Reinstalls(Operated):
         self.check_that_no_finalizer_outlives_the_operator()
         self.check_that_a_used_claim_is_resumed()
         self.check_that_a_failed_handshake_is_no_lost_quorum()
+        self.check_that_only_the_last_policy_deletes_a_claim()
 
     def install(self, values: Manifest) -> None:
         self.release("orders", "conclave-cluster", {"replicas": 1, "update": {"minReadySeconds": 0}, **values})
@@ -61,19 +62,28 @@ class Reinstalls(Operated):
         unused = self.metadata(CLAIM)["uid"]
         self.uninstall()
 
-        self.install({"storage": {"whenDeleted": "Delete"}, "metrics": {"podMonitor": {"enabled": True}}})
+        self.install({})
         self.until("the claim is replaced", lambda: self.metadata(CLAIM).get("uid", unused) != unused)
+        self.until("the second Pod exists", lambda: self.find("pods/orders-0"))
+        # With a volume, the claim may hold writes that the operator knows nothing of.
+        bound = self.call("PATCH", CLAIM, {"spec": {"volumeName": "data"}})["metadata"]["uid"]
+        self.uninstall()
+        # No garbage collector runs.
+        self.call("DELETE", "pods")
+
+        self.install({"storage": {"whenDeleted": "Delete"}, "metrics": {"podMonitor": {"enabled": True}}})
         self.has_cluster = True
         self.until_reported(CLUSTER, "True ")
-        self.assertNotIn("conclave.dev/unused", self.metadata(CLAIM)["labels"])
+        self.assertEqual(self.metadata(CLAIM)["uid"], bound)
+        self.assertNotIn("conclave.dev/seed", self.metadata(CLAIM)["labels"])
 
     def check_that_no_finalizer_outlives_the_operator(self) -> None:
         cluster = self.metadata(CLUSTER)
-        self.until("the cluster owns both", lambda: self.owners(CLAIM) == self.owners(CA) == [cluster["uid"]])
+        self.until("the cluster owns the CA", lambda: self.owners(CA) == [cluster["uid"]])
         self.assertNotIn("finalizers", cluster)
+        # An owner would delete the claim even after a change to Retain that the operator has missed.
+        self.assertEqual(self.owners(CLAIM), [])
 
-        self.install({"paused": True})
-        self.until("even a paused cluster releases its claim", lambda: not self.owners(CLAIM))
         self.install({})
         self.until("the CA is released", lambda: not self.owners(CA))
 
@@ -131,3 +141,20 @@ class Reinstalls(Operated):
 
         self.store_certificate("client", "root", "new")
         self.until_reported(CLUSTER, "True ")
+
+    def check_that_only_the_last_policy_deletes_a_claim(self) -> None:
+        def is_deleted(claim: str) -> bool:
+            metadata = self.metadata(claim)
+            return not metadata or "deletionTimestamp" in metadata
+
+        self.has_cluster = False
+        self.release("books", "conclave-cluster", {"replicas": 1, "storage": {"whenDeleted": "Delete"}})
+        self.until("the other claim exists", lambda: self.find("persistentvolumeclaims/books-0"))
+        for policy in ["Delete", "Retain"]:
+            self.call("PATCH", CLUSTER, {"spec": {"storage": {"whenDeleted": policy}}})
+        self.call("DELETE", CLUSTER)
+        self.call("DELETE", f"{RESOURCES}/conclaveclusters/books")
+
+        # The operator handles deletions in their order.
+        self.until("the other claim is deleted", lambda: is_deleted("persistentvolumeclaims/books-0"))
+        self.assertFalse(is_deleted(CLAIM))

@@ -44,7 +44,7 @@ pub use observation::Observation;
 
 use std::{collections::HashMap, future::Future, sync::Arc, time::Duration};
 
-use futures::{FutureExt, StreamExt, stream};
+use futures::{FutureExt, StreamExt, future::join, stream};
 use kube::{
     Api, Client, ResourceExt,
     api::ListParams,
@@ -169,13 +169,13 @@ pub async fn run(
             tracing::debug!(%error, "reconciliation ended early");
         }
     });
-    let withdrawing = async {
+    let cleaning = async {
         tokio::select! {
-            () = operator.withdraw_orphaned_copies(namespace) => {}
+            _ = join(operator.withdraw_orphaned_copies(namespace), operator.follow_deletions(namespace)) => {}
             () = stop => {}
         }
     };
-    tokio::join!(reconciling, backups, users, withdrawing);
+    tokio::join!(reconciling, backups, users, cleaning);
     Ok(())
 }
 

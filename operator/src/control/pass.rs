@@ -50,7 +50,7 @@ impl Operator {
         memory: &mut ClusterMemory,
     ) -> Result<Option<Duration>, ReconcileError> {
         let deleted = cluster.metadata.deletion_timestamp.is_some();
-        // Without the finalizer, Kubernetes deletes what the resource owns, so there is nothing to do.
+        // Without the finalizer, Kubernetes deletes the Pods, and `follow_deletions` decides about the disks.
         if deleted && !has_finalizer(cluster) {
             return Ok(None);
         }
@@ -58,10 +58,6 @@ impl Operator {
         let is_managed = !deleted && !cluster.spec.paused;
         let mut objects = self.caches.objects(cluster).await;
         let mut outcome = Outcome::default();
-        // A change to `whenDeleted: Retain` protects data, so it waits neither for the members nor for a pause to end.
-        if !deleted {
-            outcome.failures.extend(self.sync_claim_owners(&objects).await.err());
-        }
         // The operator needs the certificates to query the members.
         if is_managed && cluster.spec.tls.mode != TlsMode::Disabled {
             outcome.certificates = Some(self.reconcile_certificates(&mut objects).await);

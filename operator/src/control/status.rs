@@ -30,7 +30,7 @@ pub(super) struct Outcome {
     pub(super) issuer_error: Option<ReconcileError>,
     /// Why the planned step failed.
     pub(super) step_error: Option<ReconcileError>,
-    /// Failures of owners, Services, the disruption budget, operations and users.
+    /// Failures of the CA's owner, Services, the disruption budget, operations and users.
     pub(super) failures: Vec<ReconcileError>,
 }
 

@@ -18,16 +18,13 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use super::{
-    error::ReconcileError, observation::Observation, ownership::check_name_conflict, platform::Platform,
-    retention::changed_owners,
-};
+use super::{error::ReconcileError, observation::Observation, ownership::check_name_conflict, platform::Platform};
 use crate::{
     access,
     certificates::credentials,
     manifest::{self, CLUSTER, INSTANCE, Names, PEER_URL, READ_REPLICA, Start},
     members::{self, Change},
-    observe::{CLUSTER_ID, LAST_NODE, LAST_ZONE, MEMBER, RETAINED_LABEL, UNUSED},
+    observe::{CLUSTER_ID, LAST_NODE, LAST_ZONE, MEMBER, RETAINED_LABEL, SEED},
     plan::{ClusterId, MemberId, Mode, Operation, OperationKind, PodState, Serial, Stage, Stamp, Status, Step},
     resource::{ConclaveCluster, PodTemplate, Progress, write_id, write_uid},
 };
@@ -50,8 +47,7 @@ impl Observation {
             Step::CreateDisk { serial, bytes, read_replica, seed } => {
                 let mut claim = manifest::disk(cluster, serial, bytes);
                 claim.labels_mut().extend(read_replica.then(|| (READ_REPLICA.to_owned(), "true".to_owned())));
-                claim.labels_mut().extend(seed.then(|| (UNUSED.to_owned(), "true".to_owned())));
-                claim.metadata.owner_references = changed_owners(client, cluster, &claim);
+                claim.labels_mut().extend(seed.then(|| (SEED.to_owned(), "true".to_owned())));
                 let created = claims.create(&create, &claim).await;
                 check_name_conflict(client, &claim, CLUSTER, created).await?;
             }
@@ -184,7 +180,7 @@ impl Observation {
         // Earlier releases set `INSTANCE`. A null removes it, unless the user asks for it.
         let instance = cluster.spec.storage.labels.get(INSTANCE);
         let labels = json!({
-            MEMBER: write_id(member.0), CLUSTER_ID: write_id(cluster_id.0), INSTANCE: instance, UNUSED: null,
+            MEMBER: write_id(member.0), CLUSTER_ID: write_id(cluster_id.0), INSTANCE: instance, SEED: null,
         });
 
         let mut annotations = json!({ PEER_URL: Names::of(cluster).peer_url(serial) });

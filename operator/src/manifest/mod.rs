@@ -36,8 +36,7 @@ pub use pod_resources::{pod_resources_hash, resources_hash};
 pub use secret::{CERTIFICATE, KEY, TRUSTED, secret, secret_of, with_lifetime_of_disks};
 pub use security::omit_default_ids;
 pub use service::{budget, clients, dns, peers, read_service, zookeeper_services};
-pub(crate) use storage::is_owned_by_predecessor;
-pub use storage::{PEER_URL, disk, disk_bytes, disk_owners};
+pub use storage::{PEER_URL, disk, disk_bytes};
 
 use ring::digest::{SHA256, digest};
 use serde_json::Value;

@@ -1,14 +1,13 @@
-//! Builds volume claims. By default they have no owner, so the data survives an accidental deletion of the resource.
+//! Builds volume claims. They have no owner, so the data survives an accidental deletion of the resource.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::{
     api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimSpec, VolumeResourceRequirements},
-    apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::OwnerReference},
+    apimachinery::pkg::api::resource::Quantity,
 };
-use kube::{Resource, ResourceExt};
 
-use super::labels::{INSTANCE, Names, add_labels, owned_by, set_serial};
+use super::labels::{INSTANCE, Names, add_labels, set_serial};
 use crate::{plan::Serial, resource::ConclaveCluster};
 
 /// Annotation: the peer URL of the member on this disk.
@@ -32,36 +31,6 @@ pub fn disk(cluster: &ConclaveCluster, serial: Serial, bytes: u64) -> Persistent
         ..PersistentVolumeClaimSpec::default()
     };
     PersistentVolumeClaim { metadata, spec: Some(spec), status: None }
-}
-
-/// Returns the owners that a claim should have. `is_deleted_with_cluster` makes the resource one of them, once it has
-/// bootstrapped or adopted its disks. Until then, an earlier resource stays the owner.
-#[must_use]
-pub fn disk_owners(
-    cluster: &ConclaveCluster,
-    claim: &PersistentVolumeClaim,
-    is_deleted_with_cluster: bool,
-) -> Vec<OwnerReference> {
-    let progress = cluster.status.as_ref().and_then(|status| status.progress.as_ref());
-    let has_disks = progress.is_some_and(|progress| progress.stage.is_some());
-
-    let mut owners = claim.owner_references().to_vec();
-    owners.retain(|owner| owner.kind != ConclaveCluster::kind(&()) || (!has_disks && is_predecessor(cluster, owner)));
-    if owners.is_empty() && has_disks && is_deleted_with_cluster {
-        owners.extend(owned_by(cluster).into_iter().flatten());
-    }
-    owners
-}
-
-/// Returns whether the claim's only owner is a deleted resource of the cluster's name.
-pub(crate) fn is_owned_by_predecessor(cluster: &ConclaveCluster, claim: &PersistentVolumeClaim) -> bool {
-    matches!(claim.owner_references(), [owner] if is_predecessor(cluster, owner))
-}
-
-fn is_predecessor(cluster: &ConclaveCluster, owner: &OwnerReference) -> bool {
-    owner.kind == ConclaveCluster::kind(&())
-        && owner.name == cluster.name_any()
-        && cluster.metadata.uid.as_ref() != Some(&owner.uid)
 }
 
 /// Parses a quantity such as `8Gi`, `10G`, `1.5Ti` or `1e10` into bytes, rounding up. Returns `None` if it is invalid.

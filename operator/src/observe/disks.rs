@@ -7,7 +7,7 @@ use kube::ResourceExt;
 
 use super::stamp;
 use crate::{
-    manifest::{Names, PEER_URL, READ_REPLICA, disk_bytes, is_owned_by_predecessor, serial_of},
+    manifest::{Names, PEER_URL, READ_REPLICA, disk_bytes, serial_of},
     plan::{ClusterId, Disk, DiskState, Location, MemberId, Serial},
     resource::{ConclaveCluster, Unreadable, read_id},
 };
@@ -18,8 +18,9 @@ pub const MEMBER: &str = "conclave.dev/member";
 pub const CLUSTER_ID: &str = "conclave.dev/cluster-id";
 /// Label: the disk is retained for administrators.
 pub const RETAINED_LABEL: &str = "conclave.dev/kept";
-/// Label: the disk is a seed's whose cluster has not been recorded, so it has never served a client.
-pub const UNUSED: &str = "conclave.dev/unused";
+/// Label: the disk is a seed's whose cluster has not been recorded. It may still hold writes, because the seed
+/// serves whoever dials its Pod.
+pub const SEED: &str = "conclave.dev/seed";
 /// Annotations: the node and the zone in which the member last ran.
 pub const LAST_NODE: &str = "conclave.dev/last-node";
 pub const LAST_ZONE: &str = "conclave.dev/last-zone";
@@ -28,14 +29,11 @@ pub const LAST_ZONE: &str = "conclave.dev/last-zone";
 ///
 /// # Errors
 /// Fails if a claim cannot be interpreted.
-pub fn disks(
-    cluster: &ConclaveCluster,
-    claims: &[PersistentVolumeClaim],
-) -> Result<BTreeMap<Serial, Disk>, Unreadable> {
+pub fn disks(claims: &[PersistentVolumeClaim]) -> Result<BTreeMap<Serial, Disk>, Unreadable> {
     claims
         .iter()
         .filter_map(|claim| Some((serial_of(&claim.metadata)?, claim)))
-        .map(|(serial, claim)| Ok((serial, disk(cluster, claim)?)))
+        .map(|(serial, claim)| Ok((serial, disk(claim)?)))
         .collect()
 }
 
@@ -46,7 +44,7 @@ pub(super) fn check_origin(cluster: &ConclaveCluster, claims: &[PersistentVolume
     let may_be_used = |claim: &&PersistentVolumeClaim| {
         !claim.labels().contains_key(RETAINED_LABEL)
             && claim.metadata.deletion_timestamp.is_none()
-            && !is_disposable(cluster, claim)
+            && !is_disposable(claim)
     };
     for claim in claims.iter().filter(may_be_used) {
         if let Some(url) = claim.annotations().get(PEER_URL)
@@ -59,13 +57,20 @@ pub(super) fn check_origin(cluster: &ConclaveCluster, claims: &[PersistentVolume
     Ok(())
 }
 
-fn is_disposable(cluster: &ConclaveCluster, claim: &PersistentVolumeClaim) -> bool {
-    // An older operator labels the member without removing `UNUSED`.
-    let is_unused = claim.labels().contains_key(UNUSED) && !claim.labels().contains_key(MEMBER);
-    is_unused || is_owned_by_predecessor(cluster, claim)
+fn is_seed(claim: &PersistentVolumeClaim) -> bool {
+    // An older operator labels the member without removing `SEED`.
+    claim.labels().contains_key(SEED) && !claim.labels().contains_key(MEMBER)
 }
 
-fn disk(cluster: &ConclaveCluster, claim: &PersistentVolumeClaim) -> Result<Disk, Unreadable> {
+/// A deletion names the claim's resource version, so it fails if the claim has got a volume since.
+fn is_disposable(claim: &PersistentVolumeClaim) -> bool {
+    let spec = claim.spec.as_ref();
+    let names_volume = spec.and_then(|spec| spec.volume_name.as_deref()).is_some_and(|name| !name.is_empty());
+    let phase = claim.status.as_ref().and_then(|status| status.phase.as_deref());
+    is_seed(claim) && !names_volume && matches!(phase, None | Some("Pending"))
+}
+
+fn disk(claim: &PersistentVolumeClaim) -> Result<Disk, Unreadable> {
     let size = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref()?.get("storage"));
     let bytes = size.and_then(disk_bytes).ok_or_else(|| Unreadable::Size(claim.name_any()))?;
     let phase = claim.status.as_ref().and_then(|status| status.phase.as_deref());
@@ -83,7 +88,8 @@ fn disk(cluster: &ConclaveCluster, claim: &PersistentVolumeClaim) -> Result<Disk
         bytes,
         retained: claim.labels().contains_key(RETAINED_LABEL),
         read_replica: claim.labels().contains_key(READ_REPLICA),
-        disposable: is_disposable(cluster, claim),
+        seed: is_seed(claim),
+        disposable: is_disposable(claim),
         state,
         location: annotation(LAST_NODE).map(|node| Location { node, zone: annotation(LAST_ZONE) }),
     })

@@ -1,7 +1,7 @@
 //! Resumes a cluster from its disks after the resource was recreated or lost its status.
 //!
 //! An empty cluster is never started beside existing disks, and `bootstrap` is ignored: the disks hold the newer data.
-//! Only *disposable* disks, such as that of a failed first install, are deleted so that the cluster can start anew.
+//! The disk of a failed first install is used again. It is deleted only if it is *disposable*: it never got a volume.
 //!
 //! - A *disk* is a member's `PersistentVolumeClaim`. Messages for users call it a *claim*.
 //! - A *retained* disk has the label `conclave.dev/kept`. No member runs on it, and it is not adopted.
@@ -12,12 +12,12 @@ use std::collections::BTreeSet;
 use super::{
     maintenance,
     observed::{Cluster, DiskState, MemberList, Observed, Retention, Serial, Stage, Status},
-    step::{Plan, Reason, Step},
+    step::{Guard, Plan, Reason, Step},
 };
 
 /// Identifies the cluster that the existing disks belong to, and records it as running.
 pub(super) fn adopt(observed: &Observed) -> Plan {
-    if let Some(plan) = start_anew(observed) {
+    if let Some(plan) = start_anew(observed).or_else(|| continue_bootstrap(observed)) {
         return plan;
     }
 
@@ -62,14 +62,14 @@ pub(super) fn adopt(observed: &Observed) -> Plan {
 
 /// Deletes the disposable disks, and waits until they are gone. Returns `None` if there may be a cluster to resume.
 ///
-/// A seed's disk is not reused, because the new resource may have another storage class, size or backup to restore.
+/// A claim without a volume is not reused, because the new resource may correct its storage class or size.
 fn start_anew(observed: &Observed) -> Option<Plan> {
     let active: Vec<_> = observed.disks.iter().filter(|(_, disk)| !disk.retained).collect();
     if active.is_empty() || !active.iter().all(|(_, disk)| disk.disposable || disk.state == DiskState::Leaving) {
         return None;
     }
 
-    let reason = "deleting what an earlier install has left, which holds no data to keep";
+    let reason = "deleting what an earlier install has left, whose claim never got a volume";
     let deletion = active.iter().filter(|(_, disk)| disk.disposable).find_map(|&(&serial, _)| {
         if observed.pods.contains_key(&serial) {
             observed.delete_pod(serial, reason)
@@ -78,6 +78,19 @@ fn start_anew(observed: &Observed) -> Option<Plan> {
         }
     });
     deletion.or_else(|| Some(Plan::wait("the claims of the earlier cluster to be deleted")))
+}
+
+/// Continues an earlier resource's bootstrap, if its seed's disk is the only one. The seed keeps any data that it finds.
+fn continue_bootstrap(observed: &Observed) -> Option<Plan> {
+    let (&seed, disk) = observed.disks.first_key_value().filter(|_| observed.disks.len() == 1)?;
+    if !disk.seed || disk.retained || disk.state != DiskState::Intact {
+        return None;
+    }
+
+    let stage = Stage::Bootstrapping { seed };
+    let status = Status { next_serial: unused_serial(observed), stage, ..observed.status.clone() };
+    let plan = Plan::act(Step::WriteStatus(status), format!("continuing the bootstrap on the existing disk of {seed}"));
+    Some(plan.only_if(Guard::Disk(seed, disk.stamp)))
 }
 
 /// Returns the serial for a new member, which is above that of every disk, Pod and listed member.

@@ -65,7 +65,7 @@ pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
         return Plan::blocked(
             Reason::BootstrapFailed,
             "the first member cannot bootstrap the cluster",
-            "check its log; to start over, delete this resource and create it again",
+            "check its log; to start over, delete this resource and its claims, then create it again",
         );
     }
 

@@ -65,8 +65,8 @@
 //! 5. Users request compactions, leadership transfers, restarts and replacements (`requests`). The last two are carried
 //!    out as operations, so they wait for the current operation to end.
 //! 6. The cluster hibernates or is deleted (`shutdown`). Disks are deleted only on request.
-//! 7. A new resource that finds the disks of one earlier cluster resumes that cluster, or starts anew if that never
-//!    served a client (`adoption`).
+//! 7. A new resource that finds the disks of one earlier cluster resumes that cluster, or continues its
+//!    bootstrap (`adoption`).
 //!
 //! In addition, `read_replicas` maintains members that never vote, `budget` computes the disruption budget, and `trust`
 //! plans CA rotation.

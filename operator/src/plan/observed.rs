@@ -262,8 +262,9 @@ pub struct Disk {
     pub retained: bool,
     /// The disk was created for a read replica.
     pub read_replica: bool,
-    /// A new resource may delete the disk: it is a seed's that has never served a client, or Kubernetes is about to
-    /// delete it with the resource that owned it.
+    /// The disk was created for a seed, whose cluster has not been recorded.
+    pub seed: bool,
+    /// The disk is such a seed's and has no volume, so a new resource may delete it.
     pub disposable: bool,
     pub state: DiskState,
     /// Where the member last ran. The Pod of a member whose node is drained does not tell.

@@ -100,7 +100,8 @@ fn report_unverified(observed: &Observed, since_s: u64, cause: &str) -> Plan {
         Reason::Unverified,
         format!("the cluster may be serving, but cannot be managed ({cause})"),
         "check that the operator can reach the members' client port, that each side trusts the other's CA, and that \
-         authentication is on only with TLS",
+         authentication is on only with TLS; if a Pod shows Ready although its node is down for good, delete it with \
+         `--force`",
     )
 }
 

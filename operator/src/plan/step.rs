@@ -100,7 +100,7 @@ pub enum Step {
         serial: Serial,
         bytes: u64,
         read_replica: bool,
-        /// Marks the disk as unused until [`Step::MarkDisk`], which precedes the cluster's first client.
+        /// Labels the disk as a seed's until [`Step::MarkDisk`].
         seed: bool,
     },
     /// Labels the disk with the member that runs on it, and records where its Pod runs.

@@ -270,7 +270,8 @@ impl World {
                         bytes: *bytes,
                         retained: false,
                         read_replica: *read_replica,
-                        disposable: *seed,
+                        seed: *seed,
+                        disposable: false,
                         state: DiskState::Intact,
                         location: None,
                     },
@@ -311,7 +312,7 @@ impl World {
         self.change_disk(serial, |disk| {
             disk.cluster = Some(cluster);
             disk.member = Some(member);
-            disk.disposable = false;
+            disk.seed = false;
             disk.location = location.or(disk.location.take());
         });
     }
@@ -380,13 +381,8 @@ impl World {
                 id.zip(raft.as_ref()).is_some_and(|(id, raft)| raft.members.contains_key(&id)),
             ),
         };
-        let starts_anew = self.status.stage == Stage::New && self.served.is_none();
-        if id.is_some() && !starts_anew && (in_use || policy == Retention::Retain) {
+        if id.is_some() && (in_use || policy == Retention::Retain) {
             return Err(format!("the disk of {serial} is deleted, which holds data that nobody gave up"));
-        }
-        if starts_anew {
-            // The seed's cluster ends with its only disk.
-            self.raft = None;
         }
         self.change_disk(serial, |disk| disk.state = DiskState::Leaving);
         Ok(())

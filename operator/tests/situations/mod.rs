@@ -29,6 +29,7 @@ pub(crate) fn disk(serial: u32) -> Disk {
         bytes: 8,
         retained: false,
         read_replica: false,
+        seed: false,
         disposable: false,
         state: DiskState::Intact,
         location: None,
