@@ -152,6 +152,9 @@ refuse conclave "from server.extraArgs" --set 'pod.env[0].name=ETCD_LOG_LEVEL,se
 refuse conclave "whether the cluster exists" --set 'pod.env[0].name=ETCD_INITIAL_CLUSTER_STATE,pod.env[0].value=existing'
 refuse conclave "flag --listen-zookeeper-urls" --set 'pod.env[0].name=CONCLAVE_LISTEN_ZOOKEEPER_URLS,zookeeper.enabled=true'
 refuse conclave "no ZooKeeper client could log in" --set zookeeper.enabled=true,auth.rootPassword=secret
+certificates=tls.existingSecret=own,tls.requireClientCertificates=true
+refuse conclave "zookeeper.plaintext would admit anyone" --set "$certificates,zookeeper.enabled=true,zookeeper.plaintext=true"
+refuse conclave "discovery.plaintext would admit anyone" --set "$certificates,discovery.consul=true,discovery.plaintext=true"
 refuse conclave saslUsersSecret --set zookeeper.saslUsersSecret.name=logins
 refuse conclave podselector --set 'networkPolicy.clients[0].podselector.a=b'
 refuse conclave replicaCount --set replicaCount=3

@@ -42,7 +42,7 @@ zookeeper:
   plaintext: false
   ## @param zookeeper.saslUsersSecret SASL users, one `user:password` per line, as `{name: SECRET, key: KEY}`
   saslUsersSecret: {}
-  ## @param zookeeper.allowAnonymous Admit clients without a login although the cluster has a password
+  ## @param zookeeper.allowAnonymous Admit clients without a login despite a password or SASL users
   allowAnonymous: false
 
 discovery:

@@ -72,6 +72,14 @@ class Protocols(Site):
         self.assertEqual(ask_zookeeper(self.dial(member, "zookeeper")), 0)
         self.assertEqual(ask_consul(self.dial(member, "consul")), 200)
 
+    def test_sasl_users_keep_others_out_without_a_password(self) -> None:
+        (self.directory("logins") / "users").write_text("kafka:of-kafka\n")
+        member = self.start({"zookeeper": {"enabled": True, "saslUsersSecret": {"name": "logins", "key": "users"}}})
+
+        self.assertEqual(ask_zookeeper(self.dial(member, "zookeeper"), b"kafka:of-kafka"), 0)
+        self.assertEqual(ask_zookeeper(self.dial(member, "zookeeper"), b"kafka:wrong"), LOGIN_REQUIRED)
+        self.assertEqual(ask_zookeeper(self.dial(member, "zookeeper")), LOGIN_REQUIRED)
+
     def test_passwords_over_tls(self) -> None:
         (self.directory("logins") / "users").write_text("kafka:of-kafka\n")
         zookeeper = {"enabled": True, "saslUsersSecret": {"name": "logins", "key": "users"}}

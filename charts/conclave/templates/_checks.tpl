@@ -26,6 +26,7 @@
 {{- fail "fromBitnami needs clusterDomain, which is part of the members' URLs" }}
 {{- end }}
 {{- include "conclave.checkZooKeeper" . }}
+{{- include "conclave.checkPlaintext" . }}
 {{- end }}
 
 {{- /* Takes the root context and the server's container. Like etcd, the server exits if a flag is also set as a variable. */}}

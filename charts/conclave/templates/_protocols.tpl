@@ -34,6 +34,12 @@
 {{- $args = append $args "--zookeeper-allow-anonymous=true" }}
 {{- end }}
 {{- with $zookeeper.saslUsersSecret }}
+{{- /* Without a root password, the server asks for a login only if it is told to. */}}
+{{- $byCertificate := and $.Values.tls.requireClientCertificates (not $zookeeper.plaintext) }}
+{{- $byOwnFlag := regexMatch "(?i)zookeeper.(allow.anonymous|require.auth)" (toJson (list $.Values.server.extraArgs $.Values.pod.env)) }}
+{{- if not (or (include "conclave.passwordSource" $) $zookeeper.allowAnonymous $byCertificate $byOwnFlag) }}
+{{- $args = append $args "--zookeeper-require-auth=sasl,digest" }}
+{{- end }}
 {{- $args = append $args (printf "--zookeeper-sasl-users-file=/etc/conclave/zookeeper/%s" .key) }}
 {{- $mounts = list (dict "name" "zookeeper-users" "mountPath" "/etc/conclave/zookeeper" "readOnly" true) }}
 {{- $volumes = list (dict "name" "zookeeper-users" "secret" (dict "secretName" .name)) }}
@@ -62,5 +68,20 @@
 {{- $hasLogin := or $zookeeper.saslUsersSecret $zookeeper.allowAnonymous $byCertificate $byOwnFlag }}
 {{- if and $zookeeper.enabled (include "conclave.passwordSource" .) (not $hasLogin) }}
 {{- fail "no ZooKeeper client could log in, because root's password does not work on that port. Set zookeeper.saslUsersSecret or zookeeper.allowAnonymous, or require client certificates without zookeeper.plaintext" }}
+{{- end }}
+{{- end }}
+
+{{- /* Refuses a plaintext port that would bypass the only protection, client certificates, unless the values say so. */}}
+{{- define "conclave.checkPlaintext" -}}
+{{- if and .Values.tls.requireClientCertificates (not (include "conclave.passwordSource" .)) }}
+{{- $zookeeper := default dict .Values.zookeeper }}
+{{- $discovery := .Values.discovery }}
+{{- $byOwnFlag := regexMatch "(?i)zookeeper.(allow.anonymous|require.auth)" (toJson (list .Values.server.extraArgs .Values.pod.env)) }}
+{{- if and $zookeeper.enabled $zookeeper.plaintext (not (or $zookeeper.saslUsersSecret $zookeeper.allowAnonymous $byOwnFlag)) }}
+{{- fail "zookeeper.plaintext would admit anyone, despite tls.requireClientCertificates. Set zookeeper.saslUsersSecret, or accept that with zookeeper.allowAnonymous" }}
+{{- end }}
+{{- if and $discovery.consul $discovery.plaintext (not $discovery.anonymousUser) }}
+{{- fail "discovery.plaintext would admit anyone, despite tls.requireClientCertificates. Set a root password, or accept that by naming a discovery.anonymousUser" }}
+{{- end }}
 {{- end }}
 {{- end }}
