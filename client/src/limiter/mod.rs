@@ -1,22 +1,24 @@
 //! A rate limit shared between processes.
 //!
-//! Only a write of `paid` grants permits. A waiter also takes a *turn*: a time at which no other waiter plans to ask.
-//! A turn is only a hint, so a waiter that is cancelled or killed uses up nothing. The others notice its absence with a
-//! few early checks.
+//! Only a write of `paid` grants permits. Waiters also take [`turns`], so that they do not all ask for each one.
 
 mod rate;
 #[cfg(test)]
 mod tests;
+mod turns;
 
 use std::time::Duration;
 
 use conclave_proto::etcdserverpb::{Compare, RequestOp};
 use serde_json::json;
 
-use self::rate::NS_PER_MS;
 pub use self::rate::Rate;
+use self::{
+    rate::NS_PER_MS,
+    turns::{ABSENCE_NS, Line, Turn, Wait},
+};
 use crate::{
-    Error, KeyValue,
+    Error,
     store::{Attempts, KeyPrefix, Store, cancel_on, decode, encode, millis, require},
     txn,
 };
@@ -24,14 +26,12 @@ use crate::{
 const RECIPE: &str = "rate-limiter";
 /// Key for the time at which all granted permits are replenished, in Unix nanoseconds.
 const REPLENISHED_AT: &str = "paid";
-/// Key for the time of the next free turn, in Unix nanoseconds.
-const NEXT_TURN: &str = "later";
+/// Key for the time at which a lower burst last forgave the permits in use beyond it, in Unix nanoseconds.
+const FORGIVEN_AT: &str = "last";
 
-/// If a permit lies unused for this long, the waiter whose turn it was has gone.
-const ABSENCE_NS: u128 = 500 * NS_PER_MS;
-/// Each early check follows this many times later than the last, so that a long line costs only a few more of them.
-const CHECK_FACTOR: u128 = 4;
-/// A shorter sleep is not worth a watch on the rate.
+/// Clients that alternate between two bursts would otherwise be forgiven each time, and exceed both limits.
+const FORGIVE_INTERVAL_NS: u128 = 24 * 3_600_000 * NS_PER_MS;
+/// A shorter sleep is not worth a watch.
 const MIN_WATCH_MS: u64 = 2_000;
 
 /// A token bucket in one key (the generic cell rate algorithm of ITU-T I.371).
@@ -51,26 +51,33 @@ struct Bucket {
     rate_revision: i64,
     full_ns: u128,
     full_revision: i64,
-    next_turn_ns: u128,
-    next_turn_revision: i64,
+    line: Line,
     revision: i64,
     now_ns: u128,
 }
 
-struct Turn {
-    due_ns: u128,
-    /// The time until the next early check.
-    check_ns: u128,
+impl Bucket {
+    /// Returns the wait for `permits` if the bucket is full at `full_ns`.
+    fn wait(&self, permits: u32, full_ns: u128) -> Wait {
+        let Self { rate, line, now_ns, .. } = *self;
+        Wait { line, now_ns, available_ns: rate.available_ns(permits, full_ns), cost_ns: rate.cost_ns(permits) }
+    }
+
+    fn after_taking(&self, permits: u32) -> u128 {
+        self.rate.take(permits, self.full_ns, self.now_ns)
+    }
 }
 
 enum Attempt {
     Granted,
-    Conflict,
-    TooEarly { bucket: Bucket, available_ns: u128 },
+    /// Another client has written since this read.
+    Conflict(Bucket),
+    TooEarly(Bucket, Wait),
 }
 
 impl RateLimiter {
-    /// Creates the limiter, or changes its rate for all of its clients. The permits in use stay in use.
+    /// Creates the limiter, or changes its rate for all of its clients. The permits in use stay in use. Those
+    /// beyond a lower burst are forgiven, but only once a day.
     ///
     /// # Errors
     /// [`Error::BadArgument`] or [`Error::Foreign`].
@@ -90,13 +97,31 @@ impl RateLimiter {
                 return Ok(limiter);
             }
 
-            let full_ns = rate.convert(bucket.rate, bucket.full_ns, bucket.now_ns);
-            let writes = vec![prefix.put_settings(RECIPE, &rate), limiter.put_full(full_ns), limiter.end_turns()];
+            let writes = limiter.change_rate(&bucket).await?;
             if prefix.write(limiter.unchanged(&bucket), writes).await?.is_some() {
                 return Ok(limiter);
             }
             attempts.back_off(&*prefix.store).await?;
         }
+    }
+
+    /// Returns the writes that replace the bucket's rate with this limiter's.
+    async fn change_rate(&self, bucket: &Bucket) -> Result<Vec<RequestOp>, Error> {
+        let Self { prefix, rate } = self;
+        // Releases before 0.5.0 change the rate without converting, so an older `paid` is not at the stored rate.
+        let former = if bucket.full_revision < bucket.rate_revision { *rate } else { bucket.rate };
+        let mut full_ns = rate.convert(former, bucket.full_ns, bucket.now_ns);
+        let mut writes = vec![prefix.put_settings(RECIPE, rate), txn::delete(prefix.one(turns::KEY))];
+
+        if full_ns > rate.empty(bucket.now_ns) {
+            let (forgiven_ns, _) = prefix.get::<u128>(FORGIVEN_AT).await?;
+            if bucket.now_ns.saturating_sub(forgiven_ns.unwrap_or(0)) >= FORGIVE_INTERVAL_NS {
+                full_ns = rate.empty(bucket.now_ns);
+                writes.push(txn::put(prefix.key(FORGIVEN_AT), encode(&bucket.now_ns)));
+            }
+        }
+        writes.push(self.put_full(full_ns));
+        Ok(writes)
     }
 
     /// Opens an existing limiter.
@@ -122,11 +147,11 @@ impl RateLimiter {
     pub async fn try_acquire(&self, permits: u32) -> Result<(), Error> {
         let mut attempts = Attempts::default();
         loop {
-            match self.attempt(permits).await? {
+            match self.attempt(permits, None).await? {
                 Attempt::Granted => return Ok(()),
-                Attempt::Conflict => attempts.back_off(&*self.prefix.store).await?,
-                Attempt::TooEarly { bucket, available_ns } => {
-                    return Err(Error::Limited { retry_in: to_duration(available_ns - bucket.now_ns) });
+                Attempt::Conflict(_) => attempts.back_off(&*self.prefix.store).await?,
+                Attempt::TooEarly(_, wait) => {
+                    return Err(Error::Limited { retry_in: to_duration(wait.available_ns - wait.now_ns) });
                 }
             }
         }
@@ -138,102 +163,85 @@ impl RateLimiter {
     /// Same as [`RateLimiter::try_acquire`], except for [`Error::Limited`].
     pub async fn acquire(&self, permits: u32) -> Result<(), Error> {
         let mut attempts = Attempts::default();
-        let mut turn = None;
+        let mut turn: Option<Turn> = None;
         loop {
-            let sleep = match self.attempt(permits).await? {
+            let (bucket, wait) = match self.attempt(permits, turn.as_ref()).await? {
                 Attempt::Granted => return Ok(()),
-                Attempt::Conflict => None,
-                Attempt::TooEarly { bucket, available_ns } => {
-                    let wake_ns = self.plan_wait(&mut turn, &bucket, permits, available_ns).await?;
-                    wake_ns.map(|wake_ns| (to_duration(wake_ns - bucket.now_ns), bucket.revision))
+                Attempt::TooEarly(bucket, wait) => (bucket, wait),
+                // The other client has probably taken as many permits. If those were the last, a retry would be in vain.
+                Attempt::Conflict(bucket) => match bucket.wait(permits, bucket.after_taking(permits)) {
+                    wait if wait.now_ns < wait.available_ns => (bucket, wait),
+                    _ => {
+                        attempts.back_off(&*self.prefix.store).await?;
+                        continue;
+                    }
+                },
+            };
+            attempts = Attempts::default();
+
+            let wake_ns = match turn.as_ref().and_then(|turn| turn.next_attempt_ns(wait)) {
+                Some(wake_ns) => wake_ns,
+                None => {
+                    let (taken, wake_ns) = Turn::take(&self.prefix, wait).await?;
+                    turn = Some(taken);
+                    wake_ns
                 }
             };
-
-            // Every conflict means that another waiter made progress, so many conflicts are no reason to give up.
-            match sleep {
-                Some((duration, revision)) => self.sleep_unless_rate_changes(millis(duration), revision).await?,
-                None if attempts.back_off(&*self.prefix.store).await.is_err() => attempts = Attempts::default(),
-                None => {}
-            }
+            self.sleep_unless_turns_end(wake_ns, bucket.revision).await?;
         }
     }
 
-    async fn attempt(&self, permits: u32) -> Result<Attempt, Error> {
+    async fn attempt(&self, permits: u32, turn: Option<&Turn>) -> Result<Attempt, Error> {
         let bucket = self.read().await?;
         require(permits <= bucket.rate.burst, "cannot acquire more permits than the burst size")?;
-        let available_ns = bucket.rate.available_ns(permits, bucket.full_ns);
-        if bucket.now_ns < available_ns {
-            return Ok(Attempt::TooEarly { bucket, available_ns });
+        let wait = bucket.wait(permits, bucket.full_ns);
+        let lies_unused = wait.now_ns >= wait.available_ns.saturating_add(ABSENCE_NS);
+        let is_early = turn.is_some_and(|turn| turn.is_early(wait.line, wait.now_ns));
+        if wait.now_ns < wait.available_ns || (is_early && !lies_unused) {
+            return Ok(Attempt::TooEarly(bucket, wait));
         }
 
-        let mut writes = vec![self.put_full(bucket.rate.take(permits, bucket.full_ns, bucket.now_ns))];
-        if bucket.next_turn_revision != 0 && bucket.now_ns - available_ns >= ABSENCE_NS {
-            writes.push(self.end_turns());
+        let mut writes = vec![self.put_full(bucket.after_taking(permits))];
+        if lies_unused && bucket.line.has_turns_after(wait.now_ns + wait.cost_ns) {
+            writes.extend([txn::delete(self.prefix.one(turns::KEY)), txn::put(self.prefix.key(turns::END_KEY), "")]);
         }
         let is_granted = self.prefix.write(self.unchanged(&bucket), writes).await?.is_some();
-        Ok(if is_granted { Attempt::Granted } else { Attempt::Conflict })
+        Ok(if is_granted { Attempt::Granted } else { Attempt::Conflict(bucket) })
     }
 
-    /// Returns when to try again, after taking a turn if necessary. Returns `None` if another waiter took that turn.
-    async fn plan_wait(
-        &self,
-        turn: &mut Option<Turn>,
-        bucket: &Bucket,
-        permits: u32,
-        available_ns: u128,
-    ) -> Result<Option<u128>, Error> {
-        let cost_ns = bucket.rate.cost_ns(permits);
-        // The turns may have ended since.
-        if let Some(turn) = turn.as_mut().filter(|turn| turn.due_ns < bucket.next_turn_ns) {
-            if bucket.now_ns < turn.due_ns {
-                turn.check_ns = turn.check_ns.saturating_mul(CHECK_FACTOR);
-                let check_ns = bucket.now_ns.saturating_add(turn.check_ns).max(available_ns.saturating_add(ABSENCE_NS));
-                return Ok(Some(turn.due_ns.min(check_ns)));
-            }
-            // Each grant takes a moment, which delays the later turns. A long delay instead needs a new turn, or
-            // several waiters would ask at once.
-            if available_ns - turn.due_ns < cost_ns / 2 {
-                return Ok(Some(available_ns));
-            }
-        }
-
-        let due_ns = bucket.next_turn_ns.max(available_ns);
-        let next_turn = encode(&due_ns.saturating_add(cost_ns));
-        if !self.prefix.swap(NEXT_TURN, bucket.next_turn_revision, next_turn).await? {
-            return Ok(None);
-        }
-        let check_ns = available_ns.saturating_add(ABSENCE_NS);
-        *turn = Some(Turn { due_ns, check_ns: check_ns - bucket.now_ns });
-        Ok(Some(due_ns.min(check_ns)))
-    }
-
-    async fn sleep_unless_rate_changes(&self, ms: u64, revision: i64) -> Result<(), Error> {
+    async fn sleep_unless_turns_end(&self, wake_ns: u128, revision: i64) -> Result<(), Error> {
         let store = &self.prefix.store;
+        let ms = millis(to_duration(wake_ns.saturating_sub(self.now_ns())));
         if ms < MIN_WATCH_MS {
             store.pause(ms).await;
             return Ok(());
         }
-        cancel_on(store.pause(ms), store.changed(self.prefix.one("about"), revision)).await.unwrap_or(Ok(()))
+
+        // This range has the rate and `END_KEY`, but neither of the keys that each permit changes.
+        let signals = self.prefix.between("about", turns::KEY);
+        cancel_on(store.pause(ms), store.changed(signals, revision)).await.unwrap_or(Ok(()))
+    }
+
+    fn now_ns(&self) -> u128 {
+        u128::from(self.prefix.store.wall_ms()) * NS_PER_MS
     }
 
     async fn read(&self) -> Result<Bucket, Error> {
         let prefix = &self.prefix;
-        let reads = ["about", REPLENISHED_AT, NEXT_TURN].map(|key| txn::read(prefix.one(key)));
-        let ([about, full, next_turn], revision) = prefix.read(reads).await?;
+        let reads = ["about", REPLENISHED_AT, turns::KEY].map(|key| txn::read(prefix.one(key)));
+        let ([about, full, line], revision) = prefix.read(reads).await?;
 
         let about = about.kvs.first();
         let stored_rate = about.map(|about| prefix.settings_in::<Rate>(RECIPE, about)).transpose()?;
-        let (full_ns, full_revision) = stored_time(full.kvs.first())?;
-        let (next_turn_ns, next_turn_revision) = stored_time(next_turn.kvs.first())?;
+        let full = full.kvs.first();
         Ok(Bucket {
             rate: stored_rate.unwrap_or(self.rate).checked()?,
             rate_revision: about.map_or(0, |about| about.mod_revision),
-            full_ns,
-            full_revision,
-            next_turn_ns,
-            next_turn_revision,
+            full_ns: full.map(decode).transpose()?.unwrap_or(0),
+            full_revision: full.map_or(0, |full| full.mod_revision),
+            line: Line::decode(line.kvs.first())?,
             revision,
-            now_ns: u128::from(prefix.store.wall_ms()) * NS_PER_MS,
+            now_ns: self.now_ns(),
         })
     }
 
@@ -248,15 +256,6 @@ impl RateLimiter {
     fn put_full(&self, full_ns: u128) -> RequestOp {
         txn::put(self.prefix.key(REPLENISHED_AT), encode(&full_ns))
     }
-
-    fn end_turns(&self) -> RequestOp {
-        txn::delete(self.prefix.one(NEXT_TURN))
-    }
-}
-
-/// Returns a key's time and revision, which are 0 if it is absent.
-fn stored_time(kv: Option<&KeyValue>) -> Result<(u128, i64), Error> {
-    kv.map_or(Ok((0, 0)), |kv| Ok((decode(kv)?, kv.mod_revision)))
 }
 
 fn to_duration(ns: u128) -> Duration {

@@ -35,13 +35,18 @@ impl Rate {
         full_ns.max(now_ns).saturating_add(self.cost_ns(permits))
     }
 
-    /// Returns the `full_ns` at which as many permits are in use as under `former`, but no more than the bucket holds.
+    /// Returns the `full_ns` at which as many permits are in use as under `former`.
     pub(super) fn convert(self, former: Self, full_ns: u128, now_ns: u128) -> u128 {
         let Some(former_ns) = full_ns.checked_sub(now_ns) else { return full_ns };
         let former_permit_ns = former.cost_ns(1);
         let whole_permits = u32::try_from(former_ns / former_permit_ns).unwrap_or(u32::MAX);
         let partial_ns = (former_ns % former_permit_ns * self.cost_ns(1)).div_ceil(former_permit_ns);
-        now_ns + (self.cost_ns(whole_permits) + partial_ns).min(self.cost_ns(self.burst))
+        now_ns + self.cost_ns(whole_permits) + partial_ns
+    }
+
+    /// Returns the `full_ns` of a bucket that is empty now.
+    pub(super) fn empty(self, now_ns: u128) -> u128 {
+        now_ns + self.cost_ns(self.burst)
     }
 }
 
@@ -84,19 +89,11 @@ mod tests {
     }
 
     #[test]
-    fn a_lower_burst_leaves_no_debt() {
-        let former = per_second(1, 100);
-        let rate = per_second(1, 1);
-        let full_ns = rate.convert(former, former.take(100, 0, NOW_NS), NOW_NS);
-        assert_eq!(rate.available_ns(1, full_ns), NOW_NS + SECOND_NS);
-    }
-
-    #[test]
     fn a_partly_replenished_permit_stays_so() {
         let former = Rate { permits: 1, per_ms: u32::MAX, burst: u32::MAX };
         let rate = per_second(1, 1);
         assert_eq!(rate.convert(former, NOW_NS + former.cost_ns(1) / 4, NOW_NS), NOW_NS + SECOND_NS / 4);
-        assert_eq!(rate.convert(former, u128::MAX, NOW_NS), NOW_NS + SECOND_NS);
+        assert_eq!(rate.convert(former, u128::MAX, NOW_NS) / SECOND_NS, NOW_NS / SECOND_NS + u128::from(u32::MAX));
         assert_eq!(rate.convert(former, NOW_NS - 1, NOW_NS), NOW_NS - 1);
     }
 }

@@ -8,19 +8,19 @@ use std::{
 };
 
 use conclave_proto::etcdserverpb::{
-    RangeResponse, ResponseOp, TxnRequest, TxnResponse, compare::TargetUnion, request_op::Request,
+    PutResponse, RangeResponse, ResponseOp, TxnRequest, TxnResponse, compare::TargetUnion, request_op::Request,
     response_op::Response,
 };
 
 use super::*;
-use crate::{Bytes, Keys, locked, store::BoxFuture};
+use crate::{Bytes, KeyValue, Keys, locked, store::BoxFuture};
 
-const LATENCY_MS: u64 = 2;
-const RUN_MS: u64 = 60_000;
+const TICK_MS: usize = 2;
 
 #[derive(Default)]
 struct World {
     now_ms: u64,
+    latency_ms: u64,
     keys: BTreeMap<Bytes, KeyValue>,
     requests: u64,
     permits: u64,
@@ -39,8 +39,12 @@ impl World {
         for operation in request.success.into_iter().filter(|_| succeeded) {
             match operation.request {
                 Some(Request::RequestPut(put)) => {
+                    let version = self.keys.get(&put.key).map_or(1, |kv| kv.version + 1);
                     let mod_revision = self.requests.cast_signed();
-                    self.keys.insert(put.key, KeyValue { value: put.value, mod_revision, ..Default::default() });
+                    let kv = KeyValue { value: put.value, version, mod_revision, ..Default::default() };
+                    let prev_kv = self.keys.insert(put.key, kv);
+                    let response = Response::ResponsePut(PutResponse { prev_kv, ..Default::default() });
+                    responses.push(ResponseOp { response: Some(response) });
                 }
                 Some(Request::RequestDeleteRange(delete)) => drop(self.keys.remove(&delete.key)),
                 Some(Request::RequestRange(range)) => {
@@ -65,7 +69,8 @@ impl Store for Memory {
 
     fn write(&self, request: TxnRequest) -> BoxFuture<'_, Result<TxnResponse, Error>> {
         Box::pin(async {
-            self.pause(LATENCY_MS).await;
+            let latency_ms = locked(&self.0).latency_ms;
+            self.pause(latency_ms).await;
             Ok(locked(&self.0).apply(request))
         })
     }
@@ -100,8 +105,8 @@ impl Store for Memory {
 }
 
 /// Returns the permits that `waiters` get from ten a second, and the requests per permit.
-fn measure(waiters: usize) -> (u64, f64) {
-    let store = Memory::default();
+fn measure(waiters: usize, seconds: u64, latency_ms: u64) -> (u64, f64) {
+    let store = Memory(Arc::new(Mutex::new(World { latency_ms, ..World::default() })));
     let rate = Rate { permits: 10, per_ms: 1_000, burst: 1 };
     let limiter = RateLimiter { prefix: KeyPrefix::new(&store, "l"), rate };
     let wait = async || {
@@ -111,7 +116,7 @@ fn measure(waiters: usize) -> (u64, f64) {
     };
 
     let mut tasks: Vec<_> = (0..waiters).map(|_| Box::pin(wait())).collect();
-    for now_ms in (0..RUN_MS).step_by(LATENCY_MS as usize) {
+    for now_ms in (0..seconds * 1_000).step_by(TICK_MS) {
         locked(&store.0).now_ms = now_ms;
         for task in &mut tasks {
             assert!(task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
@@ -123,10 +128,35 @@ fn measure(waiters: usize) -> (u64, f64) {
 
 #[test]
 fn ten_times_the_waiters_cost_at_most_twice_the_requests() {
-    let (few_permits, few) = measure(5);
-    let (many_permits, many) = measure(50);
-    assert!(many <= 2.0 * few, "{few:.1} requests per permit, and then {many:.1}");
-    for permits in [few_permits, many_permits] {
-        assert!((540..=601).contains(&permits), "{permits} permits in a minute");
+    for (seconds, latency_ms) in [(60, 2), (20, 20)] {
+        let (_, few) = measure(5, seconds, latency_ms);
+        let (_, many) = measure(50, seconds, latency_ms);
+        assert!(many <= 2.0 * few, "{seconds} s: {few:.1} requests per permit, and then {many:.1}");
     }
+}
+
+#[test]
+fn waiters_get_nearly_the_whole_rate_and_no_more() {
+    for waiters in [1, 5, 50] {
+        let (permits, _) = measure(waiters, 60, 2);
+        assert!((540..=601).contains(&permits), "{waiters} waiters got {permits} permits in a minute");
+    }
+}
+
+#[test]
+fn the_last_waiter_does_not_sleep_through_the_turns_of_cancelled_ones() {
+    let store = Memory::default();
+    let rate = Rate { permits: 1, per_ms: 2_000, burst: 1 };
+    let limiter = RateLimiter { prefix: KeyPrefix::new(&store, "l"), rate };
+    let mut waiters: Vec<_> = (0..25).map(|_| Box::pin(limiter.acquire(1))).collect();
+
+    let cancelled_ms = 14_500;
+    for now_ms in (0..cancelled_ms + 3_000).step_by(TICK_MS) {
+        locked(&store.0).now_ms = now_ms;
+        if now_ms == cancelled_ms {
+            waiters = waiters.split_off(waiters.len() - 1);
+        }
+        waiters.retain_mut(|waiter| waiter.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    }
+    assert!(waiters.is_empty(), "the waiter must get the next permit");
 }

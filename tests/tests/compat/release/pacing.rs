@@ -35,6 +35,19 @@ fn both_versions_draw_from_one_bucket_across_a_change_of_its_rate() -> Result<()
 }
 
 #[test]
+fn versions_that_alternate_between_two_rates_get_no_more_than_the_higher() -> Result<()> {
+    let (_server, released, current) = start()?;
+    let mut granted = 0;
+    for _ in 0..6 {
+        for (ctl, permits) in [(&current, "100"), (&released, "1")] {
+            granted += u32::from(ctl.run(&["throttle", "l", permits, "24h", "--now"], "")?.success);
+        }
+    }
+    ensure!(granted == 1, "{granted} permits were granted");
+    Ok(())
+}
+
+#[test]
 fn no_time_runs_twice_while_the_versions_take_turns() -> Result<()> {
     let (_server, released, current) = start()?;
     let run_twice = |ctl: &Bare, schedule| {

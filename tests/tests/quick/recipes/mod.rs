@@ -188,6 +188,7 @@ recipes! {
     stuck::a_running_step_is_shown_with_its_last_error,
     stuck::a_new_retention_applies_to_later_outcomes,
     settings::a_new_rate_applies_to_open_limiters_and_keeps_the_permits_in_use,
+    settings::a_lower_burst_leaves_no_debt_but_alternating_creates_no_permits,
     settings::a_waiter_follows_a_corrected_rate,
     settings::cancelled_waiters_delay_nobody,
     settings::a_changed_schedule_misses_nothing_and_reaches_the_leader,

@@ -24,6 +24,17 @@ pub(crate) async fn a_new_rate_applies_to_open_limiters_and_keeps_the_permits_in
     assert!(retry_in <= Duration::from_secs(12 * 60), "{retry_in:?}");
 }
 
+pub(crate) async fn a_lower_burst_leaves_no_debt_but_alternating_creates_no_permits(store: Store) {
+    let declare = async |burst| RateLimiter::declare(&store.client, "l", Rate { burst, ..HOURLY }).await.unwrap();
+    declare(10).await.try_acquire(10).await.unwrap();
+    let Err(Error::Limited { retry_in }) = declare(5).await.try_acquire(1).await else { panic!("it is not limited") };
+    assert!(retry_in <= Duration::from_secs(3_600), "{retry_in:?}");
+
+    declare(10).await.try_acquire(5).await.unwrap();
+    declare(5).await;
+    assert!(matches!(declare(10).await.try_acquire(1).await, Err(Error::Limited { .. })));
+}
+
 pub(crate) async fn a_waiter_follows_a_corrected_rate(store: Store) {
     let limiter = RateLimiter::declare(&store.client, "l", HOURLY).await.unwrap();
     limiter.acquire(1).await.unwrap();
@@ -39,8 +50,8 @@ pub(crate) async fn cancelled_waiters_delay_nobody(store: Store) {
     let limiter = RateLimiter::declare(&store.client, "l", Rate { per_ms: 300, ..HOURLY }).await.unwrap();
     limiter.acquire(1).await.unwrap();
     // Their turns fill the next hour.
-    let next_turn_ns = u128::from(store.client.wall_ms() + 3_600_000) * 1_000_000;
-    store.put_directly("l/later", &next_turn_ns.to_string()).await;
+    let from_ns = u128::from(store.client.wall_ms() + 3_600_000) * 1_000_000;
+    store.put_directly("l/later", &format!(r#"{{"after_version":0,"from_ns":{from_ns},"step_ns":1}}"#)).await;
 
     for granted in with_timeout("the permits", join_all((0..4).map(|_| limiter.acquire(1)))).await {
         granted.unwrap();
@@ -49,11 +60,10 @@ pub(crate) async fn cancelled_waiters_delay_nobody(store: Store) {
 
 pub(crate) async fn a_changed_schedule_misses_nothing_and_reaches_the_leader(store: Store) {
     let session = store.long_session().await;
-    let join = async |schedule: &str| Scheduler::join(&store.client, &session, "c", schedule.parse().unwrap()).await;
     // Leap days are rare enough, and the first of January has passed since this run.
     store.put_directly("c/plan", r#"{"schedule":"0 0 29 2 *","since_s":0}"#).await;
     store.put_directly("c/last", r#"{"is_done":true,"result":"ok","time_s":68169600}"#).await;
-    let mut leader = join("0 0 1 1 *").await.unwrap();
+    let mut leader = Scheduler::join(&store.client, &session, "c", "0 0 1 1 *".parse().unwrap()).await.unwrap();
     assert_eq!(leader.replaced_schedule().unwrap().to_string(), "0 0 29 2 *");
 
     let is_in_force = async {
@@ -64,7 +74,12 @@ pub(crate) async fn a_changed_schedule_misses_nothing_and_reaches_the_leader(sto
     drive(&mut [leader.next().map(drop).boxed_local()], is_in_force).await;
 
     let changed_s = (store.client.wall_ms() / 1_000) as i64;
-    let _standby = join("* * * * * *").await.unwrap();
+    let standby = store.long_session().await;
+    let _standby = Scheduler::join(&store.client, &standby, "c", "* * * * * *".parse().unwrap()).await.unwrap();
+    // A later candidate that leaves does not take the new schedule with it.
+    let other = store.long_session().await;
+    let _gone = Scheduler::join(&store.client, &other, "c", "* * * * * *".parse().unwrap()).await.unwrap();
+    store.end(&other).await;
     let run = with_timeout("a run of the new schedule", leader.next()).await.unwrap();
     assert!(run.time_s > changed_s, "{} is before the change", run.time_s);
 }
