@@ -17,8 +17,8 @@ use crate::{
 const LAST_RUN_KEY: &str = "last";
 /// The schedule in force. Only the leader writes it. It is not in `about`, which earlier releases overwrite.
 const PLAN_KEY: &str = "plan";
-/// The schedule of the candidate that joined last, attached to its lease. The leader already watches `office/`.
-const WANTED_KEY: &str = "office/schedule";
+/// Each candidate's schedule, attached to its lease. The leader already watches `office/`.
+const WANTED_PREFIX: &str = "office/schedule/";
 /// Maximum interval between wall clock checks, in case the clock is adjusted.
 const POLL_INTERVAL_MS: u64 = 60_000;
 
@@ -109,8 +109,8 @@ pub struct Run {
 impl Scheduler {
     /// Joins the scheduler, which owns all keys under `name/`.
     ///
-    /// `schedule` applies from now on, whichever candidate leads, until another joins. If this session ends first, the
-    /// leader returns to its own. The earlier times of a changed schedule do not count as missed.
+    /// `schedule` applies from now on, whichever candidate leads, until another candidate joins or this session
+    /// ends. The earlier times of a changed schedule do not count as missed.
     ///
     /// # Errors
     /// [`Error::SessionLost`] or [`Error::Foreign`].
@@ -125,7 +125,8 @@ impl Scheduler {
         let (former, _) = prefix.get::<Plan>(PLAN_KEY).await?;
         let replaced = former.map(|plan| plan.schedule).filter(|former| *former != schedule);
         let wanted = encode(&Plan { schedule: schedule.clone(), since_s: now_s(&prefix) });
-        prefix.write(Vec::new(), vec![txn::put_on(session.id(), prefix.key(WANTED_KEY), wanted)]).await?;
+        let key = prefix.key(format!("{WANTED_PREFIX}{:x}", session.id()));
+        prefix.write(Vec::new(), vec![txn::put_on(session.id(), key, wanted)]).await?;
 
         let assigner = Assigner { prefix: prefix.below("office"), shards: 1 };
         let weight = 1;
@@ -211,12 +212,20 @@ impl Scheduler {
     /// Reads the plan and the last run. If either has to be stored first, it does that and returns `None`.
     async fn progress(&self, office: &Shard) -> Result<Option<Progress>, Error> {
         let prefix = &self.prefix;
-        let reads = [LAST_RUN_KEY, PLAN_KEY, WANTED_KEY].map(|key| txn::read(prefix.one(key)));
+        let reads = [prefix.one(LAST_RUN_KEY), prefix.one(PLAN_KEY), prefix.all(WANTED_PREFIX)].map(txn::read);
         let ([last, stored, wanted], revision) = prefix.read(reads).await?;
         let now_s = now_s(prefix);
+        let stored_revision = stored.kvs.first().map_or(0, |kv| kv.mod_revision);
         let stored: Option<Plan> = stored.kvs.first().map(decode).transpose()?;
-        let wanted: Option<Plan> = wanted.kvs.first().map(decode).transpose()?;
-        let wanted = wanted.unwrap_or_else(|| Plan { schedule: self.schedule.clone(), since_s: now_s });
+        let newest = wanted.kvs.iter().max_by_key(|kv| kv.mod_revision);
+        let mut wanted = match newest {
+            Some(kv) => decode(kv)?,
+            None => Plan { schedule: self.schedule.clone(), since_s: now_s },
+        };
+        // A schedule that returns, because a later candidate has left, was not in force meanwhile.
+        if newest.is_some_and(|kv| kv.mod_revision < stored_revision) {
+            wanted.since_s = now_s;
+        }
 
         let mut writes = Vec::new();
         let plan = if let Some(kv) = last.kvs.first() {
