@@ -10,6 +10,7 @@ mod turns;
 use std::time::Duration;
 
 use conclave_proto::etcdserverpb::{Compare, RequestOp};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 pub use self::rate::Rate;
@@ -26,8 +27,8 @@ use crate::{
 const RECIPE: &str = "rate-limiter";
 /// Key for the time at which all granted permits are replenished, in Unix nanoseconds.
 const REPLENISHED_AT: &str = "paid";
-/// Key for the time at which a lower burst last forgave the permits in use beyond it, in Unix nanoseconds.
-const FORGIVEN_AT: &str = "last";
+/// Key for the latest [`Forgiveness`].
+const FORGIVEN: &str = "last";
 
 /// Clients that alternate between two bursts would otherwise be forgiven each time, and exceed both limits.
 const FORGIVE_INTERVAL_NS: u128 = 24 * 3_600_000 * NS_PER_MS;
@@ -43,6 +44,13 @@ const MIN_WATCH_MS: u64 = 2_000;
 pub struct RateLimiter {
     prefix: KeyPrefix,
     rate: Rate,
+}
+
+/// A change of the rate that forgave the permits in use beyond its burst.
+#[derive(Serialize, Deserialize)]
+struct Forgiveness {
+    burst: u32,
+    time_ns: u128,
 }
 
 /// The limiter's keys at one revision, and the time when they arrived.
@@ -77,7 +85,7 @@ enum Attempt {
 
 impl RateLimiter {
     /// Creates the limiter, or changes its rate for all of its clients. The permits in use stay in use. Those
-    /// beyond a lower burst are forgiven, but only once a day.
+    /// beyond a lower burst are forgiven, unless the burst was already as low within the last day.
     ///
     /// # Errors
     /// [`Error::BadArgument`] or [`Error::Foreign`].
@@ -114,10 +122,14 @@ impl RateLimiter {
         let mut writes = vec![prefix.put_settings(RECIPE, rate), txn::delete(prefix.one(turns::KEY))];
 
         if full_ns > rate.empty(bucket.now_ns) {
-            let (forgiven_ns, _) = prefix.get::<u128>(FORGIVEN_AT).await?;
-            if bucket.now_ns.saturating_sub(forgiven_ns.unwrap_or(0)) >= FORGIVE_INTERVAL_NS {
+            let (last, _) = prefix.get::<Forgiveness>(FORGIVEN).await?;
+            let is_repeated = last.is_some_and(|last| {
+                last.burst <= rate.burst && bucket.now_ns.saturating_sub(last.time_ns) < FORGIVE_INTERVAL_NS
+            });
+            if !is_repeated {
                 full_ns = rate.empty(bucket.now_ns);
-                writes.push(txn::put(prefix.key(FORGIVEN_AT), encode(&bucket.now_ns)));
+                let forgiveness = Forgiveness { burst: rate.burst, time_ns: bucket.now_ns };
+                writes.push(txn::put(prefix.key(FORGIVEN), encode(&forgiveness)));
             }
         }
         writes.push(self.put_full(full_ns));

@@ -33,6 +33,9 @@ pub(crate) async fn a_lower_burst_leaves_no_debt_but_alternating_creates_no_perm
     declare(10).await.try_acquire(5).await.unwrap();
     declare(5).await;
     assert!(matches!(declare(10).await.try_acquire(1).await, Err(Error::Limited { .. })));
+
+    let Err(Error::Limited { retry_in }) = declare(1).await.try_acquire(1).await else { panic!("it is not limited") };
+    assert!(retry_in <= Duration::from_secs(3_600), "a still lower burst leaves a debt of {retry_in:?}");
 }
 
 pub(crate) async fn a_waiter_follows_a_corrected_rate(store: Store) {
