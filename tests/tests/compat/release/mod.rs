@@ -4,8 +4,8 @@ mod data;
 mod finalize;
 mod interfaces;
 mod messages;
-mod queues;
 mod pacing;
+mod queues;
 mod sequences;
 mod upgrade;
 
