@@ -440,7 +440,7 @@ impl Server {
             // From here on, the workers answer on the member's ports.
             drop(self.probes);
             corruption::start(&handle, &self.dialer, &self.config);
-            spawn_monitors(&self.node, handle, &self.config, self.leader_lost);
+            spawn_monitors(&self.node, &self.peers, handle, &self.config, self.leader_lost);
             accept_until_stopped(listeners, &self.node, &self.peers, &mut stop_signals).await
         }))?;
 
@@ -457,16 +457,16 @@ impl Server {
 }
 
 /// Starts the main thread's tasks that follow the member's status.
-fn spawn_monitors(node: &Node, handle: Handle, config: &Config, leader_lost: watch::Sender<bool>) {
+fn spawn_monitors(node: &Node, peers: &Peers, handle: Handle, config: &Config, leader_lost: watch::Sender<bool>) {
     staleness::enforce(&handle, config.read_replica_max_staleness);
     tokio::task::spawn_local(catch_up::track(handle.clone(), config.election_timeout));
     tokio::task::spawn_local(watch_leader(handle.clone(), config.election_timeout, leader_lost));
-    tokio::task::spawn_local(log_when_ready(handle, config.clone()));
+    tokio::task::spawn_local(log_when_ready(handle.clone(), config.clone()));
 
-    let status = node.status();
     let member_list = node.transport().member_list();
-    tokio::task::spawn_local(members::log_removed(status.member, member_list.clone()));
-    tokio::task::spawn_local(members::persist_addresses(config.data_dir.clone(), status.cluster, member_list));
+    let removal = members::turn_clients_away_after_removal(handle, member_list.clone(), peers.handshake_status());
+    tokio::task::spawn_local(removal);
+    tokio::task::spawn_local(members::persist_addresses(config.data_dir.clone(), node.status().cluster, member_list));
 }
 
 /// Accepts clients and joining members until a signal arrives or this member is removed. For a removal, returns the

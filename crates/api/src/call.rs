@@ -348,7 +348,8 @@ impl Api {
         // A learner, unless it is a read replica, serves only these methods. Range's handler rejects linearizable reads.
         let is_served_by_learner = is_about_this_member
             || matches!(method, Method::Status | Method::Range | Method::Snapshot | Method::AdminArchive);
-        if !status.serves_clients() && !is_served_by_learner {
+        // A removed member has no vote either. Its readiness refuses the call, with an error that etcd's clients retry.
+        if !status.serves_clients() && !is_served_by_learner && !self.handle.readiness().get().is_removed {
             return Err(Error::NotSupportedForLearner.into());
         }
         if self.handle.is_draining() && !is_about_this_member && metadata.moves_on_drain() {

@@ -16,6 +16,7 @@ use conclave_net::{
 };
 use conclave_node::{
     datadir::save_members,
+    handle::Handle,
     peers::{admission::HandshakeStatus, handshake::LocalIdentity, membership::MemberList},
     startup::{
         Opening, Prepared,
@@ -122,11 +123,23 @@ pub(super) async fn wait_until_expelled(peers: &Peers) -> Failure {
     }
 }
 
-/// Logs why a removed member is still running.
-pub(super) async fn log_removed(local_id: MemberId, mut member_list: watch::Receiver<MemberList>) {
-    if member_list.wait_for(|member_list| member_list.removed.contains(&local_id)).await.is_ok() {
-        tracing::info!("this member was removed; exiting once a remaining member confirms the removal");
+/// Sends clients away as soon as this member learns of its removal, from its log or from a peer.
+///
+/// It runs for a while longer, but cannot renew their sessions, so each moment here would shorten their protection.
+pub(super) async fn turn_clients_away_after_removal(
+    handle: Handle,
+    mut member_list: watch::Receiver<MemberList>,
+    mut handshake: watch::Receiver<HandshakeStatus>,
+) {
+    let local_id = handle.status().member;
+    tokio::select! {
+        Ok(_) = member_list.wait_for(|member_list| member_list.removed.contains(&local_id)) => {}
+        Ok(_) = handshake.wait_for(|status| matches!(status, HandshakeStatus::Removed { .. })) => {}
+        else => return,
     }
+
+    handle.readiness().set_removed();
+    tracing::info!("this member was removed; exiting once a remaining member confirms the removal");
 }
 
 /// Keeps the peer addresses in the data directory up to date.

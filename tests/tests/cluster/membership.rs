@@ -13,7 +13,10 @@ use conclave_tests::{
     process::{Kind, metric},
     writers::Writers,
 };
-use conclave_wire::{conclave::admin::v1::LogRequest, etcdserverpb as pb};
+use conclave_wire::{
+    conclave::admin::v1::LogRequest,
+    etcdserverpb::{self as pb, watch_request::RequestUnion},
+};
 use tonic::Code;
 
 /// One member becomes three, then five, then three, then one, under writes, with kills in between.
@@ -71,6 +74,33 @@ async fn shrink(cluster: &mut Cluster) -> Result<()> {
     let acknowledged = writers.stop()?;
     acknowledged.check(&cluster.urls()[0], "shrink/").await?;
     println!("{} writes, longest gap {:?}", acknowledged.values.len(), acknowledged.longest_gap);
+    Ok(())
+}
+
+/// It cannot renew sessions any more, and etcd's clients would give up on the error of a learner.
+#[tokio::test]
+async fn a_removed_member_sends_its_clients_away_before_it_exits() -> Result<()> {
+    for is_leader in [false, true] {
+        let mut cluster = Cluster::bootstrap(Kind::Conclave, 3, &[]).await?;
+        let leader = cluster.leader().await?;
+        let removed = if is_leader { leader } else { (leader + 1) % 3 };
+        let mut client = cluster.client(removed).await?;
+        let (requests, mut responses) = client.watch_stream();
+        let create = RequestUnion::CreateRequest(pb::WatchCreateRequest { key: "a".into(), ..Default::default() });
+        requests.send(pb::WatchRequest { request_union: Some(create) }).await?;
+        in_time("response", responses.message()).await??.context("the watch was not created")?;
+
+        let id = cluster.id(leader, &cluster.members[removed].name).await?;
+        cluster.remove(leader, id).await?;
+
+        let ended = in_time("end of the watch", responses.message()).await?.err().context("the watch did not fail")?;
+        assert_eq!(ended.code(), Code::Unavailable, "{ended}");
+        assert!(ended.message().contains("was removed"), "{ended}");
+        let put = pb::PutRequest { key: "a".into(), ..Default::default() };
+        let refused = client.kv.put(put).await.err().context("the removed member accepted a write")?;
+        assert_ne!(refused.code(), Code::FailedPrecondition, "{refused}");
+        assert_eq!(cluster.ended(removed).await?.0.code(), Some(79));
+    }
     Ok(())
 }
 

@@ -1,9 +1,9 @@
 //! Holds calls back while the member must not answer from its state. This comes before authorization, because
 //! permissions are part of that state.
 //!
-//! A member is not ready while its state is wrong or too old, or during the replay after a start. In the replay, it
-//! first applies its own log (`Running`), and may then need entries from a leader (`NeedsLeader`). The node's readiness
-//! *gate* publishes this state, and is open while there is no obstacle.
+//! A member is not ready while its state is wrong or too old, after its removal, or during the replay after a start. In
+//! the replay, it first applies its own log (`Running`), and may then need entries from a leader (`NeedsLeader`). The
+//! node's readiness *gate* publishes this state, and is open while there is no obstacle.
 
 use std::time::Duration;
 

@@ -39,13 +39,16 @@ pub struct Readiness {
     /// This member has started, been absent or fallen behind, and has not yet shown that it is current again. It fails
     /// readiness probes, so that a rolling restart waits for it. This is no obstacle, and ends no call.
     pub is_catching_up: bool,
+    /// The cluster has removed this member, which can therefore renew no lease. This is final.
+    pub is_removed: bool,
 }
 
 impl Readiness {
     /// Whether clients should move to another member at once, instead of waiting for this one.
     #[must_use]
     pub fn turns_clients_away(self) -> bool {
-        self.integrity == Integrity::Diverged || self.is_disk_stalled || (self.is_stale && self.replay == Replay::Done)
+        let is_too_old = self.is_stale && self.replay == Replay::Done;
+        self.integrity == Integrity::Diverged || self.is_disk_stalled || self.is_removed || is_too_old
     }
 
     /// Whether clients that need the leader, such as lock holders, should move to another member at once.
@@ -58,7 +61,10 @@ impl Readiness {
     /// against that, because the member's data cannot be verified before it has caught up.
     #[must_use]
     pub fn waits_only_for_leader(self) -> bool {
-        self.replay == Replay::NeedsLeader && self.integrity != Integrity::Diverged && !self.is_stale
+        self.replay == Replay::NeedsLeader
+            && self.integrity != Integrity::Diverged
+            && !self.is_stale
+            && !self.is_removed
     }
 
     /// Why readiness probes fail, or `None` if they may pass.
@@ -75,6 +81,7 @@ impl Readiness {
             _ if self.integrity == Integrity::Diverged && !mutants::is(Mutant::DivergedMemberServes) => {
                 Some("the member's data differs from the majority's")
             }
+            _ if self.is_removed => Some("the member was removed from the cluster"),
             _ if self.is_disk_stalled => Some("the member's disk has stalled: it cannot sync its Raft log"),
             Replay::Done if self.integrity == Integrity::Unverified => {
                 Some("the member is comparing its data with the other members")
@@ -148,6 +155,10 @@ impl ReadinessGate {
 
     pub fn set_catching_up(&self, is_catching_up: bool) {
         self.update(|state| state.is_catching_up = is_catching_up);
+    }
+
+    pub fn set_removed(&self) {
+        self.update(|state| state.is_removed = true);
     }
 
     /// Has no effect on a member that has diverged.

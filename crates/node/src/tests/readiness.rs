@@ -11,6 +11,7 @@ fn a_stale_or_diverged_member_needs_more_than_a_leader() {
 
     assert!(Readiness { integrity: Integrity::Unverified, ..waiting }.waits_only_for_leader());
     assert!(!Readiness { is_stale: true, ..waiting }.waits_only_for_leader());
+    assert!(!Readiness { is_removed: true, ..waiting }.waits_only_for_leader());
     assert!(!Readiness { integrity: Integrity::Diverged, ..waiting }.waits_only_for_leader());
     assert!(!Readiness { replay: Replay::Running, ..waiting }.waits_only_for_leader());
 }
