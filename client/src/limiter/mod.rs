@@ -37,9 +37,10 @@ const MIN_WATCH_MS: u64 = 2_000;
 
 /// A token bucket in one key (the generic cell rate algorithm of ITU-T I.371).
 ///
-/// Grants at most `burst` + rate × (T + S) permits in any period T, where S is the clock skew between clients. An
-/// acquisition costs a read and a write, and a rejection one read, so acquire in batches at high rates. A wait adds a
-/// write and a few reads, however many others wait. Waiters are served roughly in order.
+/// Grants at most `burst` + rate × (T + S) permits in any period T, where S is the clock skew between clients. Permits
+/// that [`RateLimiter::declare`] forgives do not count. An acquisition costs a read and a write, and a rejection one
+/// read, so acquire in batches at high rates. A wait adds a write and a few reads, however many others wait. Waiters
+/// are served roughly in order.
 #[derive(Clone, Debug)]
 pub struct RateLimiter {
     prefix: KeyPrefix,

@@ -348,8 +348,10 @@ impl Api {
         // A learner, unless it is a read replica, serves only these methods. Range's handler rejects linearizable reads.
         let is_served_by_learner = is_about_this_member
             || matches!(method, Method::Status | Method::Range | Method::Snapshot | Method::AdminArchive);
-        // A removed member has no vote either. Its readiness refuses the call, with an error that etcd's clients retry.
-        if !status.serves_clients() && !is_served_by_learner && !self.handle.readiness().get().is_removed {
+        // A removed member has no vote and soon no leader, but etcd's clients give up on both errors. Its readiness
+        // refuses the call instead, with an error that they retry.
+        let is_removed = || self.handle.readiness().get().is_removed;
+        if !status.serves_clients() && !is_served_by_learner && !is_removed() {
             return Err(Error::NotSupportedForLearner.into());
         }
         if self.handle.is_draining() && !is_about_this_member && metadata.moves_on_drain() {
@@ -361,7 +363,7 @@ impl Api {
             Method::HealthCheck => reaches_leader(&self.handle),
             _ => status.leader.is_some(),
         };
-        if metadata.require_leader && !has_leader {
+        if metadata.require_leader && !has_leader && !is_removed() {
             return Err(Error::NoLeader.into());
         }
         Ok(metadata)

@@ -77,7 +77,7 @@ async fn shrink(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// It cannot renew sessions any more, and etcd's clients would give up on the error of a learner.
+/// It cannot renew sessions any more, and etcd's clients would give up on the errors of a learner or a lost leader.
 #[tokio::test]
 async fn a_removed_member_sends_its_clients_away_before_it_exits() -> Result<()> {
     for is_leader in [false, true] {
@@ -96,9 +96,12 @@ async fn a_removed_member_sends_its_clients_away_before_it_exits() -> Result<()>
         let ended = in_time("end of the watch", responses.message()).await?.err().context("the watch did not fail")?;
         assert_eq!(ended.code(), Code::Unavailable, "{ended}");
         assert!(ended.message().contains("was removed"), "{ended}");
-        let put = pb::PutRequest { key: "a".into(), ..Default::default() };
+
+        let mut put = tonic::Request::new(pb::PutRequest { key: "a".into(), ..Default::default() });
+        put.metadata_mut().insert("hasleader", "true".parse()?);
         let refused = client.kv.put(put).await.err().context("the removed member accepted a write")?;
-        assert_ne!(refused.code(), Code::FailedPrecondition, "{refused}");
+        // On a slow machine, the member may have exited already.
+        assert!(!["learner", "no leader"].iter().any(|reason| refused.message().contains(reason)), "{refused}");
         assert_eq!(cluster.ended(removed).await?.0.code(), Some(79));
     }
     Ok(())
