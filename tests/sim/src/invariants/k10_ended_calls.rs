@@ -1,4 +1,4 @@
-//! K10: nothing enters the log anew for a call that has ended. Once a call is answered or cancelled, its member neither
+//! K10: nothing new enters the log for a call that has ended. Once a call is answered or cancelled, its member neither
 //! appends nor forwards its write. A message that is already on its way may still arrive.
 
 use std::collections::BTreeSet;

@@ -99,7 +99,7 @@ const ON_CONSUL: &[Scenario] = scenarios! {
 const ON_KEYS: &[Scenario] = scenarios! {
     keys::history, Always: "Requests are strictly serializable", "An unanswered write takes effect";
     keys::lost_write, Forwarding: "A write that was lost with a leader";
-    keys::ended_call, Always: "Nothing enters the log anew";
+    keys::ended_call, Always: "Nothing new enters the log";
     keys::watch, Always: "Every change from the start revision", "A watch can resume";
     keys::lease, Always: "A lease lasts for its TTL", "Expiry deletes all attached keys";
     keys::renewals, WithQuorum: "No renewal is acknowledged if", "A renewal does not wait";
