@@ -83,12 +83,15 @@ certificates() {
         echo "extendedKeyUsage=serverAuth,clientAuth"
         if [ -n "$names" ]; then echo "subjectAltName=$names"; fi
       )
+    # As in an ordinary install, the operator has another namespace than its clusters. Only then does it set finalizers.
+    local namespace=default
+    [ "$name" != operator ] || namespace=kube-system
     cat >"$state/$name.conf" <<Y
 apiVersion: v1
 kind: Config
 clusters: [{name: lab, cluster: {server: "https://$url_host:6443", certificate-authority: "$pki/ca.crt"}}]
 users: [{name: $name, user: {client-certificate: "$pki/$name.crt", client-key: "$pki/$name.key"}}]
-contexts: [{name: lab, context: {cluster: lab, user: $name}}]
+contexts: [{name: lab, context: {cluster: lab, user: $name, namespace: $namespace}}]
 current-context: lab
 Y
   done < <(
