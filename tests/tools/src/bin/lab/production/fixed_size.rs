@@ -84,7 +84,7 @@ pub(super) async fn lose_quorum(release: &Release, peer_domain: &str) -> Result<
 
         // The leader refuses until the learner has caught up.
         let promote = format!("exec {name}-2 -- conclavectl member promote {id}");
-        release.until("the learner is promoted", async || release.kubectl_as_admin(&promote).map(|_| true)).await?;
+        release.await_output(&promote, |_| true).await?;
         await_ready_members(release, ordinal + 2).await?;
     }
     Ok(())
