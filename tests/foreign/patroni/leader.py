@@ -14,6 +14,8 @@ from patroni.exceptions import DCSError
 
 MAX_ROUNDS = 3000
 
+log = logging.getLogger(__name__)
+
 
 def main() -> None:
     logging.basicConfig(level=logging.INFO)
@@ -28,7 +30,7 @@ def main() -> None:
             if store.touch_member({"round": number}) and cluster.leader and cluster.config:
                 print(f"{cluster.leader.name} leads in step {cluster.config.data['step']}", flush=True)
         except DCSError:
-            logging.exception("the round failed")
+            log.exception("the round failed")
         time.sleep(0.1)
 
 
