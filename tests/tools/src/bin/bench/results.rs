@@ -61,7 +61,6 @@ const THREE_MEMBERS: &[&str] = &[
     three::LONE_PUT,
     "put 256 B, 1 client, to the leader",
     "put 256 B, 1,000 clients, to all members",
-    "get, 64 clients, to all members",
     three::IDLE,
     three::GAP,
 ];
