@@ -4,7 +4,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
 case ${1:?which program?} in
-  mutate | power | rot) ;;
+  mutants | mutate | power | rot) ;;
   *) . scripts/env-oracle.sh ;;
 esac
 cargo build --quiet --locked --workspace --bin "$1"

@@ -161,9 +161,9 @@ prove_semver() {
 
 # A short run must notice a planted leak. Then nothing may grow in an hour without it.
 prove_ageing() {
-  cargo build --quiet --locked --workspace --features conclave-tests/mutants --bin conclave
-  mv "${CARGO_TARGET_DIR:-target}/debug/conclave" "$results/conclave"
-  CONCLAVE_BIN=$results/conclave scripts/proof.sh ageing --minutes=15 --plant-leak >"$results/leak" 2>&1 || true
+  local server
+  server=$(scripts/proof.sh mutants server)
+  CONCLAVE_BIN=$server scripts/proof.sh ageing --minutes=15 --mutant=LeaseLeak >"$results/leak" 2>&1 || true
   if ! grep -E '^\| member memory .* GREW' "$results/leak"; then
     cat "$results/leak"
     echo "the ageing test missed the planted leak"
@@ -208,7 +208,7 @@ prove_rot() {
   scripts/proof.sh rot --seed "$CONCLAVE_SEED" --damages 100 --heal
 }
 
-# The simulator, or a test, must find each defect that is put back on purpose.
+# The simulator or a scenario must find each planted defect.
 prove_mutants() {
   SEED=$CONCLAVE_SEED scripts/mutants.sh
 }

@@ -234,7 +234,7 @@ impl Client {
     async fn may_repeat(&self, repeat: Repeat, until: Instant) -> bool {
         match repeat {
             Repeat::Yes | Repeat::YesWithKey => true,
-            Repeat::IfDeduplicated => self.deduplicates(until).await || mutant_resends_writes(),
+            Repeat::IfDeduplicated => self.deduplicates(until).await,
             Repeat::No => false,
         }
     }
@@ -464,12 +464,6 @@ where
     }
     let response = grpc.server_streaming(request, PathAndQuery::from_static(path), codec).await?;
     Ok(Arriving::Headers(Box::new(response.into_inner())))
-}
-
-/// A defect planted to check that the tests detect it: writes are retried on any server. Always false without the
-/// `mutants` feature.
-fn mutant_resends_writes() -> bool {
-    cfg!(feature = "mutants") && std::env::var_os("CONCLAVE_MUTANT").is_some_and(|name| name == "WriteSentAgain")
 }
 
 /// The outcome of a failed attempt.

@@ -14,6 +14,7 @@
 //! - [`drop_in`] starts servers with third-party command lines ([`command_lines`]), and [`names`] provides DNS. [`pki`]
 //!   issues certificates for [`secured`] servers.
 //! - [`stores`] are object stores for backups.
+//! - [`mutants`] are defects that the tests must find. They are built in a [`workspace_copy`].
 //!
 //! The benchmarks, the Kubernetes lab and the power cuts are programs in `tests/tools`.
 //!
@@ -41,6 +42,7 @@ pub mod http1;
 pub mod http2;
 pub mod issuer;
 pub mod lock_costs;
+pub mod mutants;
 pub mod names;
 pub mod pki;
 mod ports;
@@ -50,5 +52,6 @@ pub mod raw_codec;
 pub mod release;
 pub mod secured;
 pub mod stores;
+pub mod workspace_copy;
 pub mod writers;
 pub mod zookeeper;

@@ -69,10 +69,7 @@ impl Observed {
             Err(error) => return Err(error),
         };
 
-        // A defect planted to check that the tests detect it. Always false without the `mutants` feature.
-        let is_mutant = cfg!(feature = "mutants")
-            && std::env::var_os("CONCLAVE_MUTANT").is_some_and(|name| name == "WatchIgnoresRestore");
-        if is_same || is_mutant { Ok(()) } else { Err(Error::Compacted) }
+        if is_same { Ok(()) } else { Err(Error::Compacted) }
     }
 
     fn agrees_with(&self, response: &RangeResponse) -> bool {

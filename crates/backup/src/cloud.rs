@@ -1,10 +1,7 @@
 //! Clients for S3, GCS and Azure. Flags override the environment, which overrides the defaults.
-//!
-//! Each [`Mutant`] is a defect planted for tests. In a normal build, `mutants::is` is always false.
 
 use std::{ffi::OsString, sync::Arc, time::Duration};
 
-use conclave_storage::mutants::{self, Mutant};
 use object_store::{
     BackoffConfig, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig, azure::MicrosoftAzureBuilder,
     gcp::GoogleCloudStorageBuilder,
@@ -165,7 +162,7 @@ fn retry() -> RetryConfig {
     let out_of_reach = RETRY_BUDGET.div_duration_f64(MIN_BACKOFF) as usize + 1;
     RetryConfig {
         backoff: BackoffConfig { init_backoff: MIN_BACKOFF, max_backoff: MAX_BACKOFF, base: 2. },
-        max_retries: if mutants::is(Mutant::StoreRetriesEndEarly) { 6 } else { out_of_reach },
+        max_retries: out_of_reach,
         retry_timeout: RETRY_BUDGET,
     }
 }

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use conclave_offline::census::Census;
 use conclave_state::snapshot::{InvalidSnapshot, StreamValidator};
-use conclave_storage::mutants::{self, Mutant};
 use ring::digest::{Context, SHA256};
 
 use super::{
@@ -143,18 +142,14 @@ impl BackupUpload {
             let text = format!("the upload to {} is missing or has the wrong size", self.location.display());
             return Err(BackupError::new(text).hint("No backup was created. Check for other writers."));
         }
-        let manifest_object = self.name.object(Part::Manifest);
-        // A defect planted for tests; it is off in a normal build.
-        if mutants::is(Mutant::ManifestBeforeVerify) {
-            self.location.create(&manifest_object, manifest.encode().into()).await?;
-        }
+
         // Reading the backup verifies it, so the data itself is discarded.
         if verify && let Err(failure) = read(&self.location, &manifest, |_, _| Ok::<_, BackupError>(())).await {
             // If this fails, pruning removes the object later as an unfinished upload.
             let _ = tokio::time::timeout(FOLLOW_UP_TIMEOUT, self.location.delete(&manifest.archive.object)).await;
             return Err(failure.within(|text| format!("verification failed, so no backup was created: {text}")));
         }
-        self.location.create(&manifest_object, manifest.encode().into()).await?;
+        self.location.create(&self.name.object(Part::Manifest), manifest.encode().into()).await?;
         Ok(manifest)
     }
 

@@ -15,8 +15,6 @@
 //! A backup continues a history if it has the same cluster ID and lineage, and the cluster has not gone back to an
 //! earlier state. For example, successive backups at the indexes 100, 200, 150 and 300 form two histories: 100 and 200,
 //! then 150 and 300.
-//!
-//! Each [`Mutant`] is a defect planted for tests. In a normal build, `mutants::is` is always false.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +22,6 @@ use std::{
 };
 
 use chrono::{DateTime, TimeDelta, Utc};
-use conclave_storage::mutants::{self, Mutant};
 
 use super::{
     BackupError, Catalog, Chains, Defect, Increment, Location, Manifest, Scope, catalog, download::check_access,
@@ -103,8 +100,7 @@ impl History {
     /// The backup that reaches the latest point, with the fewest increments.
     pub fn furthest(&self) -> &Base {
         // Of equal maxima, `max_by_key` returns the last, which needs the fewest increments.
-        let reach = |base: &&Base| if mutants::is(Mutant::RestoreSkipsIncrements) { 0 } else { base.end().index };
-        self.bases.iter().max_by_key(reach).expect("a history is never empty")
+        self.bases.iter().max_by_key(|base| base.end().index).expect("a history is never empty")
     }
 
     fn shares_lineage(&self, backup: &Manifest) -> bool {
@@ -114,8 +110,7 @@ impl History {
     /// Whether the cluster ID and the lineage allow `backup` to belong here. Older releases record no lineage.
     fn may_include(&self, backup: &Manifest) -> bool {
         let is_lineage_unknown = self.lineage.is_empty() || backup.lineage.is_empty();
-        self.newest().cluster == backup.cluster
-            && (is_lineage_unknown || self.shares_lineage(backup) || mutants::is(Mutant::ClusterIdIsHistory))
+        self.newest().cluster == backup.cluster && (is_lineage_unknown || self.shares_lineage(backup))
     }
 
     /// The time of the first backup, in Unix seconds.

@@ -14,7 +14,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, TimeDelta, Utc};
-use conclave_storage::mutants::{self, Mutant};
 
 use super::{
     Increment, Inventory, Manifest,
@@ -222,10 +221,9 @@ struct Candidate<'b> {
 impl Candidate<'_> {
     /// Returns the first reason to keep the backup, or `None` if it can be deleted.
     fn keep_reason(&self, history: &History, rules: Rules, now: DateTime<Utc>) -> Option<KeepReason> {
-        // The mutant is a defect planted for tests; it is off in a normal build.
         if self.newer_backups == 0 {
             Some(KeepReason::Newest)
-        } else if self.is_chain_base && !mutants::is(Mutant::PruneDeletesChainBase) {
+        } else if self.is_chain_base {
             Some(KeepReason::ChainBase)
         } else if self.newer_backups < rules.last {
             Some(KeepReason::Last)

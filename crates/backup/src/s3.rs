@@ -1,6 +1,5 @@
 //! Chooses the URL of an S3 bucket, and the forms of request that most stores accept.
 
-use conclave_storage::mutants::{self, Mutant};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
 use url::Url;
 
@@ -39,12 +38,7 @@ pub(super) fn builder(
     }
 
     let from_variables = variables.endpoint().map(|(_, endpoint)| endpoint);
-    // The mutant is a defect planted for tests.
-    let chosen = if mutants::is(Mutant::EnvironmentEndpointWins) {
-        from_variables.or(endpoint_flag)
-    } else {
-        endpoint_flag.or(from_variables)
-    };
+    let chosen = endpoint_flag.or(from_variables);
     let Some(endpoint) = chosen.map(str::to_owned).or_else(|| regional("s3")) else { return Ok(builder) };
 
     let is_virtual_hosted = variables.get(STYLE_VARIABLE).map_or(Ok(false), parse_boolean);

@@ -10,7 +10,6 @@
 
 use std::{io, pin::Pin};
 
-use conclave_storage::mutants::{self, Mutant};
 use object_store::client::{HttpClient, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService};
 use reqwest::StatusCode;
 
@@ -61,10 +60,7 @@ impl Transport {
             }
             // Read here, so that a stalled download is repeated like a stalled request.
             StatusCode::PARTIAL_CONTENT => body.bytes().await?.into(),
-            // The mutant is a defect planted for tests; it is off in a normal build.
-            StatusCode::OK if is_listing && !mutants::is(Mutant::ForeignKeyBreaksListing) => {
-                without_foreign_keys(&String::from_utf8_lossy(&body.bytes().await?)).into()
-            }
+            StatusCode::OK if is_listing => without_foreign_keys(&String::from_utf8_lossy(&body.bytes().await?)).into(),
             _ => body,
         };
         Ok(HttpResponse::from_parts(head, body))

@@ -5,7 +5,6 @@
 
 use std::{ffi::OsString, str::FromStr};
 
-use conclave_storage::mutants::{self, Mutant};
 use hyper::http::uri::Authority;
 
 use super::BackupError;
@@ -32,8 +31,7 @@ impl Variables {
         let mut values = Vec::new();
         for (name, value) in environment {
             let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else {
-                // Skip a variable that is not UTF-8. Only the defect that is planted for tests panics.
-                assert!(!mutants::is(Mutant::NonUtf8EnvironmentPanics), "a variable is not UTF-8");
+                // Skip a variable that is not UTF-8.
                 continue;
             };
             let value = value.trim_start_matches('\u{feff}').trim();

@@ -27,7 +27,6 @@ use conclave_storage::{
         Batch, CompactionRange, EngineOptions, Family, MARKER_FILES, MemoryUse, MetaKey, OpenError, Size,
         backend::{Backend, RawReplacement, RawView, Scrub},
     },
-    mutants::{self, Mutant},
     types::Revision,
 };
 use rocksdb::Cache;
@@ -207,8 +206,8 @@ impl Layout {
         for entry in with_path(path, fs::read_dir(path))? {
             let entry = with_path(path, entry)?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            // Markers describe the current store, so they are no leftovers, except with a planted defect for tests.
-            if MARKER_FILES.contains(&name.as_str()) && !mutants::is(Mutant::FenceLostAfterSnapshot) {
+            // Markers describe the current store, so they are no leftovers.
+            if MARKER_FILES.contains(&name.as_str()) {
                 continue;
             }
             if !with_path(path, entry.file_type())?.is_dir() {

@@ -6,6 +6,5 @@
 pub mod engine;
 pub mod failure;
 pub mod fs;
-pub mod mutants;
 pub mod sync;
 pub mod types;

@@ -17,10 +17,7 @@ use conclave_state::{
     state::Request,
     watch::{Create, DrainState, EventCursor, Frame, Inbox, Input, Outbox, StoredEvents, StreamId},
 };
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::Revision,
-};
+use conclave_storage::types::Revision;
 use conclave_wire::{
     conclave::v1::{WatchCreate, WatchRange, WatchRequest, watch_request},
     etcdserverpb::{self as pb, watch_create_request::FilterType, watch_request::RequestUnion},
@@ -208,10 +205,7 @@ async fn rejection(api: &Api, metadata: &Metadata, start_revision: i64, ranges: 
         return Some(format!("conclave: a watcher has {} ranges; the limit is {MAX_RANGES}", ranges.len()));
     }
     for range in ranges {
-        // `FromKeyUnasked` is a defect planted for tests: it authorizes only the first key of a range without an end.
-        let is_open = *range.range_end == [0];
-        let range_end = if is_open && mutants::is(Mutant::FromKeyUnasked) { &[] } else { &range.range_end[..] };
-        let request = Request::Range { key: start_key(&range.key), range_end };
+        let request = Request::Range { key: start_key(&range.key), range_end: &range.range_end };
         if let Err(error) = api.permit(metadata, &request).await {
             return Some(format!("rpc error: code = {:?} desc = {}", error.code(), error.text()));
         }

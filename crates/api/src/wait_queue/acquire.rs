@@ -19,10 +19,7 @@ use conclave_state::{
     lease,
     session::{WaitMode, WaitOutcome},
 };
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::LeaseId,
-};
+use conclave_storage::types::LeaseId;
 use conclave_wire::etcdserverpb as pb;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -238,8 +235,7 @@ async fn wait_for_grant(
         WaitOutcome::Blocked => {
             return Err(api.wait_queues.obstacle(api, waiter, options.kind.rule()).unwrap_or(Error::LockHeld.into()));
         }
-        // `LockOfTheDead` is a defect planted for tests: it grants the lock although the key is gone.
-        WaitOutcome::Granted if waiter.exists_in(&view) || mutants::is(Mutant::LockOfTheDead) => {}
+        WaitOutcome::Granted if waiter.exists_in(&view) => {}
         // In the remaining cases the key is gone. A candidate whose lease still exists has lost the election.
         WaitOutcome::Granted if options.kind == AcquireKind::Election && has_lease() => {
             return Err(etcd_status(Error::ElectionNotLeader));

@@ -35,10 +35,7 @@ use conclave_state::{
     },
     state,
 };
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::Revision,
-};
+use conclave_storage::types::Revision;
 use conclave_wire::{
     conclave::raft::v1::command,
     etcdserverpb::{
@@ -126,8 +123,8 @@ impl WaiterKey {
         let Some(written) = self.own_write.revision() else { return Ok(()) };
         let unchanged = is(&self.key, CompareTarget::Mod, TargetUnion::ModRevision(written.0));
 
-        // Rule 2. `CleanupDeletesGrantedKey` is a defect planted for tests: it applies this rule to every attempt.
-        if matches!(self.own_write, OwnWrite::Created(_)) || mutants::is(Mutant::CleanupDeletesGrantedKey) {
+        // Rule 2: the attempt that created the key deletes it if it is unchanged.
+        if matches!(self.own_write, OwnWrite::Created(_)) {
             let deletion = delete_if(&self.key, vec![unchanged]);
             return propose(api, metadata, deletion, /* idempotency_key */ None).await.map(drop);
         }

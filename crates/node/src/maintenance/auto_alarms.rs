@@ -25,10 +25,7 @@ use conclave_state::{
     members,
     mvcc::ReadView,
 };
-use conclave_storage::{
-    fs::LogIo,
-    mutants::{self, Mutant},
-};
+use conclave_storage::fs::LogIo;
 use conclave_wire::conclave::raft::v1::{self as entry, Caller, command::Kind};
 use prost::Message as _;
 
@@ -52,8 +49,7 @@ impl Shared {
     /// An alarm stops writes on all members, so only a voter may raise one.
     pub(crate) fn may_raise_alarms(&self) -> bool {
         let own = members::get(&self.published.load().view, self.identity.member);
-        // The mutant is a defect planted for tests, which lets any member raise one.
-        own.is_some_and(|member| member.votes()) || mutants::is(Mutant::NonVoterRaisesAlarm)
+        own.is_some_and(|member| member.votes())
     }
 }
 

@@ -26,8 +26,6 @@
 //! - Two cohorts *conflict* if they list different incarnations for one member. For example, A and B create a cluster
 //!   while C is down. B is wiped, and creates the cluster again with C while A is down. When A and C meet, their
 //!   cohorts disagree about B, and they reject each other with [`Rejection::History`].
-//!
-//! Each `mutants::is` marks a defect that is planted to check the tests. It is always false in a release.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,7 +37,6 @@ use std::{
 use conclave_net::url::Endpoint;
 use conclave_storage::{
     fs::LogIo,
-    mutants::{self, Mutant},
     types::{LogIndex, MemberId},
 };
 use conclave_wire::conclave::peer::v1 as pb;
@@ -108,7 +105,7 @@ impl<Io: LogIo> GateState<Io> {
     /// the removal yet, and may need the peer's vote to elect a leader. A learner cannot pass the removal on to them.
     fn membership(&self, local_id: MemberId, member: MemberId, may_be_guest: bool) -> Membership {
         let MemberList { members, learners, removed } = &self.member_list;
-        if removed.contains(&member) && !mutants::is(Mutant::RemovedIsLetIn) {
+        if removed.contains(&member) {
             return if learners.contains(&local_id) { Membership::Unknown } else { Membership::Removed };
         }
         let guests = || self.advertised.keys().filter(|member| !members.contains_key(member)).count();
@@ -288,12 +285,6 @@ impl<Io: LogIo> Gate<Io> {
         let membership = state.membership(self.identity.member, member, may_be_guest);
         validate(&self.identity, other, membership, recorded_incarnation)
             .map_err(|rejection| AdmissionError::Rejected { rejection, known: recorded_incarnation })?;
-        // Planted defect: admits a member that has lost its data.
-        if mutants::is(Mutant::EmptiedComesBack)
-            && (conflicts || recorded_incarnation.is_some_and(|recorded| recorded != incarnation))
-        {
-            return Ok(admitted);
-        }
 
         // Record what the peer shows about the cluster. This precedes the rejection below, because even a peer with
         // another history shows that a cluster exists.
@@ -329,7 +320,7 @@ impl<Io: LogIo> Gate<Io> {
         let mut state = self.lock();
         let heeds_objections = self.role != StartRole::Restored && !bootstrap::is_late(&self.identity, &state.known);
         let peer_has_data = peer.last > LogIndex(0);
-        if heeds_objections && peer_has_data && !mutants::is(Mutant::RefusalCountsAsAbsence) {
+        if heeds_objections && peer_has_data {
             if state.objection.as_ref().is_none_or(|earlier| earlier.peer.cluster != self.identity.cluster) {
                 state.objection = Some(Objection { peer, peer_urls, rejection });
                 state.objection_noticed = None;
@@ -349,7 +340,7 @@ impl<Io: LogIo> Gate<Io> {
     /// That member may hold the cluster's data, so [`Self::try_start`] waits for it instead of treating it as down.
     pub fn set_unidentified(&self, member: MemberId, is_unidentified: bool) {
         let unidentified = &mut self.lock().unidentified;
-        if is_unidentified && self.role == StartRole::Initial && !mutants::is(Mutant::RefusalCountsAsAbsence) {
+        if is_unidentified && self.role == StartRole::Initial {
             unidentified.insert(member);
         } else {
             unidentified.remove(&member);

@@ -5,10 +5,7 @@
 //! disk.
 
 use conclave_replica::raft::message::PEER_PROTOCOL as PROTOCOL;
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::{ClusterId, LogIndex, MemberId},
-};
+use conclave_storage::types::{ClusterId, LogIndex, MemberId};
 use conclave_wire::conclave::peer::v1 as pb;
 
 /// The type of traffic on a connection.
@@ -142,10 +139,7 @@ pub fn validate(
         return Err(Rejection::Malformed);
     }
     match known {
-        // The mutant is a defect planted for tests, which skips this check.
-        Some(known) if known != other.incarnation && !mutants::is(Mutant::EmptiedComesBack) => {
-            Err(Rejection::Incarnation)
-        }
+        Some(known) if known != other.incarnation => Err(Rejection::Incarnation),
         _ => Ok(()),
     }
 }

@@ -6,7 +6,6 @@ use std::sync::atomic::{
 };
 
 use conclave_replica::raft::driver::{Health, Replay};
-use conclave_storage::mutants::{self, Mutant};
 use tokio::sync::watch;
 
 /// Whether this member's state is known to equal the majority's.
@@ -77,10 +76,7 @@ impl Readiness {
     #[must_use]
     pub fn obstacle(self) -> Option<&'static str> {
         match self.replay {
-            // The mutant is a defect planted for tests, which skips this check.
-            _ if self.integrity == Integrity::Diverged && !mutants::is(Mutant::DivergedMemberServes) => {
-                Some("the member's data differs from the majority's")
-            }
+            _ if self.integrity == Integrity::Diverged => Some("the member's data differs from the majority's"),
             _ if self.is_removed => Some("the member was removed from the cluster"),
             _ if self.is_disk_stalled => Some("the member's disk has stalled: it cannot sync its Raft log"),
             Replay::Done if self.integrity == Integrity::Unverified => {

@@ -1,11 +1,7 @@
 //! Ranks the recipients of snapshots by how much the quorum depends on them.
 
 use conclave_state::members;
-use conclave_storage::{
-    engine::View,
-    mutants::{self, Mutant},
-    types::MemberId,
-};
+use conclave_storage::{engine::View, types::MemberId};
 
 /// A snapshot never waits for one of a lower priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,8 +15,6 @@ pub(super) enum Priority {
 impl Priority {
     pub(super) fn of(member: MemberId, view: &View) -> Self {
         match members::get(view, member) {
-            // The mutant is a defect planted for tests, which gives all members the same priority.
-            _ if mutants::is(Mutant::NonVotersKeepSnapshotSlots) => Self::Voter,
             Some(member) if member.votes() => Self::Voter,
             Some(member) if !member.read_replica => Self::Learner,
             _ => Self::ReadReplica,

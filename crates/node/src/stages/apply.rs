@@ -40,7 +40,6 @@ use conclave_state::{
 use conclave_storage::{
     failure::Failure,
     fs::LogIo,
-    mutants::{self, Mutant},
     sync::lock,
     types::{Revision, Term},
 };
@@ -409,9 +408,9 @@ impl<Io: LogIo> ApplyStage<Io> {
     /// tells this process from an earlier one of the same member.
     fn is_awaited_here(&self, request: &RequestId) -> bool {
         let identity = self.shared.identity;
-        // The mutant is a defect planted for tests.
-        let same_boot = request.boot == identity.boot || mutants::is(Mutant::ReplyFromEarlierBoot);
-        request.member == identity.member.0 && same_boot && RequestToken(request.sequence) != RequestToken::NONE
+        request.member == identity.member.0
+            && request.boot == identity.boot
+            && RequestToken(request.sequence) != RequestToken::NONE
     }
 
     /// Passes on grants, revocations and checkpoints (stored remaining TTLs), and updates the count of leases. Returns

@@ -6,7 +6,6 @@ use std::{
 };
 
 use conclave_state::state::{Applied, Committed, LeaseEffect, Reply};
-use conclave_storage::mutants;
 use conclave_wire::{conclave::raft::v1::command::Kind as Command, etcdserverpb::response_op::Response};
 
 use crate::metrics::{Counter, Durations, Kind, Text};
@@ -72,7 +71,6 @@ impl ApplyStats {
             for lease in &effects.leases {
                 if let LeaseEffect::Granted { grant, .. } = lease {
                     self.granted.add(1);
-                    mutants::leak_for_lease();
                     self.ttls.observe(Duration::from_millis(grant.ttl_ms.unsigned_abs()));
                 }
                 self.revoked.add(matches!(lease, LeaseEffect::Revoked { .. }).into());

@@ -27,15 +27,10 @@ use std::{
 
 use bytes::Bytes;
 use conclave_replica::log::LogReader;
-use conclave_state::{
-    mvcc,
-    state::{Point, State},
-    znode::Tree,
-};
+use conclave_state::{mvcc, state::State, znode::Tree};
 use conclave_storage::{
     engine::{CompactionRange, Engine, MetaKey},
     fs::LogIo,
-    mutants::{self, Mutant},
     types::{LogIndex, Revision},
 };
 
@@ -424,14 +419,12 @@ fn drop_history(
     rewrite_remainder: impl FnOnce(Revision),
 ) -> LogIndex {
     let (flushed, compacted) = State::persisted(engine);
-    // Only the two mutants use this. They are defects planted for tests, which drop data before it is flushed.
-    let unflushed = || Point::of_view(&engine.view()).map_or((flushed, compacted), |now| (now.index, now.compacted));
 
-    let floor = choose_floor(if mutants::is(Mutant::HistoryGoesEarly) { unflushed().1 } else { compacted });
+    let floor = choose_floor(compacted);
     if floor > *dropped {
         *dropped = floor;
         engine.drop_history(floor);
         rewrite_remainder(floor);
     }
-    if mutants::is(Mutant::LogGoesEarly) { unflushed().0 } else { flushed }
+    flushed
 }

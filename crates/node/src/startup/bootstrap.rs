@@ -12,10 +12,7 @@
 
 use std::time::Duration;
 
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::MemberId,
-};
+use conclave_storage::types::MemberId;
 
 use super::{Mode, Prepared, volume::Volume};
 
@@ -71,9 +68,7 @@ impl<V: Volume> Prepared<V> {
     pub fn bootstrap_delay(&self) -> Option<Duration> {
         let is_first_start = !self.identity().initialised;
         let is_only_initial_member = is_first_start && self.config.join_grant.is_none() && !self.needs_handshake();
-        // The mutant is a defect planted for tests, which skips the delay.
-        let must_listen = is_only_initial_member && !mutants::is(Mutant::BootstrapsAgain);
-        must_listen.then_some(self.config.bootstrap_delay)
+        is_only_initial_member.then_some(self.config.bootstrap_delay)
     }
 
     /// Returns a member that connected during the delay. A new cluster of one has no other members, so this proves that

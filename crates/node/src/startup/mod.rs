@@ -44,7 +44,6 @@ use conclave_state::{
 use conclave_storage::{
     engine::{Engine, backend::Opener},
     fs::LogIo,
-    mutants::{self, Mutant},
     types::{ClusterId, LogIndex, MemberId},
 };
 
@@ -433,10 +432,7 @@ pub(super) fn open_log<V: Volume>(
     }
 
     // A crash may have come after the log restarted for a snapshot, but before the store was replaced.
-    // The mutant is a defect planted for tests, which skips this.
-    if reconcile::install_due(&opened_log, &state_position(state), staging.staged())
-        && !mutants::is(Mutant::StartSkipsSnapshot)
-    {
+    if reconcile::install_due(&opened_log, &state_position(state), staging.staged()) {
         let snapshot = staging.staged().expect("a snapshot that is due for installation is staged").clone();
         tracing::info!(target: "conclave", index = snapshot.index.0, "installing staged snapshot");
         Install::new(staging, &snapshot).finish(staging, state)?;

@@ -15,10 +15,7 @@ use std::{
 };
 
 use conclave_state::members::{Member, Members, Voters};
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::{ClusterId, MemberId},
-};
+use conclave_storage::types::{ClusterId, MemberId};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A member waits for the caller to speak first. A proxy without a backend closes the connection within this time.
@@ -125,10 +122,7 @@ fn liveness_evidence(peers: &[OldPeer], voters: &Voters, cluster: ClusterId) -> 
     }
 
     // An open port counts: stopping an unrelated process costs less than splitting a cluster.
-    let listening = |peer: &OldPeer| {
-        // The mutant is a defect planted for tests, which ignores open ports.
-        matches!(peer.state, PeerState::Listening(_)) && !mutants::is(Mutant::RecoversBesideLiveCluster)
-    };
+    let listening = |peer: &OldPeer| matches!(peer.state, PeerState::Listening(_));
     let peer = |id| peers.iter().find(|peer| peer.member.id == id);
     let is_available_peer = |id| peer(id).is_some_and(|peer| peer.state == without_leader || listening(peer));
     // The only voter that is no peer is this member.

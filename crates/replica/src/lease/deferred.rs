@@ -11,12 +11,9 @@
 
 use std::sync::Mutex;
 
-use conclave_storage::{
-    mutants::{self, Mutant},
-    sync::lock,
-};
+use conclave_storage::sync::lock;
 
-use crate::raft::message::{LeaseOp, LeaseQuery};
+use crate::raft::message::LeaseQuery;
 
 /// The longest interval between batches. It exceeds the default heartbeat interval, so batches fall in with heartbeats.
 const MAX_INTERVAL_MS: u64 = 125;
@@ -33,14 +30,12 @@ impl DeferredRenewals {
     /// Takes all deferred renewals, and returns them followed by `urgent`.
     pub fn take_before(&self, now_ms: u64, urgent: Vec<LeaseQuery>) -> Vec<LeaseQuery> {
         let mut deferred = lock(&self.0);
-        // Both mutants are planted defects for tests.
-        if deferred.is_empty() || (mutants::is(Mutant::BreakOvertakesRenewal) && !urgent.is_empty()) {
+        if deferred.is_empty() {
             return urgent;
         }
 
         let with_wait = |(since_ms, renewal): (u64, LeaseQuery)| LeaseQuery {
             waited_ms: now_ms.saturating_sub(since_ms),
-            op: if mutants::is(Mutant::DeferredRenewalSkipped) { LeaseOp::Nothing } else { renewal.op },
             ..renewal
         };
         deferred.drain(..).map(with_wait).chain(urgent).collect()
@@ -78,7 +73,7 @@ mod tests {
     use conclave_storage::types::{LeaseId, LogIndex};
 
     use super::*;
-    use crate::raft::request::RequestToken;
+    use crate::raft::{message::LeaseOp, request::RequestToken};
 
     #[test]
     fn an_urgent_query_takes_earlier_renewals_along() {

@@ -14,10 +14,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::{MemberId, Term},
-};
+use conclave_storage::types::{MemberId, Term};
 
 use crate::raft::{
     core::MAX_LEASE_QUERIES,
@@ -166,8 +163,7 @@ impl LeaseQueries {
             let attempt = (token.0 & ATTEMPT_MASK) as usize;
             let Some(waiting) = self.waiting.get(&key) else { continue };
             let Some(sent_ms) = waiting.sent_times_ms.get(attempt) else { continue };
-            // The mutant is a planted defect for tests.
-            if attempt < waiting.first_valid_attempt && !mutants::is(Mutant::DeposedLeaderRenews) {
+            if attempt < waiting.first_valid_attempt {
                 continue;
             }
 

@@ -17,10 +17,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use conclave_state::state::{LeaseEffect, decode_entry};
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::{LeaseId, LogIndex, Term},
-};
+use conclave_storage::types::{LeaseId, LogIndex, Term};
 use conclave_wire::conclave::{
     admin::v1::import_znodes_request::Step,
     raft::v1::{ZkAttach, ZkCommand, command::Kind, zk_command::Action},
@@ -79,10 +76,7 @@ impl UnappliedEntries {
 
         let subject = match entry.command.and_then(|command| command.kind) {
             Some(Kind::LeaseGrant(grant) | Kind::EssentialLeaseGrant(grant)) => Subject::Lease(grant.id),
-            // The guard fails only with a planted defect for tests.
-            Some(Kind::LeaseRevoke(revoke)) if !mutants::is(Mutant::RenewalOvertakesRevoke) => {
-                Subject::Lease(revoke.id)
-            }
+            Some(Kind::LeaseRevoke(revoke)) => Subject::Lease(revoke.id),
             Some(Kind::Zookeeper(ZkCommand { action: Some(action), .. })) => match action {
                 Action::Attach(ZkAttach { session: Some(session), .. }) => Subject::ZooKeeperSession(session),
                 Action::Close(order) => Subject::ZooKeeperSession(order.session),

@@ -18,7 +18,6 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use conclave_storage::{
     fs::LogIo,
-    mutants::{self, Mutant},
     types::{LogIndex, Term},
 };
 
@@ -330,9 +329,7 @@ impl<I: LogIo> IndexBuilder<'_, I> {
         if let Some(offset) = out_of_order_at {
             return Err(self.corruption(file, offset, Damage::Order, durable_to));
         }
-        // Planted defects for tests: accept a log that has lost synced records.
-        let mutant_ignores_loss = mutants::is(if scanned.torn { Mutant::CutAtRot } else { Mutant::TrustShortLog });
-        if !reached_watermark && !mutant_ignores_loss {
+        if !reached_watermark {
             return Err(self.corruption(file, scanned.end, Damage::Record, durable_to));
         }
         Ok(scanned)

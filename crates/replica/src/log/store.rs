@@ -16,7 +16,6 @@ use std::sync::Arc;
 
 use conclave_storage::{
     fs::LogIo,
-    mutants::{self, Mutant},
     types::{LogIndex, Term},
 };
 
@@ -382,10 +381,6 @@ impl<I: LogIo> LogStore<I> {
             "at most one vote per term"
         );
         if state.term != before.term || state.vote != before.vote {
-            // Planted defect for tests: save the vote before its term.
-            if mutants::is(Mutant::VoteApart) {
-                self.hard_state_file.save(|slot| slot.hard_state.vote = state.vote)?;
-            }
             let commit = self.commit;
             self.hard_state_file.save(|slot| slot.hard_state = HardState { commit, ..state })?;
         }
@@ -502,12 +497,8 @@ impl<I: LogIo> LogStore<I> {
 
         let write = self.io.write_at(&active.file.file, active.end, records);
         write.map_err(|source| active.failed("write", source))?;
-        // The product syncs exactly once. Two planted defects for tests skip the sync, or retry a failed one.
-        if !mutants::is(Mutant::AckBeforeFsync) {
-            let sync = || self.io.sync_data(&active.file.file);
-            let synced = sync().or_else(|error| if mutants::is(Mutant::SyncedAgain) { sync() } else { Err(error) });
-            synced.map_err(|source| active.failed("sync", source))?;
-        }
+        // A failed sync is never retried: the kernel may have dropped the pages, and would then report success.
+        self.io.sync_data(&active.file.file).map_err(|source| active.failed("sync", source))?;
 
         active.end += length as u64;
         active.chain = chain;
@@ -538,10 +529,7 @@ impl<I: LogIo> LogStore<I> {
     /// The segment is enlarged if its first record, of `record_bytes`, needs that.
     fn roll(&mut self, record_bytes: usize) -> Result<(), LogFailed> {
         let mut header = self.next_header();
-        // Only a planted defect for tests skips this.
-        if !mutants::is(Mutant::EntryExceedsSegment) {
-            header.size = header.size.max(RECORDS_OFFSET + record_bytes.next_multiple_of(PAGE) as u64);
-        }
+        header.size = header.size.max(RECORDS_OFFSET + record_bytes.next_multiple_of(PAGE) as u64);
         let active = self.create_segment(header)?;
         // This adds the new, still empty segment to the log.
         let commit = self.commit;

@@ -10,7 +10,6 @@ use std::sync::{
 };
 
 use bytes::Bytes;
-use conclave_storage::mutants::{self, Mutant};
 
 use super::{request::RequestToken, turns::Demand};
 
@@ -78,8 +77,7 @@ impl Proposal {
     #[must_use]
     pub fn is_wanted(&self) -> bool {
         match self.call.as_ref().map_or(Interest::Waiting, |call| call.get(self.token)) {
-            // False, except with a planted defect for tests.
-            Interest::Ended => mutants::is(Mutant::EndedCallIsProposed),
+            Interest::Ended => false,
             Interest::OneAttempt => self.delayed_since_ms.is_none(),
             Interest::Waiting => true,
         }

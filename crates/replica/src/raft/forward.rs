@@ -26,10 +26,7 @@
 
 use std::collections::BTreeMap;
 
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::{MemberId, Term},
-};
+use conclave_storage::types::{MemberId, Term};
 
 use super::message::Forward;
 
@@ -131,8 +128,7 @@ impl Intake {
         }
 
         let is_first_copy = seen.mark(forward.number);
-        // The mutant is a planted defect for tests, which accepts duplicates.
-        if !is_first_copy && !mutants::is(Mutant::DuplicateForward) {
+        if !is_first_copy {
             return ForwardAction::Drop;
         }
         if is_leader { ForwardAction::Take } else { ForwardAction::Reject }

@@ -18,14 +18,8 @@
 //!
 //! A call can also wait before it has a proposal, for example for a linearizable view. Its handler then checks
 //! [`Isolation::calls_overtaken_before_ms`].
-//!
-//! `Mutant::EndedCallIsProposed` is a planted defect for tests, which disables `may_be_overtaken` and the check in
-//! `may_resubmit_in`.
 
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::{LogIndex, MemberId, Term},
-};
+use conclave_storage::types::{LogIndex, MemberId, Term};
 
 use super::{
     core::RaftStatus,
@@ -152,7 +146,7 @@ impl Isolation {
 
     /// Returns whether a later write of the same client may have overtaken a delayed proposal.
     pub(crate) fn may_be_overtaken(&self, delayed_since_ms: u64) -> bool {
-        delayed_since_ms < self.overtaken_before_ms && !mutants::is(Mutant::EndedCallIsProposed)
+        delayed_since_ms < self.overtaken_before_ms
     }
 
     /// The cut-off for *calls*: those that began before it must not propose anything. It is `overtaken_before_ms`, or
@@ -167,7 +161,7 @@ impl Isolation {
 
     /// Returns whether proposals that were lost with an earlier leader may go to the leader of `term`.
     pub(crate) fn may_resubmit_in(&self, term: Term) -> bool {
-        self.witnessed_term == term || mutants::is(Mutant::EndedCallIsProposed)
+        self.witnessed_term == term
     }
 }
 

@@ -7,10 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::MemberId,
-};
+use conclave_storage::types::MemberId;
 
 #[derive(Clone, Copy, Debug)]
 struct LinkActivity {
@@ -47,8 +44,7 @@ impl Links {
     /// A connection to the member closed, or dropped messages.
     pub(crate) fn disconnected(&mut self, member: MemberId) {
         if let Some(activity) = self.activity.get_mut(&member) {
-            // True, except with a planted defect for tests.
-            activity.disconnected = !mutants::is(Mutant::TransferToStopped);
+            activity.disconnected = true;
         }
     }
 

@@ -15,10 +15,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use conclave_state::error::Error;
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::{MemberId, Term},
-};
+use conclave_storage::types::{MemberId, Term};
 use conclave_wire::conclave::raft::v1::RequestId;
 use prost::Message as _;
 
@@ -126,8 +123,7 @@ impl Outstanding {
     /// Membership changes stay, and begin their grace period.
     fn take_lost_before(&mut self, now_ms: u64, term: Term) -> Vec<Proposal> {
         let mut lost = Vec::new();
-        // The mutant is a planted defect for tests, which leaves lost proposals to time out.
-        if term > self.committed_term && !mutants::is(Mutant::LostProposalWaits) {
+        if term > self.committed_term {
             self.committed_term = term;
             let grace_ends_ms = now_ms + self.timeout_ms / GRACE_DIVISOR;
             self.submitted.retain(|_, submitted| {

@@ -17,10 +17,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::{LogIndex, MemberId},
-};
+use conclave_storage::types::{LogIndex, MemberId};
 
 use super::request::RequestToken;
 
@@ -99,11 +96,6 @@ impl Reads {
         // The latest round may still be answered.
         if !restart && self.rounds.back().is_some_and(|round| now_ms < round.started_ms + RETRY_MS) {
             return None;
-        }
-
-        // Planted defect for tests: reuse the number of the unanswered round.
-        if mutants::is(Mutant::RoundNamedAgain) && !self.rounds.is_empty() {
-            self.last_sequence -= 1;
         }
 
         if restart {

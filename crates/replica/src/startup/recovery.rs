@@ -53,10 +53,7 @@
 use std::collections::BTreeMap;
 
 use conclave_state::{snapshot::SnapshotMeta, state::State};
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::{LogIndex, MemberId, Term},
-};
+use conclave_storage::types::{LogIndex, MemberId, Term};
 
 use super::reconcile::Mismatch;
 use crate::{
@@ -225,13 +222,6 @@ impl Recovering {
     /// snapshot, if any.
     #[must_use]
     pub fn begin(&self, staged: Option<&SnapshotMeta>) -> Option<Begin> {
-        // Planted defect for tests: recover without asking the leader.
-        if let Some((index, term)) = self.surviving.applied
-            && mutants::is(Mutant::RecoversAlone)
-        {
-            return Some(Begin { base: (index, term), term: self.surviving.hard_state.term.max(term), staged: false });
-        }
-
         let target = self.target?;
         let min_term = self.surviving.hard_state.term.max(target.term);
         if let Some((index, term)) = self.surviving.applied

@@ -15,10 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::{LeaseId, LogIndex},
-};
+use conclave_storage::types::{LeaseId, LogIndex};
 
 use super::{Grant, StoredLease};
 
@@ -142,9 +139,7 @@ impl Expiry {
         let mut deadlines = Deadlines { grace_ms, ..Deadlines::default() };
         for (id, StoredLease { grant, remaining_ms }) in leases {
             let ttl_ms = unsigned(grant.ttl_ms);
-            // Planted defect for tests: a lease without a checkpoint gets no TTL.
-            let full_ttl_ms = if mutants::is(Mutant::LeaseEarly) { 0 } else { ttl_ms };
-            let remaining = remaining_ms.map_or(full_ttl_ms, unsigned).min(ttl_ms);
+            let remaining = remaining_ms.map_or(ttl_ms, unsigned).min(ttl_ms);
             // The old leader measured the used part of the TTL on its own clock, which may have run fast. Add the
             // largest possible error.
             let deadline = start_ms.saturating_add(remaining).saturating_add((ttl_ms - remaining) / DRIFT_DIVISOR);
@@ -220,8 +215,7 @@ impl Expiry {
     #[must_use]
     pub fn is_settled(&self, id: LeaseId) -> bool {
         let lease = self.0.as_ref().and_then(|deadlines| deadlines.leases.get(&id));
-        // `NoteStays` is a planted defect for tests, which acknowledges despite a checkpoint.
-        lease.is_none_or(|lease| lease.checkpoint == CheckpointState::Absent || mutants::is(Mutant::NoteStays))
+        lease.is_none_or(|lease| lease.checkpoint == CheckpointState::Absent)
     }
 
     /// Renews a lease and returns its full TTL in milliseconds, or `None` if it is unknown or expired. The response
@@ -235,8 +229,6 @@ impl Expiry {
         }
 
         let needs_clearing = match lease.checkpoint {
-            // Planted defect for tests: the checkpoint stays.
-            CheckpointState::Present if mutants::is(Mutant::NoteStays) => false,
             CheckpointState::Absent => false,
             CheckpointState::Present => true,
             // The earlier proposal may have been lost.

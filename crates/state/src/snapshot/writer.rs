@@ -10,7 +10,6 @@
 use bytes::Bytes;
 use conclave_storage::{
     engine::{Family, Key, MetaKey, Read, Sweep, View, droppable},
-    mutants::{self, Mutant},
     types::{Revision, Sub},
 };
 
@@ -278,8 +277,6 @@ fn is_included(family: Family, key: &[u8], value: &[u8], compacted: Revision) ->
     match family {
         // Include all other keys, even unknown ones: a member that missed one would diverge permanently.
         Family::Meta => !matches!(Key::decode(family, key), Ok(Key::Meta(MetaKey::Resume))),
-        // Planted defect for tests: removed members, whose flags byte is 2, are left out.
-        Family::Members if mutants::is(Mutant::ArchiveForgetsRemoved) => value.get(1) != Some(&2),
         _ => !droppable(family, key, value, compacted),
     }
 }

@@ -19,7 +19,6 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use conclave_storage::{
     engine::{self, Engine, Key, MetaKey, Read},
-    mutants::{self, Mutant},
     types::{LogIndex, Revision, Term},
 };
 use conclave_wire::{
@@ -98,9 +97,7 @@ impl State {
                 })
         });
 
-        // Planted defect for tests: a restart loses the active alarms.
-        let alarms =
-            if mutants::is(Mutant::AlarmForgotten) { ActiveAlarms::default() } else { ActiveAlarms::read(&view) };
+        let alarms = ActiveAlarms::read(&view);
         let is_auth_enabled = auth::status(&view).enabled;
         let prefixes = Arc::new(Prefixes::read(&view));
         let applied = last_applied.index;
@@ -395,10 +392,6 @@ fn entry_digest(writes_digest: u32, after: &LastApplied) -> u32 {
 
 /// Checks that the entry's caller is authorized in the current state.
 fn authorize_entry(read: &impl Read, header: &entry::Header, kind: &Kind) -> Decision {
-    // Planted defect for tests: permissions are not checked during an alarm.
-    if mutants::is(Mutant::AlarmDropsAuth) && ActiveAlarms::read(read) != ActiveAlarms::default() {
-        return Ok(());
-    }
     let caller = header.caller.as_ref();
     authorize(read, caller, &Properties::of(kind).permission)
 }

@@ -13,11 +13,7 @@
 
 use std::{cell::RefCell, collections::BTreeSet};
 
-use conclave_storage::{
-    engine::Read,
-    mutants::{self, Mutant},
-    types::LeaseId,
-};
+use conclave_storage::{engine::Read, types::LeaseId};
 use conclave_wire::{
     conclave::raft::v1::Caller,
     etcdserverpb::{self as pb, request_op},
@@ -171,12 +167,7 @@ impl<R: Read> Authorizer<'_, R> {
                 self.check_lease(LeaseId(request.lease), Access::Write)?;
             }
         }
-        // `PrevKvUnasked` is a planted defect for tests, which skips this check.
-        if request.prev_kv && !mutants::is(Mutant::PrevKvUnasked) {
-            self.check_range(&request.key, &[], Access::Read)
-        } else {
-            Ok(())
-        }
+        if request.prev_kv { self.check_range(&request.key, &[], Access::Read) } else { Ok(()) }
     }
 
     fn check_put_below(&self, request: &pb::PutRequest) -> Decision {
@@ -201,8 +192,6 @@ impl<R: Read> Authorizer<'_, R> {
                 }
                 Some(request_op::Request::RequestPut(request)) => self.check_put(request)?,
                 Some(request_op::Request::RequestDeleteRange(request)) => self.check_delete_range(request)?,
-                // Planted defect for tests: nested transactions are not checked.
-                Some(request_op::Request::RequestTxn(_)) if mutants::is(Mutant::NestedUnasked) => {}
                 Some(request_op::Request::RequestTxn(request)) => self.check_txn(request)?,
                 None => {}
             }

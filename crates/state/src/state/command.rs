@@ -9,10 +9,6 @@
 use bytes::Bytes;
 use conclave_storage::{
     engine::Read,
-    mutants::{
-        self,
-        Mutant::{ExpiryOfAnother, StaleExpiry},
-    },
     types::{LeaseId, MemberId, Revision, Sub, Term},
 };
 use conclave_wire::{
@@ -311,8 +307,7 @@ fn lease_revoke(work: &mut Work<'_>, r: &entry::LeaseRevoke) -> Result<Reply, Er
 /// client. Applies only to the grants that expired: a lease may have been revoked and granted again with the same ID
 /// before this entry.
 fn lease_expire(work: &mut Work<'_>, r: &entry::LeaseExpire, terms: EntryTerms) -> Reply {
-    // `StaleExpiry` and `ExpiryOfAnother` are planted defects for tests. Each disables one of the two checks.
-    if terms.differ() && !mutants::is(StaleExpiry) {
+    if terms.differ() {
         return Reply::Done;
     }
 
@@ -322,7 +317,7 @@ fn lease_expire(work: &mut Work<'_>, r: &entry::LeaseExpire, terms: EntryTerms) 
         let stored = lease::get_each_stored(work.read(), &ids);
         for (expired, lease) in r.leases.iter().zip(stored) {
             let Some(lease) = lease else { continue };
-            if lease.grant.index.0 == expired.granted_index || mutants::is(ExpiryOfAnother) {
+            if lease.grant.index.0 == expired.granted_index {
                 ended.push(LeaseId(expired.id));
             }
         }

@@ -1,7 +1,6 @@
 //! Decodes log entries, and defines how deeply they may be nested.
 
 use bytes::Bytes;
-use conclave_storage::mutants::{self, Mutant};
 use conclave_wire::{conclave::raft::v1 as entry, etcdserverpb as pb};
 use prost::{DecodeError, Message};
 
@@ -37,10 +36,6 @@ pub fn decode_entry(data: Bytes) -> Result<entry::Entry, DecodeError> {
 
 #[cold]
 fn decode_deep_txn(data: Bytes) -> Option<entry::Entry> {
-    // Planted defect for tests: such an entry cannot be decoded.
-    if mutants::is(Mutant::DeepTxnUnreadable) {
-        return None;
-    }
     let TxnEntry { header, command } = TxnEntry::decode(data).ok()?;
     let txn = pb::TxnRequest::decode(command?.txn?).ok()?;
     Some(entry::Entry { header, command: Some(entry::Command { kind: Some(entry::command::Kind::Txn(txn)) }) })

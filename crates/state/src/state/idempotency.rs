@@ -18,7 +18,6 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use conclave_storage::{
     engine::{self, Batch, Key, Read},
-    mutants::{self, Mutant},
     types::{LeaseId, LogIndex, Revision},
 };
 use conclave_wire::{
@@ -99,8 +98,7 @@ pub(super) enum Fingerprint {
 
 impl Fingerprint {
     pub(super) fn of(header: &entry::Header, command: &entry::Command) -> Self {
-        // `WeakFingerprint` is a planted defect for tests, which uses CRC32C at every level.
-        if header.required_level < SHA256_LEVEL || mutants::is(Mutant::WeakFingerprint) {
+        if header.required_level < SHA256_LEVEL {
             return Self::Crc32c(checksum(command));
         }
         let user = header.caller.as_ref().map(|caller| sha256(caller.user.as_bytes()));

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use conclave_storage::{
     engine::{Engine, Family, Key, MetaKey, Read, Replacement, View},
-    mutants::{self, Mutant},
     types::{LogIndex, Revision, Term},
 };
 
@@ -96,9 +95,7 @@ impl NextState {
 
     /// Writes the records of verified snapshot blocks.
     pub fn add_blocks(&mut self, blocks: &[Records]) {
-        // Planted defect for tests: the first block is lost. Otherwise `lost` is 0.
-        let lost = usize::from(mutants::is(Mutant::HalfArchive) && blocks.len() > 1);
-        for block in &blocks[lost..] {
+        for block in blocks {
             self.add(block.records.iter().map(|(key, value)| (block.family, &key[..], value.clone())));
         }
     }
@@ -140,8 +137,7 @@ impl State {
 
         let view = self.engine.view();
         self.alarms = ActiveAlarms::read(&view);
-        // `AuthForgotten` is a planted defect for tests, which turns the permission checks off.
-        self.is_auth_enabled = auth::status(&view).enabled && !mutants::is(Mutant::AuthForgotten);
+        self.is_auth_enabled = auth::status(&view).enabled;
         self.prefixes = Arc::new(Prefixes::read(&view));
         let applied = self.last_applied.index;
         let position = self.last_applied.position;

@@ -14,11 +14,7 @@
 //! The operation is *due* unless an earlier attempt has executed it, as when a client retries a request.
 
 use bytes::Bytes;
-use conclave_storage::{
-    engine,
-    mutants::{self, Mutant},
-    types::MemberId,
-};
+use conclave_storage::{engine, types::MemberId};
 use conclave_wire::conclave::raft::v1::{self as entry, command::Kind};
 
 use super::{Reconfigured, Reply, work::Work};
@@ -76,9 +72,7 @@ fn check_add(work: &Work<'_>, members: &Members, r: &entry::MemberAdd) -> Result
     if r.strict && !r.learner && !members::may_add_voter(members) {
         return Err(Error::MemberNotEnoughStarted);
     }
-    // `IdComesBack` is a planted defect for tests, which lets a removed ID be reused.
-    let has_left = members::is_removed(work.read(), id) && !mutants::is(Mutant::IdComesBack);
-    if has_left || id == MemberId(0) {
+    if members::is_removed(work.read(), id) || id == MemberId(0) {
         return Err(Error::MemberNotFound);
     }
     if members.iter().any(|member| member.id == id) {
@@ -93,10 +87,7 @@ fn check_add(work: &Work<'_>, members: &Members, r: &entry::MemberAdd) -> Result
     if r.learner && learners >= r.max_learners as usize {
         return Err(if r.read_replica { Error::TooManyReadReplicas } else { Error::TooManyLearners });
     }
-    // Planted defect for tests: the new member votes at once.
-    if mutants::is(Mutant::LearnerVotes) {
-        return Ok(Change::Voter(id));
-    }
+
     // A voter gets its vote only when it joins, so a quorum never waits for an unstarted member.
     Ok(Change::Learner(id))
 }

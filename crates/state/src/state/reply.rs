@@ -5,11 +5,7 @@
 
 use std::ops::ControlFlow;
 
-use conclave_storage::{
-    engine::Read,
-    mutants::{self, Mutant},
-    types::MemberId,
-};
+use conclave_storage::{engine::Read, types::MemberId};
 use conclave_wire::{conclave::raft::v1::RequestId, etcdserverpb as pb, mvccpb::KeyValue};
 
 use super::query::{header, key_value, query};
@@ -53,9 +49,7 @@ impl Recipients {
             Self::None => None,
             Self::Local { member, boot, max_bytes, now_ms } => {
                 let is_local = request.is_some_and(|id| id.member == member.0 && id.boot == boot);
-                // `ReplyOnEveryMember` is a planted defect for tests, which builds responses that no client waits for.
-                (is_local || mutants::is(Mutant::ReplyOnEveryMember))
-                    .then(|| ReplyBudget { now_ms, ..budget(max_bytes) })
+                is_local.then(|| ReplyBudget { now_ms, ..budget(max_bytes) })
             }
         }
     }

@@ -8,10 +8,7 @@
 
 use std::slice::Iter;
 
-use conclave_storage::{
-    engine::Read,
-    mutants::{self, Mutant},
-};
+use conclave_storage::engine::Read;
 use conclave_wire::{
     etcdserverpb::{self as pb, request_op::Request, response_op::Response},
     mvccpb::KeyValue,
@@ -228,12 +225,11 @@ impl<'a, R: Read> Validation<'a, R> {
         // Only validates the options.
         query(request)?;
 
-        // `CompactedIsRead` is a planted defect for tests, which skips the last check.
         if request.revision == 0 {
             Ok(())
         } else if request.revision > self.at.revision.0 {
             Err(Error::FutureRev)
-        } else if request.revision < self.at.compacted.0 && !mutants::is(Mutant::CompactedIsRead) {
+        } else if request.revision < self.at.compacted.0 {
             Err(Error::Compacted)
         } else {
             Ok(())

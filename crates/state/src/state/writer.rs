@@ -5,10 +5,7 @@
 
 use std::sync::Arc;
 
-use conclave_storage::{
-    engine::{Batch, Engine, Key, MetaKey, View},
-    mutants::{self, Mutant},
-};
+use conclave_storage::engine::{Batch, Engine, Key, MetaKey, View};
 
 use super::{event_buffer::EventBuffer, meta::LastApplied, reply::ReplyBudget};
 use crate::quotas::Prefixes;
@@ -110,10 +107,6 @@ impl Writer {
         #[cfg(test)]
         self.die_on_request();
         self.digest = self.digest();
-        // Planted defect for tests: the changes are written before the applied index.
-        if mutants::is(Mutant::AppliedOutsideBatch) {
-            self.engine.write(std::mem::replace(&mut self.batch, Batch::new(self.view.clone())));
-        }
 
         self.batch.put(&Key::Meta(MetaKey::Applied), last_applied.encode());
         let full = std::mem::replace(&mut self.batch, Batch::new(self.view.clone()));

@@ -17,10 +17,7 @@ use std::{
     sync::Arc,
 };
 
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::{ClusterId, MemberId, Revision, Term},
-};
+use conclave_storage::types::{ClusterId, MemberId, Revision, Term};
 
 use super::{
     Create, Frame, HubStats, Inbox, Input, Outbox, StreamId,
@@ -316,9 +313,7 @@ impl Hub {
             shape: Shape { prev_kv: create.prev_kv, fragment: create.fragment, keys_only: create.keys_only },
         });
 
-        let next = self.revision.next();
-        // Planted defect for tests: a watcher of a future revision starts at the next one.
-        let start = if mutants::is(Mutant::FutureIsNow) { create.start.min(next) } else { create.start };
+        let start = create.start;
         if start > self.revision {
             stream.watchers.insert(watch_id, Watcher::Future { group, start });
             stream.future += 1;

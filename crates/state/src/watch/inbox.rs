@@ -17,7 +17,6 @@ use std::{
 };
 
 use conclave_storage::{
-    mutants::{self, Mutant},
     sync::{Condvar, Mutex, MutexGuard},
     types::Revision,
 };
@@ -109,8 +108,6 @@ impl Inbox {
                 if inner.publish_bytes + bytes <= self.max_publish_bytes {
                     inner.publish_bytes += bytes;
                     inner.queue.push_back(Arrival::Changes { revision, changes, bytes });
-                } else if mutants::is(Mutant::EventLost) {
-                    // Planted defect for tests: the revision is not recorded.
                 } else {
                     inner.record_missed(revision);
                 }

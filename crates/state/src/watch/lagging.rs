@@ -17,10 +17,7 @@ use std::{
     sync::Arc,
 };
 
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::{Revision, Sub},
-};
+use conclave_storage::types::{Revision, Sub};
 
 use super::{
     Frame, StreamId,
@@ -259,11 +256,11 @@ impl Hub {
             }
 
             let group = self.groups.group(id);
-            // The batch may start before `next`. `EventTwice` is a planted defect for tests, which resends those events.
+            // The batch may start before `next`.
             let events: Vec<&Change> = group
                 .matched_in(&changes)
                 .copied()
-                .skip_while(|(revision, _)| *revision < next && !mutants::is(Mutant::EventTwice))
+                .skip_while(|(revision, _)| *revision < next)
                 .map(|(_, change)| change)
                 .collect();
             let response = self.response(&events, &group.options);

@@ -6,8 +6,6 @@
 //! A stream's frames are sent in creation order, and a synced watcher's events are queued up to the hub's revision. A
 //! progress frame therefore cannot overtake an event that it covers.
 
-use conclave_storage::mutants::{self, Mutant};
-
 use super::{
     Frame, StreamId,
     hub::Hub,
@@ -35,8 +33,7 @@ impl Hub {
     /// Handles a progress request. As in etcd, it is dropped unless all the stream's watchers are synced; clients
     /// retry.
     pub(super) fn progress_all(&mut self, id: StreamId) {
-        // `ProgressAhead` is a planted defect for tests, which answers even if a watcher lags.
-        if !self.streams.get(&id).is_some_and(Stream::all_synced) && !mutants::is(Mutant::ProgressAhead) {
+        if !self.streams.get(&id).is_some_and(Stream::all_synced) {
             return;
         }
         self.respond(id, Frame::new(ALL_WATCHERS, self.encoder.progress(self.revision)));

@@ -10,10 +10,7 @@
 
 use std::sync::Arc;
 
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::Revision,
-};
+use conclave_storage::types::Revision;
 
 use super::{
     StreamId,
@@ -51,8 +48,7 @@ impl Hub {
         if to <= self.revision {
             return;
         }
-        // Planted defect for tests: watchers receive their last revision again.
-        let next = if mutants::is(Mutant::WatchGoesBack) { self.revision } else { self.revision.next() };
+        let next = self.revision.next();
         self.revision = to;
         self.ring.clear();
 

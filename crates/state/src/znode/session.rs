@@ -6,10 +6,7 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-use conclave_storage::{
-    engine::{Batch, Read},
-    mutants::{self, Mutant},
-};
+use conclave_storage::engine::{Batch, Read};
 use conclave_wire::conclave::raft::v1::{ZkAttach, ZkExpire};
 use ring::digest::{SHA256, digest};
 
@@ -95,11 +92,6 @@ pub(super) fn attach(
 /// Returns the session if `order` is its next request.
 fn check_order(batch: &Batch, order: Order) -> Result<Session, WriteOutcome> {
     let session = get(batch, order.session).ok_or(WriteOutcome::Expired)?;
-    // Planted defect for tests: writes apply in any order.
-    if mutants::is(Mutant::ZkWritesUnordered) {
-        return Ok(session);
-    }
-
     if order.generation != session.generation {
         return Err(WriteOutcome::Moved);
     }
@@ -146,15 +138,15 @@ pub(crate) fn end_all_sessions(writer: &mut impl ChunkedWriter, changes: &mut Ch
 /// session's record and the tree's zxid change last, so the second run still finds the session, and uses the same zxid.
 fn end(writer: &mut impl ChunkedWriter, session: SessionId, changes: &mut Changes) -> Zxid {
     let mut from = String::new();
-    // Planted defect for tests: the loop is skipped, so the ephemeral znodes stay.
-    let mut more = !mutants::is(Mutant::ZkEphemeralsOutliveSession);
-    while more {
+    loop {
         writer.write_if_full();
         let mut paths: Vec<_> = table::ephemerals(writer.batch(), session, &from).take(table::STEP_RECORDS).collect();
         let mut edit = Edit::begin(writer.batch());
         paths.iter().for_each(|path| edit.delete(path));
         edit.commit(changes);
-        more = paths.len() == table::STEP_RECORDS;
+        if paths.len() < table::STEP_RECORDS {
+            break;
+        }
         from = paths.pop().unwrap_or_default();
     }
 

@@ -9,10 +9,7 @@
 //! | `gone` | A deleted user key | The revision of the deletion |
 
 use super::{Family, Key};
-use crate::{
-    mutants::{self, Mutant},
-    types::Revision,
-};
+use crate::types::Revision;
 
 /// Layout byte of the values in `gone` (`docs/disk-format.md`).
 const GONE_V1: u8 = 1;
@@ -27,11 +24,7 @@ const GONE_V1: u8 = 1;
 #[must_use]
 pub fn droppable(family: Family, key: &[u8], value: &[u8], floor: Revision) -> bool {
     match family {
-        Family::Log => {
-            // Planted defect for tests: drop the changes at the floor too.
-            let floor = if mutants::is(Mutant::DeleteLost) { floor.next() } else { floor };
-            matches!(Key::decode(family, key), Ok(Key::Log { revision, .. }) if revision < floor)
-        }
+        Family::Log => matches!(Key::decode(family, key), Ok(Key::Log { revision, .. }) if revision < floor),
         Family::Idx => superseding_revision(key).is_some_and(|revision| revision <= floor),
         Family::Gone => deletion_revision(value).is_some_and(|revision| revision <= floor),
         _ => false,

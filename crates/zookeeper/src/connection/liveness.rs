@@ -14,7 +14,6 @@ use std::{
 };
 
 use conclave_state::{error::Error, lease::Pace, znode::Attached};
-use conclave_storage::mutants::{self, Mutant};
 
 use super::{Operation, RETRY_MS};
 use crate::{Close, Worker};
@@ -77,8 +76,7 @@ impl Liveness {
     }
 
     pub(super) fn may_reply(&self, now_ms: u64) -> bool {
-        // `ZkReplyWithoutRenewal` is a defect planted for tests.
-        now_ms <= self.confirmed_ms + self.timeout_ms() / 3 || mutants::is(Mutant::ZkReplyWithoutRenewal)
+        now_ms <= self.confirmed_ms + self.timeout_ms() / 3
     }
 
     /// Returns whether the client's latest activity has yet to start a renewal.

@@ -5,7 +5,6 @@ use conclave_state::{
     lease::MAX_RENEWAL_WAIT_MS,
     znode::{Code, EventKind, Zxid, perms},
 };
-use conclave_storage::mutants::{self, Mutant};
 
 use super::output::Output;
 use crate::{
@@ -78,10 +77,9 @@ impl Responder<'_> {
         result: Result<T, Code>,
         body: impl for<'w, 'b> FnOnce(&'w mut Writer<'b>, T) -> &'w mut Writer<'b>,
     ) -> Result<Result<(), Code>, Close> {
-        // `ZkReplyBeforeEvent` is a defect planted for tests. The product always sends the events first.
-        if !mutants::is(Mutant::ZkReplyBeforeEvent) {
-            self.send_events(zxid)?;
-        }
+        // A client must see the watch event of a change before a reply that shows it.
+        self.send_events(zxid)?;
+
         let xid = if call.opcode == Opcode::Ping { PING_XID } else { call.xid };
         let code = result.as_ref().map(|_| ()).map_err(|code| *code);
         self.output.writer().frame(|out| match result {

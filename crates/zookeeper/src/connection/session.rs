@@ -28,7 +28,6 @@ use conclave_state::{
     error::Error,
     znode::{Attached, Code, SessionId, Zxid},
 };
-use conclave_storage::mutants::{self, Mutant};
 
 use super::{
     Operation, RETRY_MS,
@@ -400,8 +399,6 @@ impl Session {
                 self.queue.push_write(call);
                 self.writes.push(call, write);
             }
-            // A defect planted for tests: the read does not wait for earlier writes.
-            Request::Read(_) if mutants::is(Mutant::ZkReadOvertakesWrite) => self.answer(call, request, output)?,
             Request::Read(_) if may_follow_others => self.queue.push_read(call, request),
             // Any other request starts only when none is before it, so it can be answered at once.
             _ => self.answer(call, request, output)?,

@@ -15,7 +15,7 @@ use conclave_state::{
 use conclave_storage::types::{ClusterId, MemberId, Revision};
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::decision::{Decision, Sample, decide, deciders};
+use super::decision::{Decision, Sample, decide};
 use crate::peer::http_get;
 
 /// This member's hash at a revision, and the hashes that other members have supplied so far.
@@ -53,8 +53,7 @@ impl Comparison {
             revision: hashed.revision,
             cluster: status.cluster,
             local: status.member,
-            // These are exactly the voters, unless a test has planted a defect.
-            voters: deciders(&members),
+            voters: members.voters(),
             members,
             own,
             samples: [(status.member, own)].into(),

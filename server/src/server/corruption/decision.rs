@@ -4,11 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use conclave_state::members::{Members, Voters};
-use conclave_storage::{
-    mutants::{self, Mutant},
-    types::{MemberId, Revision},
-};
+use conclave_state::members::Voters;
+use conclave_storage::types::{MemberId, Revision};
 
 /// A member's key space hash at the requested revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,15 +27,6 @@ pub(super) enum Decision {
     Corrupt(Vec<MemberId>),
     /// A voter differs from this member, and no majority agrees.
     NoMajority,
-}
-
-/// Returns the members whose hashes count.
-pub(super) fn deciders(members: &Members) -> Voters {
-    // A planted defect that the tests must catch (feature `mutants`): every member counts as a voter.
-    if mutants::is(Mutant::NonVotersOutvote) {
-        return Voters::among(members.iter().map(|member| (member.id, true)));
-    }
-    members.voters()
 }
 
 /// Judges the members that supplied a sample. `samples` includes `own`, this member's sample.
@@ -64,6 +52,7 @@ pub(super) fn decide(voters: &Voters, own: Sample, samples: &BTreeMap<MemberId, 
 #[cfg(test)]
 mod tests {
     use conclave_state::members::Member;
+    use conclave_state::members::Members;
 
     use super::*;
 
@@ -83,7 +72,7 @@ mod tests {
                 samples.insert(id, Sample { hash, compacted: Revision(if hash == COMPACTED { 6 } else { 5 }) });
             }
         }
-        decide(&deciders(&members.into()), samples[&MemberId(own)], &samples)
+        decide(&Members::from(members).voters(), samples[&MemberId(own)], &samples)
     }
 
     fn corrupt(ids: &[u64]) -> Decision {

@@ -21,10 +21,7 @@
 //! | The election timeout stays below twice its minimum | `election_timeout_after` and its test |
 //! | Peers send only well-formed messages | `admit`, `tests::invalid_messages` |
 
-use conclave_storage::{
-    fs::LogIo,
-    mutants::{self, Mutant},
-};
+use conclave_storage::fs::LogIo;
 use raft::Storage as _;
 
 use super::{Core, StepOutput};
@@ -46,8 +43,8 @@ impl<Io: LogIo> Core<Io> {
         // A sole voter wins without sending any.
         let unsynced = raft.prs().is_singleton() && log.persisted < log.last_index();
 
-        // A fenced member's state differs from the majority's. The mutant is a planted defect for tests.
-        (up_to_date || mutants::is(Mutant::StaleCampaign)) && !unsynced && !self.fenced
+        // A fenced member's state differs from the majority's.
+        up_to_date && !unsynced && !self.fenced
     }
 
     pub(super) fn assert_started(&self) {

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use conclave_state::members::{Change, Configuration};
 use conclave_storage::{
     fs::LogIo,
-    mutants::{self, Mutant},
     types::{LogIndex, MemberId},
 };
 use conclave_wire::conclave::raft::v1::{self as entry, command::Kind};
@@ -27,8 +26,6 @@ const READY_PERCENT: u128 = 90;
 /// Returns the configuration change that the command requests, if any.
 pub(crate) fn requested_change(command: &Kind) -> Option<Change> {
     match command {
-        // Planted defect for tests. The product adds a member as a learner.
-        Kind::MemberAdd(request) if mutants::is(Mutant::LearnerVotes) => Some(Change::Voter(MemberId(request.id))),
         Kind::MemberAdd(request) => Some(Change::Learner(MemberId(request.id))),
         Kind::MemberJoin(request) if request.voter => Some(Change::Voter(MemberId(request.id))),
         Kind::MemberRemove(request) => Some(Change::Remove(MemberId(request.id))),
@@ -79,11 +76,6 @@ fn to_raft(change: Change) -> eraftpb::ConfChangeV2 {
     out
 }
 
-/// Returns whether a planted defect for tests accepts changes too early. Always false in the product.
-fn mutant_accepts_early() -> bool {
-    mutants::is(Mutant::TwoChanges) || mutants::is(Mutant::ChangeBeforeOwnTerm)
-}
-
 /// Encodes a configuration in the canonical stored form.
 fn encode_for_storage(state: &eraftpb::ConfState) -> Bytes {
     let bytes = state.write_to_bytes().expect("a message without required fields encodes");
@@ -96,8 +88,8 @@ impl<Io: LogIo> Core<Io> {
     pub(crate) fn may_change(&self) -> bool {
         let raft = &self.raw.raft;
         raft.state == StateRole::Leader
-            && (raft.commit_to_current_term() || mutants::is(Mutant::ChangeBeforeOwnTerm))
-            && (!raft.has_pending_conf() || mutant_accepts_early())
+            && raft.commit_to_current_term()
+            && !raft.has_pending_conf()
             && raft.lead_transferee.is_none()
             // There are outgoing voters only in a joint configuration.
             && raft.prs().conf().to_conf_state().voters_outgoing.is_empty()
@@ -107,10 +99,6 @@ impl<Io: LogIo> Core<Io> {
     #[must_use]
     pub(crate) fn propose_change(&mut self, change: Change, data: Bytes) -> bool {
         let mut wrapped = to_raft(change);
-        if mutant_accepts_early() {
-            // The planted defect must also disable the same check in raft-rs.
-            self.raw.raft.pending_conf_index = 0;
-        }
         wrapped.context = data;
         let bytes = wrapped.write_to_bytes().expect("a message without required fields encodes");
         let mut entry = eraftpb::Entry { data: bytes.into(), ..eraftpb::Entry::default() };

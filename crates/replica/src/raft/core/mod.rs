@@ -29,7 +29,6 @@ use bytes::Bytes;
 use conclave_state::snapshot::SnapshotMeta;
 use conclave_storage::{
     fs::LogIo,
-    mutants::{self, Mutant},
     types::{LogIndex, MemberId, Term},
 };
 use raft::{RawNode, ReadOnlyOption, SnapshotStatus, StateRole, eraftpb};
@@ -249,8 +248,7 @@ impl<Io: LogIo> Core<Io> {
         let raft = &self.raw.raft;
         let is_silent = raft.state == StateRole::Follower && raft.election_elapsed >= raft.election_timeout();
         let can_campaign = || raft.promotable() && self.may_campaign();
-        // The mutant is a planted defect for tests.
-        if is_silent && !can_campaign() && !mutants::is(Mutant::SilentLeaderIsKept) {
+        if is_silent && !can_campaign() {
             self.raw.raft.leader_id = raft::INVALID_ID;
         }
     }

@@ -14,7 +14,6 @@ use std::{
 use conclave_state::snapshot::SnapshotMeta;
 use conclave_storage::{
     fs::LogIo,
-    mutants::{self, Mutant},
     types::{LogIndex, MemberId, Term},
 };
 use raft::{GetEntriesContext, RaftState, StorageError, eraftpb};
@@ -213,10 +212,6 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
         let mut entries: Vec<_> = read.into_iter().map(entry_in).collect();
         let reached_size_limit = (entries.len() as u64) < disk_end - low;
         if reached_size_limit {
-            return Ok(entries);
-        }
-        // Planted defects for tests: omit the entries in memory.
-        if [Mutant::ShortLogRead, Mutant::StaleCampaign].into_iter().any(mutants::is) && low < disk_end {
             return Ok(entries);
         }
 

@@ -5,11 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use conclave_storage::{
-    fs::LogIo,
-    mutants::{self, Mutant},
-    types::MemberId,
-};
+use conclave_storage::{fs::LogIo, types::MemberId};
 
 use super::Driver;
 use crate::raft::message::{Message, MessageKind};
@@ -73,9 +69,7 @@ impl<Io: LogIo> Driver<Io> {
         let reports_due_ms = *self.space.reports_due_ms.get_or_insert(now_ms + self.space.election_ms);
         let voters = self.other_voters().count() + 1;
         let majority = voters / 2 + 1;
-        // The mutant is a planted defect for tests.
-        let needed = if mutants::is(Mutant::OneFullDiskStopsAll) { voters } else { majority };
-        if usize::from(!self.space.low) + self.other_voters_with_space(now_ms) >= needed {
+        if usize::from(!self.space.low) + self.other_voters_with_space(now_ms) >= majority {
             return Some(true);
         }
 

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use conclave_state::{snapshot::SnapshotMeta, state::Reconfigured};
 use conclave_storage::{
     fs::LogIo,
-    mutants::{self, Mutant},
     types::{LogIndex, MemberId},
 };
 
@@ -103,10 +102,6 @@ impl<Io: LogIo> Driver<Io> {
             Input::Message(message) => self.handle_message(now_ms, message, collected, effects),
             Input::Propose(batch) if collected.local.is_empty() => collected.local = batch,
             Input::Propose(batch) => collected.local.extend(batch),
-            // Planted defect for tests: treat them like a client's proposals, which can reach a later leader.
-            Input::ProposeAsLeader(commands) if mutants::is(Mutant::StaleExpiry) => {
-                collected.local.extend(commands.into_iter().map(|data| Proposal::new(RequestToken::NONE, data)));
-            }
             Input::ProposeAsLeader(commands) => {
                 if self.core.raft_status().leading && !commands.is_empty() {
                     // A rejection is harmless, because the proposer retries.

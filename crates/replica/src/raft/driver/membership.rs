@@ -9,7 +9,6 @@ use bytes::Bytes;
 use conclave_state::{members::Change, state::Reconfigured};
 use conclave_storage::{
     fs::LogIo,
-    mutants::{self, Mutant},
     types::{LogIndex, MemberId},
 };
 use prost::Message as _;
@@ -77,8 +76,7 @@ impl<Io: LogIo> Driver<Io> {
             return;
         }
 
-        // The mutant is a planted defect for tests, which does not wait for the previous change.
-        while (self.applying_changes.is_empty() || mutants::is(Mutant::TwoChanges)) && self.core.may_change() {
+        while self.applying_changes.is_empty() && self.core.may_change() {
             let Some(proposal) = self.queued_changes.next(now_ms, &mut effects.rejected) else { return };
             let entry = conf_changes::decode(&proposal.data).expect("it was decoded when it came");
             // Only the leader knows whether a learner has caught up, so it records that in a promotion or replacement.

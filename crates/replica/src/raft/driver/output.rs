@@ -12,7 +12,6 @@
 use bytes::Bytes;
 use conclave_storage::{
     fs::LogIo,
-    mutants::{self, Mutant},
     types::{LogIndex, Term},
 };
 
@@ -115,10 +114,6 @@ impl<Io: LogIo> Driver<Io> {
         }
 
         let mut send_after_sync = std::mem::take(&mut ready.held);
-        // Planted defect for tests: vote before the sync.
-        if mutants::is(Mutant::VoteBeforePersist) {
-            send_now.extend(send_after_sync.extract_if(.., |message| message.kind == MessageKind::RequestVoteResponse));
-        }
         if !ready.must_sync {
             // The term, vote and log are unchanged, so messages that acknowledge none of them need not wait. A follower
             // with a slow disk thus still answers heartbeats. The other messages wait only for earlier steps.

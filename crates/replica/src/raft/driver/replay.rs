@@ -13,7 +13,6 @@
 
 use conclave_storage::{
     fs::LogIo,
-    mutants::{self, Mutant},
     types::{LogIndex, Term},
 };
 
@@ -52,10 +51,7 @@ impl<Io: LogIo> Driver<Io> {
     pub(super) fn replay(&mut self, now_ms: u64) -> Replay {
         let Some(target) = &mut self.replay_target else { return Replay::Done };
         let (last, last_term) = target.last;
-        // The mutant is a planted defect for tests.
-        let replayed = self.applied >= last
-            || self.core.term_at(self.applied) > last_term
-            || mutants::is(Mutant::ServesBeforeReplay);
+        let replayed = self.applied >= last || self.core.term_at(self.applied) > last_term;
         let installing = self.snapshot_install.is_in_progress(self.applied);
         if replayed && !installing && self.core.has_member(self.member) {
             self.replay_target = None;

@@ -5,7 +5,6 @@
 
 use conclave_storage::{
     fs::LogIo,
-    mutants::{self, Mutant},
     types::{LogIndex, MemberId},
 };
 
@@ -36,9 +35,7 @@ impl<Io: LogIo> Driver<Io> {
         // A learner that has applied further may already have responded to a client, as may a voter added by an entry
         // not yet applied here. So a sole voter reads locally only if it has no peers at all.
         let alone = self.raft_status.sole && self.core.peers().next().is_none();
-        // The mutant is a planted defect for tests, with which every leader reads locally.
-        let reads_locally = self.raft_status.leading && (alone || mutants::is(Mutant::ReadWithoutQuorum));
-        reads_locally.then_some(self.own_term_index)
+        (self.raft_status.leading && alone).then_some(self.own_term_index)
     }
 
     pub(super) fn other_voters(&self) -> impl Iterator<Item = MemberId> {

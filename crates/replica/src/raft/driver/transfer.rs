@@ -9,11 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use conclave_storage::{
-    fs::LogIo,
-    mutants::{self, Mutant},
-    types::MemberId,
-};
+use conclave_storage::{fs::LogIo, types::MemberId};
 
 use super::{Driver, Effects};
 use crate::raft::message::{Message, MessageKind};
@@ -66,8 +62,7 @@ impl Transfer {
 impl<Io: LogIo> Driver<Io> {
     /// This member's state differs from the majority's. It still votes, but resigns and never campaigns again.
     pub fn fence(&mut self) {
-        // True, except with a planted defect for tests.
-        self.core.fenced = !mutants::is(Mutant::DivergedMemberLeads);
+        self.core.fenced = true;
     }
 
     /// Starts a transfer to the best voter. Returns false if there is none.

@@ -3,10 +3,10 @@
 use std::{fs, net::SocketAddr, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use conclave_storage::mutants;
 use conclave_tests::{
     cluster::{APP, Cluster, Layout, MemberAddresses, PASSWORD, eventually},
     drop_in::Started,
+    mutants,
     process::{Kind, free_ports},
 };
 use conclave_wire::etcdserverpb as pb;
@@ -38,7 +38,7 @@ pub(crate) struct Deployment {
 }
 
 impl Deployment {
-    pub(crate) async fn start(length: Duration, plant_leak: bool) -> Result<(Self, Certificates)> {
+    pub(crate) async fn start(length: Duration, mutant: Option<&str>) -> Result<(Self, Certificates)> {
         let addresses = (0..MEMBERS).map(|_| MemberAddresses::free()).collect::<Result<_>>()?;
         let flags = FLAGS.map(String::from).into();
         let layout = Layout { kind: Kind::Conclave, size: MEMBERS, seed: 0, flags, dir: None, addresses };
@@ -53,8 +53,8 @@ impl Deployment {
             let (zookeeper, consul) = free_ports()?;
             member.flags.push(format!("--listen-zookeeper-urls=zk://{zookeeper}"));
             member.flags.push(format!("--listen-consul-urls=http://{consul}"));
-            if plant_leak {
-                member.under = vec!["env".to_owned(), format!("{}={}", mutants::CHOICE, mutants::LEASE_LEAK)];
+            if let Some(mutant) = mutant {
+                member.under = mutants::launcher(mutant);
             }
             settings.etcd.push(format!("https://{}", member.client));
             settings.zookeeper.push(zookeeper);

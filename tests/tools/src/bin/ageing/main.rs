@@ -32,10 +32,9 @@ struct Args {
     /// Length of the run. In less than an hour, bounded tables are still filling, which counts as growth.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(2..=10_080))]
     minutes: u32,
-    /// Make the members leak 100 bytes per lease, so that the run must fail. CONCLAVE_BIN must name a server with the
-    /// feature `mutants`.
+    /// Activate this mutant in the members. CONCLAVE_BIN must name the program from `mutants server`.
     #[arg(long)]
-    plant_leak: bool,
+    mutant: Option<String>,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -46,8 +45,8 @@ async fn main() -> Result<()> {
 
     let args = Args::parse();
     let is_server_named = env::var_os("CONCLAVE_BIN").is_some();
-    ensure!(is_server_named || !args.plant_leak, "--plant-leak needs CONCLAVE_BIN: a server with the feature mutants");
-    let (mut deployment, mut certificates) = Deployment::start(MINUTE * args.minutes, args.plant_leak).await?;
+    ensure!(is_server_named || args.mutant.is_none(), "--mutant needs CONCLAVE_BIN: the program from `mutants server`");
+    let (mut deployment, mut certificates) = Deployment::start(MINUTE * args.minutes, args.mutant.as_deref()).await?;
     let outcome = age(&mut deployment, &mut certificates, args.minutes).await;
     if outcome.is_err() {
         eprintln!("The logs and samples are in {}", deployment.cluster.keep().display());

@@ -17,7 +17,10 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use conclave_tests::process::{cargo, root, wait_for_end};
+use conclave_tests::{
+    process::{root, wait_for_end},
+    workspace_copy::{self, Files, WorkspaceCopy},
+};
 
 use schemata::Mutation;
 
@@ -36,8 +39,8 @@ const MEMORY: &str = "--data=6000000000";
 #[derive(Parser)]
 #[command(about = "Mutates the core modules and reports the mutations that no test detects")]
 struct Args {
-    /// Try one in this many mutations, selected by name; 1 tries all and takes several hours.
-    #[arg(long, default_value_t = 20)]
+    /// Try one in this many mutations, selected by name. The list of survivors covers the default sample.
+    #[arg(long, default_value_t = 100)]
     one_in: u32,
     /// Only those with this in their names.
     #[arg(long, default_value = "")]
@@ -58,11 +61,9 @@ struct TestCase {
 
 fn main() -> Result<()> {
     let args = Args::parse();
-    let target = root().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()));
-    let copy = target.join("mutated");
-    let all = write_copy(&copy)?;
+    let (files, all) = mutated_files()?;
     let explained = explained_survivors(&all)?;
-    let cases = test_cases(&copy, &target)?;
+    let cases = test_cases(&WorkspaceCopy::write("mutated", files)?)?;
     let (mut counts, mut unexplained) = (MODULES.map(|module| (module, 0, 0)), 0);
     for (number, Mutation { name, line }) in all.iter().enumerate() {
         if !name.contains(&args.only) || !crc32c::crc32c(name.as_bytes()).is_multiple_of(args.one_in) {
@@ -96,62 +97,39 @@ fn explained_survivors(all: &[Mutation]) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// Copies the workspace, skipping unchanged files so that cargo does not rebuild them.
-fn write_copy(copy: &Path) -> Result<Vec<Mutation>> {
-    let listed = Command::new("git").args(["ls-files", "-co", "--exclude-standard"]).current_dir(root()).output()?;
-    ensure!(listed.status.success(), "git cannot list the files: {}", String::from_utf8_lossy(&listed.stderr));
-    let (listed, mut all) = (String::from_utf8(listed.stdout)?, Vec::new());
-    let write = |file: &str, bytes: &[u8]| {
-        let to = copy.join(file);
-        fs::create_dir_all(to.parent().expect("it is in the copy"))?;
-        if fs::read(&to).is_ok_and(|existing| existing == bytes) { Ok(()) } else { fs::write(to, bytes) }
-    };
-    write("crates/storage/src/switch.rs", include_bytes!("switch.rs"))?;
-    for file in listed.lines().filter(|file| root().join(file).is_file()) {
-        let text = || fs::read_to_string(root().join(file));
-        let inside = file.strip_prefix("crates/").unwrap_or_default();
+/// Returns the files that differ from the workspace's, and the mutations in them.
+fn mutated_files() -> Result<(Files, Vec<Mutation>)> {
+    let mut files = Files::new();
+    let mut mutations = Vec::new();
+    for path in workspace_copy::source_files()? {
+        let inside = path.strip_prefix("crates/").unwrap_or_default();
         let ships = inside.ends_with(".rs") && !inside.contains("tests") && !inside.contains("fuzzing");
-        let bytes = match file {
-            // A distinct version shares dependencies with the real build without overwriting its artifacts.
-            "Cargo.toml" => {
-                text()?.replacen(env!("CARGO_PKG_VERSION"), concat!(env!("CARGO_PKG_VERSION"), "+mutated"), 1).into()
-            }
-            "crates/storage/src/lib.rs" => (text()? + "pub mod switch;\n").into(),
-            _ if ships && MODULES.iter().any(|module| inside.starts_with(module)) => {
-                schemata::rewrite(inside, &text()?, &mut all)?.into()
-            }
-            _ => fs::read(root().join(file))?,
-        };
-        write(file, &bytes)?;
+        if ships && MODULES.iter().any(|module| inside.starts_with(module)) {
+            let text = schemata::rewrite(inside, &fs::read_to_string(root().join(&path))?, &mut mutations)?;
+            files.insert(path, text);
+        }
     }
-    Ok(all)
-}
 
-/// Builds a binary of the copy and returns a path that later builds do not overwrite.
-fn build(copy: &Path, target: &Path, description: &str, name: &str) -> Result<PathBuf> {
-    let mut command = cargo();
-    command.current_dir(copy).env("CARGO_TARGET_DIR", target).args(description.split(' '));
-    let output = command.arg("--message-format=json-render-diagnostics").stderr(Stdio::inherit()).output()?.stdout;
-    let mut messages = serde_json::Deserializer::from_slice(&output).into_iter::<serde_json::Value>().flatten();
-    let built = messages.find(|one| one["target"]["name"] == name && one["executable"].is_string());
-    let built = built.with_context(|| format!("{name} does not build with its mutations"))?;
-    fs::copy(built["executable"].as_str().unwrap_or_default(), copy.join(name))?;
-    Ok(copy.join(name))
+    let library = "crates/storage/src/lib.rs";
+    files.insert(library.to_owned(), fs::read_to_string(root().join(library))? + "pub mod switch;\n");
+    files.insert("crates/storage/src/switch.rs".to_owned(), include_str!("switch.rs").to_owned());
+    Ok((files, mutations))
 }
 
 /// Returns the tests and seeds, fastest first.
-fn test_cases(copy: &Path, target: &Path) -> Result<Vec<TestCase>> {
-    let sim = build(copy, target, "build --workspace --bin sim", "sim")?;
+fn test_cases(copy: &WorkspaceCopy) -> Result<Vec<TestCase>> {
+    let sim = copy.build(&["build", "--workspace", "--bin=sim"], "sim")?;
     let mut tests = Vec::new();
     for package in PACKAGES {
         let name = format!("conclave_{}", package.trim_start_matches("crates/"));
-        let program = build(copy, target, "test --workspace --exclude conclave-operator --lib --no-run", &name)?;
+        let program =
+            copy.build(&["test", "--workspace", "--exclude=conclave-operator", "--lib", "--no-run"], &name)?;
         let listed = String::from_utf8(Command::new(&program).arg("--list").output()?.stdout)?;
         let names = listed.lines().filter_map(|line| line.strip_suffix(": test"));
-        tests.extend(names.map(|name| (program.clone(), copy.join(package), format!("--exact {name}"))));
+        tests.extend(names.map(|name| (program.clone(), copy.root().join(package), format!("--exact {name}"))));
     }
-    let seeds = (1..=SEEDS).map(|seed| (sim.clone(), copy.to_owned(), format!("--seed {seed} --seconds 60 --once")));
-    let (reached, mut all) = (copy.join("met"), Vec::new());
+    let seeds = (1..=SEEDS).map(|seed| (sim.clone(), copy.root(), format!("--seed {seed} --seconds 60 --once")));
+    let (reached, mut all) = (copy.root().join("met"), Vec::new());
     eprintln!("running each test once to record which mutations it reaches");
     for (program, dir, arguments) in tests.into_iter().chain(seeds) {
         let line: Vec<_> =
@@ -195,8 +173,7 @@ mod tests {
     /// Campaigns are rare, so the change that outdates an entry must be the one that fails.
     #[test]
     fn every_explained_survivor_still_exists() -> Result<()> {
-        let copy = tempfile::tempdir()?;
-        let all = write_copy(copy.path())?;
+        let (_, all) = mutated_files()?;
         assert!(!explained_survivors(&all)?.is_empty());
         Ok(())
     }

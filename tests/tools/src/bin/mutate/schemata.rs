@@ -59,18 +59,12 @@ impl Walk<'_> {
         self.all.len() - 1
     }
 
-    /// Hand-written mutants are disabled and not shipped, so they are not mutated.
-    fn is_injected(&self, code: &impl Spanned) -> bool {
-        self.text[bytes(code)].contains("mutants::is")
-    }
-
     fn condition(&mut self, condition: &Expr) {
         match condition {
             Expr::Paren(inner) => self.condition(&inner.expr),
             Expr::Binary(ExprBinary { op: BinOp::And(_) | BinOp::Or(_), .. }) | Expr::Let(_) => {
                 self.visit_expr(condition)
             }
-            _ if self.is_injected(condition) => {}
             _ => {
                 let number = self.record(condition, "is always true");
                 self.record(condition, "is never true");
@@ -107,9 +101,7 @@ impl Visit<'_> for Walk<'_> {
             Expr::Binary(ExprBinary { op: Eq(_) | Ne(_) | Lt(_) | Le(_) | Gt(_) | Ge(_), .. }) => self.condition(code),
             Expr::If(ExprIf { cond, then_branch, else_branch, .. }) => {
                 self.condition(cond);
-                if !self.text[bytes(cond)].starts_with("mutants::is") {
-                    self.visit_block(then_branch);
-                }
+                self.visit_block(then_branch);
                 else_branch.iter().for_each(|(_, otherwise)| self.visit_expr(otherwise));
             }
             _ => visit::visit_expr(self, code),

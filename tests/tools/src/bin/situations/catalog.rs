@@ -126,14 +126,6 @@ const SAMPLE: [(&str, &[&str]); 4] = [
     ("recovered,follower,services,revoked", &["restart", "increments", "replacement"]),
 ];
 
-/// Planted defects that show only where features meet, and the scenario of the promise that each breaks.
-pub(crate) const MUTANTS: [(&str, &str); 4] = [
-    ("NonVotersOutvote", "divergence"),
-    ("RefusalCountsAsAbsence", "emptied_members"),
-    ("SilentLeaderIsKept", "lost_leader"),
-    ("FenceLostAfterSnapshot", "divergence"),
-];
-
 pub(crate) fn all() -> impl Iterator<Item = &'static Scenario> {
     ON_ANY_DATA.iter().chain(ON_MEMBERSHIP).chain(ON_CONSUL).chain(ON_KEYS)
 }
@@ -200,7 +192,7 @@ pub(crate) fn check_promises() -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use conclave_storage::mutants::Mutant;
+    use conclave_tests::mutants;
 
     use super::*;
 
@@ -210,10 +202,13 @@ mod tests {
     }
 
     #[test]
-    fn planted_defects_and_their_scenarios_exist() {
-        for (mutant, scenario) in MUTANTS {
-            assert!(Mutant::ALL.iter().any(|one| format!("{one:?}") == mutant), "{mutant}");
-            assert!(all().any(|one| one.name == scenario), "{scenario}");
+    fn the_scenario_of_each_mutant_exists() -> Result<()> {
+        let mutants = mutants::found_by_scenarios()?;
+        assert!(!mutants.is_empty());
+
+        for (mutant, scenario) in mutants {
+            assert!(all().any(|one| one.name == scenario), "{mutant} names the unknown scenario {scenario}");
         }
+        Ok(())
     }
 }

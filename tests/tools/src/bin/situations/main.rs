@@ -19,6 +19,7 @@ use std::num::NonZero;
 use anyhow::{Result, ensure};
 use clap::{Parser, builder::PossibleValuesParser};
 use conclave_sim::situation::Situation;
+use conclave_tests::mutants;
 
 use runner::Job;
 
@@ -34,7 +35,7 @@ struct Args {
     /// Run the small fixed sample of `make verify`.
     #[arg(long, conflicts_with_all = ["situation", "scenario"])]
     sample: bool,
-    /// Check that the scenarios find planted defects. The server must be built with the feature `mutants`.
+    /// Check that the scenarios find planted defects. CONCLAVE_BIN must name the program from `mutants server`.
     #[arg(long, conflicts_with_all = ["situation", "scenario", "sample"])]
     mutants: bool,
     /// Print the situations and their scenarios without running them.
@@ -49,7 +50,7 @@ fn main() -> Result<()> {
     let args = Args::parse();
     catalog::check_promises()?;
     if args.mutants {
-        return catalog::MUTANTS.iter().try_for_each(|(mutant, scenario)| find_mutant(mutant, scenario));
+        return mutants::found_by_scenarios()?.iter().try_for_each(|(mutant, scenario)| find_mutant(mutant, scenario));
     }
 
     let jobs = if args.sample {
@@ -74,9 +75,9 @@ fn main() -> Result<()> {
 }
 
 /// Runs a scenario in its pairwise situations until one fails with the defect. That one must pass without it.
-fn find_mutant(mutant: &'static str, scenario: &str) -> Result<()> {
+fn find_mutant(mutant: &str, scenario: &str) -> Result<()> {
     for (tried, job) in (1..).zip(catalog::pairwise(|name| name == scenario)) {
-        if (Job { mutant: Some(mutant), ..job.clone() }).run()? == 0 {
+        if (Job { mutant: Some(mutant.to_owned()), ..job.clone() }).run()? == 0 {
             ensure!(job.run()? == 1, "{scenario} also fails without {mutant}");
             println!("{mutant} killed by the scenario {scenario} in situation {tried}: {}", job.situation);
             return Ok(());

@@ -8,8 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use conclave_sim::situation::Situation;
-use conclave_storage::mutants::CHOICE;
-use conclave_tests::cluster::Cluster;
+use conclave_tests::{cluster::Cluster, mutants};
 
 use crate::catalog::Scenario;
 
@@ -22,7 +21,7 @@ pub(crate) struct Job {
     pub(crate) situation: Situation,
     pub(crate) scenarios: Vec<&'static Scenario>,
     /// The planted defect to enable in all members.
-    pub(crate) mutant: Option<&'static str>,
+    pub(crate) mutant: Option<String>,
 }
 
 /// Returns the number of scenario runs that passed.
@@ -75,9 +74,9 @@ impl Job {
 
     async fn start(&self) -> Result<Cluster> {
         let mut cluster = Cluster::plan_for(self.situation)?;
-        if let Some(mutant) = self.mutant {
+        if let Some(mutant) = &self.mutant {
             for member in &mut cluster.members {
-                member.under = vec!["env".to_owned(), format!("{CHOICE}={mutant}")];
+                member.under = mutants::launcher(mutant);
             }
         }
         match Box::pin(cluster.enter(self.situation)).await {
