@@ -257,8 +257,9 @@ workspace = true
     none("crates without the workspace lints", &broken.collect::<Vec<_>>());
 }
 
+/// Whether such a test also reaches the limit is for its reviewer to judge.
 #[test]
-fn each_limit_is_reached_by_a_test() {
+fn the_flag_of_each_limit_is_set_by_a_test() {
     let table = fs::read_to_string(root().join("docs/operations/limits.md")).expect("UTF-8");
     let rows = table.lines().filter(|line| line.starts_with('|'));
     let flags: Vec<_> = rows.filter_map(|row| row.split('`').find(|quoted| quoted.starts_with("--"))).collect();
@@ -325,15 +326,21 @@ fn functions(lines: &[&str]) -> Vec<(String, usize)> {
 }
 
 #[test]
-fn top_level_modules_state_their_invariants() {
+fn top_level_modules_list_their_invariants() {
     let is_top_level = |source: &Source| {
         let module = source.path.split_once("/src/").and_then(|(_, inside)| inside.strip_suffix("/mod.rs"));
         let is_checked = ["crates/", "server/", "operator/"].iter().any(|dir| source.path.starts_with(dir));
         is_checked && !source.is_test() && module.is_some_and(|module| !module.contains('/'))
     };
-    let has_invariants = |text: &str| text.lines().any(|line| line.starts_with("//!") && line.contains("nvariants"));
-    let broken = sources().into_iter().filter(|source| is_top_level(source) && !has_invariants(&source.text));
-    none("modules without documented invariants", &broken.map(|source| source.path).collect::<Vec<_>>());
+    let broken = sources().into_iter().filter(|source| is_top_level(source) && !lists_invariants(&source.text));
+    none("modules without a list under `# Invariants`", &broken.map(|source| source.path).collect::<Vec<_>>());
+}
+
+/// Returns whether the module's comment has a section `# Invariants` with at least one item.
+fn lists_invariants(text: &str) -> bool {
+    let comment = text.lines().map_while(|line| line.strip_prefix("//!")).map(str::trim_start);
+    let after_heading = comment.skip_while(|line| *line != "# Invariants").skip(1);
+    after_heading.take_while(|line| !line.starts_with("# ")).any(|line| line.starts_with("- "))
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! The operator's metrics and health endpoints.
 //!
 //! # Invariants
-//! The series of a cluster or backup schedule are removed after it is deleted.
+//!
+//! - The series of a cluster or backup schedule are removed after it is deleted.
 
 mod serve;
 

@@ -1,7 +1,8 @@
 //! Converts Kubernetes objects and member responses into planner input, without I/O.
 //!
 //! # Invariants
-//! State that cannot be interpreted stops planning for that cluster ([`Unreadable`]). It is never treated as absent.
+//!
+//! - State that cannot be interpreted stops planning for that cluster ([`Unreadable`]). It is never treated as absent.
 
 mod backoff;
 mod desired;

@@ -4,8 +4,9 @@
 //! a running cluster. `tests/resources.rs` tests each rule.
 //!
 //! # Invariants
-//! The status is the operator's only persistent state ([`Status`](crate::plan::Status)). `progress` and
-//! `workingTemplate` store it in a format that later versions can read.
+//!
+//! - The status is the operator's only persistent state ([`Status`](crate::plan::Status)). `progress` and
+//!   `workingTemplate` store it in a format that later versions can read.
 
 #![allow(unreachable_pub, reason = "KubeSchema copies each struct, with its visibility, into a function")]
 

@@ -1,6 +1,6 @@
 //! Evaluates Consul's `?filter` expressions over the JSON of a reply.
 //!
-//! *Invariants*
+//! # Invariants
 //!
 //! - An expression's length, depth, number of comparisons and regular expressions are bounded, so its cost is linear
 //!   in the size of the reply.

@@ -1,7 +1,9 @@
 //! Header compression (RFC 7541).
 //!
-//! *Invariants.* Each direction has a dynamic table, of which both ends keep a copy. The copies stay equal only if every
-//! header block is processed, in the order in which it is sent.
+//! # Invariants
+//!
+//! - Each direction has a dynamic table, of which both ends keep a copy. The copies stay equal only if every header
+//!   block is processed, in the order in which it is sent.
 
 mod decode;
 mod encode;

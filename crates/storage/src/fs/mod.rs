@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! The torture tests crash at every call, so the trait is small and the log uses no other file access.
+//! - The log uses no other file access, so the torture tests, which crash at every call of the trait, miss none.
 
 pub mod ballast;
 pub mod removal;
