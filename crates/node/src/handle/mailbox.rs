@@ -143,6 +143,10 @@ impl InFlight {
 
     fn release(&self, load: Load) {
         if load.writes > 0 {
+            debug_assert!(
+                load.writes <= self.proposals() && load.bytes <= self.bytes.load(Relaxed),
+                "no more is released than was admitted"
+            );
             self.proposals.fetch_sub(load.writes, Relaxed);
             self.bytes.fetch_sub(load.bytes, Relaxed);
         }
@@ -359,6 +363,7 @@ impl WaiterTable {
             None => return None,
         };
         let entry = &mut self.slots[usize::from(slot)];
+        debug_assert!(matches!(entry.state, SlotState::Free), "a slot serves one request at a time");
         entry.generation += 1;
         entry.state = SlotState::Waiting(None);
         entry.kind = kind;
@@ -530,6 +535,7 @@ impl Dispatcher {
         if !outcomes.dispatcher.as_ref().is_some_and(|known| known.will_wake(cx.waker())) {
             outcomes.dispatcher = Some(cx.waker().clone());
         }
+        debug_assert!(self.outcomes.is_empty(), "the previous poll has settled all its results");
         std::mem::swap(&mut outcomes.outcomes, &mut self.outcomes);
     }
 

@@ -23,7 +23,8 @@
 //!
 //! # Invariants
 //!
-//! - Each waiter gets exactly one result or timeout, and never another's (`tests::mailboxes`).
+//! - Each waiter gets exactly one result or timeout, and never another's (`tests::mailboxes`, assertion in
+//!   `take_slot`).
 
 pub(crate) mod cost;
 pub mod encode;

@@ -182,6 +182,7 @@ impl<T> Queue<T> {
             inner =
                 self.arrived.wait_while(inner, |inner| inner.stepping_inline).unwrap_or_else(PoisonError::into_inner);
         }
+        debug_assert!(!inner.stepping_inline, "the consumer takes no items during an inline step");
         if inner.items.is_empty() {
             return if inner.closed { TakeResult::Closed } else { TakeResult::Nothing };
         }

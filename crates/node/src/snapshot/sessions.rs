@@ -283,6 +283,7 @@ impl OpenSnapshots {
         let Some(open) = inner.open.get_mut(&recovery.to) else {
             return RecoverySnapshot { outgoing: None, closed_older };
         };
+        debug_assert!(open.meta.index >= recovery.min_index, "a recovering member gets a recent enough snapshot");
         let unsent = open.unsent.take();
         let outgoing =
             unsent.map(|(sender, pin)| Outgoing { to: recovery.to, term, sender, _pin: pin, number: open.number });

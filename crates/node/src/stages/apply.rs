@@ -172,6 +172,7 @@ impl<Io: LogIo> ApplyStage<Io> {
     /// Applies items up to and including the first snapshot, and leaves the rest in `items`. The caller must complete the
     /// installation with [`Self::finish_install`] before the next step.
     pub(crate) fn step(&mut self, items: &mut Vec<ApplyItem>) -> Result<(), Failure> {
+        debug_assert!(!self.is_installing(), "an installation is finished before the next step");
         let mut batch = Batch::default();
         let first_install = items.iter().position(|item| matches!(item, ApplyItem::Install(_)));
         let count = first_install.map_or(items.len(), |position| position + 1);
@@ -377,6 +378,8 @@ impl<Io: LogIo> ApplyStage<Io> {
         self.znodes.publish(&self.shared);
 
         let (index, _) = self.state.applied();
+        debug_assert!(index >= self.shared.applied(), "the applied index never decreases");
+        debug_assert_eq!(self.shared.published.load().applied, index, "the view is published before any response");
         self.shared.set_applied(index, &mut self.outcomes);
         self.shared.deliver(self.outcomes.drain(..), &mut self.by_runtime);
         if more_expired {

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - A stage's `step` never waits for input, and reads time and randomness only through `Host`.
-//! - Acknowledged writes are readable: apply publishes its view before it responds.
+//! - Acknowledged writes are readable: apply publishes its view before it responds (assertion in `publish_results`).
 //! - The Raft stage never reads the disk for a follower. `catch_up` does.
 
 pub mod apply;

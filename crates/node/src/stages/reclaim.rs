@@ -297,6 +297,7 @@ impl<Io: LogIo> Reclaim<Io> {
         if let Some(RunningRewrite { request, .. }) = self.rewrite.in_progress.take() {
             self.rewrite.smallest_size = size;
             if let Some(request) = request {
+                debug_assert!(request >= self.rewrite.done, "full compactions finish in the order of their requests");
                 self.rewrite.done = request;
                 self.shared.quota.finish_full_compaction();
                 self.shared.reclaim.finish_full_compaction(request);
@@ -422,6 +423,7 @@ fn drop_history(
 
     let floor = choose_floor(compacted);
     if floor > *dropped {
+        debug_assert!(floor <= compacted, "only durably compacted history is dropped");
         *dropped = floor;
         engine.drop_history(floor);
         rewrite_remainder(floor);

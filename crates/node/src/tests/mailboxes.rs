@@ -176,7 +176,7 @@ fn a_timed_out_request_fails_and_frees_its_slot() {
     assert_eq!(world.in_flight.proposals(), 0);
     world.respond(&tokens[0]);
     world.dispatch();
-    assert_eq!(world.in_flight.proposals(), 0, "counted off once");
+    assert_eq!(world.in_flight.proposals(), 0, "a late response does not release the proposal again");
 }
 
 #[test]

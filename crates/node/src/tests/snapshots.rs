@@ -204,7 +204,11 @@ fn unneeded_or_invalid_snapshots_are_rejected() {
     let rejection = |staging: &mut Staging<MemoryIo>, meta: &SnapshotMeta, applied| {
         staging.begin(meta, Term(3), LogIndex(applied)).unwrap().1
     };
-    assert_eq!(rejection(&mut staging, &meta, 10), ToSender::Rejected(Rejection::Unwanted), "the state is as far");
+    assert_eq!(
+        rejection(&mut staging, &meta, 10),
+        ToSender::Rejected(Rejection::Unwanted),
+        "a snapshot that is no newer than the state is rejected"
+    );
     let other = SnapshotMeta { cluster: ClusterId(1), ..meta.clone() };
     assert_eq!(rejection(&mut staging, &other, 4), ToSender::Rejected(Rejection::Unwanted));
     assert!(names(&io).is_empty());
@@ -336,7 +340,11 @@ fn the_log_after_a_snapshot_is_kept_until_the_follower_catches_up() {
     let delivered = || {
         let snapshots = OpenSnapshots::default();
         let meta = snapshots.open(MemberId(3), CLUSTER, &state.published(), 0).unwrap();
-        assert_eq!(snapshots.open(MemberId(3), CLUSTER, &state.published(), 0), None, "it has one");
+        assert_eq!(
+            snapshots.open(MemberId(3), CLUSTER, &state.published(), 0),
+            None,
+            "a follower has at most one open snapshot"
+        );
         let mut outgoing =
             snapshots.take_outgoing(&snapshot_message(MemberId(1), MemberId(3), Term(2), &meta)).unwrap();
         assert!(snapshots.close_stalled(&is_leader(20), &[], 50).is_empty());
@@ -350,14 +358,18 @@ fn the_log_after_a_snapshot_is_kept_until_the_follower_catches_up() {
         assert!(snapshots.close_stalled(&is_leader(commit), &[(MemberId(3), LogIndex(matched))], now_ms).is_empty());
         snapshots.lowest_pinned_index().map(|index| index.0)
     };
-    assert_eq!(check(1_000, 4, 200), Some(10), "of the time before");
+    assert_eq!(check(1_000, 4, 200), Some(10), "a match index from before the snapshot does not move the pin back");
     assert_eq!(check(2_000, 500, 90_000), Some(500));
-    assert_eq!(check(3_000, 1_999, 180_000), Some(1_999), "it comes closer");
+    assert_eq!(check(3_000, 1_999, 180_000), Some(1_999), "the pin follows the follower's match index");
     assert_eq!(check(3_100, 3_000, 180_100), None, "it has the entries committed at the previous poll");
 
     let snapshots = delivered();
     assert!(snapshots.close_stalled(&is_leader(1_000), &[], 60_099).is_empty());
-    assert_eq!(snapshots.lowest_pinned_index(), Some(LogIndex(10)), "it may be putting it in");
+    assert_eq!(
+        snapshots.lowest_pinned_index(),
+        Some(LogIndex(10)),
+        "the log stays pinned for a silent follower, which may be installing the snapshot"
+    );
     assert!(snapshots.close_stalled(&is_leader(1_000), &[], 60_100).is_empty());
     assert_eq!(snapshots.lowest_pinned_index(), None, "it is gone");
 
@@ -435,5 +447,5 @@ fn learners_do_not_confirm_reads() {
         assert!(group.reads_confirmed().contains("[7]"));
     }
     group.tick(1, 10);
-    assert!(group.settle().contains("n4"), "it hears of its leader all the same");
+    assert!(group.settle().contains("n4"), "a learner still hears from its leader");
 }

@@ -107,6 +107,10 @@ impl UnappliedEntries {
             }
             _ => return,
         };
+        debug_assert!(
+            self.changes.back().is_none_or(|(last, _)| *last < logged.index),
+            "entries are added in log order"
+        );
         self.last_change.insert(subject, logged.index);
         self.changes.push_back((logged.index, subject));
     }
@@ -119,6 +123,11 @@ impl UnappliedEntries {
                 self.last_change.remove(&subject);
             }
         }
+
+        debug_assert!(
+            self.last_change.len() <= self.changes.len(),
+            "a lease is tracked only while a change to it is unapplied"
+        );
 
         let committed_clears = self.uncommitted_clears.partition_point(|(index, _)| *index <= commit);
         self.uncommitted_clears.drain(..committed_clears).map(|(_, effect)| effect).collect()

@@ -257,6 +257,11 @@ impl<I: LogIo> LogStore<I> {
             if !batch.entries.is_empty() {
                 store.assert_term_is_saved(&batch.entries);
                 store.append(&batch.entries, commit)?;
+                debug_assert_eq!(
+                    Some(store.last()),
+                    batch.entries.last().map(|entry| entry.index),
+                    "the log ends with the batch's last entry"
+                );
             }
             store.commit = commit;
             if batch.sync_commit {
@@ -485,6 +490,7 @@ impl<I: LogIo> LogStore<I> {
     /// first while clients wait, and recycled files are often uncached. The padding fits, because a segment's size is a
     /// whole number of pages. `end` advances only past the records, so the next batch overwrites the padding.
     fn write_and_sync(&mut self, records: &mut Vec<u8>, chain: u32) -> Result<(), LogFailed> {
+        debug_assert!(records.len() <= self.remaining_capacity(), "the records fit the active segment");
         if self.needs_watermark() {
             self.write_watermark_unsynced()?;
         }

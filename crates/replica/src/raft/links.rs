@@ -158,9 +158,9 @@ mod tests {
         links.connection_refused(leader, 1_000);
         links.connection_refused(leader, 1_100);
         assert!(!links.take_down_event(leader, 1_150), "a heartbeat may be late");
-        assert!(!links.take_down_event(other, 1_151), "it is another one");
+        assert!(!links.take_down_event(other, 1_151), "a member that refused no connection is not reported as down");
         assert!(links.take_down_event(leader, 1_151));
-        assert!(!links.take_down_event(leader, 1_152), "once is enough");
+        assert!(!links.take_down_event(leader, 1_152), "a member is reported as down only once");
         links.connection_refused(leader, 2_000);
         links.record_contact(leader, 2_100);
         assert!(!links.take_down_event(leader, 9_000), "a message arrived from it");

@@ -145,6 +145,11 @@ impl Proposals {
             return Vec::new();
         }
 
+        debug_assert_eq!(
+            self.parked_bytes,
+            self.parked.iter().map(|parked| parked.proposal.data.len()).sum::<usize>(),
+            "the parked bytes are those of the parked proposals"
+        );
         self.parked_bytes = 0;
         let mut ready = if self.parked.is_empty() {
             fresh

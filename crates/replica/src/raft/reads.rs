@@ -148,6 +148,15 @@ impl Reads {
 
         self.waiting.retain(|group| !group.tokens.is_empty());
         self.len -= tokens.len();
+        debug_assert_eq!(
+            self.len,
+            self.waiting.iter().map(|group| group.tokens.len()).sum::<usize>(),
+            "each waiting read is counted once"
+        );
+        debug_assert!(
+            self.waiting.iter().is_sorted_by_key(|group| group.first_round),
+            "reads wait in the order of their rounds"
+        );
         (!tokens.is_empty()).then_some((index, tokens))
     }
 }

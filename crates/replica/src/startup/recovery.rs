@@ -369,7 +369,7 @@ mod tests {
         assert_eq!(one.handle_message(0, &back), None);
         let no_leader = Progress::NoLeader { recovering: vec![MemberId(2)], responded: 1, of: 2 };
         assert_eq!(one.progress(0), no_leader);
-        assert_eq!(one.progress(FRESH_MS), Progress::NoPeers, "it was long ago");
+        assert_eq!(one.progress(FRESH_MS), Progress::NoPeers, "an old response no longer counts");
         assert_eq!(two.progress(0), Progress::NoPeers, "a request is not a response");
     }
 }

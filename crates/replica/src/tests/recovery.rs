@@ -56,7 +56,11 @@ fn the_target_is_sent_after_leadership_is_confirmed() {
 #[test]
 fn a_recovering_member_with_a_later_term_forces_an_election() {
     let mut group = group();
-    assert_eq!(send_request(&mut group, 2, 9, 7, 0), (RecoverState::Follows, 1, 0), "only a leader minds");
+    assert_eq!(
+        send_request(&mut group, 2, 9, 7, 0),
+        (RecoverState::Follows, 1, 0),
+        "a follower ignores the later term of a recovering member"
+    );
     assert_eq!(send_request(&mut group, 1, 9, 7, 0), (RecoverState::Follows, 9, 0));
     assert!(!group.running(1).driver.raft_status().leading);
     group.wait(6_000);

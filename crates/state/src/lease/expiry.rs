@@ -411,6 +411,10 @@ impl Deadlines {
         }
 
         self.expiry_queue(lease).insert((lease.propose_at, id));
+        debug_assert!(
+            self.lists_each_lease_once(),
+            "storing a lease leaves it one expiry time and one checkpoint time"
+        );
     }
 
     /// Returns the set that lists this lease's `propose_at`.
@@ -424,6 +428,13 @@ impl Deadlines {
             self.checkpoint_times.remove(&(before.checkpoint_at, id));
             self.clears.remove(&id);
         }
+        debug_assert!(self.lists_each_lease_once(), "a removed lease leaves no expiry time or checkpoint time");
+    }
+
+    /// Returns whether the sets of times have as many entries as there are leases.
+    fn lists_each_lease_once(&self) -> bool {
+        let leases = self.leases.len();
+        self.first_attempts.len() + self.retries.len() == leases && self.checkpoint_times.len() == leases
     }
 
     fn next_number(&mut self) -> u64 {

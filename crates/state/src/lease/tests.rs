@@ -166,7 +166,11 @@ fn in_flight_expiries_are_bounded() {
     assert_eq!(lost.len(), 19 + EXPIRY_BATCH);
     // Lost expiries are retried regardless of how many are in flight.
     assert_eq!(expiry.take_expired(5_020 + RETRY_MS, usize::MAX), lost);
-    assert_eq!(expiry.list().len(), 2_000 - 2 * EXPIRY_BATCH, "handed out is not forgotten");
+    assert_eq!(
+        expiry.list().len(),
+        2_000 - 2 * EXPIRY_BATCH,
+        "a lease that was taken for expiry stays listed until it is revoked"
+    );
 }
 
 #[test]
@@ -198,7 +202,11 @@ fn remaining_ttl_is_checkpointed() {
     let [checkpoint] = expiry.take_checkpoints(50_000, 10, 10)[..] else { panic!("one note") };
     let granted = LogIndex(ttl_ms.unsigned_abs());
     assert_eq!(checkpoint, TtlCheckpoint { id, granted, remaining_ms: Some(50_000), number: 1 });
-    assert_eq!(expiry.take_checkpoints(99_999, 10, 10), [], "as much has to go by again");
+    assert_eq!(
+        expiry.take_checkpoints(99_999, 10, 10),
+        [],
+        "the next checkpoint is due only after another half of the TTL"
+    );
     let mut next = Expiry::new();
     let stored = StoredLease { grant: grant_with_ttl(ttl_ms), remaining_ms: checkpoint.remaining_ms };
     next.promote([(id, stored)].into_iter(), 7_000, 1_000, 500);
@@ -209,7 +217,7 @@ fn remaining_ttl_is_checkpointed() {
     let [back] = next.take_checkpoints(8_000, 10, 10)[..] else { panic!("it is taken back") };
     assert_eq!((back.remaining_ms, next.is_settled(id)), (None, false));
     next.checkpoint_applied(id, false, None, 8_000);
-    assert!(!next.is_settled(id), "an earlier leader's");
+    assert!(!next.is_settled(id), "an earlier leader's clear does not settle the lease");
     next.checkpoint_applied(id, false, Some(back.number), 8_000);
     assert!(next.is_settled(id));
     // The longest leases are checkpointed every five minutes, the shortest every second.
@@ -381,7 +389,7 @@ fn a_broken_stream_shortens_only_its_own_session() {
     expiry.shorten(id, 2, 600, 1_000);
     assert_eq!(remaining(&expiry, 1_000), Some(600));
     expiry.shorten(id, 2, 9_000, 1_000);
-    assert_eq!(remaining(&expiry, 1_000), Some(600), "it is never given time by that");
+    assert_eq!(remaining(&expiry, 1_000), Some(600), "shortening never extends a lease");
     expiry.renew(id, 1_500);
     assert_eq!(remaining(&expiry, 1_500), Some(5_000), "its holder came by another stream");
 }

@@ -43,6 +43,7 @@ pub(super) enum Stored {
 }
 
 pub fn put(batch: &mut Batch, member: &Member) {
+    debug_assert!(member.learner || !member.read_replica, "a read replica is a learner");
     batch.put(&Key::Member(member.id), encode(member));
 }
 

@@ -176,6 +176,7 @@ pub(super) fn created(batch: &mut Batch, key: &[u8]) {
 
 /// Subtracts deleted keys, which must be ascending and already removed from `cur`.
 pub(super) fn deleted(batch: &mut Batch, keys: &[&[u8]]) {
+    debug_assert!(keys.is_sorted_by(|a, b| a < b), "deleted keys are ascending and distinct");
     let mut rest = keys;
     let mut small_buckets = Vec::new();
     while let Some(first) = rest.first() {

@@ -91,6 +91,7 @@ impl WaitQueue {
         let entry = (created, key);
         self.keys.remove(&entry);
         self.exclusive.remove(&entry);
+        debug_assert_eq!(self.keys.len(), self.by_key.len(), "each key has one place in the queue");
         Some(created)
     }
 

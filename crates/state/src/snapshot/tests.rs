@@ -365,7 +365,11 @@ fn invalid_responses_end_the_transfer() {
     assert_eq!(sender.handle_response(ToSender::Have(3)), TransferState::InProgress);
     assert_eq!(sender.handle_response(ToSender::Have(2)), TransferState::Failed, "fewer than before");
     assert_eq!(sender.handle_response(ToSender::Rejected(Rejection::Busy)), TransferState::Failed);
-    assert_eq!(sender.handle_response(ToSender::Rejected(Rejection::Unwanted)), TransferState::Done, "it has as much");
+    assert_eq!(
+        sender.handle_response(ToSender::Rejected(Rejection::Unwanted)),
+        TransferState::Done,
+        "the transfer is done if the receiver already has the state"
+    );
     sender.begin(Term(9));
     assert_eq!(sender.handle_response(ToSender::Have(u64::MAX)), TransferState::InProgress);
     assert_eq!(sender.next_chunk(), None);

@@ -21,7 +21,8 @@
 //!   (scripts `leases`, `compaction`, `versions`).
 //! - With authentication enabled, every client command is authorized as of its own entry (script `auth`; `authorize`).
 //! - A transaction creates one revision, or none if it changes nothing (scripts, `model` test).
-//! - Readers never see a partial entry, and the view is published before any response (`State::commit`).
+//! - Readers never see a partial entry, and the view is published before any response (`State::commit`; assertion in
+//!   `node`'s `publish_results`).
 //! - The member table and Raft's configuration change in one batch. This module computes the new configuration, and
 //!   Raft must then reach the same result (script `members`; assertion in `node`).
 //! - A snapshot replaces the state atomically (`install`).

@@ -265,6 +265,14 @@ impl<'w> Work<'w> {
     /// Loading a large value that a change replaces costs an extra read. That is done only for a watcher's event, for a
     /// client that asked for `prev_kv`, or for prefix quotas, which need the old size.
     fn changes(&mut self, prev_kv: bool) -> Changes<'_> {
+        debug_assert!(
+            match self.attempt {
+                Attempt::First => true,
+                Attempt::AfterCrash { interrupted_op } => self.op >= interrupted_op,
+                Attempt::Retry => false,
+            },
+            "an operation that is already done changes no key"
+        );
         let client_wants_values = prev_kv && self.writer.reply_budget.is_some();
         let has_prefix_quotas = !self.writer.prefixes.is_empty();
         Changes::new(&mut self.writer.batch, self.revision, self.sub)
@@ -408,6 +416,7 @@ impl<'w> Work<'w> {
             return;
         }
 
+        debug_assert!(self.attempt != Attempt::Retry, "a retry stores no resume point");
         let resume_point = ResumePoint {
             index: self.index,
             revision: self.last_applied.position.revision.next(),

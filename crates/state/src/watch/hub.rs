@@ -224,6 +224,12 @@ impl Hub {
             self.wake();
         }
 
+        debug_assert!(
+            self.lagging_by_revision.len() <= self.lagging_count && self.lagging_count <= self.watcher_count,
+            "each lagging watcher is counted once, and listed at most once"
+        );
+        debug_assert_eq!(self.ticks.len(), self.streams.len(), "each open stream has one progress tick");
+
         // Free the memory that no remaining watcher needs.
         if self.lagging_count == 0 {
             self.wide = WideRevisions::default();

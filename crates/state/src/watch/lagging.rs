@@ -281,6 +281,8 @@ impl Hub {
         let Some(&Watcher::Lagging { group, next, had_events }) = stream.watchers.get(&watch_id) else {
             panic!("a watcher that was chosen is lagging");
         };
+        debug_assert!(next < end, "a batch moves its watchers forward");
+        debug_assert!(end <= self.revision.next(), "a batch ends at or before the hub's revision");
         if response.events > 0 {
             let offered = stream.outbox.offer_events(std::iter::once(watch_id), response);
             if offered.needs_wake {

@@ -35,8 +35,7 @@
 //!   synced when created with start 0, at its start revision, or when it has caught up. It lags as soon as a frame does
 //!   not fit (`Hub::deliver_to_group`; model test).
 //! - *A lagging watcher has no gap.* `next` is its first undelivered revision. Batches start at or below it, and it
-//!   advances only when an entire batch is accepted (`Hub::advance`, assertions in `Hub::read` and `Ring::push`; model
-//!   test).
+//!   advances only when an entire batch is accepted (assertions in `Hub::advance` and `Ring::push`; model test).
 //! - *Revisions are atomic.* Either all bodies of a response are accepted or none (`Outbox::offer_events`). Only
 //!   watchers that requested fragments get more than one body.
 //! - *Control responses come first.* `created` is queued before the watcher exists, and nothing overtakes the buffered

@@ -126,6 +126,7 @@ impl EmptyRanges {
         }
         let mut state = lock(&self.state);
         let latest_batch = state.batches;
+        debug_assert!(view_batches <= latest_batch, "no view is newer than the writer's latest batch");
         let ranges = &mut state.families[family as usize];
         ranges.cover(gap, view_batches, latest_batch);
         ranges.evict();
@@ -218,6 +219,11 @@ impl Ranges {
         let mut next = Some(gap.from.clone());
         while let Some(start) = next.filter(|start| gap.end.is_after(start)) {
             let mut range = self.0.remove(&start).unwrap_or_else(|| self.new_watched(&start, gap, latest_batch));
+            debug_assert!(self.containing(&start).is_none(), "the ranges are disjoint");
+            debug_assert!(
+                range.end.is_after(&start) && range.end <= gap.end,
+                "each part is a nonempty range within the gap"
+            );
             if !range.is_confirmed && range.since <= view_batches {
                 // The scan's view may be newer than `view_batches`, and the range may have become empty only in
                 // between. Only views from `latest_batch` on are sure to include those deletes.

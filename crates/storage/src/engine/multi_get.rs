@@ -47,6 +47,7 @@ impl View {
     /// Returns the values of `keys`, which must be of one family, in order. May stop early once they total `enough_bytes`.
     pub(super) fn get_each(&self, keys: &[&Key<'_>], enough_bytes: usize) -> Vec<Option<Bytes>> {
         let Some(family) = keys.first().map(|key| key.family()) else { return Vec::new() };
+        debug_assert!(keys.iter().all(|key| key.family() == family), "the keys are of one family");
         let encoded: Vec<_> = keys.iter().map(|key| key.bytes()).collect();
 
         let may_be_neighbours = keys.len() >= MIN_CURSOR_KEYS && encoded.is_sorted();

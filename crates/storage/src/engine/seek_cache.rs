@@ -55,6 +55,7 @@ impl SeekCache {
 
     /// Records that `key` is the first entry at or above `from`.
     pub(super) fn record_seek(&mut self, from: Vec<u8>, key: Vec<u8>, value: Bytes) {
+        debug_assert!(from <= key, "a seek lands at or above its target");
         self.forget(&key);
         let entry = SeekEntry { from, value };
         self.bytes += entry.bytes(&key);

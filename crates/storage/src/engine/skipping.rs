@@ -60,6 +60,11 @@ impl<'a> SkippingCursor<'a> {
             }
         }
 
+        debug_assert!(
+            !self.valid() || (self.key() >= self.target.as_slice() && self.end.is_after(self.key())),
+            "a move lands between its target and the end of the scan"
+        );
+
         // No entry lies between `target` and the new position. Report that gap if it was expensive to cross.
         let tombstones = view.raw.tombstones_skipped() - skipped_before + reopened * OPEN_COST;
         if tombstones >= view.caches.empty_ranges.min_tombstones {

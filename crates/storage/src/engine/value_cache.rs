@@ -89,6 +89,7 @@ impl ValueCache {
 
     /// `family` must be one of [`CACHED`].
     fn cache_of(&self, family: Family) -> &Mutex<Values> {
+        debug_assert!(CACHED.contains(&family), "only a cached family is looked up");
         let [cur, zk] = &self.values;
         if family == Family::Cur { cur } else { zk }
     }
@@ -147,6 +148,7 @@ impl ValueCache {
         drop(seeks);
 
         write(batch);
+        debug_assert_eq!(self.written_batches() + 1, number, "only one thread writes at a time");
         self.written.store(number, SeqCst);
     }
 
@@ -183,6 +185,7 @@ impl ValueCache {
         drop(seeks);
         CACHED.into_iter().for_each(|family| self.values(family).clear());
         replace();
+        debug_assert_eq!(self.written_batches() + 1, number, "no batch is written during a replacement");
         self.written.store(number, SeqCst);
     }
 }

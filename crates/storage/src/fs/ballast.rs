@@ -69,7 +69,7 @@ mod tests {
     fn ballast_reserves_space_until_released() {
         let temp = tempfile::tempdir().expect("create a directory");
         let ballast = Ballast::of(temp.path());
-        assert!(!ballast.release(), "there is none");
+        assert!(!ballast.release(), "a missing ballast is not released");
         if ballast.is_in_memory() {
             assert!(!ballast.make(1 << 20));
             return;
@@ -77,8 +77,8 @@ mod tests {
         assert!(!ballast.make(0) && ballast.make(1 << 20), "made");
         let blocks = std::fs::metadata(temp.path().join(FILE)).expect("it was made").blocks() * 512;
         assert!(blocks >= 1 << 20, "it holds {blocks} bytes, and is not only a size");
-        assert!(!ballast.make(1 << 20), "it is there");
-        assert!(ballast.make(2 << 20), "of another size");
+        assert!(!ballast.make(1 << 20), "a ballast of the right size is not made again");
+        assert!(ballast.make(2 << 20), "a ballast of another size is made again");
         assert!(ballast.release() && !ballast.release());
     }
 }

@@ -30,6 +30,10 @@ impl DeferredCommits {
         }
         // Step 0 is always durable.
         let step_of_previous_batch = self.0.back().map_or(0, |(step, _)| *step);
+        debug_assert!(
+            required_step.is_none_or(|step| step >= step_of_previous_batch),
+            "later entries never wait for an earlier step"
+        );
         self.0.push_back((required_step.unwrap_or(step_of_previous_batch), entries));
     }
 

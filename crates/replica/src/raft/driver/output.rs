@@ -45,6 +45,11 @@ impl TermSyncBarrier {
 impl<Io: LogIo> Driver<Io> {
     /// Turns the output of one Raft step into effects.
     pub(super) fn handle_ready(&mut self, now_ms: u64, mut ready: StepOutput, effects: &mut Effects) {
+        debug_assert!(ready.number > self.steps.latest, "step numbers increase");
+        debug_assert!(
+            ready.must_sync || (ready.entries.is_empty() && ready.snapshot.is_none()),
+            "a step with entries or a snapshot is synced"
+        );
         self.steps.latest = ready.number;
         self.add_health_reports(&mut ready);
         let send_after_sync = self.route_messages(&mut ready, &mut effects.send);
@@ -55,6 +60,10 @@ impl<Io: LogIo> Driver<Io> {
         // index, and `deferred_commits` withholds the entries from apply until this step is durable.
         let mut commits_change = false;
         for change in ready.committed.iter().filter(|entry| entry.kind != EntryKind::Normal) {
+            debug_assert!(
+                self.applying_changes.back().is_none_or(|last| *last < change.index),
+                "membership changes commit in log order, each once"
+            );
             self.applying_changes.push_back(change.index);
             commits_change = true;
         }

@@ -64,7 +64,7 @@ fn resume_point_encoding_is_stable() {
     assert_eq!(
         ResumePoint::decode(&Bytes::from_static(b"\x01\x01\x02\x00\x00\xff\xff\xff\xff\x0f\x00")),
         None,
-        "no memory for rot"
+        "a corrupt count is rejected without allocating for it"
     );
 }
 
