@@ -1,7 +1,7 @@
 # Each target installs the tools that it needs on Debian or Ubuntu, and honours CARGO_TARGET_DIR.
 
 .DEFAULT_GOAL := help
-.PHONY: help setup run cluster build test verify sim situations site mutants mutate sanitize fuzz lint chaos power rot lab bench profile catchup changes leases availability locks queues apiserver scale size release format soak docs
+.PHONY: help setup run cluster build test verify sim situations site mutants mutate sanitize fuzz lint chaos power rot lab bench profile catchup changes leases availability locks queues apiserver scale size release format generate soak docs
 
 help:
 	@sed -n 's/^\([a-z]*\):.*## /  make \1|/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-14s %s\n", $$1, $$2 }'
@@ -32,6 +32,9 @@ lint: ## Check formatting, and run the linters
 
 format: ## Format the Rust code
 	@cargo fmt --all
+
+generate: ## Rewrite the generated files, such as the references and the CRDs
+	@scripts/generate.sh
 
 docs: ## Build the manual into target/docs
 	@"$$(scripts/setup.sh mdbook)" build docs

@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
 # Whether the charts are what they say: strict lint, values that must be refused, manifests that Kubernetes knows, alerts that speak
-# when they should, and READMEs that list the values of today (`scripts/charts.sh --write` writes them anew).
+# when they should, and READMEs that list the values of today (`scripts/charts.sh --write` only writes them anew).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}/tools/charts-1
-helm=$(scripts/setup.sh helm)
-promtool=$(scripts/setup.sh prometheus)/promtool
+mkdir -p "$(dirname "$cache")"
 # Two runs at once would take each other's files away.
 exec 9>"$cache.lock"
 flock 9
@@ -34,15 +33,20 @@ template() {
 
 alerts=(charts/conclave{-cluster,}/files/alerts.yaml)
 if [ "${1:-}" = --write ]; then cp "${alerts[@]}"; fi
-cmp -s "${alerts[@]}" || fail "${alerts[1]} differs from its source, ${alerts[0]}: scripts/charts.sh --write"
+cmp -s "${alerts[@]}" || fail "${alerts[1]} differs from its source, ${alerts[0]}; run make generate"
 
 for chart in conclave conclave-operator conclave-cluster; do
   readme=charts/$chart/README.md
   cp "$readme" "$work/README.md"
   "$cache/node_modules/.bin/readme-generator" -v "charts/$chart/values.yaml" -r "$work/README.md" >"$work/log" || fail "$(cat "$work/log")"
   if [ "${1:-}" = --write ]; then cp "$work/README.md" "$readme"; fi
-  cmp -s "$work/README.md" "$readme" || fail "$readme does not list the values of today: scripts/charts.sh --write"
+  cmp -s "$work/README.md" "$readme" || fail "$readme does not list the values of today; run make generate"
+done
+[ "${1:-}" != --write ] || exit 0
 
+helm=$(scripts/setup.sh helm)
+promtool=$(scripts/setup.sh prometheus)/promtool
+for chart in conclave conclave-operator conclave-cluster; do
   for values in charts/$chart/values.yaml charts/$chart/ci/*-values.yaml; do
     "$helm" lint --quiet --strict "charts/$chart" --values "$values" || fail "lint of $chart with $values"
     # What other projects define (and we ourselves) is not in the schemas of Kubernetes.

@@ -2,6 +2,7 @@
 # Maintains the Go and Python packages under clients/. Tools are installed into a user cache.
 #
 #   scripts/clients.sh generate                regenerate their code from proto/proto/conclave/v1
+#   scripts/clients.sh check                   fail if that code is out of date
 #   scripts/clients.sh build DIR [COMMIT]      install both packages, their examples and their tests into DIR
 #   scripts/clients.sh current                 the same for the checkout, once, in the cache; prints the directory
 #   scripts/clients.sh examples DIR HOST:PORT  after `build DIR`, run the examples of the guides and the packages
@@ -60,15 +61,46 @@ build_testing_guide() {
   pip_install --no-compile --upgrade --target "$1/pytest" 'pytest==8.*'
 }
 
+# Writes the generated code of both packages below a temporary directory, $scratch.
+generate_in_scratch() {
+  local module=module=github.com/conclave-dev/conclave
+  pip_install "$generator"
+  GOBIN=$tools/bin "$go" install google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.11
+  GOBIN=$tools/bin "$go" install google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.0
+
+  scratch=$(mktemp -d)
+  trap 'rm -r "$scratch"' EXIT
+  mkdir -p "$scratch/clients/python"
+  protoc --go_out="$module:$scratch" --go-grpc_out="$module:$scratch"
+  protoc --python_out="$scratch/clients/python" --pyi_out="$scratch/clients/python" clients/python/conclave/_etcd.proto
+}
+
+protoc() {
+  PATH=$tools/bin:$PATH python -m grpc_tools.protoc -I proto/proto -I clients/python "$@" proto/proto/conclave/v1/*.proto
+}
+
+# Lists the generated files below the directory $1, relative to it.
+generated_files() {
+  env --chdir="$1" find clients/go clients/python/conclave -name '*.pb.go' -o -name '*_pb2.py' -o -name '*_pb2.pyi' | sort
+}
+
+generated_checksums() {
+  generated_files "$1" | env --chdir="$1" xargs -r sha256sum
+}
+
 case ${1:-} in
   generate)
-    pip_install "$generator"
-    GOBIN=$tools/bin "$go" install google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.11
-    GOBIN=$tools/bin "$go" install google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.0
-    protoc() { PATH=$tools/bin:$PATH python -m grpc_tools.protoc -I proto/proto -I clients/python "$@" proto/proto/conclave/v1/*.proto; }
-    module=module=github.com/conclave-dev/conclave
-    protoc --go_out="$module:." --go-grpc_out="$module:."
-    protoc --python_out=clients/python --pyi_out=clients/python clients/python/conclave/_etcd.proto
+    generate_in_scratch
+    # This also removes the code of a deleted proto file.
+    generated_files . | xargs -r rm
+    cp -R "$scratch/clients" .
+    ;;
+  check)
+    generate_in_scratch
+    if ! diff <(generated_checksums .) <(generated_checksums "$scratch") >&2; then
+      echo "clients: the generated code is out of date; run make generate" >&2
+      exit 1
+    fi
     ;;
   build)
     mkdir -p "${2:?build needs a directory}"
@@ -162,7 +194,7 @@ case ${1:-} in
     javac -J-XX:TieredStopAtLevel=1 -cp "$out/lib/*" -d "$out" "$out"/dev/conclave/v1/*.java tests/foreign/java/GeneratedStubs.java
     ;;
   *)
-    sed -n '2,10s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,11s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

@@ -2,6 +2,7 @@
 # Checks the web console. Installs the tools in console/package-lock.json first, and Chromium for the browser.
 #
 #   scripts/console.sh lint [FILE...]   check the console's types and vendored files, and lint it and the given files
+#   scripts/console.sh vendor           copy the libraries that the console loads into console/src/vendor
 #   scripts/console.sh test [FILE...]   run the browser tests against real members
 #   scripts/console.sh screenshots DIR  save every page in both themes, at laptop and phone width
 #   scripts/console.sh scale [--keys N] measure the console's cost; `scripts/measure.sh console` uses a release build
@@ -40,6 +41,9 @@ case $action in
     console/node_modules/.bin/tsc --project console
     node console/tools/vendor.js --check
     ;;
+  vendor)
+    node console/tools/vendor.js
+    ;;
   test)
     prepare_browser
     [ $# != 0 ] || set -- console/tests/*.test.js
@@ -55,7 +59,7 @@ case $action in
     node console/tools/scale.js "$@"
     ;;
   *)
-    sed -n '2,9s/^# \{0,1\}//p' scripts/console.sh >&2
+    sed -n '2,10s/^# \{0,1\}//p' scripts/console.sh >&2
     exit 2
     ;;
 esac

@@ -8,6 +8,7 @@ cargo fmt --all --check
 cargo clippy --locked --workspace --all-targets -- -D warnings
 cargo clippy --locked --workspace --test '*' -- -D warnings
 scripts/lint-other-languages.sh
+scripts/clients.sh check
 cargo test --quiet --locked --workspace --test tidy
 unformatted=$("$(dirname "$(scripts/setup.sh oracle)")/gofmt" -l clients docs tests)
 [ -z "$unformatted" ] || { echo "lint: gofmt $unformatted" >&2; exit 1; }

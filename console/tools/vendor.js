@@ -28,6 +28,6 @@ for (const [name, text] of Object.entries(files)) {
     mkdirSync(new URL(".", path), { recursive: true });
     writeFileSync(path, text);
   } else if (readFileSync(path, "utf8") !== text) {
-    throw new Error(`src/vendor/${name} differs from its package; run \`node console/tools/vendor.js\``);
+    throw new Error(`src/vendor/${name} differs from its package; run \`make generate\``);
   }
 }

@@ -309,10 +309,7 @@ fn the_chart_definitions_are_current() {
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         std::fs::write(path, today.concat()).unwrap();
     }
-    assert!(
-        std::fs::read_to_string(path).unwrap() == today.concat(),
-        "UPDATE_GOLDENFILES=1 cargo test -p conclave-operator resources"
-    );
+    assert!(std::fs::read_to_string(path).unwrap() == today.concat(), "{path} is out of date; run `make generate`");
 }
 
 #[test]

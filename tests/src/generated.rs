@@ -13,6 +13,6 @@ pub fn check_file(path: &str, expected: &str) -> Result<()> {
     }
     let actual = fs::read_to_string(root().join(path))?;
     let difference = actual.lines().zip(expected.lines()).find(|(actual, expected)| actual != expected);
-    ensure!(actual == expected, "{path} is out of date; run this test with UPDATE_GOLDENFILES=1\n{difference:#?}");
+    ensure!(actual == expected, "{path} is out of date; run `make generate`\n{difference:#?}");
     Ok(())
 }

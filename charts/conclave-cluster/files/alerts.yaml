@@ -1,6 +1,6 @@
 # `templates/monitoring.yaml` fills in the names of the release and links each alert to docs/kubernetes/runbooks.md.
 # Edit this file in charts/conclave-cluster, whose `ci/alerts-test.yaml` tests when the alerts fire. A chart can read only
-# its own files, so `scripts/charts.sh --write` copies it to charts/conclave.
+# its own files, so `make generate` copies it to charts/conclave.
 rules:
   - alert: ConclaveNoLeader
     expr: |

@@ -4,7 +4,7 @@ use clap::{Arg, Command, builder::StyledStr};
 
 const INTRODUCTION: &str = "# conclavectl commands
 
-<!-- Generated from ctl/src/cli: UPDATE_GOLDENFILES=1 scripts/test.sh reference_is_current -->
+<!-- Generated from ctl/src/cli by `make generate` -->
 
 `conclavectl help COMMAND` prints the same information. See also [Using conclavectl](../conclavectl.md) and the [exit codes](exit-codes.md).
 Every command accepts the options of the first section. A switch can be turned off as `--name=false`.
@@ -70,6 +70,6 @@ fn the_command_reference_is_current() -> std::io::Result<()> {
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         std::fs::write(path, &page)?;
     }
-    assert!(std::fs::read_to_string(path)? == page, "{path} is out of date; run this test with UPDATE_GOLDENFILES=1");
+    assert!(std::fs::read_to_string(path)? == page, "{path} is out of date; run `make generate`");
     Ok(())
 }

@@ -8,7 +8,7 @@ use super::{
 
 const INTRODUCTION: &str = "# Server flags
 
-<!-- Generated from server/src/config/flags.rs: UPDATE_GOLDENFILES=1 cargo test -p conclave-server --lib config::reference -->
+<!-- Generated from server/src/config/flags.rs by `make generate` -->
 
 Write a flag as `--name=value` or `--name value`; a boolean takes only the first form, or no value. Durations look like `300ms` or `1h30m`.
 A plain number means seconds, unless the flag's description names another unit. Flags that are usually set in milliseconds, such as
@@ -62,6 +62,6 @@ fn the_flag_reference_is_current() -> std::io::Result<()> {
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         std::fs::write(path, page())?;
     }
-    assert!(std::fs::read_to_string(path)? == page(), "{path} is out of date; run this test with UPDATE_GOLDENFILES=1");
+    assert!(std::fs::read_to_string(path)? == page(), "{path} is out of date; run `make generate`");
     Ok(())
 }
