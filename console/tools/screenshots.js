@@ -7,6 +7,9 @@ import { LAPTOP, launch, PHONE, Tab } from "../tests/support/browser.js";
 import { Cluster } from "../tests/support/cluster.js";
 import { populate, TOUR } from "../tests/support/example.js";
 
+/** The time that the overview's charts take to fill. */
+const CHART_SPAN_MS = 30_000;
+
 const [directory, ...selected] = process.argv.slice(2);
 
 async function capture({ page }, name) {
@@ -49,6 +52,7 @@ try {
   await capture(tab, "login");
   await tab.logIn("root");
   await tab.see("Members");
+  await setTimeout(CHART_SPAN_MS);
   for (const [name, open] of Object.entries(TOUR)) {
     await open(tab, cluster);
     await capture(tab, name);
