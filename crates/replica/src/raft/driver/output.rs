@@ -20,7 +20,7 @@ use crate::{
     log::{EntryKind, LogBatch},
     raft::{
         core::StepOutput,
-        message::{Extension, Message, MessageKind},
+        message::{Extension, Message},
     },
 };
 
