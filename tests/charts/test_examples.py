@@ -3,6 +3,7 @@
 import re
 import socket
 import struct
+import unittest
 
 import yaml
 from pods import ROOT, Manifest, Pod, Site, first, render
@@ -94,6 +95,18 @@ class Deployments(Site):
 
         web.stop()
         self.until("DNS drops the Pod", lambda: not self.is_in_dns(web))
+
+
+class Copies(unittest.TestCase):
+    def test_the_two_web_examples_differ_only_in_how_they_connect(self) -> None:
+        with_operator = pod_spec("web.yaml")
+        environment = with_operator["containers"][0]["env"]
+        environment[1:3] = [{"name": "CONCLAVECTL_ENDPOINTS", "value": "shop-conclave:2379"}]
+        [_ca, token] = with_operator["volumes"][-1]["projected"]["sources"]
+        token["serviceAccountToken"]["audience"] = "shop-conclave.NAMESPACE.svc"
+        with_operator["volumes"][-1]["projected"]["sources"] = [token]
+
+        self.assertEqual(pod_spec("web-without-operator.yaml"), with_operator)
 
 
 class Compose(Site):

@@ -1,0 +1,36 @@
+# One Pod runs a stock image's web server and is listed in DNS. The other waits for the lock.
+# This is web.yaml for the chart without the operator: in the cluster's namespace, and without TLS.
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  replicas: 2
+  minReadySeconds: 10
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec:
+      serviceAccountName: web
+      securityContext: {runAsNonRoot: true, runAsUser: 65532, seccompProfile: {type: RuntimeDefault}}
+      containers:
+        - name: web
+          image: python:3.13-alpine
+          command: [/conclave/conclavectl, lock, web-leader, "--ready-url=http://0.0.0.0:8081", --,
+                    /conclave/conclavectl, service, register, web, "$(POD_IP):8080", --]
+          args: [python3, -m, http.server, "--bind=$(POD_IP)", "8080"]
+          securityContext: &restricted {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          readinessProbe: {httpGet: {path: /, port: 8081}}
+          env:
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            - {name: CONCLAVECTL_ENDPOINTS, value: "shop-conclave:2379"}
+            - {name: CONCLAVECTL_TOKEN_FILE, value: /run/conclave/token}
+          volumeMounts: [{name: tools, mountPath: /conclave}, {name: login, mountPath: /run/conclave}]
+      initContainers:
+        - {name: tools, image: CONCLAVE_IMAGE, command: [conclavectl, copy-self, /conclave],
+           securityContext: *restricted, volumeMounts: [{name: tools, mountPath: /conclave}]}
+      volumes:
+        - {name: tools, emptyDir: {}}
+        - {name: login, projected: {sources: [
+           {serviceAccountToken: {path: token, audience: shop-conclave.NAMESPACE.svc, expirationSeconds: 600}}]}}
+---
+{apiVersion: v1, kind: ServiceAccount, metadata: {name: web}}
