@@ -9,8 +9,8 @@ use conclave_storage::engine::{
 };
 
 const ADVICE_IO: &str = "No acknowledged write was lost: unflushed writes are in the Raft log. Check the kernel log \
-     for disk errors, then restart this member. If the error recurs, replace the disk, remove this member from the \
-     cluster and add it again with an empty data directory";
+     for disk errors, then restart this member. If the error recurs, change the disk and replace this member \
+     (docs/operations/replacing-a-member.md)";
 
 /// Classifies a RocksDB error. A lock conflict has no error kind, so it is recognized by its message.
 pub(crate) fn open_error(path: &Path, error: &rocksdb::Error) -> OpenError {

@@ -56,7 +56,8 @@ pub(super) fn cluster_exists(Objection { peer, peer_urls, rejection }: &Objectio
 pub(super) fn removed(member: MemberId, by: MemberId) -> Failure {
     let text = format!(
         "member {:x} reports: the member has been permanently removed from the cluster. Its data was kept. Its \
-         ID {:x} cannot be reused: to rejoin, add a new member and start it with an empty data directory",
+         ID {:x} cannot be reused: to rejoin, add a new learner and start it with an empty data directory \
+         (docs/operations/replacing-a-member.md)",
         by.0, member.0
     );
     Failure { code: EXIT_REMOVED, cause: "removed", text }

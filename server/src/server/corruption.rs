@@ -62,8 +62,8 @@ pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
             cause: "data-corrupt",
             text: format!(
                 "this member's keys differ from the other members' at revision {revision} (--feature-gates \
-                 InitialCorruptCheck). Nothing was changed. Save a copy of the data directory, then remove this \
-                 member from the cluster and add it again with an empty data directory"
+                 InitialCorruptCheck). Nothing was changed. Save a copy of the data directory, then replace this \
+                 member (docs/operations/replacing-a-member.md)"
             ),
         }),
     }

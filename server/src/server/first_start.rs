@@ -58,8 +58,8 @@ pub(super) async fn check(prepared: &Prepared, peers: &Peers, stop_signals: &mut
     // directory.
     if let Some(peer) = prepared.former_peer() {
         return Err(causes::rejected(format!(
-            "cannot create a new cluster: member {:x} of an existing cluster with the same ID connected, so this member \
-             has lost its data directory. Remove it from that cluster and add it again with an empty directory",
+            "cannot create a new cluster: member {:x} of an existing cluster with the same ID connected, so this \
+             member has lost its data directory. Replace this member (docs/operations/replacing-a-member.md)",
             peer.0
         )));
     }

@@ -108,8 +108,8 @@ fn mode(mode: &config::Mode) -> Mode {
         config::Mode::Resume { cluster, member } => Mode::Resume {
             cluster: cluster.map(ClusterId),
             member: member.map(MemberId),
-            missing_hint: "--resume requires an existing member: restore the directory, or remove the member from its \
-                 cluster and add a new one",
+            missing_hint: "--resume requires an existing member: restore the directory, or replace this member \
+                 (docs/operations/replacing-a-member.md)",
         },
     }
 }

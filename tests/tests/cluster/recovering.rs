@@ -341,7 +341,7 @@ async fn a_lost_vote_is_not_repaired() -> Result<()> {
         let ended = run_to_end(cluster.command(2)?)?;
         assert_eq!(ended.status.code(), Some(78), "{}", ended.stderr);
         assert!(
-            ended.stderr.contains("hard-state-lost") && ended.stderr.contains("under a new id"),
+            ended.stderr.contains("hard-state-lost") && ended.stderr.contains("replacing-a-member.md"),
             "{}",
             ended.stderr
         );

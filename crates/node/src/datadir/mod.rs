@@ -154,13 +154,13 @@ pub enum DataDirError {
     NewerFormat { path: PathBuf, found: u32, known: u32 },
     #[error(
         "data directory {path}: the identity file is damaged ({detail}). Restore it from a backup of the directory, \
-         or remove this member from its cluster and add it again with an empty directory"
+         or replace this member (docs/operations/replacing-a-member.md)"
     )]
     Corrupt { path: PathBuf, detail: String },
     #[error(
         "data directory {path}: the file `known-peers` is damaged ({detail}). It is needed to detect peers that have \
-         lost their data. Restore it from a backup of the directory, or remove this member from its cluster and add \
-         it again with an empty directory"
+         lost their data. Restore it from a backup of the directory, or replace this member \
+         (docs/operations/replacing-a-member.md)"
     )]
     CorruptPeers { path: PathBuf, detail: String },
     #[error(
@@ -180,7 +180,7 @@ pub enum DataDirError {
     Occupied(PathBuf),
     #[error(
         "data directory {path}: `{missing}` is missing although this member has already run. Restore the directory, \
-         or remove this member from its cluster and add it again with an empty directory{}",
+         or replace this member (docs/operations/replacing-a-member.md){}",
         if *missing == LOG { ". If you have moved the log, set --wal-dir to its new directory instead" } else { "" }
     )]
     Incomplete { path: PathBuf, missing: &'static str },

@@ -38,8 +38,7 @@ impl LogFailed {
              member"
         } else {
             "No acknowledged write was lost. Check the kernel log for disk errors, then restart this member. If the \
-             error recurs, replace the disk, remove this member from the cluster and add it again with an empty data \
-             directory"
+             error recurs, change the disk and replace this member (docs/operations/replacing-a-member.md)"
         }
     }
 }
@@ -59,8 +58,8 @@ pub enum OpenError {
     Corrupt(Box<Corruption>),
     #[error(
         "raft log: {file} cannot be trusted ({detail}), so the votes of this member are lost. All files were kept. \
-         Remove the member from its cluster and add it again under a new id, or restore a backup; a member that \
-         starts without its vote could elect two leaders in one term"
+         Replace this member (docs/operations/replacing-a-member.md), or restore a backup; a member that starts \
+         without its vote could elect two leaders in one term"
     )]
     HardStateLost { file: &'static str, detail: String },
     #[error("raft log: {file} has format {found}; this version reads up to {known}. Use a newer version")]
@@ -69,7 +68,7 @@ pub enum OpenError {
     Foreign { file: String },
     #[error(
         "raft log: the directory has no file `hard-state` although this member has already run. Restore the \
-         directory, or remove the member from its cluster and add it again under a new id"
+         directory, or replace this member (docs/operations/replacing-a-member.md)"
     )]
     Missing,
     #[error(
@@ -117,10 +116,10 @@ impl fmt::Display for Corruption {
         };
         write!(
             f,
-            "raft log: {description} in {} at byte {}: readable up to index {}, but synced at least up to index {}. The \
-             disk lost or changed synced data; nothing was truncated and all files were kept. Save a copy of the \
-             data directory, then restore a backup (single member), or remove this member and add it again under a \
-             new id",
+            "raft log: {description} in {} at byte {}: readable up to index {}, but synced at least up to index {}. \
+             The disk lost or changed synced data; nothing was truncated and all files were kept. Save a copy of the \
+             data directory, then restore a backup (single member), or replace this member \
+             (docs/operations/replacing-a-member.md)",
             self.file, self.offset, self.readable_to, self.durable_to
         )
     }

@@ -29,14 +29,14 @@ pub struct StatePosition {
 pub enum Mismatch {
     #[error(
         "the raft log ends at index {last}, but the state has applied index {applied}: synced entries are gone. \
-         Nothing was changed. Restore the log directory, or remove this member from its cluster and add it again \
-         under a new id; for a single member, restore a backup"
+         Nothing was changed. Restore the log directory, or replace this member \
+         (docs/operations/replacing-a-member.md); for a single member, restore a backup"
     )]
     LogShort { last: LogIndex, applied: LogIndex },
     #[error(
-        "the raft log begins at index {first}, but the state has applied only index {applied}: the entries in \
-         between were already compacted. Nothing was changed. Restore the store directory, or remove this member \
-         from its cluster and add it again under a new id; for a single member, restore a backup"
+        "the raft log begins at index {first}, but the state has applied only index {applied}: the entries in between \
+         were already compacted. Nothing was changed. Restore the store directory, or replace this member \
+         (docs/operations/replacing-a-member.md); for a single member, restore a backup"
     )]
     Hole { first: LogIndex, applied: LogIndex },
     #[error(
@@ -48,13 +48,13 @@ pub enum Mismatch {
     #[error(
         "the raft log records votes up to term {in_log}, but the state applied entry {index} in term {in_state}: the \
          log directory is an old copy, and later votes are lost. Nothing was changed. Restore the log directory, or \
-         remove this member from its cluster and add it again under a new id"
+         replace this member (docs/operations/replacing-a-member.md)"
     )]
     Votes { in_log: Term, index: LogIndex, in_state: Term },
     #[error(
         "the raft log holds votes or entries, but the state is empty. Nothing was changed. Restore the store \
-         directory, or remove this member from its cluster and add it again under a new id; for a single member, \
-         restore a backup"
+         directory, or replace this member (docs/operations/replacing-a-member.md); for a single member, restore a \
+         backup"
     )]
     StateLost,
 }

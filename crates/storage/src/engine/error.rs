@@ -12,9 +12,9 @@ use crate::failure::{self, Failure};
 /// Exit code of a member that stopped because its store could not be read or written: `EX_IOERR` of `sysexits.h`.
 pub const EXIT_STORE: i32 = 74;
 
-pub const ADVICE_CORRUPT: &str = "The data on disk is corrupt; the disk, its controller or the memory may be failing. No \
-     corrupt data was served and no file was changed. Save a copy of the data directory. Then restore a backup \
-     (single member), or remove this member from the cluster and add it again with an empty data directory";
+pub const ADVICE_CORRUPT: &str = "The data on disk is corrupt; the disk, its controller or the memory may be failing. \
+     No corrupt data was served and no file was changed. Save a copy of the data directory. Then restore a backup \
+     (single member), or replace this member (docs/operations/replacing-a-member.md)";
 
 const ADVICE_RECOVERY: &str = "Restart this member: if the other members form a quorum, it recovers from their \
      snapshot. Otherwise restore a backup. The disk, its controller or the memory may be failing";
