@@ -5,10 +5,10 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 test=(quick unit)
-verify=(quick_ignored cluster single compat faults tools situation_sample console site_sample other_tests doc_tests charts dependencies lint)
+verify=(quick_ignored cluster single compat faults tools situation_sample console site_sample other_tests doc_tests planted_copy charts dependencies lint)
 soak=(long_tests situations site ageing schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver benchmarks packages semver fuzz sanitize)
 # These use the CPU while the other suites wait for their servers.
-busy=(unit other_tests doc_tests charts dependencies lint)
+busy=(unit other_tests doc_tests planted_copy charts dependencies lint)
 
 seed=1
 if [ "${1:-}" = --soak ]; then
@@ -129,6 +129,8 @@ prove_other_tests() {
 
 prove_doc_tests() { test_cargo test --no-fail-fast --workspace --doc; }
 prove_lint() { nice scripts/lint.sh; }
+# `make mutants` is run rarely, so the change that breaks a planted defect's code must be the one that fails.
+prove_planted_copy() { nice scripts/proof.sh mutants check; }
 prove_situations() { make --silent situations; }
 prove_site() { scripts/site.sh; }
 prove_fuzz() { scripts/fuzz.sh; }

@@ -11,6 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use serde_json::Value;
 
 use crate::process::{cargo, root};
 
@@ -60,8 +61,8 @@ impl WorkspaceCopy {
         self.dir.join("source")
     }
 
-    /// Runs Cargo in the copy, and returns the path of the program or test called `name`.
-    pub fn build(&self, arguments: &[&str], name: &str) -> Result<PathBuf> {
+    /// Runs Cargo in the copy, and returns its messages.
+    pub fn cargo(&self, arguments: &[&str]) -> Result<Vec<Value>> {
         let output = cargo()
             .args(arguments)
             .arg("--message-format=json-render-diagnostics")
@@ -71,23 +72,29 @@ impl WorkspaceCopy {
             .stderr(Stdio::inherit())
             .output()
             .context("starting cargo")?;
-        ensure!(output.status.success(), "{name} does not build in {}", self.root().display());
+        ensure!(output.status.success(), "the copy in {} does not compile", self.root().display());
 
-        let messages = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<serde_json::Value>().flatten();
-        let mut about_target = messages.filter(|message| message["target"]["name"] == name);
+        Ok(serde_json::Deserializer::from_slice(&output.stdout).into_iter().collect::<Result<_, _>>()?)
+    }
+
+    /// Runs Cargo in the copy, and returns the path of the program or test called `name`.
+    pub fn build(&self, arguments: &[&str], name: &str) -> Result<PathBuf> {
+        let messages = self.cargo(arguments)?;
+        let mut about_target = messages.iter().filter(|message| message["target"]["name"] == name);
         let program = about_target.find_map(|message| message["executable"].as_str().map(PathBuf::from));
         program.with_context(|| format!("Cargo built no program called {name}"))
     }
 }
 
-/// Lists the workspace's files, except those that Git ignores.
+/// Lists the workspace's files, except build output and those that Git ignores.
 pub fn source_files() -> Result<Vec<String>> {
     let arguments = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"];
     let listed = Command::new("git").args(arguments).current_dir(root()).output().context("starting git")?;
     ensure!(listed.status.success(), "git cannot list the files: {}", String::from_utf8_lossy(&listed.stderr));
 
     let paths = String::from_utf8(listed.stdout)?;
-    Ok(paths.split('\0').filter(|path| root().join(path).is_file()).map(str::to_owned).collect())
+    let is_source = |path: &Path| path.is_file() && !path.starts_with(target_dir());
+    Ok(paths.split('\0').filter(|path| is_source(&root().join(path))).map(str::to_owned).collect())
 }
 
 /// Lists the files in a directory and its subdirectories.

@@ -5,8 +5,6 @@
 mod plant;
 mod simulate;
 
-use std::path::PathBuf;
-
 use anyhow::Result;
 use clap::Parser;
 use conclave_tests::{mutants, workspace_copy::WorkspaceCopy};
@@ -14,6 +12,8 @@ use conclave_tests::{mutants, workspace_copy::WorkspaceCopy};
 #[derive(Parser)]
 #[command(about = "Plants known defects in a copy of the source")]
 enum Args {
+    /// Check that the copy compiles.
+    Check,
     /// Check that the simulator finds each of its mutants.
     Simulate(simulate::Options),
     /// Build a server with all mutants, and print its path.
@@ -25,20 +25,18 @@ fn main() -> Result<()> {
     let mutants = mutants::all()?;
     let copy = WorkspaceCopy::write("mutants", plant::planted_files(&mutants)?)?;
 
+    let with_copied_raft = format!("--config=paths=['{}']", plant::RAFT_DIR);
+    let server = ["--quiet", &with_copied_raft, "--workspace", "--bin=conclave"];
     match args {
-        Args::Simulate(options) => {
-            let simulator = build(&copy, &["--profile=simulator", "--package=conclave-sim-tools"], "sim")?;
-            simulate::find_all(&simulator, &mutants, &options)
-        }
+        Args::Check => copy.cargo(&[&["check"], &server[..]].concat()).map(drop),
         Args::Server => {
-            println!("{}", build(&copy, &["--workspace"], "conclave")?.display());
+            println!("{}", copy.build(&[&["build"], &server[..]].concat(), "conclave")?.display());
             Ok(())
         }
+        Args::Simulate(options) => {
+            let arguments =
+                ["build", "--quiet", &with_copied_raft, "--profile=simulator", "--package=conclave-sim-tools"];
+            simulate::find_all(&copy.build(&arguments, "sim")?, &mutants, &options)
+        }
     }
-}
-
-fn build(copy: &WorkspaceCopy, selection: &[&str], program: &str) -> Result<PathBuf> {
-    let with_copied_raft = format!("--config=paths=['{}']", plant::RAFT_DIR);
-    let arguments = [&["build", "--quiet", &with_copied_raft, "--bin", program], selection].concat();
-    copy.build(&arguments, program)
 }

@@ -91,7 +91,6 @@ mod tests {
 
     use super::*;
 
-    /// `make mutants` is run rarely, so the change that outdates a mutant must be the one that fails.
     #[test]
     fn every_mutant_still_applies() -> Result<()> {
         let mutants = mutants::all()?;
