@@ -1,6 +1,7 @@
 //! Constants that programs must agree on, but cannot import from each other, have one value.
 
 use anyhow::{Context, Result, ensure};
+use conclave_tests::workspace_copy::source_files;
 
 use super::{between, read, read_code};
 
@@ -97,5 +98,20 @@ fn charts_and_packages_have_the_workspaces_version() -> Result<()> {
     for (path, expected) in expected_lines {
         ensure!(read(&path)?.lines().any(|line| line == expected), "{path} should have the line `{expected}`");
     }
+    Ok(())
+}
+
+/// The charts ask for the image with their own version, so a guide with another tag would not work.
+#[test]
+fn the_guides_tag_the_image_with_the_workspaces_version() -> Result<()> {
+    let mut compared = 0;
+    for path in source_files()?.iter().filter(|path| path.ends_with(".md")) {
+        for tag in read(path)?.split("$REPOSITORY:").skip(1) {
+            ensure!(tag.starts_with(env!("CARGO_PKG_VERSION")), "{path} gives the image another tag");
+            compared += 1;
+        }
+    }
+
+    ensure!(compared > 0, "no guide names the image");
     Ok(())
 }
