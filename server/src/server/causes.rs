@@ -8,7 +8,8 @@ use conclave_storage::{failure::Failure, types::MemberId};
 
 /// How a member that has lost its data returns to its cluster.
 const REPLACE: &str = "run `conclavectl cluster replace NAME` with this member's name, and start it on an empty \
-                       directory with --join or --bootstrap-or-join";
+                       directory with --join or --bootstrap-or-join. For a learner, a read replica or a member that \
+                       the cluster no longer lists, see docs/operations/replacing-a-member.md";
 
 /// The peer `by` has recorded `known` as this member's *incarnation*, the random number that identifies a data
 /// directory, but the present directory has another.
@@ -78,8 +79,7 @@ pub(super) fn rejected(text: String) -> Failure {
 pub(super) fn already_claimed(member: MemberId) -> Failure {
     let text = format!(
         "member {:x}, which has these peer URLs, has run before with another data directory. Starting with an \
-         empty one would lose its votes and log. Restore that directory, or {REPLACE}. A learner or read replica \
-         must be removed and added again instead",
+         empty one would lose its votes and log. Restore that directory, or {REPLACE}",
         member.0
     );
     Failure { code: EXIT_IDENTITY, cause: "disk-emptied", text }

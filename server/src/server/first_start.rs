@@ -127,8 +127,8 @@ fn log_other_cluster(Objection { peer, peer_urls, .. }: &Objection, absent: &str
     let urls = peer_urls.join(",");
     let reason = format!("member {:x} of cluster {:x} at {urls} has data", peer.member.0, peer.cluster.0);
     let hint = "this member's data directory is empty. If it belongs to that cluster, whose IDs change in a restore or \
-                recovery, mount its data directory or replace the member. A new cluster starts once that cluster has \
-                stopped and all initial members run";
+                recovery, mount its data directory or replace this member (docs/operations/replacing-a-member.md). A \
+                new cluster starts once that cluster has stopped and all initial members run";
     tracing::warn!(reason, absent, hint, "first start is waiting because it met another cluster");
 }
 

@@ -106,8 +106,10 @@ fn charts_and_packages_have_the_workspaces_version() -> Result<()> {
 fn the_guides_tag_the_image_with_the_workspaces_version() -> Result<()> {
     let mut compared = 0;
     for path in source_files()?.iter().filter(|path| path.ends_with(".md")) {
-        for tag in read(path)?.split("$REPOSITORY:").skip(1) {
-            ensure!(tag.starts_with(env!("CARGO_PKG_VERSION")), "{path} gives the image another tag");
+        let text = read(path)?.replace("conclave-dev/conclave:", "$REPOSITORY:");
+        for rest in text.split("$REPOSITORY:").skip(1) {
+            let tag = rest.split([' ', '|', '`', '\n']).next().unwrap_or_default();
+            ensure!(tag == env!("CARGO_PKG_VERSION"), "{path} gives the image the tag {tag}");
             compared += 1;
         }
     }

@@ -84,7 +84,7 @@ pub(super) fn silent(report: &ClusterReport) -> Vec<Finding> {
             };
             format!(
                 "check its log and start it.{in_place} If it is permanently lost, run \
-                 `conclavectl member remove {id:x}` and add a new member"
+                 `conclavectl member remove {id:x}` and add a new one (docs/operations/replacing-a-member.md)"
             )
         };
         let endpoint = member.client_ur_ls.join(",");
