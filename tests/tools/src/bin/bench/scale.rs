@@ -55,7 +55,7 @@ pub(super) async fn report(plan: Plan) -> Result<()> {
     let load = Load { keys: plan.keys.min(OPEN.keys), value: plan.value_bytes, ..OPEN };
     let puts = Traffic { load, rate: rate as f64 };
     let mut ratios = Vec::new();
-    let mut space_back = Duration::ZERO;
+    let mut space_back = None;
     for round in 0..plan.rounds {
         let baseline = puts.run_for(&[store.url()], plan.seconds).await?;
         let recording = puts.start(&[store.url()]).await?;
@@ -88,13 +88,16 @@ pub(super) async fn report(plan: Plan) -> Result<()> {
     let report = json!({
         "keys": plan.keys, "load_puts_per_s": first, "overwrite_puts_per_s": second, "open_loop_rate": rate,
         "vm_hwm_mb_after_load": after_load, "vm_hwm_mb": high, "folder_mb_with_history": with_history,
-        "space_back_s": space_back.as_secs_f64(), "stop_s": stopped,
+        "space_back_s": space_back.map(|time| time.as_secs_f64()), "stop_s": stopped,
         "restart_to_first_linearizable_get_s": back,
         "compaction_p99": ratios, "compaction_p99_median": ratios[ratios.len() / 2],
     });
     println!("{report:#}");
 
     let mut missed = Vec::new();
+    if space_back.is_none() {
+        missed.push(format!("the directory did not shrink by a third within {MAX_SPACE_WAIT:?} of a compaction"));
+    }
     if high > plan.max_memory_mb {
         missed.push(format!("resident memory reached {high} MB"));
     }
@@ -122,18 +125,17 @@ async fn page(client: &Client) -> Result<u64> {
     }
 }
 
-/// Waits until the directory has shrunk by a third. Overwritten data was about half of it.
-async fn wait_for_space(store: &Store, before: u64, requested_at: Instant) -> Result<Duration> {
+/// Waits until the directory has shrunk by a third. Overwritten data was about half of it, unless the store is tiny.
+/// Returns `None` if that takes too long.
+async fn wait_for_space(store: &Store, before: u64, requested_at: Instant) -> Result<Option<Duration>> {
     let mut ticker = tokio::time::interval(Duration::from_millis(200));
     loop {
         ticker.tick().await;
-        let now = store.disk_mb()?;
-        if now * 3 <= before * 2 {
-            return Ok(requested_at.elapsed());
+        if store.disk_mb()? * 3 <= before * 2 {
+            return Ok(Some(requested_at.elapsed()));
         }
-        ensure!(
-            requested_at.elapsed() < MAX_SPACE_WAIT,
-            "{before} MB before the compaction, {now} MB a minute after it"
-        );
+        if requested_at.elapsed() >= MAX_SPACE_WAIT {
+            return Ok(None);
+        }
     }
 }
