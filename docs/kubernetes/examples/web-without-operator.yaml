@@ -1,4 +1,4 @@
-# One Pod runs a stock image's web server and is listed in DNS. The other waits for the lock.
+# One Pod runs a stock image's web server and registers it. The other waits for the lock.
 # This is web.yaml for the chart without the operator: in the cluster's namespace, and without TLS.
 apiVersion: apps/v1
 kind: Deployment
