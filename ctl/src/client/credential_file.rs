@@ -71,6 +71,11 @@ impl CredentialFile {
 
     pub(super) fn newest(&self) -> String {
         self.reread();
+        self.last_read()
+    }
+
+    /// Like [`Self::newest`], but never waits for the file system. The value may be [`REREAD_INTERVAL`] old.
+    pub(super) fn last_read(&self) -> String {
         self.history().values[0].clone()
     }
 

@@ -24,6 +24,7 @@ mod credential_file;
 mod http_client;
 mod password;
 mod tls;
+mod token_expiry;
 
 use std::{
     path::{Path, PathBuf},
@@ -194,6 +195,10 @@ impl Config {
     /// A file may be ahead of the cluster or behind it, so a running command retries a refused login.
     pub(crate) fn has_credential_file(&self) -> bool {
         self.password_file().is_some() || self.has_token_file()
+    }
+
+    pub(crate) fn has_token(&self) -> bool {
+        matches!(self.credentials, Some(Credentials::Token(_) | Credentials::TokenFile(_)))
     }
 
     pub(crate) fn has_token_file(&self) -> bool {

@@ -90,7 +90,7 @@ pub(super) async fn supervise(
     // of the resource's name. Namespaces separate keys but share lease IDs, so the hash includes the session's key
     // prefix. Otherwise, locks of the same name in two namespaces would wait for each other.
     let resource = [&holder.session().key_prefix()[..], resource].concat();
-    let mut marker = RunMarker::new(&holder.current.client, &resource, holder.current.ttl);
+    let mut marker = RunMarker::new(&holder.current.client, &holder.config, &resource, holder.current.ttl);
     tokio::select! {
         biased;
         signal = holder.stop.next_request() => return Ok(ExitStatus::from_raw(signal.as_raw())),

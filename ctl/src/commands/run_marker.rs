@@ -4,7 +4,8 @@
 //! its program. So while a program runs, its command also keeps a *marker*: a lease whose ID is a hash of the lock's
 //! name. Only one lease can have that ID, so the next command waits until the marker is revoked or no longer renewed.
 //!
-//! Unlike a key, a lease needs no permission, uses no revision, and is not deleted with the lock's prefix.
+//! Unlike a key, a lease needs no permission, uses no revision, and is not deleted with the lock's prefix. It does need a
+//! valid login, so a command whose token has expired runs its program without a marker.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -12,7 +13,7 @@ use conclave_client::{Client, Error};
 use ring::digest::{SHA256, digest};
 use tokio::time::{sleep, timeout};
 
-use crate::print::warn;
+use crate::{client::Config, print::warn};
 
 /// Limits the wait for a holder that is dead or unreachable, which is the usual reason to force a release.
 const MAX_WAIT: Duration = Duration::from_secs(10);
@@ -23,6 +24,7 @@ const ID_PREFIX: i64 = 0x7fff << 48;
 
 pub(super) struct RunMarker {
     client: Client,
+    config: Config,
     id: i64,
     ttl: Duration,
     is_owned: bool,
@@ -38,18 +40,21 @@ fn abandoned_after(ttl: Duration) -> Duration {
 }
 
 impl RunMarker {
-    pub(super) fn new(client: &Client, name: &[u8], session_ttl: Duration) -> Self {
+    pub(super) fn new(client: &Client, config: &Config, name: &[u8], session_ttl: Duration) -> Self {
         // Six bytes of the digest fill the 48 bits below `ID_PREFIX`.
         let hash = digest(&SHA256, name).as_ref()[..6].iter().fold(0, |hash, byte| hash << 8 | i64::from(*byte));
         // The marker outlasts the session, so that `lease list`, which sorts by expiry, shows the session first.
         let ttl = session_ttl + session_ttl.min(MAX_WAIT);
-        Self { client: client.clone(), id: ID_PREFIX | hash, ttl, is_owned: false }
+        Self { client: client.clone(), config: config.clone(), id: ID_PREFIX | hash, ttl, is_owned: false }
     }
 
     /// Waits for the previous program to end, for at most [`MAX_WAIT`].
     pub(super) async fn acquire(&mut self) {
         let wait = async {
             loop {
+                if self.config.is_token_expiring() {
+                    return warn("cannot check that the previous program has ended: the token has expired");
+                }
                 match self.refresh().await {
                     Ok(()) if self.is_owned => return,
                     Err(error) if !error.is_transient() => {
@@ -68,7 +73,12 @@ impl RunMarker {
     pub(super) async fn keep(&mut self) -> Infallible {
         loop {
             sleep(abandoned_after(self.ttl) / 5).await;
-            let _ = self.refresh().await;
+            if self.config.is_token_expiring() {
+                // Later, the marker could not be revoked, and the next program would wait until it is abandoned.
+                self.release().await;
+            } else {
+                let _ = self.refresh().await;
+            }
         }
     }
 
@@ -98,9 +108,10 @@ impl RunMarker {
     }
 
     /// Lets the next program start. If no member responds, the marker expires instead.
-    pub(super) async fn release(self) {
+    pub(super) async fn release(&mut self) {
         if self.is_owned {
             let _ = timeout(RELEASE_TIMEOUT, self.client.revoke_lease(self.id)).await;
+            self.is_owned = false;
         }
     }
 }

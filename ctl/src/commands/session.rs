@@ -9,7 +9,7 @@ use bytes::Bytes;
 use conclave_client::{
     Backoff, Error, Guard, KeyValue, SessionOptions, State, placement::Shard, queue::Claim, status::is_quota_error,
 };
-use conclave_wire::etcdserverpb as pb;
+use conclave_wire::{etcdserverpb as pb, mvccpb};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Invocation, locks, program::SIGTERM_TTL_DIVISOR, readiness::Readiness};
@@ -44,6 +44,7 @@ pub(super) struct OpenSession {
     pub(super) client: conclave_client::Client,
     session: conclave_client::Session,
     pub(super) ttl: Duration,
+    config: Config,
 }
 
 /// A key that a session holds. It can be deleted while the session is alive.
@@ -56,18 +57,19 @@ pub(super) enum Holding<'a> {
 }
 
 impl OpenSession {
-    async fn begin(client: conclave_client::Client, ttl: Duration) -> Result<Self, Failure> {
+    async fn begin(config: &Config, client: conclave_client::Client, ttl: Duration) -> Result<Self, Failure> {
         // `grace` is how long after a heartbeat this process may rely on the session. A member of 0.2.0 renews the lease
         // only once a third of its TTL has passed. With a TTL of 9 s, it may thus confirm a heartbeat when only 6 s are
         // left, so `grace` can be at most two thirds of the TTL.
         let options = SessionOptions { ttl, grace: ttl * 2 / 3, delay: Duration::ZERO };
-        Ok(Self { session: conclave_client::Session::begin(&client, options).await?, client, ttl })
+        let session = conclave_client::Session::begin(&client, options).await?;
+        Ok(Self { client, session, ttl, config: config.clone() })
     }
 
     /// Retries a refused token, because a candidate may start before the members have its key or its binding.
     async fn begin_first(config: &Config, ttl: Duration, stop: &mut Stop, deadline: Deadline) -> Result<Self, Failure> {
         let client = config.connect().await?;
-        let mut failure = match Self::begin(client.clone(), ttl).await {
+        let mut failure = match Self::begin(config, client.clone(), ttl).await {
             Err(failure) if failure.is_refused_login && config.has_token_file() => failure,
             outcome => return outcome,
         };
@@ -77,7 +79,7 @@ impl OpenSession {
             warn(format_args!("login failed: {}; reading the file again", failure.text()));
             let attempt = async {
                 backoff.wait().await;
-                Self::begin(client.clone(), ttl).await
+                Self::begin(config, client.clone(), ttl).await
             };
             tokio::select! {
                 biased;
@@ -131,13 +133,32 @@ impl OpenSession {
         }
     }
 
-    /// Returns a granted lock with a read of its key, once it is safe to use.
-    async fn confirm(&self, guard: Guard) -> Result<(Guard, pb::RangeResponse), Failure> {
-        let found = self.client.range(pb::RangeRequest { key: guard.key().clone(), ..Default::default() }).await?;
+    /// Returns a granted lock with a read of its key, once it is safe to use. `value` is what the key was written with.
+    async fn confirm(&self, guard: Guard, value: Bytes) -> Result<(Guard, pb::RangeResponse), Failure> {
+        let found = self.read_key(&guard).await?;
         self.wait_until_protected().await;
+
+        let Some(found) = found else {
+            // The session's stream outlives the token, and reports a deleted key too.
+            let granted = describe_grant(&guard, value, self.session.id());
+            return if guard.is_protected() { Ok((guard, granted)) } else { Err(session_lost()) };
+        };
         // The fencing token is the key's creation revision, so this checks that the granted key is still there.
         let exists = found.kvs.first().is_some_and(|kv| kv.create_revision == guard.token());
         if exists { Ok((guard, found)) } else { Err(session_lost()) }
+    }
+
+    /// Reads a lock's key. Returns `None` if the token that opened the session no longer works.
+    async fn read_key(&self, guard: &Guard) -> Result<Option<pb::RangeResponse>, Failure> {
+        // With a token file, a refused call would wait for a renewal until its deadline.
+        if self.config.is_token_expiring() {
+            return Ok(None);
+        }
+        let request = pb::RangeRequest { key: guard.key().clone(), ..Default::default() };
+        match self.client.range(request).await.map_err(Failure::from) {
+            Err(failure) if failure.is_refused_login && self.config.has_token() => Ok(None),
+            found => found.map(Some),
+        }
     }
 
     /// Like [`Holder::acquire`], but returns `None` if the lock has a holder or waiter, and opens no new session.
@@ -149,7 +170,7 @@ impl OpenSession {
             };
             // The program may fence its own writes. This makes the next holder wait until the release has committed.
             let _ = guard.fence();
-            self.confirm(guard).await.map(Some)
+            self.confirm(guard, Bytes::new()).await.map(Some)
         };
         tokio::select! {
             granted = attempt => granted,
@@ -177,6 +198,15 @@ impl OpenSession {
         }
         std::future::pending().await
     }
+}
+
+/// Returns what a read of the lock's key would have found at the time of the grant.
+fn describe_grant(guard: &Guard, value: Bytes, lease: i64) -> pb::RangeResponse {
+    let key = guard.key().clone();
+    let revision = guard.token();
+    let kv = mvccpb::KeyValue { key, value, lease, create_revision: revision, mod_revision: revision, version: 1 };
+    let header = pb::ResponseHeader { revision: guard.revision(), ..Default::default() };
+    pb::RangeResponse { header: Some(header), kvs: vec![kv], count: 1, ..Default::default() }
 }
 
 /// Whether a key under `NAME/` is not a lock key. One segment of a lock key names its lease: in hexadecimal, or in
@@ -252,7 +282,7 @@ impl Holder {
                 let reopen = async {
                     warn(format_args!("{}; reconnecting", failure.text()));
                     backoff.wait().await;
-                    OpenSession::begin(self.current.client.clone(), self.current.ttl).await
+                    OpenSession::begin(&self.config, self.current.client.clone(), self.current.ttl).await
                 };
                 tokio::select! {
                     biased;
@@ -282,7 +312,7 @@ impl Holder {
                     Err(Error::SessionLost) => return Err(session_lost()),
                     granted => granted?,
                 };
-                current.confirm(guard).await.map(Some)
+                current.confirm(guard, value.clone()).await.map(Some)
             };
             tokio::select! {
                 biased;
