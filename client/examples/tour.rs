@@ -4,7 +4,7 @@
 //! cargo run -p conclave-client --example tour
 //! ```
 
-use std::env;
+use std::{env, time::Duration};
 
 use conclave_client::{
     Client, Discovery, Error, Isolation, Keys, Options, Record, Registration, Session, SessionOptions, Stm, copied,
@@ -83,13 +83,14 @@ async fn publish(client: Client, key: String) -> Result<(), Error> {
 }
 
 async fn register(client: &Client) -> Result<(), Error> {
-    let registration = Registration::begin(client, "web", Record::new("127.0.0.1:8080")).await?;
+    let record = Record::new("127.0.0.1:8080");
+    let registration = Registration::begin(client, "web", record).await?.drain(Duration::from_secs(2));
 
     let (instances, _invalid) = Discovery::begin(client, "web").await?.instances();
     for instance in instances {
         println!("found {}", instance.record.address);
     }
 
-    registration.leave().await;
+    registration.leave().await; // Stop the server only after this.
     Ok(())
 }

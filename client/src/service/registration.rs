@@ -29,6 +29,7 @@ pub struct Registration {
     /// Dropping it tells the task to deregister.
     leave: Option<oneshot::Sender<()>>,
     deregistered: oneshot::Receiver<()>,
+    drain: Duration,
 }
 
 debug_fields!(Registration { service: service });
@@ -81,7 +82,21 @@ impl Registration {
             task.keep_registered(session, leaving).await;
             let _ = deregistered_sender.send(());
         });
-        Ok(Self { service: service.into(), record, published: published_receiver, leave: Some(leave), deregistered })
+        Ok(Self {
+            service: service.into(),
+            record,
+            published: published_receiver,
+            leave: Some(leave),
+            deregistered,
+            drain: Duration::ZERO,
+        })
+    }
+
+    /// Makes [`Registration::leave`] wait for `time` after the instance is removed, so that callers notice the removal
+    /// while the program still serves. The default is no wait. Dropping the registration never waits.
+    pub fn drain(mut self, time: Duration) -> Self {
+        self.drain = time;
+        self
     }
 
     /// Like [`Registration::try_update`], but only logs an invalid change.
@@ -112,10 +127,14 @@ impl Registration {
         self.published.borrow().clone()
     }
 
-    /// Deregisters the instance and waits until it is removed. In-flight calls may still arrive.
+    /// Deregisters the instance, and waits until it is removed and its [drain](Registration::drain) is over. Keep
+    /// serving until this returns. Without a drain, calls may still arrive afterwards.
     pub async fn leave(mut self) {
         self.leave = None;
         let _ = (&mut self.deregistered).await;
+        if !self.drain.is_zero() {
+            tokio::time::sleep(self.drain).await;
+        }
     }
 }
 
