@@ -3,8 +3,8 @@
 .DEFAULT_GOAL := help
 .PHONY: help setup run cluster build test verify sim situations site mutants mutate sanitize fuzz lint chaos power rot lab bench profile catchup changes leases availability locks queues apiserver scale size release format generate soak docs
 
-help:
-	@sed -n 's/^\([a-z]*\):.*## /  make \1|/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-14s %s\n", $$1, $$2 }'
+help: ## Show this list
+	@awk -F':.*## ' '/^##@ / { print "\n" substr($$0, 5) } /^[a-z]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: ## Install the programs that the tests of make verify run, such as etcd
 	@bash -ec '. scripts/env.sh; scripts/test-tools.sh'
@@ -46,51 +46,62 @@ release: ## Build and test the archive, Debian package and container image
 	@scripts/release.sh
 	@scripts/packages.sh "$${CARGO_TARGET_DIR:-target}$(if $(PORTABLE),/portable)/release"
 
-# Single test tools; see docs/testing.md.
+##@ Single test tools; see docs/testing.md
 
 # Expands to the flag $(1) with the value of the variable $(2), if that is set.
 flag = $(if $($(2)),--$(1) "$$$(2)")
 
+sim: ## Run the simulator (SEED, MINUTES)
+site: ## Test planned work, failures and traffic on a deployed site (PART)
+mutants: ## Check that the tests find each planted defect
+sanitize: ## Run the threaded modules under the sanitizers
 sim site mutants sanitize:
 	@scripts/$@.sh
 
-situations:
+situations: ## Run each guarantee's scenario in many situations (SITUATION, SCENARIO)
 	@scripts/setup.sh chaos
 	@scripts/proof.sh situations $(call flag,situation,SITUATION) $(call flag,scenario,SCENARIO)
 
-chaos:
+chaos: ## Inject faults into real members, and check the history (MINUTES, SEED)
 	@scripts/setup.sh chaos
 	@scripts/proof.sh chaos $(or $(call flag,kills,KILLS),--seconds $$(($(or $(MINUTES),3) * 60))) $(call flag,seed,SEED) \
 		$(call flag,members,MEMBERS) $(call flag,previous,PREVIOUS) $(call flag,situation,SITUATION)
 
-power:
+power: ## Cut the power of real file systems (ROUNDS, SEED)
 	@scripts/setup.sh power
 	@scripts/proof.sh power --rounds $(or $(ROUNDS),8) $(call flag,seed,SEED) $(call flag,members,MEMBERS)
 
-mutate:
+mutate: ## Alter the code mechanically, and check that the tests notice (ONE_IN)
 	@scripts/proof.sh mutate $(call flag,one-in,ONE_IN)
 
-fuzz:
+fuzz: ## Fuzz each decoder (SECONDS, TARGET)
 	@scripts/fuzz.sh $(SECONDS)
 
-rot:
+rot: ## Corrupt a member's files (DAMAGES, HEAL)
 	@scripts/proof.sh rot $(if $(HEAL),--heal) $(call flag,damages,DAMAGES) $(call flag,seed,SEED)
 
-lab:
+lab: ## Run the operator on a real Kubernetes of three nodes
 	@scripts/charts.sh
 	@scripts/lab.sh
 
-# Single benchmarks; see docs/benchmarking.md.
+##@ Single benchmarks; see docs/benchmarking.md
 
+profile: ## Show where a member spends its CPU time
+availability: ## Measure the time without service after failures
+locks: ## Measure the handover of locks
+queues: ## Measure queues and topics
+apiserver: ## Run Kubernetes' API server on Conclave and on etcd
+scale: ## Measure a store with many keys
+size: ## Measure a large store
 profile availability locks queues apiserver scale size:
 	@scripts/measure.sh $@
 
-catchup:
+catchup: ## Measure how fast a follower catches up
 	@scripts/measure.sh catch_up
 
-changes:
+changes: ## Measure latency during leader transfers, new members and backups
 	@scripts/measure.sh changes --etcd
 	@scripts/measure.sh changes --mixed --only add-member,backup; mixed=$$?; scripts/measure.sh changes && exit $$mixed
 
-leases:
+leases: ## Measure the expiry of many leases at once
 	@scripts/measure.sh leases; ordered=$$?; scripts/measure.sh leases --scattered && exit $$ordered
