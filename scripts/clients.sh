@@ -40,6 +40,8 @@ build_released() {
   cp -R clients/go "$2/source"
   rm "$2"/source/go/*_test.go
   tar -xzf "$1" -C "$2/source"
+  # These expect a login to fail although the last password that worked is still valid. files_test.go has their successors.
+  sed -i -E 's/^func Test(RenewedFilesAreReadAgain|LeadRejoinsIfTheWorkHidesARefusedLogin)\(/func superseded\1(/' "$2"/source/go/*_test.go
   build_go "$2"
 }
 

@@ -39,7 +39,7 @@ func issue(path string) *tls.Config {
 	}
 }
 
-func TestRenewedFilesAreReadAgain(t *testing.T) {
+func TestEachConnectionAndLoginReadsTheFilesAgain(t *testing.T) {
 	t.Parallel()
 	ctx := withinAMinute(t)
 	both := filepath.Join(t.TempDir(), "tls.pem")
@@ -60,6 +60,7 @@ func TestRenewedFilesAreReadAgain(t *testing.T) {
 
 	server.Store(issue(both))
 	must(0, os.WriteFile(files.Password, []byte("changed"), 0o600))
+	passwordFileOf(client).accepted.Store(new("revoked"))
 	if _, err := Instances(ctx, client, t.Name()); !errors.Is(err, rpctypes.ErrAuthFailed) {
 		t.Fatal(err)
 	}
@@ -124,7 +125,21 @@ func TestASessionResumesWhileItsPasswordFileIsAheadOfTheCluster(t *testing.T) {
 	must(session.Lock(ctx, t.Name()))
 }
 
-func TestLeadRejoinsIfTheWorkHidesARefusedLogin(t *testing.T) {
+func TestFirstCallsSucceedWhileThePasswordFileIsAheadOfTheCluster(t *testing.T) {
+	t.Parallel()
+	ctx := withinAMinute(t)
+	files := CredentialFiles{Password: filepath.Join(t.TempDir(), "password")}
+	client := connectWith(t, files)
+	must(0, os.WriteFile(files.Password, []byte("future"), 0o600))
+
+	// etcd's client logs in for each new stream, and this package for its first call.
+	if response := <-client.Watch(ctx, t.Name(), clientv3.WithCreatedNotify()); !response.Created || response.Err() != nil {
+		t.Fatal(response.Err())
+	}
+	must(Instances(ctx, client, t.Name()))
+}
+
+func TestLeadRejoinsIfTheWorkHidesThatNoPasswordWorks(t *testing.T) {
 	t.Parallel()
 	files := CredentialFiles{Password: filepath.Join(t.TempDir(), "password")}
 	client := connectWith(t, files)
@@ -136,6 +151,7 @@ func TestLeadRejoinsIfTheWorkHidesARefusedLogin(t *testing.T) {
 			return bug
 		}
 		must(0, os.WriteFile(files.Password, []byte("outdated"), 0o600))
+		passwordFileOf(client).accepted.Store(new("revoked"))
 		_, refusal := client.Authenticate(ctx, "root", "secret")
 		must(0, os.WriteFile(files.Password, []byte("secret"), 0o600))
 		return fmt.Errorf("not saved: %v", refusal)

@@ -97,10 +97,6 @@ func (l *login) startOrJoin(conn *connection) *pendingLogin {
 }
 
 func (l *login) authenticate(ctx context.Context, conn *connection) (string, error) {
-	if hasLoggedIn := l.renewAt.Load() != nil; hasLoggedIn {
-		ctx = context.WithValue(ctx, repeatedLoginKey{}, true)
-	}
-
 	request := &etcdserverpb.AuthenticateRequest{Name: l.client.Username, Password: l.client.Password}
 	response, err := passSilentMembers(ctx, conn, callOverdue, func(ctx context.Context) (*etcdserverpb.AuthenticateResponse, error) {
 		return etcdserverpb.NewAuthClient(conn.dialed.ActiveConnection()).Authenticate(withToken(ctx, ""), request)

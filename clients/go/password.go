@@ -27,9 +27,6 @@ type passwordFile struct {
 	accepted atomic.Pointer[string]
 }
 
-// repeatedLoginKey marks the context of a login on which running sessions may depend.
-type repeatedLoginKey struct{}
-
 func newPasswordFile(path, user, original string) *passwordFile {
 	file := &passwordFile{path: path, user: user, original: original}
 	file.DialOption = grpc.WithChainUnaryInterceptor(file.intercept)
@@ -62,7 +59,7 @@ func (f *passwordFile) intercept(ctx context.Context, method string, request, re
 
 	err = invoke(ctx, method, &etcdserverpb.AuthenticateRequest{Name: f.user, Password: password}, response, conn, options...)
 	// The file can change minutes before the cluster's password does.
-	if earlier := f.accepted.Load(); isWrongPassword(err) && ctx.Value(repeatedLoginKey{}) != nil && earlier != nil && *earlier != password {
+	if earlier := f.accepted.Load(); isWrongPassword(err) && earlier != nil && *earlier != password {
 		err = invoke(ctx, method, &etcdserverpb.AuthenticateRequest{Name: f.user, Password: *earlier}, response, conn, options...)
 		if isWrongPassword(err) {
 			// The cluster may have changed to the file's password between the two logins.
