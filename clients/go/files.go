@@ -44,12 +44,12 @@ func (f CredentialFiles) Apply(config *clientv3.Config) error {
 		if config.Username == "" {
 			return errors.New("conclave: a password file needs a Username")
 		}
-		password, err := readPassword(f.Password)
+		forms, err := readPassword(f.Password)
 		if err != nil {
 			return err
 		}
-		config.Password = password
-		options = append(options, newPasswordFile(f.Password, config.Username, password))
+		config.Password = forms.trimmed
+		options = append(options, newPasswordFile(f.Password, config.Username, config.Password))
 	}
 	config.DialOptions = options
 	return nil

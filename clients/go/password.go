@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"os"
+	"slices"
 	"strings"
 	"sync/atomic"
 
@@ -21,9 +23,9 @@ import (
 type passwordFile struct {
 	grpc.DialOption
 	path, user, original string
-	// refused is the password of the latest login, if the cluster refused it.
+	// refused is the file's content at the latest login, if the cluster refused that login.
 	refused atomic.Pointer[string]
-	// accepted is the latest password that worked.
+	// accepted is the latest password that worked, until the cluster refuses it.
 	accepted atomic.Pointer[string]
 }
 
@@ -51,46 +53,64 @@ func (f *passwordFile) intercept(ctx context.Context, method string, request, re
 	if !ok || login.Name != f.user || login.Password != f.original {
 		return invoke(ctx, method, request, response, conn, options...)
 	}
-	password, err := readPassword(f.path)
+	forms, err := readPassword(f.path)
 	if err != nil {
 		// The file may be in the middle of its renewal.
 		return status.Error(codes.Unavailable, err.Error())
 	}
 
-	err = invoke(ctx, method, &etcdserverpb.AuthenticateRequest{Name: f.user, Password: password}, response, conn, options...)
-	// The file can change minutes before the cluster's password does.
-	if earlier := f.accepted.Load(); isWrongPassword(err) && earlier != nil && *earlier != password {
-		err = invoke(ctx, method, &etcdserverpb.AuthenticateRequest{Name: f.user, Password: *earlier}, response, conn, options...)
-		if isWrongPassword(err) {
-			// The cluster may have changed to the file's password between the two logins.
-			f.accepted.CompareAndSwap(earlier, nil)
-			return f.intercept(ctx, method, request, response, conn, invoke, options...)
+	earlier := f.accepted.Load()
+	for _, password := range forms.attempts(earlier) {
+		err = invoke(ctx, method, &etcdserverpb.AuthenticateRequest{Name: f.user, Password: password}, response, conn, options...)
+		if err == nil {
+			f.accepted.Store(&password)
+			f.refused.Store(nil)
 		}
-		password = *earlier
+		if !isWrongPassword(err) {
+			return err
+		}
+		if earlier != nil && password == *earlier {
+			f.accepted.CompareAndSwap(earlier, nil)
+		}
 	}
-
-	if err == nil {
-		f.accepted.Store(&password)
-		f.refused.Store(nil)
-	} else if isWrongPassword(err) {
-		f.refused.Store(&password)
-	}
+	f.refused.Store(&forms.exact)
 	return err
 }
 
 func (f *passwordFile) isWorthTrying() bool {
-	password, err := readPassword(f.path)
+	forms, err := readPassword(f.path)
 	refused := f.refused.Load()
-	return err == nil && (refused == nil || *refused != password)
+	return err == nil && (refused == nil || *refused != forms.exact)
 }
 
-func readPassword(path string) (string, error) {
-	content, err := readText(path)
-	password := strings.TrimRight(string(content), "\r\n")
-	if err == nil && password == "" {
+// passwordForms are the two readings of a password file. The cluster may have stored either.
+type passwordForms struct {
+	// trimmed has no byte order mark and no line end.
+	trimmed, exact string
+}
+
+func readPassword(path string) (passwordForms, error) {
+	content, err := os.ReadFile(path)
+	exact := string(content)
+	trimmed := strings.TrimRight(strings.TrimPrefix(exact, "\ufeff"), "\r\n")
+	if err == nil && trimmed == "" {
 		err = fmt.Errorf("conclave: %s contains no password", path)
 	}
-	return password, err
+	return passwordForms{trimmed: trimmed, exact: exact}, err
+}
+
+// attempts returns the passwords for one login, in order. accepted is the latest one that worked, or nil.
+func (p passwordForms) attempts(accepted *string) []string {
+	forms := slices.Compact([]string{p.trimmed, p.exact})
+	switch {
+	case accepted == nil || *accepted == p.trimmed:
+		return forms
+	case *accepted == p.exact:
+		return []string{p.exact, p.trimmed}
+	default:
+		// The file can change minutes before the cluster's password does, and that can change between two attempts.
+		return slices.Concat(forms, []string{*accepted}, forms)
+	}
 }
 
 func isWrongPassword(err error) bool { return errors.Is(rpctypes.Error(err), rpctypes.ErrAuthFailed) }
