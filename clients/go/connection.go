@@ -29,6 +29,8 @@ var errNotServing = status.Error(codes.Unavailable, "conclave: the member is not
 // connection leads to one address. Its calls carry the client's token, and require a leader.
 type connection struct {
 	target target
+	// turn is the router's turn that selected target.
+	turn   int
 	dialed *clientv3.Client
 	login  *login
 	// pendingLogin is guarded by the mutex of login.

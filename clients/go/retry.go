@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"strings"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -18,6 +19,9 @@ const (
 	maxAttemptTimeout = 32 * time.Second
 	retryPause        = 100 * time.Millisecond
 )
+
+// failingCalls is shared by all clients, because the KV of a wrapped client does not lead back to its router.
+var failingCalls waitLog
 
 // retry repeats an idempotent call that goes through a router. After a failure, the next attempt goes to another
 // member. The router ends an attempt whose member is silent, so one that is only slow can have a long time.
@@ -36,6 +40,7 @@ func firstLimit(kv clientv3.KV) time.Duration {
 
 // retryWithLimit doubles the time limit whenever an attempt exceeds it, because the call may only be slow.
 func retryWithLimit[T any](ctx context.Context, limit time.Duration, call func(context.Context) (T, error)) (T, error) {
+	began := time.Now()
 	for wait := retryPause; ; wait = min(2*wait, time.Second) {
 		attempt, cancel := context.WithTimeoutCause(ctx, limit, errSilent)
 		result, err := call(attempt)
@@ -50,6 +55,7 @@ func retryWithLimit[T any](ctx context.Context, limit time.Duration, call func(c
 		if !pause(ctx, wait) {
 			return result, errors.Join(context.Cause(ctx), err)
 		}
+		failingCalls.warnIfDue(began, "conclave: a call keeps failing; retrying", err)
 	}
 }
 
@@ -61,8 +67,16 @@ func code(err error) codes.Code {
 }
 
 func transient(err error) bool {
-	return code(err) == codes.Unavailable || code(err) == codes.DeadlineExceeded || err == errTokenRefused ||
-		rpctypes.ErrorDesc(err) == rpctypes.ErrTooManyRequests.Error()
+	return code(err) == codes.Unavailable || code(err) == codes.DeadlineExceeded || err == errTokenRefused || isMemberBusy(err)
+}
+
+func isMemberBusy(err error) bool {
+	return rpctypes.ErrorDesc(err) == rpctypes.ErrTooManyRequests.Error()
+}
+
+// isMemberFull reports the refusal of a new session that another member may accept, unlike one for --max-leases.
+func isMemberFull(err error) bool {
+	return strings.HasPrefix(status.Convert(err).Message(), "conclave: too many leases: renewals are late")
 }
 
 // canPass reports a lost session or lease, a full quota, or an alarm.

@@ -9,6 +9,7 @@ import (
 	"runtime"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -31,6 +32,8 @@ const (
 	callOverdue = time.Second
 	// A dial waits for the scheduler about this often: for its lookup, connection, handshakes and probe.
 	stepsPerDial = 20
+	// One endpoint may be a name or a balancer that leads to several members.
+	minMembersToTry = 3
 )
 
 // routers maps each open *clientv3.Client to its *router.
@@ -57,6 +60,9 @@ type router struct {
 	clock     *clock
 	// resuming has an element for each session that has its turn to resume.
 	resuming chan struct{}
+	waits    waitLog
+	// wrappedStream numbers the gRPC stream that new watches of a wrapped client share.
+	wrappedStream atomic.Int64
 
 	mu      sync.Mutex
 	current *connection
@@ -167,6 +173,25 @@ func (r *router) retire(conn *connection) {
 	}
 }
 
+// membersToTry returns how many connections it takes to reach each member in turn.
+func (r *router) membersToTry() int { return max(len(r.client.Endpoints()), minMembersToTry) }
+
+// moveOn sends new calls to the member whose turn follows that of conn. Its sessions and watches stay.
+func (r *router) moveOn(conn *connection) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.current != conn {
+		return
+	}
+
+	r.current = nil
+	r.turn = conn.turn + 1
+	conn.isRetired.Store(true)
+	if conn.watches.Load() == 0 {
+		conn.leave()
+	}
+}
+
 // replaceIfSilent returns true if conn fails a probe, and then loses a search.
 func (r *router) replaceIfSilent(ctx context.Context, conn *connection, timeout time.Duration) bool {
 	sent := time.Now()
@@ -200,6 +225,7 @@ func (r *router) NewStream(ctx context.Context, desc *grpc.StreamDesc, method st
 
 // connect returns the current connection, after a search if there is none. The caller must release it.
 func (r *router) connect(ctx context.Context) (*connection, error) {
+	began := time.Now()
 	for r.client.Ctx().Err() == nil {
 		conn, running := r.currentOrSearch()
 		if conn != nil {
@@ -211,13 +237,18 @@ func (r *router) connect(ctx context.Context) (*connection, error) {
 			if err := r.startDial(running, schedulingDelay()); err != nil {
 				return nil, err
 			}
+			r.waits.warnIfDue(began, "conclave: cannot connect to any member; retrying", r.failureOf(running))
 		case <-ctx.Done():
-			r.mu.Lock()
-			defer r.mu.Unlock()
-			return nil, status.Errorf(codes.Unavailable, "conclave: no member responded in time: %v", running.failure)
+			return nil, status.Errorf(codes.Unavailable, "conclave: no member responded in time: %v", r.failureOf(running))
 		}
 	}
 	return nil, status.Error(codes.Canceled, "conclave: the client is closed")
+}
+
+func (r *router) failureOf(running *search) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return running.failure
 }
 
 func (r *router) currentOrSearch() (*connection, *search) {
@@ -310,7 +341,9 @@ func (r *router) startDial(running *search, stepDelay time.Duration) error {
 	if err != nil {
 		return err
 	}
-	go r.compete(running, newConnection(next, dialed, &r.login, r.spreading), r.turn)
+	candidate := newConnection(next, dialed, &r.login, r.spreading)
+	candidate.turn = r.turn
+	go r.compete(running, candidate, r.turn)
 	r.turn++
 	running.dials++
 	running.pending++

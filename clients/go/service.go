@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math/rand/v2"
 	"regexp"
 	"sync"
 	"sync/atomic"
@@ -44,7 +45,7 @@ type Registration struct {
 }
 
 // Register keeps an instance registered until ctx ends, and then returns nil.
-// It returns early if NewRegistration fails or the client is closed.
+// It returns early if NewRegistration fails or the client is closed. To stop without failed calls, see Registration.Drain.
 func Register(ctx context.Context, client *clientv3.Client, service string, instance Instance, options Options) error {
 	registration, err := NewRegistration(ctx, client, service, instance, options)
 	if err == nil {
@@ -123,6 +124,14 @@ func (r *Registration) Close() error {
 		return nil
 	}
 	return r.session.Close()
+}
+
+// Drain closes the registration, and then waits for period, in which callers learn of the removal.
+// The program should serve until it returns. It also waits if Close fails.
+func (r *Registration) Drain(period time.Duration) error {
+	err := r.Close()
+	time.Sleep(period)
+	return err
 }
 
 // publish writes the latest record. It first opens a session if there is no live one.
@@ -215,6 +224,10 @@ func (r *Registration) backOff(ctx context.Context, err error) bool {
 	}
 	if ctx.Err() == nil {
 		slog.Warn("conclave: cannot keep the instance registered; retrying", "key", r.key, "error", err)
+	}
+	if isMemberFull(err) {
+		// Each attempt costs every member a new connection.
+		return pause(ctx, maxRejoinPause-rand.N(maxRejoinPause/2))
 	}
 	return pause(ctx, registerPause)
 }

@@ -88,7 +88,7 @@ func NewSession(ctx context.Context, client *clientv3.Client, options Options) (
 		end:     func(cause error) { fail(cause); cancel(ErrLost) },
 	}
 	s.table.clock = s.router.clock
-	first, err := retry(ctx, func(ctx context.Context) (*stream, error) { return s.open(ctx, callOverdue) })
+	first, err := s.openFirst(ctx)
 	if err != nil {
 		s.end(err)
 		return nil, err
@@ -134,13 +134,24 @@ var thisProcess = sync.OnceValue(func() *pb.ClientProcess {
 	return &pb.ClientProcess{Host: strings.ToValidUTF8(host, "?"), Pid: uint32(os.Getpid()), Program: strings.ToValidUTF8(program, "?")}
 })
 
-// open makes one attempt to start a stream. Its member is probed if that takes longer than overdue.
-func (s *Session) open(ctx context.Context, overdue time.Duration) (opened *stream, err error) {
-	err = s.router.attempt(ctx, overdue, func(attempt context.Context, conn *connection) (err error) {
-		opened, err = s.openOn(attempt, conn)
-		return err
+// openFirst creates the session. If a member has no room for it, each of the others gets a turn.
+func (s *Session) openFirst(ctx context.Context) (*stream, error) {
+	untried := s.router.membersToTry() - 1
+	return retry(ctx, func(ctx context.Context) (opened *stream, err error) {
+		for hasMoved := true; hasMoved; {
+			hasMoved = false
+			err = s.router.attempt(ctx, callOverdue, func(attempt context.Context, conn *connection) (err error) {
+				opened, err = s.openOn(attempt, conn)
+				if untried > 0 && (isMemberFull(err) || isMemberBusy(err)) {
+					untried--
+					hasMoved = true
+					s.router.moveOn(conn)
+				}
+				return err
+			})
+		}
+		return opened, err
 	})
-	return opened, err
 }
 
 // openOn starts a LockSession/Run stream. If the member lacks that call, an adapter emulates it with older calls.
@@ -369,8 +380,13 @@ func (s *Session) resume(err error) (*stream, error) {
 	return nil, err
 }
 
-func (s *Session) reopen(ctx context.Context) (*stream, error) {
+// reopen makes one attempt to start another stream.
+func (s *Session) reopen(ctx context.Context) (opened *stream, err error) {
 	attempt, cancel := context.WithTimeoutCause(ctx, maxAttemptTimeout, errSilent)
 	defer cancel()
-	return s.open(attempt, s.responseTimeout())
+	err = s.router.attempt(attempt, s.responseTimeout(), func(attempt context.Context, conn *connection) (err error) {
+		opened, err = s.openOn(attempt, conn)
+		return err
+	})
+	return opened, err
 }

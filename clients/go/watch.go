@@ -19,6 +19,7 @@ import (
 	"go.etcd.io/etcd/client/v3/namespace"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/metadata"
 )
 
 const (
@@ -160,7 +161,7 @@ func (r keyRange) follow(ctx context.Context, visit visitor) error {
 		began := time.Now()
 		// If a watch fails for a lasting cause, the next listing reports it.
 		keys, revision, err := r.list(ctx)
-		if err != nil && !awaitNewPassword(ctx, r.client, err) {
+		if err != nil && !awaitNewPassword(ctx, r.client, err) && !r.isTokenFileRefused(err) {
 			return err
 		}
 		if err == nil && !r.followListing(ctx, keys, revision, keys.transferTime(time.Since(began)), visit) {
@@ -172,9 +173,14 @@ func (r keyRange) follow(ctx context.Context, visit visitor) error {
 	}
 }
 
+// isTokenFileRefused is needed for a wrapped client. The router retries such a refusal by itself.
+func (r keyRange) isTokenFileRefused(err error) bool {
+	return r.conn != nil && routerOf(r.client).login.isFileRefused(err)
+}
+
 // followListing visits keys and then their changes, until the watch ends. It returns false if visit does.
-func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int64, transferTime time.Duration, visit visitor) bool {
-	ctx, cancel := context.WithCancel(ctx)
+func (r keyRange) followListing(caller context.Context, keys snapshot, revision int64, transferTime time.Duration, visit visitor) bool {
+	ctx, cancel := context.WithCancel(caller)
 	defer cancel()
 	watcher, err := r.openWatcher(ctx, cancel)
 	if err != nil {
@@ -184,13 +190,19 @@ func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int
 	if !visit(keys, nil) {
 		return false
 	}
-	if r.router != nil {
-		defer context.AfterFunc(r.router.spreading.found, func() {
-			// The response to a probe waits behind a large event.
-			awaitSilence(ctx, watcher, probeTimeout+transferTime)
-			cancel()
-		})()
+	cancelIfSilent := func(ctx context.Context) {
+		// The response to a probe waits behind a large event.
+		awaitSilence(ctx, watcher, probeTimeout+transferTime)
+		cancel()
 	}
+	abandonStream := func() {}
+	if r.router != nil {
+		defer context.AfterFunc(r.router.spreading.found, func() { cancelIfSilent(ctx) })()
+	} else if r.conn != nil {
+		ctx, abandonStream = r.onSharedStream(ctx)
+		go cancelIfSilent(ctx)
+	}
+
 	for response := range watcher.Watch(ctx, r.first, clientv3.WithRange(r.end), clientv3.WithRev(revision+1)) {
 		for _, event := range response.Events {
 			if event.Type == clientv3.EventTypeDelete {
@@ -203,7 +215,20 @@ func (r keyRange) followListing(ctx context.Context, keys snapshot, revision int
 			return false
 		}
 	}
+	if caller.Err() == nil {
+		abandonStream()
+	}
 	return true
+}
+
+// onSharedStream returns the context for a watch of a wrapped client, and a function that gives later ones a new stream.
+// etcd's client puts all watches with the same headers on one stream, and keeps that open while any of them remains.
+// A restarted watch would thus return to its silent member.
+func (r keyRange) onSharedStream(ctx context.Context) (context.Context, func()) {
+	current := &routerOf(r.client).wrappedStream
+	number := current.Load()
+	ctx = metadata.AppendToOutgoingContext(ctx, "conclave-watch-stream", strconv.FormatInt(number, 10))
+	return ctx, func() { current.CompareAndSwap(number, number+1) }
 }
 
 // awaitSilence returns when ctx ends or the watcher's member stops responding. Behind a balancer that spreads calls,
