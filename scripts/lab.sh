@@ -59,7 +59,7 @@ runs() {
   [[ $arguments == *"$1"* || ($arguments == *production* && $arguments != *--scenarios*) || ("$arguments " == "lab "* && $arguments != *--only*) ]]
 }
 if runs curator; then tests/lab/curator.sh "$LAB_STATE/images/curator.tar"; fi
-for start in upgrade=d9c8979 finalize=191e86dd previous=efcaf7d0 no-zones=efcaf7d0; do
+for start in upgrade=d9c8979 finalize=191e86dd previous=95d17781 no-zones=95d17781; do
   scenario=${start%=*} commit=${start#*=}
   if runs "$scenario"; then
     released=${LAB_RELEASED:-}

@@ -4,7 +4,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-commit=${1:?name a released commit: d9c8979, 191e86dd, a9a5c95f, 5a85f827 or efcaf7d0}
+commit=${1:?name a released commit: d9c8979, 191e86dd, a9a5c95f, 5a85f827, efcaf7d0 or 95d17781}
 cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
 out=$cache/released-$commit
 programs=(conclave conclavectl conclave-operator)

@@ -79,7 +79,7 @@ prove_tools() { directory=tests/tools server_tests tools; }
 
 prove_compat() {
   # A test upgrades from this release. Building it beside the other tests would starve them.
-  once last-release scripts/released.sh efcaf7d0 >/dev/null
+  once last-release scripts/released.sh 95d17781 >/dev/null
   server_tests compat
 }
 
@@ -154,7 +154,7 @@ prove_dependencies() {
 prove_semver() {
   local checker release
   checker=$(scripts/setup.sh semver)
-  for release in 191e86dd a9a5c95f 5a85f827 efcaf7d0; do
+  for release in 191e86dd a9a5c95f 5a85f827 efcaf7d0 95d17781; do
     # Otherwise each version of each library would compile the same dependencies again.
     CARGO_BUILD_BUILD_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}/semver-build") \
       "$checker" semver-checks --baseline-rev "$release" --release-type minor -p conclave-client -p conclave-proto

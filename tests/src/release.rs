@@ -9,39 +9,43 @@ use anyhow::{Result, ensure};
 
 use crate::process::root;
 
-/// A released commit. The first two report version 0.1.0, and the others 0.2.0, 0.3.0 and 0.4.0.
+/// A released commit, named after the version that it reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Release {
-    First,
-    Second,
-    Third,
-    Fourth,
-    Fifth,
+    /// An earlier build that also reports 0.1.0.
+    FirstBuild,
+    V0_1,
+    V0_2,
+    V0_3,
+    V0_4,
+    V0_5,
 }
 
 impl Release {
-    pub const ALL: [Self; 5] = [Self::First, Self::Second, Self::Third, Self::Fourth, Self::Fifth];
-    pub const LATEST: Self = Self::Fifth;
+    pub const ALL: [Self; 6] = [Self::FirstBuild, Self::V0_1, Self::V0_2, Self::V0_3, Self::V0_4, Self::V0_5];
+    /// The only release that CI builds. A test that runs another one is a long test.
+    pub const LATEST: Self = Self::V0_5;
+
+    fn commit_and_level(self) -> (&'static str, u32) {
+        match self {
+            Self::FirstBuild => ("d9c8979", 1),
+            Self::V0_1 => ("191e86dd", 3),
+            Self::V0_2 => ("a9a5c95f", 4),
+            Self::V0_3 => ("5a85f827", 4),
+            Self::V0_4 => ("efcaf7d0", 4),
+            Self::V0_5 => ("95d17781", 5),
+        }
+    }
 
     #[must_use]
     pub fn commit(self) -> &'static str {
-        match self {
-            Self::First => "d9c8979",
-            Self::Second => "191e86dd",
-            Self::Third => "a9a5c95f",
-            Self::Fourth => "5a85f827",
-            Self::Fifth => "efcaf7d0",
-        }
+        self.commit_and_level().0
     }
 
     /// The highest feature level that the release supports.
     #[must_use]
     pub fn level(self) -> u32 {
-        match self {
-            Self::First => 1,
-            Self::Second => 3,
-            Self::Third | Self::Fourth | Self::Fifth => 4,
-        }
+        self.commit_and_level().1
     }
 
     /// Returns the directory with the release's `conclave`, `conclavectl` and `conclave-operator`. The first call on a

@@ -131,7 +131,7 @@ impl Cluster {
             self.kind = Kind::Etcd;
         }
         if self.situation().origin == Origin::Upgraded {
-            let released = Release::Second.programs()?.join("conclave");
+            let released = Release::V0_1.programs()?.join("conclave");
             self.members.iter_mut().for_each(|member| member.program = Some(released.clone()));
         }
         self.voters().for_each(|n| self.use_founding_flags(n));

@@ -101,7 +101,7 @@ fn the_testing_guide_shows_the_rust_test_that_runs() -> Result<()> {
 }
 
 fn releases_with_packages() -> impl Iterator<Item = Release> {
-    Release::ALL.into_iter().filter(|release| *release != Release::First)
+    Release::ALL.into_iter().filter(|release| *release != Release::FirstBuild)
 }
 
 #[tokio::test]

@@ -52,7 +52,7 @@ impl World {
             cluster.flags.push(issuer.flag());
         }
         cluster.start_members(&Vec::from_iter(0..size))?;
-        cluster.wait_for_feature_level(Release::Second.level()).await?;
+        cluster.wait_for_feature_level(Release::V0_1.level()).await?;
         Ok(Self { client: Options::new(cluster.urls()).connect().await?, cluster, issuer })
     }
 
@@ -206,9 +206,9 @@ scenarios! {
     leader_loss: faults::leader_loss, 3, None;
     hung_member: faults::hung_member, 3, None;
     quorum_loss: faults::quorum_loss, 3, None;
-    old_members_use: usage::one_session, 3, Some(Release::Second);
-    old_members_proxy: usage::proxy, 1, Some(Release::Second);
-    old_members_release_in_an_outage: faults::release_in_an_outage, 1, Some(Release::Second);
-    old_members_changed_credentials: faults::changed_credentials, 1, Some(Release::Second);
-    old_members_upgrade_and_rollback: faults::upgrade_and_rollback, 3, Some(Release::Second);
+    old_members_use: usage::one_session, 3, Some(Release::V0_1);
+    old_members_proxy: usage::proxy, 1, Some(Release::V0_1);
+    old_members_release_in_an_outage: faults::release_in_an_outage, 1, Some(Release::V0_1);
+    old_members_changed_credentials: faults::changed_credentials, 1, Some(Release::V0_1);
+    old_members_upgrade_and_rollback: faults::upgrade_and_rollback, 3, Some(Release::V0_1);
 }

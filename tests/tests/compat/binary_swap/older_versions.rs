@@ -19,7 +19,7 @@ use super::{
 #[test]
 #[ignore = "long: builds the last release"]
 fn directories_that_the_last_release_converted_become_safe() -> Result<()> {
-    let released = Release::Second.programs()?.join("conclave");
+    let released = Release::V0_1.programs()?.join("conclave");
     let mut cluster = etcd_cluster(3)?;
     for member in &mut cluster.members {
         member.flags.push(format!("--wal-dir={}/member/wal", member.data_dir.display()));
@@ -60,7 +60,7 @@ fn either_history_can_be_kept_after_etcd_ran_on_converted_data() -> Result<()> {
         let mut cluster = etcd_cluster(1)?;
         let wal_dir = cluster.members[0].data_dir.with_extension("wal");
         cluster.members[0].flags.push(format!("--wal-dir={}", wal_dir.display()));
-        let released = Some(Release::Second.programs()?.join("conclave"));
+        let released = Some(Release::V0_1.programs()?.join("conclave"));
         for (program, line) in [(None, "get a"), (released, "put conclave 1"), (None, "put etcd 1")] {
             cluster.members[0].program = program;
             cluster.start_members(&[0])?;

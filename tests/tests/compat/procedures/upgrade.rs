@@ -12,7 +12,7 @@ use rand_chacha::ChaCha8Rng;
 use super::{Procedure, World, stop_at_every_step, world::plan};
 
 const ALL: [usize; 3] = [0, 1, 2];
-const RELEASE: Release = Release::Second;
+const RELEASE: Release = Release::V0_1;
 
 struct Upgrade;
 

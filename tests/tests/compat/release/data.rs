@@ -87,7 +87,7 @@ fn an_encrypted_backup_restores_with_its_increments() -> Result<()> {
 /// d9c8979 put 50,000 times `a` under the keys `kept` and `large`, flushed, and then put `b` under `large`.
 #[tokio::test]
 async fn large_values_open_whole_and_convert_when_overwritten() -> Result<()> {
-    let dir = unpack(Release::First, "large.tar.gz")?;
+    let dir = unpack(Release::FirstBuild, "large.tar.gz")?;
     let dir = dir.path();
     let mut server = serve(dir)?;
     eventually("agreement on the feature level", async || {

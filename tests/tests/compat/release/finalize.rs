@@ -17,7 +17,7 @@ const PENDING: &str = "conclave_upgrade_finalization_pending";
 
 #[tokio::test]
 async fn the_advice_of_status_finalizes_and_a_restore_keeps_the_level() -> Result<()> {
-    let dir = unpack(Release::Second, "data.tar.gz")?;
+    let dir = unpack(Release::V0_1, "data.tar.gz")?;
     let dir = dir.path();
     let mut server = serve(dir)?;
     let run = |line: &str| ctl(dir, &format!("--endpoints={} --command-timeout=30s {line}", server.client));

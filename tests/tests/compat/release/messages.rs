@@ -56,10 +56,11 @@ fn compare(
 #[test]
 fn published_rust_types_are_unchanged() -> Result<()> {
     for fixture in [
-        Release::Second.fixture("descriptors.bin"),
-        Release::Third.fixture("published.bin"),
-        Release::Fourth.fixture("published.bin"),
-        Release::Fifth.fixture("published.bin"),
+        Release::V0_1.fixture("descriptors.bin"),
+        Release::V0_2.fixture("published.bin"),
+        Release::V0_3.fixture("published.bin"),
+        Release::V0_4.fixture("published.bin"),
+        Release::V0_5.fixture("published.bin"),
     ] {
         compare(&fixture, conclave_proto::DESCRIPTORS, BTreeSet::eq)?;
         let of_server = compare(&fixture, conclave_wire::DESCRIPTORS, BTreeSet::eq);
@@ -70,7 +71,7 @@ fn published_rust_types_are_unchanged() -> Result<()> {
 
 #[test]
 fn the_server_keeps_every_released_field() -> Result<()> {
-    for release in [Release::Second, Release::Third, Release::Fourth, Release::Fifth] {
+    for release in [Release::V0_1, Release::V0_2, Release::V0_3, Release::V0_4, Release::V0_5] {
         compare(&release.fixture("descriptors.bin"), conclave_wire::DESCRIPTORS, BTreeSet::is_subset)?;
     }
     Ok(())

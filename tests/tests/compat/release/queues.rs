@@ -1,4 +1,4 @@
-//! The last release's `conclavectl` shares a queue and a topic with this one.
+//! A release's `conclavectl` shares a queue and a topic with this one.
 
 use std::{fs, path::PathBuf, process::Command};
 
@@ -22,8 +22,8 @@ struct Versions {
 }
 
 impl Versions {
-    fn start() -> Result<Self> {
-        let programs = [Release::LATEST.programs()?.join("conclavectl"), conclavectl()?];
+    fn start(release: Release) -> Result<Self> {
+        let programs = [release.programs()?.join("conclavectl"), conclavectl()?];
         Ok(Self { server: Server::start(Kind::Conclave, &Options::default())?, programs, dir: tempfile::tempdir()? })
     }
 
@@ -47,7 +47,11 @@ impl Versions {
 
 #[tokio::test]
 async fn workers_of_both_versions_run_each_job_once_and_in_order() -> Result<()> {
-    let versions = Versions::start()?;
+    check_queue(Release::LATEST).await
+}
+
+async fn check_queue(release: Release) -> Result<()> {
+    let versions = Versions::start(release)?;
     versions.ctl(OLD, "queue create q --visibility=10m").await?;
 
     let work = r#"queue work q --count=4 --ttl=60 -- sh -c 'echo "$CONCLAVE_JOB_TOKEN $(cat)" >>log'"#;
@@ -83,7 +87,11 @@ async fn workers_of_both_versions_run_each_job_once_and_in_order() -> Result<()>
 
 #[tokio::test]
 async fn consumers_of_both_versions_share_a_group() -> Result<()> {
-    let versions = Versions::start()?;
+    check_topic(Release::LATEST).await
+}
+
+async fn check_topic(release: Release) -> Result<()> {
+    let versions = Versions::start(release)?;
     versions.ctl(OLD, "topic create t --partitions=1").await?;
 
     let producers = async {
@@ -104,4 +112,12 @@ async fn consumers_of_both_versions_share_a_group() -> Result<()> {
     versions.ctl(NEW, "topic append t k 8").await?;
     assert_eq!(versions.ctl(OLD, "topic status t g").await?, "partition=0 first=4 end=9 lag=1\n");
     Ok(())
+}
+
+/// The running clients of 0.4.0 do not follow new limits.
+#[tokio::test]
+#[ignore = "long: builds the released commit once"]
+async fn a_release_with_fixed_settings_shares_a_queue_and_a_topic() -> Result<()> {
+    check_queue(Release::V0_4).await?;
+    check_topic(Release::V0_4).await
 }

@@ -19,7 +19,14 @@ from kazoo.client import KazooClient
 from kazoo.security import make_digest_acl
 
 COMMIT = sys.argv[1] if len(sys.argv) == 2 else sys.exit(__doc__)
-LEVEL = {"d9c8979": 1, "191e86dd": 3, "a9a5c95f": 4, "5a85f827": 4, "efcaf7d0": 4}[COMMIT]
+LEVEL = {
+    "d9c8979": 1,
+    "191e86dd": 3,
+    "a9a5c95f": 4,
+    "5a85f827": 4,
+    "efcaf7d0": 4,
+    "95d17781": 5,
+}[COMMIT]
 # Level 3 added large values, znodes and the service registry.
 HAS_LEVEL_3 = LEVEL >= 3
 ROOT = Path(__file__).resolve().parents[4]
@@ -90,6 +97,12 @@ if LEVEL >= 4:
     BEFORE_BACKUP += ["quota storage 3GiB"]
     AFTER_BACKUP += ["quota storage 4GiB"]
     LOOKUPS += ["quota storage", "service health before", "service health after"]
+if LEVEL >= 5:
+    AFTER_BACKUP += [
+        "user add deploy --no-password",
+        "user bind deploy --issuer=https://ci.example.com --subject=billing",
+    ]
+    LOOKUPS += ["user bindings"]
 
 
 def output(*command: str | Path, cwd: Path = OUT.parent) -> str:

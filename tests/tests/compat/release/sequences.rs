@@ -48,13 +48,14 @@ async fn expect_children(addresses: &[SocketAddr], parent: &str, expected: &[&st
 }
 
 #[tokio::test]
+#[ignore = "long: builds the released commit once"]
 async fn a_sequence_stops_once_the_upgrade_is_finalized_unless_it_has_wrapped() -> Result<()> {
     let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
     let listeners = cluster.members.iter_mut().map(|member| add_listener(&mut member.flags, &[LONG_SESSIONS]));
     let addresses: Vec<_> = listeners.collect::<Result<_>>()?;
-    cluster.members[2].program = Some(Release::LATEST.programs()?.join("conclave"));
+    cluster.members[2].program = Some(Release::V0_4.programs()?.join("conclave"));
     cluster.start_members(&[0, 1, 2])?;
-    cluster.wait_for_feature_level(Release::LATEST.level()).await?;
+    cluster.wait_for_feature_level(Release::V0_4.level()).await?;
     import_full_parents(&cluster).await?;
 
     for _ in 0..2 {

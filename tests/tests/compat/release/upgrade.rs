@@ -90,6 +90,15 @@ impl Upgrade {
         Ok(())
     }
 
+    /// Restarts every member as `program`, or as this version. Both have the same formats, so nothing awaits finalization.
+    async fn restart_all(&mut self, program: Option<PathBuf>) -> Result<()> {
+        for member in 0..3 {
+            self.restart(member, program.clone()).await?;
+        }
+        self.expect_metric("conclave_feature_level", LEVEL).await?;
+        self.expect_metric("conclave_upgrade_finalization_pending", 0).await
+    }
+
     async fn expect_metric(&self, name: &str, expected: u32) -> Result<()> {
         eventually(name, async || {
             for member in &self.cluster.members {
@@ -146,15 +155,15 @@ impl Upgrade {
 #[tokio::test]
 #[ignore = "long: builds the released commit once"]
 async fn a_rolling_upgrade_loses_no_write() -> Result<()> {
-    let mut upgrade = Upgrade::from(Release::First).await?;
-    upgrade.upgrade_all(Release::First.level()).await?;
+    let mut upgrade = Upgrade::from(Release::FirstBuild).await?;
+    upgrade.upgrade_all(Release::FirstBuild.level()).await?;
     upgrade.finish().await
 }
 
 #[tokio::test]
 #[ignore = "long: builds the released commit once"]
 async fn all_members_roll_back_until_the_upgrade_is_finalized() -> Result<()> {
-    for release in [Release::Second, Release::Third, Release::Fourth, Release::Fifth] {
+    for release in [Release::V0_1, Release::V0_2, Release::V0_3, Release::V0_4] {
         let mut upgrade = Upgrade::from(release).await?;
         upgrade.upgrade_all(release.level()).await?;
         for member in 0..3 {
@@ -169,14 +178,24 @@ async fn all_members_roll_back_until_the_upgrade_is_finalized() -> Result<()> {
 #[tokio::test]
 async fn an_upgrade_from_the_latest_release_loses_no_write() -> Result<()> {
     let mut upgrade = Upgrade::from(Release::LATEST).await?;
-    upgrade.upgrade_all(Release::LATEST.level()).await?;
-    upgrade.finish().await
+    upgrade.restart_all(None).await?;
+    upgrade.check_writes().await
+}
+
+#[tokio::test]
+#[ignore = "long: builds the released commit once"]
+async fn a_release_of_the_same_level_rolls_back_after_a_finalization() -> Result<()> {
+    let mut upgrade = Upgrade::from(Release::V0_5).await?;
+    upgrade.restart_all(None).await?;
+    upgrade.finalize()?;
+    upgrade.restart_all(Some(upgrade.released.clone())).await?;
+    upgrade.check_writes().await
 }
 
 #[tokio::test]
 #[ignore = "long: builds the released commit once"]
 async fn a_member_with_large_values_rolls_back_until_the_level_is_raised() -> Result<()> {
-    let released = Release::First.programs()?.join("conclave");
+    let released = Release::FirstBuild.programs()?.join("conclave");
     let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
     // Member 0 starts new, so that the release opens files which this version created.
     cluster.members[1..].iter_mut().for_each(|member| member.program = Some(released.clone()));
@@ -211,12 +230,12 @@ async fn a_member_with_large_values_rolls_back_until_the_level_is_raised() -> Re
 #[tokio::test]
 #[ignore = "long: builds the released commit once"]
 async fn a_keys_only_list_shows_the_writes_of_a_rollback() -> Result<()> {
-    let released = Release::Second.programs()?.join("conclave");
+    let released = Release::V0_1.programs()?.join("conclave");
     let mut cluster = Cluster::plan(Kind::Conclave, 1, 1)?;
     for (writes_so_far, is_released) in (0..).zip([true, false, true, false, false]) {
         cluster.members[0].program = is_released.then(|| released.clone());
         cluster.start_member(0).await?;
-        cluster.wait_for_feature_level(Release::Second.level()).await?;
+        cluster.wait_for_feature_level(Release::V0_1.level()).await?;
         let mut client = Client::connect(&cluster.members[0].url()).await?;
 
         let list = pb::RangeRequest { key: "k".into(), range_end: "l".into(), keys_only: true, ..Default::default() };
@@ -235,11 +254,11 @@ async fn a_keys_only_list_shows_the_writes_of_a_rollback() -> Result<()> {
 #[tokio::test]
 #[ignore = "long: builds the released commit once"]
 async fn an_outdated_learner_stops_after_a_finalization_and_is_not_promoted() -> Result<()> {
-    let released = Release::Second.programs()?.join("conclave");
+    let released = Release::V0_1.programs()?.join("conclave");
     let mut cluster = Cluster::plan(Kind::Conclave, 1, 1)?;
     cluster.members[0].program = Some(released.clone());
     cluster.start_member(0).await?;
-    cluster.wait_for_feature_level(Release::Second.level()).await?;
+    cluster.wait_for_feature_level(Release::V0_1.level()).await?;
     let learner = cluster.plan_added(0, true).await?;
     cluster.members[learner].program = Some(released);
     cluster.spawn(learner)?;

@@ -88,10 +88,10 @@ async fn a_read_replica_accepts_tokens() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "long: builds the last release"]
-async fn a_member_accepts_tokens_under_a_leader_of_the_last_release() -> Result<()> {
+#[ignore = "long: builds the released commit once"]
+async fn a_member_accepts_tokens_under_a_leader_that_predates_them() -> Result<()> {
     let mut cluster = Cluster::plan(Kind::Conclave, 1, 1)?;
-    cluster.members[0].program = Some(Release::LATEST.programs()?.join("conclave"));
+    cluster.members[0].program = Some(Release::V0_4.programs()?.join("conclave"));
     check_replica(cluster).await
 }
 

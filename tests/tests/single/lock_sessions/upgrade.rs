@@ -14,7 +14,7 @@ use super::{LONG, until_queue_has};
 #[tokio::test]
 #[ignore = "long: needs the programs of an earlier release"]
 async fn holders_and_waiters_keep_their_keys_through_an_upgrade_and_a_rollback() -> Result<()> {
-    let released = Release::Second.programs()?;
+    let released = Release::V0_1.programs()?;
     let dir = tempfile::tempdir()?;
     let new = process::Options {
         data_dir: Some(dir.path().join("data")),

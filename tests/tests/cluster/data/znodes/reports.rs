@@ -55,7 +55,7 @@ async fn every_report_counts_every_kind_of_data() -> Result<()> {
 }
 
 fn run_released(dir: &Path, arguments: &str) -> Result<String> {
-    let mut command = Command::new(Release::Second.programs()?.join("conclavectl"));
+    let mut command = Command::new(Release::V0_1.programs()?.join("conclavectl"));
     command.args(arguments.split(' ')).current_dir(dir);
     stdout_of(command)
 }
@@ -67,7 +67,7 @@ async fn the_previous_release_restores_backups_until_the_upgrade_is_finalized() 
     let dir = dir.path();
     let (address, _) = free_ports()?;
     let mut cluster = Cluster::plan(Kind::Conclave, 1, 0)?;
-    let released = Some(Release::Second.programs()?.join("conclave"));
+    let released = Some(Release::V0_1.programs()?.join("conclave"));
     let endpoints = format!("--endpoints={} --command-timeout=30s", cluster.members[0].url());
     cluster.members[0].flags.push(format!("--listen-zookeeper-urls=zk://{address}"));
     cluster.members[0].program = released.clone();

@@ -19,6 +19,8 @@ use super::{
 use crate::{backups, pauses::Step, test_cluster::BOUND};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// An upgrade from this version has nothing to finalize.
+const SAME_FORMAT_VERSION: &str = "0.5.0";
 const ROLL_BACK: &str = "rollback --wait --timeout=10m";
 
 pub(super) async fn finalize(release: &Release, state: &Path, commit: &str, old_version: &str) -> Result<()> {
@@ -40,7 +42,8 @@ pub(super) async fn finalize(release: &Release, state: &Path, commit: &str, old_
 
     values["image"] = json!({});
     release.install(&values).await?;
-    ensure_version(release, VERSION, "True").await?;
+    let has_new_format = old_version != SAME_FORMAT_VERSION;
+    ensure_version(release, VERSION, if has_new_format { "True" } else { "False" }).await?;
     writer.end_step(Step::Planned, "an upgrade").await?;
 
     release.helm(ROLL_BACK)?;
@@ -52,13 +55,15 @@ pub(super) async fn finalize(release: &Release, state: &Path, commit: &str, old_
     ensure_version(release, VERSION, "False").await?;
     writer.end_step(Step::Planned, "a finalized upgrade").await?;
 
-    // The old version now refuses the data. The second rollback undoes the first.
-    release.helm("rollback")?;
-    release.until("to refuse the old version", async || Ok(pods_with(release, "newer-data").await? == 1)).await?;
-    writer.progress().await?;
-    release.helm(ROLL_BACK)?;
-    ensure_version(release, VERSION, "False").await?;
-    writer.end_step(Step::Planned, "a refused rollback").await?;
+    if has_new_format {
+        // The old version now refuses the data. The second rollback undoes the first.
+        release.helm("rollback")?;
+        release.until("to refuse the old version", async || Ok(pods_with(release, "newer-data").await? == 1)).await?;
+        writer.progress().await?;
+        release.helm(ROLL_BACK)?;
+        ensure_version(release, VERSION, "False").await?;
+        writer.end_step(Step::Planned, "a refused rollback").await?;
+    }
 
     ensure!(release.disks()? == disks, "a member was replaced");
     ensure!(can_log_in(release, "billing", "of-billing").await?);

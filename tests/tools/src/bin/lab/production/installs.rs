@@ -10,7 +10,7 @@ use super::{Release, install_operator, release::ADMIN, run, writer::Writer};
 use crate::{backups, pauses::Step, process, test_cluster::BOUND};
 
 const FIRST_RELEASE: &str = "d9c8979";
-pub(super) const LAST_RELEASE: &str = "efcaf7d0";
+pub(super) const LAST_RELEASE: &str = "95d17781";
 
 /// `scripts/lab.sh` loads this image, with its version as the tag.
 pub(super) fn released_image(commit: &str) -> String {

@@ -45,9 +45,9 @@ pub(crate) enum Scenario {
     Upgrade,
     /// A release of 191e86dd is upgraded, rolled back, upgraded again and finalized.
     Finalize,
-    /// The same for efcaf7d0.
+    /// The same for 95d17781.
     Previous,
-    /// On nodes without zones, an upgrade from efcaf7d0 and an install leave a voter on each node, and no lock is lost.
+    /// On nodes without zones, an upgrade from 95d17781 and an install leave a voter on each node, and no lock is lost.
     NoZones,
     /// The same for the chart without the operator.
     NoZonesChart,
@@ -174,7 +174,7 @@ async fn run_one(scenario: Scenario, state: &Path, seed: u64) -> Result<()> {
     let result = match scenario {
         Scenario::Upgrade => installs::upgrade(&release, state).await,
         Scenario::Finalize => day_two::finalize(&release, state, "191e86dd", "0.1.0").await,
-        Scenario::Previous => day_two::finalize(&release, state, installs::LAST_RELEASE, "0.4.0").await,
+        Scenario::Previous => day_two::finalize(&release, state, installs::LAST_RELEASE, "0.5.0").await,
         Scenario::NoZones => no_zones::with_operator(&release, state).await,
         Scenario::NoZonesChart => no_zones::without_operator(&release, state).await,
         Scenario::Bitnami => bitnami::move_and_repair(&release, state).await,
