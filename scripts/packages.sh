@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Whether the packages are what they say. Packed twice they are the same; the Debian package is installed, started, killed, removed
-# and purged on a machine of its own; the image's programs run with nothing but its files.
+# Whether the packages are what they say. Packed twice they are the same; the Debian package is installed, upgraded, killed, removed
+# and purged on machines of its own; the image's programs run with nothing but its files.
 #
 #   scripts/packages.sh FOLDER     of built programs, for example $CARGO_TARGET_DIR/debug
 set -euo pipefail
@@ -19,12 +19,7 @@ if ! [ -e "$cache/done" ]; then
   touch "$cache/done"
 fi
 work=$(mktemp -d)
-group=
-clean() {
-  rm -rf "$work"
-  if [ -n "$group" ]; then find "$group" -depth -type d -exec rmdir {} +; fi
-}
-trap clean EXIT
+trap 'rm -rf "$work"' EXIT
 fail() {
   echo "packages: $*" >&2
   exit 1
@@ -42,8 +37,8 @@ if [ "$(uname -m)" = x86_64 ]; then
   done
 fi
 
-# Not compressed, which takes most of the time: what is tried is inside.
-export DPKG_DEB_COMPRESSOR_TYPE=none
+# Compression would take most of the time, and the tests need only the contents.
+export DPKG_DEB_COMPRESSOR_LEVEL=0
 pack() { scripts/release.sh "$programs" "$work/$1" 2>"$work/log" || fail "$(cat "$work/log")"; }
 pack dist
 (umask 077 && TZ=Asia/Tokyo pack again)
@@ -104,13 +99,5 @@ else
   echo "skipped: no micromamba: kubeadm's manifest is not tested"
 fi
 
-[ -x /lib/systemd/systemd ] || skip "systemd: package installation is not tested"
-# A systemd takes the control group that it is in for the root of all.
-hierarchy=$(findmnt --noheadings --first-only --output TARGET --types cgroup2) || skip "control groups: package installation is not tested"
-mkdir "$hierarchy/conclave-packages-$$" 2>/dev/null || skip "control groups: package installation is not tested"
-group=$hierarchy/conclave-packages-$$
-(
-  echo "$BASHPID" >"$group/cgroup.procs"
-  exec unshare --net --mount --pid --cgroup --uts --ipc --fork --kill-child tests/packages/machine.sh "$work"
-) || fail "the Debian package: $(cat "$work/log")"
+tests/packages/systemd.sh "$work"/dist/*.deb
 echo "step passed: packages"

@@ -30,6 +30,7 @@
 #   scripts/setup.sh qemu     QEMU, to run a release on a baseline CPU
 #   scripts/setup.sh perf     perf, for profiles
 #   scripts/setup.sh release  what packs programs for Debian and lists what is in them
+#   scripts/setup.sh debian   the files of Debian 12 and 13, on which the package is tested (only root can use them)
 #
 # apt is used only as root or with a sudo that asks nothing. What comes from conda-forge, PyPI, crates.io or a
 # tool's makers goes into the user's cache and touches nothing else. Prints nothing when nothing is missing.
@@ -343,6 +344,26 @@ setup_release() {
   has python3 || apt_install "python3 (for the bill of materials)" python3
 }
 
+# Prints the directory that holds the root directories `bookworm` and `trixie`.
+setup_debian() {
+  local systems=$cache/tools/debian-1 suite
+  PATH=$PATH:/usr/sbin
+  for suite in bookworm trixie; do
+    [ ! -e "$systems/$suite.complete" ] || continue
+    before_installing "Debian $suite"
+    has debootstrap || apt_install debootstrap debootstrap
+    setup_keyring
+    say "fetching Debian $suite into $systems"
+    rm -rf --one-file-system "${systems:?}/$suite"
+    mkdir -p "$systems/$suite"
+    # In a namespace, an interrupted run leaves nothing mounted.
+    unshare --mount debootstrap --variant=minbase --include=systemd,ca-certificates,curl "$suite" "$systems/$suite" \
+      http://deb.debian.org/debian >&2
+    touch "$systems/$suite.complete"
+  done
+  echo "$systems"
+}
+
 # Prints the helm to use.
 setup_helm() {
   prebuilt helm kubernetes-helm "$helm_version" "https://get.helm.sh/helm-v$helm_version-linux-$arch.tar.gz"
@@ -387,9 +408,9 @@ setup_pictures() {
 }
 
 case ${1:-} in
-  build | lint | oracle | deny | semver | mdbook | python | linters | actionlint | node | browser | fuzz | sanitize | chaos | keyring | programs | power | lab | helm | prometheus | dig | haproxy | postgres | envoy | pictures | java | qemu | perf | release) "setup_$1" ;;
+  build | lint | oracle | deny | semver | mdbook | python | linters | actionlint | node | browser | fuzz | sanitize | chaos | keyring | programs | power | lab | helm | prometheus | dig | haproxy | postgres | envoy | pictures | java | qemu | perf | release | debian) "setup_$1" ;;
   *)
-    sed -n '2,35s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,36s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

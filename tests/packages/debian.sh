@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The life of the Debian package in /mnt/dist, on a machine that may be spoilt (tests/packages/machine.sh).
+# The life of the Debian package in /mnt/current.deb, on a machine that may be spoilt (tests/packages/machine.sh).
 set -euo pipefail
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin
 systemctl start systemd-journald
@@ -18,9 +18,9 @@ until_read() {
   done
 }
 
-grep -qa 'control\.tar\.xz' /mnt/dist/*.deb || fail "Debian 11 cannot unpack the package"
-dpkg-deb --field /mnt/dist/*.deb Depends | grep ca-certificates || fail "stores and issuers need the system's CAs"
-dpkg --install /mnt/dist/*.deb
+grep -qa 'control\.tar\.xz' /mnt/current.deb || fail "Debian 11 cannot unpack the package"
+dpkg-deb --field /mnt/current.deb Depends | grep ca-certificates || fail "stores and issuers need the system's CAs"
+dpkg --install /mnt/current.deb
 systemd-analyze verify conclave.service conclave-backup.service conclave-consul-agent.service
 [ "$(property ActiveState)" = inactive ] || fail "the package founded a cluster without being asked"
 
@@ -48,16 +48,9 @@ until_passing() {
 mkdir -p /etc/consul.d
 define_service web
 echo 'AGENT_MEMBERS=127.0.0.1:8501' >>/etc/default/conclave-consul-agent
-# The agent starts as it did up to 0.4.0, with a dynamic user and its state in /var/lib/private.
-systemctl cat conclave-consul-agent | sed '/^Group=/d; s/^User=.*/DynamicUser=yes/' >/run/dynamic.service
-mv /run/dynamic.service /run/systemd/system/conclave-consul-agent.service
-systemctl daemon-reload
-systemctl start conclave-consul-agent
+systemctl enable --now conclave-consul-agent
 until_passing web
 curl --fail --silent --request PUT --data '{"Name":"job"}' 127.0.0.1:8500/v1/agent/service/register
-rm /run/systemd/system/conclave-consul-agent.service
-systemctl daemon-reload
-systemctl enable conclave-consul-agent
 
 # A script sees the files, privileges and system calls that any user has.
 echo 'readlink /proc/self/ns/mnt; grep -E "^(Umask|CapBnd|NoNewPrivs|Seccomp)" /proc/self/status' >/tmp/view
@@ -79,7 +72,7 @@ systemctl reload conclave-consul-agent
 until_passing cache
 
 echo 'ETCD_LOG_LEVEL=warn' >>/etc/default/conclave
-dpkg --install /mnt/dist/*.deb
+dpkg --install /mnt/current.deb
 grep -q '^ETCD_LOG_LEVEL=warn' /etc/default/conclave || fail "an update took the settings away"
 until_read "an update"
 systemctl stop conclave

@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
-# A machine for packages: this one's files under a layer that is thrown away, and a systemd that runs tests/packages/debian.sh and
-# ends with it. FOLDER is in it too, as /mnt: packages go in by it, and the log comes out.
+# Boots a copy of the root directory SYSTEM, and ends with the status of a script that its systemd runs.
+# The machine has FOLDER as /mnt, where it finds the packages and writes its log.
 #
-# scripts/packages.sh calls it in namespaces and in a control group of its own: machine.sh FOLDER
+# tests/packages/systemd.sh calls it in namespaces and in a control group of its own: machine.sh SYSTEM FOLDER SCRIPT [ARGUMENT...]
 set -euo pipefail
-machine=$1/machine
-mkdir "$machine"
+machine=$2/machine
+mkdir -p "$machine"
+# On an overlay, systemd could not map the owner of a state directory, as it does on a real disk.
 mount -t tmpfs tmpfs "$machine"
-mkdir "$machine"/{layer,work,files}
-mount -t overlay overlay -o "lowerdir=/,upperdir=$machine/layer,workdir=$machine/work" "$machine/files"
-cp tests/packages/debian.sh "$machine/files/usr/bin/trial"
-cd "$machine/files"
-mount --bind "$1" mnt
+cp --archive "$1/." "$machine"
+echo '127.0.0.1 localhost' >"$machine/etc/hosts"
+cp "$3" "$machine/usr/bin/trial"
+cd "$machine"
+mount --bind "$2" mnt
 mount -t proc proc proc
 # A systemd raises limits there that are the whole machine's.
 mount --bind proc/sys proc/sys
@@ -25,10 +26,10 @@ mount -t devpts -o newinstance devpts dev/pts
 ln -s pts/ptmx dev/ptmx
 ip link set lo up
 
-# Nothing of this machine's own is started.
+# Nothing but the script is started.
 rm -rf {etc,usr/lib}/systemd/system/*.wants
 mkdir -p run/systemd/system
-cat >run/systemd/system/trial.service <<'U'
+cat >run/systemd/system/trial.service <<U
 [Unit]
 SuccessAction=exit
 FailureAction=exit
@@ -36,7 +37,7 @@ FailureActionExitStatus=1
 [Service]
 Type=oneshot
 TimeoutStartSec=180
-ExecStart=/usr/bin/trial
+ExecStart=/usr/bin/trial ${*:4}
 StandardOutput=append:/mnt/log
 StandardError=append:/mnt/log
 U
