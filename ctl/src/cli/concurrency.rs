@@ -3,9 +3,10 @@
 use std::{ffi::OsString, time::Duration};
 
 use clap::Args;
+use conclave_client::Check;
 use conclave_net::url::Url;
 
-use super::{Supervision, value};
+use super::{Probing, Supervision, probe, value};
 
 /// `lock`
 #[derive(Clone, Debug, Args)]
@@ -14,12 +15,18 @@ Examples:
   conclavectl lock deploy                      hold it until this command is stopped
   conclavectl lock deploy -- ./deploy.sh -v    run a program while it is held
   conclavectl lock --no-wait backup -- ./backup.sh
+  conclavectl lock scheduler --check=http://127.0.0.1:8080/health -- ./scheduler
 
 The program gets ETCD_LOCK_KEY, ETCD_LOCK_REV and the fencing token CONCLAVE_LOCK_TOKEN in its environment. Its exit
 code becomes this command's. Signals go to the program. The lock is released when it and its background processes,
 including daemons, have exited. The helpers of GnuPG and OpenSSH do not count.
 
-If the lock is lost or about to expire, all are stopped and the exit code is 75. If this command is killed, so are they.")]
+If the lock is lost or about to expire, or if --check fails, all are stopped and the exit code is 75. If this command is
+killed, so are they.")]
+// One slow response must not replace a leader.
+#[command(mut_arg("failures_before_critical", |count| {
+    count.default_value("3").help("Consecutive failed probes after which the program is stopped")
+}))]
 pub(crate) struct Lock {
     /// NAME, and optionally a program with its arguments
     #[arg(value_name = "NAME [PROGRAM ARG...]")]
@@ -36,8 +43,16 @@ pub(crate) struct Lock {
     /// Serve a readiness probe that passes while the lock is held or awaited, such as `http://0.0.0.0:8081`
     #[arg(long, value_name = "URL", value_parser = http_url)]
     pub(crate) ready_url: Option<Url>,
+    /// Stop the program if this health check fails: http(s)://HOST:PORT/PATH, tcp://HOST:PORT or grpc://HOST:PORT
+    #[arg(long, value_name = "URL", value_parser = probe::target)]
+    pub(crate) check: Option<Check>,
+    /// Time that the program has to pass --check for the first time; failed probes count from that pass, or after this time
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = value::duration, requires = "check")]
+    pub(crate) start_period: Duration,
     #[command(flatten)]
     pub(crate) supervision: Supervision,
+    #[command(flatten)]
+    pub(crate) probing: Probing,
 }
 
 fn http_url(text: &str) -> Result<Url, &'static str> {

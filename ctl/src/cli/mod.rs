@@ -32,6 +32,7 @@ mod import_export;
 mod kv;
 mod measure;
 mod mirror;
+mod probe;
 mod program;
 mod quota;
 pub(crate) mod recipes;
@@ -64,6 +65,7 @@ pub(crate) use kv::{Compaction, Del, Get, Lease, Put, Txn, TxnLine, TxnRequest, 
 pub(crate) use measure::{Bench, Check, CheckRun, Doctor, Top};
 pub(crate) use mirror::{Ends, FinishOptions, MakeMirror, Mirror};
 pub(crate) use parse::{Read, read, read_line, tree};
+pub(crate) use probe::{Probing, millis};
 pub(crate) use program::Supervision;
 pub(crate) use quota::{Quota, QuotaLimits};
 pub(crate) use service::{CheckStatus, InstanceName, Service, ServiceInstance};

@@ -5,26 +5,27 @@ use std::{ffi::OsString, time::Duration};
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use conclave_client::Check;
 
-use super::{Supervision, value};
+use super::{Probing, Supervision, probe, value};
 
 /// `service`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Service {
-    /// Register an instance while this command or its program runs, or permanently with --detach, --ttl or --check
+    /// Register an instance while this command or its program runs, or permanently
     #[command(after_help = "\
 Examples:
-  conclavectl service register payments 10.0.0.7:8080 -- ./payments --port=8080
+  conclavectl service register payments 10.0.0.7:8080 --check=http://10.0.0.7:8080/health -- ./payments --port=8080
   conclavectl service register payments 10.0.0.7:8080
   conclavectl service register payments 10.0.0.7:8080 --weight=3 --zone=a --label=version=2
   conclavectl service register payments 10.0.0.7:8080 --check=http://10.0.0.7:8080/health
   conclavectl service register payments 10.0.0.7:8080 --ttl=30s --tag=canary
 
 With a program, the instance is registered once the program listens, and removed before the program is told to stop.
+With --check too, this command probes the program, and the instance is registered only while the check passes.
 
-With --check, the command exits after the first passing check and the cluster keeps probing until `service deregister`.
-The address must be within the members' --health-checks-targets.
-
-Any option for managed instances makes the command exit at once. Only a managed instance can warn or be in maintenance.")]
+Without a program, --check makes the command exit after the first pass, and the cluster keeps probing until `service
+deregister`. The address must be within the members' --health-checks-targets. With --detach, --id, --ttl, or an option
+of the check such as --interval, the command creates a managed instance and exits at once. Only a managed instance can
+warn or be in maintenance.")]
     Register(Box<ServiceInstance>),
     /// Remove a managed instance, or one that was registered with --check
     Deregister(InstanceName),
@@ -102,10 +103,10 @@ pub(crate) struct ServiceInstance {
     /// Address of the instance, as HOST:PORT
     #[arg(value_name = "ADDRESS", value_parser = name)]
     pub(crate) address: String,
-    /// Relative share of calls; 0 for no new calls
+    /// Relative share of calls, which some proxies ignore; 0 for no new calls
     #[arg(long, default_value = "1")]
     pub(crate) weight: u32,
-    /// Zone of the instance; callers prefer their own zone
+    /// Zone of the instance; only the Rust client's balancer can prefer its own zone
     #[arg(long, default_value = "", value_parser = name)]
     pub(crate) zone: String,
     /// Label as NAME=VALUE; may be repeated
@@ -114,8 +115,8 @@ pub(crate) struct ServiceInstance {
     /// Tag by which DNS and other queries can select the instance; may be repeated
     #[arg(long = "tag", value_parser = tag)]
     pub(crate) tags: Vec<String>,
-    /// Health check that the cluster runs: http(s)://HOST:PORT/PATH, tcp://HOST:PORT or grpc://HOST:PORT
-    #[arg(long, value_parser = check)]
+    /// Health check: http(s)://HOST:PORT/PATH, tcp://HOST:PORT or grpc://HOST:PORT
+    #[arg(long, value_name = "URL", value_parser = probe::target)]
     pub(crate) check: Option<Check>,
     /// Withdraw an instance that is not managed when checks have failed for this long [default: 10s]
     #[arg(long, alias = "patience", value_parser = value::duration, requires = "check")]
@@ -123,8 +124,13 @@ pub(crate) struct ServiceInstance {
     /// Remove the registration when checks have failed for this long [default: never]
     #[arg(long, value_parser = value::duration, requires = "checks")]
     pub(crate) remove_after: Option<Duration>,
+    /// Time for which the instance outlives this command's connection if that falls silent, from 1s to 24h [default: 5s]
+    #[arg(long, value_name = "DURATION", value_parser = session_ttl)]
+    pub(crate) session_ttl: Option<Duration>,
     #[command(flatten)]
     pub(crate) program: ServiceProgram,
+    #[command(flatten)]
+    pub(crate) probing: Probing,
     #[command(flatten)]
     pub(crate) managed: ManagedOptions,
 }
@@ -159,27 +165,16 @@ pub(crate) struct ManagedOptions {
     /// Mark the instance critical if `service heartbeat` is not run for this long
     #[arg(long, value_parser = value::duration)]
     pub(crate) ttl: Option<Duration>,
-    /// Time between probes of --check [default: 10s]
-    #[arg(long, value_parser = value::duration, requires = "check")]
-    pub(crate) interval: Option<Duration>,
-    /// Time limit of a probe [default: 2s]
-    #[arg(long, value_parser = value::duration, requires = "check")]
-    pub(crate) check_timeout: Option<Duration>,
-    /// Consecutive successful probes that make the check pass [default: 1]
-    #[arg(long, value_name = "COUNT", requires = "check")]
-    pub(crate) success_before_passing: Option<u32>,
-    /// Consecutive failed probes that make the check warn [default: as for critical]
-    #[arg(long, value_name = "COUNT", requires = "check")]
-    pub(crate) failures_before_warning: Option<u32>,
-    /// Consecutive failed probes that make the check critical [default: 1]
-    #[arg(long, value_name = "COUNT", requires = "check")]
-    pub(crate) failures_before_critical: Option<u32>,
 }
 
 impl ServiceInstance {
-    /// Whether any option for managed instances was given.
+    pub(crate) fn has_program(&self) -> bool {
+        !self.program.words.is_empty()
+    }
+
+    /// Whether the options ask for a managed instance. With a program, those of a check apply to this command's probes.
     pub(crate) fn is_managed(&self) -> bool {
-        self.managed != ManagedOptions::default()
+        self.managed != ManagedOptions::default() || (self.probing != Probing::default() && !self.has_program())
     }
 }
 
@@ -191,13 +186,10 @@ fn name(text: &str) -> Result<String, &'static str> {
     if text.contains(char::is_control) { Err("it must not contain control characters") } else { Ok(text.to_owned()) }
 }
 
-fn check(text: &str) -> Result<Check, String> {
-    match text.split_once("://") {
-        Some(("http" | "https", _)) => Ok(Check::Http(text.to_owned())),
-        Some(("tcp", address)) => Ok(Check::Tcp(address.to_owned())),
-        Some(("grpc", address)) => Ok(Check::Grpc(address.to_owned())),
-        _ => Err("it must begin with http://, https://, tcp:// or grpc://".to_owned()),
-    }
+fn session_ttl(text: &str) -> Result<Duration, String> {
+    let ttl = value::duration(text)?;
+    let allowed = Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
+    if allowed.contains(&ttl) { Ok(ttl) } else { Err("it must be from 1s to 24h".to_owned()) }
 }
 
 fn label(text: &str) -> Result<(String, String), String> {

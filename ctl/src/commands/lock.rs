@@ -2,6 +2,7 @@
 
 use std::{
     ffi::{OsStr, OsString},
+    future::pending,
     os::unix::{ffi::OsStrExt, process::ExitStatusExt},
     process::{Command, ExitStatus},
     time::Duration,
@@ -10,9 +11,11 @@ use std::{
 use bytes::Bytes;
 use conclave_client::Guard;
 use conclave_wire::etcdserverpb::RangeResponse;
+use tokio::time::timeout;
 
 use super::{
     Invocation, bytes, preflight, program,
+    program_check::ProgramCheck,
     session::{Holder, Holding, Stop},
 };
 use crate::{
@@ -28,13 +31,23 @@ pub(super) async fn run(globals: &Globals, args: Lock) -> Result<(), Failure> {
     let [name, words @ ..] = &args.args[..] else {
         return Err(Failure::bad_args("lock takes a lock name argument and an optional command to execute"));
     };
+    let check = health_check(&args)?;
     let invocation = Invocation::new(globals)?;
     let stop = Stop::for_command(/* has_program */ !words.is_empty())?;
     let login_deadline = wait_limit(&args).map_or(Deadline::NEVER, Deadline::after);
     let mut holder = Holder::with_stop(&invocation, args.ttl, stop.subscribe()?, login_deadline).await?;
-    let done = hold(&invocation, &mut holder, stop, bytes(name.clone()), words, &args).await;
+    let done = hold(&invocation, &mut holder, stop, bytes(name.clone()), words, &args, check).await;
     holder.close().await;
     done
+}
+
+/// Returns the check of `--check`, if there is one.
+pub(super) fn health_check(args: &Lock) -> Result<Option<ProgramCheck>, Failure> {
+    let Some(target) = &args.check else { return Ok(None) };
+    if args.args.len() < 2 {
+        return Err(Failure::bad_args("--check needs a program, as in `lock NAME --check=URL -- PROGRAM`"));
+    }
+    ProgramCheck::new(target, &args.probing).map(Some)
 }
 
 fn wait_limit(args: &Lock) -> Option<Duration> {
@@ -71,6 +84,7 @@ async fn hold(
     name: Bytes,
     words: &[OsString],
     args: &Lock,
+    check: Option<ProgramCheck>,
 ) -> Result<(), Failure> {
     if let Some(url) = &args.ready_url {
         Box::pin(preflight::check(words)).await?;
@@ -96,7 +110,12 @@ async fn hold(
         command.env("ETCD_LOCK_REV", guard.revision().to_string());
         command.env("CONCLAVE_LOCK_TOKEN", guard.token().to_string());
     };
-    program::exit_like(
-        program::supervise(holder, &name, &Holding::Lock(&guard), words, args.supervision, prepare).await?,
-    )
+    let check_failed = async {
+        let Some(check) = check else { return pending().await };
+        let _ = timeout(args.start_period, check.first_pass()).await;
+        check.failure().await
+    };
+    let holding = Holding::Lock(&guard);
+    let ended = program::supervise(holder, &name, &holding, words, args.supervision, prepare, check_failed).await?;
+    program::exit_like(ended)
 }

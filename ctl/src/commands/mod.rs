@@ -37,6 +37,7 @@ mod lock;
 mod locks;
 mod preflight;
 mod program;
+mod program_check;
 mod readiness;
 mod recipes;
 mod role;

@@ -2,7 +2,7 @@
 
 use std::{env, ffi::OsString};
 
-use super::{Invocation, discover, program, service};
+use super::{Invocation, discover, lock, program, service};
 use crate::{
     cli::{self, Cli, Command, Read, Service},
     failure::Failure,
@@ -21,7 +21,10 @@ pub(super) async fn check(words: &[OsString]) -> Result<(), Failure> {
         let Read::Run(nested) = cli::read(words, &environment, &mut drop)? else { break };
         let Cli { mut globals, command } = *nested;
         words = match command {
-            Command::Lock(lock) => lock.args.into_iter().skip(1).collect(),
+            Command::Lock(nested_lock) => {
+                lock::health_check(&nested_lock)?;
+                nested_lock.args.into_iter().skip(1).collect()
+            }
             Command::Service(Service::Register(instance)) => {
                 // The nested command may have other endpoints or credentials.
                 discover(&mut globals).await?;

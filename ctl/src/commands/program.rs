@@ -6,7 +6,8 @@
 //! the earliest time at which that can happen. The watchdog, a separate process that is the program's parent, is told
 //! that time too, and kills the program if this process is paused.
 //!
-//! The parameter `prepare` sets the program's environment and input.
+//! The parameter `prepare` sets the program's environment and input. The future `check_failed` is first polled when the
+//! program has started. If it returns a reason, the program is stopped.
 
 use std::{
     env,
@@ -32,7 +33,7 @@ use super::{
 use crate::{
     cli::Supervision,
     failure::{Failure, code},
-    print::quote,
+    print::{quote, warn},
     supervisor::{Event, Running, Tree},
 };
 
@@ -77,7 +78,8 @@ pub(super) fn is_conclavectl(argv: &[OsString]) -> bool {
 /// Waits until the previous program for `resource` has ended, and then runs this one.
 ///
 /// # Errors
-/// With [`code::UNPROTECTED`] if the program was stopped or not started because `holding` was lost or about to be.
+/// With [`code::UNPROTECTED`] if the program was stopped or not started because `holding` was lost or about to be,
+/// or because its check failed.
 pub(super) async fn supervise(
     holder: &mut Holder,
     resource: &[u8],
@@ -85,6 +87,7 @@ pub(super) async fn supervise(
     argv: &[OsString],
     options: Supervision,
     prepare: impl FnOnce(&mut Command),
+    check_failed: impl Future<Output = String>,
 ) -> Result<ExitStatus, Failure> {
     // While the program runs, a *marker* lease tells the next holder of `resource` to wait. The marker's ID is a hash
     // of the resource's name. Namespaces separate keys but share lease IDs, so the hash includes the session's key
@@ -99,7 +102,7 @@ pub(super) async fn supervise(
     }
 
     let ended = tokio::select! {
-        ended = run(holder, holding, argv, options, prepare) => ended,
+        ended = run(holder, holding, argv, options, prepare, check_failed) => ended,
         never = marker.keep() => match never {},
     };
     marker.release().await;
@@ -125,6 +128,7 @@ async fn run(
     argv: &[OsString],
     options: Supervision,
     prepare: impl FnOnce(&mut Command),
+    check_failed: impl Future<Output = String>,
 ) -> Result<ExitStatus, Failure> {
     let session = &holder.current;
     let deadline = || session.at_risk_from(holding, SIGKILL_TTL_DIVISOR);
@@ -140,9 +144,13 @@ async fn run(
     }
 
     let mut at_risk = pin!(session.at_risk(holding, SIGTERM_TTL_DIVISOR));
+    let mut check_failed = pin!(check_failed);
+    let mut is_unhealthy = false;
     let ended = loop {
         let kill_at = deadline();
         running.tree.postpone_deadline(kill_at);
+        // A program that is shutting down may fail its check, and must still get its time to stop.
+        let is_checked = !running.is_stopping();
         tokio::select! {
             biased;
             event = running.step(&mut holder.stop) => match event {
@@ -151,6 +159,12 @@ async fn run(
                 None => {}
             },
             () = &mut at_risk => return Err(stop_before_expiry(&mut running.tree, session, holding, argv).await),
+            // The loop continues, so the lock is kept until the last process has ended.
+            reason = &mut check_failed, if is_checked => {
+                warn(format_args!("the health check failed: {reason}; stopping the program"));
+                is_unhealthy = true;
+                running.stop_unhealthy();
+            }
             // Wake up in time to postpone the watchdog's deadline again, however short the TTL or a job's claim is.
             () = sleep(kill_at.saturating_duration_since(Instant::now()) / 2) => {}
         }
@@ -159,6 +173,10 @@ async fn run(
     // The watchdog killed the tree because its deadline was not postponed in time, as when this process is paused.
     if running.tree.has_timed_out() {
         return Err(unprotected(argv, "killed"));
+    }
+    if is_unhealthy {
+        let name = quote(argv[0].as_encoded_bytes());
+        return Err(Failure::new(code::UNPROTECTED, format!("{name} was stopped, because its health check failed")));
     }
     ended.map_err(|error| cannot_run(argv, &error))
 }

@@ -33,6 +33,8 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time from the program's exit until its remaining processes are reported.
 const WARNING_DELAY: Duration = Duration::from_secs(1);
+/// Replaces a `--kill-after` without a limit for a program that has failed its check, and so may never react to a signal.
+const UNHEALTHY_KILL_AFTER: Duration = Duration::from_secs(10);
 
 pub(crate) enum Event {
     /// A signal that asks the program to stop. The caller passes it to [`Running::forward`].
@@ -88,6 +90,14 @@ impl Running {
         if let Some(Report::Outlived(status, _)) = self.tree.report() {
             self.is_stopping |= !ExitStatus::from_raw(status).success();
         }
+    }
+
+    /// Asks a program that has failed its health check to stop. The next steps kill it if it does not.
+    pub(crate) fn stop_unhealthy(&mut self) {
+        if self.options.kill_after.is_zero() {
+            self.options.kill_after = UNHEALTHY_KILL_AFTER;
+        }
+        self.forward(Signal::TERM);
     }
 
     /// Supervises the program until the next event, or for a moment. Call it in a loop. Cancel safe.

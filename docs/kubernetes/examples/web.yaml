@@ -15,8 +15,8 @@ spec:
       containers:
         - name: web
           image: python:3.13-alpine
-          command: [/conclave/conclavectl, lock, web-leader, "--ready-url=http://0.0.0.0:8081", --, # +
-                    /conclave/conclavectl, service, register, web, "$(POD_IP):8080", --] # +
+          command: [/conclave/conclavectl, lock, web-leader, "--ready-url=http://0.0.0.0:8081", "--check=http://$(POD_IP):8080/", --, # +
+                    /conclave/conclavectl, service, register, web, "$(POD_IP):8080", "--check=http://$(POD_IP):8080/", --drain=0s, --] # +
           args: [python3, -m, http.server, "--bind=$(POD_IP)", "8080"]
           securityContext: &restricted {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           readinessProbe: {httpGet: {path: /, port: 8081}} # +

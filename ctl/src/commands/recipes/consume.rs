@@ -112,7 +112,16 @@ async fn run_program(
         command.env("CONCLAVE_TOPIC_TOKEN", batch.partition.token().to_string());
     };
     let partition = Holding::Shard(&batch.partition);
-    supervise(holder, resource.as_bytes(), &partition, &program.words, program.supervision, prepare).await
+    supervise(
+        holder,
+        resource.as_bytes(),
+        &partition,
+        &program.words,
+        program.supervision,
+        prepare,
+        std::future::pending(),
+    )
+    .await
 }
 
 /// Retries, because the records would otherwise be delivered again. The first attempt is made even after a signal.

@@ -8,6 +8,7 @@
 use std::{
     convert::Infallible,
     fs::{self, File},
+    future::pending,
     os::unix::fs::FileExt,
     process::Command,
     slice,
@@ -134,10 +135,10 @@ pub(super) async fn work(
             // marked as failed and the loop continues.
             let job = Holding::Job(&claim, visibility);
             let job_id = claim.id();
+            let run =
+                supervise(holder, job_id.as_bytes(), &job, &program.words, program.supervision, prepare, pending());
             let ended = tokio::select! {
-                ended = supervise(holder, job_id.as_bytes(), &job, &program.words, program.supervision, prepare) => {
-                    ended
-                }
+                ended = run => ended,
                 never = extend(&claim, visibility / EXTENSIONS_PER_TIMEOUT) => match never {},
             };
             let status = match ended {
@@ -223,6 +224,7 @@ pub(super) async fn cron(
                 &program.words,
                 program.supervision,
                 prepare,
+                pending(),
             )
             .await?;
             let failure = check_status(ended).err();

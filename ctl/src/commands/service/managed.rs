@@ -3,17 +3,15 @@
 //! A *managed* instance is one that was registered through that API. Any other instance is a *plain record*: a key
 //! with the instance's address, which a client defined directly.
 
-use std::time::Duration;
-
 use conclave_client::{
-    Check, Client, Code, Error,
+    Client, Code, Error,
     registry::{self, Health, InstanceCheck, ManagedInstance, ServiceSummary},
 };
 use serde_json::{Value, json};
 
 use super::print_line;
 use crate::{
-    cli::{CheckStatus, InstanceName, ServiceInstance},
+    cli::{CheckStatus, InstanceName, ServiceInstance, millis},
     failure::{Failure, code},
 };
 
@@ -21,31 +19,17 @@ pub(super) fn instance(client: &Client, name: &InstanceName) -> ManagedInstance 
     client.registry().instance(&name.service, &name.id).on_node(name.node.as_deref().unwrap_or_default())
 }
 
-/// Converts a duration to milliseconds. The result is at least 1, because the API takes 0 for "not set".
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1)
-}
-
 /// Returns the checks that the flags ask for: a probe for `--check`, and a TTL check for `--ttl`.
 fn checks(args: &ServiceInstance) -> Vec<InstanceCheck> {
-    let options = &args.managed;
     // An explicit 0 means "never remove the instance". `None` would select the server's default of 72 hours.
     let deregister_after_ms = Some(args.remove_after.filter(|after| !after.is_zero()).map_or(0, millis));
-    let common = InstanceCheck { deregister_after_ms, ..Default::default() };
-    let probe = InstanceCheck {
-        interval_ms: options.interval.map_or(0, millis),
-        timeout_ms: options.check_timeout.map_or(0, millis),
-        success_before_passing: options.success_before_passing.unwrap_or(0),
-        failures_before_warning: options.failures_before_warning.unwrap_or(0),
-        failures_before_critical: options.failures_before_critical.unwrap_or(0),
-        ..common.clone()
-    };
-    let probe = args.check.clone().map(|check| match check {
-        Check::Http(http) => InstanceCheck { http, ..probe },
-        Check::Tcp(tcp) => InstanceCheck { tcp, ..probe },
-        Check::Grpc(grpc) => InstanceCheck { grpc, ..probe },
+    let probe = args.check.as_ref().map(|target| InstanceCheck { deregister_after_ms, ..args.probing.define(target) });
+    let ttl = args.managed.ttl.map(|ttl| InstanceCheck {
+        ttl_ms: millis(ttl),
+        status: Health::Passing.into(),
+        deregister_after_ms,
+        ..Default::default()
     });
-    let ttl = options.ttl.map(|ttl| InstanceCheck { ttl_ms: millis(ttl), status: Health::Passing.into(), ..common });
     probe.into_iter().chain(ttl).collect()
 }
 

@@ -2,21 +2,22 @@
 //!
 //! An instance has one of two lifetimes:
 //!
-//! - It exists while this process runs, optionally with a program (`serving`). It is then a *plain record*: a key with
-//!   its address.
-//! - It stays until it is deregistered. With any flag of `ManagedOptions`, it is a *managed* instance, which goes through
-//!   the Registry API (`managed`). With only `--check`, it is a plain record that the cluster probes.
+//! - It exists while this process runs (`listing`), optionally with a program (`serving`). It is then a *plain record*: a
+//!   key with its address.
+//! - It stays until it is deregistered. With any flag of `ManagedOptions` or `Probing`, it is a *managed* instance, which
+//!   goes through the Registry API (`managed`). With only `--check`, it is a plain record that the cluster probes.
 
+mod listing;
 mod managed;
 mod serving;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use conclave_client::{Client, DiscoveredInstance, Discovery, Error, Record, Registration};
+use conclave_client::{Client, DiscoveredInstance, Discovery, Error, Record};
 use conclave_wire::etcdserverpb as pb;
 use serde_json::json;
 
-use super::{Invocation, session::Stop};
+use super::{Invocation, program_check::ProgramCheck, session::Stop};
 use crate::{
     cli::{Globals, Service, ServiceInstance},
     client::{Config, Fault},
@@ -34,7 +35,7 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
         Format::Json => true,
         format => return Err(format.not_supported()),
     };
-    let has_program = matches!(&command, Service::Register(instance) if !instance.program.words.is_empty());
+    let has_program = matches!(&command, Service::Register(instance) if instance.has_program());
     let mut stop = Stop::for_command(has_program)?;
     let client = invocation.config.connect().await.map_err(Fault::from)?;
 
@@ -110,22 +111,45 @@ fn validate(args: &ServiceInstance) -> Result<(DiscoveredInstance, Option<String
         Err(_) if args.is_managed() && args.address.ends_with(":0") => None,
         validated => validated.map_err(|error| Failure::bad_args(error.to_string()))?,
     };
-    let has_program = !args.program.words.is_empty();
-    if has_program && (args.is_managed() || args.check.is_some()) {
-        return Err(Failure::bad_args("a program cannot be combined with --check or an option for managed instances")
-            .hint(
-                "Those register an instance that outlives this command. A program's instance ends with the program.",
-            ));
-    }
+    validate_lifetime(args)?;
     if !args.is_managed() && args.tags.iter().any(|tag| tag.contains(',')) {
         return Err(Failure::new(code::BAD_ARGS, "only a managed instance can have a tag with a comma; add --detach"));
     }
     Ok((instance, warning))
 }
 
+/// Fails if an option does not apply to the way in which the instance ends.
+fn validate_lifetime(args: &ServiceInstance) -> Result<(), Failure> {
+    if !args.has_program() {
+        let outlives_command = args.is_managed() || args.check.is_some();
+        if outlives_command && args.session_ttl.is_some() {
+            return Err(Failure::bad_args("--session-ttl applies only to an instance that ends with this command"));
+        }
+        return Ok(());
+    }
+
+    if args.is_managed() {
+        return Err(Failure::bad_args("a program cannot be combined with --detach, --id or --ttl").hint(
+            "Those register an instance that outlives this command. For a program's instance, see --session-ttl.",
+        ));
+    }
+    if args.withdraw_after.is_some() || args.remove_after.is_some() {
+        return Err(Failure::bad_args("a program cannot be combined with --withdraw-after or --remove-after")
+            .hint("Use --interval and --failures-before-critical."));
+    }
+    Ok(())
+}
+
+/// Returns the check that this command runs itself, if it has both `--check` and a program.
+fn program_check(args: &ServiceInstance) -> Result<Option<ProgramCheck>, Failure> {
+    let target = args.check.as_ref().filter(|_| args.has_program());
+    target.map(|target| ProgramCheck::new(target, &args.probing)).transpose()
+}
+
 /// Fails if the arguments are invalid, or the user may not write the plain record. Registers nothing.
 pub(super) async fn check_registration(config: &Config, args: &ServiceInstance) -> Result<(), Failure> {
     validate(args)?;
+    program_check(args)?;
     if args.is_managed() {
         return Ok(());
     }
@@ -152,8 +176,9 @@ async fn register(
     }
 
     warning.iter().for_each(warn);
-    if !args.program.words.is_empty() {
-        return serving::run(config, client, &args, &instance.record, stop).await;
+    if args.has_program() {
+        let listing = listing::Listing::new(config, client, &args, &instance.record);
+        return serving::run(&args, listing, program_check(&args)?, stop).await;
     }
     if let Some(check) = &args.check {
         managed::check_target(client, &args).await?;
@@ -170,8 +195,7 @@ async fn register(
     }
 
     // Without a check, the instance stays registered only while this process runs.
-    let registration =
-        Registration::begin(client, &args.service, instance.record.clone()).await.map_err(Fault::from)?;
+    let registration = listing::begin(client, &args, &instance.record).await.map_err(Fault::from)?;
     show("+", &instance, is_json)?;
     library_log::show()?;
     stop.requested().await;

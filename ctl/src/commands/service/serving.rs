@@ -1,11 +1,11 @@
 //! `service register -- PROGRAM`: keeps an instance discoverable while its program can serve.
 //!
-//! The instance is registered after the program has begun to listen, and removed before the program is told to stop.
-//! Unlike a lock, a registration excludes nobody, so the program keeps running through any outage of the cluster.
+//! The instance is registered after the program has begun to listen, and removed before the program is told to stop. With
+//! a check, it is registered only while that passes. Unlike a lock, a registration excludes nobody, so the program keeps
+//! running through a failed check and through any outage of the cluster.
 
 use std::{io, process::ExitStatus, time::Duration};
 
-use conclave_client::{Backoff, Client, Record, Registration, status::is_quota_error};
 use reqwest::Url;
 use rustix::process::Signal;
 use tokio::{
@@ -13,12 +13,12 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
+use super::listing::Listing;
 use crate::{
     cli::ServiceInstance,
-    client::Config,
-    commands::program,
+    commands::{program, program_check::ProgramCheck},
     failure::Failure,
-    print::{escaped, library_log, notice, notices, warn},
+    print::{notice, notices, warn},
     supervisor::{Event, Running, Stop},
 };
 
@@ -26,14 +26,11 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time after which a program that does not listen yet is reported.
 const NOTICE_DELAY: Duration = Duration::from_secs(3);
-/// Limits how long an unreachable cluster delays a stop. The record then expires with its session.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(
-    config: &Config,
-    client: &Client,
     args: &ServiceInstance,
-    record: &Record,
+    mut listing: Listing<'_>,
+    check: Option<ProgramCheck>,
     mut signals: Stop,
 ) -> Result<(), Failure> {
     let options = &args.program;
@@ -43,25 +40,19 @@ pub(super) async fn run(
     // If the cluster refuses the instance, there must be a program to stop.
     running.tree.started().await;
 
-    let mut registration = None;
     let mut refusal = None;
-    let published = async { publish(config, client, args, record).await.map(|begun| registration = Some(begun)) };
     let event = tokio::select! {
         event = serve(&mut running, &mut signals) => event,
         // After a success, the pattern does not match, so only `serve` continues.
-        Err(failure) = published => {
+        Err(failure) = publish(args, &mut listing, check) => {
             refusal = Some(failure);
             Some(Event::StopSignal(Signal::TERM))
         }
     };
 
-    if let Some(registration) = registration {
-        if timeout(LEAVE_TIMEOUT, registration.leave()).await.is_err() {
-            warn(format_args!("the cluster has not confirmed the instance's removal; its record will expire"));
-        }
-        if matches!(event, Some(Event::StopSignal(_))) {
-            let _ = timeout(options.drain, running.tree.wait()).await;
-        }
+    listing.withdraw().await;
+    if matches!(event, Some(Event::StopSignal(_))) {
+        let _ = timeout(listing.remaining_drain(), running.tree.wait()).await;
     }
 
     let ended = finish(&mut running, &mut signals, event).await;
@@ -95,32 +86,28 @@ async fn finish(running: &mut Running, signals: &mut Stop, mut event: Option<Eve
     }
 }
 
-/// Registers the instance once it listens. Retries through outages, password changes and quota errors.
+/// Registers the instance once it listens. With a check, continues to follow that for as long as it is polled.
 async fn publish(
-    config: &Config,
-    client: &Client,
     args: &ServiceInstance,
-    record: &Record,
-) -> Result<Registration, Failure> {
+    listing: &mut Listing<'_>,
+    check: Option<ProgramCheck>,
+) -> Result<(), Failure> {
     if !args.program.no_wait {
-        wait_until_listening(&record.address).await;
+        wait_until_listening(&args.address).await;
     }
+    let Some(check) = check else { return listing.publish().await };
 
-    let mut backoff = Backoff::default();
+    check.first_pass().await;
     loop {
-        match Registration::begin(client, &args.service, record.clone()).await {
-            Ok(registration) => {
-                // Standard output belongs to the program.
-                notice(escaped(&format!("Registered {} as an instance of {}", record.address, args.service)));
-                library_log::show()?;
-                return Ok(registration);
-            }
-            Err(error) if error.can_rejoin() || config.can_retry(&error) || is_quota_error(&error.to_string()) => {
-                warn(format_args!("cannot register the instance: {error}; retrying"));
-                backoff.wait().await;
-            }
-            Err(error) => return Err(error.into()),
-        }
+        // The probes continue during an outage, so that a program that fails meanwhile is not published afterwards.
+        let reason = tokio::select! {
+            reason = check.failure() => reason,
+            Err(refusal) = listing.publish() => return Err(refusal),
+        };
+
+        warn(format_args!("the health check failed: {reason}; the instance is withdrawn until it passes"));
+        listing.withdraw().await;
+        check.recovery().await;
     }
 }
 

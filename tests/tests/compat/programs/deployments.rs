@@ -20,8 +20,9 @@ fn example(machine: &Machine, language: &str) -> Result<String> {
     let block = page.split("```").find_map(|block| block.strip_prefix(language)?.strip_prefix('\n'));
     Ok(block
         .context("no such example")?
-        .replace("m1:2379,m2:2379,m3:2379", &machine.server.url())
+        .replace("127.0.0.1:8000", "10.0.0.7:8000")
         .replace("10.0.0.7:8000", &machine.address.to_string())
+        .replace("m1:2379,m2:2379,m3:2379", &machine.server.url())
         .replace("/usr/bin/conclavectl", "conclavectl")
         .replace("/srv/app", &machine.dir.path().to_string_lossy()))
 }
@@ -42,11 +43,18 @@ fn install(machine: &Machine, name: &str) -> Result<()> {
 async fn the_unit_reloads_stops_and_hands_over() -> Result<()> {
     let machine = Machine::new().await?;
     install(&machine, "scheduler")?;
+    fs::write(machine.path("health"), "")?;
+    let health_port = machine.start(&format!(
+        "exec python3 -m http.server --bind {} {}",
+        machine.address.ip(),
+        machine.address.port()
+    ))?;
     let unit = example(&machine, "ini")?;
     assert_eq!(setting(&unit, "KillMode=")?, "mixed", "only the main process is signalled below");
     let line = format!("exec env {} {}", setting(&unit, "Environment=")?, setting(&unit, "ExecStart=")?);
     let leader = machine.start(&line)?;
     leader.wait_for("working", 1).await?;
+    health_port.wait_for("GET /health HTTP/1.1\" 200", 1).await?;
     let next = machine.start(&line)?;
     let spare = machine.start(&line)?;
     eventually("standbys", async || (machine.count_keys("scheduler/").await? == 3).then_some(()).context("missing"))

@@ -27,7 +27,7 @@ const SERVER: &str = r#"trap "echo reloaded >&2" USR1; trap "echo interrupted >&
 const PAST_KILL_AFTER: Duration = Duration::from_millis(600);
 
 impl Running {
-    fn signal(&self, signal: Signal) -> Result<()> {
+    pub(super) fn signal(&self, signal: Signal) -> Result<()> {
         Ok(kill_process(Pid::from_child(&self.child), signal)?)
     }
 

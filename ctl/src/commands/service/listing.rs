@@ -1,0 +1,90 @@
+//! The record of an instance that ends with this command.
+
+use std::time::Duration;
+
+use conclave_client::{Backoff, Client, Error, Record, Registration, SessionOptions, status::is_quota_error};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, timeout},
+};
+
+use crate::{
+    cli::ServiceInstance,
+    client::Config,
+    failure::Failure,
+    print::{escaped, library_log, notice, warn},
+};
+
+const DEFAULT_SESSION_TTL: Duration = Duration::from_secs(5);
+/// How long the record outlives a closed connection. That covers the restart of a gateway or balancer. It delays no removal
+/// of a dead program, because this command deletes that record itself.
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// Limits how long an unreachable cluster delays a stop. The record then expires with its session.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) async fn begin(client: &Client, args: &ServiceInstance, record: &Record) -> Result<Registration, Error> {
+    let ttl = args.session_ttl.unwrap_or(DEFAULT_SESSION_TTL);
+    let options = SessionOptions { ttl, grace: GRACE_PERIOD.min(ttl), delay: Duration::ZERO };
+    Registration::begin_with(client, &args.service, record.clone(), options).await
+}
+
+/// The record of a program, which may be published and withdrawn many times. All methods are cancel safe.
+pub(super) struct Listing<'a> {
+    config: &'a Config,
+    client: &'a Client,
+    args: &'a ServiceInstance,
+    record: &'a Record,
+    registration: Option<Registration>,
+    /// The removal of the record, while it is not confirmed.
+    removal: Option<JoinHandle<()>>,
+    withdrawn_at: Option<Instant>,
+}
+
+impl<'a> Listing<'a> {
+    pub(super) fn new(config: &'a Config, client: &'a Client, args: &'a ServiceInstance, record: &'a Record) -> Self {
+        Self { config, client, args, record, registration: None, removal: None, withdrawn_at: None }
+    }
+
+    /// Registers the instance. Retries through outages, password changes and quota errors.
+    ///
+    /// Only the first registration can fail. A later refusal is retried too, because it must not stop a running program.
+    pub(super) async fn publish(&mut self) -> Result<(), Failure> {
+        let is_first = self.withdrawn_at.is_none();
+        let mut backoff = Backoff::default();
+        loop {
+            match begin(self.client, self.args, self.record).await {
+                Ok(registration) => break self.registration = Some(registration),
+                Err(error) if is_first && !self.is_temporary(&error) => return Err(error.into()),
+                Err(error) => warn(format_args!("cannot register the instance: {error}; retrying")),
+            }
+            backoff.wait().await;
+        }
+
+        // Standard output belongs to the program.
+        notice(escaped(&format!("Registered {} as an instance of {}", self.record.address, self.args.service)));
+        Ok(library_log::show()?)
+    }
+
+    fn is_temporary(&self, error: &Error) -> bool {
+        error.can_rejoin() || self.config.can_retry(error) || is_quota_error(&error.to_string())
+    }
+
+    /// Deletes the record, if it is published. Marking it as unhealthy would not do, because etcd's resolver ignores that.
+    pub(super) async fn withdraw(&mut self) {
+        if let Some(registration) = self.registration.take() {
+            self.removal = Some(tokio::spawn(registration.leave()));
+        }
+        let Some(removal) = &mut self.removal else { return };
+
+        if timeout(LEAVE_TIMEOUT, removal).await.is_err() {
+            warn(format_args!("the cluster has not confirmed the instance's removal; its record will expire"));
+        }
+        self.removal = None;
+        self.withdrawn_at = Some(Instant::now());
+    }
+
+    /// Returns how much longer callers may use the withdrawn record.
+    pub(super) fn remaining_drain(&self) -> Duration {
+        self.withdrawn_at.map_or(Duration::ZERO, |at| self.args.program.drain.saturating_sub(at.elapsed()))
+    }
+}
