@@ -1,10 +1,15 @@
 //! The Rust readers and writers of service records, on the cases that the Go and Python packages are tested with.
 
-use std::{collections::BTreeMap, process::Command, time::Duration};
+use std::{
+    collections::BTreeMap,
+    process::Command,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Result, ensure};
 use conclave_client::{Discovery, Error, Keys, Record, Registration, Session, SessionOptions};
 use conclave_tests::{
+    client::{in_time, wait_for_keys},
     cluster::eventually,
     drop_in::Started,
     etcdctl::Bare,
@@ -151,4 +156,24 @@ async fn a_registration_is_listed_or_says_why_not() -> Result<()> {
         Ok(())
     })
     .await
+}
+
+#[tokio::test]
+async fn a_draining_instance_is_withdrawn_before_the_wait() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let client = conclave_client::Options::new([server.url()]).connect().await?;
+    let register = async || Registration::begin_with(&client, "web", Record::new("a:1"), LASTING).await;
+
+    let leaving = tokio::spawn(register().await?.drain(LASTING.ttl).leave());
+    wait_for_keys(&client, "web/", 0).await?;
+    assert!(!leaving.is_finished());
+
+    for drain in [Duration::ZERO, Duration::from_secs(1)] {
+        let registration = register().await?.drain(drain);
+        let began = Instant::now();
+        in_time("the end of the drain", registration.leave()).await?;
+        assert!(began.elapsed() >= drain);
+        assert_eq!(client.list(&Keys::prefix("web/")).await?.kvs, []);
+    }
+    Ok(())
 }

@@ -9,8 +9,9 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use conclave_client::{Keys, admin::Access};
+use conclave_client::{Client, Keys, Put, admin::Access};
 use conclave_tests::{
+    client::wait_for_keys,
     cluster::eventually,
     etcdctl::Bare,
     http1::get,
@@ -23,6 +24,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::{Running, conclavectl, start};
 
 const HOUR: Duration = Duration::from_secs(3_600);
+/// Enough to start a few commands on a busy machine.
+const SHORT_LIFE: Duration = Duration::from_secs(15);
 
 async fn await_probe(address: SocketAddr, expected: u16) -> Result<()> {
     eventually("the probe's status", async || {
@@ -214,5 +217,117 @@ async fn a_standby_is_ready_only_once_it_could_lead() -> Result<()> {
         broken.wait_for_log(error).await?;
         assert_eq!(broken.exit_code()?, Some(code), "{arguments}");
     }
+    Ok(())
+}
+
+/// Starts a member on which the subject `job` may take locks. Returns a client of `root`.
+async fn start_for_jobs(issuer: &Issuer) -> Result<(Server, Client)> {
+    let flags = vec!["--initial-root-password=secret".to_owned(), "--bcrypt-cost=4".to_owned(), issuer.flag()];
+    let server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    let root = conclave_client::Options::new([server.url()]).user("root", "secret").connect().await?;
+    let binding = issuer.role("job", "app");
+    root.admin().add_user("app", None).await?;
+    for role in ["app", &binding] {
+        root.admin().add_role(role).await?;
+        root.admin().grant_role("app", role).await?;
+    }
+    root.admin().grant_permission("app", Access::Readwrite, Keys::prefix("deploy")).await?;
+    Ok((server, root))
+}
+
+async fn await_refusal(server: &Server, token: &str) -> Result<()> {
+    let client = conclave_client::Options::new([server.url()]).token(token).connect().await?;
+    eventually("a refused token", async || {
+        let read = client.get("deploy").await;
+        ensure!(read.is_err_and(|error| error.to_string().contains("invalid auth token")));
+        Ok(())
+    })
+    .await
+}
+
+/// Whether a program's marker exists, for which the next program would wait.
+fn has_marker(server: &Server) -> Result<bool> {
+    let leases = Bare::conclavectl(server.client)?.succeed(["--user=root:secret", "lease", "list"], "")?;
+    Ok(leases.lines().any(|line| line.starts_with("7fff")))
+}
+
+#[tokio::test]
+async fn jobs_hold_and_wait_for_longer_than_their_token_lasts() -> Result<()> {
+    let issuer = Issuer::new();
+    let (server, root) = start_for_jobs(&issuer).await?;
+    let token = issuer.token("job", SHORT_LIFE);
+    let file = tempfile::NamedTempFile::new()?;
+    fs::write(&file, &token)?;
+    let from_file = format!("--token-file={}", file.path().display());
+    let fixed = format!("--auth-jwt-token={token}");
+
+    let script = "echo leading >&2; until test -e done; do sleep 0.1; done";
+    let holder = Running::start(&server, &[&from_file, "lock", "deploy"], script)?;
+    holder.wait_for_log("leading").await?;
+    let mut evicted = Running::start(&server, &[&fixed, "lock", "deploy"], "true")?;
+    wait_for_keys(&root, "deploy/", 2).await?;
+    let patient = Running::start(&server, &[&from_file, "lock", "deploy"], "true")?;
+    let limited = Running::start(&server, &[&fixed, "lock", "deploy", "--wait=1h"], "true")?;
+    eventually("three waiters", async || {
+        let queue = root.participants("deploy", 0).await?;
+        // `--wait` first tries a key of another format, which it withdraws.
+        ensure!(queue.iter().filter(|kv| kv.key.ends_with(format!("/{:x}", kv.lease).as_bytes())).count() == 4);
+        Ok(())
+    })
+    .await?;
+
+    await_refusal(&server, &token).await?;
+    ensure!(!has_marker(&server)?, "the holder can no longer revoke its marker");
+    let queue = root.participants("deploy", 0).await?;
+    root.delete(&Keys::one(queue[1].key.clone())).await?;
+    assert_eq!(evicted.exit_code()?, Some(1), "a waiter that has lost its place must not run");
+
+    fs::write(holder.dir.path().join("done"), "")?;
+    for mut job in [holder, patient, limited] {
+        let code = job.exit_code()?;
+        let log = fs::read_to_string(job.dir.path().join("log"))?;
+        ensure!(code == Some(0) && !log.contains("login failed"), "{code:?}: {log}");
+    }
+    assert_eq!(root.participants("deploy", 0).await?, []);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_holder_has_a_marker_while_its_token_file_is_valid() -> Result<()> {
+    let issuer = Issuer::new();
+    let (server, _) = start_for_jobs(&issuer).await?;
+    let file = tempfile::NamedTempFile::new()?;
+    fs::write(&file, issuer.token("job", HOUR))?;
+    let flag = format!("--token-file={}", file.path().display());
+    let holder = Running::start(&server, &[&flag, "lock", "deploy"], "echo leading >&2; sleep 600")?;
+    holder.wait_for_log("leading").await?;
+    assert!(has_marker(&server)?);
+
+    for (life, is_expected) in [(Duration::ZERO, false), (HOUR, true)] {
+        fs::write(&file, issuer.token("job", life))?;
+        eventually("the marker's change", async || {
+            ensure!(has_marker(&server)? == is_expected);
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_waiting_job_outlasts_the_key_of_its_token() -> Result<()> {
+    let mut issuer = Issuer::new();
+    let (server, root) = start_for_jobs(&issuer).await?;
+    let lease = root.grant_lease(HOUR).await?;
+    root.transaction().then(Put::new(format!("deploy/{lease:x}"), "").lease(lease)).commit().await?;
+    let token = issuer.token("job", HOUR);
+    let mut job = Running::start(&server, &[&format!("--auth-jwt-token={token}"), "lock", "deploy"], "exit 4")?;
+    wait_for_keys(&root, "deploy/", 2).await?;
+
+    issuer.rotate();
+    issuer.withdraw_old_keys();
+    await_refusal(&server, &token).await?;
+    root.revoke_lease(lease).await?;
+    assert_eq!(job.exit_code()?, Some(4));
     Ok(())
 }
