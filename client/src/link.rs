@@ -168,6 +168,12 @@ impl Client {
         }
     }
 
+    /// Like [`Self::disconnect`], for a member that works but cannot serve a request. It waits while `link` is new.
+    pub(crate) async fn leave_member(&self, link: &Link) {
+        sleep_until(link.opened + MIN_CONNECTION_AGE).await;
+        self.disconnect(link);
+    }
+
     /// Makes the next request dial the next endpoint. If many calls fail on `link`, only the first has this effect.
     pub(crate) fn disconnect(&self, link: &Link) {
         let mut current = locked(&self.shared.current);

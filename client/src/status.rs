@@ -2,6 +2,9 @@
 
 use tonic::{Code, Status};
 
+/// The start of a refused session's error. Each member decides that by its own load and flags.
+pub(crate) const TOO_MANY_LEASES: &str = "conclave: too many leases";
+
 /// Returns the code that the server gave `status`. etcd's gRPC proxy replaces the code of etcd's errors with `Unknown`,
 /// so this recovers those that the client acts on from their text.
 #[must_use]
@@ -25,7 +28,7 @@ pub fn server_code(status: &Status) -> Code {
 #[must_use]
 pub fn is_quota_error(text: &str) -> bool {
     const CAPACITY_ERRORS: [&str; 3] =
-        ["mvcc: database space exceeded", "conclave: a quota is used up", "conclave: too many leases"];
+        ["mvcc: database space exceeded", "conclave: a quota is used up", TOO_MANY_LEASES];
     is_rate_error(text) || CAPACITY_ERRORS.iter().any(|part| text.contains(part))
 }
 

@@ -36,6 +36,8 @@ pub(crate) struct Failure {
     /// `None` if there is nothing to print, for example because the command has printed the error itself.
     text: Option<String>,
     hints: Vec<String>,
+    /// What a timeout's text does not say: the last attempt's error.
+    pub(crate) cause: Option<String>,
     /// A long-running command can continue with a new session.
     pub(crate) is_retryable: bool,
     /// It can also continue after this, if its password can change.
@@ -57,7 +59,15 @@ impl Failure {
 
     /// Creates a failure that prints nothing.
     pub(crate) fn silent(code: i32) -> Self {
-        Self { code, text: None, hints: Vec::new(), is_retryable: false, is_refused_login: false, signal: None }
+        Self {
+            code,
+            text: None,
+            hints: Vec::new(),
+            cause: None,
+            is_retryable: false,
+            is_refused_login: false,
+            signal: None,
+        }
     }
 
     /// Creates a failure that prints nothing, and ends the process with `signal`.

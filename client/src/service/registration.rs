@@ -7,13 +7,18 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tokio::sync::{oneshot, watch};
+use tokio::{
+    sync::{oneshot, watch},
+    time::Instant,
+};
 
 use super::Record;
 use crate::{Client, Code, Delete, Error, Field, Put, Session, SessionOptions, store::until_lost};
 
 /// Delay before retrying a failed write.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// An instance that cannot register again logs the cause this often.
+const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keeps an instance discoverable until dropped.
 ///
@@ -232,12 +237,15 @@ impl RegistrationTask {
     }
 
     async fn reregister(&mut self) -> Session {
+        let mut warning_due = Instant::now();
         loop {
             match self.register().await {
                 Ok(session) => return session,
-                Err(error) => {
-                    tracing::warn!(service = &*self.service, %error, "cannot register instance; retrying")
+                Err(error) if Instant::now() >= warning_due => {
+                    tracing::warn!(service = &*self.service, %error, "cannot register instance; retrying");
+                    warning_due = Instant::now() + WARNING_INTERVAL;
                 }
+                Err(_) => {}
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }

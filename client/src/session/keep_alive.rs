@@ -34,6 +34,7 @@ use crate::{
     call::{AttemptOutcome, Repeat, TOO_MANY_REQUESTS, classify, is_broken, unavailable_on},
     link::Link,
     locked,
+    status::TOO_MANY_LEASES,
     store::{cancel_on, either},
 };
 
@@ -42,6 +43,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Behind a balancer, an unanswered start is repeated after this time. Each later wait is a quarter longer, so that eight
 /// attempts fit in the time for which a default session stays protected.
 const FIRST_REPEAT_DELAY: Duration = Duration::from_millis(200);
+/// A refused session is requested once for each endpoint, but at least this often, because one endpoint may lead to several members.
+const MIN_REQUESTS_WHEN_FULL: usize = 3;
 /// How long to wait for the server to confirm a close, and then for the revocation that replaces it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -101,7 +104,6 @@ pub(super) async fn begin(
     closing: Arc<Notify>,
     dropped: oneshot::Receiver<()>,
 ) -> Result<i64, Error> {
-    let until = Instant::now() + client.options().deadline;
     let mut task = KeepAliveTask {
         client: client.clone(),
         options,
@@ -111,24 +113,7 @@ pub(super) async fn begin(
         is_lease: false,
         closing,
     };
-    let (stream, link) = loop {
-        let link = task.client.link(until).await?;
-        let opening = unavailable_on(client.switch_when_unhealthy(&link), task.open(&link));
-        let status = match timeout_at(until, opening).await {
-            Err(_) => return Err(Error::Deadline),
-            Ok(Ok(Some(stream))) => break (stream, link),
-            Ok(Ok(None)) => return Err(Error::SessionLost),
-            Ok(Err(status)) => status,
-        };
-        match classify(&status) {
-            // The server has no sessions. The next attempt uses a lease.
-            _ if status.code() == Code::Unimplemented && !task.is_lease => task.fall_back_to_lease().await?,
-            AttemptOutcome::Rejected => return Err(Error::rejected(&status)),
-            AttemptOutcome::Unauthenticated => task.client.renew_token(&status)?,
-            AttemptOutcome::NotDone | AttemptOutcome::Lost => task.client.switch_member(&link, &status),
-        }
-        sleep(RETRY_DELAY).await;
-    };
+    let (stream, link) = task.create().await?;
 
     let id = task.session;
     tokio::spawn(async move { either(task.run(stream, link, dropped), client.keep_token_fresh()).await });
@@ -136,6 +121,46 @@ pub(super) async fn begin(
 }
 
 impl KeepAliveTask {
+    /// Creates the session at the first member that has room for it.
+    async fn create(&mut self) -> Result<(Stream, Link), Error> {
+        let client = self.client.clone();
+        let until = Instant::now() + client.options().deadline;
+        let mut members_left = client.shared.route.endpoints.len().max(MIN_REQUESTS_WHEN_FULL);
+        // Tells a caller that keeps waiting why it has no session.
+        let mut error_at_deadline = Error::Deadline;
+        loop {
+            let link = match client.link(until).await {
+                Err(Error::Deadline) => return Err(error_at_deadline),
+                link => link?,
+            };
+            let opening = unavailable_on(client.switch_when_unhealthy(&link), self.open(&link));
+            let status = match timeout_at(until, opening).await {
+                Err(_) => return Err(error_at_deadline),
+                Ok(Ok(Some(stream))) => return Ok((stream, link)),
+                Ok(Ok(None)) => return Err(Error::SessionLost),
+                Ok(Err(status)) => status,
+            };
+
+            match classify(&status) {
+                // The server has no sessions. The next attempt uses a lease.
+                _ if status.code() == Code::Unimplemented && !self.is_lease => self.fall_back_to_lease().await?,
+                AttemptOutcome::Rejected if status.message().starts_with(TOO_MANY_LEASES) && members_left > 1 => {
+                    members_left -= 1;
+                    error_at_deadline = Error::rejected(&status);
+                    client.leave_member(&link).await;
+                }
+                AttemptOutcome::Rejected => return Err(Error::rejected(&status)),
+                AttemptOutcome::Unauthenticated => client.renew_token(&status)?,
+                AttemptOutcome::NotDone | AttemptOutcome::Lost => {
+                    let endpoint = client.endpoint(link.index).to_owned();
+                    error_at_deadline = Error::Unreachable { endpoint, why: status.message().to_owned() };
+                    client.switch_member(&link, &status);
+                }
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
     /// Makes the session a plain lease, and adopts the TTL that the server granted.
     async fn fall_back_to_lease(&mut self) -> Result<(), Error> {
         let ttl = i64::try_from(self.options.ttl.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX);

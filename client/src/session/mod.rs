@@ -160,7 +160,7 @@ impl Session {
     /// whole seconds, at least 2.
     ///
     /// # Errors
-    /// [`Error::Refused`] if a timeout is out of range, or any request error.
+    /// [`Error::Refused`] if a timeout is out of range or every member is full, or any request error.
     pub async fn begin(client: &Client, options: SessionOptions) -> Result<Self, Error> {
         let shared = Arc::new(SessionShared {
             heartbeat: StdMutex::default(),

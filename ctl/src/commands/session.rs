@@ -280,7 +280,7 @@ impl Holder {
                     return Err(failure);
                 }
                 let reopen = async {
-                    warn(format_args!("{}; reconnecting", failure.text()));
+                    warn(format_args!("{}; reconnecting", failure.cause.as_deref().unwrap_or(failure.text())));
                     backoff.wait().await;
                     OpenSession::begin(&self.config, self.current.client.clone(), self.current.ttl).await
                 };

@@ -1,16 +1,18 @@
-//! A member whose renewals are late turns new sessions away, and keeps those that it has.
+//! A member whose renewals are late turns new sessions away, and keeps those that it has. Clients try the other
+//! members then.
 
-use std::{cell::Cell, time::Duration};
+use std::{cell::Cell, process::Command, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
-use conclave_client::{Client, Error, Session, status::is_quota_error};
+use conclave_client::{Client, Error, Options, Session, status::is_quota_error};
 use conclave_state::session::MIN_SESSIONS;
 use conclave_tests::{
     client::in_time,
-    cluster::{eventually, eventually_within},
+    cluster::{Cluster, eventually, eventually_within},
     delay::delay,
+    drop_in::Started,
     etcdctl::Bare,
-    process::{Server, SlowDisk, metric},
+    process::{Kind, Server, SlowDisk, conclavectl, metric, run_to_end},
 };
 use conclave_wire::conclave::v1::{
     Beat, HoldRequest, HoldResponse, Open, hold_request::Request, session_client::SessionClient,
@@ -164,4 +166,49 @@ async fn a_slow_disk_refuses_no_session() -> Result<()> {
         lost = send_heartbeats(&mut renewing, &interval) => lost,
         outcome = open_on_a_slow_disk(&server, &channel) => outcome,
     }
+}
+
+#[tokio::test]
+async fn a_refused_session_is_opened_at_another_member() -> Result<()> {
+    let mut cluster = Cluster::plan(Kind::Conclave, 3, 0)?;
+    for (member, limit) in cluster.members.iter_mut().zip([1, 1, 100]) {
+        member.flags.push(format!("--max-leases={limit}"));
+    }
+    cluster.start_members(&[0, 1, 2])?;
+    let urls = cluster.urls();
+    let full = Options::new(&urls[..2]).connect().await?;
+    full.grant_lease(TIMEOUT * 10).await?;
+    cluster.wait_converged().await?;
+
+    eventually("a refusal by both members", async || {
+        let refusal = Session::begin(&full, LONG).await.err().context("a session was opened")?;
+        ensure!(matches!(&refusal, Error::Refused { text, .. } if is_quota_error(text)), "{refusal:?}");
+        Ok(())
+    })
+    .await?;
+
+    let client = Options::new(&urls).connect().await?;
+    Session::begin(&client, LONG).await?.mutex("library").lock().await?.release().await?;
+    let endpoints = format!("--endpoints={}", urls.join(","));
+    let mut command = Command::new(conclavectl()?);
+    command.args([&endpoints, "lock", "command", "true"]);
+    let ended = run_to_end(command)?;
+    ensure!(ended.status.success(), "{ended:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_waiter_says_why_it_has_no_session() -> Result<()> {
+    let (mut server, client) = start(&[]).await?;
+    let _guard = Session::begin(&client, LONG).await?.mutex("job").lock().await?;
+    let mut command = Command::new(conclavectl()?);
+    command.args(["--endpoints", &server.url(), "lock", "job", "--ttl=3", "true"]);
+    let mut waiter = Started::new(command)?;
+    waiter.until("Waiting for")?;
+
+    server.kill()?;
+    waiter.until("session expired; reconnecting")?;
+    let warning = waiter.until("; reconnecting")?;
+    ensure!(warning.contains(&server.client.to_string()), "{warning}");
+    Ok(())
 }
