@@ -135,6 +135,7 @@ pub use latch::Latch;
 pub use lead::LeaderLatch;
 pub use limiter::{Rate, RateLimiter};
 pub use lock::{Guard, Mutex, RwLock, Semaphore};
+pub use login::passwords_in;
 pub use mutexes::{Guards, Mutexes};
 pub use options::Options;
 pub use rejoin::Backoff;

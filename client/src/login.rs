@@ -142,23 +142,33 @@ impl Client {
         user: &str,
         source: Password,
     ) -> Result<(String, Option<String>), Error> {
-        let newest = match source {
-            Password::Fixed(password) => password,
-            // The application's function may block, which must not delay the heartbeats on this thread.
-            Password::Changing(read) => spawn_blocking(move || read())
-                .await
-                .map_err(|error| Error::Login(format!("cannot get the password: {error}")))?,
-        };
-
         let accepted = locked(&self.shared.login).as_ref().and_then(|login| login.password.clone());
-        match (authenticate(link, user, &newest).await, accepted) {
-            (Err(Error::Login(_)), Some(accepted)) if accepted != newest => {
-                let token = authenticate(link, user, &accepted).await?;
-                tracing::warn!(user, "the new password does not work yet; using the one before it");
-                Ok((accepted, token))
+        let newest = match source {
+            Password::Fixed(password) => vec![password],
+            Password::Changing(read) => {
+                // The application's function may block, which must not delay the heartbeats on this thread.
+                let text = spawn_blocking(move || read())
+                    .await
+                    .map_err(|error| Error::Login(format!("cannot get the password: {error}")))?;
+                passwords_in(&text, accepted.as_deref())
             }
-            (token, _) => Ok((newest, token?)),
+        };
+        let earlier = accepted.filter(|accepted| !newest.contains(accepted));
+
+        let mut refusal = String::new();
+        for password in newest.iter().chain(&earlier) {
+            match authenticate(link, user, password).await {
+                Err(Error::Login(text)) => refusal = text,
+                outcome => {
+                    let token = outcome?;
+                    if !newest.contains(password) {
+                        tracing::warn!(user, "the new password does not work yet; using the one before it");
+                    }
+                    return Ok((password.clone(), token));
+                }
+            }
         }
+        Err(Error::Login(refusal))
     }
 
     /// Records and logs a refused login, except the first, whose error [`Options::connect`](crate::Options::connect) returns.
@@ -208,6 +218,21 @@ impl Client {
             _ => false,
         }
     }
+}
+
+/// Returns the passwords that a file's `text` may stand for, in the order to try them. `conclavectl` shares this.
+///
+/// An editor adds a line end or byte order mark to the file, but a password that was set from the same file includes
+/// them. So the first line comes before the exact text, unless the cluster has `accepted` that.
+#[doc(hidden)]
+#[must_use]
+pub fn passwords_in(text: &str, accepted: Option<&str>) -> Vec<String> {
+    let first_line = text.trim_start_matches('\u{feff}').lines().next().unwrap_or_default().trim_end_matches('\r');
+    if first_line == text || first_line.is_empty() {
+        return vec![text.to_owned()];
+    }
+    let order = if accepted == Some(text) { [text, first_line] } else { [first_line, text] };
+    order.map(str::to_owned).into()
 }
 
 pub(crate) fn header_value(token: String) -> Result<AsciiMetadataValue, Error> {

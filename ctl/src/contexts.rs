@@ -23,7 +23,6 @@ use serde::{Deserialize, Serialize};
 use crate::{
     cli::{DEFAULT_ENDPOINT, FlagSource, Globals},
     failure::{Failure, code},
-    input,
     print::warn,
 };
 
@@ -60,7 +59,7 @@ pub(crate) struct Context {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Secret {
-    /// The first line of a file.
+    /// The first line of a file, or else its exact text.
     PasswordFile(PathBuf),
     /// The first line of a shell command's output.
     PasswordCommand(String),
@@ -112,6 +111,8 @@ impl TryFrom<RawContext> for Context {
 }
 
 impl Secret {
+    /// Returns a command's password, or a file's whole text, in which a login finds the password.
+    ///
     /// # Errors
     /// Fails if the file or command yields no password.
     pub(crate) fn read(&self) -> Result<String, Failure> {
@@ -131,10 +132,10 @@ impl Secret {
 
         let to_failure = |reason: String| Failure::new(code::ERROR, format!("no password from {from}: {reason}"));
         let contents = contents.map_err(|error| to_failure(error.to_string()))?;
-        let text = String::from_utf8(input::content(&contents).to_vec());
-        let text = text.map_err(|_| to_failure("it is not UTF-8 text".to_owned()))?;
-        let first = text.lines().next().filter(|line| !line.is_empty());
-        first.map(str::to_owned).ok_or_else(|| to_failure("the first line is empty".to_owned()))
+        let text = String::from_utf8(contents).map_err(|_| to_failure("it is not UTF-8 text".to_owned()))?;
+        let first = text.trim_start_matches('\u{feff}').lines().next().filter(|line| !line.is_empty());
+        let first = first.map(str::to_owned).ok_or_else(|| to_failure("the first line is empty".to_owned()))?;
+        Ok(if matches!(self, Self::PasswordFile(_)) { text } else { first })
     }
 }
 
@@ -455,8 +456,9 @@ endpoints = ["https://m1:2379"]
             fs::write(&file, text).unwrap();
             Secret::PasswordFile(file.path().into()).read()
         };
-        assert_eq!(read("secret\nnote\n").unwrap(), "secret");
-        assert_eq!(read("\u{feff}secret\r\n").unwrap(), "secret");
+        for text in ["secret\nnote\n", "\u{feff}secret\r\n"] {
+            assert_eq!(conclave_client::passwords_in(&read(text).unwrap(), None), ["secret", text]);
+        }
         assert!(read("").is_err());
         assert!(Secret::PasswordFile("/nowhere".into()).read().is_err());
     }

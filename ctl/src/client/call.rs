@@ -14,7 +14,7 @@ use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient};
 use prost::Message;
 use tonic::{Code, Request, Response, Status, metadata::AsciiMetadataValue, transport::Channel};
 
-use super::{Client, CredentialFile, Credentials, MAX_ATTEMPTS, balancer};
+use super::{Client, CredentialFile, Credentials, MAX_ATTEMPTS, PasswordFile, balancer};
 use crate::{
     failure::{Failure, code},
     print::{escaped, warn},
@@ -136,10 +136,13 @@ impl Fault {
         let mut failure = Failure::new(code, self.text()).retryable(self.is_retryable());
         failure.is_refused_login = self.is_refused_login();
         match self {
-            Self::Deadline { connect_error: Some(ConnectError { endpoint, reason }) } => failure.hint(format!(
-                "No response from {endpoint}: {reason}. Check that a member is running there. Set the address with \
-                 --endpoints (default 127.0.0.1:2379), and the timeout with --command-timeout."
-            )),
+            Self::Deadline { connect_error: Some(ConnectError { endpoint, reason }) } => {
+                failure.cause = Some(format!("{endpoint}: {reason}"));
+                failure.hint(format!(
+                    "No response from {endpoint}: {reason}. Check that a member is running there. Set the address with \
+                     --endpoints (default 127.0.0.1:2379), and the timeout with --command-timeout."
+                ))
+            }
             Self::Deadline { connect_error: None } => failure.hint(
                 "A member accepted the request but did not respond in time; a write may still have been applied. \
                  Check `conclavectl status`, or raise --command-timeout.",
@@ -239,10 +242,10 @@ async fn try_newest_first<T, F>(file: &CredentialFile, log_in: impl Fn(String) -
 where
     F: Future<Output = Result<T, Fault>>,
 {
-    let mut value = file.newest();
-    let mut earlier = file.earlier().into_iter();
+    let mut candidates = file.candidates().into_iter();
+    let mut value = candidates.next().unwrap_or_default();
     loop {
-        match (log_in(value.clone()).await, earlier.next()) {
+        match (log_in(value.clone()).await, candidates.next()) {
             (Err(Fault::Login(status)), Some(next)) if !is_down_or_busy(&status) => value = next,
             (outcome, _) => return outcome.inspect(|_| file.record_accepted(value)),
         }
@@ -499,11 +502,10 @@ impl Client {
                 Some(try_newest_first(file, |token| self.present(token, channel, deadline)).await?)
             }
             Some(Credentials::Password { user, password }) => {
-                let log_in = |password| self.log_in(user, password, channel, deadline);
-                match &password.file {
-                    Some(file) => try_newest_first(file, log_in).await?,
-                    None => log_in(password.current()).await?,
-                }
+                self.log_in(user, password.clone(), channel, deadline).await?
+            }
+            Some(Credentials::PasswordFile(PasswordFile { user, file })) => {
+                try_newest_first(file, |password| self.log_in(user, password, channel, deadline)).await?
             }
         };
         Ok(())

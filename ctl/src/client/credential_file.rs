@@ -12,10 +12,12 @@ use std::{
     time::Duration,
 };
 
+use conclave_client::passwords_in;
+
 use super::{Config, Credentials};
 use crate::{cli::Globals, print::warn};
 
-/// Passes a file's path and earlier values, one per line, to a `conclavectl` that this one runs. No other program gets it.
+/// Passes a file's path and earlier values, as JSON, to a `conclavectl` that this one runs. No other program gets it.
 pub(crate) const EARLIER_PASSWORDS: &str = "CONCLAVE_EARLIER_PASSWORDS";
 /// Enough for the newest value, the one before it, and the last accepted one.
 const MAX_VALUES: usize = 3;
@@ -23,24 +25,30 @@ const REREAD_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct CredentialFile {
     pub(super) path: PathBuf,
+    /// False for a pipe, which can be read only once.
+    pub(super) can_change: bool,
     /// Returns `None` if the file is missing or empty, as it may be while it is replaced.
     read: fn(&Path) -> Option<String>,
     history: Mutex<History>,
 }
 
 struct History {
-    /// Newest first, and never empty.
+    /// The file's texts: newest first, and never empty.
     values: Vec<String>,
+    /// The last password or token that worked.
     accepted: Option<String>,
 }
 
 impl CredentialFile {
     pub(super) fn follow(path: &Path, first: String, read: fn(&Path) -> Option<String>) -> Arc<Self> {
         let inherited = env::var(EARLIER_PASSWORDS).unwrap_or_default();
-        let earlier = inherited.strip_prefix(&format!("{}\n", path.display())).unwrap_or_default();
-        let values = [first].into_iter().chain(earlier.lines().map(str::to_owned)).take(MAX_VALUES).collect();
-        let file =
-            Arc::new(Self { path: path.to_owned(), read, history: Mutex::new(History { values, accepted: None }) });
+        let earlier = match serde_json::from_str::<(String, Vec<String>)>(&inherited) {
+            Ok((inherited_path, earlier)) if inherited_path == path.to_string_lossy() => earlier,
+            _ => Vec::new(),
+        };
+        let values = [first].into_iter().chain(earlier).take(MAX_VALUES).collect();
+        let history = Mutex::new(History { values, accepted: None });
+        let file = Arc::new(Self { path: path.to_owned(), can_change: path.is_file(), read, history });
 
         // A stream can last for days without a login, and the value of its last login is then of no use.
         let followed = Arc::downgrade(&file);
@@ -59,12 +67,13 @@ impl CredentialFile {
     }
 
     fn reread(&self) {
-        let Some(newest) = (self.read)(&self.path) else { return };
+        let Some(newest) = self.can_change.then(|| (self.read)(&self.path)).flatten() else { return };
         let History { values, accepted } = &mut *self.history();
         values.retain(|value| *value != newest);
         values.insert(0, newest);
         if values.len() > MAX_VALUES {
-            let keeps_oldest = values.last() == accepted.as_ref();
+            let oldest = passwords_in(&values[MAX_VALUES], None);
+            let keeps_oldest = accepted.as_ref().is_some_and(|accepted| oldest.contains(accepted));
             values.remove(if keeps_oldest { MAX_VALUES - 1 } else { MAX_VALUES });
         }
     }
@@ -84,13 +93,52 @@ impl CredentialFile {
         self.history().values[1..].to_vec()
     }
 
+    /// Returns the passwords or tokens that a login should try, newest first. A token has only one form.
+    pub(super) fn candidates(&self) -> Vec<String> {
+        self.reread();
+        let History { values, accepted } = &*self.history();
+        let mut candidates = Vec::new();
+        for candidate in values.iter().flat_map(|value| passwords_in(value, accepted.as_deref())) {
+            if !candidates.contains(&candidate) {
+                candidates.push(candidate);
+            }
+        }
+        candidates
+    }
+
     pub(super) fn record_accepted(&self, value: String) {
         self.history().accepted = Some(value);
     }
 
     pub(super) fn pass_earlier_to(&self, conclavectl: &mut Command) {
         self.reread();
-        conclavectl.env(EARLIER_PASSWORDS, format!("{}\n{}", self.path.display(), self.earlier().join("\n")));
+        let earlier = serde_json::json!([self.path.to_string_lossy(), self.earlier()]);
+        conclavectl.env(EARLIER_PASSWORDS, earlier.to_string());
+    }
+}
+
+/// A user whose password is in a file.
+#[derive(Clone)]
+pub(crate) struct PasswordFile {
+    pub(super) user: String,
+    pub(super) file: Arc<CredentialFile>,
+}
+
+impl PasswordFile {
+    /// Returns one or more tokens to try on a member's Consul port. Each request there is a login, so the password that
+    /// worked last comes first, even if the file has changed.
+    pub(crate) fn consul_tokens(&self) -> Vec<String> {
+        let mut passwords = passwords_in(&self.file.newest(), None);
+        if let Some(accepted) = self.file.history().accepted.clone() {
+            passwords.retain(|password| *password != accepted);
+            passwords.insert(0, accepted);
+        }
+        passwords.iter().map(|password| format!("{}:{password}", self.user)).collect()
+    }
+
+    /// Records that one of [`Self::consul_tokens`] has worked.
+    pub(crate) fn record_accepted(&self, consul_token: &str) {
+        self.file.record_accepted(consul_token[self.user.len() + 1..].to_owned());
     }
 }
 
@@ -126,13 +174,21 @@ mod tests {
     fn the_previous_and_the_accepted_value_are_kept_without_a_login() {
         static READS: AtomicUsize = AtomicUsize::new(1);
         let read = |_: &Path| Some(READS.fetch_add(1, Relaxed).min(3).to_string());
-        let file = CredentialFile::follow(Path::new("token"), "0".to_owned(), read);
+        let file = CredentialFile::follow(&env::current_exe().expect("an existing file"), "0\n".to_owned(), read);
         file.record_accepted("0".to_owned());
 
         let has_followed = (0..600).any(|_| {
             thread::sleep(REREAD_INTERVAL / 10);
-            file.earlier() == ["2", "0"]
+            file.earlier() == ["2", "0\n"]
         });
         assert!(has_followed, "{:?}", file.earlier());
+    }
+
+    #[test]
+    fn the_form_that_worked_is_tried_first() {
+        let file = CredentialFile::follow(Path::new("/nowhere"), "secret\r\n".to_owned(), |_| None);
+        assert_eq!(file.candidates(), ["secret", "secret\r\n"]);
+        file.record_accepted("secret\r\n".to_owned());
+        assert_eq!(file.candidates(), ["secret\r\n", "secret"]);
     }
 }

@@ -46,7 +46,7 @@ use conclave_client::{
     read_token_file,
 };
 use credential_file::CredentialFile;
-pub(crate) use credential_file::EARLIER_PASSWORDS;
+pub(crate) use credential_file::{EARLIER_PASSWORDS, PasswordFile};
 pub(crate) use http_client::{HttpClient, METRICS, http_builder, innermost};
 pub(crate) use password::prompt as prompt_password;
 
@@ -83,22 +83,10 @@ pub(crate) struct Config {
 
 #[derive(Clone)]
 enum Credentials {
-    Password { user: String, password: Password },
+    Password { user: String, password: String },
+    PasswordFile(PasswordFile),
     Token(String),
     TokenFile(Arc<CredentialFile>),
-}
-
-#[derive(Clone)]
-struct Password {
-    initial: String,
-    /// Read again for each login. A password command runs only once, because it may prompt.
-    file: Option<Arc<CredentialFile>>,
-}
-
-impl Password {
-    fn current(&self) -> String {
-        self.file.as_ref().map_or_else(|| self.initial.clone(), |file| file.newest())
-    }
 }
 
 impl Config {
@@ -152,10 +140,10 @@ impl Config {
             .finish_downloads(self.is_long_running);
         match self.credentials.clone() {
             None => options,
-            Some(Credentials::Password { user, password: Password { initial, file: None } }) => {
-                options.user(user, initial)
+            Some(Credentials::Password { user, password }) => options.user(user, password),
+            Some(Credentials::PasswordFile(PasswordFile { user, file })) => {
+                options.user_with(user, move || file.newest())
             }
-            Some(Credentials::Password { user, password }) => options.user_with(user, move || password.current()),
             Some(Credentials::Token(token)) => options.token(token),
             Some(Credentials::TokenFile(file)) => options.token_file(&file.path),
         }
@@ -164,7 +152,7 @@ impl Config {
     /// Connects with the client library. Its first login knows no earlier password, so this tries them.
     pub(crate) async fn connect(&self) -> Result<conclave_client::Client, conclave_client::Error> {
         let mut outcome = self.options().connect().await;
-        let Some((user, file)) = self.password_file() else { return outcome };
+        let Some(PasswordFile { user, file }) = self.password_file() else { return outcome };
         for earlier in file.earlier() {
             if !matches!(outcome, Err(conclave_client::Error::Login(_))) {
                 break;
@@ -181,20 +169,19 @@ impl Config {
 
     /// Lets another `conclavectl` with the same password file log in while that file is ahead of the cluster.
     pub(crate) fn pass_earlier_passwords_to(&self, conclavectl: &mut Command) {
-        if let Some((_, file)) = self.password_file() {
+        if let Some(PasswordFile { file, .. }) = self.password_file() {
             file.pass_earlier_to(conclavectl);
         }
     }
 
-    /// Returns the user and the file, if the password comes from one.
-    fn password_file(&self) -> Option<(&str, &Arc<CredentialFile>)> {
-        let Some(Credentials::Password { user, password }) = &self.credentials else { return None };
-        Some((user, password.file.as_ref()?))
+    pub(crate) fn password_file(&self) -> Option<&PasswordFile> {
+        let Some(Credentials::PasswordFile(login)) = &self.credentials else { return None };
+        Some(login)
     }
 
     /// A file may be ahead of the cluster or behind it, so a running command retries a refused login.
     pub(crate) fn has_credential_file(&self) -> bool {
-        self.password_file().is_some() || self.has_token_file()
+        self.password_file().is_some_and(|login| login.file.can_change) || self.has_token_file()
     }
 
     pub(crate) fn has_token(&self) -> bool {
@@ -212,7 +199,10 @@ impl Config {
 
     /// Whether a connection begins with a request that obtains or checks a token.
     fn logs_in(&self) -> bool {
-        matches!(self.credentials, Some(Credentials::Password { .. } | Credentials::TokenFile(_)))
+        matches!(
+            self.credentials,
+            Some(Credentials::Password { .. } | Credentials::PasswordFile(_) | Credentials::TokenFile(_))
+        )
     }
 
     pub(crate) fn tls(&self) -> Option<&rustls::ClientConfig> {
@@ -222,7 +212,8 @@ impl Config {
     /// Returns the credentials in the form that a member's Consul port accepts.
     pub(crate) fn consul_token(&self) -> Option<String> {
         self.credentials.clone().map(|credentials| match credentials {
-            Credentials::Password { user, password } => format!("{user}:{}", password.current()),
+            Credentials::Password { user, password } => format!("{user}:{password}"),
+            Credentials::PasswordFile(login) => login.consul_tokens().remove(0),
             Credentials::Token(token) => token,
             Credentials::TokenFile(file) => file.newest(),
         })
@@ -258,26 +249,25 @@ fn credentials(globals: &Globals) -> Result<Option<Credentials>, Failure> {
         return Ok(None);
     }
 
-    let mut file = None;
-    let (user, initial) = if !globals.password.is_empty() {
-        (globals.user.clone(), globals.password.clone())
-    } else if let Some((user, password)) = globals.user.split_once(':') {
+    let user = globals.user.clone();
+    let (user, password) = if !globals.password.is_empty() {
+        (user, globals.password.clone())
+    } else if let Some((user, password)) = user.split_once(':') {
         (user.to_owned(), password.to_owned())
     } else if let Some(secret) = password_file.as_ref().or(globals.secret.as_ref()) {
-        let initial = secret.read()?;
-        if let Secret::PasswordFile(path) = secret
-            && path.is_file()
-        {
-            let read = |path: &Path| Secret::PasswordFile(path.to_owned()).read().ok();
-            file = Some(CredentialFile::follow(path, initial.clone(), read));
+        let text = secret.read()?;
+        if let Secret::PasswordFile(path) = secret {
+            let file = CredentialFile::follow(path, text, |path| Secret::PasswordFile(path.to_owned()).read().ok());
+            return Ok(Some(Credentials::PasswordFile(PasswordFile { user, file })));
         }
-        (globals.user.clone(), initial)
+        // A password command runs only once, because it may prompt.
+        (user, text)
     } else {
         let password = password::prompt("Password: ")
             .map_err(|error| Failure::new(code::ERROR, format!("cannot read the password: {error}")))?;
-        (globals.user.clone(), password)
+        (user, password)
     };
-    Ok(Some(Credentials::Password { user, password: Password { initial, file } }))
+    Ok(Some(Credentials::Password { user, password }))
 }
 
 fn token_in_file(path: &Path) -> Result<Credentials, Failure> {

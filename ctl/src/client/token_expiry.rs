@@ -25,7 +25,7 @@ impl Config {
         let accepted_until = match &self.credentials {
             Some(Credentials::Token(token)) => accepted_until(token),
             Some(Credentials::TokenFile(file)) => accepted_until(&file.last_read()),
-            Some(Credentials::Password { .. }) | None => None,
+            Some(Credentials::Password { .. } | Credentials::PasswordFile(_)) | None => None,
         };
         let now = chrono::Utc::now().timestamp_millis() as f64 / 1_000.0;
         accepted_until.is_some_and(|end| end <= now + MARGIN_S)

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use conclave_consul::for_agents::{DNS_PORT_HEADER, NODE_HEADER};
 use conclave_net::{
@@ -24,7 +25,7 @@ use serde_json::Value;
 use tokio::{sync::watch, time::timeout};
 
 use crate::{
-    client::{Config, http_builder, innermost},
+    client::{Config, PasswordFile, http_builder, innermost},
     failure::{Failure, code},
 };
 
@@ -38,6 +39,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_IDLE_CONNECTIONS: usize = 32;
 /// The start of the error with which a member reports that it reaches no leader.
 pub(super) const NO_LEADER: &str = "No cluster leader";
+/// The start of the error for a wrong password or token, as opposed to a missing permission.
+const BAD_CREDENTIALS: &str = "Permission denied: ACL not found";
 
 fn says_no_leader(body: &[u8]) -> bool {
     body.starts_with(NO_LEADER.as_bytes())
@@ -49,6 +52,8 @@ pub(crate) struct Request {
     /// The path below `/v1/`, with any query.
     pub(crate) path: String,
     pub(crate) token: Option<String>,
+    /// Replaces `token` with whichever of its passwords works.
+    pub(crate) password_file: Option<PasswordFile>,
     /// The node that the request comes from. Without one, a member goes by the source address.
     pub(crate) node: Option<String>,
     pub(crate) body: Bytes,
@@ -114,6 +119,7 @@ pub(crate) struct Api {
     read_timeout: Duration,
     /// Called for each request, because a token's file may be renewed.
     token: Box<dyn Fn() -> Option<String>>,
+    password_file: Option<PasswordFile>,
     has_hidden_results: Cell<bool>,
 }
 
@@ -127,7 +133,8 @@ impl Api {
         #[cfg(target_os = "linux")]
         let builder = builder.tcp_user_timeout(Duration::from_secs(5)).tcp_keepalive_interval(Duration::from_secs(2));
         let credentials = config.clone();
-        Self::new(addresses, scheme, builder, move || credentials.consul_token(), config.command_timeout)
+        let api = Self::new(addresses, scheme, builder, move || credentials.consul_token(), config.command_timeout)?;
+        Ok(Self { password_file: config.password_file().cloned(), ..api })
     }
 
     /// Creates a client for Consul, with the environment variables of Consul's own commands.
@@ -189,6 +196,7 @@ impl Api {
             last_contact: Cell::new(Instant::now()),
             read_timeout: timeout,
             token: Box::new(token),
+            password_file: None,
             has_hidden_results: Cell::new(false),
         })
     }
@@ -218,7 +226,9 @@ impl Api {
         path: &str,
         body: Bytes,
     ) -> Result<T, ApiError> {
-        self.call(&Request { method, path: path.to_owned(), token: (self.token)(), node: None, body }).await
+        let password_file = self.password_file.clone();
+        self.call(&Request { method, path: path.to_owned(), token: (self.token)(), password_file, node: None, body })
+            .await
     }
 
     /// Sends a request that is safe to repeat, and tries the addresses in turn.
@@ -262,7 +272,8 @@ impl Api {
     /// Asks a member for its DNS port, which is 0 if it has none. Returns `None` if it is too old to tell.
     pub(super) async fn dns_port(&self, member: usize) -> Result<Option<u16>, ApiError> {
         let path = "status/leader".to_owned();
-        let request = Request { method: Method::GET, path, token: None, node: None, body: Bytes::new() };
+        let request =
+            Request { method: Method::GET, path, token: None, password_file: None, node: None, body: Bytes::new() };
         let response = self.exchange(member, &request, self.read_timeout).await?;
         if !response.status().is_success() {
             let body = String::from_utf8_lossy(response.body()).into_owned();
@@ -287,11 +298,37 @@ impl Api {
         format!("{}/v1/{}", self.origins[member], request.path)
     }
 
-    /// Sends a request once. `max_silence` limits the wait for each part of the response.
+    /// Sends a request to one member, and again only if that has refused its password. `max_silence` limits the wait for
+    /// each part of the response.
     async fn exchange(
         &self,
         member: usize,
         request: &Request,
+        max_silence: Duration,
+    ) -> Result<Response<Bytes>, ApiError> {
+        let Some(password_file) = &request.password_file else {
+            return self.exchange_with_token(member, request, request.token.as_deref(), max_silence).await;
+        };
+
+        let mut tokens = password_file.consul_tokens();
+        loop {
+            let token = tokens.remove(0);
+            let response = self.exchange_with_token(member, request, Some(&token), max_silence).await?;
+            if response.status().is_success() {
+                password_file.record_accepted(&token);
+            }
+            let is_refused = response.status() == 403 && response.body().starts_with(BAD_CREDENTIALS.as_bytes());
+            if !is_refused || tokens.is_empty() {
+                return Ok(response);
+            }
+        }
+    }
+
+    async fn exchange_with_token(
+        &self,
+        member: usize,
+        request: &Request,
+        token: Option<&str>,
         max_silence: Duration,
     ) -> Result<Response<Bytes>, ApiError> {
         let url = self.url(member, request);
@@ -304,8 +341,13 @@ impl Api {
             |_| ApiError::Unreachable { url: url.clone(), reason: "operation timed out".to_owned(), was_sent: true };
 
         let mut builder = self.http.request(request.method.clone(), &url).body(request.body.clone());
-        if let Some(token) = &request.token {
-            builder = builder.header("X-Consul-Token", token);
+        match token {
+            // A plain header cannot carry a line end.
+            Some(token) if request.password_file.is_some() && token.contains(char::is_control) => {
+                builder = builder.header("Authorization", format!("Basic {}", BASE64.encode(token)));
+            }
+            Some(token) => builder = builder.header("X-Consul-Token", token),
+            None => {}
         }
         if let Some(node) = &request.node {
             builder = builder.header(NODE_HEADER, encoded(node).to_string());

@@ -140,7 +140,16 @@ impl Link {
     }
 
     pub(crate) fn request(&self, method: Method, path: &str, token: &Token, body: Bytes) -> Request {
-        Request { method, path: path.to_owned(), token: self.secret(token), node: self.node.clone(), body }
+        let uses_global_flags = *token == Token::Own && self.own.file.is_none();
+        let password_file = self.config.password_file().filter(|_| uses_global_flags).cloned();
+        Request {
+            method,
+            path: path.to_owned(),
+            token: self.secret(token),
+            password_file,
+            node: self.node.clone(),
+            body,
+        }
     }
 
     pub(super) async fn get<T: DeserializeOwned + Default>(&self, path: &str, token: &Token) -> Result<T, ApiError> {

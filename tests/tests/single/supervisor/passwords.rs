@@ -1,12 +1,15 @@
-//! A password file that gets the new password before or after the cluster, as a mounted Secret does.
+//! A password file that gets the new password before or after the cluster, as a mounted Secret does, or that ends
+//! with a line end.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, process::Command, time::Duration};
 
 use anyhow::{Result, ensure};
-use conclave_client::Keys;
+use conclave_client::{Client, Keys, Session, SessionOptions};
 use conclave_tests::{
     cluster::eventually,
-    process::{Kind, Options, Server},
+    delay::delay,
+    http1::get,
+    process::{Kind, Options, Server, run_to_end},
 };
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -106,4 +109,94 @@ async fn the_old_password_serves_until_the_cluster_has_the_new_one() -> Result<(
     let _restarted = Server::start(Kind::Conclave, &options)?;
     eventually("a write", async || Ok(root.put("watched", "second-event").await?)).await?;
     watch.wait_for_log("second-event").await
+}
+
+async fn start_with_password(password: &str) -> Result<(Server, Client)> {
+    let flags = vec!["--initial-root-password=secret".to_owned(), "--bcrypt-cost=4".to_owned()];
+    let server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    let root = conclave_client::Options::new([server.url()]).user("root", "secret").connect().await?;
+    root.admin().add_user("app", Some(password)).await?;
+    root.admin().grant_role("app", "root").await?;
+    Ok((server, root))
+}
+
+async fn connect_with_file(server: &Server, file: &Path) -> Result<Client> {
+    let file = file.to_owned();
+    let read = move || fs::read_to_string(&file).unwrap_or_default();
+    Ok(conclave_client::Options::new([server.url()]).user_with("app", read).connect().await?)
+}
+
+fn refused_logins(server: &Server) -> Result<u64> {
+    let (_, page) = get(server.client, "/metrics")?;
+    let parts = ["grpc_server_handled_total", "\"Authenticate\"", "\"InvalidArgument\""];
+    let series = page.lines().find(|line| parts.iter().all(|part| line.contains(part)));
+    Ok(series.and_then(|line| line.rsplit(' ').next()).map_or(Ok(0), str::parse)?)
+}
+
+#[tokio::test]
+async fn a_login_tries_the_trimmed_text_and_then_the_exact_one() -> Result<()> {
+    let (server, root) = start_with_password("pw").await?;
+    let file = tempfile::NamedTempFile::new()?;
+    let ctl = format!("{:?} --endpoints={} --user=app", conclavectl()?, server.url());
+    let scripts = [
+        format!("{ctl} --password-file={:?} put key value", file.path()),
+        format!("{ctl} --password-file={:?} lock job true", file.path()),
+        format!("cat {:?} | {ctl} --password-file=/dev/stdin put key value", file.path()),
+    ];
+
+    for (text, password, refusals_per_login, succeeds) in [
+        ("pw", "pw", 0, true),
+        ("pw\n", "pw", 0, true),
+        ("\u{feff}pw\r\n", "pw", 0, true),
+        (" pw \nnote\n", " pw ", 0, true),
+        ("pw\n", "pw\n", 1, true),
+        ("\u{feff}pw\r\n", "\u{feff}pw\r\n", 1, true),
+        ("wrong", "pw", 1, false),
+        ("wrong\n", "pw", 2, false),
+    ] {
+        root.admin().change_password("app", password).await?;
+        fs::write(&file, text)?;
+        let before = refused_logins(&server)?;
+
+        assert_eq!(connect_with_file(&server, file.path()).await.is_ok(), succeeds, "{text:?}");
+        for script in &scripts {
+            let mut shell = Command::new("sh");
+            shell.args(["-c", script]);
+            let ended = run_to_end(shell)?;
+            assert_eq!(ended.status.success(), succeeds, "{text:?}: {ended:?}");
+        }
+        assert_eq!(refused_logins(&server)? - before, refusals_per_login * (1 + scripts.len() as u64), "{text:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_change_to_a_password_with_a_line_end_costs_no_lock() -> Result<()> {
+    let (server, root) = start_with_password("old").await?;
+    let file = tempfile::NamedTempFile::new()?;
+    fs::write(&file, "old\n")?;
+    let options = SessionOptions::default();
+    let client = connect_with_file(&server, file.path()).await?;
+    let guard = Session::begin(&client, options).await?.mutex("library").lock().await?;
+    let script = "echo leading >&2; until test -e done; do sleep 0.1; done";
+    let mut holder = start_with_file(&server, file.path(), &["lock", "command", "--ttl=10"], script)?;
+    holder.wait_for_log("leading").await?;
+
+    // Setting the same password makes each client log in again.
+    fs::write(&file, "new\n")?;
+    root.admin().change_password("app", "old").await?;
+    client.get("key").await?;
+    holder.wait_for_log("using the one before it").await?;
+
+    root.admin().change_password("app", "new\n").await?;
+    delay(options.ttl + Duration::from_secs(1), "a session that is not resumed would expire").await;
+    assert!(guard.is_protected());
+    fs::write(holder.dir.path().join("done"), "")?;
+    assert_eq!(holder.exit_code()?, Some(0));
+
+    let before = refused_logins(&server)?;
+    root.admin().change_password("app", "new\n").await?;
+    client.get("key").await?;
+    assert_eq!(refused_logins(&server)?, before, "the client knows which form works");
+    Ok(())
 }
