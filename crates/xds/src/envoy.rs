@@ -1,5 +1,7 @@
 //! The messages and fields of Envoy's v3 API that Conclave uses. The complete API is megabytes of generated code.
 
+use std::collections::BTreeMap;
+
 use prost::Message;
 
 /// `Cluster.DiscoveryType.EDS`
@@ -39,7 +41,7 @@ pub(crate) struct DiscoveryResponse {
 }
 
 /// `google.protobuf.Any`
-#[derive(Message)]
+#[derive(Message, PartialEq)]
 pub(crate) struct Any {
     #[prost(string, tag = "1")]
     pub(crate) type_url: String,
@@ -133,6 +135,22 @@ pub(crate) struct Cluster {
     pub(crate) r#type: i32,
     #[prost(message, optional, tag = "3")]
     pub(crate) eds_cluster_config: Option<EdsClusterConfig>,
+    #[prost(btree_map = "string, message", tag = "36")]
+    pub(crate) typed_extension_protocol_options: BTreeMap<String, Any>,
+}
+
+/// `envoy.extensions.upstreams.http.v3.HttpProtocolOptions`
+#[derive(Message)]
+pub(crate) struct HttpProtocolOptions {
+    #[prost(message, optional, tag = "3")]
+    pub(crate) explicit_http_config: Option<ExplicitHttpConfig>,
+}
+
+/// `envoy.extensions.upstreams.http.v3.HttpProtocolOptions.ExplicitHttpConfig`
+#[derive(Message)]
+pub(crate) struct ExplicitHttpConfig {
+    #[prost(message, optional, tag = "2")]
+    pub(crate) http2_protocol_options: Option<()>,
 }
 
 /// `envoy.config.cluster.v3.Cluster.EdsClusterConfig`

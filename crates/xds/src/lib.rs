@@ -4,7 +4,8 @@
 //! *State of the world* means that each request lists all the names that the client wants, instead of changes to them.
 //!
 //! For `xds:///web`, a client requests the listener, the cluster and the endpoints named `web`. The first two depend
-//! only on the name, and the endpoints follow the catalog. gRPC framing and sockets are in the server.
+//! only on the name, and the endpoints follow the catalog. Envoy requests all clusters, whose protocols follow it too.
+//! gRPC framing and sockets are in the server.
 //!
 //! # Invariants
 //!

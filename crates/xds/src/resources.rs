@@ -19,6 +19,7 @@ pub(crate) const ENDPOINTS: &str = "type.googleapis.com/envoy.config.endpoint.v3
 const CONNECTION_MANAGER: &str =
     "type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager";
 const ROUTER: &str = "type.googleapis.com/envoy.extensions.filters.http.router.v3.Router";
+const HTTP_OPTIONS: &str = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
 
 /// Clients reject weights whose sum exceeds 32 bits, and grpc-java's are signed.
 const MAX_TOTAL_WEIGHT: u64 = 1 << 30;
@@ -51,11 +52,29 @@ pub(crate) fn listener(name: &str) -> Bytes {
     resource(LISTENER, &envoy::Listener { name: name.to_owned(), api_listener })
 }
 
+/// Whether every instance has a label `protocol` that asks for HTTP/2. Envoy speaks one protocol to a whole cluster, so a
+/// single new instance must not switch it for the others.
+pub(crate) fn speaks_http2(service: &Service) -> bool {
+    let is_labelled = |instance: &Arc<Instance>| {
+        instance.meta.iter().any(|(name, value)| matches!((&**name, &**value), ("protocol", "grpc" | "http2")))
+    };
+    service.instances().iter().all(is_labelled)
+}
+
 /// A round-robin cluster whose endpoints come over the same stream.
-pub(crate) fn cluster(name: &str) -> Bytes {
+pub(crate) fn cluster(name: &str, speaks_http2: bool) -> Bytes {
     let eds_config = Some(envoy::ConfigSource { ads: Some(()), resource_api_version: envoy::API_V3 });
     let eds_cluster_config = Some(envoy::EdsClusterConfig { eds_config });
-    resource(CLUSTER, &envoy::Cluster { name: name.to_owned(), r#type: envoy::EDS, eds_cluster_config })
+    let mut cluster =
+        envoy::Cluster { name: name.to_owned(), r#type: envoy::EDS, eds_cluster_config, ..Default::default() };
+
+    if speaks_http2 {
+        let explicit_http_config = Some(envoy::ExplicitHttpConfig { http2_protocol_options: Some(()) });
+        let options =
+            any(&format!("type.googleapis.com/{HTTP_OPTIONS}"), &envoy::HttpProtocolOptions { explicit_http_config });
+        cluster.typed_extension_protocol_options.insert(HTTP_OPTIONS.to_owned(), options);
+    }
+    resource(CLUSTER, &cluster)
 }
 
 /// An unknown service has no endpoints, so calls fail at once and do not wait for the resource to appear.

@@ -1,7 +1,7 @@
 //! Tracks the resources that one client has requested and received.
 //!
 //! Each request names all wanted resources of its type. A response is due only for a new name, for changed endpoints,
-//! or for a changed list of services if the client wants all clusters. So neither an ACK nor a NACK causes one.
+//! or for changed services or protocols if the client wants all clusters. So neither an ACK nor a NACK causes one.
 //!
 //! The stream passes each request to [`Subscriptions::handle`], sends what [`Subscriptions::next_response`] returns,
 //! and then waits in [`Subscriptions::changed`]. A change becomes due only with [`Subscriptions::collect_changes`], so
@@ -45,7 +45,7 @@ const RESPONSE_BYTES: usize = 1 << 20;
 /// Removes the instances on nodes that are hidden from the client.
 type VisiblePart<'a> = &'a dyn Fn(Arc<Service>) -> Option<Arc<Service>>;
 
-/// A subscription to listeners or clusters. Each is built from its name alone, so only the set of names can change.
+/// A subscription to listeners or clusters.
 #[derive(Default)]
 struct NameSubscription {
     names: BTreeSet<String>,
@@ -59,7 +59,7 @@ impl NameSubscription {
     }
 
     /// Returns all resources if a response is due, because a client deletes those that a response omits.
-    fn take_due(&mut self, build: fn(&str) -> Bytes) -> Option<Vec<Bytes>> {
+    fn take_due(&mut self, build: impl Fn(&str) -> Bytes) -> Option<Vec<Bytes>> {
         std::mem::take(&mut self.is_due).then(|| self.names.iter().map(|name| build(name)).collect())
     }
 }
@@ -81,6 +81,8 @@ pub(crate) struct Subscriptions {
     /// The names in the last request for clusters, without `*`. `None` until a request has had any name.
     named_clusters: Option<BTreeSet<String>>,
     wants_all_clusters: bool,
+    /// The clusters that were last listed with HTTP/2. gRPC clients, which name their clusters, always use it.
+    http2_clusters: BTreeSet<String>,
     /// The registration index from which the clusters of all services were listed, or [`OUTDATED`].
     listed_at: i64,
     /// The last list left services out.
@@ -103,6 +105,7 @@ impl Subscriptions {
     /// Estimates the memory that the subscriptions take.
     pub(crate) fn bytes(&self) -> usize {
         let names = self.listeners.names.iter().chain(&self.clusters.names).chain(self.named_clusters.iter().flatten());
+        let names = names.chain(&self.http2_clusters);
         // An unknown service's name is also in its resource, and in the catalog's table of watchers.
         let endpoints = self.endpoints.keys().map(|name| 3 * name.len() + ENDPOINTS_OVERHEAD_BYTES);
         names.map(|name| name.len() + NAME_OVERHEAD_BYTES).chain(endpoints).sum()
@@ -196,6 +199,23 @@ impl Subscriptions {
 
         self.clusters.is_due |= names != self.clusters.names;
         self.clusters.names = names;
+        self.choose_protocols(&services, may_read);
+    }
+
+    /// Finds the listed clusters that speak HTTP/2, and makes those whose protocol has changed due.
+    fn choose_protocols(&mut self, services: &[Arc<Service>], may_read: &dyn Fn(&str) -> bool) {
+        let labelled = services.iter().filter(|service| resources::speaks_http2(service)).map(|service| service.name());
+        let listed = labelled.filter(|name| self.clusters.names.contains(*name) && may_read(name));
+        let http2_clusters: BTreeSet<_> = listed.map(str::to_owned).collect();
+
+        for name in http2_clusters.symmetric_difference(&self.http2_clusters) {
+            self.clusters.is_due = true;
+            // Envoy uses a changed cluster only after it has received the endpoints again.
+            if let Some(sent) = self.endpoints.get_mut(name) {
+                *sent = Sent::default();
+            }
+        }
+        self.http2_clusters = http2_clusters;
     }
 
     /// Makes the next response compare all resources again. New permissions can change them without changing an index.
@@ -227,9 +247,10 @@ impl Subscriptions {
         if self.wants_all_clusters && self.listed_at == OUTDATED {
             self.list_all_clusters(catalog, may_read);
         }
+        let cluster = |name: &str| resources::cluster(name, self.http2_clusters.contains(name));
         let (type_url, mut chunks) = if let Some(listeners) = self.listeners.take_due(resources::listener) {
             (LISTENER, listeners)
-        } else if let Some(clusters) = self.clusters.take_due(resources::cluster) {
+        } else if let Some(clusters) = self.clusters.take_due(cluster) {
             (CLUSTER, clusters)
         } else {
             (ENDPOINTS, self.take_changed_endpoints(catalog, may_read, visible_part)?)

@@ -1,7 +1,8 @@
-//! Envoy follows thousands of services over xDS, and a member logs the requests that it refuses.
+//! Envoy follows thousands of services and their protocols over xDS, and a member logs the requests that it refuses.
 
 use std::{
     collections::BTreeSet,
+    fs,
     net::SocketAddr,
     process::Command,
     time::{Duration, Instant},
@@ -15,12 +16,12 @@ use conclave_tests::{
     drop_in::Started,
     http1,
     http2::{Connection, DATA, END_HEADERS, HEADERS, headers},
-    process::{Kind, free_ports, metric, script},
+    process::{Kind, free_ports, metric, root, script},
     raw_codec::RawCodec,
 };
+use conclave_wire::etcdserverpb::StatusRequest;
 use futures::{StreamExt, TryStreamExt, channel::mpsc, stream};
 use prost::Message;
-use serde_json::json;
 
 const ADS: &str = "StreamAggregatedResources";
 const CLUSTERS: &str = "type.googleapis.com/envoy.config.cluster.v3.Cluster";
@@ -156,33 +157,22 @@ fn service_names(count: usize) -> Vec<String> {
     (0..count).map(|n| format!("payments-gateway-eu-{n:04}")).collect()
 }
 
-/// Starts Envoy with only the settings that it needs to find the member.
-fn start_envoy(xds: SocketAddr, admin: SocketAddr) -> Result<Started> {
-    let address = |at: SocketAddr| json!({ "socket_address": { "address": at.ip(), "port_value": at.port() } });
-    let http_options = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
-    let bootstrap = json!({
-        "node": { "id": "proxy", "cluster": "proxies" },
-        "admin": { "address": address(admin) },
-        "dynamic_resources": {
-            "ads_config": { "api_type": "GRPC", "grpc_services": [{ "envoy_grpc": { "cluster_name": "xds" } }] },
-            "cds_config": { "ads": {} },
-        },
-        "static_resources": { "clusters": [{
-            "name": "xds",
-            "typed_extension_protocol_options": { http_options: {
-                "@type": format!("type.googleapis.com/{http_options}"),
-                "explicit_http_config": { "http2_protocol_options": {} },
-            } },
-            "load_assignment": {
-                "cluster_name": "xds",
-                "endpoints": [{ "lb_endpoints": [{ "endpoint": { "address": address(xds) } }] }],
-            },
-        }] },
-    });
+/// Starts Envoy with the manual's configuration, in which the one member stands for all three.
+fn start_envoy(xds: SocketAddr, admin: SocketAddr, listener: SocketAddr) -> Result<Started> {
+    let address = |at: SocketAddr| format!("{{address: {}, port_value: {}}}", at.ip(), at.port());
+    let page = fs::read_to_string(root().join("docs/discovery/xds.md"))?;
+    let example = page.split("```").find_map(|block| block.strip_prefix("yaml\n")).context("no example")?;
+
+    let mut bootstrap = example.replace("{address: 127.0.0.1, port_value: 10000}", &address(listener));
+    for member in 1..=3 {
+        bootstrap = bootstrap.replace(&format!("{{address: 10.0.0.{member}, port_value: 18000}}"), &address(xds));
+    }
+    ensure!(!bootstrap.contains("10.0.0."), "the example has other addresses:\n{bootstrap}");
+    bootstrap += &format!("admin: {{address: {{socket_address: {}}}}}", address(admin));
 
     let mut command = Command::new(script("scripts/setup.sh", &["envoy"])?);
     // Hot restart would share a socket with any other Envoy on this machine.
-    command.args(["--disable-hot-restart", "--config-yaml", &bootstrap.to_string()]);
+    command.args(["--disable-hot-restart", "--config-yaml", &bootstrap]);
     Started::new(command)
 }
 
@@ -203,8 +193,8 @@ async fn wait_for_endpoints(admin: SocketAddr, services: &[String], host: &str) 
 async fn envoy_follows_two_thousand_services_across_a_restart() -> Result<()> {
     let services = service_names(2_001);
     let mut member = Member::start(&[], &services[1..]).await?;
-    let (admin, _) = free_ports()?;
-    let mut envoy = start_envoy(member.xds, admin)?;
+    let (admin, listener) = free_ports()?;
+    let mut envoy = start_envoy(member.xds, admin, listener)?;
     envoy.until("all clusters initialized")?;
     wait_for_endpoints(admin, &services[1..], "127.0.0.1").await?;
 
@@ -219,6 +209,40 @@ async fn envoy_follows_two_thousand_services_across_a_restart() -> Result<()> {
     member.cluster.start_member(0).await?;
     member.cluster.run_conclavectl(0, &["service", "deregister", &services[0], "a"])?;
     wait_for_endpoints(admin, &services[1..], "127.0.0.2").await
+}
+
+#[tokio::test]
+async fn envoy_carries_grpc_while_all_instances_have_the_label() -> Result<()> {
+    let member = Member::start(&[], &[]).await?;
+    // The member's own client port serves both gRPC and HTTP/1.1.
+    let port = member.cluster.server(0)?.client.port();
+    let register = |host: &str, label: &str| {
+        let address = format!("{host}:{port}");
+        member.cluster.run_conclavectl(0, &["service", "register", "web", &address, "--detach", "--label", label])
+    };
+    let (admin, listener) = free_ports()?;
+    let call = async || -> Result<()> {
+        let mut client = conclave_tests::client::Client::connect(&format!("http://{listener}")).await?;
+        Ok(client.maintenance.status(StatusRequest {}).await.map(drop)?)
+    };
+    let carries_only_http1 = async || -> Result<()> {
+        ensure!(http1::get(listener, "/version")?.0 == 200, "the request failed");
+        ensure!(call().await.is_err(), "gRPC works");
+        Ok(())
+    };
+
+    register("127.0.0.1", "protocol=http")?;
+    let envoy = start_envoy(member.xds, admin, listener)?;
+    eventually("HTTP/1.1", carries_only_http1).await?;
+
+    register("127.0.0.1", "protocol=grpc")?;
+    eventually("gRPC", call).await?;
+
+    // xDS leaves a host name out of the endpoints, so requests still reach only the first instance.
+    register("unlabelled.test", "version=2")?;
+    eventually("HTTP/1.1 again", carries_only_http1).await?;
+    assert!(!envoy.log().contains("initial fetch timed out"), "{}", envoy.log());
+    Ok(())
 }
 
 #[tokio::test]
