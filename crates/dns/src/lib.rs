@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //!
-//! - Answers come from this member's catalog and need no leader. Until it is loaded, the response is SERVFAIL.
+//! - Answers come from this member's catalog and need no leader. The server reads no query until it is loaded.
 //! - NXDOMAIN is returned only if nothing exists at or below the name (RFC 8020).
 //! - A service that the anonymous user may not read is indistinguishable from an unknown one.
 //! - Queries are never forwarded, and responses are never answered.

@@ -13,6 +13,7 @@ use conclave_dns::Responder;
 use conclave_net::{connection_limits::ConnectionLimits, reload::Live, tls, url::Endpoint};
 use conclave_node::{handle::Handle, startup::Node};
 use conclave_registry::{Options, Registry};
+use conclave_storage::types::Revision;
 use futures::FutureExt;
 use http::{Request, Response};
 use tokio::{
@@ -191,7 +192,16 @@ impl Threads<'_> {
         // A front end has metrics only if it is enabled.
         let Some(metrics) = self.services.http().front_ends.dns.clone() else { return Ok(()) };
         let limits = Arc::clone(self.limits);
+        let registry = self.services.registry();
         self.spawn("dns", move |gate, _| async move {
+            // Queries wait in the sockets until the catalog is loaded. A forwarder tries another member after a silence,
+            // but may pass SERVFAIL on and cache it.
+            let loaded = async { while registry.catalog_at(Revision(1)).await.is_err() {} };
+            tokio::select! {
+                () = loaded => {}
+                () = gate.stopping() => return,
+            }
+
             let responder = Rc::new(Responder::new(gate.clone(), options, metrics));
             if let Err(error) = sockets.into_iter().try_for_each(|sockets| sockets.serve(&responder, &limits)) {
                 tracing::error!(%error, "cannot serve DNS");

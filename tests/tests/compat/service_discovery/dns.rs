@@ -3,16 +3,24 @@
 use std::{
     io::{Read, Write},
     net::{TcpStream, UdpSocket},
+    time::Duration,
 };
 
 use anyhow::Result;
+use conclave_client::Record;
 use conclave_tests::{
     client::{TIMEOUT, connect_tcp},
-    consul::address_query,
+    cluster::Cluster,
+    consul::{Ports, address_query},
+    drop_in::retry_until_ok,
     process::{Kind, Options, Server, free_ports},
 };
+use futures::{StreamExt, TryStreamExt, stream};
 
 use super::{Member, dig, expect_dig};
+
+const NOERROR: u8 = 0;
+const FORMERR: u8 = 1;
 
 #[test]
 fn dig_retries_a_truncated_answer_over_tcp() -> Result<()> {
@@ -48,8 +56,6 @@ fn a_wildcard_listener_responds_from_the_queried_address_to_allowed_sources() ->
 
 #[test]
 fn malformed_messages_do_not_disturb_later_queries() -> Result<()> {
-    const NOERROR: u8 = 0;
-    const FORMERR: u8 = 1;
     let member = Member::start(&[])?;
     member.register("web", "127.0.0.2")?;
     let (valid, mut response) = (address_query("web"), [0; 512]);
@@ -106,4 +112,28 @@ fn host_names_and_members_resolve() -> Result<()> {
     member.register("db", "localhost")?;
     expect_dig(member.ports.dns, "+short db.service.conclave", "localhost.\n127.0.0.1")?;
     expect_dig(member.ports.dns, "+short consul.service.conclave", "127.0.0.1")
+}
+
+#[tokio::test]
+async fn a_restarted_member_answers_only_once_it_has_its_catalog() -> Result<()> {
+    let ports = Ports::free()?;
+    let mut cluster = Cluster::unproxied(Kind::Conclave, 1, ports.flags())?;
+    let client = conclave_client::Options::new(cluster.urls()).deadline(TIMEOUT).connect().await?;
+    // These take much longer to load than the pause between two queries.
+    let puts = stream::iter(0..10_000).map(|n| client.put(format!("web-{n}/a"), Record::new("127.0.0.2:80").encode()));
+    puts.buffer_unordered(256).try_collect::<Vec<_>>().await?;
+
+    cluster.kill(0)?;
+    cluster.spawn(0)?;
+    let udp = UdpSocket::bind("127.0.0.1:0")?;
+    udp.set_read_timeout(Some(Duration::from_millis(1)))?;
+    let mut response = [0; 512];
+    retry_until_ok(|| {
+        udp.send_to(&address_query("web-9999"), ports.dns)?;
+        Ok(udp.recv(&mut response)?)
+    })?;
+
+    assert_eq!(response[3] & 0xf, NOERROR);
+    assert_eq!(response[6..8], [0, 1], "the number of answers");
+    Ok(())
 }
