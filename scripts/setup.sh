@@ -23,6 +23,7 @@
 #   scripts/setup.sh prometheus  Prometheus, for alerts and dashboards
 #   scripts/setup.sh dig      dig, for tests of DNS
 #   scripts/setup.sh haproxy  HAProxy, for tests of DNS
+#   scripts/setup.sh proxies  HAProxy, nginx and dnsmasq, for the traffic of a site (only root can use them)
 #   scripts/setup.sh postgres PostgreSQL, for two-phase commit and as a peer of the queue
 #   scripts/setup.sh envoy    Envoy, for tests of xDS
 #   scripts/setup.sh pictures    matplotlib, for pictures of dashboards
@@ -298,6 +299,14 @@ setup_haproxy() {
   command -v haproxy
 }
 
+setup_proxies() {
+  # Without root, the site says that it was skipped.
+  [ "$(id -u)" = 0 ] || return 0
+  setup_haproxy >/dev/null
+  has nginx || apt_install nginx nginx-light
+  has dnsmasq || apt_install dnsmasq dnsmasq-base
+}
+
 # Prints the folder of initdb, postgres, psql and pgbench. Debian's package is the last resort, because it starts a server.
 setup_postgres() {
   local debian='/usr/lib/postgresql/*/bin/initdb' initdb
@@ -408,9 +417,9 @@ setup_pictures() {
 }
 
 case ${1:-} in
-  build | lint | oracle | deny | semver | mdbook | python | linters | actionlint | node | browser | fuzz | sanitize | chaos | keyring | programs | power | lab | helm | prometheus | dig | haproxy | postgres | envoy | pictures | java | qemu | perf | release | debian) "setup_$1" ;;
+  build | lint | oracle | deny | semver | mdbook | python | linters | actionlint | node | browser | fuzz | sanitize | chaos | keyring | programs | power | lab | helm | prometheus | dig | haproxy | proxies | postgres | envoy | pictures | java | qemu | perf | release | debian) "setup_$1" ;;
   *)
-    sed -n '2,36s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,37s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac
