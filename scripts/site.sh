@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Does planned work on a deployed site, then fails one machine in each way, and prints what the applications lost. Needs root.
-# PART=planned or PART=failures selects one half.
+# Last, it counts the requests that fail behind proxies and resolvers. PART=planned, failures or traffic selects one part.
 # RELEASE=COMMIT tests the programs and packages of a release instead. For the arguments, see `scripts/site.sh --help`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-[[ ${PART:-} =~ ^(planned|failures)?$ ]] || { echo "site: PART must be planned or failures, not $PART" >&2; exit 2; }
+[[ ${PART:-} =~ ^(planned|failures|traffic)?$ ]] || { echo "site: PART must be planned, failures or traffic, not $PART" >&2; exit 2; }
 . scripts/env.sh
 scripts/setup.sh chaos
 # `make verify` has built the programs already, and sets BUILT to their directory.
@@ -32,7 +32,12 @@ build_go() { CGO_ENABLED=0 "$go" -C "$packages/source/go" build -trimpath -ldfla
 site() {
   # The site stands for five machines with real timeouts, so other work on the host must not starve it.
   local niceness=-5
-  build_go go clients/go/internal/site
+  if [[ " $* " == *" traffic "* ]]; then
+    scripts/setup.sh proxies
+    build_go go tests/site/web
+  else
+    build_go go clients/go/internal/site
+  fi
   if [[ " $* " == *" planned "* ]]; then
     build_go pool clients/go/internal/pool
     build_go slow-sync tests/slow-sync
@@ -44,10 +49,13 @@ site() {
     --python="$python" --kazoo="$kazoo" --consul="$consul" "$@"
 }
 
-if [ "${PART:-}" = planned ]; then
-  site planned "$@"
-else
-  # Arguments select the rounds themselves. The packages of older releases cannot read renewed credentials.
-  [ -n "${PART:-}${RELEASE:-}$*" ] || site planned
+if [[ ${PART:-} =~ planned|traffic ]]; then
+  site "$PART" "$@"
+elif [ -n "${PART:-}${RELEASE:-}$*" ]; then
+  # Arguments select the rounds themselves. Older releases cannot read renewed credentials, or check a program.
   site "$@"
+else
+  site planned
+  site
+  site traffic
 fi

@@ -95,7 +95,8 @@ prove_site_sample() {
   use_programs_of site_sample
   BUILT=$(dirname "$(program site)") scripts/site.sh \
     --routes=service,gateway --events=power-loss --victims=follower --copies=1 --seconds=12 &&
-    BUILT=$(dirname "$(program site)") scripts/site.sh planned --conditions=limited-cpu
+    BUILT=$(dirname "$(program site)") scripts/site.sh planned --conditions=limited-cpu &&
+    BUILT=$(dirname "$(program site)") scripts/site.sh --seconds=12 traffic --events=deployment,slow-start,program-killed,no-member
 }
 
 prove_charts() {

@@ -1,5 +1,5 @@
 //! Deploys a site as the manual describes it, and counts what its applications lose when a member's machine fails,
-//! or during `planned` work.
+//! or during `planned` work. The part `traffic` counts the failed requests of a service's callers instead.
 //!
 //! Three `machines` run the `servers`, and two run the `applications`. Each `round` deploys a new site with one of the
 //! `routes`, and applies one of the `events`. The `journal` holds what the applications reported, and the
@@ -23,6 +23,7 @@ mod routes;
 mod rust_application;
 mod servers;
 mod settings;
+mod traffic;
 mod verdict;
 
 use std::{
@@ -67,6 +68,7 @@ struct Args {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
     copies: u8,
     /// Length of each event. The default is 15, or 50 where `consul lock` runs, whose locks take that long to pass on.
+    /// With `traffic`, it replaces the length of each outage.
     #[arg(long, value_parser = clap::value_parser!(u64).range(12..=3_600))]
     seconds: Option<u64>,
     /// The servers. The other systems show what their own clients lose there.
@@ -82,6 +84,8 @@ struct Args {
 enum Part {
     /// Does planned work under a fleet of applications, instead of failing machines.
     Planned(planned::Selection),
+    /// Sends requests through proxies and resolvers, and prints how many failed in each event.
+    Traffic(traffic::Selection),
 }
 
 /// The programs that `scripts/site.sh` has installed.
@@ -121,6 +125,10 @@ async fn main() -> Result<ExitCode> {
                 let run = async |round: &planned::Round, dir: &Path| round.run(&args, &machines, dir).await;
                 run_rounds(&args, &machines, selection.rounds(), run).await?;
             }
+            Some(Part::Traffic(selection)) => {
+                let run = async |round: &&traffic::Selection, dir: &Path| round.run(&args, &machines, dir).await;
+                run_rounds(&args, &machines, vec![selection], run).await?;
+            }
             None => {
                 let run = async |round: &Round, dir: &Path| round::run(&args, &machines, *round, dir).await;
                 run_rounds(&args, &machines, Round::plan(&args), run).await?;
@@ -137,6 +145,9 @@ async fn main() -> Result<ExitCode> {
     if let Some(Part::Planned(selection)) = &args.part {
         ensure!(args.system == System::Conclave, "planned work follows Conclave's manual, so it takes no --system");
         selection.install()?;
+    }
+    if let Some(Part::Traffic(_)) = &args.part {
+        traffic::install(args.system)?;
     }
     args.system.install()?;
     let status = Namespaces::make(machines::APPLICATIONS.end)?.run_inside().await?;
@@ -164,7 +175,7 @@ async fn run_rounds<R: Display>(
     }
 
     ensure!(failed.is_empty(), "these rounds failed:\n{}", failed.join("\n"));
-    if args.system == System::Conclave {
+    if args.system == System::Conclave && !matches!(args.part, Some(Part::Traffic(_))) {
         println!("Losses and overlaps of Conclave's clients: none");
     }
     println!("step passed: site");
