@@ -11,7 +11,7 @@ use tonic::{Code, ConnectError, Status, TimeoutExpired};
 pub(super) enum Failure {
     /// The member could not be reached, or did not respond in time.
     Silent,
-    /// The member closed a connection that it had accepted. It may be stopping, or reject the operator's certificate.
+    /// The member closed an accepted connection. It may be starting or stopping, or reject the operator's certificate.
     Closed,
     /// The member is replaying its log.
     Replaying,
@@ -21,6 +21,8 @@ pub(super) enum Failure {
 
 /// Part of the error with which a member rejects calls during its replay.
 const REPLAYING: &str = "replaying its Raft log";
+/// Part of the error with which a member rejects a caller that has no user name. Its code is `InvalidArgument`, as in etcd.
+const NO_USER: &str = "user name is empty";
 /// From here on, the error about a certificate's validity names the current time.
 const CURRENT_TIME: &str = ": verification time";
 
@@ -31,9 +33,10 @@ impl Failure {
             return Self::Closed;
         }
 
-        // rustls reports its errors with this kind.
-        let mut io_errors = causes(error).filter_map(|cause| cause.downcast_ref::<io::Error>());
-        let Some(error) = io_errors.find(|error| error.kind() == io::ErrorKind::InvalidData) else {
+        // Any other error, such as a reply that is not TLS, does not come from a member.
+        let mut tls_errors = causes(error).filter_map(|cause| tls_error(cause.downcast_ref()?));
+        let Some(error @ (rustls::Error::InvalidCertificate(_) | rustls::Error::AlertReceived(_))) = tls_errors.next()
+        else {
             return Self::Silent;
         };
         let text = error.to_string();
@@ -53,15 +56,20 @@ impl From<Status> for Failure {
         if status.source().is_some() {
             return if causes(&status).any(|cause| cause.is::<TimeoutExpired>()) { Self::Silent } else { Self::Closed };
         }
-        match status.code() {
-            _ if status.message().contains(REPLAYING) => Self::Replaying,
-            // A member answers a caller without a user name with `InvalidArgument`, as etcd does.
-            Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument => {
-                Self::Refused(format!("the operator is not admitted ({})", status.message()))
-            }
-            _ => Self::Silent,
+        let message = status.message();
+        if message.contains(REPLAYING) {
+            Self::Replaying
+        } else if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) || message.contains(NO_USER) {
+            Self::Refused(format!("the operator is not admitted ({message})"))
+        } else {
+            Self::Silent
         }
     }
+}
+
+/// Returns the error of rustls that `error` wraps, if it does.
+pub(super) fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
+    error.get_ref()?.downcast_ref()
 }
 
 fn causes<'e>(error: &'e (dyn Error + 'static)) -> impl Iterator<Item = &'e (dyn Error + 'static)> {

@@ -9,6 +9,7 @@
 mod change;
 mod credentials;
 mod failure;
+mod handshake;
 mod loaded;
 mod passwords;
 mod permissions;

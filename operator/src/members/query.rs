@@ -14,7 +14,7 @@ use conclave_wire::{
 use tokio::task::JoinSet;
 use tonic::{Code, Status, transport::Channel};
 
-use super::{Credentials, failure::Failure};
+use super::{Credentials, failure::Failure, handshake::rejects_certificate};
 use crate::plan::{ClusterId, MemberId, QuorumRisk};
 
 /// Timeout for one call. A healthy member responds within milliseconds.
@@ -97,23 +97,20 @@ struct MemberResponse {
     leader_view: Option<LeaderView>,
 }
 
-/// In TLS 1.3, a server rejects a client's certificate after the client's handshake has ended, and its alert may be lost
-/// when it closes the connection. So a second attempt decides: a member that was stopping completes no new handshake.
 async fn query_member(url: String, tls: Option<Credentials>) -> Result<MemberResponse, Failure> {
-    let result = match query_once(&url, tls.as_ref()).await {
-        Err(Failure::Closed) if tls.is_some() => match query_once(&url, tls.as_ref()).await {
-            Err(Failure::Closed) => Err(Failure::Refused(CERTIFICATE_REJECTED.to_owned())),
-            result => result,
-        },
-        result => result,
-    };
+    let mut result = try_query(&url, tls.as_ref()).await;
+    if let (Err(Failure::Closed), Some(tls)) = (&result, &tls)
+        && rejects_certificate(&url, tls).await
+    {
+        result = Err(Failure::Refused(CERTIFICATE_REJECTED.to_owned()));
+    }
     result.map_err(|failure| match failure {
         Failure::Refused(cause) => Failure::Refused(format!("cannot log in to the member at {url}: {cause}")),
         failure => failure,
     })
 }
 
-async fn query_once(url: &str, tls: Option<&Credentials>) -> Result<MemberResponse, Failure> {
+async fn try_query(url: &str, tls: Option<&Credentials>) -> Result<MemberResponse, Failure> {
     let channel = try_connect(url, tls, DEADLINE).await?;
     let status = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await?.into_inner();
     let header = status.header.as_ref().ok_or_else(|| Status::internal("the response has no header"))?;

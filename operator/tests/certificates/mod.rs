@@ -1,6 +1,7 @@
 //! Tests the certificates in the Secrets with complete handshakes and a real verifier.
 
 mod handshake;
+mod refusals;
 mod unverified;
 mod world;
 
