@@ -1,7 +1,10 @@
 //! Tests the backup lifecycle, schedules and backup Pods.
 
 use conclave_operator::{
-    backup::{BackupAction, Next, Times, after_pod_rejection, failure, is_superseded, last_success, next, surplus},
+    backup::{
+        BackupAction, Next, Times, after_pod_rejection, failed_prune, failure, is_superseded, last_success, next,
+        surplus,
+    },
     manifest,
     resource::{BackupPhase, BackupStatus, ConclaveBackup, ConclaveBackupSchedule, ConclaveCluster, time},
 };
@@ -77,6 +80,7 @@ fn a_backup_ends_while_a_sidecar_keeps_its_pod_running() {
     for pod in [only_stores, pod(1, "Running", &[stored(), container("prune", 0, "")])] {
         let done = next_action(&Value::Null, Some(&pod), 0);
         assert_eq!((done.action, done.status.phase), (BackupAction::DeletePod, BackupPhase::Succeeded));
+        assert_eq!(done.status.message, "");
     }
 }
 
@@ -94,6 +98,34 @@ fn a_failed_prune_does_not_fail_the_backup() {
     let done = next_action(&Value::Null, Some(&pod), 0).status;
     assert_eq!(done.phase, BackupPhase::Succeeded);
     assert_eq!(done.message, "cannot prune older backups: Error: AccessDenied Hint: ask somebody");
+}
+
+#[test]
+fn a_prune_that_never_ended_is_reported() {
+    let pruning = pod(1, "Running", &[stored()]);
+    let recorded = json!(next_action(&Value::Null, Some(&pruning), 0).status);
+    let mut evicted = pod(1, "Failed", &[stored()]);
+    evicted.status.get_or_insert_default().message = Some("the node is low on memory".to_owned());
+    let mut hung = pruning;
+    hung.metadata.creation_timestamp = time(ENDED_S - 86_400);
+
+    for (pod, cause) in [(Some(&evicted), "low on memory"), (Some(&hung), "did not finish"), (None, "was deleted")] {
+        let done = next_action(&recorded, pod, 0).status;
+        assert_eq!(done.phase, BackupPhase::Succeeded);
+        assert!(done.message.starts_with("cannot prune") && done.message.contains(cause), "{done:?}");
+    }
+}
+
+#[test]
+fn a_schedule_reports_a_failed_prune_until_a_later_one_succeeds() {
+    let [failed, pruned] = [1, 0].map(|code| {
+        let pod = pod(1, "Running", &[stored(), container("prune", code, "AccessDenied")]);
+        backup(&json!(next_action(&Value::Null, Some(&pod), 0).status))
+    });
+    let running = backup(&json!({ "phase": "Running" }));
+
+    assert!(failed_prune(&[pruned.clone(), failed.clone(), running]).unwrap().contains("AccessDenied"));
+    assert_eq!(failed_prune(&[failed, pruned]), None);
 }
 
 #[test]

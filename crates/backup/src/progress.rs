@@ -23,6 +23,8 @@ pub struct Progress {
     pub end: Option<Increment>,
     /// Every write up to this time is stored.
     pub current_at: Option<DateTime<Utc>>,
+    /// The last attempt to prune has failed.
+    pub prune_failed: bool,
 }
 
 impl Progress {
@@ -57,6 +59,6 @@ impl Progress {
                 "fromTime": format(from), "toTime": format(end.time.max(from)),
             })
         });
-        json!({ "currentAt": self.current_at.map(format), "restorable": restorable })
+        json!({ "currentAt": self.current_at.map(format), "restorable": restorable, "pruneFailed": self.prune_failed })
     }
 }

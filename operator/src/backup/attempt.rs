@@ -86,7 +86,7 @@ fn follow_attempt(old: BackupStatus, pod: &Pod, now_s: u64) -> Next {
             let manifest = end.message.as_deref().unwrap_or_default();
             match with_manifest(&old, manifest) {
                 Ok(status) if has_nothing_left_to_do(pod) || now_s >= deadline_s => {
-                    succeeded(status, termination(pod, PRUNE))
+                    succeeded(status, prune_failure(pod))
                 }
                 // The backup is stored. Record that, and wait for pruning to end.
                 Ok(status) => Next { status, action: until_deadline },
@@ -98,10 +98,7 @@ fn follow_attempt(old: BackupStatus, pod: &Pod, now_s: u64) -> Next {
         }
         Some(end) => retry_or_abandon(old, &termination_message(end), ended_s(end), now_s),
         // The Pod was evicted or timed out, so retry without further delay.
-        None if is_terminal(pod) => {
-            let message = pod.status.as_ref().and_then(|status| status.message.as_deref());
-            retry_or_abandon(old, message.unwrap_or("its Pod was terminated"), LONG_AGO_S, now_s)
-        }
+        None if is_terminal(pod) => retry_or_abandon(old, why_terminated(pod), LONG_AGO_S, now_s),
         None if now_s >= deadline_s => {
             let cause = problem(pod).map_or_else(String::new, |problem| format!(": {problem}"));
             retry_or_abandon(old, &format!("its Pod did not {verb} within {limit_s} s{cause}"), LONG_AGO_S, now_s)
@@ -143,8 +140,25 @@ pub fn after_pod_rejection(backup: &ConclaveBackup, status: BackupStatus, now_s:
 /// Returns whether pruning has ended or was not requested. The phase is not enough, because an injected sidecar keeps it
 /// at `Running`.
 fn has_nothing_left_to_do(pod: &Pod) -> bool {
-    let prunes = pod.spec.iter().flat_map(|spec| &spec.containers).any(|container| container.name == PRUNE);
-    !prunes || termination(pod, PRUNE).is_some() || is_terminal(pod)
+    !prunes(pod) || termination(pod, PRUNE).is_some() || is_terminal(pod)
+}
+
+fn prunes(pod: &Pod) -> bool {
+    pod.spec.iter().flat_map(|spec| &spec.containers).any(|container| container.name == PRUNE)
+}
+
+/// Returns why a Pod that has stored its backup, and gets no more time, has not pruned as requested.
+fn prune_failure(pod: &Pod) -> Option<String> {
+    match termination(pod, PRUNE) {
+        Some(end) => (end.exit_code != 0).then(|| termination_message(end)),
+        None if !prunes(pod) => None,
+        None if is_terminal(pod) => Some(why_terminated(pod).to_owned()),
+        None => Some(format!("its Pod did not finish within {MAX_DURATION_S} s")),
+    }
+}
+
+fn why_terminated(pod: &Pod) -> &str {
+    pod.status.as_ref().and_then(|status| status.message.as_deref()).unwrap_or("its Pod was terminated")
 }
 
 fn has_started(pod: &Pod) -> bool {
@@ -158,7 +172,7 @@ fn without_pod(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, old: 
     }
     // `with_manifest` sets `name` once the backup is stored. So the Pod was deleted during pruning.
     if old.name.is_some() {
-        return succeeded(old, None);
+        return succeeded(old, Some("its Pod was deleted before it reported a result".to_owned()));
     }
     // Velero restores a resource without its status. Repeating every old backup would prune the real ones.
     if old.attempts == 0 && backup.labels().contains_key(RESTORED_BY_VELERO) {
@@ -186,11 +200,9 @@ fn abandoned(old: &BackupStatus, reason: &str) -> BackupStatus {
     BackupStatus { phase: BackupPhase::Failed, message, ..old.clone() }
 }
 
-/// `pruned` is the result of the prune container, if there was one.
-fn succeeded(status: BackupStatus, pruned: Option<&ContainerStateTerminated>) -> Next {
-    let error = pruned.filter(|end| end.exit_code != 0);
-    let message =
-        error.map_or_else(String::new, |end| format!("cannot prune older backups: {}", termination_message(end)));
+/// The backup is stored, so a failure to prune shows only in the message.
+fn succeeded(status: BackupStatus, prune_failure: Option<String>) -> Next {
+    let message = prune_failure.map_or_else(String::new, |cause| format!("cannot prune older backups: {cause}"));
     Next { status: BackupStatus { phase: BackupPhase::Succeeded, message, ..status }, action: BackupAction::DeletePod }
 }
 

@@ -5,7 +5,7 @@ use kube::ResourceExt;
 
 use crate::{
     manifest::backup_for_schedule,
-    resource::{ConclaveBackup, ConclaveBackupSchedule},
+    resource::{BackupPhase, ConclaveBackup, ConclaveBackupSchedule},
 };
 
 /// Returns the start time of the newest stored backup.
@@ -19,6 +19,14 @@ pub fn last_success(backups: &[ConclaveBackup]) -> Option<Time> {
 pub fn failure(backups: &[ConclaveBackup]) -> Option<String> {
     let mut unstored = backups.iter().rev().take_while(|backup| !is_stored(backup));
     unstored.find_map(|backup| Some(format!("backup {} has stored nothing: {}", backup.name_any(), problem(backup)?)))
+}
+
+/// Describes why the newest successful backup has not pruned, if so. `backups` must be sorted with the oldest first.
+#[must_use]
+pub fn failed_prune(backups: &[ConclaveBackup]) -> Option<String> {
+    let mut statuses = backups.iter().filter_map(|backup| backup.status.as_ref());
+    let newest = statuses.rfind(|status| status.phase == BackupPhase::Succeeded)?;
+    (!newest.message.is_empty()).then(|| newest.message.clone())
 }
 
 /// Returns whether the backup has a problem, and its schedule now has settings that may solve it.

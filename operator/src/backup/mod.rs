@@ -17,6 +17,6 @@ mod progress;
 mod times;
 
 pub use attempt::{BackupAction, Next, after_pod_rejection, next};
-pub use history::{failure, has_stored, is_superseded, last_success};
+pub use history::{failed_prune, failure, has_stored, is_superseded, last_success};
 pub use progress::BackupProgress;
 pub use times::{ScheduleError, Times, surplus};

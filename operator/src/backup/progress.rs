@@ -23,6 +23,9 @@ pub struct BackupProgress {
     /// Every write up to this time is stored.
     pub current_at: Option<Time>,
     pub restorable: Option<Restorable>,
+    /// Images before 0.6 do not report this.
+    #[serde(default)]
+    prune_failed: bool,
 }
 
 impl BackupProgress {
@@ -41,6 +44,12 @@ impl BackupProgress {
             serde_json::from_slice(&body?.to_bytes()).ok()
         };
         tokio::time::timeout(TIMEOUT, exchange).await.ok()?
+    }
+
+    /// Describes the last attempt to prune, if it has failed.
+    #[must_use]
+    pub fn failed_prune(&self) -> Option<String> {
+        self.prune_failed.then(|| "cannot prune older backups; see the log of the backup Pod".to_owned())
     }
 
     /// Returns why the newest writes are not protected, if they are not.

@@ -137,7 +137,7 @@ async fn report_running(pod: &Pod, intervals: Continuous) -> Report {
 
     let mut report = match progress.problem(intervals, now_s()) {
         Some(message) => overdue(message),
-        None => ready("is storing increments"),
+        None => ready("is storing increments").with_warning(progress.failed_prune()),
     };
     report.current_at = progress.current_at;
     report.restorable = progress.restorable;

@@ -22,7 +22,7 @@ use super::{
     ownership::check_name_conflict,
 };
 use crate::{
-    backup::{Times, failure, has_stored, is_superseded, last_success, surplus},
+    backup::{Times, failed_prune, failure, has_stored, is_superseded, last_success, surplus},
     manifest::{SCHEDULE, backup_for_schedule},
     metrics::ScheduleHealth,
     report::{self, ConditionState, Readiness, condition},
@@ -54,6 +54,12 @@ pub(super) struct Report {
 impl Report {
     pub(super) fn new(state: Readiness, reason: &'static str, message: impl Into<String>, requeue_s: u64) -> Self {
         Self { state, reason, message: message.into(), requeue_s, restorable: None, current_at: None }
+    }
+
+    /// Adds a problem to the message that does not keep backups from being stored.
+    pub(super) fn with_warning(mut self, warning: Option<String>) -> Self {
+        self.message.extend(warning.map(|warning| format!("; {warning}")));
+        self
     }
 }
 
@@ -160,7 +166,7 @@ async fn advance(
             problem.get_or_insert(Problem { reason: "BackupOverdue", message });
         }
     }
-    Ok(describe(cluster.as_ref(), problem, &times, now_s))
+    Ok(describe(cluster.as_ref(), problem, &times, now_s).with_warning(failed_prune(&created)))
 }
 
 /// Returns whether the schedule has stored nothing at its location, and a backup could start now.

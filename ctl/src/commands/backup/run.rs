@@ -186,6 +186,7 @@ fn format_time(time: DateTime<Utc>) -> String {
 impl Runner<'_> {
     fn update_status(&self, change: impl FnOnce(&mut BackupMetrics)) {
         change(&mut self.metrics.borrow_mut());
+        self.progress.send_modify(|progress| progress.prune_failed = self.metrics.borrow().failed_prunes > 0);
         write_status(&self.schedule.status_file, &self.metrics.borrow());
     }
 
