@@ -3,10 +3,14 @@
 use conclave_operator::{
     manifest,
     members::{MemberResponses, UnreachableSince},
-    observe::{MEMBER, Objects, SEED},
-    plan::{ClusterId, Disk, DiskState, MemberId, Mode, Observed, OperationKind, Reason, Serial, Stage, Status, Step},
+    observe::{BOOTSTRAP, MEMBER, Objects, RETAINED_LABEL, SEED},
+    plan::{
+        ClusterId, Disk, DiskState, Guard, MemberId, Mode, Observed, OperationKind, Plan, Reason, Serial, Stage,
+        Status, Step, plan,
+    },
     resource::{TlsMode, Unreadable},
 };
+use kube::ResourceExt;
 use serde_json::json;
 
 use crate::{
@@ -139,10 +143,65 @@ fn a_first_claim_is_deleted_only_without_a_volume_and_otherwise_used_again() {
         (json!({ "metadata": seed, "status": { "phase": "Bound" } }), false),
         (json!({ "metadata": seed, "status": { "phase": "Lost" } }), false),
         (json!({ "metadata": { "labels": { SEED: "true", MEMBER: "ab" } } }), false),
+        (json!({ "metadata": seed, "spec": { "dataSource": { "kind": "VolumeSnapshot", "name": "a" } } }), false),
+        (json!({ "metadata": seed, "spec": { "selector": { "matchLabels": { "a": "b" } } } }), false),
         (json!({ "metadata": {} }), false),
     ] {
         objects.claims = vec![stored(&claim, &change)];
         let expected = is_disposable.then_some(Step::DeleteDisk { serial: Serial(0) });
         assert_eq!(observe(&objects).ok().as_ref().map(step), expected, "{change}");
+    }
+}
+
+#[test]
+fn a_disk_that_has_changed_since_the_plan_is_neither_adopted_nor_discarded() {
+    let unused = Disk { member: None, cluster: None, seed: true, disposable: true, ..disk(1) };
+    for mut observed in [with_disks(&[(1, disk(1)), (2, disk(2))]), with_disks(&[(1, unused)])] {
+        let Plan::Act(planned) = plan(&observed) else { panic!("no step") };
+        let may_run = |observed: &Observed| planned.guards.iter().all(|guard: &Guard| guard.holds(observed));
+        assert!(may_run(&observed));
+
+        // Both a deletion and a binding raise the resource version.
+        observed.disks.last_entry().unwrap().get_mut().stamp.version += 1;
+        assert!(!may_run(&observed), "{planned:?}");
+    }
+}
+
+#[test]
+fn a_second_attempt_uses_the_first_claim_only_for_the_same_bootstrap() {
+    let restoring = |claim: Option<&str>| {
+        let bootstrap = claim.map(|claim| json!({ "restore": { "place": { "claim": claim } } }));
+        objects(&json!({ "version": "0.4.1", "bootstrap": bootstrap }))
+    };
+    let seed_claim = |owner: &Objects, serial| {
+        let mut claim = manifest::disk(&owner.cluster, Serial(serial), 8 << 30);
+        claim.annotations_mut().extend(manifest::bootstrap_hash(&owner.cluster).map(|hash| (BOOTSTRAP.into(), hash)));
+        stored(&claim, &json!({ "metadata": { "labels": { SEED: "true" } }, "status": { "phase": "Bound" } }))
+    };
+    let next_step = |objects: &Objects| {
+        step(&objects.observed(NOW_S, &MemberResponses::default(), &UnreachableSince::default()).unwrap())
+    };
+    let assert_seed = |objects: &Objects, serial| {
+        let Step::WriteStatus(status) = next_step(objects) else { panic!("no seed") };
+        assert_eq!((status.stage, status.next_serial.0), (Stage::Bootstrapping { seed: Serial(serial) }, serial + 1));
+    };
+
+    for (first, second) in [(Some("a"), Some("b")), (None, Some("b")), (Some("a"), None)] {
+        let mut first = restoring(first);
+        first.claims = vec![seed_claim(&first, 0)];
+        assert_seed(&first, 0);
+
+        let mut second = Objects { claims: first.claims, ..restoring(second) };
+        let pod = manifest::pod(&first.cluster, Serial(0), &manifest::Start::Bootstrap { token: 1 });
+        second.pods = vec![stored(&pod, &json!({}))];
+        assert_eq!(next_step(&second), Step::DeletePod { serial: Serial(0), force: false });
+        second.pods.clear();
+        assert_eq!(next_step(&second), Step::KeepDisk { serial: Serial(0) });
+        second.claims[0].labels_mut().insert(RETAINED_LABEL.to_owned(), "true".to_owned());
+        assert_seed(&second, 1);
+
+        // The second attempt can be continued too.
+        second.claims.push(seed_claim(&second, 1));
+        assert_seed(&second, 1);
     }
 }

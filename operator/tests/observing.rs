@@ -193,7 +193,7 @@ fn disks_are_read_from_claims() {
     let claim = manifest::disk(&cluster(&json!({ "version": "0.4.1" })), Serial(3), 8 << 30);
     let read = |change: &Value| {
         let claim: PersistentVolumeClaim = stored(&claim, change);
-        observe::disks(&[claim]).map(|disks| disks[&Serial(3)].clone())
+        observe::disks(&plain_cluster(), &[claim]).map(|disks| disks[&Serial(3)].clone())
     };
     let fresh = read(&json!({})).unwrap();
     assert_eq!((fresh.stamp, fresh.member, fresh.bytes, fresh.retained), (STAMP, None, 8 << 30, false));

@@ -2,13 +2,17 @@
 
 use conclave_operator::{
     backup::BackupProgress,
+    manifest::bootstrap_hash,
     plan::{Lifecycle, Mode, Plan, PodState, Reason, Recovery, Retention, Serial, Stage, Step, plan},
-    resource::Continuous,
+    report::report,
+    resource::{ClusterStatus, Continuous},
 };
+use k8s_openapi::{apimachinery::pkg::apis::meta::v1::Time, jiff::Timestamp};
 use serde_json::json;
 
-use crate::situations::{
-    CLUSTER, empty_state, make_unreachable, pod_of, reason, settled, step, waits, with, write_status,
+use crate::{
+    observing::cluster,
+    situations::{CLUSTER, empty_state, make_unreachable, pod_of, reason, settled, step, waits, with, write_status},
 };
 
 const DELETE_POD: Step = Step::DeletePod { serial: Serial(1), force: false };
@@ -46,6 +50,42 @@ fn deletion_spares_disks_that_were_never_adopted() {
     assert_eq!(plan(&observed), Plan::Settled);
 }
 
+/// Reports a running cluster whose `bootstrap` names each of `claims` in turn. Returns `restored` and `restoreSkipped`.
+fn restore_reports<const N: usize>(mut status: ClusterStatus, claims: [Option<&str>; N]) -> [(bool, bool); N] {
+    claims.map(|claim| {
+        let bootstrap = claim.map(|claim| json!({ "restore": { "place": { "claim": claim } } }));
+        let mut cluster = cluster(&json!({ "version": "0.4.1", "bootstrap": bootstrap }));
+        cluster.status = Some(status.clone());
+        status = report(&cluster, &settled(1), &[], &Plan::Settled, None, &Time(Timestamp::UNIX_EPOCH));
+        (status.restored, status.restore_skipped)
+    })
+}
+
+#[test]
+fn only_the_bootstrap_that_was_restored_is_reported_as_restored() {
+    const RESTORED: (bool, bool) = (true, false);
+    const SKIPPED: (bool, bool) = (false, true);
+
+    assert_eq!(restore_reports(ClusterStatus::default(), [None]), [(false, false)]);
+    let adopted = ClusterStatus { restore_skipped: true, ..ClusterStatus::default() };
+    assert_eq!(restore_reports(adopted, [Some("a"), None, Some("a")]), [SKIPPED; 3]);
+
+    // An older operator has recorded either nothing or `restored` alone.
+    let of_older_operator = ClusterStatus { restored: true, ..ClusterStatus::default() };
+    assert_eq!(restore_reports(of_older_operator.clone(), [None, Some("a")]), [RESTORED; 2]);
+    for status in [ClusterStatus::default(), of_older_operator] {
+        let reports = restore_reports(status, [Some("a"), None, Some("b"), None, Some("a")]);
+        assert_eq!(reports, [RESTORED, RESTORED, SKIPPED, RESTORED, RESTORED]);
+    }
+}
+
+/// Statuses and claims store the hash, so another value would end `restored` when the operator is upgraded.
+#[test]
+fn the_hash_of_a_bootstrap_is_stable() {
+    let restoring = cluster(&json!({ "version": "0.4.1", "bootstrap": { "restore": { "place": { "claim": "a" } } } }));
+    assert_eq!(bootstrap_hash(&restoring).as_deref(), Some("0e81d8e792affbd0"));
+}
+
 #[test]
 fn a_continuous_backup_needs_a_base_and_recent_increments() {
     let time = "1970-01-01T00:00:10Z";
@@ -58,4 +98,12 @@ fn a_continuous_backup_needs_a_base_and_recent_increments() {
     assert!(problem(None, 10).unwrap().contains("full backup"));
     assert_eq!(problem(Some(&span), 400), None);
     assert!(problem(Some(&span), 500).unwrap().contains(time));
+}
+
+#[test]
+fn a_continuous_backup_reports_a_failed_prune_and_an_older_image_none() {
+    let failed_prune = |response| serde_json::from_value::<BackupProgress>(response).unwrap().failed_prune();
+    assert!(failed_prune(json!({ "pruneFailed": true })).unwrap().contains("cannot prune"));
+    assert_eq!(failed_prune(json!({ "pruneFailed": false })), None);
+    assert_eq!(failed_prune(json!({})), None);
 }

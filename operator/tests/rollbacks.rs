@@ -159,12 +159,13 @@ fn a_lower_disk_size_is_explained_and_shrinks_no_member() {
 
 #[test]
 fn a_completed_restore_can_leave_the_spec_and_return() {
-    for restored in [false, true] {
-        let status = json!({ "status": { "progress": { "form": 1, "nextSerial": 1 }, "restored": restored } });
+    for (restored, skipped) in [(false, false), (true, false), (false, true)] {
+        let progress = json!({ "form": 1, "nextSerial": 1 });
+        let status = json!({ "status": { "progress": progress, "restored": restored, "restoreSkipped": skipped } });
         let plain = stored(&plain_cluster(), &status);
         let restoring =
             stored(&plain, &json!({ "spec": { "bootstrap": { "restore": { "place": { "claim": "a" } } } } }));
-        assert_eq!(validate_cel_update(&plain, &restoring).is_ok(), restored);
-        assert_eq!(validate_cel_update(&restoring, &plain).is_ok(), restored);
+        assert_eq!(validate_cel_update(&plain, &restoring).is_ok(), restored || skipped);
+        assert_eq!(validate_cel_update(&restoring, &plain).is_ok(), restored || skipped);
     }
 }

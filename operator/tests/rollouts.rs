@@ -68,7 +68,7 @@ fn a_failing_update_stops_at_one_pod_and_is_reverted_without_approval() {
 fn every_release_is_upgraded_in_one_rollout() {
     let desired = |version| observe::desired(&cluster(&json!({ "version": version }))).unwrap().template;
     let new = desired(env!("CARGO_PKG_VERSION"));
-    for release in ["0.1.0", "0.2.0", "0.3.0", "0.4.0"] {
+    for release in ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"] {
         let mut observed = settled(3);
         observed.pods.values_mut().for_each(|pod| pod.template = desired(release));
         observed.status.working.as_mut().unwrap().template = desired(release);

@@ -2152,8 +2152,8 @@ spec:
             - fieldPath: .version
               message: upgrade or downgrade by one minor version at a time
               rule: >-
-                self.version.matches('^0[.][1-5][.]') &&
-                oldSelf.version.matches('^0[.][1-5][.]') || self.version.split('.')[0] == oldSelf.version.split('.')[0] &&
+                self.version.matches('^0[.][1-6][.]') &&
+                oldSelf.version.matches('^0[.][1-6][.]') || self.version.split('.')[0] == oldSelf.version.split('.')[0] &&
                 int(self.version.split('.')[1]) - int(oldSelf.version.split('.')[1]) in [-1, 0, 1]
             - fieldPath: .bootstrap
               message: bootstrap is immutable; to restore a backup, create a new cluster
@@ -2453,11 +2453,20 @@ spec:
                 format: int32
                 nullable: true
                 type: integer
+              restoreSkipped:
+                description: >-
+                  Whether `bootstrap` had no effect, because the cluster already had data. That
+                  field can then be removed.
+                type: boolean
               restored:
                 description: >-
-                  Whether the cluster has started with `bootstrap`. That field then has no
+                  Whether the cluster was restored from `bootstrap`. That field then has no
                   further effect, and can be removed.
                 type: boolean
+              restoredFrom:
+                description: Hash of the `bootstrap` that was restored.
+                nullable: true
+                type: string
               selector:
                 description: Label selector for the member Pods.
                 nullable: true
@@ -2495,7 +2504,7 @@ spec:
         - message: >-
             bootstrap is immutable, but can be removed once the restore is complete; to
             restore a backup, create a new cluster
-          rule: "has(self.spec.bootstrap) == has(oldSelf.spec.bootstrap) || (has(oldSelf.status) && has(oldSelf.status.progress) ? has(oldSelf.status.restored) : !has(self.spec.bootstrap))"
+          rule: "has(self.spec.bootstrap) == has(oldSelf.spec.bootstrap) || (has(oldSelf.status) && has(oldSelf.status.progress) ? has(oldSelf.status.restored) || has(oldSelf.status.restoreSkipped) : !has(self.spec.bootstrap))"
         - message: >-
             the name must start with a letter and contain no dots, because it names a
             Service

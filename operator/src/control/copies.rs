@@ -129,10 +129,16 @@ impl Operator {
             return Delivery { problems, outdated, ..Delivery::default() };
         }
 
-        let plan = delivery::plan(objects, existing(), |receiver| match &caches.namespaces {
+        let check_consent = |receiver: &str| match &caches.namespaces {
             Some(all) => delivery::check_consent(cluster, receiver, all.get(&ObjectRef::new(receiver)).as_deref()),
             None => Err("the operator is confined to one namespace; clear `namespace` in its chart".to_owned()),
-        });
+        };
+        let mut plan = delivery::plan(objects, existing(), check_consent);
+        if cluster.spec.paused {
+            // The pause is the choice of the cluster's owner, and must not override that of another namespace.
+            plan.writes.retain(|(copy, _)| copy.namespace != namespace && check_consent(&copy.namespace).is_err());
+        }
+
         let deadline = Instant::now() + API_TIMEOUT;
         let attempts = stream::iter(plan.writes).map(|(destination, write)| async move {
             let result = timeout_at(deadline, self.write_copy(&destination, &write)).await;

@@ -53,7 +53,7 @@ use kube::{
         Controller,
         controller::{Action, Config},
         events::{Recorder, Reporter},
-        reflector::{ObjectRef, Store},
+        reflector::{self, ObjectRef, Store},
         watcher,
     },
 };
@@ -96,6 +96,8 @@ struct Operator {
     copies: Option<CopyCaches>,
     issuer: IssuerCache,
     clusters: Store<DeserializeGuard<ConclaveCluster>>,
+    /// The clusters in the operator's own namespace, as far as `follow_deletions` has handled their changes.
+    followed_clusters: Store<DeserializeGuard<ConclaveCluster>>,
     recorder: Recorder,
     metrics: Arc<Metrics>,
     /// The Kubernetes cluster domain.
@@ -150,6 +152,7 @@ pub async fn run(
     let backups =
         backups::run(client.clone(), platform, namespace, controller.store(), Arc::clone(&metrics), stop.clone());
     let users = users::run(client.clone(), namespace, controller.store(), stop.clone());
+    let (followed_clusters, followed) = reflector::store();
     let operator = Arc::new(Operator {
         client: client.clone(),
         platform,
@@ -157,6 +160,7 @@ pub async fn run(
         copies,
         issuer: IssuerCache::default(),
         clusters: controller.store(),
+        followed_clusters,
         recorder: Recorder::new(client, reporter),
         metrics,
         domain: domain(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default()).to_owned(),
@@ -171,7 +175,7 @@ pub async fn run(
     });
     let cleaning = async {
         tokio::select! {
-            _ = join(operator.withdraw_orphaned_copies(namespace), operator.follow_deletions(namespace)) => {}
+            _ = join(operator.withdraw_orphaned_copies(namespace), operator.follow_deletions(namespace, followed)) => {}
             () = stop => {}
         }
     };

@@ -17,8 +17,8 @@ use kube::{
 };
 
 use super::{
-    ClusterMemory, Operator, backups::update_status, copies::Delivery, error::ReconcileError, live,
-    observation::Observation, obstacles::obstacles, retention::has_finalizer, status::Outcome,
+    ClusterMemory, Operator, backups::update_status, error::ReconcileError, live, observation::Observation,
+    obstacles::obstacles, retention::has_finalizer, status::Outcome,
 };
 use crate::{
     certificates::{self, Unusable},
@@ -54,6 +54,9 @@ impl Operator {
         if deleted && !has_finalizer(cluster) {
             return Ok(None);
         }
+        if self.awaits_deletions(cluster) {
+            return Ok(Some(STEP_DELAY));
+        }
 
         let is_managed = !deleted && !cluster.spec.paused;
         let mut objects = self.caches.objects(cluster).await;
@@ -62,6 +65,9 @@ impl Operator {
         if is_managed && cluster.spec.tls.mode != TlsMode::Disabled {
             outcome.certificates = Some(self.reconcile_certificates(&mut objects).await);
             outcome.issuer_error = self.publish_issuer(&mut objects).await.err();
+        }
+        // A paused cluster can be deleted too, so the CA's owner and the finalizer always follow `storage.whenDeleted`.
+        if !deleted {
             outcome.failures.extend(self.sync_ca_owner(&mut objects).await.err());
         }
 
@@ -69,13 +75,15 @@ impl Operator {
         if let (Some(state @ Ok(_)), Some(refusal)) = (&mut outcome.certificates, &observation.responses.refusal) {
             *state = Err(Unusable::Refused(refusal.clone()).into());
         }
-        if is_managed {
+        if !deleted {
             match self.sync_finalizer(cluster).await {
                 // The finalizer changed, and with it the resource version that later writes depend on.
                 Ok(true) => return Ok(Some(STEP_DELAY)),
                 Ok(false) => {}
                 Err(error) => outcome.failures.push(error),
             }
+        }
+        if is_managed {
             outcome.failures.extend(self.apply_supporting_objects(&observation).await);
         }
 
@@ -111,8 +119,7 @@ impl Operator {
         let cluster = &observation.objects.cluster;
         outcome.failures.extend(self.update_operations(observation).await.err());
         if cluster.metadata.deletion_timestamp.is_none() {
-            let delivery =
-                if cluster.spec.paused { Delivery::default() } else { self.deliver(&observation.objects).await };
+            let delivery = self.deliver(&observation.objects).await;
             let obstacles = obstacles(&observation.objects, outcome.issuer_error.as_ref(), &delivery);
             outcome.failures.extend(delivery.withdrawal_error);
             outcome.failures.extend(self.reconcile_users(observation, obstacles, memory).await.err());

@@ -2,20 +2,25 @@
 //!
 //! Normally a finalizer keeps the resource until the planner has deleted the disks. But an operator in the cluster's own
 //! namespace is deleted with that namespace, or with a parent chart, and its finalizer would stay for ever. There the
-//! operator deletes the claims when it sees the resource go. If it misses that, they stay.
+//! operator deletes the claims when it sees the resource go. A new resource of the same name waits for that, because it
+//! would adopt them. If the operator misses the deletion, the claims stay.
 //!
 //! Both ways read the policy at the time of the deletion. Owner references on the claims would not: a change to `Retain`
 //! while the operator is down would leave them in place.
 
-use std::pin::pin;
+use std::{pin::pin, time::Duration};
 
-use futures::StreamExt;
+use futures::{StreamExt, future::ready};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::{
     Api, Client, ResourceExt,
-    api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions, WatchParams},
+    api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions, WatchEvent, WatchParams},
     core::DeserializeGuard,
-    runtime::{WatchStreamExt, watcher},
+    runtime::{
+        WatchStreamExt,
+        reflector::{ObjectRef, store::Writer},
+        watcher,
+    },
 };
 use serde_json::json;
 
@@ -29,32 +34,53 @@ use crate::{
 const FINALIZER: &str = "conclave.dev/disks";
 /// Kubernetes sets this finalizer for `--cascade=orphan`, which leaves the members running.
 const ORPHAN_FINALIZER: &str = "orphan";
+/// Attempts to delete the claims of one cluster. One fails if a claim changes meanwhile, or the API server restarts.
+const DELETION_ATTEMPTS: u32 = 10;
+const DELETION_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Operator {
     /// Deletes the claims of clusters that are deleted from the operator's own namespace, if it manages that one.
-    pub(super) async fn follow_deletions(&self, managed_namespace: Option<&str>) {
+    ///
+    /// `followed` receives each resource only after all earlier deletions were handled.
+    pub(super) async fn follow_deletions(&self, managed_namespace: Option<&str>, followed: Writer<Cluster>) {
         if managed_namespace.is_some_and(|namespace| namespace != self.client.default_namespace()) {
             return;
         }
 
         let clusters: Api<Cluster> = Api::default_namespaced(self.client.clone());
-        let mut events = pin!(watcher(clusters, watcher::Config::default()).default_backoff());
+        let mut events = pin!(watcher(clusters, watcher::Config::default()).default_backoff().reflect(followed));
         while let Some(event) = events.next().await {
             // The watcher retries after an error, and the controller's own watch reports the cause.
             if let Ok(watcher::Event::Delete(DeserializeGuard(Ok(cluster)))) = event
                 && has_given_up_disks(&cluster)
-                && let Err(error) = self.delete_claims(&cluster).await
             {
-                tracing::warn!(cluster = cluster.name_any(), %error, "cannot delete the claims of a deleted cluster; they stay");
+                self.delete_claims(&cluster).await;
             }
         }
     }
 
+    /// Returns whether `cluster` is new, and the deletion of an earlier resource of its name may not be handled yet.
+    pub(super) fn awaits_deletions(&self, cluster: &ConclaveCluster) -> bool {
+        if has_disks(cluster) || !shares_namespace(&self.client, cluster) {
+            return false;
+        }
+        let reference = ObjectRef::new(&cluster.name_any()).within(self.client.default_namespace());
+        self.followed_clusters.get(&reference).is_none_or(|followed| followed.uid() != cluster.uid())
+    }
+
+    async fn delete_claims(&self, deleted: &ConclaveCluster) {
+        for attempts_left in (0..DELETION_ATTEMPTS).rev() {
+            let Err(error) = self.try_delete_claims(deleted).await else { return };
+            tracing::warn!(cluster = deleted.name_any(), %error, attempts_left, "cannot delete the claims of a deleted cluster");
+            tokio::time::sleep(DELETION_RETRY_DELAY).await;
+        }
+    }
+
     /// Deletes the claims of a resource that is gone, unless a later resource may have adopted them.
-    async fn delete_claims(&self, deleted: &ConclaveCluster) -> Result<(), kube::Error> {
+    async fn try_delete_claims(&self, deleted: &ConclaveCluster) -> Result<(), kube::Error> {
         let api: Api<PersistentVolumeClaim> = Api::default_namespaced(self.client.clone());
         let claims = api.list(&ListParams::default().labels(&Names::of(deleted).label_query())).await?;
-        if self.may_have_successor(deleted).await? {
+        if self.may_be_adopted(deleted).await? {
             return Ok(());
         }
 
@@ -68,14 +94,25 @@ impl Operator {
         Ok(())
     }
 
-    /// Returns whether a resource of the same name may have existed since the deletion. The news of a deletion can come
-    /// late, so a successor with `Retain` may already be gone again. A watch from the deletion's version replays that.
-    async fn may_have_successor(&self, deleted: &ConclaveCluster) -> Result<bool, kube::Error> {
+    /// Returns whether another operator, such as the next leader, may have given the claims to a later resource. That
+    /// resource may have had `Retain` and be gone again, so a watch replays the changes since the deletion.
+    async fn may_be_adopted(&self, deleted: &ConclaveCluster) -> Result<bool, kube::Error> {
         let api: Api<Cluster> = Api::default_namespaced(self.client.clone());
         let name = deleted.name_any();
         let params = WatchParams::default().fields(&format!("metadata.name={name}")).timeout(1).disable_bookmarks();
-        let mut later_events = pin!(api.watch(&params, &deleted.resource_version().unwrap_or_default()).await?);
-        Ok(later_events.next().await.is_some() || api.get_opt(&name).await?.is_some())
+        let may_have_disks = |later: &Cluster| later.0.as_ref().map_or(true, has_disks);
+
+        let later_events = api.watch(&params, &deleted.resource_version().unwrap_or_default()).await?;
+        let adoption = later_events.any(|event| {
+            ready(match event {
+                Ok(WatchEvent::Added(later) | WatchEvent::Modified(later) | WatchEvent::Deleted(later)) => {
+                    may_have_disks(&later)
+                }
+                // The history is incomplete.
+                _ => true,
+            })
+        });
+        Ok(adoption.await || api.get_opt(&name).await?.as_ref().is_some_and(may_have_disks))
     }
 
     /// Gives the CA the lifetime of the disks. The certificates do not depend on this, so a refusal stops no renewal.
@@ -125,12 +162,15 @@ pub(super) fn has_finalizer(cluster: &ConclaveCluster) -> bool {
 
 /// Returns whether the last state of a deleted resource asks for the deletion of its claims.
 fn has_given_up_disks(cluster: &ConclaveCluster) -> bool {
-    // A resource that has not adopted the disks never deletes them.
-    let progress = cluster.status.as_ref().and_then(|status| status.progress.as_ref());
-    let has_disks = progress.is_some_and(|progress| progress.stage.is_some());
     // With the operator's finalizer, either the planner has dealt with the disks or somebody has stopped it.
     let is_exempt = cluster.finalizers().iter().any(|name| name == FINALIZER || name == ORPHAN_FINALIZER);
-    deletes_disks(cluster) && has_disks && !is_exempt
+    deletes_disks(cluster) && has_disks(cluster) && !is_exempt
+}
+
+/// Returns whether the resource has begun to create its disks, or has adopted them. No other resource deletes any.
+fn has_disks(cluster: &ConclaveCluster) -> bool {
+    let progress = cluster.status.as_ref().and_then(|status| status.progress.as_ref());
+    progress.is_some_and(|progress| progress.stage.is_some())
 }
 
 fn deletes_disks(cluster: &ConclaveCluster) -> bool {

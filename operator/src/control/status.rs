@@ -119,6 +119,8 @@ impl Operator {
                 "zookeeperConnect",
                 "authEnabledByOperator",
                 "pendingPasswords",
+                "restored",
+                "restoreSkipped",
             ] {
                 fields.entry(field).or_insert(Value::Null);
             }

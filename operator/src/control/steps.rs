@@ -24,7 +24,7 @@ use crate::{
     certificates::credentials,
     manifest::{self, CLUSTER, INSTANCE, Names, PEER_URL, READ_REPLICA, Start},
     members::{self, Change},
-    observe::{CLUSTER_ID, LAST_NODE, LAST_ZONE, MEMBER, RETAINED_LABEL, SEED},
+    observe::{BOOTSTRAP, CLUSTER_ID, LAST_NODE, LAST_ZONE, MEMBER, RETAINED_LABEL, SEED},
     plan::{ClusterId, MemberId, Mode, Operation, OperationKind, PodState, Serial, Stage, Stamp, Status, Step},
     resource::{ConclaveCluster, PodTemplate, Progress, write_id, write_uid},
 };
@@ -48,6 +48,8 @@ impl Observation {
                 let mut claim = manifest::disk(cluster, serial, bytes);
                 claim.labels_mut().extend(read_replica.then(|| (READ_REPLICA.to_owned(), "true".to_owned())));
                 claim.labels_mut().extend(seed.then(|| (SEED.to_owned(), "true".to_owned())));
+                let source = manifest::bootstrap_hash(cluster).filter(|_| seed);
+                claim.annotations_mut().extend(source.map(|hash| (BOOTSTRAP.to_owned(), hash)));
                 let created = claims.create(&create, &claim).await;
                 check_name_conflict(client, &claim, CLUSTER, created).await?;
             }
@@ -112,6 +114,8 @@ impl Observation {
 
         let stored = cluster.status.get_or_insert_default();
         stored.progress = Some(Progress::of(status));
+        let adopts_disks = self.observed.status.stage == Stage::New && matches!(status.stage, Stage::Running { .. });
+        stored.restore_skipped |= is_from_backup && adopts_disks;
         if status.working.is_none() {
             stored.working_template = None;
         } else if status.working != self.observed.status.working {

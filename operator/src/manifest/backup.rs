@@ -272,6 +272,12 @@ where
     }
 }
 
+/// Identifies the cluster's `bootstrap`, if it has one. The result is stored, so it must not change between releases.
+#[must_use]
+pub fn bootstrap_hash(cluster: &ConclaveCluster) -> Option<String> {
+    cluster.spec.bootstrap.as_ref().map(|bootstrap| format!("{:016x}", hash(&json!(bootstrap))))
+}
+
 /// Adds a restore init container to the bootstrap Pod. It does nothing if the disk already holds a member, so restarts
 /// are safe. `seed` is the serial of the cluster's first member, and `token` is its initial cluster token.
 pub(super) fn add_restore_container(

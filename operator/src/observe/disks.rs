@@ -7,7 +7,7 @@ use kube::ResourceExt;
 
 use super::stamp;
 use crate::{
-    manifest::{Names, PEER_URL, READ_REPLICA, disk_bytes, serial_of},
+    manifest::{Names, PEER_URL, READ_REPLICA, bootstrap_hash, disk_bytes, serial_of},
     plan::{ClusterId, Disk, DiskState, Location, MemberId, Serial},
     resource::{ConclaveCluster, Unreadable, read_id},
 };
@@ -21,6 +21,8 @@ pub const RETAINED_LABEL: &str = "conclave.dev/kept";
 /// Label: the disk is a seed's whose cluster has not been recorded. It may still hold writes, because the seed
 /// serves whoever dials its Pod.
 pub const SEED: &str = "conclave.dev/seed";
+/// Annotation of a seed's disk: the hash of the `bootstrap` for which it was created, if there was one.
+pub const BOOTSTRAP: &str = "conclave.dev/bootstrap";
 /// Annotations: the node and the zone in which the member last ran.
 pub const LAST_NODE: &str = "conclave.dev/last-node";
 pub const LAST_ZONE: &str = "conclave.dev/last-zone";
@@ -29,11 +31,14 @@ pub const LAST_ZONE: &str = "conclave.dev/last-zone";
 ///
 /// # Errors
 /// Fails if a claim cannot be interpreted.
-pub fn disks(claims: &[PersistentVolumeClaim]) -> Result<BTreeMap<Serial, Disk>, Unreadable> {
+pub fn disks(
+    cluster: &ConclaveCluster,
+    claims: &[PersistentVolumeClaim],
+) -> Result<BTreeMap<Serial, Disk>, Unreadable> {
     claims
         .iter()
         .filter_map(|claim| Some((serial_of(&claim.metadata)?, claim)))
-        .map(|(serial, claim)| Ok((serial, disk(claim)?)))
+        .map(|(serial, claim)| Ok((serial, disk(cluster, claim)?)))
         .collect()
 }
 
@@ -66,11 +71,14 @@ fn is_seed(claim: &PersistentVolumeClaim) -> bool {
 fn is_disposable(claim: &PersistentVolumeClaim) -> bool {
     let spec = claim.spec.as_ref();
     let names_volume = spec.and_then(|spec| spec.volume_name.as_deref()).is_some_and(|name| !name.is_empty());
+    // The operator sets none of these, so a restore tool or an administrator is bringing data back.
+    let names_source = spec
+        .is_some_and(|spec| spec.data_source.is_some() || spec.data_source_ref.is_some() || spec.selector.is_some());
     let phase = claim.status.as_ref().and_then(|status| status.phase.as_deref());
-    is_seed(claim) && !names_volume && matches!(phase, None | Some("Pending"))
+    is_seed(claim) && !names_volume && !names_source && matches!(phase, None | Some("Pending"))
 }
 
-fn disk(claim: &PersistentVolumeClaim) -> Result<Disk, Unreadable> {
+fn disk(cluster: &ConclaveCluster, claim: &PersistentVolumeClaim) -> Result<Disk, Unreadable> {
     let size = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref()?.get("storage"));
     let bytes = size.and_then(disk_bytes).ok_or_else(|| Unreadable::Size(claim.name_any()))?;
     let phase = claim.status.as_ref().and_then(|status| status.phase.as_deref());
@@ -89,6 +97,7 @@ fn disk(claim: &PersistentVolumeClaim) -> Result<Disk, Unreadable> {
         retained: claim.labels().contains_key(RETAINED_LABEL),
         read_replica: claim.labels().contains_key(READ_REPLICA),
         seed: is_seed(claim),
+        other_bootstrap: is_seed(claim) && annotation(BOOTSTRAP) != bootstrap_hash(cluster),
         disposable: is_disposable(claim),
         state,
         location: annotation(LAST_NODE).map(|node| Location { node, zone: annotation(LAST_ZONE) }),

@@ -60,7 +60,7 @@ pub(super) fn doubt_silence(names: Names<'_>, observed: &mut Observed) {
         && let Some((serial, _)) = ready
     {
         let cause = format!("Pod {} is ready, but no leader responds to the operator", names.member(*serial));
-        observed.cluster = Cluster::Unverified { since_s, cause };
+        observed.cluster = Cluster::Unreachable { since_s, cause };
     }
 }
 

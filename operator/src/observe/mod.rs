@@ -15,7 +15,7 @@ mod pods;
 
 pub use backoff::Backoff;
 pub use desired::{ROLL_OUT, desired, status};
-pub use disks::{CLUSTER_ID, LAST_NODE, LAST_ZONE, MEMBER, RETAINED_LABEL, SEED, disks};
+pub use disks::{BOOTSTRAP, CLUSTER_ID, LAST_NODE, LAST_ZONE, MEMBER, RETAINED_LABEL, SEED, disks};
 pub use members::members;
 pub use nodes::eligible_nodes;
 pub use objects::Objects;

@@ -94,7 +94,7 @@ impl Objects {
         }
 
         let status = status(&self.cluster)?;
-        let mut disks = disks(&self.claims)?;
+        let mut disks = disks(&self.cluster, &self.claims)?;
         // A new resource adopts the claims of an earlier cluster. Older operators did not label them with the cluster
         // ID, so take it from the member that runs on the claim.
         if status.stage == Stage::New && responses.clusters.len() == 1 {

@@ -151,7 +151,7 @@ fn recovery_phase(
         reported(Phase::Rejected, "the survivor is not a member of this cluster; use the name of its Pod")
     } else if has_leader {
         reported(Phase::Rejected, "the cluster has a quorum, so there is nothing to recover")
-    } else if let Cluster::Unverified { cause, .. } = &observed.cluster {
+    } else if let Cluster::Unverified { cause, .. } | Cluster::Unreachable { cause, .. } = &observed.cluster {
         (Phase::Rejected, format!("the cluster may have a quorum: {cause}"))
     } else if is_expired(&operation.metadata, observed.now_s) {
         reported(Phase::Rejected, EXPIRED)

@@ -1,7 +1,9 @@
 //! Resumes a cluster from its disks after the resource was recreated or lost its status.
 //!
-//! An empty cluster is never started beside existing disks, and `bootstrap` is ignored: the disks hold the newer data.
-//! The disk of a failed first install is used again. It is deleted only if it is *disposable*: it never got a volume.
+//! A new cluster is never started beside the disks of a recorded one, and `bootstrap` is ignored: they hold the newer data.
+//!
+//! The disk of a failed first install is used again, or retained if the new resource has another `bootstrap`. It is
+//! deleted only if it is *disposable*: it never got a volume.
 //!
 //! - A *disk* is a member's `PersistentVolumeClaim`. Messages for users call it a *claim*.
 //! - A *retained* disk has the label `conclave.dev/kept`. No member runs on it, and it is not adopted.
@@ -10,7 +12,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    maintenance,
+    bootstrap, maintenance,
     observed::{Cluster, DiskState, MemberList, Observed, Retention, Serial, Stage, Status},
     step::{Guard, Plan, Reason, Step},
 };
@@ -57,7 +59,10 @@ pub(super) fn adopt(observed: &Observed) -> Plan {
 
     let stage = Stage::Running { cluster, operation: None };
     let status = Status { next_serial: unused_serial(observed), stage, ..observed.status.clone() };
-    Plan::act(Step::WriteStatus(status), format!("resuming cluster {:x} from its existing disks", cluster.0))
+    let plan =
+        Plan::act(Step::WriteStatus(status), format!("resuming cluster {:x} from its existing disks", cluster.0));
+    // The cache may not show yet that the disks were deleted with the earlier resource.
+    observed.disks.iter().fold(plan, |plan, (serial, disk)| plan.only_if(Guard::Disk(*serial, disk.stamp)))
 }
 
 /// Deletes the disposable disks, and waits until they are gone. Returns `None` if there may be a cluster to resume.
@@ -70,21 +75,42 @@ fn start_anew(observed: &Observed) -> Option<Plan> {
     }
 
     let reason = "deleting what an earlier install has left, whose claim never got a volume";
-    let deletion = active.iter().filter(|(_, disk)| disk.disposable).find_map(|&(&serial, _)| {
-        if observed.pods.contains_key(&serial) {
-            observed.delete_pod(serial, reason)
-        } else {
-            observed.release_disk(serial, Retention::Delete, reason)
-        }
-    });
+    let mut disposable = active.iter().filter(|(_, disk)| disk.disposable);
+    let deletion =
+        disposable.find_map(|&(&serial, _)| release_pod_and_disk(observed, serial, Retention::Delete, reason));
     deletion.or_else(|| Some(Plan::wait("the claims of the earlier cluster to be deleted")))
 }
 
-/// Continues an earlier resource's bootstrap, if its seed's disk is the only one. The seed keeps any data that it finds.
+/// Deletes the Pod, and then applies `retention` to its disk. Returns `None` while either is being deleted.
+fn release_pod_and_disk(observed: &Observed, serial: Serial, retention: Retention, reason: &str) -> Option<Plan> {
+    if observed.pods.contains_key(&serial) {
+        observed.delete_pod(serial, reason)
+    } else {
+        observed.release_disk(serial, retention, reason)
+    }
+}
+
+/// Continues an earlier resource's bootstrap, if only seeds have left disks.
+///
+/// A seed keeps any data that it finds, and then skips its restore. So a disk that was created for another `bootstrap` is
+/// retained, and a new seed starts.
 fn continue_bootstrap(observed: &Observed) -> Option<Plan> {
-    let (&seed, disk) = observed.disks.first_key_value().filter(|_| observed.disks.len() == 1)?;
-    if !disk.seed || disk.retained || disk.state != DiskState::Intact {
+    if !observed.disks.values().all(|disk| disk.seed) {
         return None;
+    }
+
+    let mut active = observed.disks.iter().filter(|(_, disk)| !disk.retained);
+    let Some((&seed, disk)) = active.next() else {
+        let has_other_bootstrap = observed.disks.values().any(|disk| disk.other_bootstrap);
+        return has_other_bootstrap.then(|| bootstrap::begin(observed, unused_serial(observed)));
+    };
+    if active.next().is_some() || disk.state != DiskState::Intact {
+        return None;
+    }
+    if disk.other_bootstrap {
+        let reason = format!("setting {seed} aside, because its disk was created for another `bootstrap`");
+        let release = release_pod_and_disk(observed, seed, Retention::Retain, &reason);
+        return release.or_else(|| Some(Plan::wait(format!("the Pod of {seed} to terminate"))));
     }
 
     let stage = Stage::Bootstrapping { seed };

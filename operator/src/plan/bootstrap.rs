@@ -13,9 +13,8 @@ use super::{
     step::{Plan, Reason, Step},
 };
 
-/// Chooses the seed of a cluster that has no disks.
-pub(super) fn begin(observed: &Observed) -> Plan {
-    let seed = observed.status.next_serial;
+/// Records the seed of a cluster that has no disk to use.
+pub(super) fn begin(observed: &Observed, seed: Serial) -> Plan {
     let next_serial = Serial(seed.0 + 1);
     let stage = Stage::Bootstrapping { seed };
     let status = Status { next_serial, stage, ..observed.status.clone() };

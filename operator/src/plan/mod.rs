@@ -61,7 +61,7 @@
 //!    replaced, followers first (`restart`), with the revision that `trial` chooses. `rollout` does the rest of an
 //!    update: it replaces broken Pods, and records the new working revision.
 //! 4. A lost quorum is recovered only when a user names the survivor (`recovery`), and never while the cluster is merely
-//!    [`Cluster::Unverified`].
+//!    [`Cluster::Unverified`] or [`Cluster::Unreachable`].
 //! 5. Users request compactions, leadership transfers, restarts and replacements (`requests`). The last two are carried
 //!    out as operations, so they wait for the current operation to end.
 //! 6. The cluster hibernates or is deleted (`shutdown`). Disks are deleted only on request.
@@ -119,7 +119,9 @@ pub fn plan(observed: &Observed) -> Plan {
             "`replicas` is 0",
             "set `replicas` to 1, 3 or 5; to stop all Pods and keep the data, set `hibernate`",
         ),
-        (Lifecycle::Running, Stage::New) if observed.disks.is_empty() => bootstrap::begin(observed),
+        (Lifecycle::Running, Stage::New) if observed.disks.is_empty() => {
+            bootstrap::begin(observed, observed.status.next_serial)
+        }
         (Lifecycle::Running, Stage::New) => adoption::adopt(observed),
         (Lifecycle::Running, Stage::Bootstrapping { seed }) => bootstrap::advance(observed, *seed),
         (Lifecycle::Running, Stage::Recovering { recovery, lost, recreated }) => {

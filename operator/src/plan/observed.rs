@@ -264,6 +264,8 @@ pub struct Disk {
     pub read_replica: bool,
     /// The disk was created for a seed, whose cluster has not been recorded.
     pub seed: bool,
+    /// The disk is such a seed's, and was created for another `bootstrap` than the resource has.
+    pub other_bootstrap: bool,
     /// The disk is such a seed's and has no volume, so a new resource may delete it.
     pub disposable: bool,
     pub state: DiskState,
@@ -353,8 +355,10 @@ pub enum PodState {
 pub enum Cluster {
     /// No leader responds. The membership is unknown, not empty.
     Silent { since_s: u64 },
-    /// No leader responds, but there may be one: the operator cannot log in to a member, or cannot reach a ready one.
+    /// No leader responds, but there may be one: the operator cannot log in to a member.
     Unverified { since_s: u64, cause: String },
+    /// No leader has responded for a long time, but there may be one, because a Pod is ready.
+    Unreachable { since_s: u64, cause: String },
     /// Members of different clusters respond.
     Split(Vec<ClusterId>),
     /// The membership, from a leader that has just confirmed its leadership.

@@ -84,11 +84,20 @@ pub(super) fn advance(observed: &Observed, cluster: ClusterId, operation: Option
                 .unwrap_or_else(|| report_no_leader(observed, *since_s))
         }
         // The same, without a recovery: it would destroy a quorum that may exist.
-        Cluster::Unverified { since_s, cause } => maintenance::ensure_pods(observed, None)
-            .or_else(|| rollout::replace_silent_voter(observed, *since_s))
-            .or_else(|| maintenance::await_backoff(observed))
-            .unwrap_or_else(|| report_unverified(observed, *since_s, cause)),
+        Cluster::Unverified { since_s, cause } => {
+            maintain_pods(observed, *since_s).unwrap_or_else(|| report_unverified(observed, *since_s, cause))
+        }
+        Cluster::Unreachable { since_s, cause } => {
+            maintain_pods(observed, *since_s).unwrap_or_else(|| report_unreachable(cause))
+        }
     }
+}
+
+/// Keeps the Pods of a cluster running that has had no known leader since `since_s`.
+fn maintain_pods(observed: &Observed, since_s: u64) -> Option<Plan> {
+    maintenance::ensure_pods(observed, None)
+        .or_else(|| rollout::replace_silent_voter(observed, since_s))
+        .or_else(|| maintenance::await_backoff(observed))
 }
 
 /// Waits at first, because renewed certificates reach the operator and the members at different times.
@@ -99,9 +108,16 @@ fn report_unverified(observed: &Observed, since_s: u64, cause: &str) -> Plan {
     Plan::blocked(
         Reason::Unverified,
         format!("the cluster may be serving, but cannot be managed ({cause})"),
-        "check that the operator can reach the members' client port, that each side trusts the other's CA, and that \
-         authentication is on only with TLS; if a Pod shows Ready although its node is down for good, delete it with \
-         `--force`",
+        "check that each side trusts the other's CA, and that authentication is on only with TLS",
+    )
+}
+
+fn report_unreachable(cause: &str) -> Plan {
+    Plan::blocked(
+        Reason::Unreachable,
+        format!("the cluster may be serving, but cannot be managed ({cause})"),
+        "check that the operator can reach the members' client port; if a Pod shows Ready although its node is down for \
+         good, delete it with `--force`",
     )
 }
 

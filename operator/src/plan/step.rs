@@ -45,8 +45,10 @@ pub enum Reason {
     NotAlone,
     SplitBrain,
     QuorumLost,
-    /// The operator cannot tell whether the cluster has a quorum.
+    /// The operator cannot log in, so it cannot tell whether the cluster has a quorum.
     Unverified,
+    /// A Pod is ready, but no leader responds to the operator.
+    Unreachable,
     NoSuchSurvivor,
     RecoveryFailed,
     RepairDisabled,
@@ -55,7 +57,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::NoReplicas,
         Self::DisksOfBefore,
         Self::DisksDeleted,
@@ -64,6 +66,7 @@ impl Reason {
         Self::SplitBrain,
         Self::QuorumLost,
         Self::Unverified,
+        Self::Unreachable,
         Self::NoSuchSurvivor,
         Self::RecoveryFailed,
         Self::RepairDisabled,
@@ -80,6 +83,7 @@ impl Reason {
             Self::BootstrapFailed
             | Self::QuorumLost
             | Self::Unverified
+            | Self::Unreachable
             | Self::NoSuchSurvivor
             | Self::RecoveryFailed => "Available",
             Self::NoReplicas | Self::PodsDoNotStart => "Progressing",

@@ -1,7 +1,7 @@
 //! Builds the user-facing status: the cluster's health, the work in progress, and any required manual action.
 //!
 //! Only a leader reports the membership. `Observed::member_list` is therefore `None` if no leader responds
-//! (`Cluster::Silent` or `Unverified`), or if members of different clusters respond (`Cluster::Split`).
+//! (`Cluster::Silent`, `Unverified` or `Unreachable`), or if members of different clusters respond (`Cluster::Split`).
 //!
 //! # Invariants
 //!
@@ -12,6 +12,7 @@
 mod certificates;
 mod pods;
 mod readiness;
+mod restore;
 mod users;
 
 pub use certificates::certificates;
@@ -97,6 +98,7 @@ pub fn report(
 
     let old = cluster.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();
     let generation = cluster.metadata.generation;
+    let restore = restore::outcome(cluster, observed);
     ClusterStatus {
         observed_generation: generation,
         // The planner owns these two fields. `None` omits them from the serialized status.
@@ -105,7 +107,9 @@ pub fn report(
         auth_enabled: cluster.status.as_ref().and_then(|status| status.auth_enabled),
         auth_enabled_by_operator: cluster.status.as_ref().and_then(|status| status.auth_enabled_by_operator),
         pending_passwords: cluster.status.iter().flat_map(|status| status.pending_passwords.clone()).collect(),
-        restored: is_restored(cluster, observed),
+        restored: restore.is_done,
+        restore_skipped: restore.is_skipped,
+        restored_from: restore.source,
         zookeeper_connect: names.zookeeper_connect(),
         cluster_id: cluster_id(cluster, observed),
         summary: Some(summary),
@@ -144,11 +148,6 @@ pub(crate) fn condition(
         observed_generation: generation,
         last_transition_time: before.map_or(now, |old| &old.last_transition_time).clone(),
     }
-}
-
-fn is_restored(cluster: &ConclaveCluster, observed: &Observed) -> bool {
-    let has_started = matches!(observed.status.stage, Stage::Running { .. });
-    (has_started && cluster.spec.bootstrap.is_some()) || cluster.status.as_ref().is_some_and(|status| status.restored)
 }
 
 fn storage(names: Names<'_>, observed: &Observed) -> ConditionState {
@@ -202,6 +201,7 @@ fn available(observed: &Observed) -> ConditionState {
             ConditionState::new(true, "QuorumServes", "the cluster has a leader and a quorum")
         }
         (Cluster::Unverified { cause, .. }, _) => ConditionState::new(false, "Unverified", cause),
+        (Cluster::Unreachable { cause, .. }, _) => ConditionState::new(false, "Unreachable", cause),
         (Cluster::Split(_), _) => ConditionState::new(false, "SplitBrain", "members of more than one cluster respond"),
         (Cluster::Silent { .. }, _) if observed.desired.lifecycle == Lifecycle::Hibernating => {
             ConditionState::new(false, "Hibernated", "all Pods are stopped; the disks are kept")
@@ -237,6 +237,7 @@ fn degraded(observed: &Observed) -> ConditionState {
         return match (observed.desired.lifecycle, &observed.cluster) {
             (Lifecycle::Hibernating, _) => ConditionState::new(false, "Hibernated", "the cluster is hibernated"),
             (_, Cluster::Unverified { cause, .. }) => ConditionState::new(true, "Unverified", cause),
+            (_, Cluster::Unreachable { cause, .. }) => ConditionState::new(true, "Unreachable", cause),
             _ => ConditionState::new(true, "NobodyLeads", "no leader with a quorum responds"),
         };
     };

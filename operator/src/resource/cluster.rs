@@ -58,7 +58,8 @@ fn flag_variable_rule() -> String {
         .message("the name must not end in -peers, which could collide with another cluster's service"),
     validation = Rule::new(
         "has(self.spec.bootstrap) == has(oldSelf.spec.bootstrap) || \
-         (has(oldSelf.status) && has(oldSelf.status.progress) ? has(oldSelf.status.restored) : !has(self.spec.bootstrap))"
+         (has(oldSelf.status) && has(oldSelf.status.progress) ? \
+         has(oldSelf.status.restored) || has(oldSelf.status.restoreSkipped) : !has(self.spec.bootstrap))"
     )
         .message("bootstrap is immutable, but can be removed once the restore is complete; to restore a backup, create a new cluster")
 )]
@@ -66,9 +67,9 @@ fn flag_variable_rule() -> String {
     validation = Rule::new("self.replicas % 2 == 1")
         .message("replicas must be odd: an even number tolerates no more failures")
         .field_path(".replicas"),
-    // 0.3 to 0.5 have the formats of 0.2, so they can run beside 0.1 too.
+    // 0.3 to 0.6 can use the formats of 0.2, so they can run beside 0.1 too.
     validation = Rule::new(
-        "self.version.matches('^0[.][1-5][.]') && oldSelf.version.matches('^0[.][1-5][.]') || \
+        "self.version.matches('^0[.][1-6][.]') && oldSelf.version.matches('^0[.][1-6][.]') || \
          self.version.split('.')[0] == oldSelf.version.split('.')[0] && \
          int(self.version.split('.')[1]) - int(oldSelf.version.split('.')[1]) in [-1, 0, 1]"
     )
@@ -487,9 +488,15 @@ pub struct ClusterStatus {
     /// Changed passwords that wait for Pods to receive their Secret.
     #[serde(default, skip_serializing_if = "is_default")]
     pub pending_passwords: Vec<PendingPassword>,
-    /// Whether the cluster has started with `bootstrap`. That field then has no further effect, and can be removed.
+    /// Whether the cluster was restored from `bootstrap`. That field then has no further effect, and can be removed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub restored: bool,
+    /// Whether `bootstrap` had no effect, because the cluster already had data. That field can then be removed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub restore_skipped: bool,
+    /// Hash of the `bootstrap` that was restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_from: Option<String>,
     /// Connect string for ZooKeeper clients. Its addresses stay valid when members are replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zookeeper_connect: Option<String>,

@@ -70,6 +70,6 @@ fn a_ready_pod_disproves_a_lost_quorum() {
     assert!(waits(&observe(&objects, &mut since, 0, None)).contains("elect a leader"));
 
     let later = observe(&objects, &mut since, 300, None);
-    assert_eq!(reason(&later), Reason::Unverified);
+    assert_eq!(reason(&later), Reason::Unreachable);
     assert_rejected(&objects, &later, "Pod orders-1 is ready");
 }

@@ -271,6 +271,7 @@ impl World {
                         retained: false,
                         read_replica: *read_replica,
                         seed: *seed,
+                        other_bootstrap: false,
                         disposable: false,
                         state: DiskState::Intact,
                         location: None,

@@ -30,6 +30,7 @@ pub(crate) fn disk(serial: u32) -> Disk {
         retained: false,
         read_replica: false,
         seed: false,
+        other_bootstrap: false,
         disposable: false,
         state: DiskState::Intact,
         location: None,

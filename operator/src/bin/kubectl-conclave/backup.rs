@@ -124,7 +124,7 @@ fn request_status(status: BackupStatus) -> RequestStatus {
 /// Creates a cluster with this cluster's spec and users, restored from one of its backups.
 ///
 /// # Errors
-/// Fails if the name is taken or the cluster cannot start.
+/// Fails if the name is taken, also by leftover claims, or the cluster cannot start.
 pub(crate) async fn restore(
     target: &TargetCluster,
     name: String,
@@ -179,7 +179,15 @@ pub(crate) async fn restore(
         return Ok(());
     }
     let new = TargetCluster { client: target.client.clone(), namespace: target.namespace.clone(), name };
-    change::settled(&new, created.metadata.generation).await
+    change::settled(&new, created.metadata.generation).await?;
+
+    if clusters.get(&new.name).await?.status.is_some_and(|status| status.restore_skipped) {
+        let name = &new.name;
+        return Err(
+            format!("nothing was restored, because {name} resumed from the claims of an earlier cluster").into()
+        );
+    }
+    Ok(())
 }
 
 /// Changes the settings that a restored copy cannot share with the original cluster, and returns warnings for the user.

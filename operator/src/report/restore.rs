@@ -1,0 +1,32 @@
+//! Decides whether the cluster's data came from its `bootstrap`.
+//!
+//! A resource that adopts existing disks records `restoreSkipped` in the same write as the adoption. Any other running
+//! cluster was started from the `bootstrap` that it had then, also if an older operator started it.
+
+use crate::{
+    manifest::bootstrap_hash,
+    plan::{Observed, Stage},
+    resource::ConclaveCluster,
+};
+
+pub(super) struct RestoreOutcome {
+    pub(super) is_done: bool,
+    pub(super) is_skipped: bool,
+    /// The hash of the `bootstrap` that was restored.
+    pub(super) source: Option<String>,
+}
+
+pub(super) fn outcome(cluster: &ConclaveCluster, observed: &Observed) -> RestoreOutcome {
+    let old = cluster.status.as_ref();
+    let was_done = old.is_some_and(|status| status.restored);
+    let was_skipped = old.is_some_and(|status| status.restore_skipped);
+    let has_started = was_done || matches!(observed.status.stage, Stage::Running { .. });
+
+    let requested = bootstrap_hash(cluster);
+    let recorded = old.and_then(|status| status.restored_from.clone());
+    let source = recorded.or_else(|| requested.clone().filter(|_| has_started && !was_skipped));
+
+    // A rollback may bring a removed `bootstrap` back, so the API server also accepts another one, which has no effect.
+    let is_done = if requested.is_some() { requested == source } else { was_done || source.is_some() };
+    RestoreOutcome { is_done, is_skipped: !is_done && (was_skipped || source.is_some()), source }
+}
