@@ -99,6 +99,20 @@ class Mistakes(ControlPlane):
         self.accept("replicas=3")
         self.assertEqual(self.claims(), [])
 
+        # With the same values, the claims may be getting their volumes, so they stay. Other values discard them.
+        for values in ["storage.storageClassName=-", "storage.storageClassName=fast", "storage.size=9Gi", "replicas=3"]:
+            self.add_claims({})
+            self.assertEqual(self.helm("uninstall", "shop").returncode, 0)
+            self.accept(values)
+            self.assertEqual(self.claims(), [], values)
+
+            self.add_claims({})
+            claims = self.claims()
+            self.assertEqual(self.helm("uninstall", "shop").returncode, 0)
+            self.accept(values)
+            self.assertEqual(self.claims(), claims, values)
+            self.call("DELETE", "persistentvolumeclaims")
+
         # An installed StatefulSet keeps even a claim without a volume.
         snapshot = {"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "monday"}
         self.add_claims({"volumeName": "with-data"}, {"dataSource": snapshot}, {})
@@ -108,7 +122,7 @@ class Mistakes(ControlPlane):
 
         self.assertEqual(self.helm("uninstall", "shop").returncode, 0)
         self.refuse("replicas=1", "If no member ever became ready")
-        self.accept("replicas=3")
+        self.accept("replicas=3,storage.storageClassName=fast")
         self.assertEqual(self.claims(), claims[:2])
 
         spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}

@@ -56,6 +56,11 @@ labels: {{- merge (include "conclave.labels" $root | fromYaml) (index . 2) | toY
 {{- if include "conclave.tlsSecret" . }}https{{ else }}http{{ end }}
 {{- end }}
 
+{{- /* The claims' storage class. Empty stands for the default class, and "-" for none. */}}
+{{- define "conclave.storageClass" -}}
+{{- coalesce .Values.global.storageClass .Values.storage.storageClassName .Values.global.defaultStorageClass | default "" }}
+{{- end }}
+
 {{- /* The DNS domain of the members. */}}
 {{- define "conclave.domain" -}}
 {{ include "conclave.name" . }}-headless.{{ .Release.Namespace }}.svc

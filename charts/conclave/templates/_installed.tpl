@@ -1,6 +1,11 @@
 {{- /* Compares the values with what is installed. `lookup` finds nothing under `helm template`, so Argo CD skips all of this. */}}
 
-{{- /* Lists the claims that an uninstalled release has left, and that have no volume and no source for one. */}}
+{{- /*
+Lists the claims that an uninstalled release has left, and that have no volume and no source for one.
+
+A claim that fits the values stays. Its class may just have been created, so it may be getting a volume right now, and
+Helm cannot make a deletion conditional.
+*/}}
 {{- define "conclave.unboundClaims" -}}
 {{- $name := include "conclave.name" . }}
 {{- $unbound := list }}
@@ -8,13 +13,28 @@
 {{- range until 7 }}
 {{- with lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name .) }}
 {{- $mayHaveData := or .spec.volumeName .spec.dataSource .spec.dataSourceRef .spec.selector }}
-{{- if and (dig "annotations" "conclave.dev/replicas" "" .metadata) (not $mayHaveData) }}
+{{- if and (dig "annotations" "conclave.dev/replicas" "" .metadata) (not $mayHaveData) (not (include "conclave.claimFits" (list $ .))) }}
 {{- $unbound = append $unbound .metadata.name }}
 {{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
 {{- toYaml $unbound }}
+{{- end }}
+
+{{- /* Takes the root context and one of the chart's claims. Empty unless the values would create the same claim. */}}
+{{- define "conclave.claimFits" -}}
+{{- $root := first . }}
+{{- $spec := (last .).spec }}
+{{- $annotations := (last .).metadata.annotations }}
+{{- $class := ternary (default "-" $spec.storageClassName) "" (hasKey $spec "storageClassName") }}
+{{- $domain := ternary $root.Values.clusterDomain "" (not (empty $root.Values.fromBitnami)) }}
+{{- if and
+  (eq $class (include "conclave.storageClass" $root))
+  (eq $spec.resources.requests.storage (toString $root.Values.storage.size))
+  (eq (int (get $annotations "conclave.dev/replicas")) (int $root.Values.replicas))
+  (eq (get $annotations "conclave.dev/scheme") (include "conclave.scheme" $root))
+  (eq (get $annotations "conclave.dev/bitnami-cluster-domain") $domain) }}true{{ end }}
 {{- end }}
 
 {{- /* The members store each other's URLs. Claims outlive the StatefulSet, so they are checked too. */}}

@@ -33,7 +33,7 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: {{ quote .Values.storage.size }}}}
-        {{- with coalesce .Values.global.storageClass .Values.storage.storageClassName .Values.global.defaultStorageClass }}
+        {{- with include "conclave.storageClass" . }}
         storageClassName: {{ ternary "" . (eq . "-") | quote }}
         {{- end }}
 {{- /* A budget for a single member would block every drain. */}}
