@@ -79,7 +79,7 @@ pub use policy::audit::{Audit, AuditOptions, ForeignCall, Origin};
 pub use policy::consul_rules::{ConsulRules, NameRules};
 pub use policy::fairness::ConnectionState;
 pub use policy::jwt::{Jwt, JwtConfig, JwtError};
-pub use policy::oidc::{Issuer, Oidc, names_issuer};
+pub use policy::oidc::{Issuer, Oidc, RefreshSchedule, names_issuer};
 pub use policy::passwords::Passwords;
 pub use policy::pre_auth::PreAuth;
 pub use policy::prefix_rates::Rates;

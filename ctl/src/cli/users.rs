@@ -108,7 +108,7 @@ Examples:
 pub(crate) struct BoundSubject {
     /// The user's name
     name: String,
-    /// The tokens' exact `iss` claim; the members must trust it with --oidc-issuer
+    /// The tokens' exact `iss` claim, or the `name` that the members' --oidc-issuer gives the issuer
     #[arg(long, value_name = "URL", value_parser = NonEmptyStringValueParser::new())]
     issuer: String,
     /// The tokens' exact `sub` claim, such as system:serviceaccount:NAMESPACE:NAME

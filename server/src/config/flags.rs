@@ -373,9 +373,10 @@ flags! {
         "initial-root-password" Text, "", Works,
             "If authentication is off at the start, give root this password and enable it before serving clients. Prefer the variable.";
         "oidc-issuer" Text, "", Works,
-            "Accept the tokens of an OpenID Connect issuer: url=URL,audience=AUDIENCE. Add keys=FILE to read its keys from a \
-             file, or ca=FILE and token=FILE for fetching them, and max-lifetime=24h. kubernetes=URL, in place of url, asks \
-             that API server for the issuer and keys. Repeat the flag, or separate issuers with semicolons.";
+            "Accept the tokens of an OpenID Connect issuer: url=URL,audience=AUDIENCE. Add keys=FILE or keys=URL for its key \
+             set, ca=FILE and token=FILE for fetching keys, and max-lifetime=25h. kubernetes=URL, in place of url, asks that \
+             API server for the issuer and keys. name=NAME replaces the issuer's URL in bindings, for a second issuer with \
+             the same URL. Repeat the flag, or separate issuers with semicolons.";
         "oidc-issuers-file" Text, "", Works,
             "JSON file that lists further issuers with their audiences and keys. It may appear or change at any time.";
         "pre-auth-users" Text, "", Works,

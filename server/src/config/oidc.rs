@@ -11,17 +11,18 @@ use crate::oidc::{DEFAULT_MAX_LIFETIME, KeyLocation, Remote, Source};
 pub(super) const ISSUER_FLAG: &str = "oidc-issuer";
 pub(super) const ISSUER_SEPARATOR: &str = ";";
 
-const OPTIONS: [&str; 7] = ["url", "kubernetes", "audience", "keys", "ca", "token", "max-lifetime"];
+const OPTIONS: [&str; 8] = ["url", "kubernetes", "name", "audience", "keys", "ca", "token", "max-lifetime"];
 
+/// Returns the sources in the order in which they claim an issuer's name.
 pub(super) fn check(values: &Values<'_>) -> Result<Vec<Source>, String> {
     let mut sources = Vec::new();
-    for text in values.text(ISSUER_FLAG).split(ISSUER_SEPARATOR).filter(|text| !text.trim().is_empty()) {
-        sources.push(parse_issuer(text).map_err(|reason| format!("--{ISSUER_FLAG}: {reason}"))?);
-    }
-
     let file = values.text("oidc-issuers-file");
     if !file.is_empty() {
         sources.push(Source::IssuersFile(file.into()));
+    }
+
+    for text in values.text(ISSUER_FLAG).split(ISSUER_SEPARATOR).filter(|text| !text.trim().is_empty()) {
+        sources.push(parse_issuer(text).map_err(|reason| format!("--{ISSUER_FLAG}: {reason}"))?);
     }
     Ok(sources)
 }
@@ -42,8 +43,12 @@ pub(super) fn parse_issuer(text: &str) -> Result<Source, String> {
     let option = |name: &str| options.get(name).copied();
     let remote = |url| Remote::new(url, option("ca").map(PathBuf::from), option("token").map(PathBuf::from));
     let keys = match (option("url"), option("kubernetes"), option("keys")) {
-        (_, _, Some(_)) if option("kubernetes").or(option("ca")).or(option("token")).is_some() => {
-            return Err("with keys, nothing is fetched, so kubernetes, ca and token do not apply".to_owned());
+        (None, Some(_), Some(_)) => return Err("keys needs url, because kubernetes supplies its own keys".to_owned()),
+        (Some(url), None, Some(keys)) if keys.contains("://") => {
+            KeyLocation::KeySet { url: url.to_owned(), remote: remote(keys)? }
+        }
+        (Some(_), None, Some(_)) if option("ca").or(option("token")).is_some() => {
+            return Err("with keys in a file, nothing is fetched, so ca and token do not apply".to_owned());
         }
         (Some(url), None, Some(path)) => KeyLocation::File { url: url.to_owned(), path: path.into() },
         (Some(url), None, None) => KeyLocation::Issuer(remote(url)?),
@@ -56,7 +61,7 @@ pub(super) fn parse_issuer(text: &str) -> Result<Source, String> {
     let max_lifetime = option("max-lifetime").map_or(Some(DEFAULT_MAX_LIFETIME), value::duration);
     let max_lifetime =
         max_lifetime.filter(|time| !time.is_zero()).ok_or("max-lifetime must be a positive duration, such as 48h")?;
-    Ok(Source::Flag { keys, audience, max_lifetime })
+    Ok(Source::Flag { keys, name: option("name").map(str::to_owned), audience, max_lifetime })
 }
 
 #[cfg(test)]

@@ -40,6 +40,7 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     sessions(&mut text, handle);
     health(&mut text, &shared.health);
     certificates(&mut text, &shared.certificates);
+    shared.issuers.write_metrics(&mut text);
     text.collect(&CallCollector(shared));
     handle.stats().applied.write(&mut text, shared.calls.iter().map(|calls| calls.reads.get()).sum());
     contents(&mut text, handle);
@@ -72,6 +73,7 @@ pub(super) fn render_summary(handle: &Handle, shared: &Shared) -> String {
     store(&mut text, handle, shared);
     watchers(&mut text, handle);
     certificates(&mut text, &shared.certificates);
+    shared.issuers.write_metrics(&mut text);
     call_metrics::durations(&mut text, shared);
     contents(&mut text, handle);
     text.finish()

@@ -92,6 +92,7 @@ pub struct Shared {
     /// The ZooKeeper front end, once it runs.
     pub zookeeper: std::sync::OnceLock<Arc<conclave_zookeeper::Frontend>>,
     pub front_ends: FrontEndMetrics,
+    pub issuers: Arc<crate::oidc::TrustedIssuers>,
 }
 
 /// The kind of read that a health check tests.

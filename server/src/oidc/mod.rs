@@ -1,6 +1,7 @@
 //! Keeps the keys of the trusted OpenID Connect issuers current. `conclave_api::Oidc` verifies tokens with them.
 //!
-//! Each [`Source`] has a thread of its own, so a silent issuer or a slow disk delays nothing else.
+//! Each [`Source`] has a thread of its own, so a silent issuer or a slow disk delays no other refresh. [`trust`]
+//! combines their keys.
 //!
 //! # Invariants
 //!
@@ -9,6 +10,7 @@
 
 mod remote;
 mod source;
+mod trust;
 
 use std::{
     fs,
@@ -16,18 +18,22 @@ use std::{
     path::{Path, PathBuf},
     sync::{Arc, mpsc},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use conclave_api::{Issuer, Oidc};
+use conclave_api::{Issuer, RefreshSchedule};
 
 use self::source::IssuerList;
 pub use self::{
     remote::Remote,
     source::{DEFAULT_MAX_LIFETIME, KeyLocation, Source},
+    trust::TrustedIssuers,
 };
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a file is read.
+const MAX_READ_INTERVAL: Duration = Duration::from_secs(1);
+/// Applies to a file after a token with an unknown key.
+const MIN_READ_INTERVAL: Duration = Duration::from_millis(50);
 /// Applies after a failure, or a token with an unknown key.
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest time for which a member accepts a key that a reachable issuer has withdrawn.
@@ -36,18 +42,18 @@ const MAX_FETCH_INTERVAL: Duration = Duration::from_secs(300);
 const FIRST_FETCH_WAIT: Duration = Duration::from_secs(2);
 
 /// Loads the sources, and follows them until the process ends.
-pub(crate) fn start(sources: &[Source], data_dir: &Path) -> Result<Arc<Oidc>, String> {
-    let oidc = Arc::new(Oidc::default());
+pub(crate) fn start(sources: &[Source], data_dir: &Path) -> Result<Arc<TrustedIssuers>, String> {
+    let trusted = Arc::new(TrustedIssuers::new(sources));
     // Nothing is sent. The channel closes when each thread has dropped its sender.
     let (fetching, all_fetched) = mpsc::channel::<()>();
     for (number, source) in sources.iter().enumerate() {
         let mut follower = Follower {
-            oidc: Arc::clone(&oidc),
+            trusted: Arc::clone(&trusted),
             number,
             source: source.clone(),
             saved_at: data_dir.join("oidc").join(source.file_name()),
             list: IssuerList::default(),
-            issuers: Arc::default(),
+            schedule: Arc::default(),
             is_saved: true,
             error: None,
         };
@@ -78,17 +84,17 @@ pub(crate) fn start(sources: &[Source], data_dir: &Path) -> Result<Arc<Oidc>, St
 
     drop(fetching);
     let _ = all_fetched.recv_timeout(FIRST_FETCH_WAIT);
-    Ok(oidc)
+    Ok(trusted)
 }
 
 struct Follower {
-    oidc: Arc<Oidc>,
+    trusted: Arc<TrustedIssuers>,
     number: usize,
     source: Source,
     saved_at: PathBuf,
-    /// The last good content of the source, from which `issuers` were built.
+    /// The last good content of the source.
     list: IssuerList,
-    issuers: Arc<[Issuer]>,
+    schedule: Arc<RefreshSchedule>,
     is_saved: bool,
     /// Why the last refresh failed.
     error: Option<String>,
@@ -100,18 +106,23 @@ impl Follower {
         if !self.saved_at.exists() {
             return false;
         }
-        let restored = source::read_json(&self.saved_at).and_then(|list| self.replace(list)).map(|()| self.publish());
+        let restored =
+            source::read_json(&self.saved_at).and_then(|list| self.replace(list)).map(|issuers| self.publish(issuers));
         restored.inspect_err(|reason| tracing::warn!(reason, "ignoring the saved keys of a token issuer")).is_ok()
     }
 
-    fn replace(&mut self, list: IssuerList) -> Result<(), String> {
-        self.issuers = self.source.issuers(&list)?.into();
+    /// Adopts a list if it is valid, and returns its issuers.
+    fn replace(&mut self, list: IssuerList) -> Result<Vec<Issuer>, String> {
+        let issuers = self.source.issuers(&list)?;
         self.list = list;
-        Ok(())
+        Ok(issuers)
     }
 
-    fn publish(&self) {
-        self.oidc.set_issuers(self.number, Arc::clone(&self.issuers));
+    fn publish(&self, mut issuers: Vec<Issuer>) {
+        for issuer in &mut issuers {
+            issuer.schedule = Some(Arc::clone(&self.schedule));
+        }
+        self.trusted.set(self.number, issuers);
         tracing::info!(source = %self.source, issuers = self.list.summary(), "loaded the keys of token issuers");
     }
 
@@ -120,18 +131,19 @@ impl Follower {
         if list == self.list {
             return Ok(());
         }
-        self.replace(list)?;
+        let issuers = self.replace(list)?;
 
         // Save first, so that a restart undoes no change that clients have seen. A full disk must not keep the change
         // from them, so `refresh` reports a failure and tries again.
         self.is_saved = false;
         let _ = self.save();
-        self.publish();
+        self.publish(issuers);
         Ok(())
     }
 
     fn refresh(&mut self) {
         let updated = self.update();
+        self.trusted.record_refresh(self.number, updated.is_ok());
         let saved = self.save().map_err(|error| format!("cannot write {}: {error}", self.saved_at.display()));
 
         let error = updated.and(saved).err();
@@ -166,18 +178,11 @@ impl Follower {
     }
 
     fn wait_until_due(&self) {
-        if self.source.remote().is_none() {
-            thread::sleep(POLL_INTERVAL);
-            return;
-        }
-
-        let fetched = Instant::now();
-        thread::sleep(MIN_FETCH_INTERVAL);
-        while !self.issuers.iter().any(Issuer::take_missed_key)
-            && self.error.is_none()
-            && fetched.elapsed() < MAX_FETCH_INTERVAL
-        {
-            thread::sleep(POLL_INTERVAL);
-        }
+        let (min_interval, max_interval) = match self.source.remote() {
+            None => (MIN_READ_INTERVAL, MAX_READ_INTERVAL),
+            Some(_) if self.error.is_some() => (MIN_FETCH_INTERVAL, MIN_FETCH_INTERVAL),
+            Some(_) => (MIN_FETCH_INTERVAL, MAX_FETCH_INTERVAL),
+        };
+        self.schedule.wait_until_due(min_interval, max_interval);
     }
 }

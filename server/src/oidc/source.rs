@@ -13,7 +13,8 @@ use serde_json::Value;
 
 use super::remote::Remote;
 
-pub const DEFAULT_MAX_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
+/// The tokens of Azure's managed identities last a few minutes longer than a day.
+pub const DEFAULT_MAX_LIFETIME: Duration = Duration::from_secs(25 * 60 * 60);
 pub(super) const MAX_DOCUMENT_BYTES: usize = 1 << 20;
 
 const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
@@ -21,8 +22,8 @@ const KUBERNETES_KEYS_PATH: &str = "/openid/v1/jwks";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// One `--oidc-issuer`.
-    Flag { keys: KeyLocation, audience: String, max_lifetime: Duration },
+    /// One `--oidc-issuer`. Bindings use `name`, if there is one, in place of the issuer's URL.
+    Flag { keys: KeyLocation, name: Option<String>, audience: String, max_lifetime: Duration },
     /// `--oidc-issuers-file`, which may be absent.
     IssuersFile(PathBuf),
 }
@@ -32,6 +33,11 @@ pub enum KeyLocation {
     File {
         url: String,
         path: PathBuf,
+    },
+    /// A key set at another address than the issuer's `url`.
+    KeySet {
+        url: String,
+        remote: Remote,
     },
     Issuer(Remote),
     /// The API server also names the issuer, whose own address is often unreachable from inside the cluster.
@@ -49,6 +55,8 @@ pub(super) struct IssuerList {
 #[serde(deny_unknown_fields)]
 struct ListedIssuer {
     url: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
     audience: String,
     keys: Vec<Value>,
 }
@@ -83,10 +91,38 @@ impl Source {
         }
     }
 
-    pub(super) fn remote(&self) -> Option<&Remote> {
+    pub(super) fn location(&self) -> Option<&KeyLocation> {
         match self {
-            Self::Flag { keys: KeyLocation::Issuer(remote) | KeyLocation::Kubernetes(remote), .. } => Some(remote),
-            _ => None,
+            Self::Flag { keys, .. } => Some(keys),
+            Self::IssuersFile(_) => None,
+        }
+    }
+
+    pub(super) fn remote(&self) -> Option<&Remote> {
+        match self.location()? {
+            KeyLocation::KeySet { remote, .. } | KeyLocation::Issuer(remote) | KeyLocation::Kubernetes(remote) => {
+                Some(remote)
+            }
+            KeyLocation::File { .. } => None,
+        }
+    }
+
+    /// Returns the issuer's name for bindings, if the flag alone determines it.
+    pub(super) fn configured_name(&self) -> Option<&str> {
+        let Self::Flag { keys, name, .. } = self else { return None };
+        name.as_deref().or(match keys {
+            KeyLocation::File { url, .. } | KeyLocation::KeySet { url, .. } => Some(url.as_str()),
+            KeyLocation::Issuer(remote) => Some(remote.url.as_str()),
+            KeyLocation::Kubernetes(_) => None,
+        })
+    }
+
+    /// Describes the source so that two flags for one location can be told apart.
+    pub(super) fn label(&self) -> String {
+        match self {
+            Self::Flag { name: Some(name), audience, .. } => format!("{self},audience={audience},name={name}"),
+            Self::Flag { audience, .. } => format!("{self},audience={audience}"),
+            Self::IssuersFile(_) => self.to_string(),
         }
     }
 
@@ -105,18 +141,23 @@ impl Source {
             Self::IssuersFile(path) => read_json(path),
             Self::Flag { keys, audience, .. } => {
                 let (url, KeySet { keys }) = keys.read()?;
-                Ok(IssuerList { issuers: vec![ListedIssuer { url, audience: audience.clone(), keys }] })
+                Ok(IssuerList { issuers: vec![ListedIssuer { url, name: None, audience: audience.clone(), keys }] })
             }
         }
     }
 
     pub(super) fn issuers(&self, list: &IssuerList) -> Result<Vec<Issuer>, String> {
-        let build = |listed: &ListedIssuer| match self {
-            // The flag's audience may have changed since the list was saved.
-            Self::Flag { audience, max_lifetime, .. } => {
-                Issuer::new(&listed.url, audience, *max_lifetime, &listed.keys)
+        let build = |listed: &ListedIssuer| {
+            let (name, audience, max_lifetime) = match self {
+                // The flag may have changed since the list was saved.
+                Self::Flag { name, audience, max_lifetime, .. } => (name, audience, *max_lifetime),
+                Self::IssuersFile(_) => (&listed.name, &listed.audience, DEFAULT_MAX_LIFETIME),
+            };
+            let mut issuer = Issuer::new(&listed.url, audience, max_lifetime, &listed.keys)?;
+            if let Some(name) = name.as_ref().filter(|name| !name.is_empty()) {
+                issuer.name.clone_from(name);
             }
-            Self::IssuersFile(_) => Issuer::new(&listed.url, &listed.audience, DEFAULT_MAX_LIFETIME, &listed.keys),
+            Ok(issuer)
         };
         list.issuers.iter().map(build).collect()
     }
@@ -127,6 +168,7 @@ impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Flag { keys: KeyLocation::File { url, path }, .. } => write!(f, "url={url},keys={}", path.display()),
+            Self::Flag { keys: KeyLocation::KeySet { url, remote }, .. } => write!(f, "url={url},keys={}", remote.url),
             Self::Flag { keys: KeyLocation::Issuer(remote), .. } => write!(f, "url={}", remote.url),
             Self::Flag { keys: KeyLocation::Kubernetes(remote), .. } => write!(f, "kubernetes={}", remote.url),
             Self::IssuersFile(path) => write!(f, "{}", path.display()),
@@ -143,6 +185,7 @@ impl KeyLocation {
                     .map_err(|reason| format!("{}: {reason}; keys needs a JSON Web Key Set", path.display()))?;
                 return Ok((url.clone(), set));
             }
+            Self::KeySet { url, remote } => return Ok((url.clone(), fetch_keys(remote, &remote.url)?)),
             Self::Issuer(remote) | Self::Kubernetes(remote) => remote,
         };
 
@@ -155,14 +198,17 @@ impl KeyLocation {
             }
             _ => jwks_uri.ok_or("the issuer's discovery document has no jwks_uri")?,
         };
-
-        let set: KeySet = fetch_json(remote, &keys_url)?;
-        // A working issuer always has a key. Only an administrator's file can withdraw them all.
-        if set.keys.is_empty() {
-            return Err(format!("{keys_url} lists no keys"));
-        }
-        Ok((issuer, set))
+        Ok((issuer, fetch_keys(remote, &keys_url)?))
     }
+}
+
+fn fetch_keys(remote: &Remote, url: &str) -> Result<KeySet, String> {
+    let set: KeySet = fetch_json(remote, url)?;
+    // A working issuer always has a key. Only an administrator's file can withdraw them all.
+    if set.keys.is_empty() {
+        return Err(format!("{url} lists no keys"));
+    }
+    Ok(set)
 }
 
 fn fetch_json<T: DeserializeOwned>(remote: &Remote, url: &str) -> Result<T, String> {

@@ -134,6 +134,7 @@ impl Services {
             check_counters: (!config.health_checks.is_empty()).then(Arc::default),
             registry: front_ends::registry(config, dialer)?,
             front_ends: front_ends::metrics(config),
+            issuers: crate::oidc::start(&config.tokens.issuers, &config.data_dir)?,
         });
 
         let jwt =
@@ -148,7 +149,7 @@ impl Services {
             admission: Arc::clone(&http.admission),
             rates: Arc::default(),
             jwt,
-            oidc: crate::oidc::start(&config.tokens.issuers, &config.data_dir)?,
+            oidc: http.issuers.verifier(),
             traces,
             signals,
             busy: Busy::new(config.gates.stop_on_defragment),

@@ -92,7 +92,10 @@ impl Identities {
         match given {
             (Some(token), _) => match token.split_once(':') {
                 Some((user, password)) => Box::pin(self.by_password(user, password, *origin, kind)).await,
-                None => Box::pin(self.by_token(token, Ticket::new(protocol, *origin))).await.ok_or(BAD_CREDENTIALS),
+                None => {
+                    self.api.wait_for_token_key(token.as_bytes()).await?;
+                    Box::pin(self.by_token(token, Ticket::new(protocol, *origin))).await.ok_or(BAD_CREDENTIALS)
+                }
             },
             (None, Some(user)) => self.principal(user, None).ok_or(BAD_CREDENTIALS),
             // Consul filters its lists instead of rejecting the caller, and clients' health checks rely on that.

@@ -117,7 +117,14 @@ impl Api {
             return Ok(());
         }
 
-        let request = match requirement(method) {
+        let requirement = requirement(method);
+        if let Some(token) = &metadata.token
+            && requirement != Requirement::Nothing
+        {
+            self.wait_for_token_key(token.as_bytes()).await?;
+        }
+
+        let request = match requirement {
             Requirement::Nothing | Requirement::ByMessage => return Ok(()),
             Requirement::OptionalToken => Request::Open,
             Requirement::AnyUser => Request::AnyUser,

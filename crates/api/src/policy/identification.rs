@@ -1,11 +1,18 @@
 //! Finds the user behind a call's token or certificate, and remembers which kind of credential it was.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use conclave_state::{auth, error::Error, mvcc::ReadView};
 use conclave_wire::conclave::raft::v1::Caller;
 
-use super::{authz::without_auth, oidc::BoundUser, tokens};
+use super::{
+    authz::without_auth,
+    oidc::{BoundUser, without_scheme},
+    tokens,
+};
 use crate::{Api, pipeline::metadata::Metadata};
 
 /// How soon an idle stream notices that its binding is gone.
@@ -24,6 +31,20 @@ pub(crate) enum Credential {
 }
 
 impl Api {
+    /// Waits briefly if `credential` is an issuer's token whose key may be new.
+    ///
+    /// Fails if this member was cut off during the wait, because the client may since have written through another one.
+    pub(crate) async fn wait_for_token_key(&self, credential: &[u8]) -> Result<(), Error> {
+        if !self.is_auth_enabled() {
+            return Ok(());
+        }
+        let Some(fetch) = self.oidc.fetch_missing_key(credential) else { return Ok(()) };
+
+        let started = Instant::now();
+        fetch.await;
+        if self.handle.may_be_overtaken(started.elapsed()) { Err(Error::NoLeader) } else { Ok(()) }
+    }
+
     /// Returns the caller, or `None` if there are no credentials or authentication is disabled.
     ///
     /// A caller identified at the start of the call is reused, because a waiting call may outlive its token.
@@ -53,8 +74,7 @@ impl Api {
             return Ok(user.map(|user| (Caller { user, auth_revision }, Credential::Certificate)));
         };
 
-        let token = token.as_bytes();
-        let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
+        let token = without_scheme(token.as_bytes());
         if let Some(jwt) = &self.jwt {
             // The first test spares each request with an issuer's token a signature check that would fail.
             if !self.oidc.has_verified(token)

@@ -145,6 +145,8 @@ async fn user_change_password(api: &Api, message: Bytes, metadata: Metadata) -> 
 /// before the token is applied.
 async fn authenticate(api: &Api, message: Bytes, metadata: &Metadata) -> Result<Bytes, Status> {
     let request: pb::AuthenticateRequest = codec::decode(message)?;
+    api.wait_for_token_key(request.password.as_bytes()).await?;
+
     for _ in 0..MAX_PASSWORD_CHECKS {
         let view = api.handle.linearizable().await?;
         let status = auth::status(&view.view);

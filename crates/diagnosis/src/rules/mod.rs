@@ -7,6 +7,7 @@
 
 mod cluster;
 mod data;
+mod issuers;
 mod member;
 
 use super::{ClusterReport, Finding, Severity};
@@ -31,6 +32,8 @@ const RULES: &[Rule] = &[
     member::disk_speed,
     member::disk_space,
     member::certificates,
+    issuers::failing_sources,
+    issuers::ignored_keys,
     data::history,
     data::large,
     data::hot,

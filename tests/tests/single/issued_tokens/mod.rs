@@ -4,15 +4,18 @@ mod front_ends;
 mod key_sources;
 mod refusals;
 mod service_accounts;
+mod shared_names;
+mod site;
 mod streams;
 
 use std::{net::SocketAddr, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
     etcdctl::Bare,
+    http1::get,
     process::Kind,
 };
 use conclave_wire::etcdserverpb as pb;
@@ -50,6 +53,17 @@ fn as_root(cluster: &Cluster, line: &str) -> Result<String> {
 
 fn unbind(cluster: &Cluster, issuer: &str) -> Result<String> {
     as_root(cluster, &format!("user unbind web --issuer={issuer} --subject={SUBJECT}"))
+}
+
+fn doctor(cluster: &Cluster) -> Result<String> {
+    Ok(Bare::conclavectl(cluster.members[0].client)?.run(&["--user=root:pw", "doctor"], "")?.out)
+}
+
+/// Returns the first sample whose line begins with `series`.
+fn metric(cluster: &Cluster, series: &str) -> Result<u64> {
+    let (_, page) = get(cluster.members[0].client, "/metrics")?;
+    let sample = page.lines().find(|line| line.starts_with(series)).and_then(|line| line.rsplit(' ').next());
+    Ok(sample.with_context(|| format!("{series} is missing"))?.parse()?)
 }
 
 fn with_token<T>(token: &str, message: T) -> Result<tonic::Request<T>> {

@@ -9,7 +9,7 @@ use conclave_tests::{
 };
 use serde_json::{Value, json};
 
-use super::{HOUR, SUBJECT, as_root, assert_accepted, assert_refused, start, unbind};
+use super::{HOUR, SUBJECT, as_root, assert_accepted, assert_refused, is_accepted_at, start, unbind};
 
 #[tokio::test]
 async fn a_token_needs_our_audience_a_limited_life_and_a_limited_size() -> Result<()> {
@@ -50,6 +50,49 @@ async fn a_token_needs_our_audience_a_limited_life_and_a_limited_size() -> Resul
     let outcome = Bare::conclavectl(cluster.members[0].client)?.succeed([&login, "get", "web/key"], "");
     ensure!(outcome.is_err_and(|error| error.to_string().contains("invalid user ID or password")));
     Ok(())
+}
+
+#[tokio::test]
+async fn a_key_counts_only_if_it_is_meant_for_signatures() -> Result<()> {
+    let mut issuer = Issuer::new();
+    let purposes = [
+        ("use", json!("jwt-svid"), true),
+        ("key_ops", json!(["verify"]), true),
+        ("key_ops", json!(["encrypt"]), false),
+    ];
+    let mut keys = Vec::new();
+    let mut tokens = Vec::new();
+    for (field, value, is_trusted) in purposes {
+        issuer.rotate();
+        issuer.withdraw_old_keys();
+        let mut key = issuer.key_set()["keys"][0].clone();
+        key[field] = value;
+        keys.push(key);
+        tokens.push((issuer.token(SUBJECT, HOUR), is_trusted));
+    }
+    fs::write(issuer.keys_file(), json!({ "keys": keys }).to_string())?;
+
+    let cluster = start(issuer.url(), &[&issuer.flag()])?;
+    for (token, is_trusted) in tokens {
+        assert_eq!(is_accepted_at(cluster.members[0].client, &token).await?, is_trusted);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_key_without_an_id_is_found_among_several() -> Result<()> {
+    let mut issuer = Issuer::new();
+    for _ in 0..7 {
+        issuer.rotate();
+    }
+    let mut set = issuer.key_set();
+    for key in set["keys"].as_array_mut().context("a list of keys")? {
+        key["kid"] = Value::Null;
+    }
+    fs::write(issuer.keys_file(), set.to_string())?;
+
+    let cluster = start(issuer.url(), &[&issuer.flag()])?;
+    assert_accepted(&cluster, &issuer.token(SUBJECT, HOUR)).await
 }
 
 #[tokio::test]

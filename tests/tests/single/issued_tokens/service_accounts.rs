@@ -105,7 +105,7 @@ async fn only_the_bound_service_account_logs_in() -> Result<()> {
     for (refused, cause) in [
         (api.token("web", &["vault"], 1)?, "lacks this cluster's audience"),
         (api.token("web", &[], 1)?, "lacks this cluster's audience"),
-        (api.token("web", &[AUDIENCE], 25)?, "longer than max-lifetime"),
+        (api.token("web", &[AUDIENCE], 26)?, "longer than max-lifetime"),
         (api.token("we", &[AUDIENCE], 1)?, "not bound"),
         (api.token("web-2", &[AUDIENCE], 1)?, "not bound"),
         (api.token("web", &[AUDIENCE, &"x".repeat(6_200)], 1)?, "larger than 8 KiB"),

@@ -106,6 +106,11 @@ impl Method {
             Self::EdDsa => "EdDSA",
         }
     }
+
+    /// Whether an `alg` field means this method. Newer issuers call EdDSA by its curve.
+    pub(crate) fn is_named(self, name: &str) -> bool {
+        name == self.name() || (self == Self::EdDsa && name == "Ed25519")
+    }
 }
 
 type RsaPadding = &'static dyn signature::RsaEncoding;

@@ -46,7 +46,7 @@ impl<'a> Parts<'a> {
 
     /// The key decides the algorithm, and the header must agree.
     pub(crate) fn is_signed_by(&self, keys: &Keys) -> bool {
-        self.header.alg == keys.method().name() && keys.verify(self.signed.as_bytes(), &self.signature)
+        keys.method().is_named(&self.header.alg) && keys.verify(self.signed.as_bytes(), &self.signature)
     }
 }
 

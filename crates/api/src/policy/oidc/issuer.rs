@@ -1,33 +1,37 @@
 //! A trusted issuer and its public keys, which it publishes as JSON Web Keys (RFC 7517).
 
-use std::{
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
 use conclave_net::tls::der;
 use serde_json::Value;
 
-use super::refusal::Refusal;
+use super::{refresh::RefreshSchedule, refusal::Refusal};
 use crate::policy::jwt::{
     keys::{Keys, Method},
     parts::Parts,
 };
 
 /// Bounds the work for a forged token that names no key.
-const MAX_KEYS_TRIED: usize = 4;
+const MAX_KEYS_TRIED: usize = 16;
 
+#[derive(Clone)]
 pub struct Issuer {
+    /// The tokens' `iss` claim.
     pub(super) url: String,
+    /// What bindings call this issuer. By default, it is the URL.
+    pub name: String,
+    /// Without it, no request waits for a new key.
+    pub schedule: Option<Arc<RefreshSchedule>>,
     pub(super) audience: String,
     pub(super) max_lifetime: Duration,
-    keys: Vec<Key>,
-    has_missed_key: AtomicBool,
+    keys: Vec<Arc<Key>>,
 }
 
 struct Key {
     id: Option<String>,
+    /// Identifies the key, whichever ID a source gives it.
+    public: Vec<u8>,
     verifier: Keys,
 }
 
@@ -45,7 +49,7 @@ impl Issuer {
             return Err(format!("the audience must name this cluster, and not the issuer {url}"));
         }
 
-        let usable: Vec<_> = keys.iter().filter_map(Key::parse).collect();
+        let usable: Vec<_> = keys.iter().filter_map(Key::parse).map(Arc::new).collect();
         if usable.is_empty() && !keys.is_empty() {
             return Err(format!("{url} has no public signing key of type RSA (2048 to 8192 bits), EC or Ed25519"));
         }
@@ -56,20 +60,26 @@ impl Issuer {
 
         Ok(Self {
             url: url.to_owned(),
+            name: url.to_owned(),
+            schedule: None,
             audience: audience.to_owned(),
             max_lifetime,
             keys: usable,
-            has_missed_key: AtomicBool::new(false),
         })
     }
 
-    /// Returns whether a token has matched none of the keys since the last call, so that there may be a new one.
-    pub fn take_missed_key(&self) -> bool {
-        self.has_missed_key.swap(false, Relaxed)
+    #[must_use]
+    pub fn key_count(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Drops the keys that `other` lacks.
+    pub fn retain_keys_of(&mut self, other: &Self) {
+        self.keys.retain(|key| other.keys.iter().any(|shared| shared.public == key.public));
     }
 
     pub(super) fn check_signature(&self, token: &Parts<'_>) -> Result<(), Refusal> {
-        let may_match = |key: &&Key| key.id.as_deref().zip(token.key_id()).is_none_or(|(own, named)| own == named);
+        let may_match = |key: &&Arc<Key>| key.id.as_deref().zip(token.key_id()).is_none_or(|(own, named)| own == named);
         let mut refusal = Refusal::UnknownKey;
         for key in self.keys.iter().filter(may_match).take(MAX_KEYS_TRIED) {
             if token.is_signed_by(&key.verifier) {
@@ -77,7 +87,6 @@ impl Issuer {
             }
             refusal = Refusal::BadSignature;
         }
-        self.has_missed_key.store(true, Relaxed);
         Err(refusal)
     }
 }
@@ -89,7 +98,7 @@ impl Key {
         let text = |field: &str| jwk.get(field)?.as_str();
         let bytes = |field: &str| BASE64.decode(text(field)?.trim_end_matches('=')).ok();
         let point = |width| ec_point(&bytes("x")?, &bytes("y")?, width);
-        if text("use").is_some_and(|purpose| purpose != "sig") {
+        if !is_for_signatures(jwk) {
             return None;
         }
 
@@ -102,9 +111,19 @@ impl Key {
             ("OKP", Some("Ed25519")) => (&[EdDsa], bytes("x").filter(|key| key.len() == 32)?),
             _ => return None,
         };
-        let method = methods.iter().find(|method| text("alg").is_none_or(|name| name == method.name()))?;
-        Some(Self { id: text("kid").map(str::to_owned), verifier: Keys::verifying(*method, public)? })
+        let method = methods.iter().find(|method| text("alg").is_none_or(|name| method.is_named(name)))?;
+        let verifier = Keys::verifying(*method, public.clone())?;
+        Some(Self { id: text("kid").map(str::to_owned), public, verifier })
     }
+}
+
+/// A key that states no purpose may serve any. SPIFFE marks the keys of its tokens with `jwt-svid`.
+fn is_for_signatures(jwk: &Value) -> bool {
+    let has_use = jwk["use"].as_str().is_none_or(|purpose| matches!(purpose, "sig" | "jwt-svid"));
+    // Some issuers publish the operations of the private key.
+    let is_signing = |operation: &Value| matches!(operation.as_str(), Some("verify" | "sign"));
+    let has_operation = jwk["key_ops"].as_array().is_none_or(|all| all.is_empty() || all.iter().any(is_signing));
+    has_use && has_operation
 }
 
 /// Encodes a key as in PKCS #1.

@@ -1,11 +1,13 @@
 //! Accepts the tokens of trusted OpenID Connect issuers, such as Kubernetes.
 //!
 //! The token itself is the credential of each request. [`token`] verifies it against the keys of an [`Issuer`], and
-//! [`binding`] finds the user of its subject. The server supplies the issuers from one or more *sources*.
+//! [`binding`] finds the user of its subject. The server reads the issuers from *sources*, and decides which of their
+//! keys to trust.
 //!
 //! # Invariants
 //!
-//! - A request never waits for an issuer, and no address in a token is contacted.
+//! - A request waits for an issuer only if its token has an unknown key, and for at most [`MAX_KEY_WAIT`].
+//! - No address in a token is contacted.
 //! - The cache holds only what a signature proves. It is dropped when any key changes, and each use checks the expiry
 //!   and the binding.
 //! - All refusals look alike to the client. The log names the cause, and never the token.
@@ -14,6 +16,7 @@ mod binding;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod fuzzing;
 mod issuer;
+mod refresh;
 mod refusal;
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
@@ -21,17 +24,24 @@ mod tests;
 mod token;
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::HashMap,
     net::SocketAddr,
     sync::{Arc, Mutex},
+    time::{Duration, Instant},
 };
 
+use conclave_node::metrics::Text;
 use conclave_state::mvcc::ReadView;
 use conclave_storage::sync::lock;
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use ring::digest::{SHA256, digest};
+use tokio::{sync::Semaphore, time::timeout_at};
 
-pub(crate) use self::{binding::BoundUser, token::trim};
-pub use self::{issuer::Issuer, token::names_issuer};
+pub(crate) use self::{
+    binding::BoundUser,
+    token::{trim, without_scheme},
+};
+pub use self::{issuer::Issuer, refresh::RefreshSchedule, token::names_issuer};
 use self::{
     refusal::{Refusal, RefusalLog},
     token::{MAX_TOKEN_BYTES, Verified},
@@ -40,34 +50,76 @@ use super::jwt::seconds_now;
 
 /// Beyond this number, the cache starts again, and each token in use is verified once more.
 const MAX_CACHED: usize = 32_768;
+const MAX_KEY_WAIT: Duration = Duration::from_secs(2);
+/// Beyond this number of waiting requests, a token with an unknown key is refused at once.
+const MAX_KEY_WAITERS: usize = 1_024;
 
 /// The issuers that a member trusts.
-#[derive(Default)]
 pub struct Oidc {
     trust: Mutex<Arc<Trust>>,
     refusals: RefusalLog,
+    key_waiters: Semaphore,
 }
 
 #[derive(Default)]
 struct Trust {
-    by_source: BTreeMap<usize, Arc<[Issuer]>>,
+    issuers: Vec<Issuer>,
     /// By the digest of the token.
     verified: Mutex<HashMap<[u8; 32], Arc<Verified>>>,
 }
 
+impl Default for Oidc {
+    fn default() -> Self {
+        Self { trust: Mutex::default(), refusals: RefusalLog::default(), key_waiters: Semaphore::new(MAX_KEY_WAITERS) }
+    }
+}
+
 impl Oidc {
-    /// Replaces the issuers of the source with this number.
-    pub fn set_issuers(&self, source: usize, issuers: Arc<[Issuer]>) {
-        let mut trust = lock(&self.trust);
-        let mut by_source = trust.by_source.clone();
-        by_source.insert(source, issuers);
-        *trust = Arc::new(Trust { by_source, verified: Mutex::default() });
+    /// Replaces all issuers.
+    pub fn set_issuers(&self, issuers: Vec<Issuer>) {
+        *lock(&self.trust) = Arc::new(Trust { issuers, verified: Mutex::default() });
+    }
+
+    pub fn write_metrics(&self, text: &mut Text) {
+        self.refusals.write_metrics(text);
     }
 
     /// Whether the token is already known to come from a trusted issuer.
     pub(crate) fn has_verified(&self, token: &[u8]) -> bool {
         let trust = self.trust();
-        trust.issuers().next().is_some() && cache_key(trim(token)).is_ok_and(|key| trust.cached(&key).is_some())
+        !trust.issuers.is_empty() && cache_key(trim(token)).is_ok_and(|key| trust.cached(&key).is_some())
+    }
+
+    /// If a token lacks only a known key, has its issuer's keys refreshed and returns the wait for that.
+    ///
+    /// The wait is boxed, so that it does not enlarge the future of every request.
+    pub(crate) fn fetch_missing_key<'a>(&'a self, credential: &'a [u8]) -> Option<impl Future<Output = ()> + 'a> {
+        let token = trim(without_scheme(credential));
+        if !token.starts_with(token::JWT_PREFIX) {
+            return None;
+        }
+        let trust = self.trust();
+        if trust.issuers.is_empty() || trust.verify(token, seconds_now()).is_ok() {
+            return None;
+        }
+
+        let deadline = Instant::now() + MAX_KEY_WAIT;
+        let schedules = trust.schedules_for(token, seconds_now());
+        let mut refreshes: FuturesUnordered<_> =
+            schedules.into_iter().filter_map(|schedule| schedule.request(deadline)).collect();
+        if refreshes.is_empty() {
+            return None;
+        }
+
+        let permit = self.key_waiters.try_acquire().ok()?;
+        Some(Box::pin(async move {
+            let _permit = permit;
+            while let Ok(Some(())) = timeout_at(deadline.into(), refreshes.next()).await {
+                if self.trust().verify(token, seconds_now()).is_ok() {
+                    return;
+                }
+            }
+        }))
     }
 
     /// Returns the user of a token, or logs why there is none.
@@ -93,8 +145,15 @@ impl Oidc {
 }
 
 impl Trust {
-    fn issuers(&self) -> impl Iterator<Item = &Issuer> {
-        self.by_source.values().flat_map(|issuers| issuers.iter())
+    /// Returns the schedules of the sources from which a new key could make the token valid.
+    fn schedules_for(&self, token: &[u8], now: f64) -> Vec<Arc<RefreshSchedule>> {
+        let Ok((_, claims)) = token::parse(token) else { return Vec::new() };
+        let suitable = self.issuers.iter().filter(|issuer| claims.suit(issuer, now));
+        let names: Vec<_> = suitable.map(|issuer| &issuer.name).collect();
+
+        // A source's new key may count only once another source of the same name has it too.
+        let named = self.issuers.iter().filter(|issuer| names.contains(&&issuer.name));
+        named.filter_map(|issuer| issuer.schedule.clone()).collect()
     }
 
     fn cached(&self, key: &[u8; 32]) -> Option<Arc<Verified>> {
@@ -107,7 +166,7 @@ impl Trust {
             return if now < verified.accepted_until { Ok(verified) } else { Err(Refusal::Expired) };
         }
 
-        let verified = Arc::new(token::verify(token, self.issuers(), now)?);
+        let verified = Arc::new(token::verify(token, self.issuers.iter(), now)?);
         let mut cache = lock(&self.verified);
         if cache.len() >= MAX_CACHED {
             cache.clear();

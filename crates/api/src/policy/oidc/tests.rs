@@ -12,7 +12,7 @@ fn samples() -> Vec<(Value, String)> {
 
 fn trusting(keys: &[Value]) -> Result<Oidc, String> {
     let oidc = Oidc::default();
-    oidc.set_issuers(0, [Issuer::new("i", "a", Duration::from_secs(600), keys)?].into());
+    oidc.set_issuers(vec![Issuer::new("i", "a", Duration::from_secs(600), keys)?]);
     Ok(oidc)
 }
 
@@ -52,6 +52,13 @@ fn keys_for_other_purposes_are_skipped() {
         assert!(trusting(&keys[..1]).is_err(), "{field}: {value}");
         assert!(trusting(&keys).unwrap().trust().verify(token.as_bytes(), 1_000.0).is_ok());
     }
+}
+
+#[test]
+fn a_key_may_name_eddsa_by_its_curve() {
+    let (mut key, token) = samples().pop().unwrap();
+    key["alg"] = json!("Ed25519");
+    assert!(trusting(&[key]).unwrap().trust().verify(token.as_bytes(), 1_000.0).is_ok());
 }
 
 #[test]

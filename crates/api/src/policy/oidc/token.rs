@@ -8,6 +8,8 @@ use crate::policy::jwt::parts::Parts;
 
 /// A Pod's token has about 1 KiB.
 pub(super) const MAX_TOKEN_BYTES: usize = 8 * 1024;
+/// A JWT begins with `{"` in base64.
+pub(super) const JWT_PREFIX: &[u8] = b"eyJ";
 /// How far the clocks of an issuer and a member may differ.
 const CLOCK_SKEW_S: f64 = 60.0;
 
@@ -31,7 +33,7 @@ enum Audience {
 
 /// What a valid token proves.
 pub(super) struct Verified {
-    /// Stands for the issuer and the subject ([`Binding::role_prefix`]).
+    /// Stands for the issuer's name and the subject ([`Binding::role_prefix`]).
     pub(super) role_prefix: String,
     pub(super) accepted_until: f64,
 }
@@ -41,19 +43,26 @@ pub(crate) fn trim(token: &[u8]) -> &[u8] {
     token.strip_prefix("\u{feff}".as_bytes()).unwrap_or(token).trim_ascii()
 }
 
+/// Removes the scheme `Bearer`, in any case, from the value of a header.
+pub(crate) fn without_scheme(credential: &[u8]) -> &[u8] {
+    const SCHEME: &[u8] = b"Bearer ";
+    match credential.split_at_checked(SCHEME.len()) {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case(SCHEME) => token,
+        _ => credential,
+    }
+}
+
 /// Whether a credential claims to be an issuer's token. This verifies nothing.
 #[must_use]
 pub fn names_issuer(credential: &[u8]) -> bool {
-    let token = credential.strip_prefix(b"Bearer ").unwrap_or(credential);
-    parse(trim(token)).is_ok_and(|(_, claims)| claims.iss.is_some())
+    parse(trim(without_scheme(credential))).is_ok_and(|(_, claims)| claims.iss.is_some())
 }
 
 pub(super) fn parse(token: &[u8]) -> Result<(Parts<'_>, Claims), Refusal> {
     if token.len() > MAX_TOKEN_BYTES {
         return Err(Refusal::TooLarge);
     }
-    // A JWT begins with `{"` in base64.
-    let unreadable = if token.starts_with(b"eyJ") { Refusal::Malformed } else { Refusal::OtherKind };
+    let unreadable = if token.starts_with(JWT_PREFIX) { Refusal::Malformed } else { Refusal::OtherKind };
     let parts = Parts::split(token).ok_or(unreadable)?;
     let claims = parts.claims().ok_or(unreadable)?;
     Ok((parts, claims))
@@ -87,6 +96,11 @@ impl Claims {
         }
     }
 
+    /// Whether `issuer` would accept these claims with a valid signature.
+    pub(super) fn suit(&self, issuer: &Issuer, now: f64) -> bool {
+        self.iss.as_ref() == Some(&issuer.url) && self.check(issuer, now).is_ok()
+    }
+
     fn check(&self, issuer: &Issuer, now: f64) -> Result<Verified, Refusal> {
         if !self.audiences().contains(&issuer.audience) {
             return Err(Refusal::OtherAudience);
@@ -106,6 +120,6 @@ impl Claims {
         }
 
         let subject = self.sub.as_ref().filter(|subject| !subject.is_empty()).ok_or(Refusal::NoSubject)?;
-        Ok(Verified { role_prefix: Binding::role_prefix(&issuer.url, subject), accepted_until })
+        Ok(Verified { role_prefix: Binding::role_prefix(&issuer.name, subject), accepted_until })
     }
 }

@@ -14,6 +14,7 @@ use conclave_tests::{
     consul::Ports,
     drop_in::Started,
     http1::get,
+    issuer::Issuer,
     process::{Kind, free_ports},
     secured::{TestCerts, secure},
 };
@@ -70,7 +71,7 @@ async fn member_metrics(address: SocketAddr) -> Result<String> {
     scrape(address, "/metrics", &LATE).await
 }
 
-/// Scrapes a member with TLS, an audit log, health checks and the discovery front ends.
+/// Scrapes a member with TLS, an audit log, health checks, a token issuer and the discovery front ends.
 async fn optional_metrics() -> Result<String> {
     let (certificates, (address, _)) = (TestCerts::new()?, free_ports()?);
     let mut flags = certificates.flags("", &certificates.good, false);
@@ -80,6 +81,8 @@ async fn optional_metrics() -> Result<String> {
     flags.push("--listen-zookeeper-urls=zk://127.0.0.1:0".to_owned());
     flags.extend(Ports::free()?.flags());
     flags.push("--enable-http-sd".to_owned());
+    let issuer = Issuer::new();
+    flags.push(issuer.flag());
     let _server = secure(Kind::Conclave, flags)?;
     scrape(address, "/metrics", &["conclave_tls_certificate_not_after_seconds"]).await
 }
