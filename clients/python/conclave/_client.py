@@ -6,7 +6,9 @@ import random
 import threading
 import uuid
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Self, TypeVar
 
@@ -17,7 +19,7 @@ from . import _clock, _gevent, _transfer
 from . import _etcd_pb2 as etcd
 from ._backlog import LARGE_BYTES, Backlog
 from ._connection import ATTEMPT_TIMEOUT_S, MAX_ATTEMPT_TIMEOUT_S, REQUIRE_LEADER, Connection, Endpoint, Metadata
-from ._credentials import File, absolute, read_password, read_tls
+from ._credentials import File, PasswordForms, absolute, read_password, read_tls
 from ._errors import (
     ClosedError,
     CompactedError,
@@ -25,6 +27,7 @@ from ._errors import (
     ForkedError,
     OutdatedLoginError,
     UnavailableError,
+    is_member_full,
     is_stale_token,
     is_transient,
     is_wrong_password,
@@ -34,8 +37,9 @@ from ._errors import (
 )
 from ._overdue import CALL_OVERDUE_S, MisroutedError, await_response
 from ._router import Router
-from ._threads import Job, Signal, new_lock, sleep, spawn
+from ._threads import Job, Signal, new_lock, sleep, spawn, start_clean_up
 from ._token_file import TokenFile
+from ._wait_log import WaitLog
 from ._watch_monitor import WatchMonitor
 from ._watchdog import Watchdog
 from .v1.watch_pb2 import KeyValue
@@ -51,6 +55,10 @@ _MAX_REFUSED_PAUSE_S = 2.0
 _TOKEN_RENEWAL_RANGE_S = (180, 240)
 _PAGE_KEYS = 250
 _MAX_LISTINGS = 5
+_MAX_AIO_THREADS = 32
+_CLOSE_WAIT_S = 2.0
+# In a thread that makes a call for an asyncio task: set when that task is cancelled.
+task_cancelled: ContextVar[Signal | None] = ContextVar("conclave_task_cancelled", default=None)
 
 
 def as_bytes(text: str | bytes) -> bytes:
@@ -112,7 +120,8 @@ class Client:
         read_files = partial(read_tls, absolute(ca_file), absolute(cert_file), absolute(key_file))
         password_path = absolute(password_file)
         self._user = user
-        self._password: Callable[[], str] = lambda: read_password(password_path) if password_path else password
+        fixed = PasswordForms(password, password)
+        self._password: Callable[[], PasswordForms] = lambda: read_password(password_path) if password_path else fixed
         # Report a wrong path now. Later, a file may be missing only because it is being renewed.
         read_files()
         self._password()
@@ -130,6 +139,9 @@ class Client:
         # Reads have their own, because their short deadlines would make it look through all sessions.
         self._read_watchdog = Watchdog()
         self._watch_monitor = WatchMonitor()
+        self._failing_calls = WaitLog("a call keeps failing, retrying: %s")
+        # In the event loop's default executor, an outage would hold up the application's other work.
+        self._aio_threads = ThreadPoolExecutor(_MAX_AIO_THREADS, "conclave-aio")
         self._release_gevent = _gevent.cooperate()
 
         # None until the client has logged in, and empty if authentication is disabled.
@@ -140,8 +152,8 @@ class Client:
         self._has_logged_in = False
         # The password that has worked last, until the cluster refuses it.
         self._accepted_password: str | None = None
-        # The password of the latest login, if the cluster refused it.
-        self._refused_password: str | None = None
+        # The file's content at the latest login, if the cluster refused that login.
+        self._refused_password: PasswordForms | None = None
         self._timeout = min(timeout, threading.TIMEOUT_MAX)
         self._namespace = as_bytes(namespace)
         self._pid = os.getpid()
@@ -149,8 +161,10 @@ class Client:
     def close(self) -> None:
         """Close the connections. First stop `lead`, and close sessions and registrations."""
         if not self._is_inherited:
-            self._router.close()
-            self._bulk_router.close()
+            if disconnected := start_clean_up(self._disconnect):
+                disconnected.wait(_CLOSE_WAIT_S)
+            elif threading.main_thread().is_alive():  # Otherwise the process is about to end.
+                self._disconnect()
             self._release_gevent()
 
     def __enter__(self) -> Self:
@@ -158,6 +172,11 @@ class Client:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def _disconnect(self) -> None:
+        self._router.close()
+        self._bulk_router.close()
+        self._aio_threads.shutdown(wait=False)
 
     @property
     def _is_inherited(self) -> bool:
@@ -205,13 +224,13 @@ class Client:
         return login.result()
 
     def _log_in(self, connection: Connection) -> str:
-        password = self._password()
+        forms = self._password()
         try:
-            token = self._authenticate(connection, password)
+            token = self._authenticate(connection, forms)
             self._schedule_token_renewal()
         except grpc.RpcError as error:
             if is_wrong_password(error) and self._password_path and self._has_logged_in:
-                self._refused_password = password
+                self._refused_password = forms
                 message = f"login failed for {self._user!r} with the password in {self._password_path}"
                 raise OutdatedLoginError(f"{message}: {reason_of(error)}") from error
             if error.details() != "etcdserver: authentication is not enabled":
@@ -224,20 +243,28 @@ class Client:
             self._token = token
         return token
 
-    def _authenticate(self, connection: Connection, password: str) -> str:
-        """Return a token. The file may be ahead of the cluster, so also try the password that has worked last."""
+    def _authenticate(self, connection: Connection, forms: PasswordForms) -> str:
+        """Return a token for the first password that works, or raise the last refusal."""
+        accepted = self._accepted_password
+        *passwords, last = forms.attempts(accepted)
+        for password in passwords:
+            if password == accepted and password not in forms:
+                log.warning("login failed with the password in %s, trying the previous one", self._password_path)
+            try:
+                return self._try_password(connection, password)
+            except grpc.RpcError as error:
+                if not is_wrong_password(error):
+                    raise
+        return self._try_password(connection, last)
+
+    def _try_password(self, connection: Connection, password: str) -> str:
         request = etcd.AuthenticateRequest(name=self._user, password=password)
         try:
             reply = connection.call("/etcdserverpb.Auth/Authenticate", request, REQUIRE_LEADER, MAX_ATTEMPT_TIMEOUT_S)
         except grpc.RpcError as error:
-            accepted = self._accepted_password
-            if accepted is None or not is_wrong_password(error):
-                raise
-            if accepted == password:
+            if is_wrong_password(error) and password == self._accepted_password:
                 self._accepted_password = None
-                raise
-            log.warning("login failed with the password in %s, trying the previous one", self._password_path)
-            return self._authenticate(connection, accepted)
+            raise
 
         self._accepted_password = password
         return etcd.AuthenticateResponse.FromString(reply).token
@@ -295,7 +322,9 @@ class Client:
         """
         self._check_process()
         router = router or self._router
-        deadline = _clock.now() + (self._timeout if timeout is None else timeout)
+        began = _clock.now()
+        deadline = began + (self._timeout if timeout is None else timeout)
+        untried_members = router.members_to_try - 1
         pause = _FIRST_PAUSE_S
         advice = ""
         while True:
@@ -329,6 +358,10 @@ class Client:
                     # Another thread may have logged in meanwhile.
                     if token == self._token:
                         self._token = None
+                elif is_member_full(error) and untried_members > 0:
+                    untried_members -= 1
+                    router.retire(connection)
+                    continue
                 elif is_transient(error):
                     # The attempt used all of its time. gRPC's timer, or the member's, can fire a little early.
                     if _clock.now() >= limit - RETRY_PAUSE_S:
@@ -343,12 +376,14 @@ class Client:
 
             if _clock.now() >= deadline or (give_up and give_up.is_set()):
                 raise UnavailableError(f"no member responded in time: {reason}{advice}")
+            self._failing_calls.warn_if_due(began, reason)
             sleep(min(pause, deadline - _clock.now()))
             pause = min(pause * 1.5, max_pause)
         raise ClosedError("the client is closed")
 
     def _call(self, path: str, request: Message, headers: Metadata = (), give_up: Signal | None = None) -> bytes:
         self._check_process()  # A fork may have copied the backlog's mutex while it was held.
+        give_up = give_up or task_cancelled.get()
         encoded = request.SerializeToString()
         with self._writes_beside_heartbeats.adding(len(encoded)) as backlog:
             router = self._router_for(may_be_large=backlog > LARGE_BYTES)
@@ -385,6 +420,7 @@ class Client:
     ) -> etcd.RangeResponse:
         encoded = request.SerializeToString()
         router = self._router_for(may_be_large=may_be_large)
+        give_up = give_up or task_cancelled.get()
 
         def attempt(connection: Connection, metadata: Metadata, deadline: float) -> bytes:
             response = _transfer.read(router, connection, encoded, metadata, deadline, self._read_watchdog)

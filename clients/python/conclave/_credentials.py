@@ -3,6 +3,7 @@
 import codecs
 import os
 from pathlib import Path
+from typing import NamedTuple
 
 import grpc
 
@@ -18,14 +19,33 @@ def read_tls(ca: Path | None, certificate: Path | None, key: Path | None) -> grp
     return grpc.ssl_channel_credentials(_read_pem(ca), _read_pem(key), _read_pem(certificate))
 
 
-def read_password(file: Path) -> str:
+class PasswordForms(NamedTuple):
+    """The two readings of a password file. The cluster may have stored either."""
+
+    # Without a byte order mark and a line end.
+    trimmed: str
+    exact: str
+
+    def attempts(self, accepted: str | None) -> list[str]:
+        """Return the passwords for one login, in order. `accepted` is the latest one that worked."""
+        forms = [self.exact] if self.trimmed == self.exact else [self.trimmed, self.exact]
+        if accepted is None or accepted == self.trimmed:
+            return forms
+        if accepted == self.exact:
+            return [self.exact, self.trimmed]
+        # The file can change minutes before the cluster's password does, and that can change between two attempts.
+        return [*forms, accepted, *forms]
+
+
+def read_password(file: Path) -> PasswordForms:
     try:
-        password = file.read_text(encoding="utf-8-sig").rstrip("\n")
+        exact = file.read_bytes().decode()
     except UnicodeError:
         raise OSError(f"the password in {file} is not UTF-8") from None
-    if not password:
+    trimmed = exact.removeprefix("\ufeff").rstrip("\r\n")
+    if not trimmed:
         raise OSError(f"{file} contains no password")
-    return password
+    return PasswordForms(trimmed, exact)
 
 
 def _read_pem(file: Path | None) -> bytes | None:

@@ -84,6 +84,11 @@ def is_wrong_password(error: grpc.RpcError) -> bool:
     return "authentication failed" in reason_of(error)
 
 
+def is_member_full(error: grpc.RpcError) -> bool:
+    """Return whether another member may accept a refused session, unlike one that exceeds --max-leases."""
+    return reason_of(error).startswith("conclave: too many leases: renewals are late")
+
+
 def is_transient(error: grpc.RpcError) -> bool:
     codes = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
     return _server_code(error) in codes or reason_of(error).endswith(("too many requests", "not supported for learner"))

@@ -101,6 +101,9 @@ def lead(
                     break
                 try:
                     return _lead_once(Lock(session, election, value=value), work, stopped)
+                except (KeyboardInterrupt, SystemExit):
+                    stopped.set()  # Shortens the wait below.
+                    raise
                 finally:
                     resigned, timeout = resign(session)
                     wait_for_any(resigned, stopped)

@@ -29,7 +29,7 @@ from weakref import WeakSet
 
 from . import _clock
 from . import _etcd_pb2 as etcd
-from ._client import as_bytes
+from ._client import as_bytes, task_cancelled
 from ._connection import ATTEMPT_TIMEOUT_S
 from ._errors import ConclaveError, HeldError, LostError, UnavailableError
 from ._session import Session
@@ -299,6 +299,8 @@ class LockBase(ABC):
         earliest = _clock.now() + ATTEMPT_TIMEOUT_S
         give_up = Signal()
         give_up.causes.append(lambda: _clock.now() >= earliest and not self._session._is_protected)
+        if cancelled := task_cancelled.get():
+            give_up.causes.append(cancelled.is_set)
         try:
             return self._client._transact(request, give_up)
         except UnavailableError as error:

@@ -24,6 +24,7 @@ from . import _clock
 from ._connection import Connection, Endpoint, NotServingError
 from ._errors import ClosedError, UnavailableError
 from ._threads import Condition, sleep, spawn
+from ._wait_log import WaitLog
 
 _DIAL_INTERVAL_S = 0.15
 _PATIENCE_S = 1.0
@@ -34,6 +35,8 @@ _DIAL_TIMEOUT_S = 10.0
 # A dial that finds a member without a leader waits for the election.
 _ELECTION_PROBES = 8
 _ELECTION_PROBE_PAUSE_S = 0.2
+# One endpoint may be a name or a balancer that leads to several members.
+_MIN_MEMBERS_TO_TRY = 3
 _NO_RESPONSE = "no connection was answered"
 
 
@@ -42,6 +45,9 @@ class Router:
 
     def __init__(self, endpoints: list[Endpoint], tls: Callable[[], grpc.ChannelCredentials]) -> None:
         self.is_closed = False
+        # How many connections it takes to reach each member in turn.
+        self.members_to_try = max(len(endpoints), _MIN_MEMBERS_TO_TRY)
+        self._waits = WaitLog("cannot connect to any member, retrying: %s")
         self._endpoints = endpoints
         self._tls = tls
         self._mutex = Condition()
@@ -56,6 +62,7 @@ class Router:
         self._turn = 0
         self._dials = 0
         self._fast_from = math.inf
+        self._waiting_since = 0.0
         self._last_dial_at = 0.0
         self._next_dial_at = 0.0
         self._failure = _NO_RESPONSE
@@ -134,6 +141,9 @@ class Router:
         if self._dials == 0:
             self._fast_from = min(self._fast_from, now + _PATIENCE_S)
             self._failure = _NO_RESPONSE
+        # A search rests while no caller waits.
+        if self._dials == 0 or now > self._last_dial_at + 2 * _MAX_DIAL_INTERVAL_S:
+            self._waiting_since = now
         # A list usually names each member, so its second round finds no new one.
         may_find_another = len(self._endpoints) == 1 or self._dials + 1 < len(self._endpoints)
         is_fast = may_find_another and 0 <= now - self._fast_from < _FAST_SEARCH_S
@@ -146,6 +156,7 @@ class Router:
         self._dials += 1
 
     def _dial(self, turn: int) -> None:
+        self._waits.warn_if_due(self._waiting_since, self._failure)
         began = _clock.now()
         lap, index = divmod(turn, len(self._endpoints))
         endpoint = self._endpoints[index]

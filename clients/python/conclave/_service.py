@@ -1,17 +1,19 @@
 """Service registration."""
 
+import math
 import re
 import threading
 from dataclasses import replace
 from typing import Self, TypedDict, Unpack
 
+from . import _clock
 from . import _etcd_pb2 as etcd
 from ._client import Client
 from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, log
 from ._lead import Backoff
 from ._record import Instance, encode
 from ._session import Session
-from ._threads import Signal, spawn_beside_caller
+from ._threads import Signal, sleep, spawn_beside_caller
 from ._watch import Mirror
 
 _LOGIN_PAUSE_S = 1.0
@@ -26,9 +28,17 @@ class InstanceChanges(TypedDict, total=False):
 
 
 class Registration:
-    """Keeps an instance registered until it is closed, also after a lost session or a deleted key."""
+    """Keeps an instance registered until it is closed, also after a lost session or a deleted key.
 
-    def __init__(self, client: Client, service: str, instance: Instance, *, ttl: float = 10.0) -> None:
+    Closing removes the instance, and then waits for `drain` seconds, in which callers learn of the removal. The program
+    should serve until then.
+    """
+
+    def __init__(
+        self, client: Client, service: str, instance: Instance, *, ttl: float = 10.0, drain: float = 0.0
+    ) -> None:
+        if not 0 <= drain <= 86400:
+            raise ValueError("drain must be 0 to 86400 seconds")
         if not service or not isinstance(service, str):
             raise ValueError("a registration needs a service name")
         self._record = encode(instance)
@@ -43,6 +53,9 @@ class Registration:
         self._key = client._key(f"{service}/{instance.address}")
         self._client = client
         self._ttl = ttl
+        self._drain = drain
+        # When the drain ends. Closing again does not start another one.
+        self._drained_at = math.inf
         self._is_published = False
         # Until then, the user needs no permission for the spare key.
         self._has_used_spare = False
@@ -77,13 +90,16 @@ class Registration:
                 self._wake.set()
 
     def close(self) -> None:
-        """Remove the instance."""
+        """Remove the instance, and wait until the drain has ended."""
         if self._client._is_inherited:
             return
         self._closed.set()
         with self._mutex:
             self._mirror.close()
             self._session.close()
+            self._drained_at = min(self._drained_at, _clock.now() + self._drain)
+        if self._drain:
+            sleep(self._drained_at - _clock.now())
 
     def __enter__(self) -> Self:
         return self

@@ -27,7 +27,7 @@ from ._heartbeats import DEFAULT_INTERVAL_S, Participant, heartbeat_interval
 from ._overdue import CALL_OVERDUE_S, MisroutedError, await_response
 from ._stream import RunStream, Stream
 from ._table import LockTable
-from ._threads import sleep, spawn
+from ._threads import sleep, spawn, start_clean_up
 from .v1.lock_session_pb2 import ClientProcess, LockSessionRequest, SessionStream, StartSession
 from .v1.session_pb2 import Beat, Open
 
@@ -95,8 +95,10 @@ class Session:
         if self._client._is_inherited:
             return
         self._end()
-        with suppress(ConclaveError):
-            self._client._call("/etcdserverpb.Lease/LeaseRevoke", etcd.LeaseRevokeRequest(id=self.id))
+        if revoked := start_clean_up(self._revoke):
+            revoked.wait(min(self._client._timeout, self._ttl) + ATTEMPT_TIMEOUT_S)
+        elif not sys.is_finalizing():
+            self._revoke()
 
     def __enter__(self) -> Self:
         return self
@@ -112,6 +114,10 @@ class Session:
         if not self._client._is_inherited:
             self._is_closed = True
             self._table.end("it was closed")
+
+    def _revoke(self) -> None:
+        with suppress(ConclaveError):
+            self._client._call("/etcdserverpb.Lease/LeaseRevoke", etcd.LeaseRevokeRequest(id=self.id))
 
     def _open(self, connection: Connection, metadata: Metadata, deadline: float) -> Stream:
         if self.ended:

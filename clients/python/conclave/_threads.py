@@ -213,6 +213,30 @@ def wait_for_any(*signals: Signal, timeout: float | None = None) -> bool:
             signal.listeners.remove(sleeper.wake)
 
 
+def start_clean_up(task: Callable[[], object]) -> Signal | None:
+    """Run a task in a thread. Return the signal of its end, or None if no thread could be started.
+
+    Wait for it only with a limit. A signal handler or KeyboardInterrupt can interrupt the caller's thread while that
+    holds one of gRPC's locks, and the task may then never end.
+    """
+    if sys.is_finalizing():  # Other threads no longer run.
+        return None
+    done = Signal()
+
+    def run() -> None:
+        try:
+            task()
+        finally:
+            done.set()
+
+    try:
+        # `threading.Thread` needs a lock, which the interrupted code may also hold.
+        unpatched("_thread", "start_new_thread")(natively()(run), ())
+    except RuntimeError:  # Python 3.12 starts no thread in an `atexit` function.
+        return None
+    return done
+
+
 class Job(Generic[T]):
     """Runs a task in a thread. Unlike an executor's thread, this one does not delay the end of the program."""
 

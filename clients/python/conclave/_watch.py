@@ -22,7 +22,7 @@ from ._connection import Connection, Metadata
 from ._errors import ConclaveError, OutdatedLoginError, UnavailableError, log
 from ._overdue import await_response
 from ._router import Router
-from ._threads import Job, Signal, new_lock, new_queue, spawn
+from ._threads import Job, Signal, new_lock, new_queue, spawn, start_clean_up
 from ._watch_monitor import Watched, transfer_time
 from .v1.watch_pb2 import Event, KeyValue, WatchCreate, WatchCreateRequest, WatchRequest, WatchResponse
 
@@ -72,7 +72,7 @@ class Mirror:
     def close(self) -> None:
         if not self.client._is_inherited:
             self.closed.set()
-            self._cancel()
+            start_clean_up(self._cancel)
             self.changed.set()
 
     def _run(self) -> None:
@@ -196,7 +196,7 @@ class Watch(Generic[T]):
         self._mirror = Mirror(client, keys, Signal(), may_be_large=True)
         # The latest value, or empty before the first. It is a list because None can be a value.
         self._last: list[T] = []
-        weakref.finalize(self, self._mirror.close)
+        weakref.finalize(self, self._mirror.close).atexit = False
 
     def next(self, timeout: float | None = None) -> T:
         """Return the next value. Raise TimeoutError after `timeout` seconds, or StopIteration once closed."""

@@ -10,11 +10,13 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextvars import copy_context
+from functools import partial
 from typing import Any, Generic, Literal, Self, TypeVar, Unpack, overload
 
 from . import _client, _discovery, _keys, _lock, _service, _session, _watch
 from ._cancellation import acting_task, on_loop, run_until
-from ._errors import log
+from ._errors import ClosedError, log
 from ._interruption import PASSING_ERRORS, raise_interruption
 from ._lead import Backoff, log_last_error, log_rejoining, resign
 from ._lock_base import Changes, LockBase
@@ -105,6 +107,24 @@ def _start(task: Callable[[], T]) -> Future[T]:
     return future
 
 
+async def _in_thread(client: _client.Client, task: Callable[[], T], cancelled: Signal | None) -> T:
+    client._check_process()
+    if client._router.is_closed:
+        raise ClosedError("the client is closed")
+    context = copy_context()
+    context.run(_client.task_cancelled.set, cancelled)
+    return await asyncio.get_running_loop().run_in_executor(client._aio_threads, context.run, task)
+
+
+async def _call(client: _client.Client, call: Callable[[], T]) -> T:
+    """Make a read or write in one of the client's threads. A cancellation ends its retries."""
+    cancelled = Signal()
+    try:
+        return await _in_thread(client, call, cancelled)
+    finally:
+        cancelled.set()
+
+
 class Client(_client.Client):
     """A `conclave.Client` for `async with`. This module accepts either."""
 
@@ -176,11 +196,14 @@ class Session(_Opened[_session.Session]):
 class Registration(_Opened[_service.Registration]):
     """See `conclave.Registration`."""
 
-    def __init__(self, client: _client.Client, service: str, instance: Instance, *, ttl: float = 10.0) -> None:
-        super().__init__(lambda: _service.Registration(client, service, instance, ttl=ttl))
+    def __init__(
+        self, client: _client.Client, service: str, instance: Instance, *, ttl: float = 10.0, drain: float = 0.0
+    ) -> None:
+        super().__init__(lambda: _service.Registration(client, service, instance, ttl=ttl, drain=drain))
 
     async def update(self, **changes: Unpack[_service.InstanceChanges]) -> None:
-        await asyncio.to_thread(self._inner.update, **changes)
+        # It goes on after a cancellation, because an abandoned write could overtake the next one.
+        await _in_thread(self._inner._client, partial(self._inner.update, **changes), cancelled=None)
 
 
 class Lock(LockBase):
@@ -222,7 +245,7 @@ class Lock(LockBase):
         return self.write({_client.as_bytes(key): _client.as_bytes(value)})
 
     def write(self, changes: Changes) -> Coroutine[Any, Any, None]:
-        return asyncio.to_thread(self._write, self._require(self._own()), changes)
+        return _call(self._client, partial(self._write, self._require(self._own()), changes))
 
     async def __aenter__(self) -> "Guard":
         # A block takes over what its own task has acquired.
@@ -307,22 +330,22 @@ class Watch(Generic[T]):
 
 async def get(client: _client.Client, key: str | bytes) -> bytes | None:
     """See `conclave.get`."""
-    return await asyncio.to_thread(_keys.get, client, key)
+    return await _call(client, partial(_keys.get, client, key))
 
 
 async def get_prefix(client: _client.Client, prefix: str | bytes) -> dict[bytes, bytes]:
     """See `conclave.get_prefix`."""
-    return await asyncio.to_thread(_keys.get_prefix, client, prefix)
+    return await _call(client, partial(_keys.get_prefix, client, prefix))
 
 
 async def put(client: _client.Client, key: str | bytes, value: str | bytes) -> None:
     """See `conclave.put`. A cancelled write may still be applied."""
-    await asyncio.to_thread(_keys.put, client, key, value)
+    await _call(client, partial(_keys.put, client, key, value))
 
 
 async def delete(client: _client.Client, key: str | bytes) -> None:
     """See `conclave.delete`. A cancelled deletion may still be applied."""
-    await asyncio.to_thread(_keys.delete, client, key)
+    await _call(client, partial(_keys.delete, client, key))
 
 
 def watch(client: _client.Client, key: str | bytes) -> Watch[bytes | None]:
@@ -479,12 +502,12 @@ async def _run_until_lost(
 
 async def leader(client: _client.Client, election: str) -> bytes | None:
     """See `conclave.leader`."""
-    return await asyncio.to_thread(_lock.leader, client, election)
+    return await _call(client, partial(_lock.leader, client, election))
 
 
 async def instances(client: _client.Client, service: str) -> list[Instance]:
     """See `conclave.instances`."""
-    return await asyncio.to_thread(_discovery.instances, client, service)
+    return await _call(client, partial(_discovery.instances, client, service))
 
 
 def watch_leader(client: _client.Client, election: str) -> Watch[bytes | None]:
