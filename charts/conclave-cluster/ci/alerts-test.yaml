@@ -175,3 +175,31 @@ tests:
               summary: A certificate of trial/orders-0 expires soon
               description: The certificate for client expires in 2d 0h 0m 0s, and was not renewed.
               runbook_url: https://wiki.example.com/conclave#conclavecertificateends
+  - name: one source of token keys is refreshed, one has stopped, and one is ignored
+    interval: 1m
+    input_series:
+      - series: 'conclave_oidc_last_refresh_timestamp_seconds{namespace="trial", cluster="orders", pod="orders-0", source="fresh"}'
+        values: 0+60x60
+      - series: 'conclave_oidc_last_refresh_timestamp_seconds{namespace="trial", cluster="orders", pod="orders-0", source="stopped"}'
+        values: 0+60x30 1800x29
+      # During a rotation, one source has the new key before the other.
+      - {series: 'conclave_oidc_ignored_keys{namespace="trial", cluster="orders", pod="orders-0", source="fresh"}', values: 0x54 1x5}
+      - {series: 'conclave_oidc_ignored_keys{namespace="trial", cluster="orders", pod="orders-0", source="staging"}', values: 1x60}
+    alert_rule_test:
+      - {eval_time: 45m, alertname: ConclaveTokenKeysStale}
+      - eval_time: 1h
+        alertname: ConclaveTokenKeysStale
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: trial, cluster: orders, pod: orders-0, source: stopped}
+            exp_annotations:
+              summary: The token keys of trial/orders-0 are missing or stale
+              description: The member cannot read stopped, and refuses the tokens of keys that it lacks.
+              runbook_url: https://wiki.example.com/conclave#conclavetokenkeysstale
+      - eval_time: 1h
+        alertname: ConclaveTokenKeysIgnored
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: trial, cluster: orders, source: staging}
+            exp_annotations:
+              summary: trial/orders ignores the keys of a token issuer
+              description: An earlier source than staging has the same issuer name, or has not answered yet.
+              runbook_url: https://wiki.example.com/conclave#conclavetokenkeysignored

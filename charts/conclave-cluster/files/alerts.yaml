@@ -120,3 +120,21 @@ rules:
     annotations:
       summary: A certificate of $namespace/{{ $labels.pod }} expires soon
       description: The certificate for {{ $labels.door }} expires in {{ $value | humanizeDuration }}, and was not renewed.
+  # Members refresh every five minutes. The timestamp is 0 on a member that has not succeeded since its start.
+  - alert: ConclaveTokenKeysStale
+    expr: |
+      time() - min by (namespace, cluster, pod, source)
+        (conclave_oidc_last_refresh_timestamp_seconds{namespace="$namespace", cluster="$cluster"}) > 900
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: The token keys of $namespace/{{ $labels.pod }} are missing or stale
+      description: The member cannot read {{ $labels.source }}, and refuses the tokens of keys that it lacks.
+  - alert: ConclaveTokenKeysIgnored
+    expr: |
+      max by (namespace, cluster, source) (conclave_oidc_ignored_keys{namespace="$namespace", cluster="$cluster"}) > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: $namespace/$cluster ignores the keys of a token issuer
+      description: An earlier source than {{ $labels.source }} has the same issuer name, or has not answered yet.
