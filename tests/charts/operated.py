@@ -110,8 +110,9 @@ class Operated(ControlPlane):
                 if self.member:
                     self.member.kill()
                 pod["spec"]["containers"][0]["command"] = [os.environ["CONCLAVE_BIN"], "--bcrypt-cost=4"]
-                self.member = Member(self, "member", pod["spec"]).start()
+                # Waiting for an init container runs this method again.
                 self.member_uid = pod["metadata"]["uid"]
+                self.member = Member(self, "member", pod["spec"]).start()
             self._report_running(pod)
 
     def _report_running(self, pod: Manifest) -> None:

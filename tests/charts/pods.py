@@ -72,7 +72,7 @@ class Pod:
         text = re.sub(r"//([\w-]+)[\w.-]*:", lambda match: self._local_host(match[1], match[0]), text)
         text = text.replace("0.0.0.0", self.address)
         for mount in container.get("volumeMounts", []):
-            text = re.sub(f"(^|=){mount['mountPath']}", rf"\1{self.volume(mount['name'])}", text)
+            text = re.sub(f"(^|=|file://){mount['mountPath']}", rf"\1{self.volume(mount['name'])}", text)
         return text
 
     def _local_host(self, name: str, original: str) -> str:

@@ -188,6 +188,15 @@ class Applications(Operated):
         self.accept_from("coordination/orders")
         self.until_copies(BUNDLE, SECRET)
 
+        self.call("PATCH", CLUSTER, {"spec": {"paused": True}})
+        self.until_reported(CLUSTER, "`paused`", "Progressing")
+        self.assertTrue(self.find(BUNDLE) and self.find(SECRET))
+        self.accept_from(None)
+        self.until_copies()
+        self.accept_from("coordination/orders")
+        self.call("PATCH", CLUSTER, {"spec": {"paused": False}})
+        self.until_copies(BUNDLE, SECRET)
+
         user = self.find(USER)
         self.call("DELETE", USER)
         self.until_copies()
