@@ -1,9 +1,12 @@
 //! The DNS port of `consul agent`. It passes each query to a member unchanged, and returns that member's response.
+//! While no member answers, it repeats their last answer.
 //!
 //! # Invariants
 //!
 //! - Only private addresses are served. The members see the agent's address, so their `--dns-allow` cannot protect them.
 
+mod last_answers;
+mod relay;
 mod upstreams;
 
 use std::{
@@ -27,6 +30,7 @@ use tokio::{
 
 use super::{local_check::connect_udp, machine::Link};
 use crate::print::{emit, warn};
+use relay::Relay;
 use upstreams::Upstreams;
 
 const MAX_MESSAGE_BYTES: usize = u16::MAX as usize;
@@ -37,11 +41,36 @@ const MAX_TCP_CONNECTIONS: usize = 128;
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Transport {
+    Udp,
+    Tcp,
+}
+
+impl Transport {
+    /// Each query has its own socket, because a member that hangs still accepts connections.
+    async fn exchange(self, server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+        match self {
+            Self::Udp => {
+                let socket = connect_udp(server).await?;
+                socket.send(query).await?;
+                let mut response = Vec::with_capacity(MAX_MESSAGE_BYTES);
+                socket.recv_buf(&mut response).await.map(|_| response)
+            }
+            Self::Tcp => {
+                let mut stream = TcpStream::connect(server).await?;
+                write_message(&mut stream, query).await?;
+                read_message(&mut stream).await
+            }
+        }
+    }
+}
+
 /// Serves `addresses` through the servers in `dns_to`, or else through the members of `link`.
 pub(crate) async fn serve(addresses: Vec<SocketAddr>, dns_to: Vec<String>, link: Rc<Link>) {
-    let upstreams = Upstreams::find(dns_to, link).await;
+    let relay = Relay::new(Upstreams::find(dns_to, link).await);
     for address in addresses {
-        match listen(address, &upstreams).await {
+        match listen(address, &relay).await {
             // A closed output is no reason to stop.
             Ok(()) => emit(format!("relaying DNS on {address}\n").as_bytes()).unwrap_or(()),
             Err(error) => warn(format_args!("cannot serve DNS on {address}: {error}; ports.dns = -1 turns it off")),
@@ -49,7 +78,7 @@ pub(crate) async fn serve(addresses: Vec<SocketAddr>, dns_to: Vec<String>, link:
     }
 }
 
-async fn listen(address: SocketAddr, upstreams: &Rc<Upstreams>) -> io::Result<()> {
+async fn listen(address: SocketAddr, relay: &Rc<Relay>) -> io::Result<()> {
     let listener = TcpListener::bind(address).await?;
     let socket = UdpSocket::bind(address).await?;
     // This reports each query's destination, from which a wildcard socket must respond. It also forbids fragments,
@@ -61,8 +90,8 @@ async fn listen(address: SocketAddr, upstreams: &Rc<Upstreams>) -> io::Result<()
         setsockopt(&socket, Ipv6DontFrag, &false)?;
     }
 
-    spawn_local(serve_udp(Rc::new(UdpPort { socket, state, upstreams: Rc::clone(upstreams) })));
-    spawn_local(serve_tcp(listener, Rc::clone(upstreams)));
+    spawn_local(serve_udp(Rc::new(UdpPort { socket, state, relay: Rc::clone(relay) })));
+    spawn_local(serve_tcp(listener, Rc::clone(relay)));
     Ok(())
 }
 
@@ -79,7 +108,7 @@ fn is_private(source: SocketAddr) -> bool {
 struct UdpPort {
     socket: UdpSocket,
     state: UdpSocketState,
-    upstreams: Rc<Upstreams>,
+    relay: Rc<Relay>,
 }
 
 async fn serve_udp(port: Rc<UdpPort>) {
@@ -108,25 +137,19 @@ async fn serve_udp(port: Rc<UdpPort>) {
 }
 
 async fn relay_datagram(port: Rc<UdpPort>, query: Vec<u8>, meta: RecvMeta) -> io::Result<()> {
-    let exchange = async |server| {
-        let socket = connect_udp(server).await?;
-        socket.send(&query).await?;
-        let mut response = Vec::with_capacity(MAX_MESSAGE_BYTES);
-        socket.recv_buf(&mut response).await.map(|_| response)
-    };
-    let contents = &port.upstreams.ask(exchange).await?;
+    let contents = &port.relay.respond(&query, Transport::Udp).await?;
     let response = Transmit { destination: meta.addr, src_ip: meta.dst_ip, contents, ecn: None, segment_size: None };
     port.state.try_send((&port.socket).into(), &response)
 }
 
-async fn serve_tcp(listener: TcpListener, upstreams: Rc<Upstreams>) {
+async fn serve_tcp(listener: TcpListener, relay: Rc<Relay>) {
     let permits = Arc::new(Semaphore::new(MAX_TCP_CONNECTIONS));
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         match listener.accept().await {
             Ok((mut client, source)) if is_private(source) => {
-                let upstreams = Rc::clone(&upstreams);
+                let relay = Rc::clone(&relay);
                 spawn_local(async move {
-                    while let Ok(Ok(())) = timeout(EXCHANGE_TIMEOUT, relay_message(&mut client, &upstreams)).await {}
+                    while let Ok(Ok(())) = timeout(EXCHANGE_TIMEOUT, relay_message(&mut client, &relay)).await {}
                     drop(permit);
                 });
             }
@@ -136,15 +159,9 @@ async fn serve_tcp(listener: TcpListener, upstreams: Rc<Upstreams>) {
     }
 }
 
-/// Each query chooses its member anew, because a member that hangs still accepts connections.
-async fn relay_message(client: &mut TcpStream, upstreams: &Upstreams) -> io::Result<()> {
+async fn relay_message(client: &mut TcpStream, relay: &Rc<Relay>) -> io::Result<()> {
     let query = read_message(client).await?;
-    let exchange = async |server: SocketAddr| {
-        let mut stream = TcpStream::connect(server).await?;
-        write_message(&mut stream, &query).await?;
-        read_message(&mut stream).await
-    };
-    write_message(client, &upstreams.ask(exchange).await?).await
+    write_message(client, &relay.respond(&query, Transport::Tcp).await?).await
 }
 
 async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {

@@ -6,7 +6,7 @@ use conclave_net::{
     dial::first_success,
     lookup::{resolve, resolve_authority},
 };
-use futures::future::join_all;
+use futures::future::{join_all, select_ok};
 use tokio::{
     sync::Notify,
     task::spawn_local,
@@ -96,8 +96,12 @@ impl Upstreams {
     }
 
     /// Starts with the member that has the agent's heartbeats, which is in contact with the leader. Adds the next one
-    /// whenever a response is late.
-    pub(super) async fn ask(&self, exchange: impl AsyncFn(SocketAddr) -> io::Result<Vec<u8>>) -> io::Result<Vec<u8>> {
+    /// whenever a response is late, unless it asks them `all_at_once`.
+    pub(super) async fn ask(
+        &self,
+        exchange: impl AsyncFn(SocketAddr) -> io::Result<Vec<u8>>,
+        all_at_once: bool,
+    ) -> io::Result<Vec<u8>> {
         let mut servers = self.servers.borrow().clone();
         let first = self.link.api.current_member() % servers.len();
         servers.rotate_left(first);
@@ -106,19 +110,31 @@ impl Upstreams {
         let server_failure = &RefCell::new(None);
         let attempts = servers.concat().into_iter().map(|server| async move {
             let response = exchange(server).await.map_err(drop)?;
-            // A member that is starting fails every query. The low bits of the fourth byte are the response code.
-            if response.get(3).is_some_and(|flags| flags & 0x0f == SERVFAIL) {
+            if is_server_failure(&response) {
                 server_failure.replace(Some(response));
                 return Err(());
             }
             Ok(response)
         });
-        if let Ok(Some(Ok(response))) = timeout(QUERY_TIMEOUT, first_success(attempts)).await {
+        let first_response = async {
+            if all_at_once && attempts.len() > 0 {
+                select_ok(attempts.map(Box::pin)).await.ok().map(|(response, _)| response)
+            } else {
+                first_success(attempts).await.and_then(Result::ok)
+            }
+        };
+        if let Ok(Some(response)) = timeout(QUERY_TIMEOUT, first_response).await {
             return Ok(response);
         }
         self.refresh_due.notify_waiters();
         server_failure.take().ok_or_else(|| io::ErrorKind::TimedOut.into())
     }
+}
+
+/// A member that is starting fails every query.
+pub(super) fn is_server_failure(response: &[u8]) -> bool {
+    // The low bits of the fourth byte are the response code.
+    response.get(3).is_some_and(|flags| flags & 0x0f == SERVFAIL)
 }
 
 fn is_local(address: &SocketAddr) -> bool {

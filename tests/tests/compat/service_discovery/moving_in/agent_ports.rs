@@ -1,6 +1,10 @@
 //! Whom the agent serves, and its DNS port.
 
-use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::{
+    net::{TcpListener, TcpStream, UdpSocket},
+    thread,
+    time::Duration,
+};
 
 use anyhow::{Result, ensure};
 use conclave_tests::{consul::Connection, drop_in::retry_until_ok, http1::send_request, process::free_ports};
@@ -10,6 +14,8 @@ use super::{Member, agent::Machine, await_value};
 use crate::service_discovery::expect_dig;
 
 const DATABASE: &str = r#"service { name = "db", address = "192.0.2.7" }"#;
+/// The flags of a DNS header.
+const RESPONSE_WITH_SERVFAIL: [u8; 2] = [0x80, 2];
 
 #[test]
 fn the_restrictions_of_the_files_apply() -> Result<()> {
@@ -70,4 +76,46 @@ fn dns_passes_over_a_silent_member() -> Result<()> {
         expect_dig(machine.ports.dns, &format!("{transport} db.service.conclave"), "192.0.2.7")?;
     }
     Ok(())
+}
+
+/// Expects each transport's answer within a caller's usual limit. `dig` sends another cookie with each query.
+fn expect_prompt_answers(machine: &Machine, question: &str, expected: &str) -> Result<()> {
+    ["+notcp", "+tcp"].iter().try_for_each(|transport| {
+        retry_until_ok(|| expect_dig(machine.ports.dns, &format!("+time=2 {transport} {question}"), expected))
+    })
+}
+
+#[test]
+fn dns_repeats_the_last_answers_while_no_member_answers() -> Result<()> {
+    let mut member = Member::start(&[])?;
+    member.register("db", "192.0.2.7")?;
+    let machine = Machine::named(&member, "a", "")?;
+    let mut agent = machine.start()?;
+    agent.until("relaying DNS")?;
+    expect_dig(machine.ports.dns, "db.service.conclave", "192.0.2.7")?;
+    expect_dig(machine.ports.dns, "db.service.conclave AAAA", "NOERROR")?;
+
+    member.server.pause(true)?;
+    expect_prompt_answers(&machine, "DB.service.conclave", "192.0.2.7")?;
+    expect_prompt_answers(&machine, "db.service.conclave AAAA", "NOERROR")?;
+
+    member.server.pause(false)?;
+    member.register("db", "192.0.2.8")?;
+    expect_prompt_answers(&machine, "db.service.conclave", "192.0.2.8")?;
+
+    member.server.kill()?;
+    expect_prompt_answers(&machine, "db.service.conclave", "192.0.2.8")?;
+
+    // A member that is starting responds like this.
+    let starting = UdpSocket::bind(member.ports.dns)?;
+    starting.set_read_timeout(Some(Duration::from_secs(30)))?;
+    thread::spawn(move || {
+        let mut message = [0; 512];
+        while let Ok((length, source)) = starting.recv_from(&mut message) {
+            message[2..4].copy_from_slice(&RESPONSE_WITH_SERVFAIL);
+            let _ = starting.send_to(&message[..length], source);
+        }
+    });
+    expect_dig(machine.ports.dns, "unknown.service.conclave", "SERVFAIL")?;
+    expect_dig(machine.ports.dns, "db.service.conclave", "192.0.2.8")
 }
