@@ -251,3 +251,27 @@ fn a_refused_definition_keeps_no_other_instance_under_the_former_name() -> Resul
         Ok(())
     })
 }
+
+#[test]
+fn the_agent_finds_the_password_in_its_file_through_a_change() -> Result<()> {
+    let member = start_with_authentication()?;
+    let runtime = tokio::runtime::Runtime::new()?;
+    let root = runtime.block_on(conclave_client::Options::new([member.server.url()]).user("root", "pw").connect())?;
+    let machine = Machine::named(&member, "a --user=agent --password-file=password", "")?;
+    fs::write(machine.dir.path().join("password"), "pw\n")?;
+    let _agent = machine.start()?;
+    await_value(member.ports, "health/node/a?token=root:pw", "/0/CheckID", &json!("serfHealth"))?;
+
+    // The file changes first, and the new password includes its line end.
+    fs::write(machine.dir.path().join("password"), "new\r\n")?;
+    for (service, password) in [("before", "pw"), ("after", "new\r\n")] {
+        runtime.block_on(root.admin().change_password("agent", password))?;
+        machine.write_files(&format!(r#"service {{ name = "{service}" }}"#))?;
+        machine.ports.put("agent/reload?token=root:pw", "")?;
+        await_value(member.ports, &format!("catalog/service/{service}?token=root:pw"), "/0/Node", &json!("a"))?;
+    }
+
+    // A program's token is passed on as it is.
+    assert_eq!(machine.ports.call("PUT", "kv/key?token=agent:new", "")?.status, 403);
+    Ok(())
+}
