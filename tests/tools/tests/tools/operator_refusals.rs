@@ -5,9 +5,11 @@ use std::fs;
 use anyhow::{Result, ensure};
 use conclave_operator::{
     access::{DesiredAccess, ObservedAccess, changes},
-    members::{Credentials, change_access, query_members},
+    members::{Credentials, MemberResponses, change_access, query_members},
 };
 use conclave_tests::{
+    drop_in::retry_until_ok,
+    http1::get,
     pki::{CertOptions, CertificateAuthority, Issued},
     process::{Kind, Options, Server, free_ports},
 };
@@ -21,6 +23,43 @@ fn credentials(trusted: &CertificateAuthority, own: &Issued) -> Result<Credentia
     })
 }
 
+/// Returns the URL and the options of a member that requires client certificates.
+fn with_tls(ca: &CertificateAuthority, own: &Issued) -> Result<(String, Options)> {
+    let addresses = free_ports()?;
+    let url = format!("https://{}", addresses.0);
+    let mut flags = vec!["--client-cert-auth".to_owned()];
+    flags.extend(["listen", "advertise"].map(|flag| format!("--{flag}-client-urls={url}")));
+    let files = [("trusted-ca", &ca.file), ("cert", &own.certificate), ("key", &own.key)];
+    flags.extend(files.map(|(flag, file)| format!("--{flag}-file={}", file.display())));
+    Ok((url, Options { flags, addresses: Some(addresses), ..Options::default() }))
+}
+
+#[tokio::test]
+async fn a_starting_member_refuses_only_a_wrong_certificate() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let ca = CertificateAuthority::new(dir.path(), "ca", (-1, 30))?;
+    let other_ca = CertificateAuthority::new(dir.path(), "other", (-1, 30))?;
+    let as_root = CertOptions { common_name: "root", ..CertOptions::default() };
+    let root = ca.issue("root", &as_root)?;
+
+    // Nothing listens at the address to join.
+    let (url, mut options) = with_tls(&ca, &root)?;
+    let (metrics, absent) = free_ports()?;
+    options.flags.extend([format!("--join=http://{absent}"), format!("--listen-metrics-urls=http://{metrics}")]);
+    let _server = Server::spawn(Kind::Conclave, &options)?;
+    retry_until_ok(|| {
+        let (_, body) = get(metrics, "/readyz")?;
+        ensure!(body.contains("joining"), "{body}");
+        Ok(())
+    })?;
+
+    let responses = query_members([url.clone()], Some(&credentials(&ca, &root)?)).await;
+    ensure!(responses == MemberResponses::default(), "{responses:?}");
+    let untrusted = credentials(&ca, &other_ca.issue("untrusted", &as_root)?)?;
+    ensure!(query_members([url], Some(&untrusted)).await.refusal.is_some());
+    Ok(())
+}
+
 #[tokio::test]
 async fn every_failed_handshake_is_a_refusal_and_a_stopped_member_is_none() -> Result<()> {
     let dir = tempfile::tempdir()?;
@@ -29,13 +68,8 @@ async fn every_failed_handshake_is_a_refusal_and_a_stopped_member_is_none() -> R
     let as_root = CertOptions { common_name: "root", ..CertOptions::default() };
     let root = ca.issue("root", &as_root)?;
 
-    let addresses = free_ports()?;
-    let url = format!("https://{}", addresses.0);
-    let mut flags = vec!["--client-cert-auth".to_owned()];
-    flags.extend(["listen", "advertise"].map(|flag| format!("--{flag}-client-urls={url}")));
-    let files = [("trusted-ca", &ca.file), ("cert", &root.certificate), ("key", &root.key)];
-    flags.extend(files.map(|(flag, file)| format!("--{flag}-file={}", file.display())));
-    let server = Server::start(Kind::Conclave, &Options { flags, addresses: Some(addresses), ..Options::default() })?;
+    let (url, options) = with_tls(&ca, &root)?;
+    let server = Server::start(Kind::Conclave, &options)?;
 
     let valid = credentials(&ca, &root)?;
     ensure!(!query_members([url.clone()], Some(&valid)).await.clusters.is_empty());
