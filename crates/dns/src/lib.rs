@@ -6,6 +6,7 @@
 //! # Invariants
 //!
 //! - Answers come from this member's catalog and need no leader. The server reads no query until it is loaded.
+//! - A member that has lost touch with its leader answers with a TTL of 0, so that caches keep the answers of others.
 //! - NXDOMAIN is returned only if nothing exists at or below the name (RFC 8020).
 //! - A service that the anonymous user may not read is indistinguishable from an unknown one.
 //! - Queries are never forwarded, and responses are never answered.
@@ -31,6 +32,7 @@ use std::{
 
 use conclave_api::{Admitted, Gate, Operation, OperationKind, Protocol, Status};
 use conclave_net::network::Network;
+use conclave_registry::CUT_OFF_AFTER;
 use conclave_state::{
     error::Code,
     memory::{Charge, Pool, UNCHARGED_BYTES},
@@ -203,7 +205,10 @@ impl Responder {
             server: arrival.destination.to_canonical(),
         };
 
-        let answer = access.measure(|| self.zone.answer(&view, query, capacity));
+        let mut answer = access.measure(|| self.zone.answer(&view, query, capacity));
+        if access.registry().staleness() > CUT_OFF_AFTER {
+            answer.forbid_caching();
+        }
         access.end(if answer.code == ResponseCode::NoError { Code::Ok } else { Code::NotFound });
         Ok(answer)
     }

@@ -35,6 +35,12 @@ impl Answer {
     pub(crate) fn error(code: ResponseCode) -> Self {
         Self { code, ..Self::default() }
     }
+
+    pub(crate) fn forbid_caching(&mut self) {
+        for record in self.records.iter_mut().chain(&mut self.authority).chain(&mut self.additional) {
+            record.ttl = 0;
+        }
+    }
 }
 
 pub(crate) struct Response {

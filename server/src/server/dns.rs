@@ -3,6 +3,9 @@
 //! The DNS thread passes each query to the [`Responder`], which answers from the service registry. Most answers are
 //! ready at once. If an instance's host name must be resolved first, `respond` returns that lookup as its `Err`, and
 //! `respond_after` waits for it and builds the answer.
+//!
+//! A member without a leader cannot tell whether the others have one. It keeps answering, but late, so that a resolver
+//! that asks all members takes the answer of a current one.
 
 use std::{
     io::{self, IoSliceMut},
@@ -14,6 +17,7 @@ use std::{
 
 use conclave_dns::{Arrival, Responder, Transport};
 use conclave_net::{connection_limits::ConnectionLimits, url::Url};
+use conclave_registry::{CUT_OFF_AFTER, Registry};
 use nix::sys::socket::{setsockopt, sockopt::Ipv6DontFrag};
 use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
@@ -21,6 +25,7 @@ use socket2::{Domain, Socket, Type};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, Interest},
     net::{TcpStream, UdpSocket},
+    sync::Semaphore,
     task::spawn_local,
     time::{sleep, timeout},
 };
@@ -39,6 +44,12 @@ const RECEIVE_BUFFER_BYTES: usize = 2 << 20;
 
 /// How long a TCP client may take to send its next query and read the response.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a UDP query waits at a member that is cut off.
+const CUT_OFF_DELAY: Duration = Duration::from_millis(100);
+
+/// The most queries that wait for [`CUT_OFF_DELAY`] on one socket. Further ones are answered at once.
+const MAX_DELAYED_QUERIES: usize = 1024;
 
 /// Both sockets of one address.
 pub(super) struct DnsSockets {
@@ -72,8 +83,14 @@ impl DnsSockets {
     }
 
     /// Serves on this thread's `LocalSet` until that is dropped.
-    pub(super) fn serve(self, responder: &Rc<Responder>, limits: &Arc<ConnectionLimits>) -> io::Result<()> {
-        spawn_local(serve_udp(UdpSocket::from_std(self.udp)?, self.udp_state, Rc::clone(responder)));
+    pub(super) fn serve(
+        self,
+        responder: &Rc<Responder>,
+        registry: &Arc<Registry>,
+        limits: &Arc<ConnectionLimits>,
+    ) -> io::Result<()> {
+        let udp = UdpSocket::from_std(self.udp)?;
+        spawn_local(serve_udp(udp, self.udp_state, Rc::clone(responder), Arc::clone(registry)));
         let listener = Listener::new(ListenSocket::Tcp(self.tcp), PortKind::Other, Arc::clone(limits))?;
         spawn_local(serve_tcp(listener, Rc::clone(responder)));
         Ok(())
@@ -98,12 +115,13 @@ fn send((socket, state): &(UdpSocket, UdpSocketState), query: &RecvMeta, respons
     let _ = state.try_send(socket.into(), &response);
 }
 
-async fn serve_udp(socket: UdpSocket, state: UdpSocketState, responder: Rc<Responder>) {
+async fn serve_udp(socket: UdpSocket, state: UdpSocketState, responder: Rc<Responder>, registry: Arc<Registry>) {
     let udp = Rc::new((socket, state));
     let (socket, state) = &*udp;
     let mut storage = vec![0; BATCH_DATAGRAMS * MAX_REQUEST_BYTES];
     let mut received = [RecvMeta::default(); BATCH_DATAGRAMS];
     let mut buffers: Vec<_> = storage.chunks_mut(MAX_REQUEST_BYTES).map(IoSliceMut::new).collect();
+    let delay_permits = Arc::new(Semaphore::new(MAX_DELAYED_QUERIES));
 
     loop {
         let read = || state.recv(socket.into(), &mut buffers, &mut received);
@@ -116,25 +134,40 @@ async fn serve_udp(socket: UdpSocket, state: UdpSocketState, responder: Rc<Respo
             }
         };
 
-        for (buffer, meta) in buffers.iter().zip(&received[..count]) {
-            let destination = meta.dst_ip.unwrap_or(net::Ipv4Addr::UNSPECIFIED.into());
-            let arrival = Arrival { transport: Transport::Udp, source: meta.addr, destination };
+        let is_cut_off = registry.staleness() > CUT_OFF_AFTER;
+        for (buffer, &meta) in buffers.iter().zip(&received[..count]) {
             // The kernel may join datagrams of equal size from one sender.
             for request in buffer[..meta.len].chunks(meta.stride.max(1)) {
-                match responder.respond(request, arrival) {
-                    Ok(response) => send(&udp, meta, response.as_deref()),
-                    // This is no failure: the response needs a lookup first, which must not delay other queries.
-                    Err(lookup) => {
-                        let udp = Rc::clone(&udp);
-                        let responder = Rc::clone(&responder);
-                        let request = request.to_vec();
-                        let meta = *meta;
-                        spawn_local(async move {
-                            send(&udp, &meta, responder.respond_after(lookup, &request, arrival).await.as_deref());
-                        });
-                    }
+                if is_cut_off && let Ok(permit) = Arc::clone(&delay_permits).try_acquire_owned() {
+                    let udp = Rc::clone(&udp);
+                    let responder = Rc::clone(&responder);
+                    let request = request.to_vec();
+                    spawn_local(async move {
+                        sleep(CUT_OFF_DELAY).await;
+                        answer_datagram(&udp, &responder, meta, &request);
+                        drop(permit);
+                    });
+                } else {
+                    answer_datagram(&udp, &responder, meta, request);
                 }
             }
+        }
+    }
+}
+
+fn answer_datagram(udp: &Rc<(UdpSocket, UdpSocketState)>, responder: &Rc<Responder>, meta: RecvMeta, request: &[u8]) {
+    let destination = meta.dst_ip.unwrap_or(net::Ipv4Addr::UNSPECIFIED.into());
+    let arrival = Arrival { transport: Transport::Udp, source: meta.addr, destination };
+    match responder.respond(request, arrival) {
+        Ok(response) => send(udp, &meta, response.as_deref()),
+        // This is no failure: the response needs a lookup first, which must not delay other queries.
+        Err(lookup) => {
+            let udp = Rc::clone(udp);
+            let responder = Rc::clone(responder);
+            let request = request.to_vec();
+            spawn_local(async move {
+                send(&udp, &meta, responder.respond_after(lookup, &request, arrival).await.as_deref());
+            });
         }
     }
 }

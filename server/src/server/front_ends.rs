@@ -203,7 +203,9 @@ impl Threads<'_> {
             }
 
             let responder = Rc::new(Responder::new(gate.clone(), options, metrics));
-            if let Err(error) = sockets.into_iter().try_for_each(|sockets| sockets.serve(&responder, &limits)) {
+            if let Err(error) =
+                sockets.into_iter().try_for_each(|sockets| sockets.serve(&responder, &registry, &limits))
+            {
                 tracing::error!(%error, "cannot serve DNS");
             }
             gate.stopping().await;

@@ -3,7 +3,7 @@
 use std::{
     io::{Read, Write},
     net::{TcpStream, UdpSocket},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::Result;
@@ -136,4 +136,32 @@ async fn a_restarted_member_answers_only_once_it_has_its_catalog() -> Result<()>
     assert_eq!(response[3] & 0xf, NOERROR);
     assert_eq!(response[6..8], [0, 1], "the number of answers");
     Ok(())
+}
+
+#[tokio::test]
+async fn a_member_without_a_leader_answers_late_and_forbids_caching() -> Result<()> {
+    let ports = Ports::free()?;
+    let mut cluster = Cluster::plan(Kind::Conclave, 2, 1)?;
+    cluster.members[0].flags = ports.flags();
+    cluster.resume(0..2).await?;
+    cluster.run_conclavectl(0, &["service", "register", "web", "127.0.0.2:80", "--detach"])?;
+    let wait_for_ttl = |ttl: u32| {
+        retry_until_ok(|| {
+            expect_dig(ports.dns, "web.service.conclave", &format!("\t{ttl}\tIN\tA\t127.0.0.2"))?;
+            expect_dig(ports.dns, "db.service.conclave +tcp", &format!("\t{ttl}\tIN\tSOA"))
+        })
+    };
+    wait_for_ttl(1)?;
+
+    cluster.kill(1)?;
+    wait_for_ttl(0)?;
+    let udp = UdpSocket::bind("127.0.0.1:0")?;
+    udp.set_read_timeout(Some(TIMEOUT))?;
+    let asked_at = Instant::now();
+    udp.send_to(&address_query("web"), ports.dns)?;
+    udp.recv(&mut [0; 512])?;
+    assert!(asked_at.elapsed() >= Duration::from_millis(100));
+
+    cluster.resume(0..2).await?;
+    wait_for_ttl(1)
 }

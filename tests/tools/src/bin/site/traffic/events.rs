@@ -37,6 +37,8 @@ pub(super) enum Event {
     /// A member's packets are dropped, and a deployment begins 20 s later. Each member has a turn, because a route may
     /// use any of them.
     SilentMember,
+    /// As above, but only the first member has a turn, and it still reaches the applications.
+    CutOffMember,
     /// Two members are down for 45 s.
     NoQuorum,
     /// All members are down for 60 s.
@@ -83,19 +85,30 @@ impl Event {
             Self::NoQuorum => take_down(servers, 0..2, length(45)).await,
             Self::NoMember => take_down(servers, MEMBERS, length(60)).await,
             Self::SilentMember => {
-                for silent in MEMBERS {
-                    site.machines.cut(silent, MEMBERS.start..APPLICATIONS.end)?;
-                    delay(SILENCE_BEFORE_DEPLOYMENT, "the routes have this long to leave the member").await;
-                    instances.replace_all((silent + 1) % MEMBERS.len()).await?;
-                    delay(self.aftermath(), "a route that stayed with the member fails now").await;
-                    site.machines.heal()?;
-                    servers.leader().await?;
-                    delay(self.aftermath(), "the member must be back before the next one fails").await;
+                for member in MEMBERS {
+                    site.machines.cut(member, MEMBERS.start..APPLICATIONS.end)?;
+                    deploy_without(member, site, servers, instances).await?;
                 }
                 Ok(())
             }
+            Self::CutOffMember => {
+                site.machines.cut(MEMBERS.start, MEMBERS)?;
+                deploy_without(MEMBERS.start, site, servers, instances).await
+            }
         }
     }
+}
+
+/// Replaces the instances while `member` is cut off, and then lets it return with its outdated catalog.
+async fn deploy_without(member: usize, site: Site<'_>, servers: &Servers, instances: &mut Instances<'_>) -> Result<()> {
+    delay(SILENCE_BEFORE_DEPLOYMENT, "the routes have this long to leave the member").await;
+    instances.replace_all((member + 1) % MEMBERS.len()).await?;
+    delay(ROUTE_DELAY, "a route that stayed with the member fails now").await;
+
+    site.machines.heal()?;
+    servers.leader().await?;
+    delay(ROUTE_DELAY, "the member must be back before the next one fails").await;
+    Ok(())
 }
 
 async fn take_down(servers: &mut Servers, members: Range<usize>, length: Duration) -> Result<()> {
