@@ -56,8 +56,10 @@ async fn check_queue(release: Release) -> Result<()> {
 
     let work = r#"queue work q --count=4 --ttl=60 -- sh -c 'echo "$CONCLAVE_JOB_TOKEN $(cat)" >>log'"#;
     let workers = try_join_all([OLD, NEW, OLD, NEW].map(|version| versions.ctl(version, work)));
+    // Idle workers of 0.4.0 have no key.
+    let idle_keys = if release == Release::V0_4 { 2 } else { 4 };
     let producers = async {
-        versions.wait_for_keys("q/worker/idle/", 2).await?;
+        versions.wait_for_keys("q/worker/idle/", idle_keys).await?;
         for job in 0..16 {
             versions.ctl(job % 2, &format!("queue put q {job} --once={job}")).await?;
         }
