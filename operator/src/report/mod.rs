@@ -84,15 +84,7 @@ pub fn report(
         conditions.insert(condition, ConditionState::new(condition == "Degraded", problem.reason, problem.message));
     }
 
-    let summary = match plan {
-        Plan::Settled if observed.desired.lifecycle == Lifecycle::Hibernating => "Hibernated".to_owned(),
-        Plan::Settled => match observed.single_point_of_failure() {
-            Some(domain) => format!("Ready, but {domain} holds a majority"),
-            None => "Ready".to_owned(),
-        },
-        Plan::Blocked(blocked) => format!("{:?}", blocked.reason),
-        Plan::Act(_) | Plan::Wait(_) => progress.message.clone(),
-    };
+    let summary = summary(observed, plan, &progress);
     // A blocked plan may have set this condition above.
     conditions.entry("Progressing").or_insert(progress);
 
@@ -119,6 +111,18 @@ pub fn report(
         selector: Some(names.label_query()),
         leader: leader.map(|serial| names.member(serial)),
         conditions: conditions.into_iter().map(|(kind, state)| condition(kind, state, old, generation, now)).collect(),
+    }
+}
+
+fn summary(observed: &Observed, plan: &Plan, progress: &ConditionState) -> String {
+    match plan {
+        Plan::Settled if observed.desired.lifecycle == Lifecycle::Hibernating => "Hibernated".to_owned(),
+        Plan::Settled => match observed.single_point_of_failure() {
+            Some(domain) => format!("Ready, but {domain} holds a majority"),
+            None => "Ready".to_owned(),
+        },
+        Plan::Blocked(blocked) => format!("{:?}", blocked.reason),
+        Plan::Act(_) | Plan::Wait(_) => progress.message.clone(),
     }
 }
 
