@@ -35,6 +35,8 @@ is_given_up() { ! systemctl restart "$agent" && systemctl is-failed "$agent"; }
 register() { curl --fail --silent --request PUT --data "{\"Name\":\"$1\"}" 127.0.0.1:8500/v1/agent/service/register; }
 
 install_package() {
+  # These upgrades follow each other faster than systemd lets the member restart.
+  systemctl reset-failed conclave 2>/dev/null || true
   dpkg --install "/mnt/$1.deb"
   wait_for "the restarts by $1.deb" is_idle
 }
