@@ -112,7 +112,9 @@ async fn released_tests_and_examples_pass_on_todays_packages() -> Result<()> {
         let mut python = today.python("tests/released.py");
         python.arg(build.join("source/python/tests/test_conclave.py"));
         // A test of 191e86dd checks a fence with a serializable read, which a lagging follower would fail.
-        run_tests(python, &build, 1).await?;
+        // Those of 0.5.0 need several members behind a balancer.
+        let members = if release == Release::V0_5 { 3 } else { 1 };
+        run_tests(python, &build, members).await?;
     }
 
     let cluster = Cluster::bootstrap(Kind::Conclave, 1, &[]).await?;
