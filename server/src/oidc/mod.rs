@@ -127,7 +127,7 @@ impl Follower {
     }
 
     fn update(&mut self) -> Result<(), String> {
-        let list = self.source.read()?;
+        let list = self.source.read(&self.list)?;
         if list == self.list {
             return Ok(());
         }

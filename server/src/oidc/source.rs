@@ -51,7 +51,7 @@ pub(super) struct IssuerList {
     issuers: Vec<ListedIssuer>,
 }
 
-#[derive(PartialEq, Deserialize, Serialize)]
+#[derive(Clone, PartialEq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct ListedIssuer {
     url: String,
@@ -73,6 +73,11 @@ struct KeySet {
 }
 
 impl IssuerList {
+    fn without_keys(&self) -> Self {
+        let issuers = self.issuers.iter().map(|issuer| ListedIssuer { keys: Vec::new(), ..issuer.clone() });
+        Self { issuers: issuers.collect() }
+    }
+
     /// Names each issuer and the IDs of its keys.
     pub(super) fn summary(&self) -> String {
         let describe = |issuer: &ListedIssuer| {
@@ -135,9 +140,10 @@ impl Source {
         matches!(self, Self::IssuersFile(path) if path.try_exists().is_ok_and(|exists| !exists))
     }
 
-    pub(super) fn read(&self) -> Result<IssuerList, String> {
+    pub(super) fn read(&self, last: &IssuerList) -> Result<IssuerList, String> {
         match self {
-            Self::IssuersFile(_) if self.is_absent() => Ok(IssuerList::default()),
+            // The names stay taken. Otherwise a later source of the same name would inherit their bindings.
+            Self::IssuersFile(_) if self.is_absent() => Ok(last.without_keys()),
             Self::IssuersFile(path) => read_json(path),
             Self::Flag { keys, audience, .. } => {
                 let (url, KeySet { keys }) = keys.read()?;

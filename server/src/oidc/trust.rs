@@ -54,7 +54,7 @@ impl TrustedIssuers {
     pub(super) fn new(sources: &[Source]) -> Self {
         let unread = |source: &Source| SourceState {
             source: source.clone(),
-            // The issuers file is read before the member serves clients, and lists nothing while it is absent.
+            // The issuers file is read before the member serves clients, and lists nothing until it first appears.
             issuers: matches!(source, Source::IssuersFile(_)).then(Vec::new),
             refreshed_at: 0,
             is_failing: false,

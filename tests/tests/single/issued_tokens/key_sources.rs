@@ -94,7 +94,9 @@ async fn a_running_member_gains_and_loses_an_issuer() -> Result<()> {
     fs::write(&file, json!({ "issuers": [{ "max-lifetime": "1m" }] }).to_string())?;
     cluster.wait_for_log(0, "unknown field `max-lifetime`").await?;
     fs::remove_file(&file)?;
-    until_refused(&cluster, &token, "issuer is not trusted").await
+    until_refused(&cluster, &token, UNKNOWN_KEY).await?;
+    ensure!(!doctor(&cluster)?.contains("token keys"));
+    Ok(())
 }
 
 #[tokio::test]

@@ -67,6 +67,25 @@ async fn the_first_source_keeps_its_name_whichever_answers_first() -> Result<()>
 }
 
 #[tokio::test]
+async fn an_issuers_file_that_disappears_keeps_its_names() -> Result<()> {
+    let production = Issuer::at(NAME);
+    let staging = Issuer::at(NAME);
+    let file = production.keys_file().with_file_name("issuers.json");
+    fs::write(&file, json!({ "issuers": [entry(&production)] }).to_string())?;
+    let mut cluster = start(NAME, &[&format!("--oidc-issuers-file={}", file.display()), &staging.flag()])?;
+    let foreign = staging.token(SUBJECT, HOUR);
+
+    fs::remove_file(&file)?;
+    until_refused(&cluster, &production.token(SUBJECT, HOUR), UNKNOWN_KEY).await?;
+    assert_refused(&cluster, &foreign, UNKNOWN_KEY).await?;
+    restart(&mut cluster).await?;
+    assert_refused(&cluster, &foreign, UNKNOWN_KEY).await?;
+
+    fs::write(&file, json!({ "issuers": [] }).to_string())?;
+    until_accepted(&cluster, &foreign).await
+}
+
+#[tokio::test]
 async fn the_issuers_file_comes_first_and_a_copied_key_admits_no_other() -> Result<()> {
     let production = Issuer::at(NAME);
     let listed = Issuer::at(NAME);
