@@ -72,7 +72,7 @@ fn only_the_bootstrap_that_was_restored_is_reported_as_restored() {
 
     // An older operator has recorded either nothing or `restored` alone.
     let of_older_operator = ClusterStatus { restored: true, ..ClusterStatus::default() };
-    assert_eq!(restore_reports(of_older_operator.clone(), [None, Some("a")]), [RESTORED; 2]);
+    assert_eq!(restore_reports(of_older_operator.clone(), [None, Some("a")]), [RESTORED, SKIPPED]);
     for status in [ClusterStatus::default(), of_older_operator] {
         let reports = restore_reports(status, [Some("a"), None, Some("b"), None, Some("a")]);
         assert_eq!(reports, [RESTORED, RESTORED, SKIPPED, RESTORED, RESTORED]);

@@ -82,8 +82,9 @@ class Restores(Operated):
             self.assert_state("monday", flag)
 
     def check_that_a_paused_cluster_follows_its_policy(self) -> None:
-        self.change({"paused": True, "storage": {"whenDeleted": "Delete"}})
+        self.change({"storage": {"whenDeleted": "Delete"}})
         self.until("the cluster owns the CA", lambda: "ownerReferences" in self.find(CA)["metadata"])
+        self.change({"paused": True})
         self.change({"storage": {"whenDeleted": "Retain"}})
         self.until("the CA is released", lambda: "ownerReferences" not in self.find(CA)["metadata"])
 

@@ -14,8 +14,8 @@ use crate::{
     resource::declared_users,
 };
 
-const LINE_END_NOTE: &str = "the Secret's password has a line end, which clients drop from a password file, so they \
-                             cannot log in: write it with `printf %s`";
+const LINE_END_NOTE: &str = "the Secret's password has a line end, which third-party clients and those before 0.6.0 \
+                             may drop from a password file: for them, write it with `printf %s`";
 
 /// The first obstacle of each user that has one, or else its first note.
 pub(super) type Obstacles = BTreeMap<String, UserState>;

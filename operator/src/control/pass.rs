@@ -26,7 +26,7 @@ use crate::{
     observe::{Objects, has_outlived_ttl, progress_of},
     plan::{Plan, PlannedStep, Stage, Step, plan},
     report,
-    resource::{ConclaveCluster, ConclaveOperation, Task, TlsMode},
+    resource::{ConclaveCluster, ConclaveOperation, Retention, Task, TlsMode},
 };
 
 /// A step that is stale this many times in a row counts as failed.
@@ -66,8 +66,9 @@ impl Operator {
             outcome.certificates = Some(self.reconcile_certificates(&mut objects).await);
             outcome.issuer_error = self.publish_issuer(&mut objects).await.err();
         }
-        // A paused cluster can be deleted too, so the CA's owner and the finalizer always follow `storage.whenDeleted`.
-        if !deleted {
+        // A paused cluster can be deleted too, so a change to `Retain` must reach the CA's owner and the finalizer.
+        let is_retained = cluster.spec.storage.when_deleted == Retention::Retain;
+        if is_managed || (!deleted && is_retained) {
             outcome.failures.extend(self.sync_ca_owner(&mut objects).await.err());
         }
 

@@ -132,7 +132,7 @@ impl Operator {
 
     /// Adds or removes the finalizer. Returns whether it changed.
     pub(super) async fn sync_finalizer(&self, cluster: &ConclaveCluster) -> Result<bool, ReconcileError> {
-        let desired = deletes_disks(cluster) && !shares_namespace(&self.client, cluster);
+        let desired = wants_finalizer(cluster) && !shares_namespace(&self.client, cluster);
         let is_present = has_finalizer(cluster);
         if desired != is_present {
             self.set_finalizer(cluster, desired).await?;
@@ -160,6 +160,11 @@ pub(super) fn has_finalizer(cluster: &ConclaveCluster) -> bool {
     cluster.finalizers().iter().any(|name| name == FINALIZER)
 }
 
+/// An administrator may pause a cluster and remove its finalizer in order to keep the disks, so a pause adds none.
+fn wants_finalizer(cluster: &ConclaveCluster) -> bool {
+    deletes_disks(cluster) && (has_finalizer(cluster) || !cluster.spec.paused)
+}
+
 /// Returns whether the last state of a deleted resource asks for the deletion of its claims.
 fn has_given_up_disks(cluster: &ConclaveCluster) -> bool {
     // With the operator's finalizer, either the planner has dealt with the disks or somebody has stopped it.
@@ -180,4 +185,23 @@ fn deletes_disks(cluster: &ConclaveCluster) -> bool {
 /// The client's default namespace is that of the operator's Pod.
 fn shares_namespace(client: &Client, cluster: &ConclaveCluster) -> bool {
     cluster.metadata.namespace.as_deref() == Some(client.default_namespace())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_paused_cluster_can_lose_its_finalizer_but_gains_none() {
+        let wants = |paused: bool, policy: &str, finalizers: &[&str]| {
+            let spec = json!({ "version": "0.6.0", "paused": paused, "storage": { "whenDeleted": policy } });
+            let mut cluster = ConclaveCluster::new("orders", serde_json::from_value(spec).expect("a valid spec"));
+            cluster.finalizers_mut().extend(finalizers.iter().map(ToString::to_string));
+            wants_finalizer(&cluster)
+        };
+        assert!(wants(false, "Delete", &[]));
+        assert!(wants(true, "Delete", &[FINALIZER]));
+        assert!(!wants(true, "Delete", &[]));
+        assert!(!wants(true, "Retain", &[FINALIZER]));
+    }
 }

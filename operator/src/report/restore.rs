@@ -1,13 +1,17 @@
 //! Decides whether the cluster's data came from its `bootstrap`.
 //!
 //! A resource that adopts existing disks records `restoreSkipped` in the same write as the adoption. Any other running
-//! cluster was started from the `bootstrap` that it had then, also if an older operator started it.
+//! cluster was started from the `bootstrap` that it had then. Operators before 0.6.0 recorded no adoption, so their
+//! `restored` is believed.
 
 use crate::{
     manifest::bootstrap_hash,
     plan::{Observed, Stage},
     resource::ConclaveCluster,
 };
+
+/// Stands for the hash of a `bootstrap` that an older operator restored, and that was removed before the upgrade.
+const UNKNOWN_SOURCE: &str = "unknown";
 
 pub(super) struct RestoreOutcome {
     pub(super) is_done: bool,
@@ -24,9 +28,11 @@ pub(super) fn outcome(cluster: &ConclaveCluster, observed: &Observed) -> Restore
 
     let requested = bootstrap_hash(cluster);
     let recorded = old.and_then(|status| status.restored_from.clone());
-    let source = recorded.or_else(|| requested.clone().filter(|_| has_started && !was_skipped));
+    let source = recorded
+        .or_else(|| requested.clone().filter(|_| has_started && !was_skipped))
+        .or_else(|| was_done.then(|| UNKNOWN_SOURCE.to_owned()));
 
     // A rollback may bring a removed `bootstrap` back, so the API server also accepts another one, which has no effect.
-    let is_done = if requested.is_some() { requested == source } else { was_done || source.is_some() };
+    let is_done = if requested.is_some() { requested == source } else { source.is_some() };
     RestoreOutcome { is_done, is_skipped: !is_done && (was_skipped || source.is_some()), source }
 }
