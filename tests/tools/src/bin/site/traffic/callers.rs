@@ -13,12 +13,12 @@ use std::{
 use anyhow::{Result, ensure};
 use conclave_tests::{cluster::eventually_within, delay::delay};
 
+use super::POLL_PAUSE;
 use crate::machines::Process;
 
 const REQUESTS_PER_SECOND: usize = 50;
 /// Consul can take most of a minute to list its instances after an outage.
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(90);
-const POLL_PAUSE: Duration = Duration::from_millis(200);
 
 pub(super) struct Caller {
     log: PathBuf,

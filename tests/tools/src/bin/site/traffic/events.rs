@@ -1,22 +1,23 @@
 //! What happens to the instances and the members, and which failed requests the goals allow.
 
-use std::{ops::Range, time::Duration};
+use std::{net::SocketAddr, ops::Range, time::Duration};
 
-use anyhow::Result;
-use conclave_tests::delay::delay;
+use anyhow::{Result, ensure};
+use conclave_tests::{chaos::network::ADDRESSES, cluster::eventually_within, delay::delay, http1};
 use rustix::process::Signal;
 
 use super::{
-    Site,
+    POLL_PAUSE, Site,
     instances::{CHECK_TIME, Instances},
 };
 use crate::{
     machines::{APPLICATIONS, MEMBERS},
-    servers::Servers,
+    servers::{CONSUL_PORT, Servers},
 };
 
 /// The time in which every route must stop using an instance that has left the registry.
 const ROUTE_DELAY: Duration = Duration::from_secs(3);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(120);
 const WARM_UP: Duration = Duration::from_secs(10);
 const SILENCE_BEFORE_DEPLOYMENT: Duration = Duration::from_secs(20);
 
@@ -106,7 +107,7 @@ async fn deploy_without(member: usize, site: Site<'_>, servers: &Servers, instan
     delay(ROUTE_DELAY, "a route that stayed with the member fails now").await;
 
     site.machines.heal()?;
-    servers.leader().await?;
+    wait_until_all_vote(servers).await?;
     delay(ROUTE_DELAY, "the member must be back before the next one fails").await;
     Ok(())
 }
@@ -115,5 +116,17 @@ async fn take_down(servers: &mut Servers, members: Range<usize>, length: Duratio
     members.clone().try_for_each(|member| servers.kill(member))?;
     delay(length, "the outage lasts this long").await;
     members.into_iter().try_for_each(|member| servers.start(member))?;
-    servers.leader().await.map(drop)
+    wait_until_all_vote(servers).await
+}
+
+/// Consul removes a failed server, and gives it a vote again only some time after its return.
+async fn wait_until_all_vote(servers: &Servers) -> Result<()> {
+    eventually_within(REJOIN_TIMEOUT, "vote for each member", async || {
+        delay(POLL_PAUSE, "each attempt connects to all members").await;
+        let leader = SocketAddr::new(ADDRESSES[servers.leader().await?].parse()?, CONSUL_PORT);
+        let (_, members) = http1::get(leader, "/v1/operator/raft/configuration")?;
+        ensure!(members.matches(r#""Voter":true"#).count() == MEMBERS.len(), "{members}");
+        Ok(())
+    })
+    .await
 }

@@ -16,7 +16,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     chaos::network::ADDRESSES,
-    cluster::eventually,
+    cluster::{eventually, eventually_within},
     delay::delay,
     http1::{self, send_request},
     process::conclavectl,
@@ -24,7 +24,7 @@ use conclave_tests::{
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use super::{INSTANCE_MACHINE, Site, routes::traefik_tags};
+use super::{INSTANCE_MACHINE, POLL_PAUSE, Site, routes::traefik_tags};
 use crate::{
     machines::Process,
     routes::Route,
@@ -37,6 +37,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest time until a check fails for a program that hangs.
 pub(super) const CHECK_TIME: Duration = CHECK_INTERVAL.saturating_add(CHECK_TIMEOUT);
+/// Consul's agent may first try a server that is cut off.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(120);
 /// The default of `service register --drain`.
 const DRAIN: Duration = Duration::from_secs(2);
 
@@ -92,7 +94,8 @@ impl<'a> Instances<'a> {
         self.running.push_back(Instance { address, process: Process::spawn(&mut command)? });
 
         let registry = SocketAddr::new(ADDRESSES[witness].parse()?, CONSUL_PORT);
-        eventually(&format!("{address} in the registry"), async || {
+        eventually_within(LISTING_TIMEOUT, &format!("{address} in the registry"), async || {
+            delay(POLL_PAUSE, "the witness has other work too").await;
             let (_, listed) = http1::get(registry, "/v1/health/service/web?passing")?;
             ensure!(listed.contains(&format!("\"{}\"", address.ip())), "{listed}");
             Ok(())

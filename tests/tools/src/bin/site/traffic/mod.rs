@@ -9,7 +9,11 @@ mod events;
 mod instances;
 mod routes;
 
-use std::{fmt, path::Path, time::SystemTime};
+use std::{
+    fmt,
+    path::Path,
+    time::{Duration, SystemTime},
+};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
@@ -33,6 +37,7 @@ use routes::Route;
 
 const INSTANCE_MACHINE: usize = APPLICATIONS.start;
 const CALLER_MACHINE: usize = APPLICATIONS.start + 1;
+const POLL_PAUSE: Duration = Duration::from_millis(200);
 /// Gives Consul's zone the name and the TTLs of Conclave's, so that the same configurations fit.
 const CONSUL_DNS_FLAGS: [&str; 2] =
     ["-domain=conclave", r#"-hcl=dns_config { service_ttl { "*" = "1s" } soa { min_ttl = 1 } }"#];
