@@ -31,11 +31,12 @@ template() {
   "$helm" template trial "charts/$1" --namespace trial --values "$2" "${@:3}"
 }
 
+charts=(conclave conclave-operator conclave-cluster conclave-sync)
 alerts=(charts/conclave{-cluster,}/files/alerts.yaml)
 if [ "${1:-}" = --write ]; then cp "${alerts[@]}"; fi
 cmp -s "${alerts[@]}" || fail "${alerts[1]} differs from its source, ${alerts[0]}; run make generate"
 
-for chart in conclave conclave-operator conclave-cluster; do
+for chart in "${charts[@]}"; do
   readme=charts/$chart/README.md
   cp "$readme" "$work/README.md"
   "$cache/node_modules/.bin/readme-generator" -v "charts/$chart/values.yaml" -r "$work/README.md" >"$work/log" || fail "$(cat "$work/log")"
@@ -46,8 +47,10 @@ done
 
 helm=$(scripts/setup.sh helm)
 promtool=$(scripts/setup.sh prometheus)/promtool
-for chart in conclave conclave-operator conclave-cluster; do
+for chart in "${charts[@]}"; do
   for values in charts/$chart/values.yaml charts/$chart/ci/*-values.yaml; do
+    # The sync has required values.
+    [ "$values" != charts/conclave-sync/values.yaml ] || continue
     "$helm" lint --quiet --strict "charts/$chart" --values "$values" || fail "lint of $chart with $values"
     # What other projects define (and we ourselves) is not in the schemas of Kubernetes.
     template "$chart" "$values" --api-versions monitoring.coreos.com/v1 >"$work/all.yaml"
@@ -63,7 +66,7 @@ P
 done
 
 # Alerts and dashboards ask for numbers that our programs tell, and each alert has a runbook.
-for chart in conclave conclave-operator conclave-cluster; do
+for chart in "${charts[@]}"; do
   mkdir "$work/$chart"
   values=charts/$chart/ci/all-values.yaml
   template "$chart" "$values" --api-versions monitoring.coreos.com/v1 >"$work/$chart/all.yaml"
@@ -80,7 +83,7 @@ def quoted(*files):
     return {name for file in files for name in re.findall('"([a-z_]+)"', open(file).read())}
 
 told = quoted(*glob.glob("server/src/http/*.rs"), *glob.glob("crates/node/src/metrics/*.rs"), "operator/src/metrics/mod.rs")
-told |= quoted("server/src/oidc/trust.rs")
+told |= quoted("server/src/oidc/trust.rs", *glob.glob("operator/src/sync/*.rs"))
 told |= {"conclave_backup_" + name for name in quoted("crates/backup/src/schedule.rs")}
 alerts, wrong = set(), []
 for folder in glob.glob(sys.argv[1] + "/conclave*"):
@@ -104,7 +107,7 @@ runbooks = set(re.findall("^## (Conclave.*)$", open("docs/kubernetes/runbooks.md
 wrong += [f"{alert} is an alert without a runbook, or the other way round" for alert in alerts ^ runbooks]
 sys.exit("\n".join(f"charts: {what}" for what in wrong) or None)
 P
-for chart in conclave conclave-operator conclave-cluster; do
+for chart in "${charts[@]}"; do
   "$promtool" check rules "$work/$chart"/{rules,panels}.yaml >"$work/log" 2>&1 || fail "$(cat "$work/log")"
   "$promtool" test rules "$work/$chart/alerts-test.yaml" >"$work/log" 2>&1 || fail "$(cat "$work/log")"
 done
@@ -169,6 +172,18 @@ refuse conclave "needs tls.existingSecret" --set tls.requireClientCertificates=t
 refuse conclave "one of url and claim" --set backup.schedule=@daily
 refuse conclave "needs restore.backup" --set restore.place.claim=backups
 release=a-name-that-is-much-longer-than-any-member-could-bear refuse conclave "45 characters"
+sync=--values=charts/conclave-sync/ci/plain-values.yaml
+refuse conclave-sync "installation is needed"
+refuse conclave-sync "conclave.endpoints is needed" --set installation=east
+refuse conclave-sync installation "$sync" --set installation=a/b
+refuse conclave-sync endpoints "$sync" --set 'conclave.endpoints={orders:2379}'
+refuse conclave-sync exportTtlSeconds "$sync" --set exportTtlSeconds=10m
+refuse conclave-sync "only one of login" "$sync" --set login.tokenAudience=a,login.certificateSecret=b
+refuse conclave-sync "only one of conclave.ca" "$sync" --set conclave.ca.configMap=a,conclave.ca.secret=b
+refuse conclave-sync "only one of watch" "$sync" --set 'watch.allNamespaces=true,watch.namespaces={web}'
+refuse conclave-sync "need each other" "$sync" --set login.user=sync
+refuse conclave-sync "needs https://" "$sync" --set login.certificateSecret=sync
+refuse conclave-sync "needs metrics.serviceMonitor" "$sync" --set metrics.prometheusRule.enabled=true
 
 # omits PATTERN RELEASE CHART ARGUMENT...: the chart renders, and no line matches
 omits() {
@@ -180,6 +195,9 @@ for chart in conclave-operator conclave-cluster; do
   omits ': 2024([,}]|$)' 2024 "$chart" --namespace 2024 --set networkPolicy.enabled=true --set-string fullnameOverride=2024
 done
 omits '(runAs(User|Group)|fsGroup)"' trial conclave --api-versions security.openshift.io/v1
+omits '(runAs(User|Group)|fsGroup): [0-9]' trial conclave-sync "$sync" --api-versions security.openshift.io/v1
+omits ': 2024([,}]|$)' 2024 conclave-sync "$sync" --namespace 2024 --set-string fullnameOverride=2024
+omits '^kind: Cluster|all-namespaces' trial conclave-sync "$sync"
 omits 'port: (dns|consul|xds|zookeeper)' trial conclave-cluster --values charts/conclave-cluster/ci/protocols-values.yaml \
   --set-json 'networkPolicy.clients=[],networkPolicy.dnsClients=[]'
 omits '^  name: "(billing|.*_.*)"' copy conclave-cluster --set prefixUserResources=true --set-json 'users={"billing": [], "app_user": []}'
@@ -194,7 +212,7 @@ for chart in conclave-operator conclave-cluster; do
     --api-versions monitoring.coreos.com/v1 --set metrics.clusterLabel=conclave
 done
 
-# Both charts work as dependencies. An alias never renames a cluster, and two clusters cannot share a name.
+# The charts work as dependencies. An alias never renames a cluster, and two clusters cannot share a name.
 mkdir "$work/shop"
 cp -r charts "$work/shop"
 cat >"$work/shop/Chart.yaml" <<'Y'
@@ -205,11 +223,14 @@ dependencies:
   - {name: conclave-operator, version: "*", condition: conclave-operator.enabled}
   - {name: conclave-cluster, version: "*", alias: locks, condition: locks.enabled}
   - {name: conclave-cluster, version: "*", alias: config}
+  - {name: conclave-sync, version: "*", alias: catalogSync, condition: catalogSync.enabled}
 Y
+echo 'catalogSync: {enabled: true, installation: east, conclave: {endpoints: ["http://shop:2379"]}}' >"$work/shop/values.yaml"
 "$helm" template shop "$work/shop" --set conclave-operator.enabled=true,locks.enabled=true,locks.fullnameOverride=shop-locks >"$work/log"
 for name in shop-locks shop; do
   grep -qx "  name: \"$name\"" "$work/log" || fail "no cluster $name in a parent chart"
 done
+grep -qx '  name: "shop-catalogsync"' "$work/log" || fail "no sync in a parent chart"
 if "$helm" template shop "$work/shop" >"$work/log" 2>&1; then fail "two clusters share a name"; fi
 grep -qF "both name their cluster shop" "$work/log" || fail "$(cat "$work/log")"
 

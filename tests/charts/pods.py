@@ -31,6 +31,13 @@ def render(values: Manifest, chart: Path = ROOT / "charts/conclave") -> list[Man
     return [manifest for manifest in yaml.safe_load_all(text) if manifest]
 
 
+def required_values(chart: str) -> Manifest:
+    """Returns the values without which the chart, or its package, does not render."""
+    if not chart.startswith("conclave-sync"):
+        return {}
+    return dict(yaml.safe_load((ROOT / "charts/conclave-sync/ci/plain-values.yaml").read_text()))
+
+
 def first(manifests: list[Manifest], kind: str) -> Manifest:
     return next(manifest for manifest in manifests if manifest["kind"] == kind)
 

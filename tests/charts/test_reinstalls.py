@@ -4,7 +4,7 @@ import os
 import subprocess
 
 from operated import CLUSTER, RESOURCES, Operated
-from pods import ROOT, Manifest, Site, first, render
+from pods import ROOT, Manifest, Site, first, render, required_values
 
 CLAIM = "persistentvolumeclaims/orders-0"
 CA = "secrets/orders-authority"
@@ -12,13 +12,13 @@ CA = "secrets/orders-authority"
 
 class Labels(Site):
     def test_every_version_of_a_chart_gives_valid_labels(self) -> None:
-        for chart in ["conclave-operator", "conclave-cluster"]:
+        for chart in ["conclave-operator", "conclave-cluster", "conclave-sync"]:
             for version in ["0.5.0+4fda46fd8c4e", "0.5.0-" + "a." * 40 + "b+1", "0.5.0-a" + "-" * 70]:
                 arguments = [str(ROOT / "charts" / chart), f"--version={version}", f"--app-version={version}"]
                 subprocess.run(
                     [os.environ["HELM"], "package", *arguments], cwd=self.root, check=True, capture_output=True
                 )
-                for manifest in render({}, self.root / f"{chart}-{version}.tgz"):
+                for manifest in render(required_values(chart), self.root / f"{chart}-{version}.tgz"):
                     for value in manifest["metadata"]["labels"].values():
                         self.assertRegex(value, r"^[A-Za-z0-9]([\w.-]{0,61}[A-Za-z0-9])?$")
 

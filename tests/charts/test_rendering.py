@@ -5,7 +5,7 @@ import re
 import shutil
 import subprocess
 
-from pods import ROOT, Site, first, render
+from pods import ROOT, Site, first, render, required_values
 
 
 class Rendering(Site):
@@ -83,9 +83,8 @@ class Rendering(Site):
         image = "registry.example.com/owner/conclave"
         subprocess.run([ROOT / "scripts/pack-charts.sh", image, self.root], check=True, capture_output=True)
         charts = list(self.root.glob("*.tgz"))
-        self.assertEqual(len(charts), 3)
+        self.assertEqual(len(charts), 4)
         for chart in charts:
-            workloads = [
-                one for one in render({}, chart) if one["kind"] in ["StatefulSet", "Deployment", "ConclaveCluster"]
-            ]
+            manifests = render(required_values(chart.name), chart)
+            workloads = [one for one in manifests if one["kind"] in ["StatefulSet", "Deployment", "ConclaveCluster"]]
             self.assertIn(image, json.dumps(workloads), chart.name)
