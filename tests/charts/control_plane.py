@@ -19,6 +19,8 @@ TOKEN = "of-the-administrator"
 
 @unittest.skipUnless(os.environ.get("KUBERNETES_BIN"), "scripts/charts.sh needs micromamba to install Kubernetes")
 class ControlPlane(Site):
+    api_server_flags: tuple[str, ...] = ()
+
     def setUp(self) -> None:
         super().setUp()
         self.programs = Path(os.environ["KUBERNETES_BIN"])
@@ -75,6 +77,7 @@ class ControlPlane(Site):
             "--enable-admission-plugins=OwnerReferencesPermissionEnforcement",
             # These would wait for controllers.
             "--disable-admission-plugins=ServiceAccount,TaintNodesByCondition,StorageObjectInUseProtection",
+            *self.api_server_flags,
         )
 
     def start_scheduler(self) -> None:
