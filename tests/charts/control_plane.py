@@ -19,6 +19,9 @@ TOKEN = "of-the-administrator"
 
 @unittest.skipUnless(os.environ.get("KUBERNETES_BIN"), "scripts/charts.sh needs micromamba to install Kubernetes")
 class ControlPlane(Site):
+    issuer = ""
+    """The `iss` claim of its tokens. The default is its address."""
+
     api_server_flags: tuple[str, ...] = ()
 
     def setUp(self) -> None:
@@ -30,8 +33,8 @@ class ControlPlane(Site):
         self.authority = self.root / "kubernetes/ca.crt"
 
         self._write_credentials()
-        self._start_api_server()
-        self.until("the API server is ready", self._is_ready)
+        self._start_store()
+        self.start_api_server()
 
     def _write_credentials(self) -> None:
         (self.root / "tokens").write_text(f"{TOKEN},admin,admin,system:masters\n")
@@ -44,13 +47,14 @@ class ControlPlane(Site):
         }
         (self.root / "kubeconfig").write_text(json.dumps(config))
 
-    def _spawn(self, program: Path, *arguments: str) -> None:
+    def _spawn(self, program: Path, *arguments: str) -> subprocess.Popen[bytes]:
         with (self.directory("logs") / program.name).open("wb") as log:
             process = subprocess.Popen([program, *arguments], cwd=self.root, stdout=log, stderr=log)
         self.addCleanup(process.wait)
         self.addCleanup(process.kill)
+        return process
 
-    def _start_api_server(self) -> None:
+    def _start_store(self) -> None:
         store = f"http://{self.host}:2379"
         self._spawn(
             Path(os.environ["CONCLAVE_BIN"]),
@@ -59,18 +63,21 @@ class ControlPlane(Site):
             f"--advertise-client-urls={store}",
             f"--listen-peer-urls=http://{self.host}:2380",
         )
-        self._spawn(
+
+    def start_api_server(self) -> None:
+        issuer = self.issuer or f"https://{self.host}"
+        self.api_server = self._spawn(
             self.programs / "kube-apiserver",
-            f"--etcd-servers={store}",
+            f"--etcd-servers=http://{self.host}:2379",
             f"--bind-address={self.host}",
             f"--advertise-address={self.host}",
             "--endpoint-reconciler-type=none",
-            "--service-cluster-ip-range=10.96.0.0/24",
+            "--service-cluster-ip-range=10.96.0.0/20",
             "--tls-cert-file=kubernetes/tls.crt",
             "--tls-private-key-file=kubernetes/tls.key",
             "--token-auth-file=tokens",
             "--authorization-mode=RBAC",
-            f"--service-account-issuer=https://{self.host}",
+            f"--service-account-issuer={issuer}",
             "--service-account-key-file=kubernetes/tls.crt",
             "--service-account-signing-key-file=kubernetes/tls.key",
             # As on OpenShift.
@@ -79,6 +86,7 @@ class ControlPlane(Site):
             "--disable-admission-plugins=ServiceAccount,TaintNodesByCondition,StorageObjectInUseProtection",
             *self.api_server_flags,
         )
+        self.until("the API server is ready", self._is_ready)
 
     def start_scheduler(self) -> None:
         arguments = ["--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0"]

@@ -1,0 +1,259 @@
+"""What the sync does after failures, restarts and mistakes."""
+
+import base64
+import json
+import secrets
+import shutil
+
+from pods import Pod
+from synced import EXPORT, IMPORT, PASSWORD, Sync, Synced, endpoint
+
+MACHINES = ("10.1.0.1", "10.1.0.2")
+PODS = ("10.2.0.1", "10.2.0.2")
+NEW_MACHINE = "10.1.0.3"
+NEW_POD = "10.2.0.3"
+SHORTEST_TTL_SECONDS = 10
+RENEWAL = "conclave_sync_last_renewal_timestamp_seconds"
+
+
+class Cases(Synced):
+    """The Service `web` imports two machines, and the Service `shop` exports two Pods."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.start_member()
+        self.add_user("east", exports=("shop",), imports=("web",))
+        self.register("web", *MACHINES)
+        self.kubernetes.create_service("web", {IMPORT: "web"})
+        self.kubernetes.export("shop", *PODS)
+
+    def start_and_wait(self, **values: object) -> Sync:
+        sync = self.start_sync("sync", "east", **values)
+        self.until_imported("web", *MACHINES)
+        self.until_exported("shop", *PODS)
+        return sync
+
+    def assert_both_directions_work(self) -> None:
+        self.register("web", NEW_MACHINE)
+        self.kubernetes.set_endpoints("shop", *map(endpoint, (*PODS, NEW_POD)))
+        self.until_imported("web", *MACHINES, NEW_MACHINE)
+        self.until_exported("shop", *PODS, NEW_POD)
+
+    def written(self) -> object:
+        return self.kubernetes.slice_versions("web"), self.records("shop")
+
+    def test_a_new_leader_and_a_restart_write_nothing(self) -> None:
+        leader = self.start_and_wait()
+        before = self.written()
+        standby = self.start_sync("standby")
+        self.until("the standby is ready", lambda: standby.passes("readinessProbe"))
+        self.assertFalse(standby.leads())
+
+        leader.stop()
+        self.until("the standby renews the exports", lambda: standby.metric(RENEWAL))
+        self.assert_stays(self.written, before, seconds=1)
+
+        standby.stop()
+        leader.start()
+        self.until("the restarted sync renews the exports", lambda: leader.metric(RENEWAL))
+        self.assert_stays(self.written, before, seconds=1)
+        self.assert_both_directions_work()
+
+    def test_records_outlast_their_ttl_while_the_api_server_is_down(self) -> None:
+        sync = self.start_and_wait(exportTtlSeconds=SHORTEST_TTL_SECONDS)
+        before = self.records("shop")
+
+        self.kubernetes.api_server.kill()
+        try:
+            # A sync that starts now has listed nothing, and must still renew the lease.
+            sync.stop()
+            sync.start()
+            self.assert_stays(lambda: self.records("shop"), before, seconds=SHORTEST_TTL_SECONDS + 2)
+            self.assertTrue(sync.passes("livenessProbe"))
+        finally:
+            self.kubernetes.start_api_server()
+        self.assert_both_directions_work()
+
+    def test_slices_stay_while_conclave_is_down_or_refuses_the_login(self) -> None:
+        sync = self.start_and_wait()
+        before = self.kubernetes.slice_versions("web")
+
+        self.member.kill()
+        self.assert_stays(lambda: self.kubernetes.slice_versions("web"), before, seconds=2)
+        self.assertTrue(sync.passes("livenessProbe"))
+        self.resume_member()
+
+        sync.stop()
+        (self.directory("sync-password") / "password").write_text("wrong")
+        sync.start()
+        self.until("the log names the cause", lambda: "password" in sync.log.read_text())
+        self.assert_stays(lambda: self.kubernetes.slice_versions("web"), before, seconds=1)
+
+        (self.directory("sync-password") / "password").write_text(PASSWORD)
+        self.assert_both_directions_work()
+
+    def replace_data(self, snapshot: str = "") -> None:
+        self.member.kill()
+        shutil.rmtree(self.root / "data")
+        if snapshot:
+            self.member.ctl("snapshot", "restore", snapshot, f"--data-dir={self.root / 'data'}")
+        self.resume_member()
+
+    def test_exports_return_and_imports_wait_when_conclave_is_restored_or_empty(self) -> None:
+        snapshot = str(self.root / "snapshot")
+        self.deregister("web", MACHINES[1])
+        self.member.ctl("snapshot", "save", snapshot)
+        self.register("web", MACHINES[1])
+        self.start_and_wait()
+        before = self.kubernetes.slice_versions("web")
+
+        self.replace_data(snapshot)
+        self.until_exported("shop", *PODS)
+        self.assert_stays(lambda: self.kubernetes.slice_versions("web"), before, seconds=1)
+        self.register("web", MACHINES[1])
+
+        self.replace_data()
+        self.until_exported("shop", *PODS)
+        self.assert_stays(lambda: self.kubernetes.slice_versions("web"), before, seconds=1)
+        self.register("web", MACHINES[0])
+        self.until_imported("web", MACHINES[0])
+
+    def test_records_expire_once_the_sync_has_been_gone_for_their_ttl(self) -> None:
+        sync = self.start_and_wait(exportTtlSeconds=SHORTEST_TTL_SECONDS)
+        self.assertEqual(sync.metric("conclave_sync_export_ttl_seconds"), SHORTEST_TTL_SECONDS)
+
+        sync.kill()
+        self.assert_stays(lambda: self.exported("shop"), list(PODS), seconds=SHORTEST_TTL_SECONDS / 2)
+        self.until_exported("shop")
+        self.assertEqual(self.kubernetes.imported("web"), list(MACHINES))
+
+    def test_installations_export_one_name_and_those_with_one_name_do_not_fight(self) -> None:
+        self.start_and_wait()
+        before = self.records("shop")
+
+        # This installation's name starts with the other's, and one of its Pods has the same address.
+        self.add_user("east-2", exports=("shop",))
+        self.kubernetes.enter_new_namespace()
+        self.kubernetes.export("shop", PODS[0], NEW_POD)
+        self.start_sync("second", "east-2")
+        self.until_exported("shop", PODS[0], NEW_POD, installation="east-2")
+        both = self.records("shop")
+        self.assertEqual({key: both.get(key) for key in before}, before)
+
+        self.kubernetes.enter_new_namespace()
+        self.kubernetes.export("shop", "10.3.0.1")
+        namesake = self.start_sync("namesake")
+        self.until("the namesake is ready", lambda: namesake.passes("readinessProbe"))
+        self.assert_stays(lambda: (namesake.leads(), self.records("shop")), (False, both), seconds=2)
+
+    def test_a_service_with_both_annotations_reaches_its_own_pods_once(self) -> None:
+        self.register("shop", MACHINES[0])
+        self.kubernetes.annotate("shop", IMPORT, "shop")
+        self.start_and_wait()
+
+        self.register("shop", MACHINES[1])
+        self.until_imported("shop", *MACHINES)
+        self.assert_stays(lambda: self.exported("shop"), list(PODS), seconds=1)
+
+        for machine in MACHINES:
+            self.deregister("shop", machine)
+        self.until_imported("shop")
+        self.assertEqual(self.exported("shop"), list(PODS))
+
+    def test_unready_and_terminating_pods_are_withdrawn(self) -> None:
+        self.start_and_wait()
+        entry = self.records("shop")[f"shop/east-{PODS[0]}:8080"]
+        self.assertIsNone(json.loads(base64.b64decode(entry["value"]))["Metadata"])
+
+        self.kubernetes.set_endpoints("shop", endpoint(PODS[0], ready=False, serving=False), endpoint(PODS[1]))
+        self.until_exported("shop", PODS[1])
+        self.kubernetes.set_endpoints("shop", endpoint(PODS[0]), endpoint(PODS[1], ready=False, terminating=True))
+        self.until_exported("shop", PODS[0])
+        # With publishNotReadyAddresses, Kubernetes calls even a terminating Pod ready.
+        self.kubernetes.set_endpoints("shop", endpoint(PODS[0], terminating=True))
+        self.until_exported("shop")
+
+    def test_addresses_that_kubernetes_rejects_are_left_out(self) -> None:
+        self.register("web", "db.example.com", "127.0.0.1", "169.254.0.9", "0.0.0.0", "[::1]", "[fe80::1]")
+        self.start_and_wait()
+        self.until("an Event names an instance", lambda: ":8080" in self.kubernetes.warnings("web", "InstanceSkipped"))
+        self.assert_both_directions_work()
+
+    def test_a_mistake_or_a_missing_permission_affects_only_its_service(self) -> None:
+        self.kubernetes.create_service("misnamed", {IMPORT: ""})
+        self.kubernetes.create_service("portless", {EXPORT: "shop", "conclave.dev/port": "grpc"})
+        self.kubernetes.create_service("unreadable", {IMPORT: "payroll"})
+        self.kubernetes.export("billing", NEW_POD)
+        sync = self.start_and_wait(exportTtlSeconds=SHORTEST_TTL_SECONDS)
+        self.until_warned("misnamed", "InvalidAnnotation", IMPORT)
+        self.until_warned("portless", "InvalidAnnotation", "grpc")
+        self.until_warned("unreadable", "PermissionDenied", "payroll/")
+        self.until_warned("billing", "PermissionDenied", "billing/")
+        self.until("the metric counts them", lambda: sync.metric("conclave_sync_failing_services") == 4)
+
+        self.grant("east", "readwrite", "billing")
+        self.until_exported("billing", NEW_POD)
+
+        # A renewal needs permission for every key on the lease.
+        self.member.ctl("role", "revoke-permission", "east", "--prefix", "billing/")
+        self.assert_stays(lambda: self.exported("shop"), list(PODS), seconds=SHORTEST_TTL_SECONDS + 2)
+        self.assert_both_directions_work()
+
+    def test_removing_an_annotation_or_a_service_removes_what_the_sync_wrote(self) -> None:
+        # Kubernetes itself deletes the slices of a deleted Service.
+        collector = [str(self.kubernetes.programs / "kube-controller-manager"), "--controllers=garbagecollector"]
+        flags = [f"--kubeconfig={self.kubernetes.root / 'kubeconfig'}", "--leader-elect=false", "--secure-port=0"]
+        Pod(self, "garbage-collector", {"containers": [{"command": collector, "args": flags}]}).start()
+        self.register("shop", NEW_MACHINE)
+        sync = self.start_and_wait()
+
+        def remove_annotations() -> None:
+            self.kubernetes.annotate("web", IMPORT, None)
+            self.kubernetes.annotate("shop", EXPORT, None)
+
+        def delete_services() -> None:
+            self.kubernetes.call("DELETE", "services/web")
+            self.kubernetes.call("DELETE", "services/shop")
+
+        for remove in [remove_annotations, delete_services]:
+            for is_down in [False, True]:
+                if is_down:
+                    sync.stop()
+                remove()
+                if is_down:
+                    sync.start()
+                self.until("the slices are gone", lambda: not self.kubernetes.imported_slices())
+                self.until(
+                    "only the machine is left", lambda: list(self.records("shop")) == [f"shop/{NEW_MACHINE}:8080"]
+                )
+
+                if remove is remove_annotations:
+                    delete_services()
+                self.kubernetes.create_service("web", {IMPORT: "web"})
+                self.kubernetes.create_service("shop", {EXPORT: "shop"}, selector={"app": "shop"})
+                self.until_imported("web", *MACHINES)
+                self.until_exported("shop", *PODS)
+
+    def test_removals_continue_and_additions_are_retried_when_there_is_no_space(self) -> None:
+        self.start_and_wait()
+
+        self.member.ctl("quota", "set", "shop/", "--keys=1")
+        self.kubernetes.set_endpoints("shop", endpoint(PODS[0]), endpoint(NEW_POD))
+        self.until_warned("shop", "ExportFailed", "quota")
+        self.until_exported("shop", PODS[0])
+        self.member.ctl("quota", "set", "shop/", "--keys=10")
+        self.until_exported("shop", PODS[0], NEW_POD)
+
+        self.member.ctl("quota", "storage", "1MiB", "--force")
+        self.until(
+            "the store is full", lambda: self.member.try_ctl("put", "filler", secrets.token_hex(50_000)).returncode
+        )
+        self.assertIn("NOSPACE", self.member.ctl("alarm", "list"))
+        self.kubernetes.set_endpoints("shop", *map(endpoint, PODS))
+        self.deregister("web", MACHINES[1])
+        self.until_exported("shop", PODS[0])
+        self.until_imported("web", MACHINES[0])
+
+        self.member.ctl("quota", "storage", "1GiB")
+        self.member.ctl("alarm", "disarm")
+        self.until_exported("shop", *PODS)
