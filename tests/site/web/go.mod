@@ -1,0 +1,3 @@
+module conclave.test/site/web
+
+go 1.26.0
