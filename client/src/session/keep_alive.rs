@@ -47,6 +47,7 @@ const FIRST_REPEAT_DELAY: Duration = Duration::from_millis(200);
 const MIN_REQUESTS_WHEN_FULL: usize = 3;
 /// How long to wait for the server to confirm a close, and then for the revocation that replaces it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+const REVOKE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Identifies this process in listings of locks.
 static PROCESS: LazyLock<ClientProcess> = LazyLock::new(|| {
@@ -465,9 +466,14 @@ impl KeepAliveTask {
         locked(&self.shared.locks).end();
         let client = self.client.clone();
         let session = self.session;
+        // After an outage, the cluster gives the lease its whole TTL again, so a long one is worth more attempts.
+        let give_up_at = Instant::now() + self.options.ttl;
         let revocation = tokio::spawn(async move {
-            if let Err(error) = client.revoke_lease(session).await {
-                tracing::debug!(session, %error, "cannot close the session; it will expire");
+            while let Err(error) = client.revoke_lease(session).await {
+                if !error.is_transient() || Instant::now() >= give_up_at {
+                    return tracing::debug!(session, %error, "cannot close the session; it will expire");
+                }
+                sleep(REVOKE_RETRY_DELAY).await;
             }
         });
         let _ = timeout(CLOSE_TIMEOUT, revocation).await;

@@ -4,7 +4,14 @@ use std::{fs, net::SocketAddr, sync::atomic::Ordering::SeqCst, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use conclave_client::{Client, Keys};
-use conclave_tests::{client::wait_for_keys, cluster::eventually, delay::delay, process::free_ports, proxy::Proxy};
+use conclave_tests::{
+    client::wait_for_keys,
+    cluster::{Cluster, eventually},
+    delay::delay,
+    etcdctl::Bare,
+    process::{Kind, free_ports},
+    proxy::Proxy,
+};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Running, exists, start};
@@ -102,9 +109,29 @@ async fn a_refusal_after_a_recovery_does_not_stop_the_program() -> Result<()> {
     service.set_healthy(true)?;
     service.wait_for_log("cannot register the instance").await?;
 
-    let ctl = conclave_tests::etcdctl::Bare::conclavectl(server.client)?;
+    let ctl = Bare::conclavectl(server.client)?;
     ctl.succeed(["--user=root:secret", "auth", "disable"], "")?;
     wait_for_keys(&client, "web/", 1).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_program_that_fails_during_an_outage_is_withdrawn_afterwards() -> Result<()> {
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, &[]).await?;
+    let web = WebServer::new()?;
+    let address = web.address.to_string();
+    let args = ["service", "register", "web", &address, &web.check(), QUICKLY, "--session-ttl=10m"];
+    let service = Running::start(cluster.server(0)?, &args, &web.script())?;
+    service.set_healthy(true)?;
+    service.wait_for_log("Registered").await?;
+
+    cluster.stop(0).await?;
+    service.set_healthy(false)?;
+    service.wait_for_log("the instance is withdrawn").await?;
+    delay(Duration::from_secs(15), "the first attempt to delete the record ends in this time").await;
+    cluster.start_member(0).await?;
+
+    let client = conclave_client::Options::new([cluster.server(0)?.url()]).connect().await?;
+    wait_for_keys(&client, "web/", 0).await
 }
 
 #[tokio::test]
