@@ -53,6 +53,12 @@ delivery:
   ## @param delivery.enabled Deliver CA bundles and users' Secrets to applications' namespaces. Adds permissions for ConfigMaps and namespaces
   enabled: false
 
+## @section Applications
+
+joinPolicy:
+  ## @param joinPolicy.enabled Add conclavectl and a login to new Pods with the label `conclave.dev/join`. Needs MutatingAdmissionPolicy (Kubernetes 1.36)
+  enabled: false
+
 ## @section Monitoring
 
 metrics:

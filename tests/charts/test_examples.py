@@ -71,14 +71,14 @@ class Deployments(Site):
         self.trust("conclave-client", "authority")
         self.trust("shop-conclave-tls", "authority", "expiring")
         # The lab runs web.yaml with its token. Here it has a certificate, and no lock that could end the Pod.
-        spec = pod_spec("web.yaml")
+        spec = pod_spec("web-without-policy.yaml")
         [container] = spec["containers"]
         del container["command"][: container["command"].index("--") + 1]
         container["env"][-1:] = [
             {"name": "CONCLAVECTL_CERT", "value": "/run/conclave/tls.crt"},
             {"name": "CONCLAVECTL_KEY", "value": "/run/conclave/tls.key"},
         ]
-        spec["volumes"][-1] = {"name": "login", "secret": {"secretName": "conclave-client"}}
+        spec["volumes"][-1] = {"name": "conclave-login", "secret": {"secretName": "conclave-client"}}
         web = Pod(self, "web", spec).start()
         self.until("DNS lists the Pod", lambda: self.is_in_dns(web))
 
@@ -98,8 +98,8 @@ class Deployments(Site):
 
 
 class Copies(unittest.TestCase):
-    def test_the_two_web_examples_differ_only_in_how_they_connect(self) -> None:
-        with_operator = pod_spec("web.yaml")
+    def test_the_two_long_web_examples_differ_only_in_how_they_connect(self) -> None:
+        with_operator = pod_spec("web-without-policy.yaml")
         environment = with_operator["containers"][0]["env"]
         environment[1:3] = [{"name": "CONCLAVECTL_ENDPOINTS", "value": "shop-conclave:2379"}]
         [_ca, token] = with_operator["volumes"][-1]["projected"]["sources"]
@@ -107,6 +107,14 @@ class Copies(unittest.TestCase):
         with_operator["volumes"][-1]["projected"]["sources"] = [token]
 
         self.assertEqual(pod_spec("web-without-operator.yaml"), with_operator)
+
+    def test_the_short_example_adds_six_lines_apart_from_its_probe_and_account(self) -> None:
+        lines = (EXAMPLES / "web.yaml").read_text().splitlines()
+        self.assertLessEqual(sum(line.endswith("# +") for line in lines), 6)
+
+        plain = "\n".join(line for line in lines if "# +" not in line)
+        self.assertNotIn("conclave", plain.lower())
+        self.assertEqual(first(list(yaml.safe_load_all(plain)), "Deployment")["spec"]["replicas"], 2)
 
 
 class Compose(Site):

@@ -1,4 +1,4 @@
-# Enables every optional feature and overrides every name.
+# Overrides every name, and enables every optional feature that all supported versions of Kubernetes have.
 replicas: 2
 image: {digest: "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef", pullSecrets: [{name: registry}]}
 log: {filter: "info,conclave_operator=debug", json: true}

@@ -18,19 +18,26 @@ spec:
           command: [/conclave/conclavectl, lock, web-leader, "--ready-url=http://0.0.0.0:8081", "--check=http://$(POD_IP):8080/", --,
                     /conclave/conclavectl, service, register, web, "$(POD_IP):8080", "--check=http://$(POD_IP):8080/", --drain=0s, --]
           args: [python3, -m, http.server, "--bind=$(POD_IP)", "8080"]
-          securityContext: &restricted {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           readinessProbe: {httpGet: {path: /, port: 8081}}
           env:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: CONCLAVECTL_ENDPOINTS, value: "shop-conclave:2379"}
             - {name: CONCLAVECTL_TOKEN_FILE, value: /run/conclave/token}
-          volumeMounts: [{name: tools, mountPath: /conclave}, {name: login, mountPath: /run/conclave}]
+          # The token is renewed, so do not mount it with subPath.
+          volumeMounts: [{name: conclave-tools, mountPath: /conclave}, {name: conclave-login, mountPath: /run/conclave}]
       initContainers:
-        - {name: tools, image: CONCLAVE_IMAGE, command: [conclavectl, copy-self, /conclave],
-           securityContext: *restricted, volumeMounts: [{name: tools, mountPath: /conclave}]}
+        - name: conclave-tools
+          image: CONCLAVE_IMAGE
+          command: [conclavectl, copy-self, /conclave]
+          securityContext: {runAsNonRoot: true, allowPrivilegeEscalation: false, readOnlyRootFilesystem: true,
+                            capabilities: {drop: [ALL]}, seccompProfile: {type: RuntimeDefault}}
+          volumeMounts: [{name: conclave-tools, mountPath: /conclave}]
       volumes:
-        - {name: tools, emptyDir: {}}
-        - {name: login, projected: {sources: [
-           {serviceAccountToken: {path: token, audience: shop-conclave.NAMESPACE.svc, expirationSeconds: 600}}]}}
+        - {name: conclave-tools, emptyDir: {}}
+        - name: conclave-login
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, audience: shop-conclave.NAMESPACE.svc, expirationSeconds: 600}
 ---
 {apiVersion: v1, kind: ServiceAccount, metadata: {name: web}}

@@ -1,37 +1,47 @@
-# One Pod runs a stock image's web server and is listed in DNS. The other waits for the lock.
-# The lines that end with `# +` are all that Conclave adds.
+# One Pod runs a stock image's web server and registers it. The other waits for the lock.
+# Conclave adds the lines marked `# +`, and the ServiceAccount. The label needs the operator's join policy.
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: web, namespace: web}
+metadata:
+  name: web
+  namespace: web
 spec:
   replicas: 2
   minReadySeconds: 10 # +
-  selector: {matchLabels: {app: web}}
+  selector:
+    matchLabels:
+      app: web
   template:
-    metadata: {labels: {app: web}}
+    metadata:
+      labels:
+        app: web
+        conclave.dev/join: orders.shop # +
     spec:
-      serviceAccountName: web # +
-      securityContext: {runAsNonRoot: true, runAsUser: 65532, seccompProfile: {type: RuntimeDefault}}
+      serviceAccountName: web # + account
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: web
           image: python:3.13-alpine
-          command: [/conclave/conclavectl, lock, web-leader, "--ready-url=http://0.0.0.0:8081", "--check=http://$(POD_IP):8080/", --, # +
-                    /conclave/conclavectl, service, register, web, "$(POD_IP):8080", "--check=http://$(POD_IP):8080/", --drain=0s, --] # +
+          command: [/conclave/conclavectl, lock, web-leader, # +
+                    "--ready-url=http://0.0.0.0:8081", "--check=http://$(POD_IP):8080/", --, # +
+                    /conclave/conclavectl, service, register, web, "$(POD_IP):8080", # +
+                    "--check=http://$(POD_IP):8080/", --drain=0s, --] # +
           args: [python3, -m, http.server, "--bind=$(POD_IP)", "8080"]
-          securityContext: &restricted {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-          readinessProbe: {httpGet: {path: /, port: 8081}} # +
-          env: # +
-            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}} # +
-            - {name: CONCLAVECTL_ENDPOINTS, value: "https://orders.shop.svc:2379"} # +
-            - {name: CONCLAVECTL_CACERT, value: /run/conclave/ca.crt} # +
-            - {name: CONCLAVECTL_TOKEN_FILE, value: /run/conclave/token} # +
-          volumeMounts: [{name: tools, mountPath: /conclave}, {name: login, mountPath: /run/conclave}] # +
-      initContainers: # +
-        - {name: tools, image: CONCLAVE_IMAGE, command: [conclavectl, copy-self, /conclave], # +
-           securityContext: *restricted, volumeMounts: [{name: tools, mountPath: /conclave}]} # +
-      volumes: # +
-        - {name: tools, emptyDir: {}} # +
-        - {name: login, projected: {sources: [{configMap: {name: orders-ca}}, # +
-           {serviceAccountToken: {path: token, audience: orders.shop.svc, expirationSeconds: 600}}]}} # +
---- # +
-{apiVersion: v1, kind: ServiceAccount, metadata: {name: web, namespace: web}} # +
+          readinessProbe: # + probe
+            httpGet: # + probe
+              path: / # + probe
+              port: 8081 # + probe
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop: [ALL]
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: web
+  namespace: web

@@ -1,0 +1,44 @@
+# This is web.yaml for a Kubernetes without the join policy. It spells out what the label adds.
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web, namespace: web}
+spec:
+  replicas: 2
+  minReadySeconds: 10
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec:
+      serviceAccountName: web
+      securityContext: {runAsNonRoot: true, runAsUser: 65532, seccompProfile: {type: RuntimeDefault}}
+      containers:
+        - name: web
+          image: python:3.13-alpine
+          command: [/conclave/conclavectl, lock, web-leader, "--ready-url=http://0.0.0.0:8081", "--check=http://$(POD_IP):8080/", --,
+                    /conclave/conclavectl, service, register, web, "$(POD_IP):8080", "--check=http://$(POD_IP):8080/", --drain=0s, --]
+          args: [python3, -m, http.server, "--bind=$(POD_IP)", "8080"]
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          readinessProbe: {httpGet: {path: /, port: 8081}}
+          env:
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            - {name: CONCLAVECTL_ENDPOINTS, value: "https://orders.shop.svc:2379"}
+            - {name: CONCLAVECTL_CACERT, value: /run/conclave/ca.crt}
+            - {name: CONCLAVECTL_TOKEN_FILE, value: /run/conclave/token}
+          # The token and the CA are renewed, so do not mount them with subPath.
+          volumeMounts: [{name: conclave-tools, mountPath: /conclave}, {name: conclave-login, mountPath: /run/conclave}]
+      initContainers:
+        - name: conclave-tools
+          image: CONCLAVE_IMAGE
+          command: [conclavectl, copy-self, /conclave]
+          securityContext: {runAsNonRoot: true, allowPrivilegeEscalation: false, readOnlyRootFilesystem: true,
+                            capabilities: {drop: [ALL]}, seccompProfile: {type: RuntimeDefault}}
+          volumeMounts: [{name: conclave-tools, mountPath: /conclave}]
+      volumes:
+        - {name: conclave-tools, emptyDir: {}}
+        - name: conclave-login
+          projected:
+            sources:
+              - configMap: {name: orders-ca}
+              - serviceAccountToken: {path: token, audience: orders.shop.svc, expirationSeconds: 600}
+---
+{apiVersion: v1, kind: ServiceAccount, metadata: {name: web, namespace: web}}
