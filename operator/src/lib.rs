@@ -7,6 +7,8 @@
 //! exhaustively for small clusters. [`observe`] builds the planner's input, [`manifest`] builds objects,
 //! [`certificates`] issues and rotates certificates, [`access`] manages permissions, [`control`] runs the loop, and
 //! [`report`] builds the status.
+//!
+//! [`sync`] is a separate process, which copies between Kubernetes' Services and Conclave's catalog.
 #![forbid(unsafe_code)]
 
 pub mod access;
@@ -22,3 +24,4 @@ pub mod observe;
 pub mod plan;
 pub mod report;
 pub mod resource;
+pub mod sync;

@@ -1,4 +1,4 @@
-//! The `conclave-operator` binary, which runs the operator or prints its next steps.
+//! The `conclave-operator` binary, which runs the operator or the sync, or prints the operator's next steps.
 
 #![forbid(unsafe_code)]
 
@@ -19,6 +19,7 @@ use conclave_operator::{
     observe::eligible_nodes,
     plan::{Plan, plan},
     resource::{ConclaveCluster, definitions},
+    sync,
 };
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, ResourceExt, api::ListParams};
@@ -43,6 +44,8 @@ struct Cli {
 enum Command {
     /// Manage clusters until SIGTERM
     Run(Run),
+    /// Sync annotated Services with Conclave's catalog until SIGTERM
+    Sync(Box<sync::Flags>),
     /// Show the next step for each cluster without taking it
     Plan(Show),
     /// Print the CRDs, for `kubectl apply --server-side -f -`
@@ -90,6 +93,7 @@ fn default_name() -> String {
 async fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Run(args) => run(args).await,
+        Command::Sync(flags) => run_sync(&flags).await,
         Command::Plan(args) => print_plans(args).await,
         Command::Crd => print_crds(),
         Command::Version => {
@@ -108,19 +112,40 @@ async fn main() -> ExitCode {
 
 type Done = Result<(), Box<dyn std::error::Error>>;
 
-async fn run(args: Run) -> Done {
+fn start_logging(as_json: bool) {
     let filter = EnvFilter::try_from_env("CONCLAVE_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     let log = log.with_ansi(std::io::stderr().is_terminal());
-    if args.log_json {
-        log.json().init()
-    } else {
-        log.init()
-    }
+    if as_json { log.json().init() } else { log.init() }
+}
+
+/// Completes on SIGTERM or SIGINT, after it has logged `message`.
+fn stop_signal(message: &'static str) -> std::io::Result<impl Future<Output = ()>> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    Ok(async move {
+        tokio::select! { _ = terminate.recv() => (), _ = interrupt.recv() => () }
+        tracing::info!("{message}");
+    })
+}
+
+async fn run_sync(flags: &sync::Flags) -> Done {
+    start_logging(flags.log_json);
+    let stop = stop_signal("shutting down")?;
+
+    let metrics = Arc::<sync::Metrics>::default();
+    let served = Arc::clone(&metrics);
+    tokio::spawn(metrics::serve(listen(flags.listen).await?, move || served.text()));
+
+    Ok(Box::pin(sync::run(flags, connect()?, metrics, stop)).await?)
+}
+
+async fn run(args: Run) -> Done {
+    start_logging(args.log_json);
 
     let metrics = Arc::<Metrics>::default();
-    let listener = listen(args.listen).await.map_err(|error| format!("cannot listen on {}: {error}", args.listen))?;
-    tokio::spawn(metrics::serve(listener, Arc::clone(&metrics)));
+    let served = Arc::clone(&metrics);
+    tokio::spawn(metrics::serve(listen(args.listen).await?, move || served.text()));
 
     let client = connect()?;
     // Operators compete only with those that manage the same clusters.
@@ -130,13 +155,7 @@ async fn run(args: Run) -> Done {
         .map_or_else(|| "conclave-operator".to_owned(), |name| format!("conclave-operator-{name}"));
     let mut lease = Lease::new(&client, client.default_namespace(), &lease_name, &args.name);
 
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let stop = async move {
-        tokio::select! { _ = terminate.recv() => (), _ = interrupt.recv() => () }
-        tracing::info!("shutting down after the current reconciliations");
-    };
-    let mut stop = Box::pin(stop);
+    let mut stop = Box::pin(stop_signal("shutting down after the current reconciliations")?);
 
     // Reconcile only while holding the lease.
     tokio::select! {
@@ -158,13 +177,14 @@ fn connect() -> Result<Client, api_client::Error> {
 }
 
 /// `[::]` falls back to IPv4 on a kernel without IPv6.
-async fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
-    match TcpListener::bind(address).await {
+async fn listen(address: SocketAddr) -> Result<TcpListener, String> {
+    let bound = match TcpListener::bind(address).await {
         Err(_) if address.ip() == Ipv6Addr::UNSPECIFIED => {
             TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port())).await
         }
         bound => bound,
-    }
+    };
+    bound.map_err(|error| format!("cannot listen on {address}: {error}"))
 }
 
 async fn print_plans(args: Show) -> Done {

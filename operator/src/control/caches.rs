@@ -44,7 +44,7 @@ pub(super) struct Caches {
 }
 
 /// Returns the API for one namespace, or for all.
-pub(super) fn api<K>(client: &Client, namespace: Option<&str>) -> Api<K>
+pub(crate) fn api<K>(client: &Client, namespace: Option<&str>) -> Api<K>
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
 {

@@ -38,6 +38,7 @@ mod steps;
 mod supporting;
 mod users;
 
+pub(crate) use caches::api;
 pub use lease::{Lease, Lost};
 pub use live::{nodes, read, read_namespaced};
 pub use observation::Observation;

@@ -48,7 +48,7 @@ pub struct ScheduleHealth {
     pub last_success_s: u64,
 }
 
-fn register<C: Collector + Clone + 'static>(registry: &Registry, metric: prometheus::Result<C>) -> C {
+pub(crate) fn register<C: Collector + Clone + 'static>(registry: &Registry, metric: prometheus::Result<C>) -> C {
     let metric = metric.expect("metric names and labels are valid constants");
     registry.register(Box::new(metric.clone())).expect("each metric is registered once");
     metric

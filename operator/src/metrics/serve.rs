@@ -7,14 +7,16 @@ use hyper::{Response, body::Bytes, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{net::TcpListener, sync::Semaphore};
 
-use super::Metrics;
-
 /// Connection limit. A scraper keeps one connection, and the kubelet opens one at a time.
 const CONNECTIONS: usize = 32;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves requests until the future is dropped.
-pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) -> Infallible {
+/// Serves requests until the future is dropped. `metrics` renders the Prometheus text format.
+pub async fn serve(
+    listener: TcpListener,
+    metrics: impl Fn() -> prometheus::Result<String> + Send + Sync + 'static,
+) -> Infallible {
+    let metrics = Arc::new(metrics);
     let permits = Arc::new(Semaphore::new(CONNECTIONS));
     loop {
         let permit = Arc::clone(&permits).acquire_owned().await;
@@ -26,7 +28,7 @@ pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) -> Infallible {
         let metrics = Arc::clone(&metrics);
         tokio::spawn(async move {
             let _permit = permit;
-            let response = service_fn(|request| std::future::ready(respond(&request, &metrics)));
+            let response = service_fn(|request| std::future::ready(respond(&request, &*metrics)));
             let mut connection = http1::Builder::new();
             connection.timer(TokioTimer::new()).header_read_timeout(TIMEOUT);
             // A client that disconnects is not an error for the operator.
@@ -35,11 +37,14 @@ pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) -> Infallible {
     }
 }
 
-fn respond<B>(request: &hyper::Request<B>, metrics: &Metrics) -> Result<Response<Full<Bytes>>, hyper::http::Error> {
+fn respond<B>(
+    request: &hyper::Request<B>,
+    metrics: impl Fn() -> prometheus::Result<String>,
+) -> Result<Response<Full<Bytes>>, hyper::http::Error> {
     let (status, body) = match request.uri().path() {
-        "/metrics" => metrics.text().map_or_else(|error| (500, error.to_string()), |text| (200, text)),
-        // A standby operator is as healthy as the leader.
-        "/livez" | "/readyz" => (200, "ok\n".to_owned()),
+        "/metrics" => metrics().map_or_else(|error| (500, error.to_string()), |text| (200, text)),
+        // A standby is as healthy as the leader.
+        "/livez" | "/healthz" | "/readyz" => (200, "ok\n".to_owned()),
         _ => (404, "not found; use /metrics, /livez or /readyz\n".to_owned()),
     };
     Response::builder().status(status).header("content-type", "text/plain; version=0.0.4").body(Full::from(body))

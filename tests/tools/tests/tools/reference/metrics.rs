@@ -1,4 +1,4 @@
-//! The metric reference, from the metrics that members, the gRPC proxy and the operator export.
+//! The metric reference, from the metrics that members, the gRPC proxy, the operator and the sync export.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -103,6 +103,12 @@ fn operator_metrics() -> Result<String> {
     Ok(metrics.text()?)
 }
 
+fn sync_metrics() -> Result<String> {
+    let metrics = conclave_operator::sync::Metrics::default();
+    let _leading = metrics.lead();
+    Ok(metrics.text()?)
+}
+
 #[tokio::test]
 async fn the_metric_reference_is_current() -> Result<()> {
     let cluster = Cluster::unproxied(Kind::Conclave, 2, vec!["--metrics=extensive".to_owned()])?;
@@ -111,6 +117,7 @@ async fn the_metric_reference_is_current() -> Result<()> {
         describe("## Member", &(optional_metrics().await? + &member_metrics(member).await?)),
         describe("## gRPC proxy", &proxy_metrics(member).await?),
         describe("## Operator", &operator_metrics()?),
+        describe("## Sync", &sync_metrics()?),
     ];
     check_page("docs/reference/metrics.md", &sections.concat())
 }

@@ -1,0 +1,158 @@
+//! Follows and writes the records that one Service has under one name.
+
+use std::collections::BTreeMap;
+
+use conclave_client::{Changes, Delete, Error, EventType, KeyValue, Put};
+
+use super::{
+    lease::Lease,
+    plan::{self, Owner, Plan, Stored},
+};
+use crate::sync::{
+    feed::Feed,
+    intent::Export,
+    scope::ObjectName,
+    slice::{Slices, catch_up},
+    term::Term,
+};
+
+/// The most records in one transaction. By default, members allow twice as many.
+const MAX_BATCH: usize = 64;
+
+#[derive(Clone, PartialEq)]
+pub(super) enum Goal {
+    Export(Export),
+    /// No records under this name.
+    Withdraw(String),
+}
+
+impl Goal {
+    pub(super) fn name(&self) -> &str {
+        match self {
+            Self::Export(Export { name, .. }) | Self::Withdraw(name) => name,
+        }
+    }
+}
+
+pub(super) struct Records<'t> {
+    term: &'t Term,
+    service: &'t ObjectName,
+    pub(super) goal: Goal,
+    pub(super) feed: Feed,
+    /// What precedes the address in a key.
+    prefix: String,
+    plan: Plan,
+    seen: Slices,
+    /// The revision of each write that the feed has not reached yet, by address. Older events are out of date.
+    unconfirmed: BTreeMap<String, i64>,
+    /// Shrinks after a refusal, so that the records that still fit a quota are written.
+    batch_size: usize,
+}
+
+impl<'t> Records<'t> {
+    pub(super) async fn open(term: &'t Term, service: &'t ObjectName, goal: Goal) -> Result<Self, Error> {
+        let prefix = format!("{}/{}-", goal.name(), term.settings.installation);
+        let (listing, feed) = Feed::open(term, &prefix).await?;
+        let mut records = Self {
+            term,
+            service,
+            goal,
+            feed,
+            prefix,
+            plan: Plan::default(),
+            seen: Slices::new(),
+            unconfirmed: BTreeMap::new(),
+            batch_size: MAX_BATCH,
+        };
+        listing.iter().for_each(|kv| records.observe(kv, EventType::Put));
+        Ok(records)
+    }
+
+    pub(super) fn apply(&mut self, responses: &[Changes]) {
+        for event in responses.iter().flat_map(|changes| &changes.events) {
+            event.kv.iter().for_each(|kv| self.observe(kv, event.r#type()));
+        }
+        let reached = responses.last().map_or(0, |changes| changes.revision);
+        self.unconfirmed.retain(|_, revision| *revision > reached);
+    }
+
+    fn observe(&mut self, kv: &KeyValue, kind: EventType) {
+        let Ok(address) = str::from_utf8(&kv.key[self.prefix.len()..]) else { return };
+        if self.unconfirmed.get(address).is_some_and(|revision| kv.mod_revision <= *revision) {
+            return;
+        }
+        let stored = (kind == EventType::Put).then(|| {
+            let owner = Owner::of(address, &kv.value, kv.lease, self.term.leases.belongs_to(kv.lease, self.service));
+            Stored { value: kv.value.to_vec(), lease: kv.lease, owner }
+        });
+        self.plan.set_stored(address, stored);
+    }
+
+    pub(super) fn set_slices(&mut self, slices: &Slices) {
+        let Goal::Export(export) = &self.goal else { return };
+        let (added, removed) = catch_up(&mut self.seen, slices);
+        for instance in added.iter().flat_map(|slice| plan::instances(export, slice)) {
+            self.plan.add(instance);
+        }
+        for instance in removed.iter().flat_map(|slice| plan::instances(export, slice)) {
+            self.plan.remove(&instance);
+        }
+    }
+
+    /// Puts one batch of records, and makes all deletions even if that fails. Returns whether nothing is left to do.
+    pub(super) async fn write(&mut self, lease: &mut Lease<'_>) -> Result<bool, Error> {
+        self.plan.set_lease(lease.id());
+        // A transaction with a put is refused as a whole when the store is full.
+        let put = self.put_batch(lease).await;
+        self.delete_all().await?;
+        put.map(|()| !self.plan.has_puts())
+    }
+
+    async fn put_batch(&mut self, lease: &mut Lease<'_>) -> Result<(), Error> {
+        let mut replacement = Ok(());
+        if lease.id() == 0 && self.plan.has_puts() {
+            lease.replace(self.goal.name()).await?;
+        } else if lease.has_wrong_ttl() && matches!(self.goal, Goal::Export(_)) {
+            replacement = lease.replace(self.goal.name()).await;
+        }
+        self.plan.set_lease(lease.id());
+
+        let batch: Vec<_> = self.plan.puts().take(self.batch_size).collect();
+        if batch.is_empty() {
+            return replacement;
+        }
+        let puts = batch.iter().map(|(address, value)| Put::new(self.key(address), value.clone()).lease(lease.id()));
+        let revision = self.term.commit(puts.map(Into::into).collect()).await.inspect_err(|error| match error {
+            Error::SessionLost => lease.forget(),
+            _ => self.batch_size = 1,
+        })?;
+
+        self.batch_size = MAX_BATCH.min(self.batch_size * 2);
+        for (address, value) in batch {
+            self.record_write(address, Some(Stored { value, lease: lease.id(), owner: Owner::ThisExport }), revision);
+        }
+        replacement
+    }
+
+    async fn delete_all(&mut self) -> Result<(), Error> {
+        loop {
+            let batch: Vec<_> = self.plan.deletions().take(MAX_BATCH).collect();
+            if batch.is_empty() {
+                return Ok(());
+            }
+            let deletions = batch.iter().map(|address| Delete::key(self.key(address)).into()).collect();
+            let revision = self.term.commit(deletions).await?;
+            batch.into_iter().for_each(|address| self.record_write(address, None, revision));
+        }
+    }
+
+    fn key(&self, address: &str) -> String {
+        format!("{}{address}", self.prefix)
+    }
+
+    fn record_write(&mut self, address: String, stored: Option<Stored>, revision: i64) {
+        self.term.metrics.conclave_writes.inc();
+        self.plan.set_stored(&address, stored);
+        self.unconfirmed.insert(address, revision);
+    }
+}

@@ -1,0 +1,184 @@
+//! Keeps the slices of one Service equal to the instances of a service in Conclave.
+
+mod instances;
+mod plan;
+mod writer;
+
+use std::{collections::VecDeque, net::SocketAddr, sync::Arc, time::Duration};
+
+use conclave_client::{Backoff, Changes, Error};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until},
+};
+
+use self::{instances::Instances, plan::Plan, writer::Writer};
+use super::{
+    feed::Feed,
+    intent::Import,
+    metrics::Counted,
+    problem::{Problem, Problems, Reason},
+    scope::{ObjectName, View},
+    slice::{Origin, Slice, Slices, catch_up},
+    term::Term,
+};
+
+/// The time that instances get to register again after Conclave may have lost them.
+const REGISTRATION_GRACE: Duration = Duration::from_secs(15);
+/// How long a Pod still counts as the Service's own after it has left. Otherwise, a Service that also exports would
+/// import the Pod's record just before that is deleted.
+const DEPARTURE_GRACE: Duration = Duration::from_secs(2);
+
+/// Returns once the Service imports nothing and has no imported slice.
+pub(super) async fn run(term: Arc<Term>, service: ObjectName, view: watch::Receiver<View>) {
+    let _counted = Counted::new(&term.metrics.imports);
+    let problems = Problems::default();
+    let mut importer = Importer {
+        term: &term,
+        service: &service,
+        view: view.clone(),
+        problems: &problems,
+        hold_until: term.connected_since + REGISTRATION_GRACE,
+    };
+    tokio::select! {
+        () = importer.run() => {}
+        () = problems.report(&term, &service, view) => {}
+    }
+}
+
+struct Importer<'t> {
+    term: &'t Term,
+    service: &'t ObjectName,
+    view: watch::Receiver<View>,
+    problems: &'t Problems,
+    /// Until then, an endpoint stays if its instance is missing from a listing.
+    hold_until: Instant,
+}
+
+impl Importer<'_> {
+    async fn run(&mut self) {
+        let mut backoff = Backoff::default();
+        while self.view.borrow().needs_importer() {
+            let intent = self.view.borrow_and_update().intents.import.clone();
+            let problem = match intent {
+                None => self.delete_slices().await.err().map(|error| Problem::of_slice(&error)),
+                Some(Err(mistake)) => Some(Problem::new(Reason::InvalidAnnotation, mistake)),
+                Some(Ok(import)) => match self.follow(&import).await {
+                    Ok(()) => {
+                        // The endpoints of the former intent have no claim to stay.
+                        self.hold_until = Instant::now();
+                        continue;
+                    }
+                    Err(Error::Compacted) => {
+                        self.hold_until = Instant::now() + REGISTRATION_GRACE;
+                        None
+                    }
+                    Err(error) => Some(Problem::of_import(&import.name, &error)),
+                },
+            };
+
+            self.problems.set(problem);
+            tokio::select! {
+                Ok(()) = self.view.changed() => {}
+                () = backoff.wait() => {}
+            }
+        }
+    }
+
+    async fn delete_slices(&self) -> kube::Result<()> {
+        let writer = Writer::new(self.term, self.service);
+        let slices = self.view.borrow().slices.clone();
+        for (name, slice) in slices.iter().filter(|(_, slice)| slice.origin == Origin::ThisInstallation) {
+            writer.delete(name, &slice.version).await?;
+        }
+        Ok(())
+    }
+
+    /// Keeps the slices current, until the Service asks for something else or its instances cannot be read.
+    async fn follow(&mut self, import: &Import) -> Result<(), Error> {
+        let prefix = format!("{}/", import.name);
+        let (listing, mut feed) = Feed::open(self.term, &prefix).await?;
+
+        let mut plan = Plan::default();
+        let mut writer = Writer::new(self.term, self.service);
+        writer.adopt(&self.view.borrow().slices, import, &mut plan);
+        let mut hold_until = Some(self.hold_until).filter(|until| *until > Instant::now());
+        if hold_until.is_some() {
+            plan.hold_all();
+        }
+        let mut instances = Instances::default();
+        for kv in listing {
+            instances.set(&kv.key[prefix.len()..], &kv.value, &mut plan)?;
+        }
+
+        let mut native = NativeAddresses::default();
+        let mut backoff = Backoff::default();
+        let mut has_new_view = true;
+        loop {
+            if std::mem::take(&mut has_new_view) || self.view.has_changed().unwrap_or(false) {
+                let view = self.view.borrow_and_update();
+                if !matches!(&view.intents.import, Some(Ok(current)) if current == import) {
+                    return Ok(());
+                }
+                native.update(&view.slices, &import.port.name, &mut plan);
+                writer.compare(&view.slices);
+            }
+            native.forget_departed(&mut plan);
+            if hold_until.take_if(|until| *until <= Instant::now()).is_some() {
+                plan.release_all();
+            }
+
+            let failure = Box::pin(writer.write_all(import, &mut plan)).await.err();
+            let problem = failure.as_ref().filter(|error| !writer::is_stale(error)).map(Problem::of_slice);
+            let skipped = instances.describe_skipped().map(|note| Problem::new(Reason::InstanceSkipped, note));
+            self.problems.set(problem.into_iter().chain(skipped));
+
+            let timer = hold_until.into_iter().chain(native.next_departure()).min();
+            tokio::select! {
+                changes = Feed::next(Some(&mut feed)) => {
+                    for kv in changes?.into_iter().flat_map(|Changes { events, .. }| events).filter_map(|event| event.kv) {
+                        instances.set(&kv.key[prefix.len()..], &kv.value, &mut plan)?;
+                    }
+                }
+                Ok(()) = self.view.changed() => has_new_view = true,
+                () = sleep_until(timer.unwrap_or_else(Instant::now)), if timer.is_some() => {}
+                () = backoff.wait(), if failure.is_some() => {}
+            }
+        }
+    }
+}
+
+/// Tells the plan which addresses the Service reaches without the sync.
+#[derive(Default)]
+struct NativeAddresses {
+    seen: Slices,
+    /// The addresses of replaced and deleted slices, each with the time until which they count.
+    departed: VecDeque<(Instant, Vec<SocketAddr>)>,
+}
+
+impl NativeAddresses {
+    fn update(&mut self, slices: &Slices, port_name: &str, plan: &mut Plan) {
+        let addresses = |slices: Vec<Arc<Slice>>| -> Vec<SocketAddr> {
+            let native = slices.iter().filter(|slice| slice.origin == Origin::Native);
+            native.flat_map(|slice| slice.addresses(port_name)).map(|(address, _)| address).collect()
+        };
+        let (added, removed) = catch_up(&mut self.seen, slices);
+        addresses(added).into_iter().for_each(|address| plan.add_native(address));
+
+        let departed = addresses(removed);
+        if !departed.is_empty() {
+            self.departed.push_back((Instant::now() + DEPARTURE_GRACE, departed));
+        }
+    }
+
+    fn next_departure(&self) -> Option<Instant> {
+        self.departed.front().map(|(until, _)| *until)
+    }
+
+    fn forget_departed(&mut self, plan: &mut Plan) {
+        let due = self.departed.partition_point(|(until, _)| *until <= Instant::now());
+        for address in self.departed.drain(..due).flat_map(|(_, addresses)| addresses) {
+            plan.remove_native(address);
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! Reads what a Service's annotations ask for.
+
+use std::net::{IpAddr, SocketAddr};
+
+use conclave_client::Record;
+use k8s_openapi::api::core::v1::{Service, ServicePort};
+use kube::ResourceExt;
+
+const IMPORT: &str = "conclave.dev/import";
+const EXPORT: &str = "conclave.dev/export";
+const PORT: &str = "conclave.dev/port";
+const EXPORT_ADDRESS: &str = "conclave.dev/export-address";
+const EXPORT_METADATA: &str = "conclave.dev/export-metadata";
+
+/// `None` if the Service asks for nothing. An error describes a mistake in its annotations.
+pub(super) type Intent<T> = Option<Result<T, String>>;
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Intents {
+    /// `None` if the Service does not exist.
+    pub(super) uid: Option<String>,
+    pub(super) import: Intent<Import>,
+    pub(super) export: Intent<Export>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Import {
+    pub(super) name: String,
+    pub(super) port: Port,
+    /// The UID of the Service, which owns the slices.
+    pub(super) owner: String,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Export {
+    pub(super) name: String,
+    pub(super) port_name: String,
+    pub(super) addresses: Addresses,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Addresses {
+    Pods { with_zones: bool },
+    LoadBalancer(Vec<String>),
+}
+
+/// What a port of a Service and the port of its slices have in common.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Port {
+    pub(super) name: String,
+    pub(super) protocol: Option<String>,
+    pub(super) app_protocol: Option<String>,
+}
+
+impl Intents {
+    pub(super) fn of(service: &Service) -> Self {
+        // The garbage collector may be deleting the Service's slices, which must not be written again.
+        if service.metadata.deletion_timestamp.is_some() {
+            return Self::default();
+        }
+        Self {
+            uid: service.uid(),
+            import: annotation(service, IMPORT).map(|name| import(service, name)),
+            export: annotation(service, EXPORT).map(|name| export(service, name)),
+        }
+    }
+}
+
+fn annotation<'s>(service: &'s Service, key: &str) -> Option<&'s str> {
+    service.annotations().get(key).map(String::as_str)
+}
+
+fn service_type(service: &Service) -> Option<&str> {
+    service.spec.as_ref()?.type_.as_deref()
+}
+
+fn import(service: &Service, name: &str) -> Result<Import, String> {
+    let name = service_name(IMPORT, name)?;
+    let port = chosen_port(service)?.clone();
+    let port = Port { name: port.name.unwrap_or_default(), protocol: port.protocol, app_protocol: port.app_protocol };
+    Ok(Import { name, port, owner: service.uid().unwrap_or_default() })
+}
+
+fn export(service: &Service, name: &str) -> Result<Export, String> {
+    let name = service_name(EXPORT, name)?;
+    let port = chosen_port(service)?;
+    let with_zones = match annotation(service, EXPORT_METADATA) {
+        None | Some("false") => false,
+        Some("true") => true,
+        Some(other) => return Err(format!("{EXPORT_METADATA} must be \"true\" or \"false\", not {other:?}")),
+    };
+
+    let addresses = match annotation(service, EXPORT_ADDRESS) {
+        None | Some("pods") => Addresses::Pods { with_zones },
+        Some("load-balancer") if service_type(service) != Some("LoadBalancer") => {
+            return Err(format!("{EXPORT_ADDRESS}: load-balancer needs a Service of the type LoadBalancer"));
+        }
+        Some("load-balancer") if annotation(service, IMPORT) == Some(name.as_str()) => {
+            return Err(format!(
+                "{EXPORT_ADDRESS}: load-balancer would send requests in a circle, because the Service also imports {name}"
+            ));
+        }
+        Some("load-balancer") => Addresses::LoadBalancer(load_balancer_addresses(service, port.port)),
+        Some(other) => return Err(format!("{EXPORT_ADDRESS} must be pods or load-balancer, not {other:?}")),
+    };
+    Ok(Export { name, port_name: port.name.clone().unwrap_or_default(), addresses })
+}
+
+fn service_name(key: &str, name: &str) -> Result<String, String> {
+    match Record::new("host:1").validate(name) {
+        Ok(None) => Ok(name.to_owned()),
+        _ => Err(format!(
+            "{key} must be a service name of at most 128 letters, digits, '-', '_' and '.' that starts with a letter or \
+             digit, not {name:?}"
+        )),
+    }
+}
+
+fn chosen_port(service: &Service) -> Result<&ServicePort, String> {
+    if service_type(service) == Some("ExternalName") {
+        return Err("a Service of the type ExternalName has no endpoints to import or export".to_owned());
+    }
+
+    let ports = service.spec.as_ref().and_then(|spec| spec.ports.as_deref()).unwrap_or_default();
+    match (annotation(service, PORT), ports) {
+        (_, []) => Err("the Service needs a port".to_owned()),
+        (None, [port]) => Ok(port),
+        (None, _) => Err(format!("the Service has several ports; choose one with {PORT}")),
+        (Some(choice), _) => ports
+            .iter()
+            .find(|port| port.name.as_deref() == Some(choice) || choice.parse() == Ok(port.port))
+            .ok_or_else(|| format!("{PORT} must be the name or number of a port of the Service, not {choice:?}")),
+    }
+}
+
+fn load_balancer_addresses(service: &Service, port: i32) -> Vec<String> {
+    let points = service.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
+    let addresses = points.into_iter().flatten().filter_map(|point| {
+        match point.ip.as_ref().and_then(|ip| ip.parse::<IpAddr>().ok()) {
+            Some(ip) => Some(SocketAddr::new(ip, port.try_into().ok()?).to_string()),
+            None => Some(format!("{}:{port}", point.hostname.as_ref()?)),
+        }
+    });
+    addresses.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn intents(annotations: Value) -> Intents {
+        let service = json!({
+            "metadata": {"name": "web", "uid": "1", "annotations": annotations},
+            "spec": {"type": "LoadBalancer", "ports": [{"name": "http", "port": 80}, {"name": "admin", "port": 81}]},
+            "status": {"loadBalancer": {"ingress": [{"ip": "2001:db8::1"}, {"hostname": "lb.example"}]}},
+        });
+        Intents::of(&serde_json::from_value(service).expect("the Service is valid"))
+    }
+
+    #[test]
+    fn a_port_is_chosen_by_name_or_number() {
+        for choice in ["admin", "81"] {
+            let import = intents(json!({IMPORT: "web", PORT: choice})).import;
+            assert_eq!(import.map(|import| import.map(|import| import.port.name)), Some(Ok("admin".to_owned())));
+        }
+    }
+
+    #[test]
+    fn a_load_balancer_is_exported_with_the_port_of_the_service() {
+        let export = intents(json!({EXPORT: "web", PORT: "http", EXPORT_ADDRESS: "load-balancer"})).export;
+        let expected = Addresses::LoadBalancer(vec!["[2001:db8::1]:80".to_owned(), "lb.example:80".to_owned()]);
+        assert_eq!(export.map(|export| export.map(|export| export.addresses)), Some(Ok(expected)));
+    }
+
+    #[test]
+    fn a_mistake_names_its_cause() {
+        for (annotations, cause) in [
+            (json!({EXPORT: "", PORT: "80"}), "service name"),
+            (json!({EXPORT: "a/b", PORT: "80"}), "service name"),
+            (json!({EXPORT: "web"}), "several ports"),
+            (json!({EXPORT: "web", PORT: "82"}), "\"82\""),
+            (json!({EXPORT: "web", PORT: "80", EXPORT_METADATA: "yes"}), "\"yes\""),
+            (json!({EXPORT: "web", PORT: "80", EXPORT_ADDRESS: "nodes"}), "\"nodes\""),
+            (json!({EXPORT: "web", IMPORT: "web", PORT: "80", EXPORT_ADDRESS: "load-balancer"}), "circle"),
+        ] {
+            let export = intents(annotations).export;
+            assert!(matches!(&export, Some(Err(mistake)) if mistake.contains(cause)), "{export:?}");
+        }
+    }
+}
