@@ -24,7 +24,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use super::Language;
-use crate::packages::Packages;
+use crate::client_packages::Packages;
 
 const SHELL_WORK: &str = "
     wait_while_exists() { while [ -e $1 ]; do sleep 0.1; done; }

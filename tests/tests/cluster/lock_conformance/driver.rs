@@ -24,7 +24,7 @@ use conclave_tests::{cluster::eventually, process::conclavectl};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::sync::{Mutex, mpsc};
 
-use crate::packages::Packages;
+use crate::client_packages::Packages;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(180);
 

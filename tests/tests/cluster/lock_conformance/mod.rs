@@ -25,7 +25,7 @@ use conclave_tests::{
 };
 use futures::future::try_join_all;
 
-use crate::packages::Packages;
+use crate::client_packages::Packages;
 use driver::{Driver, Language, Settings};
 
 /// Outlasts every wait, so expiry cannot hide a lock that was not released.

@@ -1,4 +1,6 @@
 //! The Go and Python packages, installed outside the checkout.
+//!
+//! Tests start in the order of their names. These take minutes, so this module has a name that comes early.
 
 use std::{
     path::{Path, PathBuf},
