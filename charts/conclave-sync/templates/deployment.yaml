@@ -75,7 +75,6 @@ spec:
             - --export-ttl={{ int .Values.exportTtlSeconds }}s
             - "--listen=[::]:8080"
           env:
-            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: CONCLAVE_LOG, value: {{ .Values.log.filter | quote }}}
             {{- if .Values.log.json }}
             - {name: CONCLAVE_LOG_JSON, value: "true"}
