@@ -1,4 +1,4 @@
-//! The Rust test of `docs/clients/testing.md`. A test in `packages` compares the two.
+//! The Rust test of `docs/clients/testing.md`. A test in `client_packages` compares the two.
 
 use std::{
     io::{BufRead, BufReader},
