@@ -1,7 +1,7 @@
 # Each target installs the tools that it needs on Debian or Ubuntu, and honours CARGO_TARGET_DIR.
 
 .DEFAULT_GOAL := help
-.PHONY: help setup run cluster build test verify sim situations site mutants mutate sanitize fuzz lint chaos power rot lab bench profile catchup changes leases availability locks queues apiserver scale size release format generate soak docs
+.PHONY: help setup run cluster build test verify sim situations site mutants mutate sanitize fuzz lint chaos power rot lab bench profile catchup changes leases availability locks queues apiserver scale size sync release format generate soak docs
 
 help: ## Show this list
 	@awk -F':.*## ' '/^##@ / { print "\n" substr($$0, 5) } /^[a-z]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -95,6 +95,9 @@ scale: ## Measure a store with many keys
 size: ## Measure a large store
 profile availability locks queues apiserver scale size:
 	@scripts/measure.sh $@
+
+sync: ## Measure the sync of Kubernetes Services
+	@scripts/charts.sh --bench
 
 catchup: ## Measure how fast a follower catches up
 	@scripts/measure.sh catch_up

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Whether the charts are what they say: strict lint, values that must be refused, manifests that Kubernetes knows, alerts that speak
 # when they should, and READMEs that list the values of today (`scripts/charts.sh --write` only writes them anew).
+# `scripts/charts.sh --bench OPTIONS` instead measures the sync, on a release build.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -19,6 +20,15 @@ if ! [ -e "$cache/done" ]; then
   touch "$cache/done"
 fi
 flock --unlock 9
+
+if [ "${1:-}" = --bench ]; then
+  CONCLAVE_BIN=$(realpath "${CONCLAVE_BIN:-$(scripts/build.sh conclave conclavectl conclave-operator)}")
+  KUBERNETES_BIN=${KUBERNETES_BIN:-$(scripts/kubernetes.sh lab)}
+  HELM=$(scripts/setup.sh helm)
+  export CONCLAVE_BIN KUBERNETES_BIN HELM
+  exec "$cache/bin/python" -B tests/charts/bench_sync.py "${@:2}"
+fi
+
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 fail() {
@@ -197,7 +207,9 @@ done
 omits '(runAs(User|Group)|fsGroup)"' trial conclave --api-versions security.openshift.io/v1
 omits '(runAs(User|Group)|fsGroup): [0-9]' trial conclave-sync "$sync" --api-versions security.openshift.io/v1
 omits ': 2024([,}]|$)' 2024 conclave-sync "$sync" --namespace 2024 --set-string fullnameOverride=2024
-omits '^kind: Cluster|all-namespaces' trial conclave-sync "$sync"
+omits '^kind: Cluster|all-namespaces|/restricted' trial conclave-sync "$sync"
+template conclave-sync charts/conclave-sync/ci/plain-values.yaml --api-versions security.openshift.io/v1 >"$work/log"
+grep -qF endpointslices/restricted "$work/log" || fail "conclave-sync cannot import Pods on OpenShift"
 omits 'port: (dns|consul|xds|zookeeper)' trial conclave-cluster --values charts/conclave-cluster/ci/protocols-values.yaml \
   --set-json 'networkPolicy.clients=[],networkPolicy.dnsClients=[]'
 omits '^  name: "(billing|.*_.*)"' copy conclave-cluster --set prefixUserResources=true --set-json 'users={"billing": [], "app_user": []}'
