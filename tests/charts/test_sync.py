@@ -4,9 +4,11 @@ import base64
 import json
 import secrets
 import shutil
+import signal
+import time
 
 from pods import Pod
-from synced import EXPORT, IMPORT, PASSWORD, Sync, Synced, endpoint
+from synced import EXPORT, IMPORT, PASSWORD, PORT, Sync, Synced, endpoint
 
 MACHINES = ("10.1.0.1", "10.1.0.2")
 PODS = ("10.2.0.1", "10.2.0.2")
@@ -58,6 +60,88 @@ class Cases(Synced):
         self.until("the restarted sync renews the exports", lambda: leader.metric(RENEWAL))
         self.assert_stays(self.written, before, seconds=1)
         self.assert_both_directions_work()
+        self.until(
+            "each change is one write", lambda: (leader.writes("kubernetes"), leader.writes("conclave")) == (1, 1)
+        )
+
+    def test_a_leader_that_has_lost_its_lock_writes_nothing(self) -> None:
+        leader = self.start_and_wait()
+        standby = self.start_sync("standby")
+        lock = "conclave-sync/east/lock"
+        self.until("both want the lock", lambda: len(self.records(lock)) == 2)
+        writes = leader.writes("kubernetes"), leader.writes("conclave")
+
+        assert leader.process
+        leader.process.send_signal(signal.SIGSTOP)
+        entries = self.records(lock)
+        self.member.ctl("del", min(entries, key=lambda key: entries[key]["create_revision"]))
+        self.assert_both_directions_work()
+        before = self.written()
+
+        leader.process.send_signal(signal.SIGCONT)
+        self.until("the former leader stands by", lambda: len(self.records(lock)) == 2)
+        self.assertEqual((leader.leads(), standby.leads()), (False, True))
+        self.assertEqual((leader.writes("kubernetes"), leader.writes("conclave")), writes)
+        self.assertEqual(self.written(), before)
+
+    def test_an_import_follows_each_kind_of_instance_and_repairs_its_slices(self) -> None:
+        self.start_and_wait()
+        for key, address, metadata in [
+            ("draining", "10.1.1.1:80", {"weight": 0}),
+            ("unhealthy", "10.1.1.2:80", {"healthy": False}),
+            ("admin/nested", "10.1.1.3:80", None),
+            ("https://10.1.1.4", "https://10.1.1.4", None),
+            ("six", "[2001:db8::1]:80", None),
+        ]:
+            self.member.ctl("put", f"web/{key}", json.dumps({"Op": 0, "Addr": address, "Metadata": metadata}))
+        self.member.ctl("service", "register", "web", f"10.1.1.5:{PORT}", "--detach")
+        expected = (*MACHINES, "10.1.1.4", "10.1.1.5", "2001:db8::1")
+        self.until_imported("web", *expected)
+
+        first, second, _ = self.kubernetes.slice_versions("web")
+        self.kubernetes.call("DELETE", f"{self.kubernetes.slices_path}/{first}")
+        self.kubernetes.set_endpoints(second)
+        self.until_imported("web", *expected)
+
+        def ports() -> list[tuple[str, int]]:
+            slices = self.kubernetes.imported_slices("web")
+            return sorted((port["name"], port["port"]) for one in slices for port in one["ports"])
+
+        self.kubernetes.call("PATCH", "services/web", {"spec": {"ports": [{"name": "api", "port": 80}]}})
+        self.until("the port is renamed", lambda: ports() == [("api", 80), ("api", 443), ("api", PORT)])
+
+        # A removal that the sync sees happen does not wait for instances to register again.
+        started = time.monotonic()
+        self.deregister("web", MACHINES[0])
+        self.until_imported("web", *expected[1:])
+        self.assertLess(time.monotonic() - started, 5)
+
+    def test_services_share_a_name_through_a_new_ttl_and_an_unreadable_namespace(self) -> None:
+        self.kubernetes.create_service("canary", {EXPORT: "shop"})
+        self.kubernetes.create_pods_slice("canary", "canary", PODS[0], NEW_POD)
+        sync = self.start_sync()
+        self.until_exported("shop", *PODS, NEW_POD)
+        before = self.records("shop")
+        sync.stop()
+
+        sync = Sync(self, "longer", self.kubernetes, self.values() | {"exportTtlSeconds": 3600})
+        sync.spec["containers"][0]["args"].append("--namespace=forbidden")
+        sync.start()
+        old_leases = {entry["lease"] for entry in before.values()}
+        self.until(
+            "the records move", lambda: all(one["lease"] not in old_leases for one in self.records("shop").values())
+        )
+        self.until("the namespace counts", lambda: sync.metric("conclave_sync_failing_services") == 1)
+        created = [
+            {key: one["create_revision"] for key, one in each.items()} for each in (before, self.records("shop"))
+        ]
+        self.assertEqual(created[0], created[1])
+
+        self.kubernetes.annotate("canary", EXPORT, None)
+        self.until_exported("shop", *PODS)
+        self.kubernetes.annotate("shop", EXPORT, "web")
+        self.until_exported("shop")
+        self.until_warned("shop", "PermissionDenied", "web/")
 
     def test_records_outlast_their_ttl_while_the_api_server_is_down(self) -> None:
         sync = self.start_and_wait(exportTtlSeconds=SHORTEST_TTL_SECONDS)
@@ -196,7 +280,9 @@ class Cases(Synced):
 
         # A renewal needs permission for every key on the lease.
         self.member.ctl("role", "revoke-permission", "east", "--prefix", "billing/")
+        self.until("the metric counts it again", lambda: sync.metric("conclave_sync_failing_services") == 4)
         self.assert_stays(lambda: self.exported("shop"), list(PODS), seconds=SHORTEST_TTL_SECONDS + 2)
+        self.until_exported("billing")
         self.assert_both_directions_work()
 
     def test_removing_an_annotation_or_a_service_removes_what_the_sync_wrote(self) -> None:
@@ -235,7 +321,7 @@ class Cases(Synced):
                 self.until_exported("shop", *PODS)
 
     def test_removals_continue_and_additions_are_retried_when_there_is_no_space(self) -> None:
-        self.start_and_wait()
+        sync = self.start_and_wait(exportTtlSeconds=SHORTEST_TTL_SECONDS)
 
         self.member.ctl("quota", "set", "shop/", "--keys=1")
         self.kubernetes.set_endpoints("shop", endpoint(PODS[0]), endpoint(NEW_POD))
@@ -253,6 +339,11 @@ class Cases(Synced):
         self.deregister("web", MACHINES[1])
         self.until_exported("shop", PODS[0])
         self.until_imported("web", MACHINES[0])
+
+        # A new process cannot get the lock now, and must still renew the lease.
+        sync.stop()
+        sync.start()
+        self.assert_stays(lambda: self.exported("shop"), [PODS[0]], seconds=SHORTEST_TTL_SECONDS + 2)
 
         self.member.ctl("quota", "storage", "1GiB")
         self.member.ctl("alarm", "disarm")

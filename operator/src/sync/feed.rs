@@ -1,7 +1,7 @@
 //! Reads a prefix of Conclave's keys, and then follows its changes.
 //!
-//! `Discovery` and `Cache` hide a restore from their readers. The sync must see it, because the instances that a restore
-//! loses are probably still healthy.
+//! `Discovery` and `Cache` hide a restore from their readers. The sync must see it, because the instances that a
+//! restore loses are probably still healthy.
 
 use conclave_client::{Cache, CacheOptions, Changes, Error, KeyValue, Keys, copied};
 use futures::{
@@ -39,10 +39,7 @@ impl Feed {
     /// Waits for changes, and returns all that have arrived. It is cancel safe. After an error, open a new feed.
     ///
     /// [`Error::Compacted`] means that Conclave may have been restored or replaced.
-    pub(super) async fn next(feed: Option<&mut Self>) -> Result<Vec<Changes>, Error> {
-        match feed {
-            Some(feed) => feed.0.next().await.ok_or(Error::Compacted)?.into_iter().collect(),
-            None => std::future::pending().await,
-        }
+    pub(super) async fn next(&mut self) -> Result<Vec<Changes>, Error> {
+        self.0.next().await.ok_or(Error::Compacted)?.into_iter().collect()
     }
 }

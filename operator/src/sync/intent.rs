@@ -97,7 +97,7 @@ fn export(service: &Service, name: &str) -> Result<Export, String> {
         }
         Some("load-balancer") if annotation(service, IMPORT) == Some(name.as_str()) => {
             return Err(format!(
-                "{EXPORT_ADDRESS}: load-balancer would send requests in a circle, because the Service also imports {name}"
+                "{EXPORT_ADDRESS}: load-balancer would send requests in a circle, as the Service imports {name}"
             ));
         }
         Some("load-balancer") => Addresses::LoadBalancer(load_balancer_addresses(service, port.port)),
@@ -110,8 +110,8 @@ fn service_name(key: &str, name: &str) -> Result<String, String> {
     match Record::new("host:1").validate(name) {
         Ok(None) => Ok(name.to_owned()),
         _ => Err(format!(
-            "{key} must be a service name of at most 128 letters, digits, '-', '_' and '.' that starts with a letter or \
-             digit, not {name:?}"
+            "{key} must be a service name of at most 128 letters, digits, '-', '_' and '.' that starts with a \
+             letter or digit, not {name:?}"
         )),
     }
 }

@@ -1,8 +1,8 @@
 //! The sync: copies between Kubernetes' Services and Conclave's catalog, as an ordinary client of both.
 //!
 //! The process that holds the lock serves a `term`. In it, `scope` watches the Services and EndpointSlices of each
-//! namespace, and starts one task for each `import` and `export`. Their decisions are in the two `plan` modules, which do
-//! no I/O.
+//! namespace, and starts one task for each `import` and `export`. Their decisions are in the two `plan` modules, which
+//! do no I/O.
 //!
 //! An installation keeps these keys:
 //!
@@ -32,7 +32,7 @@ mod slice;
 mod tally;
 mod term;
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
 use conclave_client::{Backoff, Client, Error, Session, SessionOptions, status::is_quota_error};
 use tokio::time::{Instant, timeout};
@@ -116,7 +116,7 @@ impl Candidate {
     }
 
     /// Waits for the lock, and serves one term.
-    async fn lead(&self, session: &mut Option<Session>) -> Result<std::convert::Infallible, Error> {
+    async fn lead(&self, session: &mut Option<Session>) -> Result<Infallible, Error> {
         let session = session.insert(Session::begin(&self.conclave, SessionOptions::default()).await?);
         let connected_since = Instant::now();
 

@@ -48,7 +48,7 @@ impl Problem {
 
     pub(super) fn of_import(name: &str, error: &Error) -> Self {
         if is_denied(error) {
-            let note = format!("permission denied: the sync's user in Conclave needs to read the prefix {name}/");
+            let note = format!("permission denied: the sync's user needs to read the prefix {name}/");
             return Self::new(Reason::PermissionDenied, note);
         }
         Self::new(Reason::ImportFailed, format!("cannot read {name}/ in Conclave: {error}"))
@@ -56,8 +56,7 @@ impl Problem {
 
     pub(super) fn of_export(name: &str, error: &Error) -> Self {
         if is_denied(error) {
-            let note =
-                format!("permission denied: the sync's user in Conclave needs to read and write the prefix {name}/");
+            let note = format!("permission denied: the sync's user needs to read and write the prefix {name}/");
             return Self::new(Reason::PermissionDenied, note);
         }
         Self::new(Reason::ExportFailed, format!("cannot update {name}/ in Conclave: {error}"))
@@ -65,7 +64,10 @@ impl Problem {
 
     pub(super) fn of_slice(error: &kube::Error) -> Self {
         let (reason, cause) = match error {
-            kube::Error::Api(status) if status.is_forbidden() => (Reason::PermissionDenied, status.message.clone()),
+            // A used-up ResourceQuota has the same status.
+            kube::Error::Api(status) if status.is_forbidden() && !status.message.contains("exceeded quota") => {
+                (Reason::PermissionDenied, status.message.clone())
+            }
             kube::Error::Api(status) => (Reason::ImportFailed, status.message.clone()),
             _ => (Reason::ImportFailed, error.to_string()),
         };

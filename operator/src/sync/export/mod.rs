@@ -7,6 +7,7 @@ mod records;
 use std::sync::Arc;
 
 use conclave_client::{Backoff, Error};
+use futures::future::OptionFuture;
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
@@ -18,7 +19,6 @@ use self::{
     records::{Goal, Records},
 };
 use super::{
-    feed::Feed,
     metrics::Counted,
     problem::{Problem, Problems, Reason, is_denied},
     scope::{ObjectName, View},
@@ -115,17 +115,19 @@ impl Exporter<'_> {
     /// Waits for a change on either side, the next renewal, or the time to retry.
     async fn wait(&mut self, backoff: &mut Backoff, has_failed: bool) {
         let renew_at = self.lease.renew_at();
-        let changes = tokio::select! {
-            changes = Feed::next(self.records.as_mut().map(|records| &mut records.feed)) => changes,
-            Ok(()) = self.view.changed() => return,
-            () = sleep_until(renew_at.unwrap_or_else(Instant::now)), if renew_at.is_some() => return,
-            () = backoff.wait(), if has_failed => return,
-        };
-
-        match (changes, &mut self.records) {
-            (Ok(changes), Some(records)) => records.apply(&changes),
-            // The next step lists the records again, and reports a lasting error.
-            _ => self.records = None,
+        let follow = OptionFuture::from(self.records.as_mut().map(Records::follow));
+        tokio::select! {
+            Some(followed) = follow => {
+                // The next step lists the records again, and reports a lasting error.
+                if followed.is_err() {
+                    self.records = None;
+                    backoff.wait().await;
+                }
+            }
+            Ok(()) = self.view.changed() => {}
+            () = sleep_until(renew_at.unwrap_or_else(Instant::now)), if renew_at.is_some() => {}
+            () = backoff.wait(), if has_failed => {}
+            else => {}
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use conclave_client::{Changes, Delete, Error, EventType, KeyValue, Put};
+use conclave_client::{Delete, Error, EventType, KeyValue, Put};
 
 use super::{
     lease::Lease,
@@ -38,7 +38,7 @@ pub(super) struct Records<'t> {
     term: &'t Term,
     service: &'t ObjectName,
     pub(super) goal: Goal,
-    pub(super) feed: Feed,
+    feed: Feed,
     /// What precedes the address in a key.
     prefix: String,
     plan: Plan,
@@ -68,12 +68,15 @@ impl<'t> Records<'t> {
         Ok(records)
     }
 
-    pub(super) fn apply(&mut self, responses: &[Changes]) {
+    /// Waits for changes in Conclave, and applies them. It is cancel safe.
+    pub(super) async fn follow(&mut self) -> Result<(), Error> {
+        let responses = self.feed.next().await?;
         for event in responses.iter().flat_map(|changes| &changes.events) {
             event.kv.iter().for_each(|kv| self.observe(kv, event.r#type()));
         }
         let reached = responses.last().map_or(0, |changes| changes.revision);
         self.unconfirmed.retain(|_, revision| *revision > reached);
+        Ok(())
     }
 
     fn observe(&mut self, kv: &KeyValue, kind: EventType) {

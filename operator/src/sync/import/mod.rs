@@ -6,7 +6,7 @@ mod writer;
 
 use std::{collections::VecDeque, net::SocketAddr, sync::Arc, time::Duration};
 
-use conclave_client::{Backoff, Changes, Error};
+use conclave_client::{Backoff, Error};
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
@@ -135,8 +135,9 @@ impl Importer<'_> {
 
             let timer = hold_until.into_iter().chain(native.next_departure()).min();
             tokio::select! {
-                changes = Feed::next(Some(&mut feed)) => {
-                    for kv in changes?.into_iter().flat_map(|Changes { events, .. }| events).filter_map(|event| event.kv) {
+                changes = feed.next() => {
+                    let events = changes?.into_iter().flat_map(|changes| changes.events);
+                    for kv in events.filter_map(|event| event.kv) {
                         instances.set(&kv.key[prefix.len()..], &kv.value, &mut plan)?;
                     }
                 }

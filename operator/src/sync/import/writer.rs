@@ -127,7 +127,7 @@ impl<'t> Writer<'t> {
         let stored = self.term.request(&self.term.slice_requests, request).await?;
         self.term.metrics.kubernetes_writes.inc();
 
-        // The plan gets what was sent. If it got what was stored, a webhook that alters slices would cause endless writes.
+        // The plan gets what was sent. Otherwise, a webhook that alters slices would cause endless writes.
         let name = stored.name_any();
         plan.set_slice(&name, Some(Written { group, ips, is_outdated: false }));
         self.doubtful.remove(&name);
