@@ -188,6 +188,7 @@ control_plane() {
   export KUBE_WATCHCACHE_CONSISTENCY_CHECKER=true
   run apiserver bash -c 'while true; do "$@"; done' again kube-apiserver --etcd-servers="$(store)" --bind-address=$host --secure-port=6443 \
     --service-cluster-ip-range=$services --allow-privileged --authorization-mode=Node,RBAC \
+    --feature-gates=MutatingAdmissionPolicy=true --runtime-config=admissionregistration.k8s.io/v1beta1=true \
     --audit-policy-file="$state/audit.yaml" --audit-log-path="$state/logs/audit.jsonl" \
     --enable-admission-plugins=NodeRestriction,OwnerReferencesPermissionEnforcement --client-ca-file="$pki/ca.crt" \
     --tls-cert-file="$pki/apiserver.crt" --tls-private-key-file="$pki/apiserver.key" \

@@ -1,4 +1,4 @@
-//! Follows `docs/kubernetes/examples.md`, with its manifests.
+//! The alternatives in `docs/kubernetes/examples.md`: a Pod without the join policy, CoreDNS, and a certificate.
 //!
 //! Kubernetes' shortest token lasts ten minutes and is renewed after eight. Most of the steps run within that time.
 
@@ -17,8 +17,6 @@ use super::{
 use crate::{backups, charts::restricted};
 
 const EXAMPLES: &str = "docs/kubernetes/examples";
-/// `tests/lab/example.sh` builds it, with nothing of Conclave.
-const STOCK_IMAGE: &str = "docker.io/lab/python:1";
 pub(super) const CONCLAVECTL: &str = "exec service/orders -- conclavectl";
 
 pub(super) async fn deploy(release: &Release, state: &Path) -> Result<()> {
@@ -39,7 +37,7 @@ pub(super) async fn deploy(release: &Release, state: &Path) -> Result<()> {
 }
 
 async fn run_applications(release: &Release, web: &Release, state: &Path) -> Result<()> {
-    web.apply_manifest(&manifest(release, "web.yaml")?)?;
+    web.apply_manifest(&manifest(release, "web-without-policy.yaml")?)?;
     web.kubectl("rollout status deployment/web --timeout=3m")?;
     ensure!(web.kubectl("get secrets --output=name")?.is_empty(), "the application has a Secret");
     let holder = TokenHolder::find(release, web).await?;
@@ -72,13 +70,10 @@ async fn run_applications(release: &Release, web: &Release, state: &Path) -> Res
     holder.revoke().await
 }
 
-/// Returns an example, for the lab's images and the cluster in the scenario's namespace.
+/// Returns an example, for the lab's image and the cluster in the scenario's namespace.
 fn manifest(release: &Release, file: &str) -> Result<String> {
     let text = fs::read_to_string(root().join(EXAMPLES).join(file))?;
-    Ok(text
-        .replace("CONCLAVE_IMAGE", CONCLAVE_IMAGE)
-        .replace("python:3.13-alpine", STOCK_IMAGE)
-        .replace("shop", &release.namespace))
+    Ok(text.replace("CONCLAVE_IMAGE", CONCLAVE_IMAGE).replace("shop", &release.namespace))
 }
 
 fn forward_dns(release: &Release, state: &Path) -> Result<()> {

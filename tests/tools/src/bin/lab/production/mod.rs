@@ -4,6 +4,7 @@
 
 mod api_server;
 mod bitnami;
+mod caller;
 mod chart_tokens;
 mod control_loop;
 mod curator;
@@ -13,12 +14,14 @@ mod elections;
 mod examples;
 mod features;
 mod fixed_size;
+mod guide;
 mod holders;
 mod installs;
 mod no_zones;
 mod node_failures;
 mod release;
 mod restores;
+mod services;
 mod subchart;
 mod token_holder;
 mod writer;
@@ -75,6 +78,8 @@ pub(crate) enum Scenario {
     Curator,
     /// A namespace's `admin` installs the operator and a cluster.
     Confined,
+    /// The guide's commands put a leader behind a Service. It is replaced, killed and cut off, and Pods are exported.
+    Services,
     /// The production values and the two example Deployments. One keeps its lock while its token and all keys change.
     Examples,
     /// A Pod with an empty image logs in to the chart without the operator, with its token.
@@ -120,7 +125,10 @@ impl Scenario {
     /// Returns whether the scenario changes the operator or the nodes.
     fn runs_alone(self) -> bool {
         self.starts_without_operator()
-            || matches!(self, Self::Drain | Self::NodeFailures | Self::RandomUid | Self::Examples | Self::Elections)
+            || matches!(
+                self,
+                Self::Drain | Self::NodeFailures | Self::RandomUid | Self::Services | Self::Examples | Self::Elections
+            )
     }
 }
 
@@ -183,6 +191,7 @@ async fn run_one(scenario: Scenario, state: &Path, seed: u64) -> Result<()> {
         Scenario::Subchart => subchart::lifecycle(&release, state).await,
         Scenario::Curator => curator::replace_zookeeper(&release, state).await,
         Scenario::Confined => installs::confined(&release).await,
+        Scenario::Services => services::follow_the_leader(&client).await,
         Scenario::Examples => examples::deploy(&release, state).await,
         Scenario::ChartTokens => chart_tokens::log_in(&release).await,
         Scenario::Elections => elections::compare(&release, state).await,

@@ -1,4 +1,4 @@
-//! The leader of the example `web.yaml`, which has only its ServiceAccount's token.
+//! The leader of the example `web-without-policy.yaml`, which has only its ServiceAccount's token.
 
 use std::time::{Duration, Instant};
 
@@ -98,9 +98,12 @@ impl<'a> TokenHolder<'a> {
 
     /// Removes the ServiceAccount from its user, which must free the lock within one TTL.
     pub(super) async fn revoke(self) -> Result<()> {
+        let list_roles = format!("{CONCLAVECTL} role list");
+        let count_bindings = |roles: &str| roles.matches("oidc:").count();
+        let bindings = count_bindings(&self.release.kubectl(&list_roles)?);
         self.release.kubectl(r#"patch conclaveuser web --type=merge --patch={"spec":{"serviceAccounts":null}}"#)?;
         let removed_at = Instant::now();
-        self.release.await_output(&format!("{CONCLAVECTL} role list"), |roles| !roles.contains("oidc:")).await?;
+        self.release.await_output(&list_roles, |roles| count_bindings(roles) < bindings).await?;
 
         let unbound_at = Instant::now();
         loop {
