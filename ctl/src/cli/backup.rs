@@ -94,7 +94,7 @@ command says which and fails. With NAME, increments are applied only if you pass
 When you restore several members, name the backup or the point, so that all get the same state and cluster ID.
 Downloads are kept inside the data directory until the command ends.")]
     Restore {
-        #[arg(value_name = "NAME")]
+        #[arg(id = "backup", value_name = "NAME")]
         args: Vec<String>,
         #[command(flatten)]
         from: From,
@@ -144,7 +144,7 @@ pub(crate) struct RestoreTarget {
     #[arg(long, value_name = "ID", value_parser = cluster_id)]
     pub(crate) cluster_id: Option<String>,
     /// Restore this file in the location, written by `etcdctl snapshot save`, instead of a backup
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["args", "cluster_id", "point"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["backup", "cluster_id", "point"])]
     pub(crate) snapshot: Option<String>,
     /// Restore exactly the writes up to this Raft index, which every write advances
     #[arg(long, value_name = "NUMBER", group = "point")]

@@ -40,7 +40,8 @@ pub(crate) struct Tree {
 Examples:
   conclavectl history greeting                 newest first, back to the last compaction
   conclavectl history greeting --limit=5 -w json
-  conclavectl get greeting --rev=17            one version in full")]
+  conclavectl get greeting --rev=17            one version in full
+  conclavectl revert greeting --rev=17 --yes   return to that version")]
 pub(crate) struct History {
     #[arg(value_name = "KEY")]
     pub(crate) args: Vec<OsString>,
@@ -55,7 +56,8 @@ pub(crate) struct History {
 Examples:
   conclavectl diff 17                          changes since revision 17
   conclavectl diff 17 20 --prefix=/app/
-  conclavectl diff 17 --keys-only              + added, - removed, ~ changed")]
+  conclavectl diff 17 --keys-only              + added, - removed, ~ changed
+  conclavectl revert --prefix=/app/ --rev=17   undo those changes, after a preview")]
 pub(crate) struct Diff {
     /// The older revision, and the newer one if it is not now
     #[arg(value_name = "REVISION [REVISION]")]

@@ -24,7 +24,7 @@ const GROUPS: [(&str, &str); 8] = [
     ("Coordination", "queue topic throttle flag ring shards transactions sagas"),
     ("Cluster", "member cluster endpoint move-leader alarm quota compaction defrag upgrade downgrade top check bench"),
     ("Access", "context auth user role"),
-    ("Recovery", "backup snapshot recover debug"),
+    ("Recovery", "revert backup snapshot recover debug"),
     ("Migration", "import export conversion mirror make-mirror zookeeper consul"),
     ("Other", "version completion man copy-self options"),
 ];

@@ -99,7 +99,9 @@ pub(crate) struct Put {
 Examples:
   conclavectl del greeting
   conclavectl del /app/ --prefix --prev-kv     and print the deleted keys
-  conclavectl del a m --range                  from a up to, not including, m, without the pause")]
+  conclavectl del a m --range                  from a up to, not including, m, without the pause
+
+To bring back keys that were deleted by mistake, see `conclavectl help revert`.")]
 pub(crate) struct Del {
     /// KEY, and optionally where a range ends (exclusive)
     #[arg(value_name = "KEY [RANGE_END]")]

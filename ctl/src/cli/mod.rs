@@ -36,6 +36,7 @@ mod probe;
 mod program;
 mod quota;
 pub(crate) mod recipes;
+mod revert;
 mod service;
 mod users;
 pub(crate) mod zookeeper;
@@ -68,6 +69,7 @@ pub(crate) use parse::{Read, read, read_line, tree};
 pub(crate) use probe::{Probing, millis};
 pub(crate) use program::Supervision;
 pub(crate) use quota::{Quota, QuotaLimits};
+pub(crate) use revert::Revert;
 pub(crate) use service::{CheckStatus, InstanceName, Service, ServiceInstance};
 pub(crate) use users::{Auth, Role, Span as RoleSpan, User};
 pub(crate) use value::{int64_in, uint64_in};
@@ -110,6 +112,8 @@ pub(crate) enum Command {
     History(History),
     /// Show the changes between two revisions
     Diff(Diff),
+    /// Undo a mistake: return a key or a prefix to an earlier state
+    Revert(Box<Revert>),
     /// Change a value in an editor
     Edit(Edit),
     /// Run a conditional transaction
@@ -200,6 +204,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Export(Export),
     /// Start a new cluster from the last surviving member
+    #[command(alias = "re")]
     Recover(Recover),
     /// Manage backups in a directory or an object store
     #[command(subcommand)]

@@ -176,6 +176,9 @@ fn flag_sources(
     sources
 }
 
+/// Commands that a user may guess after a mistake.
+const WORDS_FOR_REVERT: [&str; 4] = ["undo", "restore", "undelete", "rollback"];
+
 /// Translates a clap error to etcdctl's message and exit code. clap also reports a request for help as an error.
 fn explain(error: &clap::Error) -> Result<Read, Failure> {
     let text = |kind| error.get(kind).map(|value| value.to_string()).unwrap_or_default();
@@ -213,7 +216,16 @@ fn explain(error: &clap::Error) -> Result<Read, Failure> {
     };
 
     let similar = [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg].map(text).concat();
-    let failure = if similar.is_empty() { failure } else { failure.hint(format!("Did you mean `{similar}`?")) };
+    let failure = if WORDS_FOR_REVERT.contains(&text(ContextKind::InvalidSubcommand).as_str()) {
+        failure.hint(
+            "`conclavectl revert` returns a key or a prefix to an earlier state while the cluster runs. \
+             `conclavectl backup restore` and `conclavectl snapshot restore` create a new cluster.",
+        )
+    } else if similar.is_empty() {
+        failure
+    } else {
+        failure.hint(format!("Did you mean `{similar}`?"))
+    };
     let usage = text(ContextKind::Usage);
     let takes_program = PROGRAM_COMMANDS.iter().any(|command| usage.contains(&format!(" {command} ")));
     let failure = if takes_program && error.kind() == ErrorKind::UnknownArgument {

@@ -28,32 +28,50 @@ const DIFF_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) async fn run(globals: &Globals, args: Diff) -> Result<(), Failure> {
     let (old, new) = revisions(&args.args)?;
     let invocation = Invocation::new(globals)?;
-    let format = invocation.printer.format;
-    let hex = invocation.printer.hex;
-    if !matches!(format, Format::Simple | Format::Json) {
-        return Err(format.not_supported());
-    }
+    let style = Style::new(&invocation, args.keys_only)?;
 
     let span = Span::Prefix.range(args.prefix, None)?;
     let keys_only = true;
-    let side = |revision| Pages::new(&invocation, span.clone(), revision, keys_only);
+    let side = |revision| Pages::new(invocation.client(), span.clone(), revision, keys_only);
     let mut sides = Sides::new(side(old), side(new)).await?;
     let mut client = invocation.client();
-    let palette = Palette::new();
     while let Some(mut change) = sides.next().await? {
         if !args.keys_only {
             load_value(&mut client, sides.old.revision(), &mut change.old).await?;
             load_value(&mut client, sides.new.revision(), &mut change.new).await?;
         }
-
-        let text = match format {
-            Format::Json => format!("{}\n", change.json()),
-            _ if args.keys_only => change.summary_line(hex, palette),
-            _ => change.lines(hex, palette),
-        };
-        emit(text.as_bytes())?;
+        style.print(&change)?;
     }
     Ok(())
+}
+
+/// How changes are printed.
+pub(super) struct Style {
+    pub(super) is_json: bool,
+    pub(super) hex: bool,
+    keys_only: bool,
+    palette: Palette,
+}
+
+impl Style {
+    pub(super) fn new(invocation: &Invocation, keys_only: bool) -> Result<Self, Failure> {
+        let format = invocation.printer.format;
+        if !matches!(format, Format::Simple | Format::Json) {
+            return Err(format.not_supported());
+        }
+        Ok(Self { is_json: format == Format::Json, hex: invocation.printer.hex, keys_only, palette: Palette::new() })
+    }
+
+    pub(super) fn print(&self, change: &Change) -> Result<(), Failure> {
+        let text = if self.is_json {
+            format!("{}\n", change.json())
+        } else if self.keys_only {
+            change.summary_line(self.hex, self.palette)
+        } else {
+            change.lines(self.hex, self.palette)
+        };
+        emit(text.as_bytes())
+    }
 }
 
 /// Returns the old and the new revision. The new one defaults to 0, which means the current revision.
@@ -79,8 +97,8 @@ async fn load_value(client: &mut Client, revision: i64, kv: &mut Option<KeyValue
     Ok(())
 }
 
-/// A source of keys in ascending order: `Pages`, which reads them from the cluster, or a fixed list in tests.
-trait Keys {
+/// A source of keys in ascending order, such as `Pages`, which reads them from the cluster.
+pub(super) trait Keys {
     async fn next(&mut self) -> Result<Option<KeyValue>, Failure>;
 }
 
@@ -91,7 +109,7 @@ impl Keys for Pages {
 }
 
 /// Two states of the same range, side by side, with the next key of each.
-struct Sides<K> {
+pub(super) struct Sides<K> {
     old: K,
     new: K,
     next_old: Option<KeyValue>,
@@ -99,7 +117,7 @@ struct Sides<K> {
 }
 
 impl<K: Keys> Sides<K> {
-    async fn new(mut old: K, mut new: K) -> Result<Self, Failure> {
+    pub(super) async fn new(mut old: K, mut new: K) -> Result<Self, Failure> {
         let next_old = old.next().await?;
         let next_new = new.next().await?;
         Ok(Self { old, new, next_old, next_new })
@@ -107,30 +125,36 @@ impl<K: Keys> Sides<K> {
 
     /// Returns the old and new state of the next changed key.
     async fn next(&mut self) -> Result<Option<Change>, Failure> {
-        loop {
-            // Advance the side with the smaller key, or both if the keys are equal.
-            let (advance_old, advance_new) = match (&self.next_old, &self.next_new) {
-                (None, None) => return Ok(None),
-                (Some(old), Some(new)) => (old.key <= new.key, new.key <= old.key),
-                (old, new) => (old.is_some(), new.is_some()),
-            };
-            let old = if advance_old { mem::replace(&mut self.next_old, self.old.next().await?) } else { None };
-            let new = if advance_new { mem::replace(&mut self.next_new, self.new.next().await?) } else { None };
-            if old.as_ref().map(|kv| kv.mod_revision) != new.as_ref().map(|kv| kv.mod_revision) {
-                return Ok(Some(Change { old, new }));
+        while let Some(change) = self.next_key().await? {
+            if change.old.as_ref().map(|kv| kv.mod_revision) != change.new.as_ref().map(|kv| kv.mod_revision) {
+                return Ok(Some(change));
             }
         }
+        Ok(None)
+    }
+
+    /// Returns the old and new state of the next key, even if they are equal.
+    pub(super) async fn next_key(&mut self) -> Result<Option<Change>, Failure> {
+        // Advance the side with the smaller key, or both if the keys are equal.
+        let (advance_old, advance_new) = match (&self.next_old, &self.next_new) {
+            (None, None) => return Ok(None),
+            (Some(old), Some(new)) => (old.key <= new.key, new.key <= old.key),
+            (old, new) => (old.is_some(), new.is_some()),
+        };
+        let old = if advance_old { mem::replace(&mut self.next_old, self.old.next().await?) } else { None };
+        let new = if advance_new { mem::replace(&mut self.next_new, self.new.next().await?) } else { None };
+        Ok(Some(Change { old, new }))
     }
 }
 
-/// A changed key. At least one side is present.
-struct Change {
-    old: Option<KeyValue>,
-    new: Option<KeyValue>,
+/// A key in two states. At least one side is present.
+pub(super) struct Change {
+    pub(super) old: Option<KeyValue>,
+    pub(super) new: Option<KeyValue>,
 }
 
 impl Change {
-    fn key(&self) -> &Bytes {
+    pub(super) fn key(&self) -> &Bytes {
         &self.old.as_ref().or(self.new.as_ref()).expect("the key exists at one of the revisions").key
     }
 

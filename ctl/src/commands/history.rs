@@ -103,7 +103,7 @@ struct HistoryReader {
     remaining: usize,
 }
 
-fn is_compacted(fault: &Fault) -> bool {
+pub(super) fn is_compacted(fault: &Fault) -> bool {
     matches!(fault, Fault::Status(status) if status.message() == "etcdserver: mvcc: required revision has been compacted")
 }
 

@@ -25,6 +25,7 @@ mod diff;
 mod edit;
 mod history;
 mod pages;
+mod revert;
 mod tree;
 
 mod compaction;
@@ -92,6 +93,8 @@ use crate::{
 
 /// The supported etcd API version.
 const API_VERSION: &str = "3.7";
+/// The smallest key. As a range's end, it means no upper bound.
+const ZERO_BYTE: &[u8] = b"\0";
 
 pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
     discover(&mut cli.globals).await?;
@@ -103,6 +106,7 @@ pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
         Command::Tree(args) => tree::run(globals, args).await,
         Command::History(args) => history::run(globals, args).await,
         Command::Diff(args) => diff::run(globals, args).await,
+        Command::Revert(args) => revert::run(globals, *args).await,
         Command::Edit(args) => edit::run(globals, args).await,
         Command::Txn(args) => txn::run(globals, &args).await,
         Command::Watch(args) => watch::run(globals, args).await,
@@ -278,14 +282,19 @@ impl Span {
                 "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
             ));
         }
-        // A zero byte is the smallest key. As a range's end, it means no upper bound.
-        let zero = Bytes::from_static(b"\0");
         Ok(match self {
             Self::Given => (key, end.map(bytes).unwrap_or_default()),
-            Self::Prefix | Self::FromKey if key.is_empty() => (zero.clone(), zero),
-            Self::Prefix => (key.clone(), state::prefix_end(&key)),
-            Self::FromKey => (key, zero),
+            Self::FromKey if !key.is_empty() => (key, ZERO_BYTE.into()),
+            Self::Prefix | Self::FromKey => Self::prefix_range(key),
         })
+    }
+
+    fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
+        if prefix.is_empty() {
+            (ZERO_BYTE.into(), ZERO_BYTE.into())
+        } else {
+            (prefix.clone(), state::prefix_end(&prefix))
+        }
     }
 }
 

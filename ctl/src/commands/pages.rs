@@ -1,4 +1,4 @@
-//! Reads a range of keys in pages, so that `tree` and `diff` never need the whole range in one response.
+//! Reads a range of keys in pages, so that `tree`, `diff` and `revert` never need the whole range in one response.
 //!
 //! All pages are read at the same revision, so concurrent writes do not affect the result.
 
@@ -10,18 +10,18 @@ use conclave_wire::{
     mvccpb::KeyValue,
 };
 
-use super::{Invocation, rpc};
+use super::rpc;
 use crate::{
     client::{Client, Repeat},
     failure::Failure,
 };
 
 /// The most keys in any page. A keys-only read always asks for this many.
-const MAX_PAGE_KEYS: usize = 1_000;
+pub(super) const MAX_PAGE_KEYS: usize = 1_000;
 /// The keys in the first page of a read with values. It is small because a single value can exceed a megabyte.
 const FIRST_PAGE_KEYS: usize = 16;
 /// Target size of a page with values.
-const PAGE_BYTES: usize = 1 << 20;
+pub(super) const PAGE_BYTES: usize = 1 << 20;
 
 pub(super) struct Pages {
     client: Client,
@@ -34,16 +34,11 @@ pub(super) struct Pages {
 
 impl Pages {
     /// A `revision` of 0 uses the revision of the first page.
-    pub(super) fn new(
-        invocation: &Invocation,
-        (key, range_end): (Bytes, Bytes),
-        revision: i64,
-        keys_only: bool,
-    ) -> Self {
+    pub(super) fn new(client: Client, (key, range_end): (Bytes, Bytes), revision: i64, keys_only: bool) -> Self {
         let limit = if keys_only { MAX_PAGE_KEYS } else { FIRST_PAGE_KEYS };
         let request =
             pb::RangeRequest { key, range_end, revision, keys_only, limit: limit as i64, ..Default::default() };
-        Self { client: invocation.client(), request, page: Vec::new().into_iter(), is_last: false }
+        Self { client, request, page: Vec::new().into_iter(), is_last: false }
     }
 
     /// Returns the revision being read, or 0 if not yet known.

@@ -35,8 +35,12 @@ pub(super) async fn run(globals: &Globals, args: Tree) -> Result<(), Failure> {
     let depth = if args.depth == 0 { MAX_DEPTH } else { args.depth.min(MAX_DEPTH) };
     let mut builder = TreeBuilder::new(depth, args.limit);
     let keys_only = !args.sizes;
-    let mut pages =
-        Pages::new(&invocation, Span::Prefix.range(prefix.clone(), None::<OsString>)?, args.rev.max(0), keys_only);
+    let mut pages = Pages::new(
+        invocation.client(),
+        Span::Prefix.range(prefix.clone(), None::<OsString>)?,
+        args.rev.max(0),
+        keys_only,
+    );
     let prefix = bytes(prefix);
     while let Some(kv) = pages.next().await? {
         builder.add(&kv.key[prefix.len()..], &separator, kv.value.len() as u64);

@@ -7,6 +7,7 @@ mod prune;
 mod restore;
 mod resume;
 mod run;
+mod scratch;
 mod ship;
 mod verify;
 
@@ -14,6 +15,7 @@ use std::{fs::File, io::Write, path::Path};
 
 use conclave_backup::{Access, Inventory, Keys, Location, Rules};
 
+pub(super) use self::scratch::Scratch;
 use self::{
     create::{Stop, create},
     fetch::{choose_backup, fetch},
@@ -106,7 +108,7 @@ fn rules(keep: &cli::Keep) -> Result<Option<Rules>, Failure> {
     Ok((last > 0 || days > 0).then_some(Rules { last, days }))
 }
 
-fn open_location(command: &str, flag: &str, url: &str, store: &cli::Store) -> Result<Location, Failure> {
+pub(super) fn open_location(command: &str, flag: &str, url: &str, store: &cli::Store) -> Result<Location, Failure> {
     if url.is_empty() {
         return Err(Failure::bad_args(format!("backup {command} expects {flag}"))
             .hint("Use file:///directory, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix."));

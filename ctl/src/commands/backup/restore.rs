@@ -10,24 +10,20 @@
 //! | yes | no | That backup alone |
 //! | yes | yes | That backup, with its increments up to the point |
 
-use std::{
-    fs::{self, File},
-    io::{self, Write},
-    path::Path,
-};
+use std::{fs::File, io::Write, path::Path};
 
 use conclave_backup::{Base, Chains, Inventory, LIST_HINT, Location, Manifest, read_increments};
-use conclave_node::{
-    datadir::{DataDirError, RestoreDir},
-    startup::InitialMember,
-};
+use conclave_node::datadir::{DataDirError, RestoreDir};
 use conclave_offline::{
     inspect::StoppedMember,
     restore::{Increments, Restore, Until},
 };
 use conclave_storage::types::Revision;
 
-use super::fetch::{by_name, fetch};
+use super::{
+    fetch::{by_name, fetch},
+    scratch::Scratch,
+};
 use crate::{
     cli::{Globals, NewMember, RestoreTarget},
     commands::restore,
@@ -35,21 +31,16 @@ use crate::{
     print::{Progress, emit, warn},
 };
 
-/// How the name of a test restore's temporary directory starts.
-const TEST_DIR_PREFIX: &str = ".conclave-test-restore-";
-/// The data directory within that temporary directory.
-const TEST_DATA_DIR: &str = "data";
-
 /// The input of a restore.
-enum Input<'i> {
+pub(super) enum Input<'i> {
     SnapshotFile(&'i str),
     /// A backup, and the point up to which its increments apply.
     Backup(&'i Manifest, Option<Until>),
 }
 
 /// The backup that the user's arguments select.
-struct Choice {
-    backup: Manifest,
+pub(super) struct Choice {
+    pub(super) backup: Manifest,
     /// The backup of the same history whose increments reach furthest. It is only for `warn_of_later_writes`, and
     /// `None` if a backup is restored alone.
     furthest: Option<Base>,
@@ -83,18 +74,7 @@ pub(super) async fn run(
         return restore::report(format, snapshot, &options, &restored);
     }
 
-    // A named backup is restored without increments, unless a point is given too.
-    let default_point = if name.is_some() { None } else { Some(Until::End) };
-    let until = requested_point(target).or(default_point);
-    let Choice { backup, furthest } = match name {
-        Some(name) => choose_by_name(location, name, until).await?,
-        None => choose_by_point(location, target, once).await?,
-    };
-    if let Some(id) = target.cluster_id.as_ref().filter(|id| backup.cluster != **id) {
-        let text = format!("{} is a backup of cluster {}, not {id}", backup.name, backup.cluster);
-        return Err(Failure::new(code::ERROR, text));
-    }
-
+    let (Choice { backup, furthest }, until) = choose(location, name, target, once).await?;
     let restore_dir = prepare(&mut options, location, Input::Backup(&backup, until)).await?;
     let restored = restore::with_progress(|show| options.run_in(restore_dir, show))?;
     if let Some((revision, furthest)) = target.to_revision.zip(furthest) {
@@ -104,6 +84,28 @@ pub(super) async fn run(
         warn_of_reused_revisions(location, restored.origin.began, options.bump).await;
     }
     restore::report(format, &backup.name, &options, &restored)
+}
+
+/// Returns the backup that the arguments select, and the point up to which its increments apply.
+pub(super) async fn choose(
+    location: &Location,
+    name: Option<&str>,
+    target: &RestoreTarget,
+    unattended: bool,
+) -> Result<(Choice, Option<Until>), Failure> {
+    // A named backup is restored without increments, unless a point is given too.
+    let default_point = if name.is_some() { None } else { Some(Until::End) };
+    let until = requested_point(target).or(default_point);
+    let choice = match name {
+        Some(name) => choose_by_name(location, name, until).await?,
+        None => choose_by_point(location, target, unattended).await?,
+    };
+    let backup = &choice.backup;
+    if let Some(id) = target.cluster_id.as_ref().filter(|id| backup.cluster != **id) {
+        let text = format!("{} is a backup of cluster {}, not {id}", backup.name, backup.cluster);
+        return Err(Failure::new(code::ERROR, text));
+    }
+    Ok((choice, until))
 }
 
 /// Returns the point of the `--to-*` flag. The parser allows at most one of them.
@@ -186,7 +188,11 @@ async fn warn_of_reused_revisions(location: &Location, first: Revision, bump: u6
 }
 
 /// Claims the data directory, downloads the input into it, and points `options` at those files.
-async fn prepare(options: &mut Restore, location: &Location, input: Input<'_>) -> Result<RestoreDir, Failure> {
+pub(super) async fn prepare(
+    options: &mut Restore,
+    location: &Location,
+    input: Input<'_>,
+) -> Result<RestoreDir, Failure> {
     let restore_dir = RestoreDir::begin(&options.data_dir).map_err(|error| restore::failure(&error.into()))?;
     match download(options, &restore_dir, location, input).await {
         Ok(()) => Ok(restore_dir),
@@ -242,44 +248,11 @@ async fn download_increments(location: &Location, backup: &Manifest, destination
     outcome
 }
 
-/// Opens and locks a directory. The lock ends when the file is closed or the process dies.
-fn lock_dir(dir: &Path) -> io::Result<File> {
-    let file = File::open(dir)?;
-    file.try_lock()?;
-    Ok(file)
-}
-
-/// Removes the directories that interrupted test restores have left in `within`. They hold unencrypted data.
-///
-/// A test restore locks its directory before it creates the data directory inside. So a directory that has a data
-/// directory but is not locked is no longer in use.
-fn remove_abandoned_tests(within: &Path) {
-    let Ok(entries) = fs::read_dir(within) else { return };
-    for entry in entries.flatten() {
-        let dir = entry.path();
-        let is_test_dir = entry.file_name().to_string_lossy().starts_with(TEST_DIR_PREFIX);
-        let is_abandoned = is_test_dir && dir.join(TEST_DATA_DIR).exists() && lock_dir(&dir).is_ok();
-        if is_abandoned && let Err(error) = fs::remove_dir_all(&dir) {
-            warn(format_args!("cannot remove the interrupted test restore {}: {error}", dir.display()));
-        }
-    }
-}
-
 /// Restores a backup and its increments under `within`, reads the result and returns a summary.
 pub(super) async fn test_restore(location: &Location, backup: &Manifest, within: &Path) -> Result<String, Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::new(code::ERROR, format!("in {}: {error}", within.display()));
-    remove_abandoned_tests(within);
-    let dir = tempfile::Builder::new().prefix(TEST_DIR_PREFIX).tempdir_in(within).map_err(|error| failed(&error))?;
-    // If the file system cannot lock directories, `remove_abandoned_tests` removes nothing, so no lock is needed.
-    let _lock = lock_dir(dir.path()).ok();
-
-    let name = "trial".to_owned();
-    let mut options = Restore {
-        data_dir: dir.path().join(TEST_DATA_DIR),
-        initial: vec![InitialMember { name: name.clone(), peer_urls: vec!["http://localhost:2380".to_owned()] }],
-        name,
-        ..Restore::default()
-    };
+    let scratch = Scratch::create(within)?;
+    let mut options = scratch.options();
     let restore_dir = prepare(&mut options, location, Input::Backup(backup, Some(Until::End))).await?;
 
     // A backup schedule may be storing increments on this runtime, so the restore must not block it.

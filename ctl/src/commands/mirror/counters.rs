@@ -31,7 +31,7 @@ pub(super) struct Counters {
 }
 
 /// If `kv` belongs to a counter, returns its `NAME/` and the key's share of the total.
-fn contribution(kv: &KeyValue) -> Option<(&[u8], i128)> {
+pub(in crate::commands) fn contribution(kv: &KeyValue) -> Option<(&[u8], i128)> {
     let (stem, digits) = kv.key.split_last_chunk::<2>()?;
     let power = str::from_utf8(digits).ok()?.parse::<u32>().ok().filter(|power| *power < u64::BITS)?;
     let (prefix, sign) = match stem.strip_suffix(b"plus/") {

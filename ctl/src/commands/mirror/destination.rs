@@ -125,7 +125,9 @@ fn operation((key, change): (Bytes, Option<Put>)) -> RequestOp {
 }
 
 /// Repeats `write` until the destination's rate quota admits it.
-pub(super) async fn within_rate_quota<T>(mut write: impl AsyncFnMut() -> Result<T, Error>) -> Result<T, Error> {
+pub(in crate::commands) async fn within_rate_quota<T>(
+    mut write: impl AsyncFnMut() -> Result<T, Error>,
+) -> Result<T, Error> {
     let mut backoff = Backoff::default();
     loop {
         match write().await {

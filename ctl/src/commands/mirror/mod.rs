@@ -32,6 +32,11 @@ use conclave_wire::{
     etcdserverpb::{RangeRequest, ResponseHeader},
 };
 
+pub(super) use self::{
+    counters::contribution,
+    destination::within_rate_quota,
+    survey::{Recipe, parent_of, split_number},
+};
 use super::{Invocation, bytes, rpc, session::Stop};
 use crate::{
     cli::{self, Globals},

@@ -27,12 +27,15 @@ const BATCH_DIGITS: usize = 12;
 /// The value of `NAME/about`.
 #[derive(Deserialize)]
 #[serde(tag = "recipe", rename_all = "kebab-case")]
-enum Recipe {
+pub(in crate::commands) enum Recipe {
     Queue,
     Topic,
     Ring,
     TwoPhase,
     Saga,
+    Assigner,
+    RateLimiter,
+    Scheduler,
 }
 
 /// An earlier key under `NAME/` that gives the later ones a meaning.
@@ -65,7 +68,7 @@ pub(super) struct Survey {
 }
 
 /// Returns `NAME/` if `key` is `NAME/segment`.
-fn parent_of(key: &[u8], segment: &[u8]) -> Option<Vec<u8>> {
+pub(in crate::commands) fn parent_of(key: &[u8], segment: &[u8]) -> Option<Vec<u8>> {
     key.strip_suffix(segment).filter(|parent| parent.ends_with(b"/")).map(Vec::from)
 }
 
@@ -74,7 +77,7 @@ fn parse_number(digits: &[u8], radix: u32) -> Option<i64> {
 }
 
 /// Splits a key into its stem and a final number that is formatted like a revision.
-fn split_number(key: &[u8]) -> Option<(&[u8], i64)> {
+pub(in crate::commands) fn split_number(key: &[u8]) -> Option<(&[u8], i64)> {
     let (stem, digits) = key.split_last_chunk::<REVISION_DIGITS>()?;
     Some((stem, parse_number(digits, 10)?))
 }

@@ -1,0 +1,229 @@
+//! Prints what a revert does, and the command that undoes it.
+//!
+//! The output of a preview is only that of `diff`, so its other messages go to the standard error.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use serde_json::{Value, json};
+
+use super::{
+    Scope,
+    plan::{Reason, Step},
+};
+use crate::{
+    cli::{FlagSource, Globals, Revert},
+    commands::{Invocation, diff::Style},
+    failure::Failure,
+    print::{display, emit, shell_word},
+};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the reason's name in JSON, and its explanation in text.
+fn describe(reason: Reason) -> (&'static str, &'static str) {
+    match reason {
+        Reason::ChangedSince => ("changed", "changed after the revert began"),
+        Reason::Lease => ("lease", "has or had a lease"),
+        Reason::ConsulHolder => ("consul_holder", "is or was held by a Consul session"),
+        Reason::ConsulFlags => ("consul_flags", "had other Consul flags, which only root may write"),
+        Reason::ServiceRecord => ("service_record", "is or was a service record"),
+        Reason::Internal => ("internal", "belongs to Conclave"),
+    }
+}
+
+/// Returns the typed flags that choose the cluster and the user, each after a space. Secrets are omitted.
+fn connection_flags(globals: &Globals) -> String {
+    let user = if globals.password.is_empty() { globals.user.split(':').next() } else { Some(globals.user.as_str()) };
+    let flags = [
+        ("context", globals.context.clone()),
+        ("endpoints", globals.endpoints.join(",")),
+        ("discovery-srv", globals.discovery_srv.clone()),
+        ("discovery-srv-name", globals.discovery_srv_name.clone()),
+        ("insecure-discovery", globals.insecure_discovery.to_string()),
+        ("insecure-transport", globals.insecure_transport.to_string()),
+        ("insecure-skip-tls-verify", globals.insecure_skip_tls_verify.to_string()),
+        ("cacert", globals.cacert.clone()),
+        ("cert", globals.cert.clone()),
+        ("key", globals.key.clone()),
+        ("user", user.unwrap_or_default().to_owned()),
+        ("password-file", globals.password_file.clone()),
+        ("token-file", globals.token_file.clone()),
+    ];
+    let typed = flags.iter().filter(|(name, _)| globals.sources.get(*name) == Some(&FlagSource::CommandLine));
+    typed.map(|(name, value)| format!(" --{name}={}", shell_word(value.as_bytes()))).collect()
+}
+
+#[derive(Default)]
+struct Counts {
+    restored: u64,
+    changed: u64,
+    deleted: u64,
+    /// The keys that an earlier run, or an attempt without a response, has reverted.
+    already_reverted: u64,
+    left: BTreeMap<Reason, u64>,
+    transactions: i64,
+}
+
+pub(super) struct Report {
+    style: Style,
+    is_preview: bool,
+    scope: Scope,
+    connection_flags: String,
+    began: i64,
+    expected_steps: u64,
+    counts: Counts,
+    /// The revision before the first write, and that of the last one.
+    written: Option<(i64, i64)>,
+    last_progress: Option<Instant>,
+}
+
+impl Report {
+    pub(super) fn new(
+        globals: &Globals,
+        invocation: &Invocation,
+        args: &Revert,
+        scope: &Scope,
+    ) -> Result<Self, Failure> {
+        Ok(Self {
+            style: Style::new(invocation, args.keys_only)?,
+            is_preview: !args.yes,
+            scope: scope.clone(),
+            connection_flags: connection_flags(globals),
+            began: 0,
+            expected_steps: 0,
+            counts: Counts::default(),
+            written: None,
+            last_progress: None,
+        })
+    }
+
+    fn print(&self, text: &str, json: &Value) -> Result<(), Failure> {
+        if self.is_preview {
+            eprintln!("{text}");
+            return Ok(());
+        }
+        emit(if self.style.is_json { format!("{json}\n") } else { format!("{text}\n") }.as_bytes())
+    }
+
+    pub(super) fn begin(&mut self, began: i64) -> Result<(), Failure> {
+        self.began = began;
+        if self.is_preview {
+            return Ok(());
+        }
+        let text = format!("Began at revision {began}. To resume after an interruption, add --began-at={began}.");
+        self.print(&text, &json!({ "began_at": began }))
+    }
+
+    pub(super) fn expect(&mut self, steps: u64) {
+        self.expected_steps = steps;
+    }
+
+    pub(super) fn leave(&mut self, key: &[u8], reason: Reason) -> Result<(), Failure> {
+        *self.counts.left.entry(reason).or_default() += 1;
+        let (name, explanation) = describe(reason);
+        let text = format!("Left {}: it {explanation}", display(key, self.style.hex));
+        self.print(&text, &json!({ "key": STANDARD.encode(key), "left": name }))
+    }
+
+    pub(super) fn preview(&mut self, batch: &[Step]) -> Result<(), Failure> {
+        self.count(batch);
+        batch.iter().try_for_each(|step| self.style.print(&step.change))
+    }
+
+    pub(super) fn committed(&mut self, batch: &[Step], revision: i64) {
+        self.count(batch);
+        self.counts.transactions += 1;
+        self.written = Some((self.written.map_or(revision - 1, |(before, _)| before), revision));
+
+        let Counts { restored, changed, deleted, already_reverted, left, .. } = &self.counts;
+        let done = restored + changed + deleted + already_reverted + left.get(&Reason::ChangedSince).unwrap_or(&0);
+        if done < self.expected_steps && self.last_progress.is_none_or(|last| last.elapsed() >= PROGRESS_INTERVAL) {
+            eprintln!("{done} of {} keys", self.expected_steps);
+            self.last_progress = Some(Instant::now());
+        }
+    }
+
+    /// Counts a key that was reverted at some time up to `revision`.
+    pub(super) fn found_reverted(&mut self, revision: i64) {
+        self.counts.already_reverted += 1;
+        self.written = Some((self.began, revision));
+    }
+
+    /// Corrects the counts for a key that was restored and then deleted again.
+    pub(super) fn took_back(&mut self, key: &[u8]) -> Result<(), Failure> {
+        self.counts.restored -= 1;
+        self.leave(key, Reason::ChangedSince)
+    }
+
+    fn count(&mut self, batch: &[Step]) {
+        for step in batch {
+            match (&step.change.old, &step.change.new) {
+                (None, _) => self.counts.restored += 1,
+                (_, None) => self.counts.deleted += 1,
+                _ => self.counts.changed += 1,
+            }
+        }
+    }
+
+    /// The undoing is a revert too. It begins at the last write, so it leaves the keys that change later.
+    fn undo_command(&self, (before, last): (i64, i64)) -> String {
+        let name = shell_word(self.scope.name());
+        let scope = match &self.scope {
+            Scope::Prefix(_) => format!("--prefix={name}"),
+            Scope::Key(key) if key.starts_with(b"-") => format!("-- {name}"),
+            Scope::Key(_) => name,
+        };
+        format!("conclavectl revert{} --rev={before} --began-at={last} --yes {scope}", self.connection_flags)
+    }
+
+    pub(super) fn end(&self, is_complete: bool) -> Result<(), Failure> {
+        let Counts { restored, changed, deleted, already_reverted, left, transactions } = &self.counts;
+        if !is_complete && (self.is_preview || self.written.is_none()) {
+            return Ok(());
+        }
+
+        let began = self.began;
+        let left_total: u64 = left.values().sum();
+        let mut text = format!("{restored} restored, {changed} changed, {deleted} deleted, {left_total} left");
+        if *already_reverted > 0 {
+            text += &format!(", {already_reverted} already reverted");
+        }
+        if self.is_preview {
+            let advice = format!("To apply exactly this, add --yes --began-at={began}");
+            return self.print(&format!("Preview: {text}. Nothing was written. {advice}"), &Value::Null);
+        }
+
+        text = format!("Keys: {text}. Transactions: {transactions}.");
+        if !is_complete {
+            text += &format!("\nThe revert is incomplete. To resume it, add --began-at={began}.");
+        }
+        let undo = self.written.map(|written| self.undo_command(written));
+        let is_undo_exact = self.written.is_none_or(|(before, last)| last - before == *transactions);
+        if !is_undo_exact {
+            text +=
+                "\nUndoing it also reverts what other clients wrote to these keys while it ran, so preview that first.";
+        }
+        if let Some(undo) = &undo {
+            text += &format!("\nTo undo it:\n  {undo}");
+        }
+
+        let left_by_reason: BTreeMap<_, _> = left.iter().map(|(reason, count)| (describe(*reason).0, count)).collect();
+        let summary = json!({
+            "began_at": began,
+            "complete": is_complete,
+            "restored": restored,
+            "changed": changed,
+            "deleted": deleted,
+            "already_reverted": already_reverted,
+            "left_by_reason": left_by_reason,
+            "transactions": transactions,
+            "undo": undo,
+            "undo_is_exact": is_undo_exact,
+        });
+        self.print(&text, &summary)
+    }
+}

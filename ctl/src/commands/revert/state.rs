@@ -1,0 +1,196 @@
+//! Lists the keys of one fixed state: the cluster at a revision, or a restored backup or snapshot file.
+
+use std::{
+    ops::ControlFlow,
+    path::{Path, PathBuf},
+    rc::Rc,
+    vec,
+};
+
+use bytes::Bytes;
+use conclave_client::{Code, Error, status::is_rate_error};
+use conclave_node::datadir::DataDir;
+use conclave_state::{
+    mvcc::{self, KeyRange, Position, Query},
+    state::Point,
+};
+use conclave_storage::{
+    engine::{Engine, EngineOptions},
+    types::Revision,
+};
+use conclave_wire::mvccpb::KeyValue;
+
+use super::Scope;
+use crate::{
+    cli::{RestoreTarget, Revert},
+    client::{Client, Fault},
+    commands::{
+        backup::{Scratch, open_location},
+        diff::Keys,
+        mirror::within_rate_quota,
+        pages::{MAX_PAGE_KEYS, PAGE_BYTES, Pages},
+    },
+    failure::{Failure, code},
+};
+
+/// Keys are read in order, so a larger cache would not help.
+const CACHE_BYTES: usize = 8 << 20;
+
+/// Whether the target comes from a backup or a snapshot file.
+pub(super) fn is_stored(args: &Revert) -> bool {
+    !args.from.from.is_empty() || args.point.snapshot.is_some()
+}
+
+/// Returns the snapshot file on this machine that the arguments name.
+fn local_file(args: &Revert) -> Option<PathBuf> {
+    match args.from.from.as_str() {
+        "" => args.point.snapshot.as_ref().map(PathBuf::from),
+        from => Some(PathBuf::from(from.strip_prefix("file://").unwrap_or(from))).filter(|path| path.is_file()),
+    }
+}
+
+/// Checks that the arguments name exactly one target.
+pub(super) fn check_source(args: &Revert) -> Result<(), Failure> {
+    let RestoreTarget { cluster_id, to_index, to_end, to_revision, to_time, .. } = &args.point;
+    let has_point = to_index.is_some() || *to_end || to_revision.is_some() || to_time.is_some();
+    let needs_backups = has_point || args.backup.is_some() || cluster_id.is_some();
+    if needs_backups && (args.from.from.is_empty() || local_file(args).is_some()) {
+        return Err(Failure::bad_args("--backup, --cluster-id and the --to-* flags need a backup location in --from"));
+    }
+    if args.rev.is_none() && !is_stored(args) {
+        return Err(Failure::bad_args("revert needs --rev=REVISION, --from=LOCATION or --snapshot=FILE")
+            .hint("`conclavectl history KEY` shows the revisions of a key. Use one before the mistake."));
+    }
+    if [args.rev, args.began_at].into_iter().flatten().any(|revision| revision < 1) {
+        return Err(Failure::bad_args("revisions begin with 1"));
+    }
+    Ok(())
+}
+
+pub(super) enum State {
+    Cluster { client: Client, revision: i64 },
+    Restored(Rc<Store>),
+}
+
+impl State {
+    /// Returns the state to return to. A backup or a snapshot file is restored first.
+    pub(super) async fn target(args: &Revert, client: &Client) -> Result<Self, Failure> {
+        if let Some(revision) = args.rev.filter(|_| !is_stored(args)) {
+            return Ok(Self::Cluster { client: client.clone(), revision });
+        }
+
+        let scratch = Scratch::create(&std::env::temp_dir())?;
+        if let Some(file) = local_file(args) {
+            scratch.restore_file(file).await?;
+        } else {
+            let location = open_location("restore", "--from", &args.from.from, &args.from.store)?;
+            let point = RestoreTarget { to_revision: args.point.to_revision.or(args.rev), ..args.point.clone() };
+            scratch.restore_backup(&location, args.backup.as_deref(), &point).await?;
+        }
+        let store = Store::open(scratch, args.rev)?;
+        eprintln!("Using the stored state of revision {}.", store.revision);
+        Ok(Self::Restored(Rc::new(store)))
+    }
+
+    pub(super) fn list(&self, scope: &Scope) -> Listing {
+        let (key, end) = scope.range();
+        match self {
+            Self::Cluster { client, revision } => {
+                let keys_only = false;
+                Listing::Cluster(Box::new(Pages::new(client.clone(), (key, end), *revision, keys_only)))
+            }
+            Self::Restored(store) => {
+                let unread = Some(KeyRange::parse(&key, &end));
+                Listing::Restored { store: Rc::clone(store), unread, page: Vec::new().into_iter() }
+            }
+        }
+    }
+}
+
+/// The store of a restored member.
+pub(super) struct Store {
+    engine: Engine,
+    position: Position,
+    /// The revision to read.
+    revision: Revision,
+    /// Declared last, so that the engine is closed before its files are removed.
+    _scratch: Scratch,
+}
+
+impl Store {
+    fn open(scratch: Scratch, revision: Option<i64>) -> Result<Self, Failure> {
+        let (engine, point) = open_engine(&scratch.data_dir())
+            .map_err(|error| Failure::new(code::ERROR, format!("cannot read the restored state: {error}")))?;
+        let revision = revision.map_or(point.revision, Revision);
+        if !(point.compacted..=point.revision).contains(&revision) {
+            let oldest = point.compacted.max(Revision::FIRST);
+            let text = format!("the snapshot holds the revisions {oldest} to {}, but not {revision}", point.revision);
+            return Err(Failure::new(code::ERROR, text).hint("Omit --rev to use its latest state."));
+        }
+        let position = Position { revision: point.revision, compacted: point.compacted };
+        Ok(Self { engine, position, revision, _scratch: scratch })
+    }
+
+    /// Returns the first keys of `range`, and the part of it that remains.
+    fn read_page(&self, range: &KeyRange) -> Result<(Vec<KeyValue>, Option<KeyRange>), Failure> {
+        let query = Query { revision: self.revision, limit: MAX_PAGE_KEYS, ..Query::all(range.clone()) };
+        let mut page = Vec::new();
+        let mut bytes = 0;
+        let next_key = mvcc::read_chunk_while(&self.engine.view(), self.position, &query, &mut |stored| {
+            if bytes >= PAGE_BYTES {
+                return ControlFlow::Break(());
+            }
+            bytes += stored.key.len() + stored.value.len();
+            page.push(KeyValue {
+                key: Bytes::copy_from_slice(stored.key),
+                value: Bytes::copy_from_slice(stored.value),
+                create_revision: stored.create.0,
+                mod_revision: stored.modified.0,
+                version: stored.version,
+                lease: stored.lease.0,
+            });
+            ControlFlow::Continue(())
+        });
+        let next_key = next_key.map_err(|error| Failure::new(code::ERROR, error.to_string()))?;
+        Ok((page, next_key.map(|key| range.at_or_above(key))))
+    }
+}
+
+fn open_engine(data_dir: &Path) -> Result<(Engine, Point), Box<dyn std::error::Error>> {
+    let options =
+        EngineOptions { block_cache_bytes: CACHE_BYTES, memtable_bytes: CACHE_BYTES / 2, ..Default::default() };
+    let engine = conclave_disk::open_read_only(&DataDir::open_read_only(data_dir)?.kv_dir(), &options, data_dir)?;
+    let point = Point::of_view(&engine.view()).ok_or("it is incomplete")?;
+    Ok((engine, point))
+}
+
+pub(super) enum Listing {
+    Cluster(Box<Pages>),
+    Restored { store: Rc<Store>, unread: Option<KeyRange>, page: vec::IntoIter<KeyValue> },
+}
+
+impl Keys for Listing {
+    async fn next(&mut self) -> Result<Option<KeyValue>, Failure> {
+        match self {
+            Self::Cluster(pages) => {
+                let read = async || match pages.next().await {
+                    Err(failure) if is_rate_error(failure.text()) => {
+                        Err(Error::Refused { code: Code::ResourceExhausted, text: failure.text().to_owned() })
+                    }
+                    outcome => Ok(outcome),
+                };
+                within_rate_quota(read).await.map_err(Fault::from)?
+            }
+            Self::Restored { store, unread, page } => {
+                if page.len() == 0
+                    && let Some(range) = unread.take()
+                {
+                    let (keys, remaining) = store.read_page(&range)?;
+                    *page = keys.into_iter();
+                    *unread = remaining;
+                }
+                Ok(page.next())
+            }
+        }
+    }
+}
