@@ -26,6 +26,7 @@ mod proxies;
 mod proxy_namespace;
 mod restarts;
 mod resumption;
+mod revert;
 mod secrets;
 mod service_changes;
 mod service_records;

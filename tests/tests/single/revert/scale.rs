@@ -1,0 +1,158 @@
+//! Large reverts beside other clients, and their cost.
+
+use std::{
+    cell::Cell,
+    collections::BTreeMap,
+    fs::{self, File},
+    process::Stdio,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use conclave_client::{Bytes, Keys, Session, SessionOptions};
+use conclave_tests::{
+    cluster::{Cluster, eventually},
+    process::{Kind, cpu_seconds, peak_memory_mb, run_within},
+};
+use serde_json::Value;
+
+use super::{Background, Site};
+
+const LONG_SESSION: SessionOptions =
+    SessionOptions { ttl: Duration::from_secs(600), grace: Duration::from_secs(600), delay: Duration::ZERO };
+const REVERT_TIMEOUT: Duration = Duration::from_secs(180);
+const PREFIX: &str = "/app/keys/";
+const BACKUP: &str = "--from=backups --encryption-key-file=key";
+
+/// Starts a revert, and kills it once it has restored the key `middle`. Returns the revision at which it began.
+async fn kill_halfway(site: &Site, line: &str, middle: String, has_begun: &Cell<bool>) -> Result<Value> {
+    let mut watcher = site.client.watch(Keys::one(middle), 0).start().await?;
+    let output = site.dir.path().join("output");
+    let _revert = Background(site.command(line)?.stdout(File::create(&output)?).stderr(Stdio::null()).spawn()?);
+    let first: Value = eventually("the revert has begun", async || {
+        Ok(serde_json::from_str(fs::read_to_string(&output)?.lines().next().context("no output")?)?)
+    })
+    .await?;
+    has_begun.set(true);
+
+    tokio::time::timeout(REVERT_TIMEOUT, watcher.next()).await??;
+    Ok(first["began_at"].clone())
+}
+
+/// Writes keys all over the prefix until `is_done`, and deletes every other one again. Returns the last state of each.
+async fn keep_writing(site: &Site, count: usize, is_done: &Cell<bool>) -> Result<BTreeMap<Bytes, Option<Bytes>>> {
+    let mut written = BTreeMap::new();
+    // Odd numbers only, so the key in the middle is left to the revert.
+    for turn in (0..count / 8).take_while(|_| !is_done.get()) {
+        let key = Bytes::from(format!("{PREFIX}{:06}", (turn * 7_919 % count) | 1));
+        site.client.put(key.clone(), "writer").await?;
+        let is_kept = turn % 2 == 0;
+        if !is_kept {
+            site.client.delete(&Keys::one(key.clone())).await?;
+        }
+        written.insert(key, is_kept.then(|| "writer".into()));
+    }
+    Ok(written)
+}
+
+async fn deleted_keys_return_beside_other_clients(count: usize) -> Result<()> {
+    let site = Site::of(Cluster::bootstrap(Kind::Conclave, 3, &[]).await?).await?;
+    let earlier = site.fill(PREFIX, count, 18).await?;
+    let original = site.values(PREFIX).await?;
+    site.run("backup create --to=backups --encryption-key-file=key").await?;
+    let session = Session::begin(&site.client, LONG_SESSION).await?;
+    let guard = session.mutex("/app/lock").lock().await?;
+
+    for source in [format!("--rev={earlier}"), BACKUP.to_owned()] {
+        site.delete(PREFIX).await?;
+        if source == BACKUP {
+            site.run(&format!("compaction {}", site.revision().await?)).await?;
+        }
+
+        let line = format!("revert --prefix=/app/ {source} --yes -w json");
+        let has_begun = Cell::new(false);
+        let is_done = Cell::new(false);
+        let revert = async {
+            let began = kill_halfway(&site, &line, format!("{PREFIX}{:06}", count / 2), &has_begun).await?;
+            let resumed = site.command(&format!("{line} --began-at={began}"))?;
+            let output = tokio::task::spawn_blocking(|| run_within(resumed, REVERT_TIMEOUT)).await??;
+            is_done.set(true);
+            ensure!(output.status.success(), "{}", output.stderr);
+            Ok(())
+        };
+        let writer = async {
+            while !has_begun.get() {
+                site.revision().await?;
+            }
+            keep_writing(&site, count, &is_done).await
+        };
+        let ((), written) = tokio::try_join!(revert, writer)?;
+
+        ensure!(!written.is_empty());
+        let mut expected = original.clone();
+        expected.retain(|key, _| !written.contains_key(key));
+        expected.extend(written.into_iter().filter_map(|(key, value)| Some((key, value?))));
+        let actual = site.values(PREFIX).await?;
+        let wrong = original.keys().find(|key| actual.get(*key) != expected.get(*key));
+        assert_eq!(wrong, None, "{source}");
+        guard.put("guarded", "").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn keys_return_beside_a_lock_holder_and_a_writer() -> Result<()> {
+    deleted_keys_return_beside_other_clients(4_000).await
+}
+
+#[tokio::test]
+#[ignore = "long: reverts 100,000 keys twice on three members"]
+async fn a_hundred_thousand_keys_return_beside_a_lock_holder_and_a_writer() -> Result<()> {
+    deleted_keys_return_beside_other_clients(100_000).await
+}
+
+#[derive(Debug, Default)]
+struct Cost {
+    elapsed_seconds: f64,
+    cpu_seconds: f64,
+    peak_memory_mb: u64,
+}
+
+/// Runs a command, and samples its cost until it ends.
+async fn measure(site: &Site, line: &str) -> Result<Cost> {
+    let started = Instant::now();
+    let mut child = site.command(line)?.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+    let mut cost = Cost::default();
+    let mut samples = tokio::time::interval(Duration::from_millis(10));
+    while child.try_wait()?.is_none() {
+        cost.cpu_seconds = cpu_seconds(child.id()).unwrap_or(cost.cpu_seconds);
+        cost.peak_memory_mb = peak_memory_mb(child.id()).unwrap_or(cost.peak_memory_mb);
+        samples.tick().await;
+    }
+    ensure!(child.wait()?.success(), "{line}");
+    Ok(Cost { elapsed_seconds: started.elapsed().as_secs_f64(), ..cost })
+}
+
+#[tokio::test]
+#[ignore = "long: the benchmark of reverts, which needs an idle machine"]
+async fn ten_times_the_keys_take_ten_times_as_long_in_the_same_memory() -> Result<()> {
+    let mut costs = Vec::new();
+    for count in [10_000, 100_000] {
+        let site = Site::start(&[]).await?;
+        let earlier = site.fill(PREFIX, count, 18).await?;
+        site.run("backup create --to=backups --encryption-key-file=key").await?;
+        for source in [format!("--rev={earlier}"), BACKUP.to_owned()] {
+            site.delete(PREFIX).await?;
+            let cost = measure(&site, &format!("revert --prefix={PREFIX} {source} --yes")).await?;
+            println!("{count} keys, {source}: {cost:.2?}");
+            costs.push(cost);
+        }
+    }
+
+    let (small, large) = costs.split_at(2);
+    for (small, large) in small.iter().zip(large) {
+        ensure!(large.elapsed_seconds < 15.0 * small.elapsed_seconds, "{small:?}, {large:?}");
+        ensure!(large.peak_memory_mb < small.peak_memory_mb * 3 / 2, "{small:?}, {large:?}");
+    }
+    Ok(())
+}
