@@ -1,5 +1,11 @@
 # One Pod runs a stock image's web server and registers it. The other waits for the lock.
 # Conclave adds the lines marked `# +`, and the ServiceAccount. The label needs the operator's join policy.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: web
+  namespace: web
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -39,9 +45,3 @@ spec:
             allowPrivilegeEscalation: false
             capabilities:
               drop: [ALL]
----
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: web
-  namespace: web

@@ -7,7 +7,6 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_tests::delay::delay;
 use serde_json::json;
 
 use super::{
@@ -29,17 +28,19 @@ const SYNC_LOCK: &str = "conclave-sync/main/lock";
 const HANDOVER: Duration = Duration::from_secs(2);
 /// The lock's TTL, a second for its expiry, and a handover.
 const CRASH: Duration = Duration::from_secs(13);
-/// The node may also hold Raft's leader, whose successor gives every lease its TTL again.
+/// The node may also hold Raft's leader, whose successor gives every lease its TTL again. A sync that has just started
+/// also keeps a missing instance for 15 s.
 const LOST_NODE: Duration = Duration::from_secs(20);
 
 pub(super) async fn follow_the_leader(client: &kube::Client) -> Result<()> {
     let shop = Release::new(client, "shop", "orders");
     let web = Release::new(client, "web", "web");
-    deploy_and_disrupt(&shop, &web).await.with_context(|| describe(&shop, &web))?;
+    let outcome = deploy_and_disrupt(&shop, &web).await.with_context(|| describe(&shop, &web));
 
-    guide::follow("Clean up", None)?;
-    // Later scenarios install the operator there.
-    restricted(client, OPERATOR).await
+    // Later scenarios use the same namespaces.
+    let cleaned = guide::follow("Clean up", None);
+    restricted(client, OPERATOR).await?;
+    outcome.and(cleaned)
 }
 
 async fn deploy_and_disrupt(shop: &Release, web: &Release) -> Result<()> {
@@ -83,7 +84,6 @@ async fn measure(
     let caller = Caller::start(destination);
     event.await.with_context(|| format!("during {name}"))?;
     await_success(destination).await.with_context(|| format!("after {name}"))?;
-    delay(Duration::from_secs(2), "requests must keep succeeding").await;
 
     let report = caller.finish()?;
     let outages = &report.outages;
@@ -100,12 +100,19 @@ async fn measure(
     Ok(())
 }
 
+/// Waits for a run of successes, because one could be luck while a dead endpoint is still listed.
 async fn await_success(destination: Destination) -> Result<()> {
     let started = Instant::now();
-    let mut ticker = tokio::time::interval(Duration::from_millis(200));
-    while let Err(error) = destination.request() {
-        ensure!(started.elapsed() < BOUND / 3, "requests still fail: {error:#}");
+    let mut ticker = tokio::time::interval(Duration::from_millis(100));
+    let mut successes = 0;
+    while successes < 20 {
         ticker.tick().await;
+        successes += 1;
+        if let Err(error) = destination.request() {
+            ensure!(started.elapsed() < BOUND / 3, "requests still fail: {error:#}");
+            successes = 0;
+            ticker.reset();
+        }
     }
     Ok(())
 }
