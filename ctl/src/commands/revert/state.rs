@@ -182,7 +182,7 @@ impl Keys for Listing {
                 within_rate_quota(read).await.map_err(Fault::from)?
             }
             Self::Restored { store, unread, page } => {
-                if page.len() == 0
+                if page.as_slice().is_empty()
                     && let Some(range) = unread.take()
                 {
                     let (keys, remaining) = store.read_page(&range)?;
