@@ -135,7 +135,8 @@ async fn run_sync(flags: &sync::Flags) -> Done {
 
     let metrics = Arc::<sync::Metrics>::default();
     let served = Arc::clone(&metrics);
-    tokio::spawn(metrics::serve(listen(flags.listen).await?, move || served.text()));
+    let probed = Arc::clone(&metrics);
+    tokio::spawn(metrics::serve(listen(flags.listen).await?, move || served.text(), move || probed.is_ready()));
 
     Ok(Box::pin(sync::run(flags, connect()?, metrics, stop)).await?)
 }
@@ -145,7 +146,7 @@ async fn run(args: Run) -> Done {
 
     let metrics = Arc::<Metrics>::default();
     let served = Arc::clone(&metrics);
-    tokio::spawn(metrics::serve(listen(args.listen).await?, move || served.text()));
+    tokio::spawn(metrics::serve(listen(args.listen).await?, move || served.text(), || true));
 
     let client = connect()?;
     // Operators compete only with those that manage the same clusters.

@@ -119,6 +119,7 @@ class Sync(Pod):
 
         config = json.loads((kubernetes.root / "kubeconfig").read_text())
         config["users"][0]["user"]["token"] = kubernetes.token(*account)
+        config["contexts"][0]["context"]["namespace"] = kubernetes.namespace
         (credentials / "kubeconfig").write_text(json.dumps(config))
         [container] = spec["containers"]
         container["env"].append({"name": "KUBECONFIG", "value": str(credentials / "kubeconfig")})

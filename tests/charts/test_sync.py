@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 import secrets
 import shutil
 import signal
@@ -164,7 +165,7 @@ class Cases(Synced):
 
         self.member.kill()
         self.assert_stays(lambda: self.kubernetes.slice_versions("web"), before, seconds=2)
-        self.assertTrue(sync.passes("livenessProbe"))
+        self.assertTrue(sync.passes("livenessProbe") and sync.passes("readinessProbe"))
         self.resume_member()
 
         sync.stop()
@@ -172,9 +173,11 @@ class Cases(Synced):
         sync.start()
         self.until("the log names the cause", lambda: "password" in sync.log.read_text())
         self.assert_stays(lambda: self.kubernetes.slice_versions("web"), before, seconds=1)
+        self.assertEqual((sync.passes("livenessProbe"), sync.passes("readinessProbe")), (True, False))
 
         (self.directory("sync-password") / "password").write_text(PASSWORD)
         self.assert_both_directions_work()
+        self.assertTrue(sync.passes("readinessProbe"))
 
     def replace_data(self, snapshot: str = "") -> None:
         self.member.kill()
@@ -212,7 +215,7 @@ class Cases(Synced):
         self.assertEqual(self.kubernetes.imported("web"), list(MACHINES))
 
     def test_installations_export_one_name_and_those_with_one_name_do_not_fight(self) -> None:
-        self.start_and_wait()
+        sync = self.start_and_wait()
         before = self.records("shop")
 
         # This installation's name starts with the other's, and one of its Pods has the same address.
@@ -227,8 +230,100 @@ class Cases(Synced):
         self.kubernetes.enter_new_namespace()
         self.kubernetes.export("shop", "10.3.0.1")
         namesake = self.start_sync("namesake")
-        self.until("the namesake is ready", lambda: namesake.passes("readinessProbe"))
-        self.assert_stays(lambda: (namesake.leads(), self.records("shop")), (False, both), seconds=2)
+
+        def refusals() -> int:
+            return namesake.log.read_text().count("name east is in use")
+
+        self.until("the namesake is refused", refusals)
+        sync.stop()
+        earlier = refusals()
+        self.until("it is refused while the lock is free", lambda: refusals() > earlier + 1)
+        self.assertFalse(namesake.leads() or namesake.passes("readinessProbe"))
+        sync.start()
+        self.until("the first sync leads again", sync.leads)
+        self.assertEqual(self.records("shop"), both)
+
+        # The log and the manual give this way to replace an installation.
+        sync.stop()
+        self.member.ctl("del", "--prefix", "conclave-sync/east/exports/")
+        expected = (both.keys() - before.keys()) | {f"shop/east-10.3.0.1:{PORT}"}
+        self.until("the namesake takes over", lambda: self.records("shop").keys() == expected)
+        self.assertTrue(namesake.passes("readinessProbe"))
+
+    def test_a_second_port_removes_no_healthy_endpoint(self) -> None:
+        kubernetes = self.kubernetes
+
+        def set_ports(*names: str) -> None:
+            ports = [{"name": name, "port": 80 + index} for index, name in enumerate(names)]
+            for service in ["web", "shop"]:
+                kubernetes.call("PATCH", f"services/{service}", {"spec": {"ports": ports}})
+            kubernetes.call("PATCH", f"{kubernetes.slices_path}/shop", {"ports": [{"name": names[0], "port": PORT}]})
+
+        # Kubernetes makes the first port take a name when the second is added.
+        set_ports("")
+        sync = self.start_and_wait(exportTtlSeconds=SHORTEST_TTL_SECONDS)
+        set_ports("http", "metrics")
+        for service in ["web", "shop"]:
+            self.until_warned(service, "InvalidAnnotation", "several ports")
+        self.assert_both_directions_work()
+        self.assertEqual([one["ports"][0]["name"] for one in kubernetes.imported_slices("web")], ["http"])
+        self.assertEqual(sync.writes("conclave"), 3)
+
+        sync.stop()
+        kubernetes.set_endpoints("shop", *map(endpoint, PODS))
+        sync.start()
+        self.until_exported("shop", *PODS)
+        self.assert_stays(lambda: self.exported("shop"), list(PODS), seconds=SHORTEST_TTL_SECONDS + 1)
+        kubernetes.set_endpoints("shop", endpoint(PODS[0]), endpoint(PODS[1], ready=False))
+        self.until_exported("shop", PODS[0])
+        self.assertEqual(kubernetes.imported("web"), [*MACHINES, NEW_MACHINE])
+
+        kubernetes.annotate("shop", "conclave.dev/port", "http")
+        kubernetes.set_endpoints("shop", *map(endpoint, PODS))
+        self.until_exported("shop", *PODS)
+
+    def test_a_load_balancer_stays_exported_after_a_mistake_and_never_imports_itself(self) -> None:
+        self.kubernetes.annotate("shop", "conclave.dev/export-address", "load-balancer")
+        self.kubernetes.call("PATCH", "services/shop", {"spec": {"type": "LoadBalancer"}})
+        status = {"loadBalancer": {"ingress": [{"ip": "10.4.0.1"}]}}
+        self.kubernetes.call("PATCH", "services/shop/status", {"status": status})
+        sync = self.start_sync()
+        self.until_exported("shop", "10.4.0.1:80")
+
+        self.kubernetes.annotate("shop", IMPORT, "shop")
+        self.until_warned("shop", "InvalidAnnotation", "circle")
+        sync.stop()
+        sync.start()
+        self.until("both directions fail", lambda: sync.metric("conclave_sync_failing_services") == 2)
+        self.assert_stays(lambda: (self.exported("shop"), self.kubernetes.imported("shop")), (["10.4.0.1:80"], []), 0.5)
+        self.kubernetes.set_endpoints("shop")
+        self.until_exported("shop")
+
+    def test_renaming_a_port_keeps_the_records_of_ready_pods(self) -> None:
+        sync = self.start_and_wait()
+        self.kubernetes.call("PATCH", "services/shop", {"spec": {"ports": [{"name": "api", "port": 80}]}})
+        self.assert_stays(lambda: self.exported("shop"), list(PODS), seconds=0.5)
+        self.kubernetes.set_endpoints("shop", endpoint(PODS[0]))
+        self.until_exported("shop", PODS[0])
+
+        renamed = {"ports": [{"name": "api", "port": PORT}], "endpoints": [endpoint(PODS[0]), endpoint(NEW_POD)]}
+        self.kubernetes.call("PATCH", f"{self.kubernetes.slices_path}/shop", renamed)
+        self.until_exported("shop", PODS[0], NEW_POD)
+        self.assertEqual(sync.writes("conclave"), 4)
+
+    def test_an_event_says_how_to_remove_what_a_selector_left_behind(self) -> None:
+        self.kubernetes.create_service("former", {IMPORT: "web"}, selector={"app": "web"})
+        self.kubernetes.create_pods_slice("former", "former", MACHINES[0], NEW_POD)
+        self.start_and_wait()
+        self.until_imported("former", MACHINES[1])
+        self.assertEqual(self.kubernetes.warnings("former", "LeftoverEndpoints"), "")
+
+        self.kubernetes.call("PATCH", "services/former", {"spec": {"selector": None}})
+        self.until_warned("former", "LeftoverEndpoints", "delete endpoints former")
+        [selector] = re.findall(r"-l (\S+)`", self.kubernetes.warnings("former", "LeftoverEndpoints"))
+        deleted = self.kubernetes.call("DELETE", f"{self.kubernetes.slices_path}?labelSelector={selector}")
+        self.assertEqual([one["metadata"]["name"] for one in deleted["items"]], ["former"])
+        self.until_imported("former", *MACHINES)
 
     def test_a_service_with_both_annotations_reaches_its_own_pods_once(self) -> None:
         self.register("shop", MACHINES[0])
@@ -281,8 +376,10 @@ class Cases(Synced):
         # A renewal needs permission for every key on the lease.
         self.member.ctl("role", "revoke-permission", "east", "--prefix", "billing/")
         self.until("the metric counts it again", lambda: sync.metric("conclave_sync_failing_services") == 4)
-        self.assert_stays(lambda: self.exported("shop"), list(PODS), seconds=SHORTEST_TTL_SECONDS + 2)
+        self.until("the oldest renewal shows", lambda: time.time() - sync.metric(RENEWAL) > SHORTEST_TTL_SECONDS / 2)
+        self.assert_stays(lambda: self.exported("shop"), list(PODS), seconds=SHORTEST_TTL_SECONDS - 1)
         self.until_exported("billing")
+        self.until("an expired export does not", lambda: time.time() - sync.metric(RENEWAL) < SHORTEST_TTL_SECONDS / 2)
         self.assert_both_directions_work()
 
     def test_removing_an_annotation_or_a_service_removes_what_the_sync_wrote(self) -> None:

@@ -11,7 +11,7 @@ tests:
       - {series: 'conclave_sync_last_renewal_timestamp_seconds{namespace="trial", job="trial-conclave-sync", pod="a"}', values: 0+60x9 540x20}
       - {series: 'conclave_sync_export_ttl_seconds{namespace="trial", job="trial-conclave-sync", pod="a"}', values: 600x30}
       - {series: 'conclave_sync_services{namespace="trial", job="trial-conclave-sync", pod="a", direction="export"}', values: 1x30}
-      - {series: 'conclave_sync_failing_services{namespace="trial", job="trial-conclave-sync", pod="b"}', values: 0x20 1x9}
+      - {series: 'conclave_sync_failing_services{namespace="trial", job="trial-conclave-sync", pod="b"}', values: 0x26 1x3}
     alert_rule_test:
       - {eval_time: 10m, alertname: ConclaveSyncMissing}
       - {eval_time: 9m, alertname: ConclaveSyncExportsExpiring}
@@ -47,7 +47,7 @@ tests:
               summary: Exported instances will expire
               description: The Conclave sync has not renewed them for half of their TTL.
               runbook_url: https://wiki.example.com/conclave#conclavesyncexportsexpiring
-      - eval_time: 20m
+      - eval_time: 6m
         alertname: ConclaveSyncServicesFail
         exp_alerts:
           - exp_labels: {severity: warning, namespace: trial, job: trial-conclave-sync}

@@ -19,7 +19,7 @@ rules:
       description: The Conclave sync has not renewed them for half of their TTL.
   - alert: ConclaveSyncServicesFail
     expr: max by (namespace, job) (conclave_sync_failing_services{namespace="$namespace", job="$name"}) > 0
-    for: 15m
+    for: 5m
     labels: {severity: warning}
     annotations:
       summary: The Conclave sync cannot import or export some Services

@@ -15,6 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub async fn serve(
     listener: TcpListener,
     metrics: impl Fn() -> prometheus::Result<String> + Send + Sync + 'static,
+    is_ready: impl Fn() -> bool + Clone + Send + Sync + 'static,
 ) -> Infallible {
     let metrics = Arc::new(metrics);
     let permits = Arc::new(Semaphore::new(CONNECTIONS));
@@ -26,9 +27,10 @@ pub async fn serve(
             continue;
         };
         let metrics = Arc::clone(&metrics);
+        let is_ready = is_ready.clone();
         tokio::spawn(async move {
             let _permit = permit;
-            let response = service_fn(|request| std::future::ready(respond(&request, &*metrics)));
+            let response = service_fn(|request| std::future::ready(respond(&request, &*metrics, is_ready())));
             let mut connection = http1::Builder::new();
             connection.timer(TokioTimer::new()).header_read_timeout(TIMEOUT);
             // A client that disconnects is not an error for the operator.
@@ -40,9 +42,11 @@ pub async fn serve(
 fn respond<B>(
     request: &hyper::Request<B>,
     metrics: impl Fn() -> prometheus::Result<String>,
+    is_ready: bool,
 ) -> Result<Response<Full<Bytes>>, hyper::http::Error> {
     let (status, body) = match request.uri().path() {
         "/metrics" => metrics().map_or_else(|error| (500, error.to_string()), |text| (200, text)),
+        "/readyz" if !is_ready => (503, "not ready; the log names the cause\n".to_owned()),
         // A standby is as healthy as the leader.
         "/livez" | "/healthz" | "/readyz" => (200, "ok\n".to_owned()),
         _ => (404, "not found; use /metrics, /livez or /readyz\n".to_owned()),

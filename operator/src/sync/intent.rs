@@ -21,6 +21,11 @@ pub(super) struct Intents {
     pub(super) uid: Option<String>,
     pub(super) import: Intent<Import>,
     pub(super) export: Intent<Export>,
+    pub(super) has_selector: bool,
+    /// The load balancer's addresses, with the port 0.
+    pub(super) load_balancer: Vec<String>,
+    /// The number and name of each port.
+    ports: Vec<(i32, String)>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -58,10 +63,24 @@ impl Intents {
         if service.metadata.deletion_timestamp.is_some() {
             return Self::default();
         }
+        let spec = service.spec.as_ref();
+        let ports = spec.and_then(|spec| spec.ports.as_ref()).into_iter().flatten();
         Self {
             uid: service.uid(),
             import: annotation(service, IMPORT).map(|name| import(service, name)),
             export: annotation(service, EXPORT).map(|name| export(service, name)),
+            has_selector: spec.and_then(|spec| spec.selector.as_ref()).is_some_and(|selector| !selector.is_empty()),
+            load_balancer: load_balancer_addresses(service, 0),
+            ports: ports.map(|port| (port.port, port.name.clone().unwrap_or_default())).collect(),
+        }
+    }
+
+    /// Updates the name of a port of `former`. A sole port needs no name, but must get one when a second is added.
+    pub(super) fn follow_rename(&self, former: &Self, port_name: &mut String) {
+        let number = former.ports.iter().find(|(_, name)| name == port_name).map(|(number, _)| *number);
+        let renamed = self.ports.iter().find(|(found, _)| Some(*found) == number);
+        if let Some((_, name)) = renamed.filter(|_| self.ports.iter().all(|(_, name)| name != port_name)) {
+            port_name.clone_from(name);
         }
     }
 }
@@ -76,6 +95,7 @@ fn service_type(service: &Service) -> Option<&str> {
 
 fn import(service: &Service, name: &str) -> Result<Import, String> {
     let name = service_name(IMPORT, name)?;
+    refuse_circle(service)?;
     let port = chosen_port(service)?.clone();
     let port = Port { name: port.name.unwrap_or_default(), protocol: port.protocol, app_protocol: port.app_protocol };
     Ok(Import { name, port, owner: service.uid().unwrap_or_default() })
@@ -83,6 +103,7 @@ fn import(service: &Service, name: &str) -> Result<Import, String> {
 
 fn export(service: &Service, name: &str) -> Result<Export, String> {
     let name = service_name(EXPORT, name)?;
+    refuse_circle(service)?;
     let port = chosen_port(service)?;
     let with_zones = match annotation(service, EXPORT_METADATA) {
         None | Some("false") => false,
@@ -95,15 +116,20 @@ fn export(service: &Service, name: &str) -> Result<Export, String> {
         Some("load-balancer") if service_type(service) != Some("LoadBalancer") => {
             return Err(format!("{EXPORT_ADDRESS}: load-balancer needs a Service of the type LoadBalancer"));
         }
-        Some("load-balancer") if annotation(service, IMPORT) == Some(name.as_str()) => {
-            return Err(format!(
-                "{EXPORT_ADDRESS}: load-balancer would send requests in a circle, as the Service imports {name}"
-            ));
-        }
         Some("load-balancer") => Addresses::LoadBalancer(load_balancer_addresses(service, port.port)),
         Some(other) => return Err(format!("{EXPORT_ADDRESS} must be pods or load-balancer, not {other:?}")),
     };
     Ok(Export { name, port_name: port.name.clone().unwrap_or_default(), addresses })
+}
+
+/// This is a mistake of both directions, because the one that was valid before continues.
+fn refuse_circle(service: &Service) -> Result<(), String> {
+    match (annotation(service, IMPORT), annotation(service, EXPORT), annotation(service, EXPORT_ADDRESS)) {
+        (Some(name), Some(exported), Some("load-balancer")) if name == exported => Err(format!(
+            "{EXPORT_ADDRESS}: load-balancer would send requests in a circle, as the Service imports {name}"
+        )),
+        _ => Ok(()),
+    }
 }
 
 fn service_name(key: &str, name: &str) -> Result<String, String> {

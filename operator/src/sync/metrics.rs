@@ -1,6 +1,9 @@
-//! The sync's metrics.
+//! The sync's metrics and readiness.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::{
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::{SystemTime, UNIX_EPOCH},
+};
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 
@@ -10,6 +13,7 @@ const LAST_RENEWAL: &str = "conclave_sync_last_renewal_timestamp_seconds";
 
 pub struct Metrics {
     registry: Registry,
+    is_ready: AtomicBool,
     last_renewal: IntGauge,
     pub(super) leader: IntGauge,
     pub(super) export_ttl: IntGauge,
@@ -31,7 +35,7 @@ impl Default for Metrics {
         Self {
             last_renewal: gauge(
                 LAST_RENEWAL,
-                "Unix time at which the leader last renewed the lease of an export, or had none to renew.",
+                "Unix time of the oldest among the exports' last renewals, or the current time without exports.",
             ),
             leader: gauge("conclave_sync_leader", "1 if this process is the active sync."),
             export_ttl: gauge("conclave_sync_export_ttl_seconds", "How long exported instances outlive the sync."),
@@ -44,6 +48,7 @@ impl Default for Metrics {
             kubernetes_writes: writes.with_label_values(&["kubernetes"]),
             conclave_writes: writes.with_label_values(&["conclave"]),
             registry,
+            is_ready: AtomicBool::new(false),
         }
     }
 }
@@ -52,13 +57,22 @@ impl Metrics {
     /// Counts this process as the leader until the result is dropped.
     #[must_use]
     pub fn lead(&self) -> impl Drop + use<> {
-        self.record_renewal();
+        self.set_oldest_renewal(SystemTime::now());
         Counted::new(&self.leader)
     }
 
-    pub(super) fn record_renewal(&self) {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        self.last_renewal.set(now.as_secs().cast_signed());
+    pub(super) fn set_oldest_renewal(&self, time: SystemTime) {
+        self.last_renewal.set(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed());
+    }
+
+    /// Whether this process has queued for the lock. A later outage does not change that.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.is_ready.load(Relaxed)
+    }
+
+    pub(super) fn set_ready(&self, is_ready: bool) {
+        self.is_ready.store(is_ready, Relaxed);
     }
 
     /// Renders the Prometheus text format.

@@ -11,8 +11,10 @@ use tokio::{
 };
 
 use super::{
+    intent::Intent,
     metrics::Counted,
     scope::{ObjectName, View},
+    slice::{MANAGER_LABEL, POD_CONTROLLER, SERVICE_LABEL},
     term::Term,
 };
 
@@ -30,6 +32,7 @@ pub(super) enum Reason {
     InvalidAnnotation,
     PermissionDenied,
     InstanceSkipped,
+    LeftoverEndpoints,
     ExportFailed,
     ImportFailed,
 }
@@ -44,6 +47,25 @@ impl Problem {
     pub(super) fn new(reason: Reason, mut note: String) -> Self {
         note.truncate(note.floor_char_boundary(MAX_NOTE_BYTES));
         Self { reason, note }
+    }
+
+    pub(super) fn of_intent<T>(intent: &Intent<T>) -> Option<Self> {
+        Some(Self::new(Reason::InvalidAnnotation, intent.as_ref()?.as_ref().err()?.clone()))
+    }
+
+    /// When a Service loses its selector, Kubernetes keeps its slices, and also starts to mirror its old Endpoints.
+    pub(super) fn of_leftovers(service: &ObjectName, view: &View) -> Option<Self> {
+        let ObjectName { namespace, name } = service;
+        let has_leftovers = !view.intents.has_selector
+            && view.slices.values().any(|slice| slice.is_from_kubernetes && !slice.endpoints.is_empty());
+        has_leftovers.then(|| {
+            let note = format!(
+                "the Service has no selector, but still reaches endpoints that Kubernetes wrote; to remove them, run \
+                 `kubectl -n {namespace} delete endpoints {name}` and `kubectl -n {namespace} delete endpointslices \
+                 -l {SERVICE_LABEL}={name},{MANAGER_LABEL}={POD_CONTROLLER}`"
+            );
+            Self::new(Reason::LeftoverEndpoints, note)
+        })
     }
 
     pub(super) fn of_import(name: &str, error: &Error) -> Self {
@@ -98,9 +120,11 @@ impl Problems {
     }
 
     async fn count(&self, term: &Term) {
+        let is_failure =
+            |problem: &Problem| !matches!(problem.reason, Reason::InstanceSkipped | Reason::LeftoverEndpoints);
         let mut problems = self.0.subscribe();
         loop {
-            let fails = problems.borrow_and_update().iter().any(|problem| problem.reason != Reason::InstanceSkipped);
+            let fails = problems.borrow_and_update().iter().any(is_failure);
             let _failing = fails.then(|| Counted::new(&term.metrics.failing));
             _ = problems.changed().await;
         }

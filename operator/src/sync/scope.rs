@@ -19,7 +19,7 @@ use tokio::{sync::watch, task::JoinSet};
 use super::{
     export::{self, Marker},
     import,
-    intent::Intents,
+    intent::{Export, Import, Intent, Intents},
     metrics::Counted,
     slice::{Origin, SERVICE_LABEL, Slice, Slices},
     term::Term,
@@ -43,13 +43,36 @@ pub(super) struct View {
     /// Until this is true, the other fields may be incomplete.
     pub(super) is_listed: bool,
     pub(super) intents: Intents,
+    /// What the annotations ask for. While they are wrong, it is what they last asked for in this term.
+    pub(super) valid_import: Option<Import>,
+    pub(super) valid_export: Option<Export>,
     pub(super) slices: Slices,
 }
 
 impl View {
+    fn set_intents(&mut self, intents: Intents) {
+        let is_same_service = intents.uid == self.intents.uid;
+        let mut import = self.valid_import.take().filter(|_| is_same_service);
+        let mut export = self.valid_export.take().filter(|_| is_same_service);
+        if let Some(import) = &mut import {
+            intents.follow_rename(&self.intents, &mut import.port.name);
+        }
+        if let Some(export) = &mut export {
+            intents.follow_rename(&self.intents, &mut export.port_name);
+        }
+
+        self.valid_import = last_valid(intents.import.clone(), import);
+        self.valid_export = last_valid(intents.export.clone(), export);
+        self.intents = intents;
+    }
+
     pub(super) fn needs_importer(&self) -> bool {
         self.intents.import.is_some() || self.slices.values().any(|slice| slice.origin == Origin::ThisInstallation)
     }
+}
+
+fn last_valid<T>(intent: Intent<T>, former: Option<T>) -> Option<T> {
+    intent?.ok().or(former)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -147,7 +170,7 @@ impl Scope {
     }
 
     fn set_intents(&mut self, service: &ObjectName, intents: Intents) {
-        self.view(service).send_modify(|view| view.intents = intents);
+        self.view(service).send_modify(|view| view.set_intents(intents));
         self.review(service);
     }
 

@@ -15,8 +15,10 @@ use kube::ResourceExt;
 use super::intent::{Import, Port};
 
 pub(super) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
-const MANAGER_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
+pub(super) const MANAGER_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "sync.conclave.dev";
+pub(super) const POD_CONTROLLER: &str = "endpointslice-controller.k8s.io";
+const MIRRORING_CONTROLLER: &str = "endpointslicemirroring-controller.k8s.io";
 const INSTALLATION_LABEL: &str = "conclave.dev/installation";
 
 /// The slices of one Service, by name.
@@ -27,6 +29,8 @@ pub(super) struct Slice {
     pub(super) service: String,
     pub(super) version: String,
     pub(super) origin: Origin,
+    /// Whether one of Kubernetes' own controllers wrote it.
+    pub(super) is_from_kubernetes: bool,
     /// The UID of the first owner.
     pub(super) owner: Option<String>,
     pub(super) is_ipv6: bool,
@@ -65,6 +69,7 @@ impl Slice {
             service: label(SERVICE_LABEL).unwrap_or_default().to_owned(),
             version: slice.resource_version().unwrap_or_default(),
             origin,
+            is_from_kubernetes: matches!(label(MANAGER_LABEL), Some(POD_CONTROLLER | MIRRORING_CONTROLLER)),
             owner: slice.owner_references().first().map(|owner| owner.uid.clone()),
             is_ipv6: slice.address_type == "IPv6",
             ports: ports.collect(),
@@ -72,9 +77,13 @@ impl Slice {
         }
     }
 
+    pub(super) fn port(&self, name: &str) -> Option<u16> {
+        self.ports.iter().find(|(port, _)| port.name == name).map(|(_, number)| *number)
+    }
+
     /// Returns the endpoints with their addresses for one port of the Service.
     pub(super) fn addresses(&self, port_name: &str) -> impl Iterator<Item = (SocketAddr, &Endpoint)> + use<'_> {
-        let number = self.ports.iter().find(|(port, _)| port.name == port_name).map(|(_, number)| *number);
+        let number = self.port(port_name);
         self.endpoints.iter().filter_map(move |endpoint| Some((SocketAddr::new(endpoint.ip, number?), endpoint)))
     }
 }

@@ -21,10 +21,13 @@ const SLICE_REQUESTS: usize = 32;
 const EVENT_REQUESTS: usize = 4;
 /// The limit on concurrent listings of Conclave's keys, which bounds their memory.
 const LISTINGS: usize = 16;
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const METRIC_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Term {
     pub(super) settings: Settings,
+    /// The UID of the sync's own namespace.
+    pub(super) namespace_uid: String,
     pub(super) conclave: Client,
     pub(super) kubernetes: kube::Client,
     pub(super) metrics: Arc<Metrics>,
@@ -41,6 +44,7 @@ impl Term {
     pub(super) fn new(candidate: &Candidate, leader: Leader, connected_since: Instant) -> Self {
         Self {
             settings: candidate.settings.clone(),
+            namespace_uid: candidate.namespace_uid.clone(),
             conclave: candidate.conclave.clone(),
             kubernetes: candidate.kubernetes.clone(),
             metrics: Arc::clone(&candidate.metrics),
@@ -78,11 +82,9 @@ impl Term {
         loop {
             tokio::select! {
                 Some(ended) = tasks.join_next() => ended.expect("no task of the sync panics"),
-                () = sleep(self.settings.renewal_interval()) => {}
+                () = sleep(METRIC_INTERVAL) => {}
             }
-            if self.leases.is_empty() {
-                self.metrics.record_renewal();
-            }
+            self.metrics.set_oldest_renewal(self.leases.oldest_renewal());
         }
     }
 

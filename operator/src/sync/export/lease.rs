@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use conclave_client::{Client, Delete, Error, Keys, Put};
@@ -18,9 +18,10 @@ use crate::sync::{flags::Settings, scope::ObjectName, term::Term};
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const CONCURRENT_RENEWALS: usize = 16;
 
-/// A key on the export's lease, whose value is the exported name.
+/// A key on the export's lease, whose value is the exported name, a space, and the UID of the sync's own namespace.
 pub(in crate::sync) struct Marker {
     pub(in crate::sync) name: String,
+    pub(in crate::sync) namespace_uid: String,
     pub(in crate::sync) lease: i64,
 }
 
@@ -30,7 +31,8 @@ pub(in crate::sync) async fn markers(client: &Client, settings: &Settings) -> Re
     let markers = listing.kvs.iter().filter_map(|kv| {
         let (namespace, name) = str::from_utf8(&kv.key[prefix.len()..]).ok()?.split_once('/')?;
         let service = ObjectName { namespace: namespace.to_owned(), name: name.to_owned() };
-        Some((service, Marker { name: str::from_utf8(&kv.value).ok()?.to_owned(), lease: kv.lease }))
+        let (exported, uid) = str::from_utf8(&kv.value).ok()?.split_once(' ')?;
+        Some((service, Marker { name: exported.to_owned(), namespace_uid: uid.to_owned(), lease: kv.lease }))
     });
     Ok(markers.collect())
 }
@@ -42,26 +44,28 @@ pub(in crate::sync) async fn renew_all(client: &Client, settings: &Settings) {
     stream::iter(markers).for_each_concurrent(CONCURRENT_RENEWALS, renew).await;
 }
 
-/// The Service of each lease. Several Services can export one name, and the lease tells their records apart.
+/// The Service and the last renewal of each lease. Several Services can export one name, and the lease tells their
+/// records apart.
 #[derive(Default)]
-pub(in crate::sync) struct Leases(Mutex<BTreeMap<i64, ObjectName>>);
+pub(in crate::sync) struct Leases(Mutex<BTreeMap<i64, (ObjectName, SystemTime)>>);
 
 impl Leases {
-    fn locked(&self) -> MutexGuard<'_, BTreeMap<i64, ObjectName>> {
+    fn locked(&self) -> MutexGuard<'_, BTreeMap<i64, (ObjectName, SystemTime)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Adds a lease, or records its renewal.
     pub(in crate::sync) fn insert(&self, lease: i64, service: &ObjectName) {
-        self.locked().insert(lease, service.clone());
+        self.locked().insert(lease, (service.clone(), SystemTime::now()));
     }
 
-    pub(in crate::sync) fn is_empty(&self) -> bool {
-        self.locked().is_empty()
+    pub(in crate::sync) fn oldest_renewal(&self) -> SystemTime {
+        self.locked().values().map(|(_, renewed)| *renewed).min().unwrap_or_else(SystemTime::now)
     }
 
     /// Returns `None` for an unknown lease.
     pub(super) fn belongs_to(&self, lease: i64, service: &ObjectName) -> Option<bool> {
-        self.locked().get(&lease).map(|owner| owner == service)
+        self.locked().get(&lease).map(|(owner, _)| owner == service)
     }
 }
 
@@ -132,7 +136,9 @@ impl<'t> Lease<'t> {
 
         match self.term.conclave.renew_lease(self.id()).await {
             Ok(ttl) => {
-                self.term.metrics.record_renewal();
+                for lease in self.replaced.into_iter().chain([self.id()]) {
+                    self.term.leases.insert(lease, self.service);
+                }
                 self.has_wrong_ttl = self.is_inherited && ttl != self.term.settings.export_ttl;
                 self.renew_at = Instant::now() + self.term.settings.renewal_interval();
                 self.failure = None;
@@ -149,10 +155,12 @@ impl<'t> Lease<'t> {
     pub(super) async fn replace(&mut self, name: &str) -> Result<(), Error> {
         let lease = self.next_id;
         self.term.conclave.grant_lease_with_id(lease, self.term.settings.export_ttl).await?;
-        self.term.commit(vec![Put::new(self.marker_key(), name.to_owned()).lease(lease).into()]).await?;
+        let marker = Marker { name: name.to_owned(), namespace_uid: self.term.namespace_uid.clone(), lease };
+        let value = format!("{name} {}", marker.namespace_uid);
+        self.term.commit(vec![Put::new(self.marker_key(), value).lease(lease).into()]).await?;
 
         self.term.leases.insert(lease, self.service);
-        self.replaced = self.marker.replace(Marker { name: name.to_owned(), lease }).map(|former| former.lease);
+        self.replaced = self.marker.replace(marker).map(|former| former.lease);
         self.next_id = rand::random_range(1..i64::MAX);
         self.is_inherited = false;
         self.has_wrong_ttl = false;

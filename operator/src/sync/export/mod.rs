@@ -20,7 +20,7 @@ use self::{
 };
 use super::{
     metrics::Counted,
-    problem::{Problem, Problems, Reason, is_denied},
+    problem::{Problem, Problems, is_denied},
     scope::{ObjectName, View},
     term::Term,
 };
@@ -37,6 +37,18 @@ pub(super) async fn run(term: Arc<Term>, service: ObjectName, view: watch::Recei
     }
 }
 
+/// `exported` is the name under which the Service has records.
+fn choose_goal(view: &View, exported: Option<&str>) -> Option<Goal> {
+    match (&view.valid_export, exported) {
+        _ if !view.is_listed => None,
+        (Some(export), _) if exported.is_none_or(|name| name == export.name) => Some(Goal::Export(export.clone())),
+        (None, Some(name)) if view.intents.export.is_some() => {
+            Some(Goal::Keep { name: name.to_owned(), load_balancer: view.intents.load_balancer.clone() })
+        }
+        _ => exported.map(|name| Goal::Withdraw(name.to_owned())),
+    }
+}
+
 struct Exporter<'t> {
     term: &'t Term,
     service: &'t ObjectName,
@@ -49,24 +61,13 @@ impl Exporter<'_> {
     async fn run(&mut self, problems: &Problems) {
         let mut backoff = Backoff::default();
         loop {
-            let intent = {
-                let view = self.view.borrow_and_update();
-                view.is_listed.then(|| view.intents.export.clone())
-            };
-            if let Some(Some(Err(mistake))) = intent {
-                // Nothing keeps the records true now. The lease is not renewed, which leaves time to mend the mistake.
-                self.records = None;
-                problems.set([Problem::new(Reason::InvalidAnnotation, mistake)]);
-                _ = self.view.changed().await;
-                continue;
-            }
-
             self.lease.renew_if_due().await;
-            let goal = match (intent.map(|intent| intent.and_then(Result::ok)), self.lease.name()) {
-                (None, _) => None,
-                (Some(Some(export)), name) if name.is_none_or(|name| name == export.name) => Some(Goal::Export(export)),
-                (Some(_), Some(name)) => Some(Goal::Withdraw(name.to_owned())),
-                (Some(_), None) => return,
+            let (goal, mistake) = {
+                let view = self.view.borrow_and_update();
+                if view.is_listed && view.intents.export.is_none() && self.lease.name().is_none() {
+                    return;
+                }
+                (choose_goal(&view, self.lease.name()), Problem::of_intent(&view.intents.export))
             };
             let outcome = match &goal {
                 Some(goal) => Box::pin(self.step(goal)).await,
@@ -75,7 +76,7 @@ impl Exporter<'_> {
 
             let name = goal.as_ref().map(Goal::name).or(self.lease.name()).unwrap_or_default();
             let failure = outcome.as_ref().err().or(self.lease.failure());
-            problems.set(failure.map(|error| Problem::of_export(name, error)));
+            problems.set(mistake.into_iter().chain(failure.map(|error| Problem::of_export(name, error))));
             if !matches!(outcome, Ok(false)) {
                 self.wait(&mut backoff, outcome.is_err()).await;
             }
@@ -86,7 +87,7 @@ impl Exporter<'_> {
     async fn step(&mut self, goal: &Goal) -> Result<bool, Error> {
         let outcome = self.write(goal).await;
         match goal {
-            Goal::Export(_) => outcome,
+            Goal::Export(_) | Goal::Keep { .. } => outcome,
             Goal::Withdraw(_) => {
                 // Records that the sync may no longer delete expire with their lease.
                 outcome.or_else(|error| if is_denied(&error) { Ok(true) } else { Err(error) })?;

@@ -1,6 +1,9 @@
 //! Decides which records to write. It does no I/O, and looks only at the addresses that have changed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use conclave_client::Record;
 
@@ -26,6 +29,20 @@ pub(super) fn instances(export: &Export, slice: &Slice) -> Vec<Instance> {
         }
         _ => Vec::new(),
     }
+}
+
+/// Returns the hosts of a slice's ready Pods, and those of `load_balancer` if any endpoint is ready.
+pub(super) fn ready_hosts(slice: &Slice, load_balancer: &[String]) -> Vec<String> {
+    let mut ready = slice.endpoints.iter().filter(|endpoint| endpoint.is_ready).peekable();
+    let mut addresses = if ready.peek().is_some() { load_balancer.to_vec() } else { Vec::new() };
+    if slice.origin == Origin::Native {
+        addresses.extend(ready.map(|endpoint| SocketAddr::new(endpoint.ip, 0).to_string()));
+    }
+    addresses.iter().map(|address| host(address)).collect()
+}
+
+fn host(address: &str) -> String {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned()
 }
 
 /// The key `NAME/INSTALLATION-ADDRESS` as Conclave has it.
@@ -63,6 +80,8 @@ pub(super) struct Plan {
     /// The lease that the records should have, or 0 while the export has none.
     lease: i64,
     wanted: Tally<Instance>,
+    /// The hosts whose records stay as they are, whatever their port.
+    kept: Tally<String>,
     stored: BTreeMap<String, Stored>,
     to_put: BTreeSet<String>,
     to_delete: BTreeSet<String>,
@@ -78,6 +97,25 @@ impl Plan {
     pub(super) fn remove(&mut self, instance: &Instance) {
         self.wanted.remove(instance);
         self.review(&instance.0);
+    }
+
+    pub(super) fn keep(&mut self, host: &str) {
+        self.kept.add(host.to_owned());
+        self.review_host(host);
+    }
+
+    pub(super) fn stop_keeping(&mut self, host: &str) {
+        self.kept.remove(&host.to_owned());
+        self.review_host(host);
+    }
+
+    fn review_host(&mut self, host: &str) {
+        let prefix = format!("{host}:");
+        let following = self.stored.range(prefix.clone()..).map(|(address, _)| address);
+        let addresses: Vec<_> = following.take_while(|address| address.starts_with(&prefix)).cloned().collect();
+        for address in addresses {
+            self.review(&address);
+        }
     }
 
     pub(super) fn set_stored(&mut self, address: &str, stored: Option<Stored>) {
@@ -97,7 +135,10 @@ impl Plan {
     /// Returns the value that the record of an address should have.
     fn value(&self, address: &str) -> Option<Vec<u8>> {
         let first = self.wanted.first_from(&(address.to_owned(), String::new()));
-        let (_, zone) = first.filter(|(found, _)| found == address)?;
+        let Some((_, zone)) = first.filter(|(found, _)| found == address) else {
+            let stored = self.stored.get(address).filter(|stored| stored.owner == Owner::ThisExport)?;
+            return self.kept.contains(&host(address)).then(|| stored.value.clone());
+        };
         Some(Record { zone: zone.clone(), ..Record::new(address) }.encode())
     }
 

@@ -10,9 +10,9 @@ use super::{
 };
 use crate::sync::{
     feed::Feed,
-    intent::Export,
+    intent::{Addresses, Export},
     scope::ObjectName,
-    slice::{Slices, catch_up},
+    slice::{Slice, Slices, catch_up},
     term::Term,
 };
 
@@ -22,6 +22,11 @@ const MAX_BATCH: usize = 64;
 #[derive(Clone, PartialEq)]
 pub(super) enum Goal {
     Export(Export),
+    /// The annotations have been wrong for this whole term. Records stay while their Pod or load balancer serves.
+    Keep {
+        name: String,
+        load_balancer: Vec<String>,
+    },
     /// No records under this name.
     Withdraw(String),
 }
@@ -29,7 +34,20 @@ pub(super) enum Goal {
 impl Goal {
     pub(super) fn name(&self) -> &str {
         match self {
-            Self::Export(Export { name, .. }) | Self::Withdraw(name) => name,
+            Self::Export(Export { name, .. }) | Self::Keep { name, .. } | Self::Withdraw(name) => name,
+        }
+    }
+
+    /// Returns the hosts that a slice shows to be ready, if their port is unknown.
+    fn hosts_to_keep(&self, slice: &Slice) -> Vec<String> {
+        match self {
+            // A Service and its slices do not get the new name of a port at the same moment.
+            Self::Export(export) if slice.port(&export.port_name).is_none() => match &export.addresses {
+                Addresses::Pods { .. } => plan::ready_hosts(slice, &[]),
+                Addresses::LoadBalancer(addresses) => plan::ready_hosts(slice, addresses),
+            },
+            Self::Keep { load_balancer, .. } => plan::ready_hosts(slice, load_balancer),
+            Self::Export(_) | Self::Withdraw(_) => Vec::new(),
         }
     }
 }
@@ -92,8 +110,15 @@ impl<'t> Records<'t> {
     }
 
     pub(super) fn set_slices(&mut self, slices: &Slices) {
-        let Goal::Export(export) = &self.goal else { return };
         let (added, removed) = catch_up(&mut self.seen, slices);
+        for host in added.iter().flat_map(|slice| self.goal.hosts_to_keep(slice)) {
+            self.plan.keep(&host);
+        }
+        for host in removed.iter().flat_map(|slice| self.goal.hosts_to_keep(slice)) {
+            self.plan.stop_keeping(&host);
+        }
+
+        let Goal::Export(export) = &self.goal else { return };
         for instance in added.iter().flat_map(|slice| plan::instances(export, slice)) {
             self.plan.add(instance);
         }

@@ -59,11 +59,12 @@ impl Importer<'_> {
     async fn run(&mut self) {
         let mut backoff = Backoff::default();
         while self.view.borrow().needs_importer() {
-            let intent = self.view.borrow_and_update().intents.import.clone();
-            let problem = match intent {
+            let import = self.view.borrow_and_update().valid_import.clone();
+            let is_annotated = self.view.borrow().intents.import.is_some();
+            let problem = match import {
+                None if is_annotated => None,
                 None => self.delete_slices().await.err().map(|error| Problem::of_slice(&error)),
-                Some(Err(mistake)) => Some(Problem::new(Reason::InvalidAnnotation, mistake)),
-                Some(Ok(import)) => match self.follow(&import).await {
+                Some(import) => match self.follow(&import).await {
                     Ok(()) => {
                         // The endpoints of the former intent have no claim to stay.
                         self.hold_until = Instant::now();
@@ -77,12 +78,20 @@ impl Importer<'_> {
                 },
             };
 
-            self.problems.set(problem);
+            self.report(problem);
             tokio::select! {
                 Ok(()) = self.view.changed() => {}
                 () = backoff.wait() => {}
             }
         }
+    }
+
+    /// Reports `problems`, and the mistakes in the Service itself.
+    fn report(&self, problems: impl IntoIterator<Item = Problem>) {
+        let view = self.view.borrow();
+        let mistake = Problem::of_intent(&view.intents.import);
+        let leftovers = view.intents.import.as_ref().and_then(|_| Problem::of_leftovers(self.service, &view));
+        self.problems.set(mistake.into_iter().chain(leftovers).chain(problems));
     }
 
     async fn delete_slices(&self) -> kube::Result<()> {
@@ -117,10 +126,10 @@ impl Importer<'_> {
         loop {
             if std::mem::take(&mut has_new_view) || self.view.has_changed().unwrap_or(false) {
                 let view = self.view.borrow_and_update();
-                if !matches!(&view.intents.import, Some(Ok(current)) if current == import) {
+                if view.valid_import.as_ref() != Some(import) {
                     return Ok(());
                 }
-                native.update(&view.slices, &import.port.name, &mut plan);
+                native.update(&view, &import.port.name, &mut plan);
                 writer.compare(&view.slices);
             }
             native.forget_departed(&mut plan);
@@ -131,7 +140,7 @@ impl Importer<'_> {
             let failure = Box::pin(writer.write_all(import, &mut plan)).await.err();
             let problem = failure.as_ref().filter(|error| !writer::is_stale(error)).map(Problem::of_slice);
             let skipped = instances.describe_skipped().map(|note| Problem::new(Reason::InstanceSkipped, note));
-            self.problems.set(problem.into_iter().chain(skipped));
+            self.report(problem.into_iter().chain(skipped));
 
             let timer = hold_until.into_iter().chain(native.next_departure()).min();
             tokio::select! {
@@ -158,17 +167,20 @@ struct NativeAddresses {
 }
 
 impl NativeAddresses {
-    fn update(&mut self, slices: &Slices, port_name: &str, plan: &mut Plan) {
+    fn update(&mut self, view: &View, port_name: &str, plan: &mut Plan) {
         let addresses = |slices: Vec<Arc<Slice>>| -> Vec<SocketAddr> {
             let native = slices.iter().filter(|slice| slice.origin == Origin::Native);
             native.flat_map(|slice| slice.addresses(port_name)).map(|(address, _)| address).collect()
         };
-        let (added, removed) = catch_up(&mut self.seen, slices);
+        let (added, removed) = catch_up(&mut self.seen, &view.slices);
         addresses(added).into_iter().for_each(|address| plan.add_native(address));
 
         let departed = addresses(removed);
         if !departed.is_empty() {
-            self.departed.push_back((Instant::now() + DEPARTURE_GRACE, departed));
+            // When the leftovers of a selector are deleted, the imported instances must replace them at once.
+            let has_own_pods = view.intents.has_selector || view.intents.export.is_some();
+            let grace = if has_own_pods { DEPARTURE_GRACE } else { Duration::ZERO };
+            self.departed.push_back((Instant::now() + grace, departed));
         }
     }
 
