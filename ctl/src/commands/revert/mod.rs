@@ -136,6 +136,9 @@ impl Job {
 
     async fn revert(&self, report: &mut Report) -> Result<(), Failure> {
         let target = State::target(&self.args, &self.client).await?;
+        if let Some(revision) = target.revision_to_pin(&self.args) {
+            report.pin(revision);
+        }
         let start = State::Cluster { client: self.client.clone(), revision: self.began };
         recipes::refuse_above(&self.scope, [&start, &target]).await?;
 

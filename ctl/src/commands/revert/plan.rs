@@ -31,6 +31,8 @@ use crate::{
 
 /// Conclave's own keys, apart from the reserved ones: checks, mirror checkpoints and the state of the Kubernetes sync.
 const OWN_PREFIXES: [&[u8]; 3] = [CHECKS_PREFIX, b"__conclave/", b"conclave-sync/"];
+/// The flags with which Consul's clients mark the keys of a semaphore. One of those lists the holders, but has no session.
+const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
 
 /// Why a key is not reverted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -156,8 +158,9 @@ impl Side {
         if !kv.key.starts_with(Table::Values.prefix()) {
             return Ok(ConsulFields::default());
         }
-        let meta = self.metas.find(kv).await?.unwrap_or_default();
-        Ok(ConsulFields { meta, is_held: self.holders.find::<String>(kv).await?.is_some() })
+        let meta: Meta = self.metas.find(kv).await?.unwrap_or_default();
+        let is_held = meta.flags == SEMAPHORE_FLAGS || self.holders.find::<String>(kv).await?.is_some();
+        Ok(ConsulFields { meta, is_held })
     }
 }
 

@@ -22,6 +22,8 @@ use crate::{
 };
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+const INEXACT_UNDO: &str = "Other clients wrote while it ran, and undoing it would also undo their writes to any key in its \
+                            range.\nTo undo it, check what this command shows, and then add --yes:";
 
 /// Returns the reason's name in JSON, and its explanation in text.
 fn describe(reason: Reason) -> (&'static str, &'static str) {
@@ -74,6 +76,8 @@ pub(super) struct Report {
     scope: Scope,
     connection_flags: String,
     began: i64,
+    /// The flag that selects the same target again, after a space. It is empty if the arguments already do.
+    target_flag: String,
     expected_steps: u64,
     counts: Counts,
     /// The revision before the first write, and that of the last one.
@@ -94,6 +98,7 @@ impl Report {
             scope: scope.clone(),
             connection_flags: connection_flags(globals),
             began: 0,
+            target_flag: String::new(),
             expected_steps: 0,
             counts: Counts::default(),
             written: None,
@@ -116,6 +121,13 @@ impl Report {
         }
         let text = format!("Began at revision {began}. To resume after an interruption, add --began-at={began}.");
         self.print(&text, &json!({ "began_at": began }))
+    }
+
+    pub(super) fn pin(&mut self, revision: i64) {
+        self.target_flag = format!(" --rev={revision}");
+        eprintln!(
+            "That is the newest stored state, so it may include the mistake. To use it again, add --rev={revision}."
+        );
     }
 
     pub(super) fn expect(&mut self, steps: u64) {
@@ -170,14 +182,17 @@ impl Report {
     }
 
     /// The undoing is a revert too. It begins at the last write, so it leaves the keys that change later.
-    fn undo_command(&self, (before, last): (i64, i64)) -> String {
+    ///
+    /// Unless it `is_exact`, it could also undo other clients' writes, so it only shows its changes.
+    fn undo_command(&self, (before, last): (i64, i64), is_exact: bool) -> String {
         let name = shell_word(self.scope.name());
         let scope = match &self.scope {
             Scope::Prefix(_) => format!("--prefix={name}"),
             Scope::Key(key) if key.starts_with(b"-") => format!("-- {name}"),
             Scope::Key(_) => name,
         };
-        format!("conclavectl revert{} --rev={before} --began-at={last} --yes {scope}", self.connection_flags)
+        let yes = if is_exact { " --yes" } else { "" };
+        format!("conclavectl revert{} --rev={before} --began-at={last}{yes} {scope}", self.connection_flags)
     }
 
     pub(super) fn end(&self, is_complete: bool) -> Result<(), Failure> {
@@ -187,28 +202,31 @@ impl Report {
         }
 
         let began = self.began;
+        let repeat_flags = format!("--began-at={began}{}", self.target_flag);
         let left_total: u64 = left.values().sum();
+        if self.expected_steps == 0 && left_total == 0 {
+            let other_keys = if matches!(self.scope, Scope::Key(_)) { ", or add --prefix" } else { "" };
+            eprintln!("Nothing differs from that state. Choose an earlier one{other_keys}.");
+        }
+
         let mut text = format!("{restored} restored, {changed} changed, {deleted} deleted, {left_total} left");
         if *already_reverted > 0 {
             text += &format!(", {already_reverted} already reverted");
         }
         if self.is_preview {
-            let advice = format!("To apply exactly this, add --yes --began-at={began}");
+            let advice = format!("To apply exactly this, add --yes {repeat_flags}");
             return self.print(&format!("Preview: {text}. Nothing was written. {advice}"), &Value::Null);
         }
 
         text = format!("Keys: {text}. Transactions: {transactions}.");
         if !is_complete {
-            text += &format!("\nThe revert is incomplete. To resume it, add --began-at={began}.");
+            text += &format!("\nThe revert is incomplete. To resume it, add {repeat_flags}.");
         }
-        let undo = self.written.map(|written| self.undo_command(written));
         let is_undo_exact = self.written.is_none_or(|(before, last)| last - before == *transactions);
-        if !is_undo_exact {
-            text +=
-                "\nUndoing it also reverts what other clients wrote to these keys while it ran, so preview that first.";
-        }
+        let undo = self.written.map(|written| self.undo_command(written, is_undo_exact));
         if let Some(undo) = &undo {
-            text += &format!("\nTo undo it:\n  {undo}");
+            let heading = if is_undo_exact { "To undo it:" } else { INEXACT_UNDO };
+            text += &format!("\n{heading}\n  {undo}");
         }
 
         let left_by_reason: BTreeMap<_, _> = left.iter().map(|(reason, count)| (describe(*reason).0, count)).collect();

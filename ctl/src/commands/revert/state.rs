@@ -92,6 +92,15 @@ impl State {
         Ok(Self::Restored(Rc::new(store)))
     }
 
+    /// Returns this state's revision if `args` mean "the newest", which the next backup or increment would change.
+    pub(super) fn revision_to_pin(&self, args: &Revert) -> Option<i64> {
+        let Self::Restored(store) = self else { return None };
+        let RestoreTarget { snapshot, to_index, to_end, to_revision, to_time, .. } = &args.point;
+        let has_point = args.rev.is_some() || to_index.is_some() || to_revision.is_some() || to_time.is_some();
+        let is_one_file = snapshot.is_some() || local_file(args).is_some() || args.backup.is_some();
+        (!has_point && !to_end && !is_one_file).then_some(store.revision.0)
+    }
+
     pub(super) fn list(&self, scope: &Scope) -> Listing {
         let (key, end) = scope.range();
         match self {

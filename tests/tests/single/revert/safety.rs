@@ -34,6 +34,12 @@ async fn keys_that_changed_after_the_beginning_are_left() -> Result<()> {
     assert_eq!(site.revert(&flags).await?["left_by_reason"], json!({ "changed": 4 }));
     assert_eq!(site.values("k").await?, expected);
     assert_eq!(site.revision().await?, now + 1);
+
+    // Undoing a resumed revert would cover the later writes too, so its command must change nothing.
+    let resumed = site.revert(&flags).await?;
+    assert_eq!(resumed["undo_is_exact"], false);
+    site.undo(&resumed).await?;
+    assert_eq!(site.values("k").await?, expected);
     Ok(())
 }
 
@@ -131,6 +137,8 @@ async fn consuls_flags_return_only_for_root_and_its_locks_stay() -> Result<()> {
     consul.delete("app/?recurse")?;
     consul.put("app/reflagged?flags=9", "right")?;
     ensure!(consul.acquire("app/locked-later", &session)?);
+    // This is how Consul's clients list the holders of a semaphore.
+    consul.put("app/semaphore/.lock?flags=16210313421097356768", r#"{"Limit":2,"Holders":{}}"#)?;
 
     add_user(&site).await?;
     site.run("role grant-permission app readwrite /consul/kv/app/ --prefix").await?;
@@ -139,7 +147,7 @@ async fn consuls_flags_return_only_for_root_and_its_locks_stay() -> Result<()> {
     site.refuse(&format!("revert --user=ann:a {flags} --yes"), "/consul/~state/holders/").await?;
     site.run("--user=root:r role grant-permission app read /consul/~state/ --prefix").await?;
     let summary = site.revert(&format!("--user=ann:a {flags}")).await?;
-    assert_eq!(summary["left_by_reason"], json!({ "consul_flags": 2, "consul_holder": 2 }));
+    assert_eq!(summary["left_by_reason"], json!({ "consul_flags": 2, "consul_holder": 3 }));
     assert_eq!(summary["restored"], 1);
 
     assert_eq!(site.revert(&format!("--user=root:r {flags}")).await?["transactions"], 1);
@@ -148,5 +156,6 @@ async fn consuls_flags_return_only_for_root_and_its_locks_stay() -> Result<()> {
     assert_eq!(consul.entry("app/reflagged")?["Flags"], 8);
     assert_eq!(consul.entry("app/locked-later")?["Session"], session.as_str());
     assert!(consul.entry("app/was-locked")?.is_null());
+    assert!(!consul.entry("app/semaphore/.lock")?.is_null());
     Ok(())
 }

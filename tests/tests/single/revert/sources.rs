@@ -56,6 +56,9 @@ async fn a_backup_is_read_at_the_chosen_point() -> Result<()> {
         .await
     };
     wait_for_backup_of("full").await?;
+    let advice = site.run(&format!("revert k {location}")).await?.stderr;
+    let pin = advice.split_whitespace().last().filter(|flag| flag.starts_with("--rev=")).context("no revision")?;
+    ensure!(advice.contains("Nothing differs"), "{advice}");
     let middle = site.client.put("k", "middle").await?;
     let index = site.cluster.status(0).await?.raft_applied_index;
     site.client.put("k", "latest").await?;
@@ -70,6 +73,7 @@ async fn a_backup_is_read_at_the_chosen_point() -> Result<()> {
         (format!("--to-index={index}"), "middle"),
         (format!("--backup={name} --to-end"), "latest"),
         (format!("--rev={middle}"), "middle"),
+        (pin.to_owned(), "full"),
     ] {
         site.revert(&format!("k {location} {point}")).await?;
         assert_eq!(site.value("k").await?, Some(expected.into()), "{point}");
@@ -80,6 +84,7 @@ async fn a_backup_is_read_at_the_chosen_point() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "long: builds an object store"]
 async fn a_backup_in_s3_brings_keys_back() -> Result<()> {
     let store = Store::start(Cloud::S3)?.context("no store")?;
     let site = Site::start(&[]).await?;
