@@ -285,13 +285,16 @@ class Cases(Synced):
     def test_a_load_balancer_stays_exported_after_a_mistake_and_never_imports_itself(self) -> None:
         self.kubernetes.annotate("shop", "conclave.dev/export-address", "load-balancer")
         self.kubernetes.call("PATCH", "services/shop", {"spec": {"type": "LoadBalancer"}})
-        status = {"loadBalancer": {"ingress": [{"ip": "10.4.0.1"}]}}
+        status = {"loadBalancer": {"ingress": [{"ip": "10.4.0.1"}, {"ip": "10.4.0.2"}]}}
         self.kubernetes.call("PATCH", "services/shop/status", {"status": status})
         sync = self.start_sync()
-        self.until_exported("shop", "10.4.0.1:80")
+        self.until_exported("shop", "10.4.0.1:80", "10.4.0.2:80")
 
         self.kubernetes.annotate("shop", IMPORT, "shop")
         self.until_warned("shop", "InvalidAnnotation", "circle")
+        status["loadBalancer"]["ingress"].pop()
+        self.kubernetes.call("PATCH", "services/shop/status", {"status": status})
+        self.until_exported("shop", "10.4.0.1:80")
         sync.stop()
         sync.start()
         self.until("both directions fail", lambda: sync.metric("conclave_sync_failing_services") == 2)

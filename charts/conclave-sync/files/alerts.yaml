@@ -3,7 +3,7 @@
 rules:
   - alert: ConclaveSyncMissing
     expr: absent(conclave_sync_leader{namespace="$namespace", job="$name"} == 1)
-    for: $patience
+    for: $missingFor
     labels: {severity: critical, namespace: "$namespace", job: "$name"}
     annotations:
       summary: No Conclave sync is active

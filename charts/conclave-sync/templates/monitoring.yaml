@@ -16,8 +16,8 @@ spec:
 {{- end }}
 {{- if $metrics.prometheusRule.enabled }}
 {{- $text := .Files.Get "files/alerts.yaml" | replace "$namespace" .Release.Namespace | replace "$name" $name }}
-{{- $patience := printf "%ds" (min 300 (div .Values.exportTtlSeconds 5)) }}
-{{- $rules := (replace "$patience" $patience $text | fromYaml).rules }}
+{{- $missingFor := printf "%ds" (min 300 (div .Values.exportTtlSeconds 5)) }}
+{{- $rules := (replace "$missingFor" $missingFor $text | fromYaml).rules }}
 {{- range $rules }}
 {{- $_ := set .annotations "runbook_url" (printf "%s#%s" $metrics.prometheusRule.runbooks (lower .alert)) }}
 {{- end }}

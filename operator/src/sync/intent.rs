@@ -58,6 +58,14 @@ pub(super) struct Port {
 }
 
 impl Intents {
+    /// Removes the addresses that the Service's load balancer no longer has. They may belong to another one by now.
+    pub(super) fn drop_released(&self, addresses: &mut Addresses) {
+        let Addresses::LoadBalancer(addresses) = addresses else { return };
+        addresses.retain(|address| {
+            address.rsplit_once(':').is_some_and(|(host, _)| self.load_balancer.contains(&format!("{host}:0")))
+        });
+    }
+
     pub(super) fn of(service: &Service) -> Self {
         // The garbage collector may be deleting the Service's slices, which must not be written again.
         if service.metadata.deletion_timestamp.is_some() {

@@ -60,8 +60,8 @@ impl Problem {
             && view.slices.values().any(|slice| slice.is_from_kubernetes && !slice.endpoints.is_empty());
         has_leftovers.then(|| {
             let note = format!(
-                "the Service has no selector, but still reaches endpoints that Kubernetes wrote; to remove them, run \
-                 `kubectl -n {namespace} delete endpoints {name}` and `kubectl -n {namespace} delete endpointslices \
+                "the Service has no selector, but still reaches endpoints that Kubernetes wrote; unless you want them, \
+                 run `kubectl -n {namespace} delete endpoints {name}` and `kubectl -n {namespace} delete endpointslices \
                  -l {SERVICE_LABEL}={name},{MANAGER_LABEL}={POD_CONTROLLER}`"
             );
             Self::new(Reason::LeftoverEndpoints, note)

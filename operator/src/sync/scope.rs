@@ -59,6 +59,7 @@ impl View {
         }
         if let Some(export) = &mut export {
             intents.follow_rename(&self.intents, &mut export.port_name);
+            intents.drop_released(&mut export.addresses);
         }
 
         self.valid_import = last_valid(intents.import.clone(), import);

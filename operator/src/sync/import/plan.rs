@@ -159,8 +159,8 @@ impl Plan {
         });
 
         let mut ips = name.map(|name| self.kept(name)).unwrap_or_default();
-        let room = MAX_ENDPOINTS - ips.len();
-        ips.extend(self.missing.iter().take_while(|(other, _)| *other == group).take(room).map(|(_, ip)| *ip));
+        let free_places = MAX_ENDPOINTS - ips.len();
+        ips.extend(self.missing.iter().take_while(|(other, _)| *other == group).take(free_places).map(|(_, ip)| *ip));
         Some(Write { name: name.cloned(), group, ips })
     }
 
