@@ -71,7 +71,7 @@ impl Deletions {
     pub(super) async fn catch_up(&mut self, revision: i64) -> Result<(), Failure> {
         let mut last_advance = Instant::now();
         let mut reached = 0;
-        let mut patience = PROGRESS_INTERVAL;
+        let mut wait_limit = PROGRESS_INTERVAL;
         if self.known_until < revision {
             self.watcher.request_progress();
         }
@@ -79,9 +79,9 @@ impl Deletions {
             if last_advance.elapsed() > self.timeout {
                 return Err(Fault::from(Error::Deadline).into());
             }
-            let Ok(changes) = timeout(patience, self.watcher.next()).await else {
+            let Ok(changes) = timeout(wait_limit, self.watcher.next()).await else {
                 // The watcher may be reconnecting, which needs more time.
-                patience = (patience * 2).min(self.timeout / 2);
+                wait_limit = (wait_limit * 2).min(self.timeout / 2);
                 self.watcher.request_progress();
                 continue;
             };
@@ -89,7 +89,7 @@ impl Deletions {
             if changes.revision > reached {
                 reached = changes.revision;
                 last_advance = Instant::now();
-                patience = PROGRESS_INTERVAL;
+                wait_limit = PROGRESS_INTERVAL;
             }
             self.remember(changes)?;
         }

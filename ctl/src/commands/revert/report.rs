@@ -22,8 +22,8 @@ use crate::{
 };
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-const INEXACT_UNDO: &str = "Other clients wrote while it ran, and undoing it would also undo their writes to any key in its \
-                            range.\nTo undo it, check what this command shows, and then add --yes:";
+const INEXACT_UNDO: &str = "Other clients may have written while it ran. Undoing it would also undo their writes to any key \
+                            in its range.\nTo undo it, check what this command shows, and then add --yes:";
 
 /// Returns the reason's name in JSON, and its explanation in text.
 fn describe(reason: Reason) -> (&'static str, &'static str) {
@@ -206,7 +206,7 @@ impl Report {
         let left_total: u64 = left.values().sum();
         if self.expected_steps == 0 && left_total == 0 {
             let other_keys = if matches!(self.scope, Scope::Key(_)) { ", or add --prefix" } else { "" };
-            eprintln!("Nothing differs from that state. Choose an earlier one{other_keys}.");
+            eprintln!("There is nothing to revert. Choose an earlier state{other_keys}.");
         }
 
         let mut text = format!("{restored} restored, {changed} changed, {deleted} deleted, {left_total} left");

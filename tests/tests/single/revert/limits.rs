@@ -44,7 +44,8 @@ async fn a_full_quota_stops_it_and_it_resumes_without_later_writes() -> Result<(
     let summary = last_json(&site.refuse(&line, &format!("Do not compact beyond revision {earlier}")).await?)?;
     assert_eq!((&summary["complete"], &summary["restored"]), (&false.into(), &128.into()));
 
-    site.run("quota remove /app/").await?;
+    site.run("quota set /app/ --keys=400").await?;
+    site.run("alarm disarm").await?;
     site.client.put("/app/000001", "later").await?;
     site.delete("/app/000002").await?;
     let summary = site.revert(&format!("--prefix=/app/ --rev={earlier} --began-at={}", summary["began_at"])).await?;

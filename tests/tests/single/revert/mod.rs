@@ -227,6 +227,34 @@ async fn the_printed_command_undoes_any_key_but_no_later_write() -> Result<()> {
 }
 
 #[tokio::test]
+async fn the_directions_lead_to_the_earlier_value() -> Result<()> {
+    let site = Site::start(&[]).await?;
+    site.fill("other/", 1, 6).await?;
+    let earlier = site.client.put("k", "right").await?;
+    site.client.put("k", "wrong").await?;
+
+    for line in ["revert k", "revert k --rev=99"] {
+        site.refuse(line, "`conclavectl history KEY`").await?;
+    }
+    let history = site.run("history k").await?.stdout;
+    ensure!(
+        history.split(|letter: char| !letter.is_ascii_digit()).any(|word| word == earlier.to_string()),
+        "{history}"
+    );
+    site.refuse("undo", "`conclavectl revert`").await?;
+    site.revert(&format!("k --rev={earlier}")).await?;
+    assert_eq!(site.value("k").await?, Some("right".into()));
+
+    site.refuse("restore", "`conclavectl backup restore` and `conclavectl snapshot restore`").await?;
+    site.run("backup create --to=backups").await?;
+    site.run("backup restore --from=backups --data-dir=from-backup").await?;
+    site.run("snapshot save saved.db").await?;
+    site.run("snapshot restore saved.db --data-dir=from-snapshot").await?;
+    ensure!(["from-backup", "from-snapshot"].iter().all(|name| site.dir.path().join(name).is_dir()));
+    Ok(())
+}
+
+#[tokio::test]
 async fn guesses_and_mistakes_get_directions() -> Result<()> {
     let site = Site::start(&[]).await?;
     for (line, expected) in [

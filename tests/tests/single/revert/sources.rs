@@ -58,7 +58,7 @@ async fn a_backup_is_read_at_the_chosen_point() -> Result<()> {
     wait_for_backup_of("full").await?;
     let advice = site.run(&format!("revert k {location}")).await?.stderr;
     let pin = advice.split_whitespace().last().filter(|flag| flag.starts_with("--rev=")).context("no revision")?;
-    ensure!(advice.contains("Nothing differs"), "{advice}");
+    ensure!(advice.contains("nothing to revert"), "{advice}");
     let middle = site.client.put("k", "middle").await?;
     let index = site.cluster.status(0).await?.raft_applied_index;
     site.client.put("k", "latest").await?;
