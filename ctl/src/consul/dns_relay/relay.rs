@@ -20,12 +20,12 @@ use super::{
 };
 
 /// How long the members have before the last answer is used. This passes over three silent members.
-const PATIENCE: Duration = Duration::from_millis(900);
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(900);
 /// The same after a query has failed. A caller may need several lookups in a row.
-const OUTAGE_PATIENCE: Duration = Duration::from_millis(250);
+const OUTAGE_ANSWER_TIMEOUT: Duration = Duration::from_millis(250);
 /// Queries that got the last answer, and still wait for a member in order to replace it.
 const MAX_REFRESHES: usize = 16;
-/// Queries that wait beyond their patience because they have no last answer. More would keep the others from being read.
+/// Queries that wait beyond that timeout because they have no last answer. More would keep the others from being read.
 const MAX_LATE_QUERIES: usize = 96;
 
 pub(super) struct Relay {
@@ -49,9 +49,9 @@ impl Relay {
     }
 
     pub(super) async fn respond(self: &Rc<Self>, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
-        let patience = if self.is_in_outage.get() { OUTAGE_PATIENCE } else { PATIENCE };
+        let answer_timeout = if self.is_in_outage.get() { OUTAGE_ANSWER_TIMEOUT } else { ANSWER_TIMEOUT };
         let mut asking = Box::pin(Rc::clone(self).ask_members(query.to_vec(), transport));
-        let failure = match timeout(patience, &mut asking).await {
+        let failure = match timeout(answer_timeout, &mut asking).await {
             Ok(Ok(response)) if !is_server_failure(&response) => return Ok(response),
             timely => timely.ok(),
         };
