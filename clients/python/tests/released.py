@@ -7,7 +7,7 @@ import unittest
 from conclave import Session
 from conclave.v1.lock_pb2 import ReleaseRequest
 
-# These replace the client's private connections or login. test_conclave.py has their successors.
+# These replace the client's private connections or login. Their successors are in this directory.
 PRIVATE_TESTS = {
     "test_an_outage_is_not_reported_as_a_held_lock",
     "test_errors_keep_their_meaning_behind_etcds_proxy",

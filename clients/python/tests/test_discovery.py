@@ -1,4 +1,4 @@
-"""Following a service. Runs against the same cluster as test_conclave.py."""
+"""Following a service."""
 
 import asyncio
 import os

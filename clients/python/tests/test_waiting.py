@@ -1,4 +1,4 @@
-"""Logins, refusals and waits that must end. Runs against the same cluster as test_conclave.py."""
+"""Logins, refusals and waits that must end."""
 
 import asyncio
 import socket
@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 import grpc
-from test_conclave import ENDPOINTS, TIMEOUT_S, ScriptedMember, serve
+from support import ENDPOINTS, TIMEOUT_S, ScriptedMember, serve
 
 from conclave import (
     AlarmError,

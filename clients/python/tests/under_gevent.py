@@ -1,4 +1,4 @@
-"""Tests that need a process of their own, because gevent patches it. test_conclave.py runs them."""
+"""Tests that need a process of their own, because gevent patches it. test_client.py runs them."""
 
 from gevent import monkey
 
