@@ -1,9 +1,18 @@
 //! The composition root: starts a member from its command line and shuts it down in order.
 //!
+//! | Module | Job |
+//! |---|---|
+//! | [`startup`], [`conversion`] | The steps before a member serves clients; taking over etcd's data directory |
+//! | [`ports`], [`connection`] | Sockets, worker threads and their services; HTTP on one connection |
+//! | [`front_ends`] | The ports for xDS, Consul, DNS and ZooKeeper |
+//! | [`members`], [`causes`] | Joining and removal; why a member cannot start or stay in its cluster |
+//! | [`monitors`] | Checks that take a running member out of service |
+//! | [`proxied`] | `conclave gateway` and `conclave grpc-proxy` |
+//!
 //! Start-up order:
 //!
 //! 1. Read the configuration and bind the sockets. A port conflict must fail before anything is written. From here
-//!    on, [`starting`] responds to health probes.
+//!    on, [`startup::starting`] responds to health probes.
 //! 2. Convert or open the data directory. A joining member gets its identity from the cluster.
 //! 3. Connect to the other members. A first start needs their approval.
 //! 4. Start the node and one runtime per core with its services, then accept connections.
@@ -17,56 +26,28 @@
 //!   command line, 78 if the member must not run with its data, and 79 if it was removed. Once logging has started, a
 //!   failure comes with a JSON line on standard error and in the termination log ([`conclave_storage::failure`]).
 //!   Earlier errors, such as an invalid configuration, are printed as plain text.
-//! - Each connection stays on one thread ([`worker`]). Clients get at most `--max-connections`, and never the
-//!   descriptors reserved for peers, the store and the log ([`descriptors`]).
+//! - Each connection stays on one thread ([`ports::worker`]). Clients get at most `--max-connections`, and never
+//!   the descriptors reserved for peers, the store and the log ([`descriptors`]).
 //! - No other module handles client sockets.
 //!
 //! # The path of a connection
 //!
-//! [`listen`] accepts it on the main thread and passes it to the least loaded [`worker`]. [`connection`] detects its
-//! protocol, [`http1`] or [`http2`] reads its requests, and [`routing`] passes them to that worker's services.
+//! [`listen`] accepts it on the main thread and passes it to the least loaded [`ports::worker`]. [`connection`] detects
+//! its protocol and reads its requests, and [`ports::routing`] passes them to that worker's services.
 //!
 //! The services themselves are in `api` and `http`; `node` runs its own threads.
 
 pub mod allocator;
-mod catch_up;
 mod causes;
-mod coalesce;
 mod connection;
 mod conversion;
-mod corruption;
-mod descriptors;
-mod dev;
-mod dns;
-mod first_start;
-mod forced;
-mod free_ports;
 mod front_ends;
-mod http1;
-mod http2;
-mod initial_members;
-mod listen;
 mod logging;
 mod members;
-mod node_setup;
-mod notify;
-mod parking;
-mod pings;
-mod prefixed;
+mod monitors;
+mod ports;
 mod proxied;
-mod recovering;
-mod root_user;
-mod routing;
-mod services;
-mod shutdown;
-mod socket;
-mod staleness;
-mod start_log;
-mod start_mode;
-mod starting;
-mod tls_setup;
-mod worker;
-mod zookeeper;
+mod startup;
 
 use std::{process::ExitCode, sync::Arc, thread, time::Duration};
 
@@ -100,13 +81,21 @@ use crate::{
 };
 use connection::{Settings, Wire};
 use front_ends::FrontEndSockets;
-use listen::{Port, non_client_limits};
-use node_setup::{memory_budget, node_config};
-use services::Services;
-use socket::{ClosedPort, Schemes};
-use starting::Probes;
-use tls_setup::TlsSetup;
-use worker::{Threads, Workers};
+use monitors::{catch_up, corruption, staleness};
+use ports::{
+    descriptors,
+    listen::{self, Port, non_client_limits},
+    services::Services,
+    socket::{self, ClosedPort, Schemes},
+    worker::{Threads, Workers},
+};
+use startup::{
+    dev, first_start, forced, free_ports, initial_members,
+    node_setup::{memory_budget, node_config},
+    notify, recovering, root_user, start_log, start_mode,
+    starting::Probes,
+    tls_setup::TlsSetup,
+};
 
 /// Election timeouts without a leader before streams that require one are canceled (etcd's `maxNoLeaderCnt`).
 const LEADER_LOST_ELECTIONS: u32 = 3;

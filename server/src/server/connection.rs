@@ -7,6 +7,14 @@
 //! 2. Read the first bytes, to see whether they are the preface of HTTP/2.
 //! 3. Run [`http2`] or [`http1`] until the client closes the connection or the member stops.
 
+mod coalesce;
+mod http1;
+mod http2;
+mod parking;
+mod pings;
+mod prefixed;
+pub(super) mod shutdown;
+
 use std::{future::Future, io, net::IpAddr, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -21,12 +29,6 @@ use tokio::{
     net::UnixStream,
 };
 
-use super::{
-    http1, http2,
-    pings::{ActiveCalls, Monitored},
-    prefixed::Prefixed,
-    shutdown::ShutdownSignal,
-};
 use crate::{
     availability::{self, Availability},
     config::Http2,
@@ -34,6 +36,9 @@ use crate::{
     listener::Stream,
     transport::{Body, Incoming},
 };
+use pings::{ActiveCalls, Monitored};
+use prefixed::Prefixed;
+use shutdown::ShutdownSignal;
 
 /// Connection settings.
 #[derive(Clone, Copy, Debug)]

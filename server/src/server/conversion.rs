@@ -38,7 +38,10 @@ use conclave_state::memory::Budget;
 use conclave_storage::failure::Failure;
 use tokio::sync::{oneshot, watch};
 
-use super::{StopSignals, node_setup::node_config, starting::Probes, tls_setup::TlsSetup};
+use super::{
+    StopSignals,
+    startup::{node_setup::node_config, starting::Probes, tls_setup::TlsSetup},
+};
 use crate::{
     config::{Config, Mode},
     listener::ListenSocket,

@@ -1,6 +1,10 @@
 //! Starts the service registry and its front ends. Each has its own thread, so that none can delay another.
 //!
 //! The front ends are xDS, Consul's HTTP API and DNS. Each reaches the member through a [`Gate`], which admits its requests.
+//! The [`zookeeper`] front end does not use the registry, and starts separately.
+
+mod dns;
+pub(super) mod zookeeper;
 
 use std::{
     rc::Rc,
@@ -24,10 +28,11 @@ use tokio::{
 
 use super::{
     connection::Settings,
-    dns::DnsSockets,
-    listen::{Port, PortOwner, serve_on_this_thread},
-    services::Services,
-    socket::{ClosedPort, Schemes},
+    ports::{
+        listen::{Port, PortOwner, serve_on_this_thread},
+        services::Services,
+        socket::{ClosedPort, Schemes},
+    },
     thread_failed,
 };
 use crate::{
@@ -36,6 +41,7 @@ use crate::{
     listener::ListenSocket,
     transport::{self, Body, Incoming},
 };
+use dns::DnsSockets;
 
 /// The URLs of the front ends. Those with TLS use the client port's certificates.
 pub(super) fn urls(config: &Config) -> impl Iterator<Item = &Endpoint> {

@@ -21,11 +21,14 @@ use tokio_rustls::TlsConnector;
 use super::{
     MainRuntime,
     connection::Settings,
-    descriptors,
-    listen::{Port, PortOwner, serve_on_this_thread},
-    logging, notify,
-    routing::for_grpc,
-    socket,
+    logging,
+    ports::{
+        descriptors,
+        listen::{Port, PortOwner, serve_on_this_thread},
+        routing::for_grpc,
+        socket,
+    },
+    startup::notify,
 };
 use crate::{
     config::{LogConfig, LogOutput},

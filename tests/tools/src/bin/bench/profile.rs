@@ -44,7 +44,7 @@ const PARTS: [(&str, &[&str]); 12] = [
     ("kernel: page faults", &["page_fault"]),
     ("RocksDB", &["rocksdb"]),
     ("protobuf", &["prost::", "conclave_wire::", "range_encoder"]),
-    ("HTTP/2", &["conclave_http2::", "server::pings"]),
+    ("HTTP/2", &["conclave_http2::", "connection::pings"]),
     ("raft", &["raft::", "::peer::"]),
     ("log", &["replica::log", "storage::fs", "stages::log"]),
     ("watch", &["::watch::"]),
