@@ -8,7 +8,7 @@
 //! | `contexts` | Named endpoints and credentials from the user's configuration file |
 //! | `input`, `print`, `failure` | Line-oriented input; the five output formats; error messages and exit codes |
 //! | `supervisor` | Runs other programs, so that they do not outlive this process |
-//! | `consul`, `zookeeper` | Read the data and configuration of those systems, for a migration |
+//! | `consul`, `zookeeper` | Read the data and configuration of those systems; `consul` also replaces Consul's agent |
 //!
 //! See each `mod.rs` for details, and `docs/conclavectl.md` for a comparison with etcdctl.
 

@@ -1,4 +1,8 @@
 //! Consul's side of a move: its HTTP API, its configuration files, and the work of its agent.
+//!
+//! The agent is not a crate of its own, because it is built on the rest of `conclavectl`. Its script checks run under
+//! `supervisor`, which starts this executable again as a watchdog. It also shares the password files of `client`, the
+//! warnings of `print`, and the exit codes and hints of `failure`.
 
 mod acl_rules;
 pub(crate) mod agent;
