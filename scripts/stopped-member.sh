@@ -2,7 +2,7 @@
 # Runs conclavectl on the volume of a stopped member of charts/conclave, in a temporary Pod with the member's image,
 # user and scheduling rules. The script adds --data-dir.
 #
-#   scripts/stopped-member.sh shop-conclave-2 recover --new-cluster
+#   scripts/stopped-member.sh demo-conclave-2 recover --new-cluster
 set -euo pipefail
 
 fail() {

@@ -101,9 +101,9 @@ class Copies(unittest.TestCase):
     def test_the_two_long_web_examples_differ_only_in_how_they_connect(self) -> None:
         with_operator = pod_spec("web-without-policy.yaml")
         environment = with_operator["containers"][0]["env"]
-        environment[1:3] = [{"name": "CONCLAVECTL_ENDPOINTS", "value": "shop-conclave:2379"}]
+        environment[1:3] = [{"name": "CONCLAVECTL_ENDPOINTS", "value": "demo-conclave:2379"}]
         [_ca, token] = with_operator["volumes"][-1]["projected"]["sources"]
-        token["serviceAccountToken"]["audience"] = "shop-conclave.NAMESPACE.svc"
+        token["serviceAccountToken"]["audience"] = "demo-conclave.NAMESPACE.svc"
         with_operator["volumes"][-1]["projected"]["sources"] = [token]
 
         self.assertEqual(pod_spec("web-without-operator.yaml"), with_operator)

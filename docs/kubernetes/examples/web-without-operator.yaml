@@ -22,7 +22,7 @@ spec:
           readinessProbe: {httpGet: {path: /, port: 8081}}
           env:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-            - {name: CONCLAVECTL_ENDPOINTS, value: "shop-conclave:2379"}
+            - {name: CONCLAVECTL_ENDPOINTS, value: "demo-conclave:2379"}
             - {name: CONCLAVECTL_TOKEN_FILE, value: /run/conclave/token}
           # The token is renewed, so do not mount it with subPath.
           volumeMounts: [{name: conclave-tools, mountPath: /conclave}, {name: conclave-login, mountPath: /run/conclave}]
@@ -38,6 +38,6 @@ spec:
         - name: conclave-login
           projected:
             sources:
-              - serviceAccountToken: {path: token, audience: shop-conclave.NAMESPACE.svc, expirationSeconds: 600}
+              - serviceAccountToken: {path: token, audience: demo-conclave.NAMESPACE.svc, expirationSeconds: 600}
 ---
 {apiVersion: v1, kind: ServiceAccount, metadata: {name: web}}
