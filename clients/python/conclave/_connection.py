@@ -18,6 +18,7 @@ from ._threads import Job, Signal, new_lock, spawn, unpatched
 
 Response = TypeVar("Response", bound=Message)
 Metadata = tuple[tuple[str, str], ...]
+RETRY_PAUSE_S = 0.1
 ATTEMPT_TIMEOUT_S = 2.0
 MAX_ATTEMPT_TIMEOUT_S = 32.0
 REQUIRE_LEADER: Metadata = (("hasleader", "true"),)

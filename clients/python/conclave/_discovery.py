@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from ._client import Client
+from ._client import Client, core_of
 from ._record import Instance
 from ._roster import Roster
 from ._watch import Watch
@@ -21,8 +21,9 @@ class ServiceChanges:
 
 def instances(client: Client, service: str) -> list[Instance]:
     """Return the instances of a service, including unhealthy ones. Invalid records are logged and skipped."""
-    prefix, end = client._children(service)
-    kvs, _ = client._list(prefix, end)
+    core = core_of(client)
+    prefix, end = core.children(service)
+    kvs, _ = core.list_range(prefix, end)
     roster = Roster(prefix)
     roster.apply({kv.key: kv for kv in kvs})
     return roster.instances()
@@ -30,12 +31,12 @@ def instances(client: Client, service: str) -> list[Instance]:
 
 def watch_instances(client: Client, service: str) -> Watch[list[Instance]]:
     """Follow the result of `instances`. Each list is a private copy, so `watch_service_changes` is cheaper."""
-    return _InstancesWatch(client, client._children(service))
+    return _InstancesWatch(client, core_of(client).children(service))
 
 
 def watch_service_changes(client: Client, service: str) -> Watch[ServiceChanges]:
     """Yield all instances, even if there are none, and then the net changes since the previous item."""
-    return _ChangesWatch(client, client._children(service))
+    return _ChangesWatch(client, core_of(client).children(service))
 
 
 class _InstancesWatch(Watch[list[Instance]]):

@@ -11,10 +11,12 @@ from typing import TypeVar, overload
 import grpc
 
 from . import _clock
-from ._client import MAX_REJOIN_PAUSE_S, RETRY_PAUSE_S, Client
+from ._client import Client
+from ._connection import RETRY_PAUSE_S
 from ._errors import ConclaveError, OutdatedLoginError, log
 from ._interruption import PASSING_ERRORS, raise_interruption
 from ._lock import Guard, Lock
+from ._login import MAX_REJOIN_PAUSE_S
 from ._session import Session
 from ._threads import Job, Signal, spawn, spawn_beside_caller, wait_for_any
 

@@ -6,7 +6,8 @@ from collections.abc import Iterable
 from functools import partial
 
 from . import _etcd_pb2 as etcd
-from ._client import Client, as_bytes
+from ._client import Client, core_of
+from ._core import as_bytes
 from ._lock_base import Changes, LockBase
 from ._session import Session
 from ._table import Acquisition
@@ -48,7 +49,7 @@ class Lock(LockBase):
         """
         entry = self._releasable()
         self._table.release(entry)
-        entry.gone.wait(self._client._timeout)
+        entry.gone.wait(self._core.timeout)
         self._check_release()
 
     def cancel(self) -> None:
@@ -56,7 +57,7 @@ class Lock(LockBase):
 
         If the latest call was already granted, its lock is released, unless a `with` block uses it.
         """
-        self._client._check_process()
+        self._core.check_process()
         with self._table.mutex:
             self._owners.is_contested = True
             for entry in self._acquisitions:
@@ -80,12 +81,12 @@ class Lock(LockBase):
         return Guard(self, entry)
 
     def __exit__(self, error_type: object = None, *_: object) -> None:
-        if self._client._is_inherited:
+        if self._core.is_inherited:
             return
         entry, loss = self._leave_block()
         has_seen_loss = entry.is_loss_polled or getattr(self._session._polled, "is_lost", False)
         if loss is None:
-            entry.gone.wait(self._client._timeout)
+            entry.gone.wait(self._core.timeout)
         elif error_type is None and not (entry.only_polls and has_seen_loss):
             raise loss
 
@@ -116,16 +117,17 @@ class Guard(Lock):
 
 def leader(client: Client, election: str) -> bytes | None:
     """Return the value of an election's leader, or None if there is no leader."""
-    first, end = client._children(election)
+    core = core_of(client)
+    first, end = core.children(election)
     request = etcd.RangeRequest(
         key=first, range_end=end, limit=1, sort_order=_SORT_ASCENDING, sort_target=_SORT_BY_CREATION
     )
-    return _leader_value(first, client._range(request).kvs)
+    return _leader_value(first, core.read_range(request).kvs)
 
 
 def watch_leader(client: Client, election: str) -> Watch[bytes | None]:
     """Follow the result of `leader`."""
-    prefix, end = client._children(election)
+    prefix, end = core_of(client).children(election)
     return Watch(client, (prefix, end), partial(_leader_value, prefix))
 
 

@@ -29,8 +29,8 @@ from weakref import WeakSet
 
 from . import _clock
 from . import _etcd_pb2 as etcd
-from ._client import as_bytes, task_cancelled
 from ._connection import ATTEMPT_TIMEOUT_S
+from ._core import as_bytes, task_cancelled
 from ._errors import ConclaveError, HeldError, LostError, UnavailableError
 from ._session import Session
 from ._table import Acquisition
@@ -78,7 +78,7 @@ class LockBase(ABC):
 
     def __init__(self, session: Session, name: str, value: bytes) -> None:
         self._session = session
-        self._client = session._client
+        self._core = session._core
         self._table = session._table
         self._name = name
         self._value = as_bytes(value)
@@ -101,7 +101,7 @@ class LockBase(ABC):
     def key(self) -> bytes:
         """The key that represents the lock in the store."""
         entry = self._current()
-        return entry.request.last.key.removeprefix(self._client._namespace) if entry else b""
+        return entry.request.last.key.removeprefix(self._core.namespace) if entry else b""
 
     @property
     def protected(self) -> bool:
@@ -150,7 +150,7 @@ class LockBase(ABC):
 
     def _require(self, entry: Acquisition | None) -> Acquisition:
         """Return `entry` if it is an unreleased acquisition, or raise RuntimeError."""
-        self._client._check_process()
+        self._core.check_process()
         if entry is not None and not entry.is_released:
             return entry
         message = f"lock {self._name!r} is not acquired"
@@ -159,7 +159,7 @@ class LockBase(ABC):
         raise RuntimeError(message)
 
     def _lost_signal(self) -> Signal:
-        self._client._check_process()
+        self._core.check_process()
         if entry := self._current():
             entry.only_polls = False
             return entry.lost
@@ -171,7 +171,7 @@ class LockBase(ABC):
         return ended
 
     def _loss(self) -> LostError | None:
-        """Return an error if this guard's protection has lapsed, even if it has returned since."""
+        """Return an error if this guard has been unprotected, even if its protection has returned since."""
         entry = self._guarded
         assert entry is not None
         return LostError(str(entry.error or f"lock {self._name!r} may have expired")) if entry.lost.is_set() else None
@@ -189,14 +189,14 @@ class LockBase(ABC):
 
     def _prepare(self, timeout: float | None) -> tuple[Acquisition, float | None]:
         """Return a new acquisition, and the time to wait for it."""
-        self._client._check_process()
+        self._core.check_process()
         timeout = math.inf if timeout is None else timeout
         if math.isnan(timeout):
             raise ValueError("the timeout must be a number of seconds")
-        request = AcquireLock(name=self._client._key(self._name), value=self._value, no_wait=timeout <= 0)
-        limit = self._client._timeout if request.no_wait else timeout
+        request = AcquireLock(name=self._core.key(self._name), value=self._value, no_wait=timeout <= 0)
+        limit = self._core.timeout if request.no_wait else timeout
         entry = Acquisition(request, None, self._siblings)
-        entry.lost.causes.append(lambda: self._client._is_inherited)
+        entry.lost.causes.append(lambda: self._core.is_inherited)
         self._assign_to_caller(entry)
         return entry, limit if limit < threading.TIMEOUT_MAX else None
 
@@ -228,7 +228,7 @@ class LockBase(ABC):
         """
         self._table.release(entry)
         is_known = entry.request.no_wait or entry.request.HasField("last") or not self._session._is_connected
-        return 0 if is_known else min(ATTEMPT_TIMEOUT_S, self._client._timeout)
+        return 0 if is_known else min(ATTEMPT_TIMEOUT_S, self._core.timeout)
 
     def _timeout_error(self, entry: Acquisition) -> ConclaveError:
         has_responded = entry.gone.is_set() or entry.request.last.state in (LockEvent.WAITING, LockEvent.HELD)
@@ -247,7 +247,7 @@ class LockBase(ABC):
             raise LostError(f"lock {self._name!r} cannot be released, and expires with its session: {denial}")
 
     def _enter_block(self, entry: Acquisition) -> None:
-        self._client._check_process()
+        self._core.check_process()
         with self._table.mutex:
             if entry.is_in_block:
                 raise RuntimeError(f"lock {self._name!r} is already in use by a `with` block")
@@ -288,9 +288,9 @@ class LockBase(ABC):
         request = etcd.TxnRequest(compare=[fence])
         for key, value in changes.items():
             if value is None:
-                request.success.add(delete=etcd.DeleteRangeRequest(key=self._client._key(key)))
+                request.success.add(delete=etcd.DeleteRangeRequest(key=self._core.key(key)))
             else:
-                request.success.add(put=etcd.PutRequest(key=self._client._key(key), value=as_bytes(value)))
+                request.success.add(put=etcd.PutRequest(key=self._core.key(key), value=as_bytes(value)))
         if entry.error or not self._transact_while_protected(request):
             raise LostError(f"lock {self._name!r} was lost, so nothing was written")
 
@@ -302,7 +302,7 @@ class LockBase(ABC):
         if cancelled := task_cancelled.get():
             give_up.causes.append(cancelled.is_set)
         try:
-            return self._client._transact(request, give_up)
+            return self._core.transact(request, give_up)
         except UnavailableError as error:
             if not give_up.is_set():
                 raise

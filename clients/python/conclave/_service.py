@@ -8,7 +8,7 @@ from typing import Self, TypedDict, Unpack
 
 from . import _clock
 from . import _etcd_pb2 as etcd
-from ._client import Client
+from ._client import Client, core_of
 from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, log
 from ._lead import Backoff
 from ._record import Instance, encode
@@ -50,8 +50,9 @@ class Registration:
             )
 
         self._instance = instance
-        self._key = client._key(f"{service}/{instance.address}")
         self._client = client
+        self._core = core_of(client)
+        self._key = self._core.key(f"{service}/{instance.address}")
         self._ttl = ttl
         self._drain = drain
         # When the drain ends. Closing again does not start another one.
@@ -70,12 +71,12 @@ class Registration:
         except BaseException:
             self._session.close()
             raise
-        self._mirror = Mirror(client, (self._key, b""), self._wake, may_be_large=False)
+        self._mirror = Mirror(self._core, (self._key, b""), self._wake, may_be_large=False)
         spawn_beside_caller("registration", self._keep)
 
     def update(self, **changes: Unpack[InstanceChanges]) -> None:
         """Change fields of the instance. After a ConclaveError, the registration keeps trying in the background."""
-        self._client._check_process()
+        self._core.check_process()
         with self._mutex:
             if self._closed.is_set():
                 raise RuntimeError("the registration is closed")
@@ -91,7 +92,7 @@ class Registration:
 
     def close(self) -> None:
         """Remove the instance, and wait until the drain has ended."""
-        if self._client._is_inherited:
+        if self._core.is_inherited:
             return
         self._closed.set()
         with self._mutex:
@@ -141,11 +142,11 @@ class Registration:
 
         for owner in 0, lease:
             is_owner = etcd.Compare(target=_COMPARE_LEASE, key=self._key, lease=owner)
-            if self._client._transact(etcd.TxnRequest(compare=[is_owner], success=claim)):
+            if self._core.transact(etcd.TxnRequest(compare=[is_owner], success=claim)):
                 return
         self._has_used_spare = True
         put = etcd.PutRequest(key=spare, value=self._record, lease=lease)
-        self._client._transact(etcd.TxnRequest(success=[etcd.RequestOp(put=put)]))
+        self._core.transact(etcd.TxnRequest(success=[etcd.RequestOp(put=put)]))
 
     def _keep(self) -> None:
         backoff = Backoff()
@@ -162,12 +163,12 @@ class Registration:
                 log.warning("cannot register %r, retrying: %s", self._key, error)
                 # A refused password has its own long pause, which a new password ends early.
                 self._closed.wait(_LOGIN_PAUSE_S if isinstance(error, OutdatedLoginError) else backoff.after(error))
-                self._client._await_new_password(self._closed)
+                self._core.login.await_new_password(self._closed)
                 self._wake.set()
 
     def _restore(self) -> None:
         if not self._is_published or self._session.ended or self._mirror.kvs == []:
             self._publish()
         if error := self._mirror.error:
-            self._mirror = Mirror(self._client, (self._key, b""), self._wake, may_be_large=False)
+            self._mirror = Mirror(self._core, (self._key, b""), self._wake, may_be_large=False)
             raise error

@@ -20,8 +20,8 @@ import grpc
 from . import _clock
 from . import _etcd_pb2 as etcd
 from ._adapter import Adapter
-from ._client import RETRY_PAUSE_S, Client
-from ._connection import ATTEMPT_TIMEOUT_S, Connection, Metadata
+from ._client import Client, core_of
+from ._connection import ATTEMPT_TIMEOUT_S, RETRY_PAUSE_S, Connection, Metadata
 from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, UnavailableError, log
 from ._heartbeats import DEFAULT_INTERVAL_S, Participant, heartbeat_interval
 from ._overdue import CALL_OVERDUE_S, MisroutedError, await_response
@@ -58,8 +58,8 @@ class Session:
 
         self.id = 0
         self._interval = heartbeat_interval(ttl, self._grace)
-        self._client = client
-        self._table = LockTable(client._watchdog)
+        self._core = core_of(client)
+        self._table = LockTable(self._core.watchdog)
         self._stream_numbers = itertools.count(1)
         # Overdue attempts to resume. They stay open until one succeeds, because closing one can start the grace period.
         self._superseded: list[Stream] = []
@@ -72,14 +72,14 @@ class Session:
         # `is_lost` is whether `ended` or `protected` has shown the thread a loss.
         self._polled = threading.local()
 
-        client._has_sessions = True
-        self._stream = client._retry(self._open)
+        self._core.has_sessions = True
+        self._stream = self._core.retry(self._open)
         spawn("session", self._keep)
 
     @property
     def ended(self) -> bool:
         """Whether the session is closed or lost for good."""
-        has_ended = self._table.ended.is_set() or self._client._is_inherited
+        has_ended = self._table.ended.is_set() or self._core.is_inherited
         if has_ended:
             self._polled.is_lost = True
         return has_ended
@@ -92,11 +92,11 @@ class Session:
 
     def close(self) -> None:
         """End the session and release its locks. If no member responds, it expires instead."""
-        if self._client._is_inherited:
+        if self._core.is_inherited:
             return
         self._end()
         if revoked := start_clean_up(self._revoke):
-            revoked.wait(min(self._client._timeout, self._ttl) + ATTEMPT_TIMEOUT_S)
+            revoked.wait(min(self._core.timeout, self._ttl) + ATTEMPT_TIMEOUT_S)
         elif not sys.is_finalizing():
             self._revoke()
 
@@ -108,16 +108,16 @@ class Session:
 
     @property
     def _is_protected(self) -> bool:
-        return self._table.protected and not self._client._is_inherited
+        return self._table.protected and not self._core.is_inherited
 
     def _end(self) -> None:
-        if not self._client._is_inherited:
+        if not self._core.is_inherited:
             self._is_closed = True
             self._table.end("it was closed")
 
     def _revoke(self) -> None:
         with suppress(ConclaveError):
-            self._client._call("/etcdserverpb.Lease/LeaseRevoke", etcd.LeaseRevokeRequest(id=self.id))
+            self._core.call("/etcdserverpb.Lease/LeaseRevoke", etcd.LeaseRevokeRequest(id=self.id))
 
     def _open(self, connection: Connection, metadata: Metadata, deadline: float) -> Stream:
         if self.ended:
@@ -125,7 +125,7 @@ class Session:
         deadline = max(deadline, _clock.now() + ATTEMPT_TIMEOUT_S)
         try:
             stream = self._start(RunStream(connection, self._table.handle, metadata), deadline)
-            self._client._record_success(metadata)
+            self._core.record_success(metadata)
             return stream
         except grpc.RpcError as error:
             if error.code() != grpc.StatusCode.UNIMPLEMENTED:
@@ -141,7 +141,7 @@ class Session:
             ttl_ms=round(self._ttl * 1000),
             grace_ms=round(self._grace * 1000),
         )
-        router = self._client._router
+        router = self._core.router
         overdue = self._time_to_respond() if self.id else CALL_OVERDUE_S
         is_urgent = self._table.protected
 
@@ -173,7 +173,7 @@ class Session:
         self._last_heard = sent
         self._is_connected = True
         member = status.header.member_id
-        stream.connection.heard_at[member] = self._client._watch_monitor.served_at[member] = _clock.now()
+        stream.connection.heard_at[member] = self._core.watch_monitor.served_at[member] = _clock.now()
 
     def _accept(self, sent: float, safe_ms: int) -> None:
         """Take the promise that another session's heartbeat has brought."""
@@ -195,8 +195,8 @@ class Session:
                 except (TimeoutError, ConnectionError, grpc.RpcError) as failure:
                     self._is_connected = False
                     if not isinstance(failure, TimeoutError):
-                        self._client._router.leave(stream.connection)
-                    self._client._router.leave_if_chosen_before(self._last_heard)
+                        self._core.router.leave(stream.connection)
+                    self._core.router.leave_if_chosen_before(self._last_heard)
                     # Closing the old stream first would start the grace period.
                     self._stream = self._resume()
                     self._close_superseded()
@@ -225,7 +225,7 @@ class Session:
             if not self._is_unconfirmed_after(stream, last_heard, self._interval):
                 continue
 
-            self._client._renew_token_if_due()
+            self._core.renew_token_if_due()
             sent = _clock.now()
             timeout = self._time_to_respond()
             others = participant.begin_heartbeat(last_heard, sent)
@@ -246,11 +246,11 @@ class Session:
     def _await_late_status(self, stream: Stream, sent: float) -> None:
         """Go on waiting for an overdue status, until the router has a connection on which to resume."""
         self._is_connected = False
-        self._client._router.doubt_if_chosen_before(sent)
+        self._core.router.doubt_if_chosen_before(sent)
         found = None
         while not found and _clock.now() < self._last_heard + self._ttl:
             with suppress(UnavailableError):
-                found = self._client._router.connect(RETRY_PAUSE_S)
+                found = self._core.router.connect(RETRY_PAUSE_S)
             with suppress(TimeoutError):
                 return self._await_status(stream, sent, 0)
         raise TimeoutError("no response")
@@ -260,13 +260,13 @@ class Session:
         while True:
             sleep(min(RETRY_PAUSE_S, self._grace / 32))
             try:
-                return self._client._retry(self._open, deadline - _clock.now(), overdue=self._time_to_respond())
+                return self._core.retry(self._open, deadline - _clock.now(), overdue=self._time_to_respond())
             except OutdatedLoginError as error:
                 log.warning("cannot resume session %x, retrying: %s", self.id, error)
-                self._client._await_new_password(self._table.ended, deadline)
+                self._core.login.await_new_password(self._table.ended, deadline)
                 if _clock.now() >= deadline:
                     raise
             except ConclaveError as error:
                 if isinstance(error, LostError | DeniedError | ClosedError) or _clock.now() >= deadline:
                     raise
-                self._client._router.leave_if_chosen_before(_clock.now())
+                self._core.router.leave_if_chosen_before(_clock.now())

@@ -5,7 +5,7 @@ member's events to `handle`. When the session replaces a failed stream, `attach`
 request then carries its latest event (`request.last`), so that the acquisition keeps its key.
 
 The response to a heartbeat promises that the session will not expire before a certain time (`extend`). Until then, its
-locks are *protected*. If that time passes without a new promise, the protection *lapses*, and the holders are told.
+locks are *protected*. If that time passes without a new promise, they are *unprotected*, and the holders are told.
 """
 
 from dataclasses import dataclass, field
@@ -67,7 +67,7 @@ class Acquisition:
     only_polls: bool = True
     # Set when the lock is granted or the acquisition ends.
     settled: Signal = field(default_factory=Signal)
-    # Set when the protection lapses or the acquisition ends.
+    # Set when the lock becomes unprotected or the acquisition ends.
     lost: Signal = field(default_factory=Signal)
     # Set when the acquisition no longer has a key in the store, or the session has ended.
     gone: Signal = field(default_factory=Signal)
@@ -159,7 +159,7 @@ class LockTable:
         with self.mutex:
             self._safe_until = max(self._safe_until, safe_until)
             if self.protected:
-                self._watchdog.schedule(self._report_lapse, self._safe_until)
+                self._watchdog.schedule(self._report_unprotected, self._safe_until)
             for entry in self._entries.values():
                 if entry.is_sent:
                     self._grant(entry)
@@ -170,12 +170,12 @@ class LockTable:
         with self.mutex:
             self._end_reason = self._end_reason or reason
             self.ended.set()
-            self._watchdog.cancel(self._report_lapse)
+            self._watchdog.cancel(self._report_unprotected)
             for entry in list(self._entries.values()):
                 entry.stop(LostError, f"was lost with its session: {reason}")
                 self._remove(entry)
 
-    def _report_lapse(self) -> None:
+    def _report_unprotected(self) -> None:
         with self.mutex:
             for entry in self._entries.values():
                 if entry.token and not self.protected:

@@ -17,8 +17,9 @@ from typing import Generic, Self, TypeVar
 import grpc
 
 from . import _clock
-from ._client import Client
+from ._client import Client, core_of
 from ._connection import Connection, Metadata
+from ._core import Core
 from ._errors import ConclaveError, OutdatedLoginError, UnavailableError, log
 from ._overdue import await_response
 from ._router import Router
@@ -36,9 +37,9 @@ _SIGN_OF_LIFE = WatchRequest(create=WatchCreate(watch=WatchCreateRequest(key=b"b
 class Mirror:
     """A copy of a range that a thread keeps current across outages and compactions. It sets `changed` each time."""
 
-    def __init__(self, client: Client, keys: tuple[bytes, bytes], changed: Signal, *, may_be_large: bool) -> None:
-        client._check_process()
-        self.client = client
+    def __init__(self, core: Core, keys: tuple[bytes, bytes], changed: Signal, *, may_be_large: bool) -> None:
+        core.check_process()
+        self.core = core
         self.changed = changed
         self.closed = Signal()
         # Why it stopped by itself.
@@ -52,7 +53,7 @@ class Mirror:
         self._unread: dict[bytes, bool] = {}
         self._first, self._end = keys
         self._may_be_large = may_be_large
-        self._listing_timeout = client._timeout
+        self._listing_timeout = core.timeout
         self._cancel: Callable[[], object] = lambda: None
         spawn("watch", self._run)
 
@@ -70,7 +71,7 @@ class Mirror:
             return changed if self.version else None
 
     def close(self) -> None:
-        if not self.client._is_inherited:
+        if not self.core.is_inherited:
             self.closed.set()
             start_clean_up(self._cancel)
             self.changed.set()
@@ -81,7 +82,7 @@ class Mirror:
                 self._read_and_follow()
             except OutdatedLoginError as error:
                 log.warning("cannot watch %r, retrying: %s", self._first, error)
-                self.client._await_new_password(self.closed)
+                self.core.login.await_new_password(self.closed)
             except ConclaveError as error:
                 if self.closed.is_set():
                     return
@@ -93,12 +94,12 @@ class Mirror:
 
     def _allow_twice(self, seconds: float) -> None:
         """Set the timeout of the next listing. The range may have outgrown the client's timeout on a slow link."""
-        self._listing_timeout = max(self.client._timeout, min(2 * seconds, _MAX_LISTING_TIMEOUT_S))
+        self._listing_timeout = max(self.core.timeout, min(2 * seconds, _MAX_LISTING_TIMEOUT_S))
 
     def _read_and_follow(self) -> None:
         began = _clock.now()
         try:
-            kvs, revision = self.client._list(
+            kvs, revision = self.core.list_range(
                 self._first,
                 self._end,
                 may_be_large=self._may_be_large,
@@ -109,15 +110,15 @@ class Mirror:
             self._allow_twice(self._listing_timeout)
             raise
         elapsed = _clock.now() - began
-        self._allow_twice(max(elapsed, self.client._timeout))
+        self._allow_twice(max(elapsed, self.core.timeout))
         transfer_s = transfer_time([len(kv.value) for kv in kvs], elapsed)
         self._replace(kvs)
 
-        router = self.client._router_for(may_be_large=self._may_be_large)
-        # Watch only once (`timeout=0`), because a new watch needs a new listing. `_retry` still switches to another
+        router = self.core.router_for(may_be_large=self._may_be_large)
+        # Watch only once (`timeout=0`), because a new watch needs a new listing. `retry` still switches to another
         # member after a failure. An error can be ignored here: if its cause lasts, the next listing raises it.
         with suppress(ConclaveError):
-            self.client._retry(partial(self._follow, revision, transfer_s, router), timeout=0, router=router)
+            self.core.retry(partial(self._follow, revision, transfer_s, router), timeout=0, router=router)
 
     def _follow(
         self, revision: int, transfer_s: float, router: Router, connection: Connection, metadata: Metadata, _: float
@@ -135,7 +136,7 @@ class Mirror:
             connection.heard_at[member] = _clock.now()
 
             watched = Watched(member, transfer_s, partial(requests.put, _SIGN_OF_LIFE), call.cancel)
-            with self.client._watch_monitor.watching(router, connection, watched):
+            with self.core.watch_monitor.watching(router, connection, watched):
                 for response in itertools.chain([created], call):
                     connection.heard_at[member] = _clock.now()
                     is_sign_of_life = response.created and response is not created
@@ -193,7 +194,7 @@ class Watch(Generic[T]):
         self._start(client, keys)
 
     def _start(self, client: Client, keys: tuple[bytes, bytes]) -> None:
-        self._mirror = Mirror(client, keys, Signal(), may_be_large=True)
+        self._mirror = Mirror(core_of(client), keys, Signal(), may_be_large=True)
         # The latest value, or empty before the first. It is a list because None can be a value.
         self._last: list[T] = []
         weakref.finalize(self, self._mirror.close).atexit = False
@@ -229,7 +230,7 @@ class Watch(Generic[T]):
     def _advance(self) -> bool:
         """Store the newest value in `_last`, and return whether it differs."""
         mirror = self._mirror
-        mirror.client._check_process()
+        mirror.core.check_process()
         mirror.changed.clear()
         if mirror.closed.is_set():
             raise mirror.error or StopIteration

@@ -16,6 +16,8 @@ from typing import Any, Generic, Literal, Self, TypeVar, Unpack, overload
 
 from . import _client, _discovery, _keys, _lock, _service, _session, _watch
 from ._cancellation import acting_task, on_loop, run_until
+from ._client import core_of
+from ._core import Core, as_bytes, task_cancelled
 from ._errors import ClosedError, log
 from ._interruption import PASSING_ERRORS, raise_interruption
 from ._lead import Backoff, log_last_error, log_rejoining, resign
@@ -107,20 +109,20 @@ def _start(task: Callable[[], T]) -> Future[T]:
     return future
 
 
-async def _in_thread(client: _client.Client, task: Callable[[], T], cancelled: Signal | None) -> T:
-    client._check_process()
-    if client._router.is_closed:
+async def _in_thread(core: Core, task: Callable[[], T], cancelled: Signal | None) -> T:
+    core.check_process()
+    if core.router.is_closed:
         raise ClosedError("the client is closed")
     context = copy_context()
-    context.run(_client.task_cancelled.set, cancelled)
-    return await asyncio.get_running_loop().run_in_executor(client._aio_threads, context.run, task)
+    context.run(task_cancelled.set, cancelled)
+    return await asyncio.get_running_loop().run_in_executor(core.aio_threads, context.run, task)
 
 
-async def _call(client: _client.Client, call: Callable[[], T]) -> T:
+async def _call(core: Core, call: Callable[[], T]) -> T:
     """Make a read or write in one of the client's threads. A cancellation ends its retries."""
     cancelled = Signal()
     try:
-        return await _in_thread(client, call, cancelled)
+        return await _in_thread(core, call, cancelled)
     finally:
         cancelled.set()
 
@@ -203,7 +205,7 @@ class Registration(_Opened[_service.Registration]):
 
     async def update(self, **changes: Unpack[_service.InstanceChanges]) -> None:
         # It goes on after a cancellation, because an abandoned write could overtake the next one.
-        await _in_thread(self._inner._client, partial(self._inner.update, **changes), cancelled=None)
+        await _in_thread(self._inner._core, partial(self._inner.update, **changes), cancelled=None)
 
 
 class Lock(LockBase):
@@ -242,10 +244,10 @@ class Lock(LockBase):
         return self._release(self._releasable())
 
     def put(self, key: str | bytes, value: str | bytes) -> Coroutine[Any, Any, None]:
-        return self.write({_client.as_bytes(key): _client.as_bytes(value)})
+        return self.write({as_bytes(key): as_bytes(value)})
 
     def write(self, changes: Changes) -> Coroutine[Any, Any, None]:
-        return _call(self._client, partial(self._write, self._require(self._own()), changes))
+        return _call(self._core, partial(self._write, self._require(self._own()), changes))
 
     async def __aenter__(self) -> "Guard":
         # A block takes over what its own task has acquired.
@@ -257,11 +259,11 @@ class Lock(LockBase):
         return Guard(self, entry)
 
     async def __aexit__(self, error_type: object, *_: object) -> None:
-        if self._client._is_inherited:
+        if self._core.is_inherited:
             return
         entry, loss = self._leave_block()
         if loss is None:
-            await _wait(entry.gone, self._client._timeout)
+            await _wait(entry.gone, self._core.timeout)
         elif error_type is None:
             raise loss
 
@@ -282,7 +284,7 @@ class Lock(LockBase):
 
     async def _release(self, entry: Acquisition) -> None:
         self._table.release(entry)
-        await _wait(entry.gone, self._client._timeout)
+        await _wait(entry.gone, self._core.timeout)
         self._check_release()
 
     def _caller(self) -> object:
@@ -330,22 +332,22 @@ class Watch(Generic[T]):
 
 async def get(client: _client.Client, key: str | bytes) -> bytes | None:
     """See `conclave.get`."""
-    return await _call(client, partial(_keys.get, client, key))
+    return await _call(core_of(client), partial(_keys.get, client, key))
 
 
 async def get_prefix(client: _client.Client, prefix: str | bytes) -> dict[bytes, bytes]:
     """See `conclave.get_prefix`."""
-    return await _call(client, partial(_keys.get_prefix, client, prefix))
+    return await _call(core_of(client), partial(_keys.get_prefix, client, prefix))
 
 
 async def put(client: _client.Client, key: str | bytes, value: str | bytes) -> None:
     """See `conclave.put`. A cancelled write may still be applied."""
-    await _call(client, partial(_keys.put, client, key, value))
+    await _call(core_of(client), partial(_keys.put, client, key, value))
 
 
 async def delete(client: _client.Client, key: str | bytes) -> None:
     """See `conclave.delete`. A cancelled deletion may still be applied."""
-    await _call(client, partial(_keys.delete, client, key))
+    await _call(core_of(client), partial(_keys.delete, client, key))
 
 
 def watch(client: _client.Client, key: str | bytes) -> Watch[bytes | None]:
@@ -502,12 +504,12 @@ async def _run_until_lost(
 
 async def leader(client: _client.Client, election: str) -> bytes | None:
     """See `conclave.leader`."""
-    return await _call(client, partial(_lock.leader, client, election))
+    return await _call(core_of(client), partial(_lock.leader, client, election))
 
 
 async def instances(client: _client.Client, service: str) -> list[Instance]:
     """See `conclave.instances`."""
-    return await _call(client, partial(_discovery.instances, client, service))
+    return await _call(core_of(client), partial(_discovery.instances, client, service))
 
 
 def watch_leader(client: _client.Client, election: str) -> Watch[bytes | None]:

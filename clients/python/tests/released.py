@@ -1,10 +1,11 @@
-"""Runs the test file of a release, which the argument names, on today's package."""
+"""Runs the tests of a release, one of whose files the argument names, on today's package."""
 
-import runpy
+import os
 import sys
 import unittest
+from functools import reduce
 
-from conclave import Session
+from conclave import Client, Session
 from conclave.v1.lock_pb2 import ReleaseRequest
 
 # These replace the client's private connections or login. Their successors are in this directory.
@@ -15,20 +16,45 @@ PRIVATE_TESTS = {
     # It discards the token to imitate a new password, but the cluster still accepts the one that the client remembers.
     "test_a_session_and_a_watch_wait_for_a_new_password",
 }
+# The private members of Client that released tests use, and the paths to them today.
+MOVED_MEMBERS = {
+    "_accepted_password": "_core.login._accepted",
+    "_bulk_router": "_core._bulk_router",
+    "_children": "_core.children",
+    "_list": "_core.list_range",
+    "_renew_token_at": "_core.login.renew_at",
+    "_retry": "_core.retry",
+    "_router": "_core.router",
+    "_timeout": "_core.timeout",
+    "_token": "_core.login.token",
+}
+
+
+class PublicLoader(unittest.TestLoader):
+    def getTestCaseNames(self, testCaseClass: type[unittest.TestCase]) -> list[str]:
+        return [name for name in super().getTestCaseNames(testCaseClass) if name not in PRIVATE_TESTS]
+
+
+def forward_to(path: str) -> property:
+    *parents, name = path.split(".")
+    return property(
+        lambda client: getattr(reduce(getattr, parents, client), name),
+        lambda client, value: setattr(reduce(getattr, parents, client), name, value),
+        lambda client: delattr(reduce(getattr, parents, client), name),
+    )
 
 
 def delete_key(session: Session, key: bytes) -> None:
     """Stand in for the private method with which the tests of 191e86dd play an operator."""
-    session._client._call("/conclave.v1.Lock/Release", ReleaseRequest(key=key))
+    session._core.call("/conclave.v1.Lock/Release", ReleaseRequest(key=key))
 
 
 def main() -> None:
     Session._release = delete_key
-    suite = unittest.TestSuite()
-    for case in runpy.run_path(sys.argv[1]).values():
-        if isinstance(case, type) and issubclass(case, unittest.TestCase):
-            names = unittest.defaultTestLoader.getTestCaseNames(case)
-            suite.addTests(case(name) for name in names if name not in PRIVATE_TESTS)
+    for name, path in MOVED_MEMBERS.items():
+        setattr(Client, name, forward_to(path))
+
+    suite = PublicLoader().discover(os.path.dirname(sys.argv[1]))
     result = unittest.TextTestRunner().run(suite)
     sys.exit(not result.wasSuccessful() or result.testsRun == 0)
 

@@ -39,7 +39,7 @@ class SessionTestCase(unittest.IsolatedAsyncioTestCase):
         self.writer = Lock(self.session, "writer").acquire()
 
     def watch_keys(self, name: str) -> Watch[list[int]]:
-        return Watch(self.client, self.client._children(name), lambda kvs: [kv.create_revision for kv in kvs])
+        return Watch(self.client, self.client._core.children(name), lambda kvs: [kv.create_revision for kv in kvs])
 
     def wait_for_keys(self, name: str, expected: int, after: int = 0) -> int:
         with self.watch_keys(name) as watch:

@@ -1,14 +1,17 @@
-"""Keys, watches, errors and gevent."""
+"""Keys, watches, errors, gevent, and the privacy of the client."""
 
 import asyncio
 import os
+import re
 import subprocess
 import sys
+import unittest
 from pathlib import Path
 from unittest.mock import patch
 
 from support import ENDPOINTS, TIMEOUT_S, SessionTestCase
 
+import conclave
 from conclave import (
     Client,
     ConclaveError,
@@ -38,7 +41,7 @@ class ClientTest(SessionTestCase):
     def test_only_reads_and_large_writes_need_a_second_connection(self) -> None:
         with Registration(self.client, "web", Instance("a:1"), ttl=60):
             self.writer.put("small", "")
-        self.assertIsNone(self.client._bulk_router._current)
+        self.assertIsNone(self.client._core._bulk_router._current)
 
         with patch.object(Connection, "record_response", autospec=True) as responses:
             self.writer.put("large", bytes(100_000))
@@ -79,7 +82,7 @@ class ClientTest(SessionTestCase):
             self.assertIsNone(await anext(values))
 
     def test_stale_token_is_renewed(self) -> None:
-        self.client._token = "stale.1"
+        self.client._core.login.token = "stale.1"
         self.assertIsNone(leader(self.client, "none"))
 
     def test_errors_name_their_cause(self) -> None:
@@ -92,3 +95,12 @@ class ClientTest(SessionTestCase):
         self.assertRaisesRegex(ConclaveError, "closed", leader, client, "lock")
         self.session.close()
         self.assertRaises(LostError, self.lock.acquire)
+
+
+class StructureTest(unittest.TestCase):
+    def test_no_other_module_uses_a_private_member_of_the_client(self) -> None:
+        with Client(ENDPOINTS) as client:
+            self.assertEqual([name for name in dir(client) if re.match("_[a-z]", name)], ["_core"])
+        modules = Path(conclave.__file__).parent.glob("*.py")
+        users = [module.name for module in modules if re.search(r"client\._[a-z]", module.read_text())]
+        self.assertEqual(users, ["_client.py"])

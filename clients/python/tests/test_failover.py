@@ -133,7 +133,7 @@ class FailoverTest(unittest.TestCase):
 
         # The first event outlasts the watch, and the listing then outlasts the default timeout.
         # A later event must arrive on the watch itself.
-        with patch.object(reader, "_list", wraps=reader._list) as listing:
+        with patch.object(reader._core, "list_range", wraps=reader._core.list_range) as listing:
             for number in range(4):
                 listing.reset_mock()
                 value = bytes([number]) * 900_000
@@ -147,16 +147,16 @@ class FailoverTest(unittest.TestCase):
         balancer = self.enterContext(Balancer())
         client = self.connect(f"127.0.0.1:{balancer.port}")
         with Session(client, ttl=60) as session:
-            connection = client._router.connect(TIMEOUT_S)
+            connection = client._core.router.connect(TIMEOUT_S)
             balancer.overload()
             Lock(session, uuid.uuid4().hex).acquire(TIMEOUT_S)
-            self.assertIs(client._router.connect(TIMEOUT_S), connection)
+            self.assertIs(client._core.router.connect(TIMEOUT_S), connection)
 
     def test_all_names_are_looked_up_before_a_member_fails(self) -> None:
         port = self.enterContext(Balancer()).port
         client = self.connect(f"127.0.0.1:{port},spare.test:{port}")
         looked_up = threading.Event()
-        client._router._endpoints[1]._look_up = looked_up.set
+        client._core.router._endpoints[1]._look_up = looked_up.set
         self.assertIsNone(get(client, "absent"))
         self.assertTrue(looked_up.wait(TIMEOUT_S))
 
@@ -182,10 +182,10 @@ class FailoverTest(unittest.TestCase):
     def test_a_session_renews_an_ageing_token(self) -> None:
         client = self.connect(ENDPOINTS)
         with Session(client, ttl=60):
-            token = client._token
-            client._renew_token_at = 0
+            token = client._core.login.token
+            client._core.login.renew_at = 0
             deadline = time.monotonic() + TIMEOUT_S
-            while client._token == token:
+            while client._core.login.token == token:
                 self.assertLess(time.monotonic(), deadline)
                 time.sleep(0.05)
 
@@ -206,12 +206,12 @@ class FailoverTest(unittest.TestCase):
         name = uuid.uuid4().hex
 
         file.write_text("outdated")
-        client._token = None
+        client._core.login.token = None
         with self.assertLogs("conclave"):
             self.assertIsNone(get(client, name))  # The file is merely ahead of the cluster.
 
-        client._accepted_password = "also outdated"
-        client._token = None
+        client._core.login._accepted = "also outdated"
+        client._core.login.token = None
         with self.assertLogs("conclave") as logs:
             session._stream.close()
             leaders = self.enterContext(watch_leader(client, name))

@@ -218,8 +218,8 @@ class LockTest(SessionTestCase):
             self.assertRaises(DeniedError, self.lock.acquire)
 
     def test_an_outage_is_not_reported_as_a_held_lock(self) -> None:
-        self.client._router._endpoints = [Endpoint(ENDPOINTS.split(",")[0], has_tls=False)]  # The dead member.
-        self.client._timeout = 0.1
+        self.client._core.router._endpoints = [Endpoint(ENDPOINTS.split(",")[0], has_tls=False)]  # The dead member.
+        self.client._core.timeout = 0.1
         self.session._stream.close()
         for timeout in 0, 0.1:
             self.assertRaises(UnavailableError, self.lock.acquire, timeout)

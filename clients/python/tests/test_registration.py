@@ -61,7 +61,7 @@ class RegistrationTest(SessionTestCase):
             worker.close()
         self.assertEqual(instances(self.client, "web"), [instance])
 
-        with Watch(self.client, self.client._children("web"), lambda kvs: [kv.key for kv in kvs]) as keys:
+        with Watch(self.client, self.client._core.children("web"), lambda kvs: [kv.key for kv in kvs]) as keys:
             while keys.next(TIMEOUT_S) != [middle._key]:
                 pass
         middle.close()

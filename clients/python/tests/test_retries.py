@@ -66,7 +66,7 @@ class RetryTest(unittest.TestCase):
         self.assertEqual(peers["Txn"].count(peers["Run"][0]), 1)
 
     def test_a_write_gets_time_for_the_bytes_ahead_while_responses_arrive(self) -> None:
-        connection = self.client_of(Mock())._router.connect(TIMEOUT_S)
+        connection = self.client_of(Mock())._core.router.connect(TIMEOUT_S)
         with patch("conclave._transfer._clock") as clock, ExitStack() as writes:
             clock.now.return_value = 0
             *_, is_uploading = [writes.enter_context(_upload(connection, 15_000)) for _ in range(64)]
@@ -77,7 +77,7 @@ class RetryTest(unittest.TestCase):
         self.assertEqual(connection.writes.bytes, 0)
 
     def test_a_backlog_excuses_no_silence_on_a_link_that_was_fast(self) -> None:
-        connection = self.client_of(Mock())._router.connect(TIMEOUT_S)
+        connection = self.client_of(Mock())._core.router.connect(TIMEOUT_S)
         with patch("conclave._transfer._clock") as clock:
             clock.now.return_value = 0
             with _upload(connection, 30_000):
@@ -96,7 +96,7 @@ class RetryTest(unittest.TestCase):
         self.addCleanup(proceed.set)
         endpoint = serve(self, ScriptedMember(lambda *_: proceed.wait(TIMEOUT_S)))
         client = self.enterContext(Client(endpoint, timeout=1))
-        client._router.connect(TIMEOUT_S)
+        client._core.router.connect(TIMEOUT_S)
         with ThreadPoolExecutor() as pool:
             for call in pool.submit(get, client, "key"), pool.submit(put, client, "key", bytes(100_000)):
                 self.assertRaisesRegex(UnavailableError, "raise `timeout`", call.result)
@@ -105,8 +105,8 @@ class RetryTest(unittest.TestCase):
         client = self.client_of(Mock(), timeout=200)
         outcomes = [([], 1), *[UnavailableError("too slow")] * 3, DeniedError("the end")]
         with (
-            patch.object(client, "_list", side_effect=outcomes) as listing,
-            patch.object(client, "_retry"),  # Each watch ends at once.
+            patch.object(client._core, "list_range", side_effect=outcomes) as listing,
+            patch.object(client._core, "retry"),  # Each watch ends at once.
             self.assertLogs("conclave"),
         ):
             self.assertRaises(DeniedError, list, watch_prefix(client, "key"))
@@ -141,6 +141,6 @@ class RetryTest(unittest.TestCase):
         self.assertRaises(UnavailableError, get, client, "key")
 
         proceed.set()
-        client._timeout = TIMEOUT_S
+        client._core.timeout = TIMEOUT_S
         self.assertIsNone(get(client, "key"))
         self.assertEqual([call.args[0] for call in respond.call_args_list], ["Authenticate", "Range"])

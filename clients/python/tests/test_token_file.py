@@ -77,8 +77,8 @@ class TokenFileTest(unittest.TestCase):
 
         self.renew(b"confidential")
         client = self.client_of(set())
-        client._router.connect(TIMEOUT_S)
-        client._timeout = 0
+        client._core.router.connect(TIMEOUT_S)
+        client._core.timeout = 0
         with self.assertLogs("conclave") as logs, self.assertRaisesRegex(DeniedError, "invalid auth token") as denial:
             get(client, "key")
         self.assertIn(f"login failed with the token in {self.file}", logs.output[0])

@@ -92,7 +92,7 @@ class PasswordTest(unittest.TestCase):
         ):
             self.file.write_bytes(content.encode())
             member.sent.clear()
-            client._token = None
+            client._core.login.token = None
             if member.stored == "wrong":
                 self.assertRaisesRegex(DeniedError, "authentication failed", get, client, "key")
             else:
@@ -105,7 +105,7 @@ class PasswordTest(unittest.TestCase):
 
         def change_user(method: str, value: str) -> None:
             # Each of these requests has the fields of a login: a name and a string.
-            admin._call(f"/etcdserverpb.Auth/{method}", AuthenticateRequest(name=name, password=value))
+            admin._core.call(f"/etcdserverpb.Auth/{method}", AuthenticateRequest(name=name, password=value))
 
         change_user("UserAdd", "\ufefffirst\r\n")
         change_user("UserGrantRole", "root")
@@ -153,7 +153,7 @@ class RefusalTest(unittest.TestCase):
 
     def test_a_long_wait_for_a_session_or_a_connection_is_logged_with_its_cause(self) -> None:
         self.refusals = dict.fromkeys(range(5), "etcdserver: too many requests")
-        self.client._timeout = 8
+        self.client._core.timeout = 8
         unreachable = self.enterContext(Client(refusing_endpoint(self), timeout=8))
         with self.assertLogs("conclave") as logs, ThreadPoolExecutor() as pool:
             for opening in [pool.submit(Session, client) for client in (self.client, unreachable)]:
@@ -215,8 +215,8 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
                 await pending
 
             # This needs all of the client's threads at once.
-            all_free = threading.Barrier(client._aio_threads._max_workers, timeout=TIMEOUT_S)
-            await asyncio.gather(*(aio._call(client, all_free.wait) for _ in range(all_free.parties)))
+            all_free = threading.Barrier(client._core.aio_threads._max_workers, timeout=TIMEOUT_S)
+            await asyncio.gather(*(aio._call(client._core, all_free.wait) for _ in range(all_free.parties)))
 
     async def test_a_closed_client_says_so(self) -> None:
         client = connect(self)
@@ -234,7 +234,7 @@ client = Client(sys.argv[1], user="root", password="secret", timeout=600)
 name = uuid.uuid4().hex
 
 def interrupt():
-    client._router.connect(600).channel._call_state.lock.acquire()
+    client._core.router.connect(600).channel._call_state.lock.acquire()
 """
 ENDINGS = [
     """
@@ -254,7 +254,7 @@ client.close()
     """
 with client, watch(client, name) as values:
     next(values)
-    values._mirror._cancel = client._router.connect(600).channel._call_state.lock.acquire
+    values._mirror._cancel = client._core.router.connect(600).channel._call_state.lock.acquire
     interrupt()
 """,
     """

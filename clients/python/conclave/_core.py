@@ -1,0 +1,310 @@
+"""What the package's modules share of one client: its connections, retries, reads and writes."""
+
+import os
+import threading
+import uuid
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
+from typing import TypeVar
+
+import grpc
+from google.protobuf.message import Message
+
+from . import _clock, _gevent, _transfer
+from . import _etcd_pb2 as etcd
+from ._backlog import LARGE_BYTES, Backlog
+from ._connection import ATTEMPT_TIMEOUT_S, REQUIRE_LEADER, RETRY_PAUSE_S, Connection, Endpoint, Metadata
+from ._errors import (
+    ClosedError,
+    CompactedError,
+    ConclaveError,
+    ForkedError,
+    OutdatedLoginError,
+    UnavailableError,
+    is_member_full,
+    is_stale_token,
+    is_transient,
+    log,
+    reason_of,
+    rejection,
+)
+from ._login import PasswordLogin
+from ._overdue import CALL_OVERDUE_S, MisroutedError
+from ._router import Router
+from ._threads import Signal, sleep, spawn, start_clean_up
+from ._token_file import TokenFile
+from ._wait_log import WaitLog
+from ._watch_monitor import WatchMonitor
+from ._watchdog import Watchdog
+from .v1.watch_pb2 import KeyValue
+
+T = TypeVar("T")
+_FIRST_PAUSE_S = 0.025
+_MAX_PAUSE_S = 0.5
+# Each refusal of all tokens costs a new connection.
+_MAX_REFUSED_PAUSE_S = 2.0
+_PAGE_KEYS = 250
+_MAX_LISTINGS = 5
+_MAX_AIO_THREADS = 32
+_CLOSE_WAIT_S = 2.0
+# In a thread that makes a call for an asyncio task: set when that task is cancelled.
+task_cancelled: ContextVar[Signal | None] = ContextVar("conclave_task_cancelled", default=None)
+
+
+def as_bytes(text: str | bytes) -> bytes:
+    if not isinstance(text, str | bytes):
+        raise TypeError(f"expected str or bytes, not {type(text).__name__}")
+    return text.encode() if isinstance(text, str) else text
+
+
+def _connect(router: Router, timeout: float, give_up: Signal | None) -> Connection:
+    deadline = _clock.now() + timeout
+    while give_up and _clock.now() + RETRY_PAUSE_S < deadline:
+        if give_up.is_set():
+            raise UnavailableError("no member responded in time")
+        with suppress(UnavailableError):
+            return router.connect(RETRY_PAUSE_S)
+    return router.connect(deadline - _clock.now())
+
+
+class Core:
+    """Thread-safe. `tls` returns the credentials for a new connection."""
+
+    def __init__(
+        self,
+        endpoints: list[Endpoint],
+        tls: Callable[[], grpc.ChannelCredentials],
+        login: PasswordLogin,
+        token_file: TokenFile | None,
+        timeout: float,
+        namespace: bytes,
+    ) -> None:
+        self.timeout = min(timeout, threading.TIMEOUT_MAX)
+        self.namespace = namespace
+        self.login = login
+        self._token_file = token_file
+        self._pid = os.getpid()
+
+        self.router = Router(endpoints, tls)
+        # It connects only when it is needed. See `router_for`.
+        self._bulk_router = Router(endpoints, tls)
+        self.has_sessions = False
+        self._writes_beside_heartbeats = Backlog()
+        self.watchdog = Watchdog()
+        # Reads have their own, because their short deadlines would make it look through all sessions.
+        self._read_watchdog = Watchdog()
+        self.watch_monitor = WatchMonitor()
+        self._failing_calls = WaitLog("a call keeps failing, retrying: %s")
+        # In the event loop's default executor, an outage would hold up the application's other work.
+        self.aio_threads = ThreadPoolExecutor(_MAX_AIO_THREADS, "conclave-aio")
+        self._release_gevent = _gevent.cooperate()
+
+    def close(self) -> None:
+        if not self.is_inherited:
+            if disconnected := start_clean_up(self._disconnect):
+                disconnected.wait(_CLOSE_WAIT_S)
+            elif threading.main_thread().is_alive():  # Otherwise the process is about to end.
+                self._disconnect()
+            self._release_gevent()
+
+    def _disconnect(self) -> None:
+        self.router.close()
+        self._bulk_router.close()
+        self.aio_threads.shutdown(wait=False)
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process is a fork of the one that created the client."""
+        return os.getpid() != self._pid
+
+    def check_process(self) -> None:
+        if self.is_inherited:
+            raise ForkedError(f"this client belongs to process {self._pid}; create a Client and Session after the fork")
+
+    def key(self, key: str | bytes) -> bytes:
+        if not key:
+            raise ValueError("a key or name must not be empty")
+        return self.namespace + as_bytes(key)
+
+    def children(self, name: str) -> tuple[bytes, bytes]:
+        """Return the range of the keys under `name/`."""
+        return self.key(f"{name}/"), self.key(f"{name}0")
+
+    def router_for(self, *, may_be_large: bool) -> Router:
+        """Keep large messages off the connection of the sessions, whose heartbeats would wait behind them."""
+        return self._bulk_router if may_be_large and self.has_sessions else self.router
+
+    def renew_token_if_due(self) -> None:
+        """Replace an ageing token in the background.
+
+        Otherwise all sessions of a failed member would need a password check at once, which takes longer than their
+        locks are protected.
+        """
+        if self._token_file:
+            self._token_file.reread_if_due()
+        elif _clock.now() >= self.login.renew_at:
+            self.login.schedule_renewal()
+            spawn("login", self._renew_token)
+
+    def _renew_token(self) -> None:
+        ageing = self.login.token
+
+        def renew(connection: Connection, _: Metadata, deadline: float) -> None:
+            self.login.token_after(ageing, self.router, connection, deadline, CALL_OVERDUE_S)
+
+        try:
+            self.retry(renew)
+        except ConclaveError as error:
+            log.warning("cannot renew the login: %s", error)
+
+    def retry(
+        self,
+        attempt: Callable[[Connection, Metadata, float], T],
+        timeout: float | None = None,
+        *,
+        router: Router | None = None,
+        overdue: float = CALL_OVERDUE_S,
+        give_up: Signal | None = None,
+    ) -> T:
+        """Repeat an idempotent attempt at one member after another. Its last argument is a deadline.
+
+        `overdue` applies to a login that the attempt needs. `give_up` ends the retries before the timeout.
+        """
+        self.check_process()
+        router = router or self.router
+        began = _clock.now()
+        deadline = began + (self.timeout if timeout is None else timeout)
+        untried_members = router.members_to_try - 1
+        pause = _FIRST_PAUSE_S
+        advice = ""
+        while True:
+            connection = _connect(router, max(deadline - _clock.now(), ATTEMPT_TIMEOUT_S), give_up)
+            limit = max(deadline, _clock.now() + ATTEMPT_TIMEOUT_S)
+            max_pause = _MAX_PAUSE_S
+            token = self._token_file.choose() if self._token_file else ""
+            try:
+                if self.login.user:
+                    token = self.login.token_after(None, router, connection, limit, overdue)
+                return attempt(connection, (*REQUIRE_LEADER, ("token", token)) if token else REQUIRE_LEADER, limit)
+            except MisroutedError as error:
+                reason = str(error)
+                pause = _FIRST_PAUSE_S
+            except OSError as error:
+                reason = str(error)
+                router.leave(connection)
+            except grpc.RpcError as error:
+                reason = reason_of(error)
+                # The error is the call, so its traceback forms a cycle that would keep a retired connection open.
+                error.__traceback__ = None
+                if self._token_file and is_stale_token(error):
+                    if self._token_file.record_refusal(token, reason) and _clock.now() < deadline + ATTEMPT_TIMEOUT_S:
+                        continue
+                    # Another member may have the token's key. Open watches outlive their tokens, so they stay.
+                    router.retire(connection)
+                    max_pause = _MAX_REFUSED_PAUSE_S
+                    if _clock.now() >= deadline:
+                        raise OutdatedLoginError(self._token_file.describe_refusal(reason)) from error
+                elif self.login.user and is_stale_token(error):
+                    # Another thread may have logged in meanwhile.
+                    if token == self.login.token:
+                        self.login.token = None
+                elif is_member_full(error) and untried_members > 0:
+                    untried_members -= 1
+                    router.retire(connection)
+                    continue
+                elif is_transient(error):
+                    # The attempt used all of its time. gRPC's timer, or the member's, can fire a little early.
+                    if _clock.now() >= limit - RETRY_PAUSE_S:
+                        advice = f"; for a large transfer on a slow link, raise `timeout` (now {self.timeout:g} s)"
+                    router.leave(connection)
+                else:
+                    raise rejection(error) from error
+            except ValueError:  # gRPC's error for a closed channel.
+                if not self.router.is_closed:
+                    raise
+                break
+
+            if _clock.now() >= deadline or (give_up and give_up.is_set()):
+                raise UnavailableError(f"no member responded in time: {reason}{advice}")
+            self._failing_calls.warn_if_due(began, reason)
+            sleep(min(pause, deadline - _clock.now()))
+            pause = min(pause * 1.5, max_pause)
+        raise ClosedError("the client is closed")
+
+    def call(self, path: str, request: Message, headers: Metadata = (), give_up: Signal | None = None) -> bytes:
+        self.check_process()  # A fork may have copied the backlog's mutex while it was held.
+        give_up = give_up or task_cancelled.get()
+        encoded = request.SerializeToString()
+        with self._writes_beside_heartbeats.adding(len(encoded)) as backlog:
+            router = self.router_for(may_be_large=backlog > LARGE_BYTES)
+            if router is self.router:
+                return self._write(router, path, encoded, headers, give_up)
+        return self._write(router, path, encoded, headers, give_up)
+
+    def _write(self, router: Router, path: str, encoded: bytes, headers: Metadata, give_up: Signal | None) -> bytes:
+        def attempt(connection: Connection, metadata: Metadata, deadline: float) -> bytes:
+            response = _transfer.write(router, connection, path, encoded, metadata + headers, deadline, give_up)
+            connection.record_response(response)
+            self.record_success(metadata)
+            return response
+
+        return self.retry(attempt, router=router, give_up=give_up)
+
+    def record_success(self, metadata: Metadata) -> None:
+        if self._token_file:
+            self._token_file.record_success(dict(metadata)["token"])
+
+    def transact(self, request: etcd.TxnRequest, give_up: Signal | None = None) -> bool:
+        """Apply a transaction once, however often it is sent. Return whether its conditions held."""
+        headers = (("conclave-idempotency-key", uuid.uuid4().hex),)
+        response = self.call("/etcdserverpb.KV/Txn", request, headers, give_up)
+        return etcd.TxnResponse.FromString(response).succeeded
+
+    def read_range(
+        self,
+        request: etcd.RangeRequest,
+        *,
+        may_be_large: bool = True,
+        timeout: float | None = None,
+        give_up: Signal | None = None,
+    ) -> etcd.RangeResponse:
+        encoded = request.SerializeToString()
+        router = self.router_for(may_be_large=may_be_large)
+        give_up = give_up or task_cancelled.get()
+
+        def attempt(connection: Connection, metadata: Metadata, deadline: float) -> bytes:
+            response = _transfer.read(router, connection, encoded, metadata, deadline, self._read_watchdog)
+            connection.record_response(response)
+            self.record_success(metadata)
+            return response
+
+        return etcd.RangeResponse.FromString(self.retry(attempt, timeout, router=router, give_up=give_up))
+
+    def list_range(
+        self,
+        first: bytes,
+        end: bytes,
+        *,
+        may_be_large: bool = True,
+        timeout: float | None = None,
+        give_up: Signal | None = None,
+    ) -> tuple[list[KeyValue], int]:
+        """Read a range in pages, each within `timeout`. Return its keys and the revision of all pages."""
+        read = partial(self.read_range, may_be_large=may_be_large, timeout=timeout, give_up=give_up)
+        for _ in range(_MAX_LISTINGS):
+            request = etcd.RangeRequest(key=first, range_end=end, limit=_PAGE_KEYS)
+            page = read(request)
+            found = list(page.kvs)
+            request.revision = page.header.revision
+            try:
+                while page.more:
+                    request.key = found[-1].key + b"\0"
+                    page = read(request)
+                    found += page.kvs
+            except CompactedError:
+                continue
+            return found, request.revision
+        raise UnavailableError(f"compactions interrupted {_MAX_LISTINGS} attempts to list {first!r}")
