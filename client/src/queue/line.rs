@@ -30,10 +30,12 @@ pub(super) fn worker_key(prefix: &KeyPrefix, lease: i64) -> Bytes {
     prefix.key(format_args!("worker/{lease:x}"))
 }
 
-/// Where a worker stands. The ranges cover its own key and those of its neighbours.
+/// Where a worker stands. Each range covers the worker's own key, so that it notices the loss of its place.
 pub(super) enum Position {
     Outside,
-    First,
+    /// The range also covers the jobs and the workers.
+    First(Keys),
+    /// These two ranges also cover the neighbours.
     Middle(Keys),
     Last(Keys),
 }
@@ -79,13 +81,11 @@ impl Place {
     }
 
     pub(super) fn position(&self, line: &[KeyValue]) -> Position {
-        let neighbours = |before: &KeyValue, after: &KeyValue| {
-            let just_after = [&after.key[..], &[0]].concat();
-            Keys::between(before.key.clone(), just_after)
-        };
+        let inclusive = |first: &Bytes, last: &Bytes| Keys::between(first.clone(), [&last[..], &[0]].concat());
+        let neighbours = |before: &KeyValue, after: &KeyValue| inclusive(&before.key, &after.key);
         match line.iter().position(|kv| kv.key == self.key) {
             None => Position::Outside,
-            Some(0) => Position::First,
+            Some(0) => Position::First(inclusive(&self.prefix.key("later/"), &self.key)),
             Some(index) if index + 1 == line.len() => Position::Last(neighbours(&line[index - 1], &line[index])),
             Some(index) => Position::Middle(neighbours(&line[index - 1], &line[index + 1])),
         }

@@ -147,7 +147,7 @@ impl Worker {
             let leaving = match view.position {
                 Position::Outside => return Ok(Vec::new()),
                 _ if view.ready.is_empty() => None,
-                Position::First => Some(place.keys()),
+                Position::First(_) => Some(place.keys()),
                 _ if now_ms >= since_ms + TAKEOVER_MS => Some(self.queue.prefix.all(LINE)),
                 _ => {
                     suspect = Some((view.first_waiter.clone(), since_ms));
@@ -175,7 +175,8 @@ impl Worker {
         let next_sweep_in_ms = view.due_in_ms.into_iter().chain(view.expiry_in_ms).min();
 
         match &view.position {
-            Position::Outside | Position::First => wait(jobs_and_workers, next_sweep_in_ms).await,
+            Position::Outside => wait(jobs_and_workers, next_sweep_in_ms).await,
+            Position::First(up_to_own_key) => wait(up_to_own_key.clone(), next_sweep_in_ms).await,
             Position::Middle(neighbours) => {
                 let for_ms = view.expiry_in_ms.map(|ms| ms + TAKEOVER_MS);
                 wait(neighbours.clone(), for_ms).await

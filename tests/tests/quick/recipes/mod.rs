@@ -174,6 +174,7 @@ recipes! {
     queues::a_consumer_overtaken_by_retention_is_notified,
     workers::ten_times_the_workers_cost_at_most_twice_the_requests,
     workers::a_stuck_or_cancelled_waiter_keeps_no_job_waiting,
+    workers::a_waiter_that_loses_its_place_returns_to_the_line,
     workers::running_clients_follow_the_limits_of_a_queue,
     workers::a_program_handles_each_record_at_least_once,
     committing::a_commit_is_atomic_with_a_fault_at_each_step,

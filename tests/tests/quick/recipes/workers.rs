@@ -178,6 +178,22 @@ pub(crate) async fn a_stuck_or_cancelled_waiter_keeps_no_job_waiting(store: Stor
     }
 }
 
+/// A worker that was blocked may run again just before its own deletion of its key arrives.
+pub(crate) async fn a_waiter_that_loses_its_place_returns_to_the_line(store: Store) {
+    let queue = Queue::declare(&store.client, "q", LONG_TIMEOUT).await.unwrap();
+    let session = store.long_session().await;
+    let done = Done::default();
+    let mut line = [(); 3].map(|()| worker(&queue, &session, 1, &done));
+
+    // The earlier rounds give the first waiter time to read its position.
+    for position in [2, 1, 0] {
+        drive(&mut line, until_waiting(&store, "q", 3)).await;
+        let waiters = store.client.list(&Keys::prefix("q/worker/idle/")).await.unwrap().kvs;
+        store.client.delete(&Keys::one(waiters[position].key.clone())).await.unwrap();
+    }
+    drive(&mut line, until_waiting(&store, "q", 3)).await;
+}
+
 pub(crate) async fn running_clients_follow_the_limits_of_a_queue(store: Store) {
     let first = QueueOptions { max_jobs: 1, max_attempts: 1, visibility_ms: 600_000, remember_ms: 0 };
     let queue = Queue::declare(&store.client, "q", first).await.unwrap();
