@@ -1,6 +1,6 @@
 //! Maps HTTP paths to methods and their message types.
 
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 use conclave_api::Method;
 use conclave_wire::DESCRIPTORS;
@@ -79,7 +79,11 @@ const PATHS: &[(&str, Method)] = &[
 ];
 
 /// All routes of a member; its runtimes share them.
-pub struct Routes(Vec<Route>);
+pub struct Routes {
+    paths: Vec<(&'static str, Method)>,
+    /// Built for the first request, because the descriptors take megabytes and many members serve only gRPC.
+    routes: OnceLock<Vec<Route>>,
+}
 
 pub(super) struct Route {
     pub(super) path: &'static str,
@@ -90,36 +94,40 @@ pub(super) struct Route {
     pub(super) response_type: MessageDescriptor,
 }
 
-impl Routes {
+impl Route {
     /// # Panics
-    /// Panics only if the built-in descriptors lack a route's method, which the tests rule out.
+    /// Panics only if the built-in descriptors lack the method, which the tests rule out.
+    fn describe(path: &'static str, method: Method) -> Self {
+        static POOL: LazyLock<DescriptorPool> =
+            LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("the build script wrote valid descriptors"));
+
+        let service = POOL.get_service_by_name(method.service()).expect("every service has a descriptor");
+        let described = service.methods().find(|described| described.name() == method.name());
+        let described = described.expect("every method has a descriptor");
+        let uri = format!("/{}/{}", method.service(), method.name());
+        Self {
+            path,
+            method,
+            uri: uri.parse().expect("method names are valid in a URI"),
+            request_type: described.input(),
+            response_type: described.output(),
+        }
+    }
+}
+
+impl Routes {
     #[must_use]
     pub fn load() -> Self {
         Self::of(PATHS)
     }
 
     pub(crate) fn of(paths: &[(&'static str, Method)]) -> Self {
-        static POOL: LazyLock<DescriptorPool> =
-            LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("the build script wrote valid descriptors"));
-        let route = |(path, method): &(&'static str, Method)| {
-            let service = POOL.get_service_by_name(method.service()).expect("every service has a descriptor");
-            let described = service.methods().find(|described| described.name() == method.name());
-            let described = described.expect("every method has a descriptor");
-            let uri = format!("/{}/{}", method.service(), method.name());
-            Route {
-                path,
-                method: *method,
-                uri: uri.parse().expect("method names are valid in a URI"),
-                request_type: described.input(),
-                response_type: described.output(),
-            }
-        };
-        Self(paths.iter().map(route).collect())
+        Self { paths: paths.to_vec(), routes: OnceLock::new() }
     }
 
     /// Returns the paths under `/v3/` that call the method with this gRPC path.
     pub fn paths_of(&self, grpc_path: &str) -> impl Iterator<Item = &'static str> {
-        self.0.iter().filter(move |route| route.uri.path() == grpc_path).map(|route| route.path)
+        self.all().iter().filter(move |route| route.uri.path() == grpc_path).map(|route| route.path)
     }
 
     /// Looks a route up by a request's full path.
@@ -129,11 +137,10 @@ impl Routes {
 
     /// Looks a route up by its path in the table, which has no `/v3/`.
     pub(super) fn get(&self, path: &str) -> Option<&Route> {
-        self.0.iter().find(|route| route.path == path)
+        self.all().iter().find(|route| route.path == path)
     }
 
-    #[cfg(any(test, feature = "fuzzing"))]
     pub(super) fn all(&self) -> &[Route] {
-        &self.0
+        self.routes.get_or_init(|| self.paths.iter().map(|&(path, method)| Route::describe(path, method)).collect())
     }
 }
