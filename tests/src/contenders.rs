@@ -3,10 +3,8 @@
 //! Clocks cannot order holds, because of skew and paused processes. The checker therefore uses only revisions.
 
 use std::{
-    io::{BufRead, BufReader},
-    process::{Child, Command, Stdio},
-    sync::mpsc::{self, Receiver},
-    thread,
+    process::{Command, Stdio},
+    sync::mpsc::Receiver,
 };
 
 use anyhow::{Context, Result, ensure};
@@ -14,7 +12,7 @@ use serde_json::Value;
 
 use crate::{
     client::TIMEOUT,
-    process::{peers, wait_for_end},
+    process::{Process, peers},
 };
 
 /// One contender's time with the lock, in revisions.
@@ -31,7 +29,7 @@ pub struct Hold {
 /// Running contenders.
 #[derive(Debug)]
 pub struct Contenders {
-    child: Child,
+    process: Process,
     lines: Receiver<String>,
     pub holds: Vec<Hold>,
 }
@@ -45,17 +43,8 @@ impl Contenders {
         let mut command = Command::new(peers()?.join("contend"));
         command.args(["-endpoints", &endpoints.join(","), "-ways", modes]);
         command.args(["-contenders", &contenders.to_string(), "-holds", &holds.to_string()]);
-        let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit()).spawn()?;
-        let stdout = child.stdout.take().expect("piped");
-        let (sender, lines) = mpsc::channel();
-        thread::spawn(move || {
-            for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-                if sender.send(line).is_err() {
-                    break;
-                }
-            }
-        });
-        let mut contenders = Self { child, lines, holds: Vec::new() };
+        let mut process = Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit()))?;
+        let mut contenders = Self { lines: process.lines()?, process, holds: Vec::new() };
         while !contenders.next()? {}
         Ok(contenders)
     }
@@ -99,20 +88,13 @@ impl Contenders {
     /// Fails if they time out or exit with an error.
     pub fn finish(mut self, holds: usize) -> Result<Vec<Hold>> {
         self.until(holds)?;
-        let status = wait_for_end(&mut self.child, TIMEOUT)?;
+        let status = self.process.wait_within(TIMEOUT)?;
         ensure!(status.success(), "the contenders ended with {status}");
         // A contender that loses its member during release acquires the lock once more.
         while let Ok(line) = self.lines.recv() {
             self.record(&line)?;
         }
-        Ok(std::mem::take(&mut self.holds))
-    }
-}
-
-impl Drop for Contenders {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        Ok(self.holds)
     }
 }
 

@@ -4,16 +4,15 @@ use std::{
     io::{BufRead, BufReader, Read},
     os::unix::fs::symlink,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Command, ExitStatus, Stdio},
     sync::mpsc,
     thread,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail};
-use rustix::process::{Pid, Signal, kill_process};
+use anyhow::{Result, bail};
 
-use crate::process::{Kind, wait_for_end};
+use crate::process::{Kind, Process};
 
 /// Start-up timeout, allowing for a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -67,10 +66,10 @@ impl Program {
     }
 }
 
-/// A running server, killed on drop.
+/// A [`Process`] whose two outputs are drained and kept as lines.
 #[derive(Debug)]
 pub struct Started {
-    child: Child,
+    process: Process,
     lines: mpsc::Receiver<(Stream, String)>,
     /// Output lines read so far.
     pub seen: Vec<(Stream, String)>,
@@ -89,11 +88,11 @@ impl Started {
     /// If it cannot be started at all.
     pub fn new(mut command: Command) -> Result<Self> {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().with_context(|| format!("{command:?}"))?;
+        let mut process = Process::spawn(&mut command)?;
         let (sender, lines) = mpsc::channel();
-        read_lines(Stream::Out, child.stdout.take().expect("piped"), sender.clone());
-        read_lines(Stream::Err, child.stderr.take().expect("piped"), sender);
-        Ok(Self { child, lines, seen: Vec::new() })
+        read_lines(Stream::Out, process.stdout.take().expect("piped"), sender.clone());
+        read_lines(Stream::Err, process.stderr.take().expect("piped"), sender);
+        Ok(Self { process, lines, seen: Vec::new() })
     }
 
     /// Waits for a line that contains `text`, and returns it.
@@ -118,7 +117,7 @@ impl Started {
     /// Process id.
     #[must_use]
     pub fn pid(&self) -> u32 {
-        self.child.id()
+        self.process.id()
     }
 
     /// Returns the output read so far.
@@ -132,18 +131,9 @@ impl Started {
     /// # Errors
     /// Fails if the process does not exit.
     pub fn stop(&mut self) -> Result<ExitStatus> {
-        kill_process(Pid::from_child(&self.child), Signal::TERM)?;
-        let status = wait_for_end(&mut self.child, Duration::from_secs(30))?;
+        let status = self.process.stop(Duration::from_secs(30))?;
         self.seen.extend(self.lines.iter());
         Ok(status)
-    }
-}
-
-impl Drop for Started {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

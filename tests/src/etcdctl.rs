@@ -1,21 +1,19 @@
 //! Runs the real `etcdctl` and normalizes its output for comparison.
 
 use std::{
-    io::{BufRead, BufReader, Write},
+    io::Write,
     path::PathBuf,
-    process::{Child, Command, Output, Stdio},
-    sync::mpsc::{self, Receiver},
-    thread,
+    process::{Command, Output, Stdio},
+    sync::mpsc::Receiver,
 };
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_wire::etcdserverpb as pb;
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::{
     client::{Client, TIMEOUT},
-    process::{Server, conclavectl, peers, wait_for_end},
+    process::{Process, Server, conclavectl, peers},
 };
 
 /// Every output format of `etcdctl`.
@@ -118,17 +116,8 @@ impl Bare {
     /// # Errors
     /// Fails if it cannot be run.
     pub fn follow(&self, args: &[&str]) -> Result<RunningCtl> {
-        let mut child = self.command(args)?.stderr(Stdio::null()).spawn()?;
-        let (lines, read) = mpsc::channel();
-        let stdout = child.stdout.take().expect("piped");
-        thread::spawn(move || {
-            for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-                if lines.send(line).is_err() {
-                    break;
-                }
-            }
-        });
-        Ok(RunningCtl { child, lines: read })
+        let mut process = Process::spawn(self.command(args)?.stderr(Stdio::null()))?;
+        Ok(RunningCtl { lines: process.lines()?, process })
     }
 }
 
@@ -228,7 +217,7 @@ fn without_runs(text: &str) -> String {
 /// A running `etcdctl`.
 #[derive(Debug)]
 pub struct RunningCtl {
-    child: Child,
+    process: Process,
     pub lines: Receiver<String>,
 }
 
@@ -238,8 +227,7 @@ impl RunningCtl {
     /// # Errors
     /// Fails if the process does not exit in time.
     pub fn stop(mut self) -> Result<Option<i32>> {
-        kill_process(Pid::from_child(&self.child), Signal::TERM)?;
-        Ok(wait_for_end(&mut self.child, TIMEOUT)?.code())
+        Ok(self.process.stop(TIMEOUT)?.code())
     }
 
     /// Returns the lines up to and including `last`.
@@ -257,13 +245,6 @@ impl RunningCtl {
                 return Ok(all);
             }
         }
-    }
-}
-
-impl Drop for RunningCtl {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

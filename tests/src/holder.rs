@@ -3,18 +3,20 @@
 use std::{
     io::{BufRead, BufReader, Write},
     path::Path,
-    process::{Child, ChildStdin, ChildStdout, Command, Stdio},
+    process::{ChildStdin, ChildStdout, Command, Stdio},
 };
 
 use anyhow::{Context, Result};
 use conclave_client::{Error, Options, Session, SessionOptions};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
+
+use crate::process::Process;
 
 /// A holder process and its fencing token.
 #[derive(Debug)]
 pub struct Holder {
     pub token: i64,
-    child: Child,
+    process: Process,
     stdin: ChildStdin,
     stdout: BufReader<ChildStdout>,
 }
@@ -30,10 +32,10 @@ impl Holder {
 
     /// Starts any program whose first line of output ends with its fencing token.
     pub fn spawn(command: &mut Command) -> Result<Self> {
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let stdin = child.stdin.take().expect("piped");
-        let stdout = BufReader::new(child.stdout.take().expect("piped"));
-        let mut holder = Self { token: 0, child, stdin, stdout };
+        let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
+        let stdin = process.stdin.take().expect("piped");
+        let stdout = BufReader::new(process.stdout.take().expect("piped"));
+        let mut holder = Self { token: 0, process, stdin, stdout };
         let message = holder.line()?;
         let last_word = message.rsplit(' ').next().unwrap_or_default();
         holder.token = last_word.parse().with_context(|| format!("unexpected holder output {message:?}"))?;
@@ -60,7 +62,7 @@ impl Holder {
     /// # Errors
     /// Fails if it has exited.
     pub fn pause(&self, paused: bool) -> Result<()> {
-        Ok(kill_process(Pid::from_child(&self.child), if paused { Signal::STOP } else { Signal::CONT })?)
+        self.process.signal(if paused { Signal::STOP } else { Signal::CONT })
     }
 
     /// `kill -9`.
@@ -68,17 +70,7 @@ impl Holder {
     /// # Errors
     /// If it is gone.
     pub fn kill(mut self) -> Result<()> {
-        self.child.kill()?;
-        self.child.wait()?;
-        Ok(())
-    }
-}
-
-impl Drop for Holder {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.process.kill()
     }
 }
 

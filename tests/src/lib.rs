@@ -1,12 +1,12 @@
 //! Black-box test infrastructure for the server.
 //!
-//! The oracle is the real etcd 3.7.1 and its `etcdctl`, built by `scripts/peers.sh`. Tests run against both Conclave
-//! and etcd, so a wrong expectation fails on etcd.
+//! The oracle is the real etcd 3.7.1 and its `etcdctl`, built by `scripts/peers.sh`. Some tests run against both
+//! Conclave and etcd, so that a wrong expectation fails on etcd.
 //!
 //! In reading order:
 //!
-//! - [`process`] starts one server, and [`cluster`] several. [`proxy`] injects
-//!   network faults, [`client`] sends requests, and [`differential`] compares the two servers.
+//! - [`process`] starts one server or any other program, and [`cluster`] several servers. [`proxy`] injects network
+//!   faults, [`client`] sends requests, and [`differential`] compares the two servers.
 //! - [`chaos`] crashes real processes and checks the [`history`]. [`corruption`] corrupts files.
 //! - [`contenders`] compete for a lock, through the services and etcd's client library. A [`holder`] holds one and can
 //!   be killed.
@@ -18,8 +18,9 @@
 //!
 //! The benchmarks, the Kubernetes lab and the power cuts are programs in `tests/tools`.
 //!
-//! *Rules.* Tests wait for conditions and never sleep. The OS chooses ports. A test that cannot run prints `skipped: no
-//! X` through [`process::skip`], and `.ci/run` fails on skips not listed in `tests/allowed-skips`.
+//! *Rules.* Tests wait for conditions, and sleep only through [`delay`], with a reason. The OS chooses ports. A test that
+//! cannot run prints `skipped: no X` through [`process::skip`], and `.ci/run` fails on skips not listed in
+//! `tests/allowed-skips`.
 
 pub mod chaos;
 pub mod client;

@@ -5,13 +5,13 @@ use std::{
     fs,
     net::{SocketAddr, TcpStream},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 
-use crate::process::{CommandOutput, conclavectl, free_ports, run_within, skip, stdout_of, stores};
+use crate::process::{CommandOutput, Process, conclavectl, free_ports, run_within, skip, stdout_of, stores};
 
 /// Azurite's built-in account and its publicly documented key.
 const ACCOUNT: &str = "devstoreaccount1";
@@ -35,7 +35,7 @@ pub enum Cloud {
 pub struct Store {
     pub cloud: Cloud,
     address: SocketAddr,
-    child: Option<Child>,
+    process: Option<Process>,
     dir: tempfile::TempDir,
 }
 
@@ -50,7 +50,7 @@ impl Store {
             return Ok(None);
         }
         let dir = tempfile::Builder::new().prefix("conclave-store-").tempdir()?;
-        let mut store = Self { cloud, address: free_ports()?.0, child: None, dir };
+        let mut store = Self { cloud, address: free_ports()?.0, process: None, dir };
         if cloud != Cloud::Directory {
             fs::create_dir_all(store.objects().join("bucket"))?;
         }
@@ -93,15 +93,16 @@ impl Store {
         };
         let log = fs::OpenOptions::new().create(true).append(true).open(self.dir.path().join("log"))?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        self.child = Some(command.spawn().with_context(|| format!("{command:?}"))?);
+        let process = Process::spawn(&mut command)?;
         let started = Instant::now();
         while TcpStream::connect(self.address).is_err() {
-            if let Some(ended) = self.child.as_mut().and_then(|child| child.try_wait().transpose()).transpose()? {
+            if let Some(ended) = process.try_wait()? {
                 bail!("{:?} ended ({ended})\n{}", self.cloud, self.log());
             }
             ensure!(started.elapsed() < START_TIMEOUT, "{:?} did not start\n{}", self.cloud, self.log());
             std::thread::yield_now();
         }
+        self.process = Some(process);
         Ok(())
     }
 
@@ -110,11 +111,7 @@ impl Store {
     /// # Errors
     /// Fails if it cannot be reaped.
     pub fn kill(&mut self) -> Result<()> {
-        if let Some(mut child) = self.child.take() {
-            child.kill()?;
-            child.wait()?;
-        }
-        Ok(())
+        self.process.take().map_or(Ok(()), |mut process| process.kill())
     }
 
     fn log(&self) -> String {
@@ -208,12 +205,5 @@ impl Store {
     /// If it does not end in time.
     pub fn run(&self, args: &[&str]) -> Result<CommandOutput> {
         run_within(self.command(args)?, COMMAND_TIMEOUT)
-    }
-}
-
-impl Drop for Store {
-    fn drop(&mut self) {
-        // Kill the process even if the test failed.
-        let _ = self.kill();
     }
 }

@@ -1,8 +1,9 @@
-//! Runs etcd or Conclave as a child process, with its own ports and data directory.
+//! Runs programs: any one as a [`Process`], and etcd or Conclave as a [`Server`] with its own ports and data directory.
 //!
-//! Both get the same flags, which also tests Conclave's compatibility. Readiness is detected from the log. Dropping a
-//! [`Server`] kills it and removes its temporary directory.
+//! Both servers get the same flags, which also tests Conclave's compatibility. Readiness is detected from the log.
+//! Dropping a [`Server`] kills it and removes its temporary directory.
 
+mod child;
 mod programs;
 mod tracer;
 
@@ -12,16 +13,17 @@ use std::{
     io::{BufRead, BufReader, Write},
     net::SocketAddr,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Command, ExitStatus, Stdio},
     sync::{Arc, Mutex, OnceLock, mpsc},
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 pub use crate::ports::{consecutive_ports, free_ports};
+pub use child::{Process, wait_for_text};
 pub use programs::{Kubernetes, cargo, conclavectl, installed, kubernetes, peers, root, script, stores};
 pub(crate) use tracer::end_tracer;
 pub use tracer::{SlowDisk, Tracer};
@@ -142,7 +144,7 @@ pub struct Server {
     pub client: SocketAddr,
     pub peer: SocketAddr,
     pub data_dir: PathBuf,
-    child: Child,
+    process: Process,
     tail: Arc<Mutex<VecDeque<String>>>,
     ready: mpsc::Receiver<()>,
     slowdown: u32,
@@ -186,7 +188,7 @@ impl Server {
                 bail!("{} is not ready after {timeout:?}\n{}", self.kind.name(), self.log())
             }
             Err(mpsc::RecvTimeoutError::Disconnected) => {
-                let status = self.child.wait()?;
+                let status = self.process.wait_within(timeout)?;
                 bail!("{} ended ({status}) before it was ready\n{}", self.kind.name(), self.log())
             }
         }
@@ -228,13 +230,13 @@ impl Server {
         }
         command.envs(options.env.iter().cloned());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut child = command.spawn().with_context(|| format!("starting {}", kind.name()))?;
-        let stderr = child.stderr.take().expect("stderr was piped");
+        let mut process = Process::spawn(&mut command)?;
+        let stderr = process.stderr.take().expect("stderr was piped");
         let tail = Arc::new(Mutex::new(VecDeque::new()));
         let file = options.log.as_ref().map(|path| fs::OpenOptions::new().create(true).append(true).open(path));
         let ready = watch_log(stderr, readiness_messages(kind, options), Arc::clone(&tail), file.transpose()?);
         let slowdown = if options.under.is_empty() { 1 } else { WRAPPED_SLOWDOWN };
-        Ok(Self { kind, client, peer, data_dir, child, tail, ready, slowdown, _dir: temp_dir })
+        Ok(Self { kind, client, peer, data_dir, process, tail, ready, slowdown, _dir: temp_dir })
     }
 
     /// Where gRPC and HTTP are served.
@@ -246,7 +248,7 @@ impl Server {
     /// Process id.
     #[must_use]
     pub fn pid(&self) -> u32 {
-        self.child.id()
+        self.process.id()
     }
 
     /// The last lines it logged.
@@ -289,11 +291,7 @@ impl Server {
     /// # Errors
     /// Fails if it cannot be reaped.
     pub fn kill(&mut self) -> Result<()> {
-        if self.child.try_wait()?.is_none() {
-            self.child.kill()?;
-        }
-        self.child.wait()?;
-        Ok(())
+        self.process.kill()
     }
 
     /// Returns the exit status if the process has exited. Its log is then complete.
@@ -301,7 +299,7 @@ impl Server {
     /// # Errors
     /// Fails if the status cannot be read.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
-        Ok(self.child.try_wait()?.inspect(|_| self.drain_log()))
+        Ok(self.process.try_wait()?.inspect(|_| self.drain_log()))
     }
 
     /// Waits for the process to exit and returns its log tail.
@@ -309,7 +307,7 @@ impl Server {
     /// # Errors
     /// Fails on timeout.
     pub fn final_log(&mut self) -> Result<String> {
-        wait_for_end(&mut self.child, STOP_TIMEOUT).with_context(|| self.log())?;
+        self.process.wait_within(STOP_TIMEOUT).with_context(|| self.log())?;
         self.drain_log();
         Ok(self.log())
     }
@@ -340,8 +338,7 @@ impl Server {
     /// # Errors
     /// Fails if it has exited.
     pub fn signal_pause(&self, paused: bool) -> Result<()> {
-        kill_process(Pid::from_child(&self.child), if paused { Signal::STOP } else { Signal::CONT })?;
-        Ok(())
+        self.process.signal(if paused { Signal::STOP } else { Signal::CONT })
     }
 
     /// Sends SIGTERM and waits for the exit and the end of the log.
@@ -349,17 +346,7 @@ impl Server {
     /// # Errors
     /// Fails on timeout.
     pub fn stop(&mut self) -> Result<ExitStatus> {
-        let pid = Pid::from_child(&self.child);
-        kill_process(pid, Signal::TERM)?;
-        wait_for_end(&mut self.child, STOP_TIMEOUT * self.slowdown).inspect(|_| self.drain_log())
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.process.stop(STOP_TIMEOUT * self.slowdown).inspect(|_| self.drain_log())
     }
 }
 
@@ -404,10 +391,10 @@ pub fn run_within(mut command: Command, timeout: Duration) -> Result<CommandOutp
         command.env_remove(name);
     }
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().with_context(|| format!("{command:?}"))?;
-    let stdout = read_all(child.stdout.take().expect("piped"));
-    let stderr = read_all(child.stderr.take().expect("piped"));
-    let status = wait_for_end(&mut child, timeout);
+    let mut process = Process::spawn(&mut command)?;
+    let stdout = read_all(process.stdout.take().expect("piped"));
+    let stderr = read_all(process.stderr.take().expect("piped"));
+    let status = process.wait_within(timeout);
     let text = |reader: thread::JoinHandle<String>| reader.join().expect("a reader does not panic");
     let (stdout, stderr) = (text(stdout), text(stderr));
     let status = status.with_context(|| format!("{command:?}\n{stdout}{stderr}"))?;
@@ -420,31 +407,6 @@ fn read_all(mut from: impl std::io::Read + Send + 'static) -> thread::JoinHandle
         let _ = from.read_to_end(&mut bytes);
         String::from_utf8_lossy(&bytes).into_owned()
     })
-}
-
-/// Waits for a child to exit, blocking in a helper thread instead of polling.
-///
-/// # Errors
-/// Kills the child and fails on timeout.
-pub fn wait_for_end(child: &mut Child, timeout: Duration) -> Result<ExitStatus> {
-    let pid = Pid::from_child(child);
-    let (done, ended) = mpsc::channel();
-    let waiter = thread::spawn(move || {
-        // WNOWAIT leaves the status for the owner of the child to collect.
-        let options = rustix::process::WaitIdOptions::EXITED | rustix::process::WaitIdOptions::NOWAIT;
-        let _ = rustix::process::waitid(rustix::process::WaitId::Pid(pid), options);
-        let _ = done.send(());
-    });
-    let in_time = ended.recv_timeout(timeout).is_ok();
-    if !in_time {
-        child.kill()?;
-    }
-    let _ = waiter.join();
-    let status = child.wait()?;
-    if !in_time {
-        bail!("process {} did not end within {timeout:?}", child.id());
-    }
-    Ok(status)
 }
 
 /// The flags that every server here is given: one member of a new cluster on loopback.

@@ -4,14 +4,13 @@ use std::{
     fs,
     io::{BufRead, BufReader},
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::Duration,
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
 
-use super::{Server, wait_for_end};
+use super::{Process, Server};
 use crate::drop_in::{file_with, retry_until_ok};
 
 /// Delays a running server's syncs until dropped.
@@ -33,7 +32,7 @@ impl SlowDisk {
 
 /// Delays or fails system calls of one thread of a running server until dropped.
 #[derive(Debug)]
-pub struct Tracer(Child);
+pub struct Tracer(Process);
 
 impl Tracer {
     /// Applies `effect`, in the syntax of strace's `--inject`, to these comma-separated calls.
@@ -71,7 +70,7 @@ impl Tracer {
         strace.arg("-o").arg(trace).arg("-p").arg(thread.file_name());
         strace.args([format!("--trace={calls}"), format!("--inject={calls}:{effect}")]).stderr(Stdio::piped());
 
-        let mut tracer = Self(strace.spawn().context("strace")?);
+        let mut tracer = Self(Process::spawn(&mut strace)?);
         let mut message = String::new();
         BufReader::new(tracer.0.stderr.as_mut().expect("piped")).read_line(&mut message)?;
         if message.contains("attached") { Ok(tracer) } else { bail!("{message}") }
@@ -93,7 +92,7 @@ fn find_thread(server: &Server, name: &str) -> Result<fs::DirEntry> {
 }
 
 /// Detaches strace, and kills it on timeout: it can hang if the traced process exits at the same time.
-pub(crate) fn end_tracer(tracer: &mut Child) {
+pub(crate) fn end_tracer(tracer: &mut Process) {
     const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-    let _ = (kill_process(Pid::from_child(tracer), Signal::TERM), wait_for_end(tracer, RELEASE_TIMEOUT));
+    let _ = tracer.stop(RELEASE_TIMEOUT);
 }

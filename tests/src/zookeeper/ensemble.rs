@@ -1,13 +1,6 @@
 //! Runs real ZooKeeper servers on loopback.
 
-use std::{
-    fmt::Write,
-    fs,
-    net::SocketAddr,
-    path::PathBuf,
-    process::{Child, Stdio},
-    time::Duration,
-};
+use std::{fmt::Write, fs, net::SocketAddr, path::PathBuf, process::Stdio, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use tokio::{
@@ -16,7 +9,7 @@ use tokio::{
     time::{Instant, interval, timeout},
 };
 
-use crate::process::free_ports;
+use crate::process::{Process, free_ports};
 
 const SETTINGS: &str = "tickTime=2000\ninitLimit=30\nsyncLimit=10\nmaxClientCnxns=0\nclientPortListenBacklog=4096\n\
     clientPortAddress=127.0.0.1\nadmin.enableServer=false\n4lw.commands.whitelist=*\nextendedTypesEnabled=true\nmaxSessionTimeout=3600000\n";
@@ -28,7 +21,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Ensemble {
     /// The client address of each server.
     pub addresses: Vec<SocketAddr>,
-    servers: Vec<Option<Child>>,
+    servers: Vec<Option<Process>>,
     jvm_flags: Vec<String>,
     dir: tempfile::TempDir,
 }
@@ -81,15 +74,12 @@ impl Ensemble {
     /// The process IDs of the running servers.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
-        self.servers.iter().flatten().map(Child::id).collect()
+        self.servers.iter().flatten().map(Process::id).collect()
     }
 
     /// Kills a server if it is running.
     pub fn kill(&mut self, n: usize) {
-        if let Some(mut child) = self.servers[n].take() {
-            // The process may have exited already.
-            let _ = (child.kill(), child.wait());
-        }
+        self.servers[n] = None;
     }
 
     /// Kills a server and starts it with its data.
@@ -106,25 +96,19 @@ impl Ensemble {
         let (mut java, dir) = (super::program("jars")?, self.data_dir(n));
         java.args(&self.jvm_flags).arg("org.apache.zookeeper.server.quorum.QuorumPeerMain").arg(dir.join("zoo.cfg"));
         java.stdin(Stdio::null()).stdout(Stdio::null()).stderr(fs::File::create(dir.join("stderr"))?);
-        self.servers[n] = Some(java.spawn().context("starting ZooKeeper")?);
+        self.servers[n] = Some(Process::spawn(&mut java)?);
         Ok(())
     }
 
     async fn wait_until_ready(&mut self, n: usize) -> Result<()> {
         let (deadline, mut ticker) = (Instant::now() + START_TIMEOUT, interval(Duration::from_millis(50)));
         while !matches!(timeout(PROBE_TIMEOUT, is_serving(self.addresses[n])).await, Ok(Ok(true))) {
-            let running = self.servers[n].as_mut().context("the server was killed")?.try_wait()?.is_none();
+            let running = self.servers[n].as_ref().context("the server was killed")?.try_wait()?.is_none();
             let log = fs::read_to_string(self.data_dir(n).join("stderr"))?;
             ensure!(running && Instant::now() < deadline, "ZooKeeper did not start:\n{log}");
             ticker.tick().await;
         }
         Ok(())
-    }
-}
-
-impl Drop for Ensemble {
-    fn drop(&mut self) {
-        (0..self.servers.len()).for_each(|n| self.kill(n));
     }
 }
 

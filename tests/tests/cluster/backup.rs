@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     etcdctl::Bare,
-    process::{CommandOutput, Kind, Options, Server, conclavectl, run_to_end, wait_for_end},
+    process::{CommandOutput, Kind, Options, Process, Server, conclavectl, run_to_end},
     stores::{Cloud, Store},
 };
 
@@ -163,19 +163,17 @@ fn torn(cloud: Cloud) -> Result<()> {
         }
         let before = setup.store.disk_bytes()?;
         let mut create = setup.store.command(&["create", &setup.to(), &setup.endpoint])?;
-        let mut child = create.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        let mut child = Process::spawn(create.stdout(Stdio::null()).stderr(Stdio::null()))?;
         // Wait for two of the ten parts.
         while setup.store.disk_bytes()? < before + (16 << 20) && child.try_wait()?.is_none() {
             std::thread::yield_now();
         }
         match torn {
             "kill" => child.kill()?,
-            "stop" => {
-                rustix::process::kill_process(rustix::process::Pid::from_child(&child), rustix::process::Signal::TERM)?
-            }
+            "stop" => child.signal(rustix::process::Signal::TERM)?,
             _ => setup.store.kill()?,
         }
-        let ended = wait_for_end(&mut child, std::time::Duration::from_secs(180))?;
+        let ended = child.wait_within(std::time::Duration::from_secs(180))?;
         ensure!(!ended.success(), "{torn}: the upload finished before it was interrupted");
         if torn == "stop" {
             ensure!(ended.code() == Some(5), "{ended}");
@@ -265,7 +263,7 @@ fn a_schedule_runs_until_stopped() -> Result<()> {
         &status_flag,
         "--command-timeout=2s",
     ];
-    let mut run = setup.store.command(&args)?.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut run = Process::spawn(setup.store.command(&args)?.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
     let mut lines = BufReader::new(run.stdout.take().context("piped")?).lines();
     for _ in 0..3 {
         let line = lines.next().context("the schedule ended early")??;
@@ -278,7 +276,7 @@ fn a_schedule_runs_until_stopped() -> Result<()> {
     );
     // Without the cluster, the schedule misses two backups and exits with 1, so that a supervisor notices.
     setup.server.kill()?;
-    let ended = wait_for_end(&mut run, std::time::Duration::from_secs(180))?;
+    let ended = run.wait_within(std::time::Duration::from_secs(180))?;
     ensure!(ended.code() == Some(1), "{ended}");
     ensure!(std::fs::read_to_string(&status)?.contains("\nconclave_backup_missed 2\n"));
     let (good, damaged, _) = setup.counts()?;
@@ -291,11 +289,10 @@ fn a_schedule_runs_until_stopped() -> Result<()> {
     ensure!(first.status.code() == Some(1), "{first:?}");
     // A schedule with no backup due stops cleanly.
     let later = ["run", &to, &setup.endpoint, "--every=24h"];
-    let mut run = setup.store.command(&later)?.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+    let mut run = Process::spawn(setup.store.command(&later)?.stdout(Stdio::null()).stderr(Stdio::piped()))?;
     let mut log = BufReader::new(run.stderr.take().context("piped")?).lines();
     ensure!(log.next().context("no log line about existing backups")??.contains("the newest backup in"));
-    rustix::process::kill_process(rustix::process::Pid::from_child(&run), rustix::process::Signal::TERM)?;
-    ensure!(wait_for_end(&mut run, std::time::Duration::from_secs(60))?.success());
+    ensure!(run.stop(std::time::Duration::from_secs(60))?.success());
     Ok(())
 }
 
@@ -374,11 +371,10 @@ fn a_refused_deletion_is_reported_and_does_not_stop_the_others() -> Result<()> {
 
     let status = setup.store.objects().join("status.prom");
     let mut schedule = command(&["run", &setup.to(), &setup.endpoint, "--every=1s", "--keep-last=1", "--status-file"])?;
-    let mut schedule = schedule.arg(&status).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+    let mut schedule = Process::spawn(schedule.arg(&status).stdout(Stdio::piped()).stderr(Stdio::null()))?;
     // The first prune precedes the second backup.
     BufReader::new(schedule.stdout.take().context("piped")?).lines().nth(1).context("the schedule ended early")??;
     schedule.kill()?;
-    schedule.wait()?;
 
     let metrics = std::fs::read_to_string(&status)?;
     let failed_prunes = metrics.lines().find_map(|line| line.strip_prefix("conclave_backup_failed_prunes "));

@@ -14,7 +14,7 @@ use conclave_client::Options;
 use conclave_tests::{
     cluster::{Cluster, eventually},
     etcdctl::Bare,
-    process::{Kind, installed, root, wait_for_end},
+    process::{Kind, Process, installed, root},
     release::Release,
 };
 
@@ -77,7 +77,7 @@ async fn run_tests(python: Command, build: &Path, members: usize) -> Result<()> 
 
     for mut tests in [python, Command::new(build.join("go-tests"))] {
         tests.env("CONCLAVE_ENDPOINTS", urls.join(",")).current_dir(build.join("source/go"));
-        let status = wait_for_end(&mut tests.spawn()?, Duration::from_secs(300))?;
+        let status = Process::spawn(&mut tests)?.wait_within(Duration::from_secs(300))?;
         ensure!(status.success(), "{tests:?}: {status}");
     }
     Ok(())

@@ -14,7 +14,7 @@ use conclave_tests::{
     cluster::{Cluster, eventually},
     etcdctl::Bare,
     http1,
-    process::{CommandOutput, Kind, run_to_end, wait_for_end},
+    process::{CommandOutput, Kind, Process, run_to_end},
     writers::Writers,
 };
 use conclave_wire::{conclave::peer::v1 as pb_peer, etcdserverpb as pb};
@@ -66,16 +66,6 @@ async fn etcdctl_works_through_every_member() -> Result<()> {
     assert_eq!(status.matches(&leader).count(), 3, "{status}");
     cluster.wait_converged().await?;
     Ok(())
-}
-
-/// Kills the process on drop, so that a failed test does not leak it.
-struct Started(std::process::Child);
-
-impl Drop for Started {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 fn assert_rejected(
@@ -133,7 +123,7 @@ async fn a_wiped_data_directory_is_rejected() -> Result<()> {
 async fn a_first_start_with_the_bootstrap_flag_waits_for_all() -> Result<()> {
     let mut cluster = Cluster::plan(Kind::Conclave, 3, 5)?;
     let mut early: Vec<_> = (0..2)
-        .map(|n| Ok(Started(cluster.command(n)?.arg("--bootstrap").stderr(std::process::Stdio::piped()).spawn()?)))
+        .map(|n| Process::spawn(cluster.command(n)?.arg("--bootstrap").stderr(std::process::Stdio::piped())))
         .collect::<Result<Vec<_>>>()?;
     // Each member records the other after their handshake.
     eventually("handshake between the two members", async || {
@@ -146,9 +136,8 @@ async fn a_first_start_with_the_bootstrap_flag_waits_for_all() -> Result<()> {
     for n in 0..2 {
         assert!(fs::read_to_string(cluster.members[n].data_dir.join("identity"))?.contains("\"initialised\": false"));
     }
-    for Started(child) in &mut early {
-        rustix::process::kill_process(rustix::process::Pid::from_child(child), rustix::process::Signal::TERM)?;
-        let status = wait_for_end(child, Duration::from_secs(30))?;
+    for child in &mut early {
+        let status = child.stop(Duration::from_secs(30))?;
         assert!(status.success(), "a requested stop must succeed: {status}");
         let mut log = String::new();
         child.stderr.take().context("piped")?.read_to_string(&mut log)?;
@@ -203,7 +192,7 @@ async fn start_modes_validate_the_data_directory() -> Result<()> {
         vec!["--initial-cluster-state=existing".to_owned(), "--initial-cluster=x=http://127.0.0.1:1".to_owned()],
     ];
     for flags in continues {
-        let child = Started(cluster.command(0)?.args(&flags).stderr(std::process::Stdio::null()).spawn()?);
+        let child = Process::spawn(cluster.command(0)?.args(&flags).stderr(std::process::Stdio::null()))?;
         let url = cluster.members[0].url();
         let started = eventually("resumed member", async || put(&url, "a", "b").await).await;
         drop(child);

@@ -6,7 +6,7 @@ use conclave_tests::{
     conclavectl::compare,
     etcdctl::Bare,
     names::Names,
-    process::{Kind, Options, Server, conclavectl, peers, run_to_end},
+    process::{Kind, Options, Process, Server, conclavectl, peers, run_to_end},
 };
 
 #[tokio::test]
@@ -110,7 +110,7 @@ async fn a_mirror_copies_keys_and_follows_changes() -> Result<()> {
     ensure!(source.run(&["put", "b", "elsewhere"], "")?.success);
     let mut mirror = std::process::Command::new(conclavectl()?);
     mirror.args(["--endpoints", &from.client.to_string(), "make-mirror", "--prefix=a/", "--dest-prefix=c/"]);
-    let mut mirror = mirror.arg(to.client.to_string()).spawn()?;
+    let mut mirror = Process::spawn(mirror.arg(to.client.to_string()))?;
     let same = async |wanted: &str| {
         eventually("matching keys", async || {
             let count = |ctl: &Bare, prefix: &str| ctl.run(&["get", prefix, "--prefix"], "").map(|got| got.out);
@@ -124,9 +124,7 @@ async fn a_mirror_copies_keys_and_follows_changes() -> Result<()> {
     ensure!(source.run(&["del", "a/0001"], "")?.success && source.run(&["put", "a/new", "1"], "")?.success);
     same("c/new").await?;
     ensure!(copy.run(&["get", "b"], "")?.out.is_empty(), "a key outside the prefix was copied");
-    mirror.kill()?;
-    mirror.wait()?;
-    Ok(())
+    mirror.kill()
 }
 
 /// etcdctl and conclavectl use the same SRV records.

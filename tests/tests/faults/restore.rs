@@ -10,7 +10,7 @@ use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, Layout, MemberAddresses, eventually},
     etcdctl::Bare,
-    process::{CommandOutput, Kind, conclavectl, free_ports, peers, run_to_end},
+    process::{CommandOutput, Kind, Process, conclavectl, free_ports, peers, run_to_end},
 };
 use conclave_wire::etcdserverpb as pb;
 use rand::{RngExt, SeedableRng};
@@ -338,8 +338,7 @@ async fn grows(cluster: &mut Cluster, dir: &Path, keys: i64) -> Result<()> {
         format!("--initial-cluster=m2={url},m3=http://{}", m3.advertise),
         "--initial-cluster-state=existing".to_owned(),
     ]);
-    let log = fs::File::create(dir.join("joined.log"))?;
-    let mut child = command.stdout(log.try_clone()?).stderr(log).spawn()?;
+    let mut member = Process::spawn_logged(&mut command, &dir.join("joined.log"))?;
     let joined = eventually("joined member", async || {
         let mut client = Client::connect(&cluster.members[1].url()).await?;
         let all = range(&mut client, 0).await?;
@@ -347,9 +346,8 @@ async fn grows(cluster: &mut Cluster, dir: &Path, keys: i64) -> Result<()> {
         Ok(())
     })
     .await;
-    child.kill()?;
-    child.wait()?;
-    joined.with_context(|| fs::read_to_string(dir.join("joined.log")).unwrap_or_default())
+    member.kill()?;
+    joined.with_context(|| member.output().unwrap_or_default())
 }
 
 /// Kills the command at its n-th call that changes a file under `under`, and returns the calls seen. It may finish

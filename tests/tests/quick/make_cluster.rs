@@ -4,14 +4,14 @@ use std::{
     fs::{self, File},
     os::unix::process::CommandExt,
     path::Path,
-    process::{Child, Command},
+    process::Command,
     time::Duration,
 };
 
 use anyhow::{Context, Result};
 use conclave_tests::{
     drop_in::{file_with, retry_until_ok},
-    process::{Kind, consecutive_ports, ctl, root, wait_for_end},
+    process::{Kind, Process, consecutive_ports, ctl, root},
 };
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tempfile::TempDir;
@@ -36,7 +36,7 @@ fn command(directory: &Path, port: u16) -> Result<Command> {
 }
 
 struct Script {
-    process: Child,
+    process: Process,
     directory: TempDir,
     port: u16,
 }
@@ -53,7 +53,7 @@ impl Script {
         let output = directory.path().join("output");
         let port = consecutive_ports(PORT_COUNT)?;
 
-        let process = command(directory.path(), port)?.args(flags).stderr(File::create(&output)?).spawn()?;
+        let process = Process::spawn(command(directory.path(), port)?.args(flags).stderr(File::create(&output)?))?;
         let script = Self { process, directory, port };
 
         file_with(&output, "Three members serve clients")?;
@@ -64,12 +64,8 @@ impl Script {
         Ok(script)
     }
 
-    fn pid(&self) -> Pid {
-        Pid::from_child(&self.process)
-    }
-
     fn wait_for_graceful_stops(&mut self) -> Result<()> {
-        wait_for_end(&mut self.process, STOP_TIMEOUT)?;
+        self.process.wait_within(STOP_TIMEOUT)?;
         for member in 1..=3 {
             file_with(&self.directory.path().join(format!("data-{member}.log")), "\tstopped\n")?;
         }
@@ -77,18 +73,10 @@ impl Script {
     }
 }
 
-impl Drop for Script {
-    fn drop(&mut self) {
-        // The script may have exited already.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
 #[test]
 fn ctrl_c_stops_every_member_gracefully() -> Result<()> {
     let mut script = Script::start()?;
-    kill_process_group(script.pid(), Signal::INT)?;
+    kill_process_group(script.process.pid(), Signal::INT)?;
     script.wait_for_graceful_stops()
 }
 
@@ -130,6 +118,6 @@ fn a_member_that_does_not_report_readiness_is_named() -> Result<()> {
 #[test]
 fn no_member_outlives_a_killed_script() -> Result<()> {
     let mut script = Script::start()?;
-    kill_process(script.pid(), Signal::KILL)?;
+    script.process.signal(Signal::KILL)?;
     script.wait_for_graceful_stops()
 }

@@ -4,7 +4,7 @@ use std::{
     fs::{self, File},
     net::{TcpStream, UdpSocket},
     path::Path,
-    process::{Child, Command},
+    process::Command,
 };
 
 use anyhow::{Context, Result, ensure};
@@ -13,12 +13,11 @@ use conclave_tests::{
     client::TIMEOUT,
     cluster::eventually,
     consul::address_query,
-    process::{Kind, Options, Server, ctl, run_to_end, wait_for_end},
+    process::{Kind, Options, Process, Server, ctl, run_to_end},
 };
-use rustix::process::{Pid, Signal, kill_process};
 
 struct DevMember {
-    child: Child,
+    process: Process,
     url: String,
     notes: String,
 }
@@ -38,9 +37,9 @@ impl DevMember {
         let stderr = output.path().join("stderr");
         let mut command = dev_command(dir)?;
         command.arg("--listen-zookeeper-urls=zk://127.0.0.1:0");
-        let child = command.stdout(File::create(&stdout)?).stderr(File::create(&stderr)?).spawn()?;
+        let process = Process::spawn(command.stdout(File::create(&stdout)?).stderr(File::create(&stderr)?))?;
 
-        let mut member = Self { child, url: String::new(), notes: String::new() };
+        let mut member = Self { process, url: String::new(), notes: String::new() };
         member.url = eventually("the client URL", async || {
             let errors = fs::read_to_string(&stderr)?;
             Ok(fs::read_to_string(&stdout)?.strip_suffix('\n').context(errors)?.to_owned())
@@ -52,13 +51,6 @@ impl DevMember {
 
     fn note(&self, prefix: &str) -> Result<&str> {
         self.notes.lines().find_map(|line| line.strip_prefix(prefix)).with_context(|| self.notes.clone())
-    }
-}
-
-impl Drop for DevMember {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -100,8 +92,7 @@ async fn a_dev_member_removes_its_data_and_that_of_a_killed_one() -> Result<()> 
     assert_eq!(fs::read_dir(&dir)?.count(), 2);
 
     let mut member = DevMember::start(dir.path()).await?;
-    kill_process(Pid::from_child(&member.child), Signal::TERM)?;
-    ensure!(wait_for_end(&mut member.child, TIMEOUT)?.success());
+    ensure!(member.process.stop(TIMEOUT)?.success());
     assert_eq!((fs::read_dir(&dir)?.count(), unrelated.exists()), (1, true));
     Ok(())
 }

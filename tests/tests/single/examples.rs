@@ -2,17 +2,16 @@
 
 use std::{
     collections::BTreeMap,
-    io::{BufRead, BufReader},
     path::PathBuf,
-    process::{Child, Command, Stdio},
-    sync::mpsc::{Receiver, channel},
+    process::{Command, Stdio},
+    sync::mpsc::Receiver,
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_tests::process::{Kind, Options, Server, free_ports, root, wait_for_end};
-use rustix::process::{Pid, Signal, kill_process};
+use conclave_tests::process::{Kind, Options, Process, Server, free_ports, root};
+use rustix::process::Signal;
 
 /// A generous timeout for each wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,7 +27,7 @@ pub(super) fn example(name: &str) -> Result<PathBuf> {
 
 /// A running example, killed on drop.
 struct Example {
-    child: Child,
+    process: Process,
     lines: Receiver<String>,
 }
 
@@ -36,30 +35,18 @@ impl Example {
     fn start(name: &str, server: &Server, args: &[&str]) -> Result<Self> {
         let mut command = Command::new(example(name)?);
         command.args(args).env("CONCLAVE", server.url()).stdout(Stdio::piped());
-        let mut child = command.spawn()?;
-        let stdout = BufReader::new(child.stdout.take().context("piped")?);
-        let (send, lines) = channel();
-        thread::spawn(move || stdout.lines().map_while(Result::ok).try_for_each(|line| send.send(line)));
-        Ok(Self { child, lines })
+        let mut process = Process::spawn(&mut command)?;
+        Ok(Self { lines: process.lines()?, process })
     }
 
     /// Sends SIGKILL and returns the unread output.
     fn kill(mut self) -> Result<Vec<String>> {
-        self.child.kill()?;
-        self.child.wait()?;
+        self.process.kill()?;
         Ok(self.lines.iter().collect())
     }
 
     fn line(&self) -> Result<String> {
         Ok(self.lines.recv_timeout(TIMEOUT)?)
-    }
-}
-
-impl Drop for Example {
-    fn drop(&mut self) {
-        // It may be gone already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -88,9 +75,9 @@ fn the_leader_example_resigns_on_sigterm() -> Result<()> {
     assert_eq!(first.line()?, "leading");
     let second = Example::start("leader", &server, &[])?;
 
-    kill_process(Pid::from_child(&first.child), Signal::TERM)?;
+    first.process.signal(Signal::TERM)?;
     assert_eq!(first.line()?, "handing over");
-    ensure!(wait_for_end(&mut first.child, TIMEOUT)?.success());
+    ensure!(first.process.wait_within(TIMEOUT)?.success());
     assert_eq!(second.line()?, "leading");
     Ok(())
 }
@@ -99,7 +86,7 @@ fn the_leader_example_resigns_on_sigterm() -> Result<()> {
 fn the_tour_example_completes_each_step() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let mut tour = Example::start("tour", &server, &[])?;
-    ensure!(wait_for_end(&mut tour.child, TIMEOUT)?.success());
+    ensure!(tour.process.wait_within(TIMEOUT)?.success());
 
     let lines: Vec<_> = tour.lines.iter().collect();
     assert_eq!(lines, ["exporting users", "exporting orders", "Put draft", "found 127.0.0.1:8080"]);

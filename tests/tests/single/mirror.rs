@@ -1,8 +1,8 @@
 //! `conclavectl mirror` with limited access: through a gRPC proxy, for one prefix, with few rights, or under a quota.
 
 use std::{
-    io::{BufRead, BufReader},
-    process::{Child, Command, Stdio},
+    io::{BufRead, BufReader, read_to_string},
+    process::{Command, Stdio},
     time::Duration,
 };
 
@@ -12,10 +12,9 @@ use conclave_tests::{
     cluster::eventually,
     consul_keys::KeyClient,
     etcdctl::Bare,
-    process::{Kind, Options, Server, conclavectl, free_ports, run_to_end, wait_for_end},
+    process::{Kind, Options, Process, Server, conclavectl, free_ports, run_to_end},
 };
 use conclave_wire::v3lockpb::LockRequest;
-use rustix::process::{Pid, Signal, kill_process};
 
 use crate::proxies;
 
@@ -378,7 +377,7 @@ fn the_last_copy_needs_a_flag_only_if_the_revision_would_go_back() -> Result<()>
 }
 
 /// Starts a copy of the keys under `k/` that a write quota stretches over minutes, and waits for its first key.
-async fn start_slow_copy(command: &[&str]) -> Result<(Server, Server, Child)> {
+async fn start_slow_copy(command: &[&str]) -> Result<(Server, Server, Process)> {
     let source = Server::start(Kind::Conclave, &Options::default())?;
     let destination = start_with_write_quota().await?;
     let writer = conclave_client::Options::new([source.url()]).connect().await?;
@@ -389,7 +388,7 @@ async fn start_slow_copy(command: &[&str]) -> Result<(Server, Server, Child)> {
     etcdctl(&source, &["put k/leased 1 --lease=1"])?;
 
     let flags = ["--endpoints", &source.url(), &destination.url(), "--prefix=k/", "--max-txn-ops=2"];
-    let copy = Command::new(conclavectl()?).args(command).args(flags).stderr(Stdio::piped()).spawn()?;
+    let copy = Process::spawn(Command::new(conclavectl()?).args(command).args(flags).stderr(Stdio::piped()))?;
     eventually("the first copied key", async || {
         ensure!(keys(&destination)?.contains("k/0"));
         Ok(())
@@ -405,16 +404,17 @@ async fn the_last_copy_fails_if_a_client_changes_a_mirrored_key() -> Result<()> 
         (["lease revoke 1", "del k/7"], Some("k/7")),
         (["lease revoke 1", "put elsewhere 1"], None),
     ] {
-        let (source, destination, copy) =
+        let (source, destination, mut copy) =
             start_slow_copy(&["mirror", "--overwrite", "--finish", "--quiet-period=0"]).await?;
         etcdctl(&source, &changes)?;
         let raise_quota = ["quota", "set", "k/", "--writes=100000"];
         Bare::conclavectl(destination.client)?.succeed(raise_quota, "")?;
 
-        let ended = copy.wait_with_output()?;
-        ensure!(ended.status.success() == reported_key.is_none(), "{ended:?}");
+        let errors = read_to_string(copy.stderr.take().context("no pipe")?)?;
+        let status = copy.wait_within(TIMEOUT)?;
+        ensure!(status.success() == reported_key.is_none(), "{status}: {errors}");
         let Some(key) = reported_key else { continue };
-        ensure!(str::from_utf8(&ended.stderr)?.contains(&format!("{key:?} changed")), "{ended:?}");
+        ensure!(errors.contains(&format!("{key:?} changed")), "{errors}");
 
         // Without its checkpoint, this run would need --overwrite.
         let again = ["mirror", &destination.url(), "--prefix=k/", "--finish", "--quiet-period=0"];
@@ -434,13 +434,13 @@ async fn the_last_copy_waits_for_a_client_that_writes_rarely() -> Result<()> {
 
     let mut command = Command::new(conclavectl()?);
     command.args(["--endpoints", &source.url(), "mirror", &destination.url(), "--finish"]);
-    let mut copy = command.stderr(Stdio::piped()).spawn()?;
+    let mut copy = Process::spawn(command.stderr(Stdio::piped()))?;
     let mut lines = BufReader::new(copy.stderr.take().context("no pipe")?).lines().map_while(Result::ok);
     ensure!(lines.any(|line| line.contains("--quiet-period")), "the command did not wait");
     etcdctl(&source, &["put k/late 1"])?;
 
     let rest: String = lines.collect();
-    ensure!(!copy.wait()?.success() && rest.contains("k/late"), "{rest}");
+    ensure!(!copy.wait_within(TIMEOUT)?.success() && rest.contains("k/late"), "{rest}");
     assert_eq!(keys(&source)?, "k/a k/late", "the lease must outlast the wait");
     assert_eq!(keys(&destination)?, "k/a");
     Ok(())
@@ -465,8 +465,7 @@ async fn the_last_copy_does_not_outwait_leases_that_it_cannot_renew() -> Result<
 async fn a_mirror_that_is_stopped_during_its_first_copy_fails() -> Result<()> {
     for command in [&["make-mirror"][..], &["mirror", "--overwrite"]] {
         let (_source, _destination, mut copy) = start_slow_copy(command).await?;
-        kill_process(Pid::from_child(&copy), Signal::TERM)?;
-        assert_eq!(wait_for_end(&mut copy, TIMEOUT)?.code(), Some(5), "{command:?}");
+        assert_eq!(copy.stop(TIMEOUT)?.code(), Some(5), "{command:?}");
     }
     Ok(())
 }

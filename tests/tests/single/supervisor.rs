@@ -11,7 +11,7 @@ use std::{
     fs,
     os::unix::process::CommandExt,
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     sync::atomic::Ordering::SeqCst,
     time::Duration,
 };
@@ -21,7 +21,7 @@ use conclave_client::{Client, Keys, Put, Record};
 use conclave_tests::{
     cluster::eventually,
     etcdctl::Bare,
-    process::{Kind, Options, Server, conclavectl, wait_for_end},
+    process::{Kind, Options, Process, Server, conclavectl, wait_for_text},
     proxy::Proxy,
 };
 use conclave_wire::etcdserverpb::{
@@ -34,7 +34,7 @@ const IGNORES_SIGNALS: &str =
     r#"(setsid sh -c 'trap "" TERM HUP INT USR1; echo $0 $$ > new; mv new pids; exec sleep 120' $PPID &); sleep 120"#;
 
 struct Running {
-    child: Child,
+    process: Process,
     dir: tempfile::TempDir,
 }
 
@@ -63,7 +63,7 @@ impl Running {
             .process_group(0)
             .stdin(Stdio::null())
             .stderr(fs::File::create(dir.path().join("log"))?);
-        Ok(Self { child: command.spawn()?, dir })
+        Ok(Self { process: Process::spawn(&mut command)?, dir })
     }
 
     /// Waits for the next run of [`IGNORES_SIGNALS`].
@@ -76,23 +76,11 @@ impl Running {
     }
 
     async fn wait_for_log(&self, text: &str) -> Result<()> {
-        eventually("a line in the log", async || {
-            let log = fs::read_to_string(self.dir.path().join("log"))?;
-            ensure!(log.contains(text), "no {text:?} in {log:?}");
-            Ok(())
-        })
-        .await
+        wait_for_text(&self.dir.path().join("log"), text, 1).await.map(drop)
     }
 
     fn exit_code(&mut self) -> Result<Option<i32>> {
-        Ok(wait_for_end(&mut self.child, Duration::from_secs(30))?.code())
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        Ok(self.process.wait_within(Duration::from_secs(30))?.code())
     }
 }
 
@@ -141,7 +129,7 @@ async fn no_process_outlives_the_lock() -> Result<()> {
     let (server, client, _) = start().await?;
     for cause in ["term", "int", "usr1", "kill", "kill-group", "kill-watchdog", "delete", "revoke"] {
         let mut holder = Running::start(&server, &["lock", cause, "--ttl=600"], IGNORES_SIGNALS)?;
-        let ((watchdog, orphan), pid) = (holder.watchdog_and_orphan().await?, Pid::from_child(&holder.child));
+        let ((watchdog, orphan), pid) = (holder.watchdog_and_orphan().await?, holder.process.pid());
         let key = client.leader(cause).await?.context("the lock key")?;
         match cause {
             "term" => kill_process(pid, Signal::TERM)?,
@@ -248,7 +236,7 @@ async fn programs_without_a_lock_end_with_the_command() -> Result<()> {
         for signal in [Signal::TERM, Signal::KILL] {
             let mut command = Running::spawn(&server, args, IGNORES_SIGNALS)?;
             orphans.push((args[0], command.watchdog_and_orphan().await?.1));
-            kill_process(Pid::from_child(&command.child), signal)?;
+            command.process.signal(signal)?;
             command.exit_code()?;
         }
     }
@@ -311,7 +299,7 @@ async fn mirrors_continue_after_an_outage_of_either_side() -> Result<()> {
         let running = RefCell::new(spawn()?);
         eventually("the first copy", async || {
             // A mirror does not retry while it starts, and a busy machine can exceed the short timeout.
-            if running.borrow_mut().child.try_wait()?.is_some() {
+            if running.borrow().process.try_wait()?.is_some() {
                 running.replace(spawn()?);
             }
             is_copied("first").await
@@ -342,7 +330,7 @@ async fn the_programs_exit_does_not_hang_up_the_callers_group() -> Result<()> {
     let mut caller = Command::new("setsid");
     caller.args(["env", "--default-signal=HUP", "sh", "-c", script, "sh"]).arg(conclavectl()?);
     caller.args(["--endpoints", &server.url(), "lock", "l", "--", "sh", "-c", until_the_watchdog_leaves]);
-    let status = wait_for_end(&mut caller.spawn()?, Duration::from_secs(60))?;
+    let status = Process::spawn(&mut caller)?.wait_within(Duration::from_secs(60))?;
     ensure!(status.success(), "{status}");
     Ok(())
 }
@@ -356,9 +344,9 @@ async fn the_watchdog_kills_the_program_of_a_paused_command() -> Result<()> {
     for args in [&["lock", "l", "--ttl=4"][..], &["queue", "work", "q", "--ttl=600", "--count=1"]] {
         let mut holder = Running::start(&server, args, IGNORES_SIGNALS)?;
         let (_, orphan) = holder.watchdog_and_orphan().await?;
-        kill_process(Pid::from_child(&holder.child), Signal::STOP)?;
+        holder.process.signal(Signal::STOP)?;
         eventually("the orphan's end", async || (!exists(orphan)).then_some(()).context("still running")).await?;
-        kill_process(Pid::from_child(&holder.child), Signal::CONT)?;
+        holder.process.signal(Signal::CONT)?;
         ensure!(holder.exit_code()? == Some(75), "{args:?}");
     }
     Ok(())
@@ -373,12 +361,12 @@ async fn a_full_stderr_pipe_neither_costs_the_lock_nor_blocks_the_exit() -> Resu
     let script = "yes >&2 & (sleep 8; touch outlasted) &";
     let mut command = Command::new(conclavectl()?);
     command.args(["--endpoints", &server.url(), "lock", "l", "--ttl=5", "--", "sh", "-c", script]);
-    let child = command.current_dir(&dir).stderr(Stdio::piped()).spawn()?;
-    let mut holder = Running { child, dir };
+    let process = Process::spawn(command.current_dir(&dir).stderr(Stdio::piped()))?;
+    let mut holder = Running { process, dir };
     eventually("the program", async || Ok(fs::read_to_string(holder.dir.path().join("outlasted"))?)).await?;
     ensure!(client.leader("l").await?.is_some());
 
-    kill_process(Pid::from_child(&holder.child), Signal::TERM)?;
+    holder.process.signal(Signal::TERM)?;
     holder.exit_code()?;
     ensure!(client.leader("l").await?.is_none());
     Ok(())
@@ -393,7 +381,7 @@ async fn a_job_whose_background_work_is_interrupted_fails() -> Result<()> {
         ensure!(ctl.run(&["queue", "put", queue, "job"], "")?.success);
         let mut worker = Running::start(&server, &["queue", "work", queue], script)?;
         worker.wait_for_log("background").await?;
-        kill_process(Pid::from_child(&worker.child), Signal::TERM)?;
+        worker.process.signal(Signal::TERM)?;
         worker.exit_code()?;
         ensure!(ctl.run(&["queue", "dead", queue], "")?.out.contains("ended by signal"), "{queue}");
     }
@@ -417,8 +405,7 @@ async fn workers_and_consumers_finish_reads_that_outlast_the_command_timeout() -
         let output = tempfile::tempfile()?;
         let mut command = Command::new(conclavectl()?);
         command.arg(&endpoints).args(words.split(' ')).stdin(Stdio::null()).stdout(output.try_clone()?);
-        let mut running = Running { child: command.spawn()?, dir: tempfile::tempdir()? };
-        let status = wait_for_end(&mut running.child, Duration::from_secs(120))?;
+        let status = Process::spawn(&mut command)?.wait_within(Duration::from_secs(120))?;
         ensure!(status.success() && output.metadata()?.len() >= 900_000, "{words}: {status}");
     }
     Ok(())
@@ -434,7 +421,7 @@ async fn sigint_from_a_process_is_forwarded_in_a_terminal() -> Result<()> {
     terminal.args(["--quiet", "--return", "--command", line, "/dev/null"]);
     terminal.env("SHELL", "/bin/sh").env("CTL", conclavectl()?).env("URL", server.url());
     terminal.stdin(Stdio::piped()).stdout(Stdio::null());
-    let status = wait_for_end(&mut terminal.spawn()?, Duration::from_secs(60))?;
+    let status = Process::spawn(&mut terminal)?.wait_within(Duration::from_secs(60))?;
     ensure!(status.code() == Some(7), "{status}");
     Ok(())
 }

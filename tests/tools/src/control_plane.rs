@@ -1,15 +1,15 @@
 //! A real Kubernetes without nodes: API server, controllers and scheduler over a store.
 
 use std::{
-    fs::{self, File},
+    fs,
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
 };
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     cluster::eventually,
-    process::{Kubernetes, free_ports, kubernetes},
+    process::{Kubernetes, Process, free_ports, kubernetes},
 };
 use kube::{Client, Config, config::AuthInfo};
 use serde_json::json;
@@ -20,8 +20,9 @@ const TOKEN: &str = "of-a-test";
 #[derive(Debug)]
 pub(crate) struct ControlPlane {
     version: Kubernetes,
+    /// Newest first, so that the API server is killed last.
+    programs: Vec<(&'static str, Process)>,
     dir: tempfile::TempDir,
-    programs: Vec<(&'static str, Child)>,
 }
 
 impl ControlPlane {
@@ -86,12 +87,11 @@ impl ControlPlane {
     }
 
     fn begin(&mut self, dir: &Path, program: &'static str, arguments: &[String]) -> Result<()> {
-        let log = File::create(dir.join(program).with_extension("log"))?;
+        let log = dir.join(program).with_extension("log");
         let mut command = Command::new(kubernetes(self.version)?.join(program));
         // Make the API server exit if its cache differs from the store.
         command.args(arguments).env("KUBE_WATCHCACHE_CONSISTENCY_CHECKER", "true").env("LAB_CONSISTENCY_PERIOD", "5s");
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        self.programs.push((program, command.spawn()?));
+        self.programs.insert(0, (program, Process::spawn_logged(command.stdin(Stdio::null()), &log)?));
         Ok(())
     }
 
@@ -106,20 +106,10 @@ impl ControlPlane {
     /// # Errors
     /// Fails with the log tail if a program has exited.
     pub(crate) fn check_running(&mut self) -> Result<()> {
-        for index in 0..self.programs.len() {
-            let (program, child) = &mut self.programs[index];
-            let (program, ended) = (*program, child.try_wait()?);
-            ensure!(ended.is_none(), "{program} has ended:\n{}", self.log(program));
+        for (program, process) in self.programs.iter().rev() {
+            ensure!(process.try_wait()?.is_none(), "{program} has ended:\n{}", self.log(program));
         }
         Ok(())
-    }
-}
-
-impl Drop for ControlPlane {
-    fn drop(&mut self) {
-        for (_, child) in self.programs.iter_mut().rev() {
-            let _ = child.kill().and_then(|()| child.wait());
-        }
     }
 }
 

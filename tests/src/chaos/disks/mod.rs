@@ -11,7 +11,7 @@ mod shim;
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::Duration,
 };
 
@@ -20,7 +20,7 @@ use rand::Rng;
 
 use shim::Shim;
 
-use crate::process::end_tracer;
+use crate::process::{Process, end_tracer};
 
 /// A disk fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct Disk {
 
 enum Kind {
     Shim { shim: Shim, _mounted: fuser::BackgroundSession },
-    Own { tracer: Option<Child> },
+    Own { tracer: Option<Process> },
 }
 
 /// Checks that both disk kinds are available.
@@ -98,7 +98,7 @@ impl Disk {
                 let mut strace = Command::new("strace");
                 strace.args(["-f", "-qq", "-o", "/dev/null", "--trace=fdatasync,fsync,pwrite64,fallocate"]);
                 strace.args([format!("--inject={inject}"), format!("--attach={user}")]);
-                *tracer = Some(strace.stdin(Stdio::null()).stderr(Stdio::null()).spawn().context("strace")?);
+                *tracer = Some(Process::spawn(strace.stdin(Stdio::null()).stderr(Stdio::null()))?);
             }
         }
         Ok(())

@@ -7,6 +7,7 @@ use chrono::Utc;
 use conclave_node::datadir::{DataDir, RestoreDir, Successor};
 use conclave_storage::types::{ClusterId, MemberId};
 use conclave_tests::{
+    client::TIMEOUT,
     cluster::eventually,
     process::{Kind, Options, Server},
     zookeeper::{
@@ -42,14 +43,14 @@ async fn restore_advice_keeps_the_znodes_of_increments() -> Result<()> {
     let late = restore("--to-time=2200-01-01T00:00:00Z");
     let advised_schedule = shell.advice(&shell.fails(&late, "ends at")?, "backup run")? + " --to=backups";
     let page = console_page("pages/backups.js")?;
-    let schedule = shell.start(&advised_schedule)?;
-    let stored = schedule.prints("stored in").await?;
+    let mut schedule = shell.start(&advised_schedule)?;
+    let stored = schedule.wait_for("stored in", 1).await?;
     create_znode(addresses[0], "/a", b"").await?;
-    schedule.stop()?;
-    let schedule = shell.start(&shell.advice(&page, "backup run")?)?;
-    schedule.prints("the newest backup").await?;
+    schedule.stop(TIMEOUT)?;
+    let mut schedule = shell.start(&shell.advice(&page, "backup run")?)?;
+    schedule.wait_for("the newest backup", 1).await?;
     create_znode(addresses[0], "/b", b"").await?;
-    schedule.stop()?;
+    schedule.stop(TIMEOUT)?;
 
     let name = word_after(&stored, "Backup")?;
     shell.follow(&page, "backup restore", &format!("Restored {name} (0 keys, 0 leases, 6 znodes"))?;

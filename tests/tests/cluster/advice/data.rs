@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use conclave_tests::{
-    client::Client,
+    client::{Client, TIMEOUT},
     cluster::{Cluster, eventually},
     process::Kind,
     zookeeper::start_member,
@@ -62,7 +62,7 @@ async fn advice_for_a_busy_key_works() -> Result<()> {
     }
 
     let hot = shell.remedy("doctor", "times a second").await?;
-    shell.start(&shell.advice(&hot, "watch")?)?.prints("busy").await?;
+    shell.start(&shell.advice(&hot, "watch")?)?.wait_for("busy", 1).await?;
     let history = shell.remedy("doctor", "not being compacted").await?;
     drop(writers);
     shell.follow(&history, "compaction", "compacted")?;
@@ -73,15 +73,16 @@ async fn advice_for_a_busy_key_works() -> Result<()> {
     shell.set("FLAGS", "--prefix=it");
     shell.run("conclavectl --endpoints=$DESTINATION put unrelated kept")?;
     let compacted = shell.fails("conclavectl make-mirror --rev=2 $FLAGS $DESTINATION", "compacted")?;
-    shell.start(&shell.advice(&compacted, "mirror")?)?.prints("following").await?;
+    shell.start(&shell.advice(&compacted, "mirror")?)?.wait_for("following", 1).await?;
     shell.prints("conclavectl --endpoints=$DESTINATION get it --prefix", "busy")?;
     shell.prints("conclavectl --endpoints=$DESTINATION get unrelated", "kept")?;
 
-    let bench = shell.start("conclavectl bench put --clients=1 --seconds=600 --rate=20")?;
+    let mut bench = shell.start("conclavectl bench put --clients=1 --seconds=600 --rate=20")?;
     let test_keys = "conclavectl get '' --prefix --keys-only | grep bench";
     eventually("test key", async || shell.run(test_keys)).await?;
     shell.run("conclavectl user add root:pw; conclavectl auth enable")?;
-    let remaining = bench.stop()?;
+    bench.stop(TIMEOUT)?;
+    let remaining = bench.output()?;
     shell.set("CONCLAVECTL_USER", "root:pw");
     shell.follow(&remaining, "del", "")?;
     shell.fails(test_keys, "")?;

@@ -3,18 +3,16 @@
 use std::{
     cell::RefCell,
     collections::BTreeMap,
-    fs::{self, File},
+    fs,
     path::PathBuf,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
 };
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
-    client::TIMEOUT,
     cluster::eventually,
-    process::{conclavectl, root, run_to_end, wait_for_end},
+    process::{Process, conclavectl, root, run_to_end},
 };
-use rustix::process::{Pid, Signal, kill_process};
 
 use super::inventory;
 
@@ -30,12 +28,6 @@ pub(super) struct Shell {
     variables: RefCell<BTreeMap<&'static str, String>>,
     /// The subcommands that were taken from messages.
     followed: RefCell<Vec<&'static str>>,
-}
-
-/// A command in the background.
-pub(super) struct Job {
-    child: Child,
-    output: PathBuf,
 }
 
 impl Shell {
@@ -98,15 +90,9 @@ impl Shell {
         Ok(output)
     }
 
-    pub(super) fn start(&self, line: &str) -> Result<Job> {
-        let (file, output): (File, _) = tempfile::NamedTempFile::new_in(self.dir.path())?.keep()?;
-        let child = self
-            .command(&format!("exec {line}"))
-            .stdin(Stdio::null())
-            .stdout(file.try_clone()?)
-            .stderr(file)
-            .spawn()?;
-        Ok(Job { child, output })
+    pub(super) fn start(&self, line: &str) -> Result<Process> {
+        let (_, log) = tempfile::NamedTempFile::new_in(self.dir.path())?.keep()?;
+        Process::spawn_logged(self.command(&format!("exec {line}")).stdin(Stdio::null()), &log)
     }
 
     /// Waits until `status` or `doctor` reports `evidence`, and returns the remedy.
@@ -159,36 +145,6 @@ impl Shell {
                 .remove(position.with_context(|| format!("`{}` is listed more often than it ran", row.subcommand))?);
         }
         Ok(())
-    }
-}
-
-impl Job {
-    /// Waits for `text`, and returns the output so far.
-    pub(super) async fn prints(&self, text: &str) -> Result<String> {
-        eventually(text, async || {
-            let output = self.output()?;
-            ensure!(output.contains(text), "{output}");
-            Ok(output)
-        })
-        .await
-    }
-
-    pub(super) fn output(&self) -> Result<String> {
-        Ok(String::from_utf8_lossy(&fs::read(&self.output)?).into_owned())
-    }
-
-    /// Sends SIGTERM, and returns the whole output.
-    pub(super) fn stop(mut self) -> Result<String> {
-        kill_process(Pid::from_child(&self.child), Signal::TERM)?;
-        wait_for_end(&mut self.child, TIMEOUT)?;
-        self.output()
-    }
-}
-
-impl Drop for Job {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -93,7 +93,7 @@ async fn examples_and_access_advice_work() -> Result<()> {
     shell.follow(&console_page("pages/keys/list.js")?, "put", "OK")?;
     shell.follow(&console_page("pages/leases.js")?, "lease grant", "granted")?;
     let holder = shell.start(&shell.advice(&console_page("pages/locks.js")?, "lock")?)?;
-    holder.prints("deploy/").await?;
+    holder.wait_for("deploy/", 1).await?;
     let instance = shell.start(&shell.advice(&console_page("pages/services/list.js")?, "service register")?)?;
     eventually("instance", async || shell.prints("conclavectl service list", "web")).await?;
     drop((holder, instance));

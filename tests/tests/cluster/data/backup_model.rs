@@ -11,20 +11,15 @@ use chrono::Utc;
 use conclave_tests::{
     client::{Client, TIMEOUT},
     cluster::{Cluster, eventually},
-    process::{Kind, stdout_of, wait_for_end},
+    process::{Kind, Process, stdout_of},
     stores::{Cloud, Store},
 };
 use conclave_wire::etcdserverpb as pb;
 use rand::{RngExt, SeedableRng, seq::SliceRandom};
 use rand_chacha::ChaCha8Rng;
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use super::{
-    all_keys,
-    interrupt::{Running, kill_before_write},
-    put, serve,
-};
+use super::{all_keys, interrupt::kill_before_write, put, serve};
 
 type Keys = BTreeMap<Bytes, Bytes>;
 
@@ -58,7 +53,7 @@ impl History {
 }
 
 struct World {
-    schedule: Option<Running>,
+    schedule: Option<Process>,
     rng: ChaCha8Rng,
     store: Store,
     cluster: Cluster,
@@ -123,7 +118,7 @@ impl World {
 
     async fn increment(&mut self) -> Result<()> {
         if self.schedule.is_none() {
-            self.schedule = Some(Running(self.command("run --increments-every=1s")?.stdout(Stdio::null()).spawn()?));
+            self.schedule = Some(Process::spawn(self.command("run --increments-every=1s")?.stdout(Stdio::null()))?);
         }
         eventually("increment", async || {
             let listed = self.listed(&self.current)?;
@@ -174,8 +169,7 @@ impl World {
             }
             Step::StopSchedule => {
                 if let Some(mut schedule) = self.schedule.take() {
-                    kill_process(Pid::from_child(&schedule.0), Signal::TERM)?;
-                    ensure!(wait_for_end(&mut schedule.0, TIMEOUT)?.success());
+                    ensure!(schedule.stop(TIMEOUT)?.success());
                     self.current.stored = self.current.head();
                 }
             }

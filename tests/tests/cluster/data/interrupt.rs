@@ -3,39 +3,30 @@
 use std::{
     cell::Cell,
     net::SocketAddr,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::Duration,
 };
 
 use anyhow::{Result, ensure};
-use conclave_tests::client::in_time;
+use conclave_tests::{client::in_time, process::Process};
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
 };
 
-/// A process that is killed when this is dropped.
-pub(super) struct Running(pub(super) Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = (self.0.kill(), self.0.wait());
-    }
-}
-
 /// Lets `allowed` uploads and deletions through to `store`, and kills the command at the next one, if there is one.
 pub(super) async fn kill_before_write(mut command: Command, store: SocketAddr, allowed: u32) -> Result<()> {
     let (listener, allowed) = (TcpListener::bind("127.0.0.1:0").await?, Cell::new(allowed));
     command.arg(format!("--store-endpoint=http://{}", listener.local_addr()?));
-    let mut process = Running(command.stdout(Stdio::null()).spawn()?);
+    let process = Process::spawn(command.stdout(Stdio::null()))?;
     let (mut connections, mut polls) = (FuturesUnordered::new(), tokio::time::interval(Duration::from_millis(20)));
     let proxy = async {
         loop {
             tokio::select! {
                 accepted = listener.accept() => connections.push(forward(accepted?.0, store, &allowed)),
                 Some(Ok(true)) = connections.next() => return Ok(()),
-                _ = polls.tick() => if let Some(status) = process.0.try_wait()? {
+                _ = polls.tick() => if let Some(status) = process.try_wait()? {
                     ensure!(status.success(), "{command:?}: {status}");
                     return Ok(());
                 },

@@ -67,7 +67,7 @@ async fn the_unit_reloads_stops_and_hands_over() -> Result<()> {
     leader.wait_for("reloaded", 1).await?;
 
     spare.signal(Signal::TERM)?;
-    assert_eq!(spare.status().await?.signal(), Some(Signal::TERM.as_raw()));
+    assert_eq!(spare.process.exit_status().await?.signal(), Some(Signal::TERM.as_raw()));
     ensure!(!spare.output().contains("Error") && !next.output().contains("working"));
     leader.signal(Signal::TERM)?;
     assert_eq!(leader.code().await?, 0);

@@ -5,21 +5,16 @@ mod signals;
 mod web_servers;
 
 use std::{
-    cell::RefCell,
-    env,
-    fs::{self, File},
+    env, fs,
     net::SocketAddr,
     os::unix::process::ExitStatusExt,
     path::PathBuf,
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Command, Stdio},
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use conclave_client::{Client, Keys};
-use conclave_tests::{
-    cluster::eventually,
-    process::{Kind, Options, Server, conclavectl, free_ports, installed},
-};
+use conclave_tests::process::{Kind, Options, Process, Server, conclavectl, free_ports, installed};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tempfile::TempDir;
 
@@ -54,14 +49,13 @@ impl Machine {
         let ctl = conclavectl()?;
         let path = format!("{}:{}:/usr/sbin", ctl.parent().context("a directory")?.display(), env::var("PATH")?);
         let (_, log) = tempfile::NamedTempFile::new_in(&self.dir)?.keep()?;
-        let output = File::options().append(true).open(&log)?;
 
         let mut command = Command::new("setsid");
         command.args(["env", "--default-signal", "sh", "-c", script]).current_dir(&self.dir);
         command.env("PATH", path).env("ADDRESS", self.address.to_string());
         command.env("CONCLAVECTL_ENDPOINTS", self.server.url()).env("CONCLAVECTL_DIAL_TIMEOUT", "30");
-        let child = command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn()?;
-        Ok(Job { main_pid: Pid::from_child(&child), child: RefCell::new(child), log })
+        let process = Process::spawn_logged(command.stdin(Stdio::null()), &log)?;
+        Ok(Job { main_pid: process.pid(), process })
     }
 
     async fn count_keys(&self, prefix: &'static str) -> Result<usize> {
@@ -70,10 +64,9 @@ impl Machine {
 }
 
 struct Job {
-    child: RefCell<Child>,
+    process: Process,
     /// The process that gets the signals.
     main_pid: Pid,
-    log: PathBuf,
 }
 
 impl Job {
@@ -82,40 +75,30 @@ impl Job {
     }
 
     fn output(&self) -> String {
-        fs::read_to_string(&self.log).unwrap_or_default()
+        self.process.output().unwrap_or_default()
     }
 
     async fn wait_for(&self, text: &str, times: usize) -> Result<()> {
-        eventually(text, async || {
-            ensure!(self.output().matches(text).count() >= times, "the output is {:?}", self.output());
-            Ok(())
-        })
-        .await
-    }
-
-    async fn status(&self) -> Result<ExitStatus> {
-        eventually("exit", async || self.child.borrow_mut().try_wait()?.with_context(|| self.output())).await
+        self.process.wait_for(text, times).await.map(drop)
     }
 
     /// Returns the exit code as a shell reports it.
     async fn code(&self) -> Result<i32> {
-        let status = self.status().await?;
+        let status = self.process.exit_status().await?;
         status.code().or(status.signal().map(|signal| 128 + signal)).context("a code or a signal")
     }
 }
 
 impl Drop for Job {
     fn drop(&mut self) {
-        let child = self.child.get_mut();
-        if matches!(child.try_wait(), Ok(None)) {
+        if matches!(self.process.try_wait(), Ok(None)) {
             // tini puts its program in a separate group.
-            let pid = Pid::from_child(child);
-            let is_tini = fs::read_to_string(format!("/proc/{}/comm", child.id())).is_ok_and(|name| name == "tini\n");
+            let pid = self.process.pid();
+            let is_tini =
+                fs::read_to_string(format!("/proc/{}/comm", self.process.id())).is_ok_and(|name| name == "tini\n");
             for group in first_child(pid).into_iter().filter(|_| is_tini).chain([pid]) {
                 let _ = kill_process_group(group, Signal::KILL);
             }
-            let _ = child.kill();
-            let _ = child.wait();
         }
     }
 }

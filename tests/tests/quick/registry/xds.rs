@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     io::{BufRead, BufReader, Write},
     net::SocketAddr,
-    process::{Child, ChildStdout, Command, Stdio},
+    process::{ChildStdout, Command, Stdio},
 };
 
 use anyhow::{Context, Result, ensure};
@@ -16,7 +16,7 @@ use conclave_client::{
 };
 use conclave_tests::{
     cluster::{Cluster, eventually},
-    process::{Kind, free_ports, installed},
+    process::{Kind, Process, free_ports, installed},
     raw_codec::RawCodec,
 };
 use serde_json::json;
@@ -25,7 +25,7 @@ use super::{ALLOW_PROBES, access::enable_auth, connect, frequent, start, web};
 
 /// `tests/foreign/xds/balance.py`.
 struct Grpcio {
-    child: Child,
+    process: Process,
     output: RefCell<BufReader<ChildStdout>>,
 }
 
@@ -39,9 +39,9 @@ impl Grpcio {
         command
             .env("GRPC_XDS_BOOTSTRAP_CONFIG", json!({ "xds_servers": [server], "node": { "id": "test" } }).to_string());
         command.env_remove("grpc_proxy").env_remove("https_proxy").env_remove("http_proxy");
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let output = RefCell::new(BufReader::new(child.stdout.take().context("no output")?));
-        let program = Self { child, output };
+        let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
+        let output = RefCell::new(BufReader::new(process.stdout.take().context("no output")?));
+        let program = Self { process, output };
         let ports = program.read()?;
         Ok((program, ["a", "b"].map(|id| ServiceInstance { port: ports[id], ..web(id, []) })))
     }
@@ -53,7 +53,7 @@ impl Grpcio {
     }
 
     fn run(&self, command: &str) -> Result<BTreeMap<String, u32>> {
-        writeln!(self.child.stdin.as_ref().context("no input")?, "{command}")?;
+        writeln!(self.process.stdin.as_ref().context("no input")?, "{command}")?;
         self.read()
     }
 
@@ -65,13 +65,6 @@ impl Grpcio {
             Ok(())
         })
         .await
-    }
-}
-
-impl Drop for Grpcio {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

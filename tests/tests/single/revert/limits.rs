@@ -6,8 +6,9 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use conclave_tests::{client::TIMEOUT, process::Process};
 
-use super::{Background, Site, last_json};
+use super::{Site, last_json};
 
 #[tokio::test]
 async fn a_revert_is_one_transaction_if_the_limits_allow() -> Result<()> {
@@ -78,14 +79,14 @@ async fn a_compaction_during_the_run_stops_it_with_advice() -> Result<()> {
     site.delete("").await?;
 
     let mut command = site.command(&format!("revert --prefix= --rev={earlier} --yes"))?;
-    let mut revert = Background(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?);
-    let mut lines = BufReader::new(revert.0.stdout.take().context("no pipe")?).lines().map_while(Result::ok);
+    let mut revert = Process::spawn(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
+    let mut lines = BufReader::new(revert.stdout.take().context("no pipe")?).lines().map_while(Result::ok);
     ensure!(lines.any(|line| line.starts_with("Left ")));
     site.run(&format!("compaction {}", site.revision().await?)).await?;
 
     ensure!(lines.any(|line| line.starts_with("The revert is incomplete")));
-    let errors = read_to_string(revert.0.stderr.take().context("no pipe")?)?;
-    ensure!(!revert.0.wait()?.success() && errors.contains("from a backup"), "{errors}");
+    let errors = read_to_string(revert.stderr.take().context("no pipe")?)?;
+    ensure!(!revert.wait_within(TIMEOUT)?.success() && errors.contains("from a backup"), "{errors}");
     assert_eq!(site.keys("").await?.len(), 128);
     Ok(())
 }

@@ -5,11 +5,7 @@ mod safety;
 mod scale;
 mod sources;
 
-use std::{
-    collections::BTreeMap,
-    path::PathBuf,
-    process::{Child, Command},
-};
+use std::{collections::BTreeMap, path::PathBuf, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use conclave_client::{Bytes, Client, KeyValue, Keys, Put, TxnRequest};
@@ -130,16 +126,6 @@ impl Site {
             }
         }
         Ok(())
-    }
-}
-
-/// A command in the background, which is killed when this is dropped.
-struct Background(Child);
-
-impl Drop for Background {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 

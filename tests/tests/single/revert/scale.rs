@@ -12,11 +12,11 @@ use anyhow::{Context, Result, ensure};
 use conclave_client::{Bytes, Keys, Session, SessionOptions};
 use conclave_tests::{
     cluster::{Cluster, eventually},
-    process::{Kind, cpu_seconds, peak_memory_mb, run_within},
+    process::{Kind, Process, cpu_seconds, peak_memory_mb, run_within},
 };
 use serde_json::Value;
 
-use super::{Background, Site};
+use super::Site;
 
 const LONG_SESSION: SessionOptions =
     SessionOptions { ttl: Duration::from_secs(600), grace: Duration::from_secs(600), delay: Duration::ZERO };
@@ -28,7 +28,7 @@ const BACKUP: &str = "--from=backups --encryption-key-file=key";
 async fn kill_halfway(site: &Site, line: &str, middle: String, has_begun: &Cell<bool>) -> Result<Value> {
     let mut watcher = site.client.watch(Keys::one(middle), 0).start().await?;
     let output = site.dir.path().join("output");
-    let _revert = Background(site.command(line)?.stdout(File::create(&output)?).stderr(Stdio::null()).spawn()?);
+    let _revert = Process::spawn(site.command(line)?.stdout(File::create(&output)?).stderr(Stdio::null()))?;
     let first: Value = eventually("the revert has begun", async || {
         Ok(serde_json::from_str(fs::read_to_string(&output)?.lines().next().context("no output")?)?)
     })
@@ -121,7 +121,7 @@ struct Cost {
 /// Runs a command, and samples its cost until it ends.
 async fn measure(site: &Site, line: &str) -> Result<Cost> {
     let started = Instant::now();
-    let mut child = site.command(line)?.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+    let child = Process::spawn(site.command(line)?.stdout(Stdio::null()).stderr(Stdio::null()))?;
     let mut cost = Cost::default();
     let mut samples = tokio::time::interval(Duration::from_millis(10));
     while child.try_wait()?.is_none() {
@@ -129,7 +129,7 @@ async fn measure(site: &Site, line: &str) -> Result<Cost> {
         cost.peak_memory_mb = peak_memory_mb(child.id()).unwrap_or(cost.peak_memory_mb);
         samples.tick().await;
     }
-    ensure!(child.wait()?.success(), "{line}");
+    ensure!(child.exit_status().await?.success(), "{line}");
     Ok(Cost { elapsed_seconds: started.elapsed().as_secs_f64(), ..cost })
 }
 

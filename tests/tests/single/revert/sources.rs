@@ -9,12 +9,12 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     cluster::eventually,
-    process::{succeed, wait_for_end},
+    process::{Process, succeed},
     stores::{Cloud, Store},
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
-use super::{Background, Site};
+use super::Site;
 
 #[tokio::test]
 async fn snapshot_files_of_both_formats_bring_keys_back() -> Result<()> {
@@ -46,7 +46,7 @@ async fn a_backup_is_read_at_the_chosen_point() -> Result<()> {
     site.client.put("k", "full").await?;
     let location = "--from=backups --encryption-key-file=key";
     let mut schedule = site.command("backup run --to=backups --encryption-key-file=key --increments-every=1s")?;
-    let schedule = Background(schedule.stdout(Stdio::null()).spawn()?);
+    let schedule = Process::spawn(schedule.stdout(Stdio::null()))?;
     let wait_for_backup_of = async |value: &str| {
         eventually("the backup has the value", async || {
             let preview = site.run(&format!("revert k {location}")).await?;
@@ -113,7 +113,7 @@ async fn the_temporary_directory_is_private_and_removed_after_a_signal() -> Resu
     for signal in [Signal::KILL, Signal::INT, Signal::TERM] {
         let leftovers = site.temporary_files()?;
         let mut command = site.command("revert --prefix=/app/ --snapshot=file.db --yes")?;
-        let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        let mut child = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::null()))?;
         let dir = loop {
             ensure!(child.try_wait()?.is_none(), "it ended without a temporary directory");
             let is_new = |dir: &std::path::PathBuf| !leftovers.contains(dir) && dir.join("data").exists();
@@ -124,8 +124,8 @@ async fn the_temporary_directory_is_private_and_removed_after_a_signal() -> Resu
         };
         assert_eq!(dir.metadata()?.permissions().mode() & 0o777, 0o700);
 
-        kill_process(Pid::from_child(&child), signal)?;
-        assert_eq!(wait_for_end(&mut child, Duration::from_secs(60))?.signal(), Some(signal.as_raw()));
+        child.signal(signal)?;
+        assert_eq!(child.wait_within(Duration::from_secs(60))?.signal(), Some(signal.as_raw()));
         assert_eq!(site.temporary_files()?.len(), usize::from(signal == Signal::KILL));
     }
     Ok(())

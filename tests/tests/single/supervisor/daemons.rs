@@ -37,7 +37,7 @@ async fn every_command_waits_for_a_daemon_but_not_for_a_key_agent() -> Result<()
         if let Some(prefix) = held_prefix {
             wait_for_keys(&client, prefix, 1).await?;
         }
-        ensure!(command.child.try_wait()?.is_none(), "{args:?} did not wait");
+        ensure!(command.process.try_wait()?.is_none(), "{args:?} did not wait");
 
         command.finish()?;
         assert_eq!(command.exit_code()?, Some(0), "{args:?}");

@@ -14,9 +14,9 @@ use conclave_tests::{
     client::wait_for_keys,
     cluster::eventually,
     delay::delay,
-    process::{conclavectl, free_ports},
+    process::{Process, conclavectl, free_ports},
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::{Running, start};
 
@@ -28,7 +28,7 @@ const PAST_KILL_AFTER: Duration = Duration::from_millis(600);
 
 impl Running {
     pub(super) fn signal(&self, signal: Signal) -> Result<()> {
-        Ok(kill_process(Pid::from_child(&self.child), signal)?)
+        self.process.signal(signal)
     }
 
     pub(super) fn finish(&self) -> Result<()> {
@@ -89,8 +89,8 @@ async fn an_interactive_program_gets_ctrl_c_once_and_continues() -> Result<()> {
     terminal.args(["--quiet", "--return", "--command", line, "/dev/null"]).current_dir(&dir);
     terminal.env("SHELL", "/bin/sh").env("CTL", conclavectl()?).env("URL", server.url());
     terminal.env("SCRIPT", format!("read word </dev/tty; echo $word >&2; {SERVER}"));
-    let mut holder = Running { child: terminal.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?, dir };
-    let mut keyboard = holder.child.stdin.take().context("piped")?;
+    let mut holder = Running { process: Process::spawn(terminal.stdin(Stdio::piped()).stdout(Stdio::null()))?, dir };
+    let mut keyboard = holder.process.stdin.take().context("piped")?;
 
     keyboard.write_all(b"typed\n")?;
     holder.wait_for_log("started").await?;

@@ -11,7 +11,7 @@ use conclave_tests::{
     http1::get,
     process::{Kind, Options, Server, run_to_end},
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::{Running, conclavectl};
 
@@ -98,7 +98,7 @@ async fn the_old_password_serves_until_the_cluster_has_the_new_one() -> Result<(
     watch.wait_for_log("first-event").await?;
 
     fs::write(&file, "new-password")?;
-    kill_process(Pid::from_child(&holder.child), Signal::TERM)?;
+    holder.process.signal(Signal::TERM)?;
     standby.wait_for_log("Registered").await?;
     standby.wait_for_log("clean environment").await?;
 

@@ -19,7 +19,7 @@ use conclave_tests::{
     process::{Kind, Options, Server, free_ports, run_to_end},
     proxy::Proxy,
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::{Running, conclavectl, start};
 
@@ -197,7 +197,7 @@ async fn a_standby_is_ready_only_once_it_could_lead() -> Result<()> {
         assert_eq!(impatient.exit_code()?, Some(2));
     }
     stopped.wait_for_log("login failed").await?;
-    kill_process(Pid::from_child(&stopped.child), Signal::TERM)?;
+    stopped.process.signal(Signal::TERM)?;
     assert_eq!(stopped.exit_code()?, None);
     standby.wait_for_log("login failed").await?;
     assert!(!matches!(get(probe, "/"), Ok((200, _))));

@@ -6,13 +6,13 @@ use std::{
     fs,
     net::Ipv4Addr,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, ensure};
 use conclave_operator::resource::ConclaveCluster;
-use conclave_tests::delay::delay;
+use conclave_tests::{delay::delay, process::Process};
 use k8s_openapi::{
     api::core::v1::{Namespace, Pod},
     jiff::Timestamp,
@@ -87,7 +87,7 @@ pub(crate) async fn manage_clusters(client: &Client, state: &Path, count: usize)
 struct StandIns {
     pods: Api<Pod>,
     dir: PathBuf,
-    running: BTreeMap<String, Child>,
+    running: BTreeMap<String, Process>,
     /// Total number started.
     count: u16,
 }
@@ -105,10 +105,7 @@ impl StandIns {
     async fn play(&mut self) -> Result<()> {
         let pods = self.pods.list(&ListParams::default()).await?.items;
         let uids: Vec<_> = pods.iter().filter_map(ResourceExt::uid).collect();
-        let gone: Vec<_> = self.running.keys().filter(|uid| !uids.contains(uid)).cloned().collect();
-        for mut stand_in in gone.iter().filter_map(|uid| self.running.remove(uid)) {
-            end(&mut stand_in)?;
-        }
+        self.running.retain(|uid, _| uids.contains(uid));
         for pod in pods {
             let uid = pod.uid().context("no cluster settings")?;
             if !self.running.contains_key(&uid) {
@@ -119,7 +116,7 @@ impl StandIns {
         Ok(())
     }
 
-    async fn begin(&mut self, pod: &Pod) -> Result<Child> {
+    async fn begin(&mut self, pod: &Pod) -> Result<Process> {
         self.count += 1;
         let [high, low] = self.count.to_be_bytes();
         let address = Ipv4Addr::new(NETWORK[0], NETWORK[1], high, low).to_string();
@@ -131,13 +128,8 @@ impl StandIns {
             Some(_) => format!("{DATA_DIR}{}/data", dir.display()),
             None => argument.replace("0.0.0.0", &address),
         });
-        let log = fs::File::create(dir.join("log"))?;
-        let stand_in = Command::new("conclave")
-            .args(arguments)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()?;
+        let mut command = Command::new("conclave");
+        let stand_in = Process::spawn_logged(command.args(arguments).stdin(Stdio::null()), &dir.join("log"))?;
         let running = json!({ "running": { "startedAt": Timestamp::now() } });
         let server = json!({ "name": container.name, "image": "", "imageID": "", "ready": true, "restartCount": 0, "state": running });
         let status = json!({ "phase": "Running", "podIP": address, "podIPs": [{ "ip": address }], "containerStatuses": [server] });
@@ -154,17 +146,4 @@ fn mount(image: &Path, at: &Path, bytes: u64) -> Result<()> {
     let mounted = Command::new("mount").args(["-o", "loop"]).args([image, at]).status()?;
     ensure!(created.success() && mounted.success(), "no disk for stand-ins");
     Ok(())
-}
-
-fn end(stand_in: &mut Child) -> Result<()> {
-    stand_in.kill()?;
-    stand_in.wait()?;
-    Ok(())
-}
-
-impl Drop for StandIns {
-    fn drop(&mut self) {
-        // A process may have exited already.
-        self.running.values_mut().for_each(|stand_in| drop(end(stand_in)));
-    }
 }

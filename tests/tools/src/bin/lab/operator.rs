@@ -4,7 +4,7 @@ use std::{
     fs::File,
     io::{Read, Seek, SeekFrom},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::SeqCst},
@@ -15,6 +15,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use conclave_tests::process::Process;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -83,19 +84,19 @@ struct OperatorRun {
 }
 
 impl OperatorRun {
-    fn begin(&self) -> Result<Child> {
+    fn begin(&self) -> Result<Process> {
         // Reuse the name, so that the next process already holds the lease.
         let mut command = Command::new("conclave-operator");
         command.args(["run", "--name", "lab"]).env("KUBECONFIG", &self.config).stdin(Stdio::null());
         command.stdout(self.output.try_clone()?).stderr(self.output.try_clone()?);
-        command.spawn().context("conclave-operator is not on the path")
+        Process::spawn(&mut command).context("conclave-operator is not on the path")
     }
 
     /// Kills the operator after a random number of writes or a random delay, so that it eventually crashes between
     /// every pair of writes.
     fn advance(
         mut self,
-        mut child: Child,
+        mut child: Process,
         kills: Option<u64>,
         until: &Receiver<()>,
         killed: &AtomicUsize,
@@ -109,15 +110,12 @@ impl OperatorRun {
             *writes -= self.writes.new_ones()?.min(*writes);
             if *writes == 0 || started.elapsed() > Duration::from_millis(*ms) {
                 child.kill()?;
-                child.wait()?;
                 killed.fetch_add(1, SeqCst);
                 child = self.begin()?;
                 (end, started) = (outcome(), Instant::now());
             }
         }
-        child.kill()?;
-        child.wait()?;
-        Ok(())
+        child.kill()
     }
 }
 

@@ -17,7 +17,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use conclave_tests::{
     mutants::{CHOICE, Finder, Mutant},
-    process::wait_for_end,
+    process::Process,
 };
 
 /// A seed takes a few seconds at most, unless a mutant makes it loop.
@@ -104,15 +104,15 @@ impl Simulator<'_> {
     /// Runs one seed in a process of its own, because a mutant may abort it.
     fn run(&self, seed: u64, mutant: Option<&str>) -> Result<Option<Failure>> {
         let errors = tempfile::NamedTempFile::new()?;
-        let mut child = Command::new(self.program)
+        let mut command = Command::new(self.program);
+        command
             .args([format!("--seed={seed}"), format!("--seconds={}", self.seconds), "--once".to_owned()])
             .env(CHOICE, mutant.unwrap_or_default())
             .env("RUST_BACKTRACE", "0")
             .stdout(Stdio::null())
-            .stderr(errors.reopen()?)
-            .spawn()
-            .context("starting the simulator")?;
-        let status = wait_for_end(&mut child, SEED_TIMEOUT).with_context(|| format!("seed {seed} with {mutant:?}"))?;
+            .stderr(errors.reopen()?);
+        let mut child = Process::spawn(&mut command)?;
+        let status = child.wait_within(SEED_TIMEOUT).with_context(|| format!("seed {seed} with {mutant:?}"))?;
         if status.success() {
             return Ok(None);
         }

@@ -18,7 +18,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use conclave_tests::{
-    process::{root, wait_for_end},
+    process::{Process, root},
     workspace_copy::{self, Files, WorkspaceCopy},
 };
 
@@ -156,8 +156,8 @@ fn is_killed(number: usize, cases: &[TestCase], mut timeout: Duration) -> Result
     let dir = tempfile::tempdir()?;
     for case in cases.iter().filter(|case| case.reached.contains(&number)) {
         let mut run = command(&case.line, &case.dir);
-        let mut run = run.env("CONCLAVE_MUTATION", number.to_string()).env("TMPDIR", dir.path()).spawn()?;
-        if !wait_for_end(&mut run, case.elapsed * HANGS.0 + HANGS.1).is_ok_and(|status| status.success()) {
+        let mut run = Process::spawn(run.env("CONCLAVE_MUTATION", number.to_string()).env("TMPDIR", dir.path()))?;
+        if !run.wait_within(case.elapsed * HANGS.0 + HANGS.1).is_ok_and(|status| status.success()) {
             return Ok(true);
         }
         let Some(remaining) = timeout.checked_sub(case.elapsed) else { break };

@@ -20,14 +20,14 @@ use std::{
 use anyhow::{Result, ensure};
 use conclave_tests::{
     cluster::{APP, NAMELESS, PASSWORD, eventually},
-    process::{conclavectl, root, stdout_of},
+    process::{Process, conclavectl, root, stdout_of},
 };
 
 use crate::{
     Args,
     credentials::password_file,
     journal::SharedJournal,
-    machines::{APPLICATIONS, Machines, Process},
+    machines::{APPLICATIONS, Machines},
     name,
     routes::Route,
     rust_application,
@@ -150,8 +150,9 @@ impl Application {
                 }
             }
 
-            let mut process = Process::spawn(command.current_dir(dir).stdin(Stdio::piped()).stdout(Stdio::piped()))?;
-            self.journal.follow(process.0.stdout.take().expect("the output is piped"));
+            let mut process =
+                Process::spawn_group(command.current_dir(dir).stdin(Stdio::piped()).stdout(Stdio::piped()))?;
+            self.journal.follow(process.stdout.take().expect("the output is piped"));
             self.processes.push(process);
         }
         Ok(())
@@ -170,7 +171,7 @@ impl Application {
 
     /// Lets the application wait for its twin's lock.
     fn stand_by(&mut self) {
-        self.processes.iter_mut().for_each(|process| process.0.stdin = None);
+        self.processes.iter_mut().for_each(|process| process.stdin = None);
     }
 
     /// As [`APP`], one machine logs in with passwords, and the other with certificates, which cannot pass a proxy.

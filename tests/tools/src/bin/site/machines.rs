@@ -7,18 +7,16 @@ use std::{
     fs::{self, File},
     net::{Ipv4Addr, UdpSocket},
     ops::Range,
-    os::unix::process::CommandExt,
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
 };
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use conclave_tests::{
     chaos::network::{ADDRESSES, Network, Rule, run},
     cluster::MemberAddresses,
     names::Zone,
 };
-use rustix::process::{Pid, Signal, kill_process_group};
 
 /// The numbers of the machines that run members.
 pub(crate) const MEMBERS: Range<usize> = 0..3;
@@ -104,22 +102,5 @@ impl Machines {
 
     pub(crate) fn heal(&self) -> Result<()> {
         run("iptables -w -F").map(drop)
-    }
-}
-
-/// A process that is killed on drop, with its children.
-pub(crate) struct Process(pub Child);
-
-impl Process {
-    pub(crate) fn spawn(command: &mut Command) -> Result<Self> {
-        command.process_group(0).spawn().map(Self).with_context(|| format!("starting {command:?}"))
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = kill_process_group(Pid::from_child(&self.0), Signal::KILL);
-        let _ = self.0.wait();
     }
 }

@@ -7,14 +7,14 @@ use conclave_tests::{
     chaos::network::ADDRESSES,
     cluster::{APP, Cluster, NAMELESS, PASSWORD, eventually},
     http1,
-    process::{conclavectl, succeed},
+    process::{Process, conclavectl, succeed, wait_for_text},
 };
 use serde_json::json;
 
 use crate::{
     Args,
     credentials::{self, AGENT_TOKEN_FILE},
-    machines::{APPLICATIONS, MEMBER_NAMES, Machines, Process, SERVICE_NAME, SHARED_NAME},
+    machines::{APPLICATIONS, MEMBER_NAMES, Machines, SERVICE_NAME, SHARED_NAME},
     servers::{CONSUL_PORT, CONSUL_TLS_PORT, ETCD_PORT, Servers, System, consul_agent},
 };
 
@@ -73,8 +73,8 @@ pub(crate) async fn start_relays(
     let mut relays = Vec::new();
     for (machine, first) in APPLICATIONS.zip(victim..) {
         if args.system == System::Consul {
-            relays.push(Process::spawn(&mut consul_agent(args, machines, machine, dir)?)?);
-            wait_for_log(&dir.join(format!("m{}.log", machine + 1)), "Synced node info").await?;
+            relays.push(Process::spawn_group(&mut consul_agent(args, machines, machine, dir)?)?);
+            wait_for_text(&dir.join(format!("m{}.log", machine + 1)), "Synced node info", 1).await?;
         }
         let Some(cluster) = servers.cluster() else { continue };
 
@@ -84,8 +84,8 @@ pub(crate) async fn start_relays(
             let mut gateway = machines.command(machine, cluster.kind.program()?, &log)?;
             gateway.args(["gateway", "start", "--listen-addr", &Route::Gateway.endpoints("", port, first)]);
             gateway.args(["--endpoints", &Route::List.endpoints("", port, first)]);
-            relays.push(Process::spawn(&mut gateway)?);
-            wait_for_log(&log, "ready to proxy client requests").await?;
+            relays.push(Process::spawn_group(&mut gateway)?);
+            wait_for_text(&log, "ready to proxy client requests", 1).await?;
         }
 
         if route == Route::Proxy {
@@ -95,8 +95,8 @@ pub(crate) async fn start_relays(
             proxy.args(["--endpoints", &Route::List.endpoints("https://", ETCD_PORT, first)]);
             proxy.args([format!("--cert={NAMELESS}.pem"), format!("--key={NAMELESS}.key")]);
             proxy.args(["--cacert=authority.pem", "--cert-file=members.pem", "--key-file=members.key"]);
-            relays.push(Process::spawn(&mut proxy)?);
-            wait_for_log(&log, "started gRPC proxy").await?;
+            relays.push(Process::spawn_group(&mut proxy)?);
+            wait_for_text(&log, "started gRPC proxy", 1).await?;
         }
     }
     Ok(relays)
@@ -118,7 +118,7 @@ pub(crate) async fn start_agents(machines: &Machines, cluster: &Cluster, first: 
         agent.args(["--to", &Route::List.endpoints("https://", CONSUL_TLS_PORT, first), "--cacert=authority.pem"]);
         agent.args([format!("--cert={NAMELESS}.pem"), format!("--key={NAMELESS}.key")]);
         agent.args(["--token-file", AGENT_TOKEN_FILE, "--default-token-file", AGENT_TOKEN_FILE]);
-        agents.push(Process::spawn(&mut agent)?);
+        agents.push(Process::spawn_group(&mut agent)?);
         wait_for_node(&node).await?;
     }
     Ok(agents)
@@ -129,15 +129,6 @@ async fn wait_for_node(node: &str) -> Result<()> {
     eventually(&format!("registration of {node}"), async || {
         let (_, checks) = http1::get(format!("{}:{CONSUL_PORT}", ADDRESSES[0]).parse()?, &path)?;
         ensure!(checks.contains("passing"), "{checks}");
-        Ok(())
-    })
-    .await
-}
-
-async fn wait_for_log(path: &Path, text: &str) -> Result<()> {
-    eventually(&format!("{text:?} in {}", path.display()), async || {
-        let log = fs::read_to_string(path)?;
-        ensure!(log.contains(text), "{log}");
         Ok(())
     })
     .await

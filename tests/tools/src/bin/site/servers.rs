@@ -7,13 +7,13 @@ use conclave_tests::{
     chaos::network::ADDRESSES,
     cluster::{Cluster, eventually},
     http1::send_request,
-    process::{Kind, script},
+    process::{Kind, Process, script},
     zookeeper,
 };
 
 use crate::{
     Args,
-    machines::{MEMBER_NAMES, MEMBERS, Machines, Process},
+    machines::{MEMBER_NAMES, MEMBERS, Machines},
     settings,
 };
 
@@ -78,7 +78,7 @@ impl Servers {
     pub(crate) fn start(&mut self, n: usize) -> Result<()> {
         match self {
             Self::Cluster(cluster) => cluster.spawn(n)?,
-            Self::Other { commands, processes, .. } => processes[n] = Some(Process::spawn(&mut commands[n])?),
+            Self::Other { commands, processes, .. } => processes[n] = Some(Process::spawn_group(&mut commands[n])?),
         }
         Ok(())
     }
@@ -94,7 +94,7 @@ impl Servers {
     pub(crate) fn pid(&self, n: usize) -> Result<u32> {
         match self {
             Self::Cluster(cluster) => Ok(cluster.server(n)?.pid()),
-            Self::Other { processes, .. } => Ok(processes[n].as_ref().context("the server is not running")?.0.id()),
+            Self::Other { processes, .. } => Ok(processes[n].as_ref().context("the server is not running")?.id()),
         }
     }
 

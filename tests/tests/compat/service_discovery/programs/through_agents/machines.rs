@@ -3,11 +3,11 @@
 
 use std::{
     ffi::OsStr,
-    fs::{self, File},
+    fs,
     net::SocketAddr,
     ops::Range,
     path::{Path, PathBuf},
-    process::{Child, Command},
+    process::Command,
 };
 
 use anyhow::{Result, ensure};
@@ -17,7 +17,7 @@ use conclave_tests::{
     cluster::{Cluster, Layout, PASSWORD},
     consul_keys::KeyClient,
     drop_in::retry_until_ok,
-    process::{Kind, conclavectl, root, succeed},
+    process::{Kind, Process, conclavectl, root, succeed},
 };
 use serde_json::json;
 
@@ -38,23 +38,10 @@ pub(super) fn address(machine: usize, port: u16) -> SocketAddr {
     SocketAddr::new(ADDRESSES[machine].parse().expect("an IP address"), port)
 }
 
-/// A program and its machine. It is killed on drop.
-struct Process {
-    host: usize,
-    child: Child,
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
 pub(super) struct Machines {
     network: Network,
-    processes: Vec<Process>,
+    /// Each program, with its machine.
+    processes: Vec<(usize, Process)>,
     cluster: Cluster,
     /// Calls a running member as root.
     pub admin: KeyClient,
@@ -144,9 +131,8 @@ impl Machines {
 
     /// Runs a command until its machine loses power, with its output in `NAME.log`.
     pub(super) fn spawn(&mut self, host: usize, name: &str, command: &mut Command) -> Result<()> {
-        let log = File::create(self.dir(host).join(name).with_extension("log"))?;
-        let child = command.stdout(log.try_clone()?).stderr(log).spawn()?;
-        self.processes.push(Process { host, child });
+        let log = self.dir(host).join(name).with_extension("log");
+        self.processes.push((host, Process::spawn_logged(command, &log)?));
         Ok(())
     }
 
@@ -155,7 +141,7 @@ impl Machines {
         let links: Vec<_> = MEMBERS.chain(HOSTS).flat_map(|other| [(machine, other), (other, machine)]).collect();
         self.network.rule(Rule::Drop, &links, true)?;
 
-        self.processes.retain(|process| process.host != machine);
+        self.processes.retain(|(host, _)| *host != machine);
         if MEMBERS.contains(&machine) {
             self.cluster.kill(machine)?;
             self.admin.address = address((machine + 1) % MEMBERS.len(), PLAIN_PORT);

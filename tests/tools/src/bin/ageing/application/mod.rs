@@ -13,13 +13,13 @@ use std::{
     io::{BufRead, BufReader},
     net::SocketAddr,
     path::PathBuf,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     thread,
     time::Duration,
 };
 
 use anyhow::{Context, Result};
-use conclave_tests::client::in_time;
+use conclave_tests::{client::in_time, process::Process};
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, task::spawn_blocking, time::interval};
@@ -105,7 +105,7 @@ impl Load {
 
 /// The application's process, as the test sees it.
 pub(crate) struct Application {
-    child: Child,
+    process: Process,
     counts: watch::Receiver<Counts>,
 }
 
@@ -113,9 +113,9 @@ impl Application {
     /// Returns when the load begins.
     pub(crate) async fn start(settings: &Settings) -> Result<Self> {
         let mut command = Command::new(env::current_exe()?);
-        let mut child =
-            command.env(SETTINGS_VARIABLE, serde_json::to_string(settings)?).stdout(Stdio::piped()).spawn()?;
-        let lines = BufReader::new(child.stdout.take().context("no output")?).lines();
+        command.env(SETTINGS_VARIABLE, serde_json::to_string(settings)?).stdout(Stdio::piped());
+        let mut process = Process::spawn(&mut command)?;
+        let lines = BufReader::new(process.stdout.take().context("no output")?).lines();
         let (sender, counts) = watch::channel(Counts::default());
         thread::spawn(move || {
             for counts in lines.map_while(|line| serde_json::from_str(&line.ok()?).ok()) {
@@ -123,27 +123,19 @@ impl Application {
             }
         });
 
-        let mut application = Self { child, counts };
+        let mut application = Self { process, counts };
         application.counts.changed().await.context("the application did not start")?;
         Ok(application)
     }
 
     pub(crate) fn pid(&self) -> u32 {
-        self.child.id()
+        self.process.id()
     }
 
     /// Fails if the application has ended, as it does when it loses a lock.
     pub(crate) fn counts(&self) -> Result<Counts> {
         self.counts.has_changed().context("the application has ended")?;
         Ok(*self.counts.borrow())
-    }
-}
-
-impl Drop for Application {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

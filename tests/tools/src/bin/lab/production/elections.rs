@@ -3,14 +3,13 @@
 //! Candidates run in the nodes' networks but not in Pods, so that no kubelet restarts a leader.
 
 use std::{
-    fs::{self, File},
     path::{Path, PathBuf},
-    process::{Child, Command},
+    process::Command,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_tests::delay::delay;
+use conclave_tests::{delay::delay, process::Process};
 use serde_json::json;
 
 use super::{Release, api_server, node_failures::NODES};
@@ -41,7 +40,7 @@ pub(super) async fn compare(release: &Release, state: &Path) -> Result<()> {
         release.reports("Serving").await?;
     }
 
-    let mut leaders = Pair::start(release, state, "outage", NODES[0])?;
+    let leaders = Pair::start(release, state, "outage", NODES[0])?;
     leaders.await_election().await?;
     let outage = async {
         let exit = time_until(|| Ok(leaders.lease.process.try_wait()?.is_some()));
@@ -108,35 +107,23 @@ impl Pair {
 
 /// Dropping it kills the process.
 struct Candidate {
-    process: Child,
+    process: Process,
     log: PathBuf,
 }
 
 impl Candidate {
     fn start(state: &Path, node: &str, command: &[&str]) -> Result<Self> {
         let log = state.join(format!("logs/candidate-{}-{node}.log", command[0]));
-        let output = File::create(&log)?;
-        let process = Command::new("nsenter")
-            .arg(format!("--net=/run/netns/{node}"))
-            .args(command)
-            .stdout(output.try_clone()?)
-            .stderr(output)
-            .spawn()?;
-        Ok(Self { process, log })
+        let mut nsenter = Command::new("nsenter");
+        nsenter.arg(format!("--net=/run/netns/{node}")).args(command);
+        Ok(Self { process: Process::spawn_logged(&mut nsenter, &log)?, log })
     }
 
     fn has_logged(&self, text: &str) -> Result<bool> {
-        Ok(fs::read_to_string(&self.log)?.contains(text))
+        Ok(self.process.output()?.contains(text))
     }
 
     async fn await_log(&self, text: &str) -> Result<Duration> {
         time_until(|| self.has_logged(text)).await.with_context(|| format!("no {text:?} in {}", self.log.display()))
-    }
-}
-
-impl Drop for Candidate {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }

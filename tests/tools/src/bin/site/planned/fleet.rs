@@ -6,14 +6,17 @@
 use std::{io::Write, path::Path, process::Stdio};
 
 use anyhow::{Context, Result};
-use conclave_tests::cluster::{Cluster, NAMELESS};
+use conclave_tests::{
+    cluster::{Cluster, NAMELESS},
+    process::Process,
+};
 use serde_json::json;
 
 use crate::{
     Args,
     applications::{Application, Library, start_all, wait_for_locks},
     credentials, journal,
-    machines::{APPLICATIONS, Machines, Process},
+    machines::{APPLICATIONS, Machines},
     routes::{Route, start_agents},
     servers::System,
 };
@@ -57,11 +60,11 @@ impl Fleet {
 
 async fn start_pool(applications: &[Application], args: &Args, machines: &Machines, dir: &Path) -> Result<Process> {
     let mut command = machines.command(APPLICATIONS.start, &args.programs.pool, &dir.join("pool.log"))?;
-    let mut pool = Process::spawn(command.current_dir(dir).stdin(Stdio::piped()).stdout(Stdio::piped()))?;
+    let mut pool = Process::spawn_group(command.current_dir(dir).stdin(Stdio::piped()).stdout(Stdio::piped()))?;
     let journals = applications.iter().map(|application| (application.name.clone(), application.journal.clone()));
-    journal::follow_many(journals.collect(), pool.0.stdout.take().expect("the output is piped"));
+    journal::follow_many(journals.collect(), pool.stdout.take().expect("the output is piped"));
 
-    let mut input = pool.0.stdin.take().expect("the input is piped");
+    let mut input = pool.stdin.take().expect("the input is piped");
     for batch in applications.chunks(CONCURRENT_POOL_STARTS) {
         for application in batch {
             let user = application.user.as_ref().context("an application of the pool has no user")?;

@@ -11,10 +11,9 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use conclave_tests::{cluster::eventually_within, delay::delay};
+use conclave_tests::{cluster::eventually_within, delay::delay, process::Process};
 
 use super::POLL_PAUSE;
-use crate::machines::Process;
 
 const REQUESTS_PER_SECOND: usize = 50;
 /// Consul can take most of a minute to list its instances after an outage.

@@ -19,14 +19,13 @@ use conclave_tests::{
     cluster::{eventually, eventually_within},
     delay::delay,
     http1::{self, send_request},
-    process::conclavectl,
+    process::{Process, conclavectl},
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use super::{INSTANCE_MACHINE, POLL_PAUSE, Site, routes::traefik_tags};
 use crate::{
-    machines::Process,
     routes::Route,
     servers::{CONSUL_PORT, ETCD_PORT, System},
 };
@@ -91,7 +90,7 @@ impl<'a> Instances<'a> {
             register
         };
         command.args(["serve", &address.to_string(), &format!("{warm_up:?}")]);
-        self.running.push_back(Instance { address, process: Process::spawn(&mut command)? });
+        self.running.push_back(Instance { address, process: Process::spawn_group(&mut command)? });
 
         let registry = SocketAddr::new(ADDRESSES[witness].parse()?, CONSUL_PORT);
         eventually_within(LISTING_TIMEOUT, &format!("{address} in the registry"), async || {
@@ -119,10 +118,10 @@ impl<'a> Instances<'a> {
             call_consul_agent(&format!("deregister/{}", old.address), "")?;
             delay(DRAIN, "the routes must notice the deregistration").await;
         }
-        kill_process(Pid::from_child(&old.process.0), Signal::TERM)?;
+        old.process.signal(Signal::TERM)?;
         // The kernel lists the process as a zombie until it is dropped.
         eventually(&format!("exit of {}", old.address), async || {
-            let status = fs::read_to_string(format!("/proc/{}/status", old.process.0.id()))?;
+            let status = fs::read_to_string(format!("/proc/{}/status", old.process.id()))?;
             ensure!(status.contains("zombie"), "it still runs");
             Ok(())
         })

@@ -21,12 +21,12 @@ use conclave_tests::{
     chaos::network::ADDRESSES,
     cluster::{Cluster, Layout},
     delay::delay,
-    process::Kind,
+    process::{Kind, Process},
 };
 
 use crate::{
     Args,
-    machines::{APPLICATIONS, MEMBERS, Machines, Process},
+    machines::{APPLICATIONS, MEMBERS, Machines},
     name,
     servers::{CONSUL_PORT, Servers, System, consul_agent},
 };
@@ -116,7 +116,7 @@ impl Site<'_> {
                 commands.push(command);
             }
             for mut command in commands.split_off(MEMBERS.end) {
-                agents.push(Process::spawn(&mut command)?);
+                agents.push(Process::spawn_group(&mut command)?);
             }
             Servers::Other { system: System::Consul, commands, processes: Default::default() }
         } else {

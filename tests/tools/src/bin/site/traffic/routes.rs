@@ -11,15 +11,11 @@ use anyhow::{Context, Result};
 use clap::ValueEnum;
 use conclave_tests::{
     chaos::network::ADDRESSES,
-    process::{Kind, root, script},
+    process::{Kind, Process, root, script},
 };
 
 use super::{CALLER_MACHINE, Site, callers::Caller};
-use crate::{
-    machines::{MEMBERS, Process},
-    name,
-    servers::System,
-};
+use crate::{machines::MEMBERS, name, servers::System};
 
 /// The port on which each proxy of the manual listens.
 const MANUAL_PORT: u16 = 10_000;
@@ -62,7 +58,7 @@ impl Route {
         let log = site.dir.join(format!("{}-requests.log", name(self)));
         let mut commands = self.servers(site)?;
         commands.push(self.caller(site, &log)?);
-        Ok(Caller::new(log, commands.iter_mut().map(Process::spawn).collect::<Result<_>>()?))
+        Ok(Caller::new(log, commands.iter_mut().map(Process::spawn_group).collect::<Result<_>>()?))
     }
 
     fn servers(self, site: Site<'_>) -> Result<Vec<Command>> {
