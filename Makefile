@@ -24,7 +24,7 @@ test: ## Run the unit tests and the quick cluster tests; needs only the compiler
 verify: ## Run the integration tests and the linters; installs their tools (ONLY="compat faults")
 	@scripts/verify.sh $(ONLY)
 
-soak: ## Run the long suites with fresh seeds; takes hours (ONLY="chaos power")
+soak: ## Run the long suites with fresh seeds; takes hours (ONLY="chaos power", SEED, MINUTES)
 	@scripts/verify.sh --soak $(ONLY)
 
 lint: ## Check formatting, and run the linters

@@ -60,8 +60,8 @@ runs() {
   [[ $arguments == *"$1"* || ($arguments == *production* && $arguments != *--scenarios*) || ("$arguments " == "lab "* && $arguments != *--only*) ]]
 }
 if runs curator; then tests/lab/curator.sh "$LAB_STATE/images/curator.tar"; fi
-for start in upgrade=d9c8979 finalize=191e86dd previous=95d17781 no-zones=95d17781; do
-  scenario=${start%=*} commit=${start#*=}
+for start in upgrade=first finalize=0.1.0 previous=latest no-zones=latest; do
+  scenario=${start%=*} commit=$(scripts/release-commit.sh "${start#*=}")
   if runs "$scenario"; then
     released=${LAB_RELEASED:-}
     if [ -z "$released" ] || [ "$scenario" != upgrade ]; then released=$(scripts/released.sh "$commit"); fi

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Builds the programs of a released commit from git history, once, and prints their directory.
-# Usage: released.sh COMMIT
+# Usage: released.sh VERSION | first | latest | COMMIT
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-commit=${1:?name a released commit: d9c8979, 191e86dd, a9a5c95f, 5a85f827, efcaf7d0 or 95d17781}
+commit=$(scripts/release-commit.sh "$@")
 cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
 out=$cache/released-$commit
 programs=(conclave conclavectl conclave-operator)

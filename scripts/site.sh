@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Does planned work on a deployed site, then fails one machine in each way, and prints what the applications lost. Needs root.
 # Last, it counts the requests that fail behind proxies and resolvers. PART=planned, failures or traffic selects one part.
-# RELEASE=COMMIT tests the programs and packages of a release instead. For the arguments, see `scripts/site.sh --help`.
+# RELEASE=VERSION tests the programs and packages of a release instead. For the arguments, see `scripts/site.sh --help`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 [[ ${PART:-} =~ ^(planned|failures|traffic)?$ ]] || { echo "site: PART must be planned, failures or traffic, not $PART" >&2; exit 2; }
@@ -17,7 +17,7 @@ trap 'rm -rf "$work"' EXIT
 if [ -n "${RELEASE:-}" ]; then
   programs=$(scripts/released.sh "$RELEASE")
   packages=$work
-  scripts/clients.sh build "$packages" "$RELEASE"
+  scripts/clients.sh build "$packages" "$(scripts/release-commit.sh "$RELEASE")"
 else
   programs=$built
   packages=$(scripts/clients.sh current)

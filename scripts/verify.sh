@@ -12,7 +12,12 @@ busy=(unit other_tests doc_tests planted_copy charts dependencies lint)
 
 seed=1
 if [ "${1:-}" = --soak ]; then
-  seed=$(date +%s)
+  # SEED and MINUTES are short for the longer names, which win. Some tests would read SEED in their own way.
+  seed=${SEED:-$(date +%s)}
+  if [ -n "${MINUTES:-}" ]; then
+    : "${CONCLAVE_SIM_MINUTES:=$MINUTES}" "${CONCLAVE_CHAOS_SECONDS:=$((MINUTES * 60))}"
+  fi
+  unset SEED MINUTES
   export CONCLAVE_ROCKSDB=source
   shift
   [ $# != 0 ] || set -- "${soak[@]}"
@@ -79,7 +84,7 @@ prove_tools() { directory=tests/tools server_tests tools; }
 
 prove_compat() {
   # A test upgrades from this release. Building it beside the other tests would starve them.
-  once last-release scripts/released.sh 95d17781 >/dev/null
+  once last-release scripts/released.sh latest >/dev/null
   server_tests compat
 }
 
@@ -153,9 +158,10 @@ prove_dependencies() {
 
 # Programs that use the released Rust libraries still compile. Cargo would allow a break between any two 0.x versions.
 prove_semver() {
-  local checker release
+  local checker release releases
   checker=$(scripts/setup.sh semver)
-  for release in 191e86dd a9a5c95f 5a85f827 efcaf7d0 95d17781; do
+  mapfile -t releases < <(awk '/^[0-9]/ { print $2 }' tests/releases.txt)
+  for release in "${releases[@]}"; do
     # Otherwise each version of each library would compile the same dependencies again.
     CARGO_BUILD_BUILD_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}/semver-build") \
       "$checker" semver-checks --baseline-rev "$release" --release-type minor -p conclave-client -p conclave-proto

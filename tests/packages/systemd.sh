@@ -6,9 +6,9 @@ set -euo pipefail
 package=$(realpath "$1")
 cd "$(dirname "$0")/../.."
 
-latest_release=95d17781
+latest_release=$(scripts/release-commit.sh latest)
 # The agent of 0.4.0 had a dynamic user.
-dynamic_user_release=efcaf7d0
+dynamic_user_release=$(scripts/release-commit.sh 0.4.0)
 
 # A systemd takes the control group that it is in for the root of all.
 if ! hierarchy=$(findmnt --noheadings --first-only --output TARGET --types cgroup2) ||

@@ -9,7 +9,9 @@ use anyhow::{Result, ensure};
 
 use crate::process::root;
 
-/// A released commit, named after the version that it reports.
+const TABLE: &str = include_str!("../releases.txt");
+
+/// A row of `tests/releases.txt`, named after the version that it reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Release {
     /// An earlier build that also reports 0.1.0.
@@ -26,26 +28,31 @@ impl Release {
     /// The only release that CI builds. A test that runs another one is a long test.
     pub const LATEST: Self = Self::V0_5;
 
-    fn commit_and_level(self) -> (&'static str, u32) {
+    fn name(self) -> &'static str {
         match self {
-            Self::FirstBuild => ("d9c8979", 1),
-            Self::V0_1 => ("191e86dd", 3),
-            Self::V0_2 => ("a9a5c95f", 4),
-            Self::V0_3 => ("5a85f827", 4),
-            Self::V0_4 => ("efcaf7d0", 4),
-            Self::V0_5 => ("95d17781", 5),
+            Self::FirstBuild => "first",
+            Self::V0_1 => "0.1.0",
+            Self::V0_2 => "0.2.0",
+            Self::V0_3 => "0.3.0",
+            Self::V0_4 => "0.4.0",
+            Self::V0_5 => "0.5.0",
         }
+    }
+
+    fn column(self, index: usize) -> &'static str {
+        let row = TABLE.lines().find(|row| row.split_whitespace().next() == Some(self.name()));
+        row.and_then(|row| row.split_whitespace().nth(index)).expect("tests/releases.txt lists every release")
     }
 
     #[must_use]
     pub fn commit(self) -> &'static str {
-        self.commit_and_level().0
+        self.column(1)
     }
 
     /// The highest feature level that the release supports.
     #[must_use]
     pub fn level(self) -> u32 {
-        self.commit_and_level().1
+        self.column(2).parse().expect("a level is a number")
     }
 
     /// Returns the directory with the release's `conclave`, `conclavectl` and `conclave-operator`. The first call on a
@@ -64,5 +71,19 @@ impl Release {
     #[must_use]
     pub fn fixture(self, name: &str) -> PathBuf {
         root().join("tests/tests/compat/release").join(self.commit()).join(name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_and_the_enum_list_the_same_releases() {
+        let rows = TABLE.lines().filter(|row| !row.starts_with('#'));
+        let names: Vec<_> = rows.filter_map(|row| row.split_whitespace().next()).collect();
+
+        assert_eq!(names, Release::ALL.map(Release::name));
+        assert_eq!(names.last(), Some(&Release::LATEST.name()));
     }
 }

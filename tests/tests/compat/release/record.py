@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Records the fixtures of a release with its own programs. Usage: record.py COMMIT"""
+"""Records the fixtures of a release with its own programs. Usage: record.py VERSION"""
 
 import base64
 import http.client
@@ -18,18 +18,12 @@ from pathlib import Path
 from kazoo.client import KazooClient
 from kazoo.security import make_digest_acl
 
-COMMIT = sys.argv[1] if len(sys.argv) == 2 else sys.exit(__doc__)
-LEVEL = {
-    "d9c8979": 1,
-    "191e86dd": 3,
-    "a9a5c95f": 4,
-    "5a85f827": 4,
-    "efcaf7d0": 4,
-    "95d17781": 5,
-}[COMMIT]
+VERSION = sys.argv[1] if len(sys.argv) == 2 else sys.exit(__doc__)
+ROOT = Path(__file__).resolve().parents[4]
+RELEASES = [row.split() for row in (ROOT / "tests/releases.txt").read_text().splitlines() if not row.startswith("#")]
+COMMIT, LEVEL = {name: (commit, int(level)) for name, commit, level in RELEASES}[VERSION]
 # Level 3 added large values, znodes and the service registry.
 HAS_LEVEL_3 = LEVEL >= 3
-ROOT = Path(__file__).resolve().parents[4]
 FRONT_ENDS = ["zookeeper-urls=zk://", "consul-urls=http://", "xds-urls=http://", "dns="]
 OUT = Path(__file__).resolve().parent / COMMIT
 ALL_KEYS = {"key": "AA==", "range_end": "AA=="}

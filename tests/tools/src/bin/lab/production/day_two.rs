@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, path::Path};
 
 use anyhow::{Context, Result, ensure};
 use conclave_operator::resource::Phase;
+use conclave_tests::release::Release as Released;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use serde_json::{Value, json};
@@ -23,10 +24,10 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 const SAME_FORMAT_VERSION: &str = "0.5.0";
 const ROLL_BACK: &str = "rollback --wait --timeout=10m";
 
-pub(super) async fn finalize(release: &Release, state: &Path, commit: &str, old_version: &str) -> Result<()> {
-    let old_chart = install_released_operator(commit, state)?;
+pub(super) async fn finalize(release: &Release, state: &Path, released: Released, old_version: &str) -> Result<()> {
+    let old_chart = install_released_operator(released, state)?;
     let mut values = with_application(release)?;
-    values["image"] = json!({ "repository": released_image(commit) });
+    values["image"] = json!({ "repository": released_image(released) });
     values["zookeeper"] = json!({ "enabled": true });
     release.install_chart(&old_chart, &values, &["--wait", "--timeout=10m"])?;
     let writer = Writer::start(as_application(release)).await?;

@@ -3,22 +3,20 @@
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
 use anyhow::{Result, ensure};
-use conclave_tests::process::root;
+use conclave_tests::{process::root, release::Release as Released};
 use serde_json::json;
 
 use super::{Release, install_operator, release::ADMIN, run, writer::Writer};
 use crate::{backups, pauses::Step, process, test_cluster::BOUND};
 
-const FIRST_RELEASE: &str = "d9c8979";
-pub(super) const LAST_RELEASE: &str = "95d17781";
-
 /// `scripts/lab.sh` loads this image, with its version as the tag.
-pub(super) fn released_image(commit: &str) -> String {
-    format!("localhost/released-{commit}")
+pub(super) fn released_image(released: Released) -> String {
+    format!("localhost/released-{}", released.commit())
 }
 
 /// Unpacks the charts of a released commit, and returns their directory.
-pub(super) fn released_charts(commit: &str, state: &Path) -> Result<String> {
+pub(super) fn released_charts(released: Released, state: &Path) -> Result<String> {
+    let commit = released.commit();
     let state = state.display();
     run(&format!("git archive --output={state}/charts.tar --prefix={commit}/ {commit} charts"))?;
     run(&format!("tar --extract --file={state}/charts.tar --directory={state}"))?;
@@ -26,18 +24,18 @@ pub(super) fn released_charts(commit: &str, state: &Path) -> Result<String> {
 }
 
 /// Installs the operator and CRDs of a released commit, and returns the path of its cluster chart.
-pub(super) fn install_released_operator(commit: &str, state: &Path) -> Result<String> {
-    let charts = released_charts(commit, state)?;
-    let image = format!("--set=image.repository={}", released_image(commit));
+pub(super) fn install_released_operator(released: Released, state: &Path) -> Result<String> {
+    let charts = released_charts(released, state)?;
+    let image = format!("--set=image.repository={}", released_image(released));
     install_operator(&format!("{charts}/conclave-operator"), &[&image])?;
     Ok(format!("{charts}/conclave-cluster"))
 }
 
 pub(super) async fn upgrade(release: &Release, state: &Path) -> Result<()> {
-    let old_chart = install_released_operator(FIRST_RELEASE, state)?;
+    let old_chart = install_released_operator(Released::FirstBuild, state)?;
     backups::disk(&release.cluster, "backups").await?;
     let mut values = json!({
-        "version": "0.1.0", "image": { "repository": released_image(FIRST_RELEASE) },
+        "version": "0.1.0", "image": { "repository": released_image(Released::FirstBuild) },
         "auth": "Enabled", "server": { "logLevel": "warn" },
         "users": { "billing": [{ "access": "ReadWrite", "prefix": "/billing/" }] },
         "backup": { "schedule": "0 0 1 1 *", "place": { "claim": "backups" } }, "networkPolicy": { "enabled": true },

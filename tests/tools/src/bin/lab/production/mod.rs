@@ -35,6 +35,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
+use conclave_tests::release::Release as Released;
 
 use super::charts::{OPERATOR, helm, restricted};
 use release::{Release, run};
@@ -44,13 +45,13 @@ const SIDE_BY_SIDE: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Scenario {
-    /// The operator, CRDs, chart and image of d9c8979 are upgraded with unchanged values.
+    /// The operator, CRDs, chart and image of the first build are upgraded with unchanged values.
     Upgrade,
-    /// A release of 191e86dd is upgraded, rolled back, upgraded again and finalized.
+    /// A release of 0.1.0 is upgraded, rolled back, upgraded again and finalized.
     Finalize,
-    /// The same for 95d17781.
+    /// The same for 0.5.0.
     Previous,
-    /// On nodes without zones, an upgrade from 95d17781 and an install leave a voter on each node, and no lock is lost.
+    /// On nodes without zones, an upgrade from 0.5.0 and an install leave a voter on each node, and no lock is lost.
     NoZones,
     /// The same for the chart without the operator.
     NoZonesChart,
@@ -181,8 +182,8 @@ async fn run_one(scenario: Scenario, state: &Path, seed: u64) -> Result<()> {
 
     let result = match scenario {
         Scenario::Upgrade => installs::upgrade(&release, state).await,
-        Scenario::Finalize => day_two::finalize(&release, state, "191e86dd", "0.1.0").await,
-        Scenario::Previous => day_two::finalize(&release, state, installs::LAST_RELEASE, "0.5.0").await,
+        Scenario::Finalize => day_two::finalize(&release, state, Released::V0_1, "0.1.0").await,
+        Scenario::Previous => day_two::finalize(&release, state, Released::LATEST, "0.5.0").await,
         Scenario::NoZones => no_zones::with_operator(&release, state).await,
         Scenario::NoZonesChart => no_zones::without_operator(&release, state).await,
         Scenario::Bitnami => bitnami::move_and_repair(&release, state).await,

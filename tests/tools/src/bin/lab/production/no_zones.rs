@@ -6,13 +6,14 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use conclave_tests::release::Release as Released;
 use serde_json::json;
 
 use super::{
     Release,
     holders::Holders,
     install_operator,
-    installs::{LAST_RELEASE, install_released_operator, released_charts, released_image},
+    installs::{install_released_operator, released_charts, released_image},
     node_failures::NODES,
     release::EXAMPLE_IMAGE,
     run,
@@ -24,10 +25,10 @@ const LOGIN: [&str; 1] = ["--user=root:of-root"];
 
 pub(super) async fn with_operator(release: &Release, state: &Path) -> Result<()> {
     without_zones(async {
-        let old_chart = install_released_operator(LAST_RELEASE, state)?;
+        let old_chart = install_released_operator(Released::LATEST, state)?;
         release.secret("passwords", &json!({ "root": "of-root" }))?;
         let mut values = json!({
-            "image": { "repository": released_image(LAST_RELEASE) }, "storage": { "storageClassName": "movable" },
+            "image": { "repository": released_image(Released::LATEST) }, "storage": { "storageClassName": "movable" },
             "auth": "Enabled", "tls": { "clientCertificates": "Optional" },
             "rootPasswordSecret": { "name": "passwords", "key": "root" },
         });
@@ -53,8 +54,8 @@ pub(super) async fn with_operator(release: &Release, state: &Path) -> Result<()>
 pub(super) async fn without_operator(release: &Release, state: &Path) -> Result<()> {
     without_zones(async {
         release.appoint_admin().await?;
-        let old_charts = released_charts(LAST_RELEASE, state)?;
-        let old_image = format!("--set=image.repository={}", released_image(LAST_RELEASE));
+        let old_charts = released_charts(Released::LATEST, state)?;
+        let old_image = format!("--set=image.repository={}", released_image(Released::LATEST));
         let values = "--set=fullnameOverride=orders,auth.rootPassword=of-root,storage.storageClassName=movable";
         release.helm_as_admin(&format!("install orders {old_charts}/conclave {values} {old_image}"))?;
         let holders = Holders::start(release, &NODES, HOLDERS_PER_NODE, None, &LOGIN).await?;
