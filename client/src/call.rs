@@ -46,7 +46,7 @@ use crate::{
     Client,
     error::Error,
     failover::{LastArrival, RecordingChannel},
-    link::Link,
+    router::Link,
     status::server_code,
 };
 

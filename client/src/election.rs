@@ -16,8 +16,8 @@ use crate::{
     Client, Error, Get, Guard, KeyValue, Keys, Session, SortTarget,
     call::{AttemptOutcome, classify},
     clock::checked_wait,
-    link::MonitoredStream,
     lock::Mutex,
+    router::MonitoredStream,
     store::{cancel_on, either},
 };
 
@@ -111,13 +111,13 @@ impl Leader {
     /// Runs `work`, cancelling it (at its next await) before another candidate can become leader.
     ///
     /// # Errors
-    /// [`Error::SessionLost`] if the work was cancelled, or the protection lapsed before it returned.
+    /// [`Error::SessionLost`] if the work was cancelled, or the session became unprotected before it returned.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
         let session = self.guard.session();
         let period = session.protected_period();
         let done = cancel_on(self.guard.unprotected(), pin!(work)).await;
 
-        // Work that blocks cannot be cancelled. It may also have returned early because of a lapse that is over by now.
+        // Work that blocks cannot be cancelled. It may also have returned early during an unprotected period that is over by now.
         let stayed_protected = self.guard.is_protected() && session.protected_period() == period;
         done.filter(|_| stayed_protected).ok_or(Error::SessionLost)
     }

@@ -18,7 +18,7 @@
 //! | Recipe | Guarantee | Cost |
 //! |---|---|---|
 //! | [`Session`] | Its keys are deleted soon after its process dies, and do not expire while it reports [`State::Alive`] | A heartbeat about every 400 ms |
-//! | [`Mutex`], [`RwLock`], [`Semaphore`] | Granted in order of arrival, with rising fencing tokens | One write to acquire, one to release, and a read per second and session while held |
+//! | [`Mutex`], [`RwLock`], [`Semaphore`] | Granted in order of arrival, with rising fencing tokens | One write to acquire and one to release. On etcd and Conclave 0.1.0, also a read per second and session while held |
 //! | [`Election`], [`LeaderLatch`] | A mutex whose holder every client can observe | The same |
 //! | [`Mutexes`] | Several mutexes, all or none, without deadlock | The same for each |
 //! | [`Barrier`], [`Latch`] | Waiters continue once it is open, or all parts are done | One write to open, or one per part |
@@ -73,7 +73,6 @@ mod latch;
 mod lead;
 mod lease;
 mod limiter;
-mod link;
 mod lock;
 mod login;
 mod mutexes;
@@ -88,6 +87,7 @@ mod rejoin;
 mod renamed;
 #[doc(hidden)]
 pub mod rereading;
+mod router;
 mod scheduler;
 mod sequence;
 mod service;
@@ -162,12 +162,13 @@ pub struct Client {
 pub(crate) struct Shared {
     options: Options,
     route: Arc<failover::Route>,
-    current: StdMutex<link::Current>,
+    current: StdMutex<router::Current>,
     /// `None` until the first login.
     login: StdMutex<Option<login::Login>>,
     /// Whether the servers deduplicate writes.
     pub(crate) deduplicates: std::sync::OnceLock<bool>,
-    dialing: StdMutex<link::Dialing>,
+    dialing: StdMutex<router::Dialing>,
+    turns: session::Turns,
     background: tokio::runtime::Handle,
     /// Recipe names, with their namespace, that have passed the check in `store::nesting` and need no other. That
     /// check rejects recipes whose keys would overlap, as those of `jobs` and `jobs/urgent` could.
@@ -198,6 +199,7 @@ impl Client {
                 login: StdMutex::default(),
                 deduplicates: std::sync::OnceLock::new(),
                 dialing: StdMutex::default(),
+                turns: session::Turns::new(),
                 background,
             }),
         }

@@ -12,9 +12,9 @@ use tonic::{Code, Request, Status, metadata::AsciiMetadataValue};
 use crate::{
     Client, Error,
     call::{AttemptOutcome, classify, repeatable_unary},
-    link::Link,
     locked,
     options::{Credentials, Password},
+    router::Link,
 };
 
 /// A session's token is replaced at this age, or up to one check later. By default, a token lasts five minutes.

@@ -18,9 +18,9 @@ use tonic::{Request, metadata::AsciiMetadataValue};
 use crate::{
     Client, Error,
     call::{AttemptOutcome, classify, repeatable_unary},
-    link::Link,
     login::header_value,
     namespace::Namespace,
+    router::Link,
 };
 
 const MAX_FILE_BYTES: u64 = 64 << 10;

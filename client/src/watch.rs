@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 use crate::{
     Client, Error, EventType, Keys,
     call::{AttemptOutcome, classify, messages},
-    link::MonitoredStream,
+    router::MonitoredStream,
 };
 use continuity::Observed;
 

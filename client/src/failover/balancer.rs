@@ -17,10 +17,18 @@ use tonic::{body::Body, codegen::Service, transport::Channel};
 use super::Connection;
 use crate::{locked, store::BoxFuture};
 
-/// The wait before a call's second copy. Each later wait is an eighth longer.
-const FIRST_COPY_DELAY: Duration = Duration::from_millis(500);
+/// The waits before the first copy. About ten urgent attempts fit in the time that a default session has left.
+pub(crate) const CALL_COPY_DELAY: Duration = Duration::from_millis(500);
+pub(crate) const URGENT_COPY_DELAY: Duration = Duration::from_millis(200);
 /// These fit in the default deadline. If a third of the calls reach a silent member, all do for one call in 59,000.
 const MAX_COPIES: usize = 10;
+
+/// Returns the wait before the next copy of a call. Each is an eighth longer than the last. The jitter keeps several
+/// callers from falling into step with a balancer's rotation.
+pub(crate) fn copy_delay(first: Duration, copies: usize) -> Duration {
+    let delay = (0..copies).fold(first, |delay, _| delay * 9 / 8);
+    delay.mul_f64(rand::random_range(7.0 / 8.0..9.0 / 8.0))
+}
 
 impl Connection {
     /// Returns false if all calls on this connection are known to reach the same member.
@@ -38,8 +46,8 @@ impl Connection {
 
         let mut copies = vec![Box::pin(send())];
         let mut may_repeat = Some(may_repeat);
-        let mut delay = FIRST_COPY_DELAY;
         loop {
+            let delay = copy_delay(CALL_COPY_DELAY, copies.len() - 1);
             let has_room = copies.len() < MAX_COPIES;
             let first = poll_fn(|cx| {
                 copies.iter_mut().map(|copy| copy.as_mut().poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
@@ -60,7 +68,6 @@ impl Connection {
             }
 
             copies.push(Box::pin(send()));
-            delay = delay * 9 / 8;
         }
     }
 }

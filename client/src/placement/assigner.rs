@@ -160,8 +160,8 @@ pub struct Shard {
     pub(super) held: watch::Receiver<()>,
     /// Its key was found deleted or overwritten.
     pub(super) is_lost: Arc<AtomicBool>,
-    /// Tells the member that the application has seen a lapse of protection, and may have stopped serving the shard.
-    pub(super) has_lapsed: watch::Sender<bool>,
+    /// Tells the member that the application has found the session unprotected, and may have stopped serving the shard.
+    pub(super) was_unprotected: watch::Sender<bool>,
 }
 
 debug_fields!(Shard { number: number, token: token });
@@ -204,7 +204,7 @@ impl Shard {
 
         let is_alive = self.lease.state() == State::Alive;
         if !is_alive {
-            self.has_lapsed.send_replace(true);
+            self.was_unprotected.send_replace(true);
         }
         is_alive
     }
@@ -225,11 +225,11 @@ impl Shard {
             until_lost(&*self.assigner.prefix.store, key, |kv| kv.mod_revision == self.token).await;
             self.is_lost.store(true, Relaxed);
         };
-        let lapsed = async {
+        let unprotected = async {
             self.lease.unprotected().await;
-            self.has_lapsed.send_replace(true);
+            self.was_unprotected.send_replace(true);
         };
         // The worker releases the shard, the session may have expired, or the owner key is deleted or overwritten.
-        checked_wait(|| !self.is_protected(), either(either(self.held.clone().changed(), lapsed), taken)).await;
+        checked_wait(|| !self.is_protected(), either(either(self.held.clone().changed(), unprotected), taken)).await;
     }
 }

@@ -12,7 +12,7 @@
 //! A shard is *protected* while the application may assume that no other worker has it. In the plan, workers are called
 //! *nodes*.
 //!
-//! A *lapse* of the session's protection stops the work on all shards, even if the session then recovers. The worker
+//! An unprotected session stops the work on all shards, even if the session then recovers. The worker
 //! therefore takes them through the same three steps, back to itself, and the application starts that work again.
 //!
 //! *Invariants*: a shard stops being protected before its release is sent. Its token is never used again, because a
@@ -66,8 +66,8 @@ pub struct Member {
     /// The last token of each shard that this worker gave up, recorded when it revokes the shard or prepares a release.
     /// An owner key that still has this token must be deleted, even if the plan has returned the shard to this worker.
     spent_tokens: BTreeMap<u32, i64>,
-    /// Shared with the held shards, which can see a lapse that is over before this member runs again.
-    has_lapsed: watch::Sender<bool>,
+    /// Shared with the held shards, which can see an unprotected period that is over before this member runs again.
+    was_unprotected: watch::Sender<bool>,
     /// Marks held shards as lost even while the application blocks.
     monitor: Option<BackgroundTask>,
 }
@@ -89,7 +89,7 @@ impl Member {
             id,
             held: BTreeMap::new(),
             spent_tokens: BTreeMap::new(),
-            has_lapsed: watch::Sender::new(false),
+            was_unprotected: watch::Sender::new(false),
             monitor: None,
         };
         member.put_worker_key(Vec::new(), weight).await?;
@@ -117,7 +117,7 @@ impl Member {
     /// Releases revoked shards and waits for the next change. Shards move only while this is awaited. It is cancel-safe
     /// and can be called again after an error.
     ///
-    /// When the session's protection lapses, all shards are revoked at once. If the session recovers, they are gained
+    /// When the session becomes unprotected, all shards are revoked at once. If the session recovers, they are gained
     /// again, with new tokens.
     ///
     /// # Errors
@@ -125,12 +125,12 @@ impl Member {
     pub async fn next(&mut self) -> Result<Moves, Error> {
         if self.shards().next().is_some() {
             let lease = Arc::clone(&self.lease);
-            let mut seen_by_shard = self.has_lapsed.subscribe();
-            let lapse = either(lease.unprotected(), seen_by_shard.changed());
-            if let Some(moves) = cancel_on(lapse, self.wait_for_moves()).await {
+            let mut seen_by_shard = self.was_unprotected.subscribe();
+            let unprotected = either(lease.unprotected(), seen_by_shard.changed());
+            if let Some(moves) = cancel_on(unprotected, self.wait_for_moves()).await {
                 return moves;
             }
-            self.has_lapsed.send_replace(true);
+            self.was_unprotected.send_replace(true);
         }
         self.wait_for_moves().await
     }
@@ -147,11 +147,11 @@ impl Member {
     }
 
     /// Makes all progress possible without waiting for other workers. Returns the changes and the revision read,
-    /// which is 0 if a lapse has revoked the shards.
+    /// which is 0 if the shards were revoked as unprotected.
     pub(crate) async fn step(&mut self) -> Result<(Moves, i64), Error> {
         // By calling again, the application has finished with the shards that the previous step revoked.
         self.held.retain(|_, held| !held.is_revoked);
-        let revoked = self.revoke_after_lapse();
+        let revoked = self.revoke_if_unprotected();
         if self.lease.state() == State::Lost {
             self.held.clear();
             return Err(Error::SessionLost);
@@ -195,14 +195,14 @@ impl Member {
         Err(Error::Contended)
     }
 
-    /// Revokes and returns all held shards if their protection has lapsed. It needs no request, so it works in an outage.
-    fn revoke_after_lapse(&mut self) -> Vec<Shard> {
-        if !*self.has_lapsed.borrow() && self.lease.state() == State::Alive {
+    /// Revokes and returns all held shards if they have been unprotected. It needs no request, so it works in an outage.
+    fn revoke_if_unprotected(&mut self) -> Vec<Shard> {
+        if !*self.was_unprotected.borrow() && self.lease.state() == State::Alive {
             return Vec::new();
         }
 
         // A late report by one of these shards must not revoke their successors.
-        self.has_lapsed = watch::Sender::new(false);
+        self.was_unprotected = watch::Sender::new(false);
         for (number, held) in &mut self.held {
             held.is_revoked = true;
             self.spent_tokens.insert(*number, held.shard.token);
@@ -261,7 +261,7 @@ impl Member {
                     lease: Arc::clone(&self.lease),
                     held,
                     is_lost: Arc::default(),
-                    has_lapsed: self.has_lapsed.clone(),
+                    was_unprotected: self.was_unprotected.clone(),
                 };
                 moves.gained.push(shard.clone());
                 entry.insert(HeldShard { shard, is_revoked: false, _protects: protects });

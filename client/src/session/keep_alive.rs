@@ -7,7 +7,7 @@
 //! so no other client can get them.
 //!
 //! The task prefers the server's `LockSession` stream. If the server lacks it, the client emulates the locks
-//! (`fallback`). If the server has no sessions either, as in etcd, the session is a plain lease.
+//! (`adapter`). If the server has no sessions either, as in etcd, the session is a plain lease.
 
 use std::{
     future::pending,
@@ -22,27 +22,25 @@ use conclave_proto::{
     lock_stream::{LockSessionResponse, SessionStream},
 };
 use tokio::{
-    sync::{Notify, oneshot},
+    sync::{Notify, SemaphorePermit, oneshot},
     task::JoinSet,
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 use tonic::{Code, Status};
 
-use super::{SessionOptions, SessionShared, stream::Stream, timing::Timing};
+use super::{SessionOptions, SessionShared, Turns, stream::Stream, timing::Timing};
 use crate::{
     Client, Error,
     call::{AttemptOutcome, Repeat, TOO_MANY_REQUESTS, classify, is_broken, unavailable_on},
-    link::Link,
+    failover::{CALL_COPY_DELAY, URGENT_COPY_DELAY, copy_delay},
     locked,
+    router::Link,
     status::TOO_MANY_LEASES,
     store::{cancel_on, either},
 };
 
-/// Delay between connection attempts. `reopen` starts with this, and backs off.
+/// Delay between connection attempts. `resume` starts with this, and backs off.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Behind a balancer, an unanswered start is repeated after this time. Each later wait is a quarter longer, so that eight
-/// attempts fit in the time for which a default session stays protected.
-const FIRST_REPEAT_DELAY: Duration = Duration::from_millis(200);
 /// A refused session is requested once for each endpoint, but at least this often, because one endpoint may lead to several members.
 const MIN_REQUESTS_WHEN_FULL: usize = 3;
 /// How long to wait for the server to confirm a close, and then for the revocation that replaces it.
@@ -79,7 +77,7 @@ struct KeepAliveTask {
 enum StreamKind {
     /// The server's `LockSession` stream.
     Native,
-    /// The client's emulation of that stream (`fallback`).
+    /// The client's emulation of that stream (`adapter`).
     Emulated,
 }
 
@@ -205,8 +203,10 @@ impl KeepAliveTask {
         // Earlier streams stay open, because the end of the newest one that reached a member starts the grace period.
         let mut overdue = JoinSet::new();
         let mut answered: Vec<(Started, Duration)> = Vec::new();
-        let mut delay = FIRST_REPEAT_DELAY;
+        // No lock is at risk in a new session, and each stream can create a lease.
+        let first_delay = if self.session == 0 { CALL_COPY_DELAY } else { URGENT_COPY_DELAY };
         loop {
+            let delay = copy_delay(first_delay, overdue.len() + answered.len());
             let sent = Instant::now();
             let mut newest = Box::pin(self.start(link, StreamKind::Native));
             loop {
@@ -222,7 +222,6 @@ impl KeepAliveTask {
 
             overdue.spawn(async move { (newest.await, sent.elapsed()) });
             self.stream_number += 1;
-            delay = delay * 5 / 4;
         }
     }
 
@@ -290,10 +289,10 @@ impl KeepAliveTask {
             // Keep the old stream open until it is replaced: closing it would make the session expire sooner.
             let closing = Arc::clone(&self.closing);
             let closed_by_application = either(closing.notified(), &mut dropped);
-            let Some(reopened) = cancel_on(closed_by_application, self.reopen(failure)).await else {
+            let Some(resumed) = cancel_on(closed_by_application, self.resume(failure)).await else {
                 return self.revoke().await;
             };
-            match reopened {
+            match resumed {
                 Some(next) => (stream, link) = next,
                 None => break,
             }
@@ -301,10 +300,14 @@ impl KeepAliveTask {
         tracing::warn!(session = self.session, "session lost");
     }
 
+    /// Returns the time since the last confirmed heartbeat was sent.
+    fn silence(&self) -> Duration {
+        Duration::from_millis(self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.silent_ms(now_ms)))
+    }
+
     /// Returns when the session counts as lost, unless a member responds.
     fn expiry(&self) -> Instant {
-        let silent_ms = self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.silent_ms(now_ms));
-        Instant::now() + self.options.ttl.saturating_sub(Duration::from_millis(silent_ms))
+        Instant::now() + self.options.ttl.saturating_sub(self.silence())
     }
 
     /// Sends heartbeats until the session or stream ends.
@@ -317,8 +320,7 @@ impl KeepAliveTask {
         let timing = Timing::new(self.options, self.is_lease);
 
         // The start of the stream counts as the first heartbeat.
-        let since_start =
-            Duration::from_millis(self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.silent_ms(now_ms)));
+        let since_start = self.silence();
         let name = SessionStream { session: self.session, stream: self.stream_number };
         let mut participant =
             link.heartbeats.join(name, Arc::clone(&self.shared), timing, Instant::now() - since_start);
@@ -387,7 +389,7 @@ impl KeepAliveTask {
 
     /// Opens a stream on any healthy member. `failure` says how the last stream broke, if it did. Returns `None` if the
     /// session ended or its TTL passed without a response.
-    async fn reopen(&mut self, mut failure: Option<(Link, Status)>) -> Option<(Stream, Link)> {
+    async fn resume(&mut self, mut failure: Option<(Link, Status)>) -> Option<(Stream, Link)> {
         let Timing { interval, response_timeout, .. } = Timing::new(self.options, self.is_lease);
         // Resuming waits for the leader. While the member is healthy, starting again elsewhere would only add load.
         let resume_timeout = response_timeout.max(self.options.ttl / 3);
@@ -399,6 +401,7 @@ impl KeepAliveTask {
                 timeout_at(until, self.recover_from(&link, &status)).await.ok()?;
             }
 
+            let turn = self.await_turn(&client.shared.turns).await;
             let link = match self.client.link(until).await {
                 Ok(link) => link,
                 // The new password may arrive in time. `link` pauses between logins.
@@ -417,6 +420,8 @@ impl KeepAliveTask {
                     continue;
                 }
             };
+            drop(turn);
+
             match opened {
                 Ok(stream) => return stream.map(|stream| (stream, link)),
                 Err(status) => failure = Some((link, status)),
@@ -425,6 +430,14 @@ impl KeepAliveTask {
             pause = (pause * 3 / 2).min(interval);
         }
         None
+    }
+
+    async fn await_turn<'a>(&self, turns: &'a Turns) -> Option<SemaphorePermit<'a>> {
+        // Locks lose their protection before the session ends, so they go first.
+        if !locked(&self.shared.locks).is_empty() {
+            return None;
+        }
+        turns.await_turn(self.options.grace.min(self.options.ttl / 2), self.silence()).await
     }
 
     /// Prepares the client for the next stream, after one failed on `link`.

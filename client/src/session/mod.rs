@@ -1,14 +1,15 @@
 //! Sessions. Their keys are deleted soon after the holder dies, and the holder knows how long they are guaranteed to
 //! remain.
 
-mod fallback;
-mod group;
-mod heartbeat;
+mod adapter;
+mod heartbeats;
 mod keep_alive;
+mod protection;
 mod retired;
 mod stream;
 mod table;
 mod timing;
+mod turns;
 
 use std::{
     sync::{
@@ -18,13 +19,14 @@ use std::{
     time::Duration,
 };
 
-pub(crate) use group::HeartbeatGroup;
-pub use heartbeat::{Heartbeat, State};
+pub(crate) use heartbeats::HeartbeatGroup;
+pub use protection::{Heartbeat, State};
 pub(crate) use table::{Events, LockTable};
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep},
 };
+pub(crate) use turns::Turns;
 
 use crate::{
     Bytes, Client, Election, Error, Mutex, RwLock, Semaphore,
@@ -106,9 +108,9 @@ struct SessionShared {
     /// Its times are those of [`clock::now_ms`].
     heartbeat: StdMutex<Heartbeat>,
     locks: StdMutex<LockTable>,
-    /// The current server lacks the `LockSession` RPC, so `fallback` emulates it.
+    /// The current server lacks the `LockSession` RPC, so `adapter` emulates it.
     is_emulated: AtomicBool,
-    /// How often the session has left jeopardy. It shows a lapse of protection to a task that did not run during it.
+    /// How often the session has become protected again. It shows an unprotected period to a task that did not run during it.
     recoveries: AtomicU64,
     /// Signalled on each renewal and when the session ends.
     changed: watch::Sender<()>,
@@ -126,17 +128,17 @@ impl SessionShared {
 
     fn acknowledge(&self, beat: u64, safe_ms: u64) {
         self.with_heartbeat(|heartbeat, now_ms| {
-            let was_in_jeopardy = heartbeat.state(now_ms) == State::InJeopardy;
+            let was_unprotected = heartbeat.state(now_ms) == State::InJeopardy;
             heartbeat.acknowledge(beat, safe_ms);
-            if was_in_jeopardy && heartbeat.state(now_ms) == State::Alive {
+            if was_unprotected && heartbeat.state(now_ms) == State::Alive {
                 self.recoveries.fetch_add(1, Relaxed);
             }
         });
         self.changed.send_replace(());
     }
 
-    /// Accepts the promise for another session's heartbeat, and returns whether it did. A session leaves jeopardy only
-    /// by its own stream, where the loss of a lock comes before the status.
+    /// Accepts the promise for another session's heartbeat, and returns whether it did. Protection returns only
+    /// by the session's own stream, where the loss of a lock comes before the status.
     fn extend_if_alive(&self, sent_ms: u64, safe_ms: u64) -> bool {
         let mut heartbeat = locked(&self.heartbeat);
         if heartbeat.state(clock::now_ms()) != State::Alive {
@@ -222,13 +224,13 @@ impl Session {
         self.inner.shared.ended().await;
     }
 
-    /// Completes when other clients may hold the session's locks. Either the session has ended, or it is *in jeopardy*:
+    /// Completes when other clients may hold the session's locks. Either the session has ended, or it is *unprotected*:
     /// the cluster has not confirmed it recently, though it may still recover.
     pub async fn unprotected(&self) {
         self.unprotected_within(Duration::ZERO).await;
     }
 
-    /// Completes when the session will be in jeopardy within `notice` unless renewed, for work that takes time to stop.
+    /// Completes when the session will be unprotected within `notice` unless renewed, for work that takes time to stop.
     /// A `notice` above a third of `grace` can fire on a healthy session.
     pub async fn unprotected_within(&self, notice: Duration) {
         let mut changes = self.inner.shared.changed.subscribe();

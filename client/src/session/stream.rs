@@ -8,8 +8,8 @@ use tokio::sync::mpsc;
 use tokio_stream::{StreamExt, wrappers::UnboundedReceiverStream};
 use tonic::{Status, Streaming};
 
-use super::{fallback::Fallback, table::Requests};
-use crate::{Client, link::Link};
+use super::{adapter::Adapter, table::Requests};
+use crate::{Client, router::Link};
 
 pub(super) struct Stream {
     requests: mpsc::UnboundedSender<Request>,
@@ -20,7 +20,7 @@ pub(super) struct Stream {
 
 enum Responses {
     Native(Box<Streaming<LockSessionResponse>>),
-    Emulated(Box<Fallback>),
+    Emulated(Box<Adapter>),
 }
 
 impl Stream {
@@ -45,8 +45,8 @@ impl Stream {
         is_lease: bool,
     ) -> Result<Self, Status> {
         let sender = requests.sender.clone();
-        let fallback = Box::pin(Fallback::open(client, link, requests, is_lease)).await?;
-        Ok(Self { requests: sender, heartbeats: None, responses: Responses::Emulated(Box::new(fallback)) })
+        let adapter = Box::pin(Adapter::open(client, link, requests, is_lease)).await?;
+        Ok(Self { requests: sender, heartbeats: None, responses: Responses::Emulated(Box::new(adapter)) })
     }
 
     pub(super) fn send(&self, request: Request) {
@@ -66,7 +66,7 @@ impl Stream {
     pub(super) async fn next_response(&mut self) -> Result<LockSessionResponse, Status> {
         match &mut self.responses {
             Responses::Native(responses) => responses.message().await?.ok_or_else(ended),
-            Responses::Emulated(fallback) => fallback.next_response().await,
+            Responses::Emulated(adapter) => adapter.next_response().await,
         }
     }
 }

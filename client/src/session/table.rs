@@ -42,6 +42,10 @@ pub(crate) struct LockTable {
 }
 
 impl LockTable {
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     /// Sends a request under a new ID, and returns that.
     pub(crate) fn acquire(&mut self, mut request: AcquireLock) -> Result<(u64, Events), Error> {
         if self.stream.is_none() {

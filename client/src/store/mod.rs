@@ -167,7 +167,7 @@ pub(crate) async fn either(first: impl Future, second: impl Future) {
     }
 }
 
-/// Waits while the session is in jeopardy, because work that started then would be cancelled at once.
+/// Waits while the session is unprotected, because work that started then would be cancelled at once.
 pub(crate) async fn until_protected(store: &dyn Store, lease: &dyn Lease) -> Result<(), Error> {
     const CHECK_INTERVAL_MS: u64 = 50;
 

@@ -14,7 +14,7 @@ const SHARED: &[&[(&str, &str)]] = &[
     ],
     &[
         ("crates/api/src/lock_session/context.rs", "PLACE_BITS"),
-        ("client/src/session/fallback/mod.rs", "PLACE_BITS"),
+        ("client/src/session/adapter/mod.rs", "PLACE_BITS"),
         ("clients/go/adapter.go", "placeBits"),
         ("clients/python/conclave/_adapter.py", "_PLACE_BITS"),
     ],

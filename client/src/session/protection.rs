@@ -10,7 +10,7 @@ const MAX_UNACKNOWLEDGED: usize = 64;
 pub enum State {
     /// No other client can hold its locks.
     Alive,
-    /// The cluster has not responded recently, so the locks may be lost. The session may recover.
+    /// Unprotected: the cluster has not responded recently, so the locks may be lost. The session may recover.
     InJeopardy,
     /// The session has ended.
     Lost,

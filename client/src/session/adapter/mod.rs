@@ -37,7 +37,7 @@ use tonic::{Code, Status};
 
 use self::heartbeats::Heartbeats;
 use super::{stream::ended, table::Requests};
-use crate::{Client, Error, link::Link, locked};
+use crate::{Client, Error, locked, router::Link};
 
 /// A place is `stream number << PLACE_BITS | n`, for the nth key that the stream creates.
 const PLACE_BITS: u32 = 32;
@@ -52,7 +52,7 @@ struct Context {
     keys: Mutex<BTreeMap<Bytes, KeyState>>,
     /// Until this time, a delayed write may create a key that nobody wants. After it, sweeps are skipped.
     sweep_until: Mutex<Instant>,
-    /// Leads to `Fallback::events`. It needs no bound, because it holds at most three events for each acquisition.
+    /// Leads to `Adapter::events`. It needs no bound, because it holds at most three events for each acquisition.
     events: mpsc::UnboundedSender<LockEvent>,
 }
 
@@ -94,7 +94,7 @@ struct Acquisition {
 }
 
 /// One emulated stream. Dropping it aborts its tasks.
-pub(super) struct Fallback {
+pub(super) struct Adapter {
     context: Arc<Context>,
     heartbeats: Heartbeats,
     requests: mpsc::UnboundedReceiver<Request>,
@@ -108,7 +108,7 @@ pub(super) struct Fallback {
     events: mpsc::UnboundedReceiver<LockEvent>,
 }
 
-impl Fallback {
+impl Adapter {
     /// Starts an emulated stream. `is_lease` means that the server has no sessions, so the session is a plain lease.
     pub(super) async fn open(client: &Client, link: &Link, requests: Requests, is_lease: bool) -> Result<Self, Status> {
         let Requests { receiver: mut requests, may_have_stale_keys, .. } = requests;
@@ -129,7 +129,7 @@ impl Fallback {
             sweep_until: Mutex::new(Instant::now()),
             events: event_sender,
         });
-        let mut fallback = Self {
+        let mut adapter = Self {
             context: Arc::clone(&context),
             heartbeats,
             requests,
@@ -143,27 +143,27 @@ impl Fallback {
 
         // The start is followed by one request for each acquisition that continues from an earlier stream.
         for _ in 0..resumed_count {
-            let request = fallback.requests.try_recv().map_err(|_| ended())?;
-            fallback.handle(request)?;
+            let request = adapter.requests.try_recv().map_err(|_| ended())?;
+            adapter.handle(request)?;
         }
 
         // The first heartbeat status tells the application that its locks are safe again. So the same response must
         // list the locks whose keys have vanished while there was no stream.
         let events = audit::lost_keys(&context).await.map_err(stream_failure)?;
         for lost in &events {
-            fallback.begin_release(lost.id);
+            adapter.begin_release(lost.id);
         }
-        fallback.first_response = Some(LockSessionResponse { events, status: Some(status), ..Default::default() });
+        adapter.first_response = Some(LockSessionResponse { events, status: Some(status), ..Default::default() });
         if may_have_stale_keys {
             // Sweep for as long as a write of an earlier stream may still arrive.
             audit::expect_late_writes(&context);
         }
-        fallback.tasks.spawn(audit::run(
+        adapter.tasks.spawn(audit::run(
             context,
             Duration::from_millis(open.ttl_ms.unsigned_abs()),
             first_sweep_running,
         ));
-        Ok(fallback)
+        Ok(adapter)
     }
 
     /// Handles requests until there is a lock event or a heartbeat status to return.

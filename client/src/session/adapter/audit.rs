@@ -1,6 +1,6 @@
 //! Compares a stream's lock keys with the store, once a second while it has any.
 //!
-//! The *stream* is the session stream that `fallback` emulates for servers without one. When it fails, the session
+//! The *stream* is the session stream that the adapter emulates for servers without one. When it fails, the session
 //! continues on a new one.
 //!
 //! `context.keys` lists the keys that the stream's acquisitions use. The store can differ from it in two ways:

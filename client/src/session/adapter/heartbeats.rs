@@ -16,7 +16,7 @@ use tonic::{Status, Streaming};
 use crate::{
     Client,
     call::{KEEP_ALIVE, messages},
-    link::Link,
+    router::Link,
     session::stream::ended,
 };
 
