@@ -139,7 +139,7 @@ async fn follow(
     client: &Client,
     seen: &mut Vec<Event>,
     first: i64,
-    timed_out: Duration,
+    timeout: Duration,
     until: &AtomicI64,
     note: &impl Fn(i64),
 ) -> Result<()> {
@@ -153,7 +153,7 @@ async fn follow(
     };
     requests.send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await?;
     while last(seen) < until.load(SeqCst) {
-        let Ok(Ok(Some(response))) = tokio::time::timeout(timed_out, responses.message()).await else { return Ok(()) };
+        let Ok(Ok(Some(response))) = tokio::time::timeout(timeout, responses.message()).await else { return Ok(()) };
         if response.canceled {
             // Leader loss only cancels watches that require a leader, and these do not.
             bail!("a watch was cancelled: {response:?}");

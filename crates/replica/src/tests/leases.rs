@@ -116,7 +116,7 @@ impl World {
         self.group.member(id).running.is_some()
     }
 
-    fn request_rotation(&mut self, id: u64) {
+    fn request_renewal(&mut self, id: u64) {
         self.tokens += 1;
         // Stop renewing the leases one by one, so that they expire.
         let first = 1 + (self.group.now_ms / 6_000) as i64;
@@ -227,7 +227,7 @@ impl World {
             2..=5 => self.group.cut.clear(),
             6..=16 if !self.runs(id) => drop(self.group.start(id)),
             17 if self.runs(id) => drop(self.group.drive(id, vec![Input::StepDown])),
-            19..=60 if self.runs(id) => self.request_rotation(id),
+            19..=60 if self.runs(id) => self.request_renewal(id),
             61..=80 if self.runs(id) => self.expire(id),
             81..=140 if self.runs(id) => drop(self.group.persist(id, 2)),
             141..=200 if self.runs(id) => {

@@ -304,11 +304,11 @@ fn compare(word: &str) -> Parsed<pb::Compare> {
         (">", CompareResult::Greater),
         ("<", CompareResult::Less),
     ];
-    let ((remaining, right), result) = results
+    let ((left, right), result) = results
         .into_iter()
         .find_map(|(sign, result)| word.split_once(sign).map(|parts| (parts, result)))
         .ok_or_else(|| format!("{word} compares nothing"))?;
-    let (range, target) = remaining.rsplit_once('.').ok_or_else(|| format!("{remaining} has no target"))?;
+    let (range, target) = left.rsplit_once('.').ok_or_else(|| format!("{left} has no target"))?;
     let (key, range_end) = bounds(range);
     let number = || right.parse::<i64>().map_err(|_| format!("{right} is no number"));
     let (target, union) = match target {

@@ -107,11 +107,11 @@ fn a_crash_between_batches_does_not_change_the_result() {
     assert!(crashes > 40, "only {crashes} crashes");
 }
 
-fn same(remaining: &Dump, right: &Dump, description: &str) {
-    for (remaining, right) in remaining.iter().zip(right) {
-        assert_eq!(remaining, right, "{description}");
+fn same(left: &Dump, right: &Dump, description: &str) {
+    for (left, right) in left.iter().zip(right) {
+        assert_eq!(left, right, "{description}");
     }
-    assert_eq!(remaining.len(), right.len(), "{description}");
+    assert_eq!(left.len(), right.len(), "{description}");
 }
 
 /// A resumed entry has the same outcome, but lacks the events and key-values from before the crash.

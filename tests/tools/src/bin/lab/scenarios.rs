@@ -170,9 +170,9 @@ async fn manual_operations(subject: &TestCluster) -> Result<()> {
 }
 
 /// Runs a `kubectl conclave` command to completion.
-fn conclave(subject: &TestCluster, description: &str, member: &str) -> Result<()> {
-    let status = Command::new("kubectl-conclave").args([description, &subject.name, member]).status()?;
-    ensure!(status.success(), "kubectl conclave {description} {} {member}: {status}", subject.name);
+fn conclave(subject: &TestCluster, subcommand: &str, member: &str) -> Result<()> {
+    let status = Command::new("kubectl-conclave").args([subcommand, &subject.name, member]).status()?;
+    ensure!(status.success(), "kubectl conclave {subcommand} {} {member}: {status}", subject.name);
     Ok(())
 }
 
