@@ -1,4 +1,4 @@
-"""Stands in for LockSession/Run on members of version 0.1.0, as docs/clients/protocol.md describes.
+"""Stands in for LockSession/Run on members of version 0.1.0.
 
 The session sends an `Adapter` the same requests as a real stream, and gets the same responses. The adapter turns them
 into the older calls Session/Hold, Lock/Acquire and Lock/Release.

@@ -1,16 +1,38 @@
-"""The public client. It checks its arguments, and leaves all work to a `Core`."""
+"""The public client. It checks its arguments, reads certificates, and leaves all other work to a `Core`."""
 
+import codecs
+import os
 from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
 from typing import Self
 
 import grpc
 
 from ._connection import Endpoint
 from ._core import Core, as_bytes
-from ._credentials import File, absolute, read_tls
 from ._login import PasswordLogin
 from ._token_file import TokenFile
+
+File = str | os.PathLike[str]
+
+
+def _absolute(file: File | None) -> Path | None:
+    """Return a path that survives a change of directory. Links stay, because a renewal may redirect them."""
+    return None if file is None else Path(file).absolute()
+
+
+def _read_tls(ca: Path | None, certificate: Path | None, key: Path | None) -> grpc.ChannelCredentials:
+    return grpc.ssl_channel_credentials(_read_pem(ca), _read_pem(key), _read_pem(certificate))
+
+
+def _read_pem(file: Path | None) -> bytes | None:
+    if file is None:
+        return None
+    content = file.read_bytes().removeprefix(codecs.BOM_UTF8)
+    if b"-----END " not in content:
+        raise OSError(f"{file} is not a complete PEM file")
+    return content
 
 
 class Client:
@@ -53,11 +75,11 @@ class Client:
         if token_file is not None and (user or password):
             raise ValueError("give either token_file or a user and password")
 
-        read_files = partial(read_tls, absolute(ca_file), absolute(cert_file), absolute(key_file))
+        read_files = partial(_read_tls, _absolute(ca_file), _absolute(cert_file), _absolute(key_file))
         # Report a wrong path now. Later, a file may be missing only because it is being renewed.
         read_files()
-        login = PasswordLogin(user, password, absolute(password_file))
-        token_path = absolute(token_file)
+        login = PasswordLogin(user, password, _absolute(password_file))
+        token_path = _absolute(token_file)
         tokens = TokenFile(token_path) if token_path else None
 
         listed = endpoints.split(",") if isinstance(endpoints, str) else endpoints

@@ -1,6 +1,5 @@
 """An endpoint, the addresses of its name, and a connection to one of them."""
 
-import math
 import socket
 from collections.abc import Iterator
 from typing import TypeVar
@@ -23,10 +22,6 @@ ATTEMPT_TIMEOUT_S = 2.0
 MAX_ATTEMPT_TIMEOUT_S = 32.0
 REQUIRE_LEADER: Metadata = (("hasleader", "true"),)
 _LOOKUP_WAIT_S = 0.1
-# Round robin takes this many probes to each of up to five members, and the next call to another than the last call.
-_PROBES_AT_ONCE = 6
-# A probe is left behind when it has taken this many times as long as those that passed.
-_LATE_PROBE_FACTOR = 3
 # An encoded grpc.health.v1.HealthCheckResponse.
 _NOT_SERVING = b"\x08\x02"
 _CHANNEL_OPTIONS = [
@@ -93,52 +88,14 @@ class Endpoint:
             self._looking_up.release()
 
 
-class Probes:
-    """Health checks that are sent together. One passes if its member responds and has a leader."""
-
-    def __init__(self, connection: "Connection", count: int, timeout: float) -> None:
-        self.sent = _clock.now()
-        self.done = Signal()
-        self.failures: list[ConnectionError] = []
-        self._count = count
-        # How long each probe that passed has taken.
-        self._durations: list[float] = []
-
-        check = connection.unary("/grpc.health.v1.Health/Check")
-        with native_grpc():
-            for _ in range(count):
-                check.future(b"", timeout=timeout, metadata=REQUIRE_LEADER).add_done_callback(self._record)
-
-    @property
-    def passed(self) -> int:
-        return len(self._durations)
-
-    @property
-    def quickest(self) -> float:
-        return min(self._durations, default=math.inf)
-
-    def are_split(self, call_began: float) -> bool:
-        """Return whether some have left both the call and the others behind, which a single member would not cause."""
-        waited = _clock.now() - max(self.sent, call_began)
-        return 0 < self.passed < self._count and waited > _LATE_PROBE_FACTOR * max(self._durations)
-
-    def _record(self, call: "grpc.Future[bytes]") -> None:
-        if failure := _probe_failure(call):
-            self.failures.append(failure)
-        else:
-            self._durations.append(_clock.now() - self.sent)
-        if self.passed + len(self.failures) == self._count:
-            self.done.set()
-
-
-def _probe_failure(call: "grpc.Future[bytes]") -> ConnectionError | None:
-    try:
-        return NotServingError("the member is not serving") if call.result() == _NOT_SERVING else None
-    except grpc.RpcError as error:
-        if not is_transient(error):
-            return None  # A rejection counts as a response.
-        reason = reason_of(error)
-        return NotServingError(reason) if reason.startswith("etcdserver:") else ConnectionError(reason)
+def probe_failure(probe: "grpc.Future[bytes]") -> ConnectionError | None:
+    """Wait for a probe. It passes if its member responds and has a leader."""
+    if not isinstance(error := probe.exception(), grpc.RpcError):
+        return NotServingError("the member is not serving") if probe.result() == _NOT_SERVING else None
+    if not is_transient(error):
+        return None  # A rejection counts as a response.
+    reason = reason_of(error)
+    return NotServingError(reason) if reason.startswith("etcdserver:") else ConnectionError(reason)
 
 
 class Connection:
@@ -152,16 +109,13 @@ class Connection:
         # A cautious estimate of the bytes that this connection can send in a second.
         self.upload_rate: float = LARGE_BYTES
         # The probe that was sent when `writes` last became large. A later one would wait behind them.
-        self.probe_ahead: Probes | None = None
+        self.probe_ahead: grpc.Future[bytes] | None = None
         # Set when the client gives up on it.
         self.failed = Signal()
         # When each member last responded on it, by ID.
         self.heard_at: dict[int, float] = {}
-        # Whether only some of the probes that were sent together have ever passed.
-        self.was_split = False
-        self._identified_at = -math.inf
-        self._probes: Probes | None = None
-        self._repeated_at = -math.inf
+        # When the latest probe for overdue calls was sent, and whether it has passed.
+        self.shared_probe: tuple[float, Job[bool]] | None = None
 
         options = [*_CHANNEL_OPTIONS, ("grpc.default_authority", authority)]
         with native_grpc():
@@ -170,11 +124,6 @@ class Connection:
             else:
                 self.channel = grpc.insecure_channel(address, options)
 
-    @property
-    def is_balanced(self) -> bool:
-        """Whether its calls have reached several members."""
-        return len(self.heard_at.keys() - {0}) > 1
-
     def close(self) -> None:
         with native_grpc():
             self.channel.close()
@@ -182,9 +131,13 @@ class Connection:
     def unary(self, path: str) -> "grpc.UnaryUnaryMultiCallable[bytes, bytes]":
         return self.channel.unary_unary(path)
 
-    def call(self, path: str, request: Message, metadata: Metadata = (), timeout: float = ATTEMPT_TIMEOUT_S) -> bytes:
+    def start(self, path: str, request: bytes, metadata: Metadata, timeout: float) -> "grpc.Future[bytes]":
+        with native_grpc():
+            return self.unary(path).future(request, timeout=timeout, metadata=metadata)
+
+    def call(self, path: str, request: Message, metadata: Metadata) -> bytes:
         """Only for background threads, because it would block all greenlets."""
-        return self.unary(path)(request.SerializeToString(), timeout=timeout, metadata=metadata)
+        return self.unary(path)(request.SerializeToString(), timeout=ATTEMPT_TIMEOUT_S, metadata=metadata)
 
     def stream(
         self, path: str, requests: Iterator[Message], response: type[Response], metadata: Metadata
@@ -197,39 +150,14 @@ class Connection:
     def record_response(self, encoded: bytes) -> None:
         self.heard_at[etcd.AnyResponse.FromString(encoded).header.member_id] = _clock.now()
 
-    def identify_members(self) -> None:
-        """Find out in the background whether it is balanced. The responses to probes do not name their member."""
-        if _clock.now() < self._identified_at + MAX_ATTEMPT_TIMEOUT_S:
-            return
-        self._identified_at = _clock.now()
-
-        def record(call: "grpc.Future[bytes]") -> None:
-            if call.exception() is None:
-                self.record_response(call.result())
-
-        status = self.unary("/etcdserverpb.Auth/AuthStatus")
-        with native_grpc():
-            for _ in range(_PROBES_AT_ONCE):
-                status.future(b"", timeout=ATTEMPT_TIMEOUT_S).add_done_callback(record)
-
-    def claim_repetition(self, began: float) -> bool:
-        """Return whether a call that began then may be repeated on mere suspicion. Its repetition will not be."""
-        if _clock.now() >= self._repeated_at + MAX_ATTEMPT_TIMEOUT_S:
-            self._repeated_at = _clock.now()
-        return began < self._repeated_at
-
-    def start_probes(self, timeout: float) -> Probes:
-        """Probe every member behind the address. Calls that are overdue at the same time share the result."""
-        if self._probes is None or self._probes.done.is_set():
-            self._probes = Probes(self, _PROBES_AT_ONCE, timeout)
-        return self._probes
+    def start_probe(self, timeout: float) -> "grpc.Future[bytes]":
+        return self.start("/grpc.health.v1.Health/Check", b"", REQUIRE_LEADER, timeout)
 
     def probe(self, timeout: float) -> None:
         """Raise ConnectionError unless one probe passes."""
         try:
-            probes = Probes(self, 1, timeout)
+            failure = probe_failure(self.start_probe(timeout))
         except ValueError as error:  # gRPC's error for a closed channel.
             raise ConnectionError(error) from None
-        probes.done.wait()
-        if probes.failures:
-            raise probes.failures[0]
+        if failure:
+            raise failure

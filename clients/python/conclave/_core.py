@@ -5,7 +5,6 @@ import threading
 import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import TypeVar
@@ -16,6 +15,7 @@ from google.protobuf.message import Message
 from . import _clock, _gevent, _transfer
 from . import _etcd_pb2 as etcd
 from ._backlog import LARGE_BYTES, Backlog
+from ._balancer import BalancerDetector
 from ._connection import ATTEMPT_TIMEOUT_S, REQUIRE_LEADER, RETRY_PAUSE_S, Connection, Endpoint, Metadata
 from ._errors import (
     ClosedError,
@@ -32,10 +32,10 @@ from ._errors import (
     rejection,
 )
 from ._login import PasswordLogin
-from ._overdue import CALL_OVERDUE_S, MisroutedError
 from ._router import Router
 from ._threads import Signal, sleep, spawn, start_clean_up
 from ._token_file import TokenFile
+from ._turns import Turns
 from ._wait_log import WaitLog
 from ._watch_monitor import WatchMonitor
 from ._watchdog import Watchdog
@@ -60,16 +60,6 @@ def as_bytes(text: str | bytes) -> bytes:
     return text.encode() if isinstance(text, str) else text
 
 
-def _connect(router: Router, timeout: float, give_up: Signal | None) -> Connection:
-    deadline = _clock.now() + timeout
-    while give_up and _clock.now() + RETRY_PAUSE_S < deadline:
-        if give_up.is_set():
-            raise UnavailableError("no member responded in time")
-        with suppress(UnavailableError):
-            return router.connect(RETRY_PAUSE_S)
-    return router.connect(deadline - _clock.now())
-
-
 class Core:
     """Thread-safe. `tls` returns the credentials for a new connection."""
 
@@ -88,14 +78,15 @@ class Core:
         self._token_file = token_file
         self._pid = os.getpid()
 
-        self.router = Router(endpoints, tls)
+        self.router = Router(endpoints, tls, BalancerDetector())
         # It connects only when it is needed. See `router_for`.
-        self._bulk_router = Router(endpoints, tls)
+        self._bulk_router = Router(endpoints, tls, self.router.detector)
         self.has_sessions = False
         self._writes_beside_heartbeats = Backlog()
         self.watchdog = Watchdog()
         # Reads have their own, because their short deadlines would make it look through all sessions.
         self._read_watchdog = Watchdog()
+        self.turns = Turns()
         self.watch_monitor = WatchMonitor()
         self._failing_calls = WaitLog("a call keeps failing, retrying: %s")
         # In the event loop's default executor, an outage would hold up the application's other work.
@@ -153,7 +144,7 @@ class Core:
         ageing = self.login.token
 
         def renew(connection: Connection, _: Metadata, deadline: float) -> None:
-            self.login.token_after(ageing, self.router, connection, deadline, CALL_OVERDUE_S)
+            self.login.token_after(ageing, self.router, connection, deadline)
 
         try:
             self.retry(renew)
@@ -166,12 +157,11 @@ class Core:
         timeout: float | None = None,
         *,
         router: Router | None = None,
-        overdue: float = CALL_OVERDUE_S,
         give_up: Signal | None = None,
     ) -> T:
         """Repeat an idempotent attempt at one member after another. Its last argument is a deadline.
 
-        `overdue` applies to a login that the attempt needs. `give_up` ends the retries before the timeout.
+        `give_up` ends the retries before the timeout.
         """
         self.check_process()
         router = router or self.router
@@ -181,17 +171,14 @@ class Core:
         pause = _FIRST_PAUSE_S
         advice = ""
         while True:
-            connection = _connect(router, max(deadline - _clock.now(), ATTEMPT_TIMEOUT_S), give_up)
+            connection = router.connect(max(deadline - _clock.now(), ATTEMPT_TIMEOUT_S), give_up)
             limit = max(deadline, _clock.now() + ATTEMPT_TIMEOUT_S)
             max_pause = _MAX_PAUSE_S
             token = self._token_file.choose() if self._token_file else ""
             try:
                 if self.login.user:
-                    token = self.login.token_after(None, router, connection, limit, overdue)
+                    token = self.login.token_after(None, router, connection, limit)
                 return attempt(connection, (*REQUIRE_LEADER, ("token", token)) if token else REQUIRE_LEADER, limit)
-            except MisroutedError as error:
-                reason = str(error)
-                pause = _FIRST_PAUSE_S
             except OSError as error:
                 reason = str(error)
                 router.leave(connection)
@@ -238,20 +225,23 @@ class Core:
         self.check_process()  # A fork may have copied the backlog's mutex while it was held.
         give_up = give_up or task_cancelled.get()
         encoded = request.SerializeToString()
+        write = partial(_transfer.write, path, encoded, headers, give_up)
         with self._writes_beside_heartbeats.adding(len(encoded)) as backlog:
             router = self.router_for(may_be_large=backlog > LARGE_BYTES)
             if router is self.router:
-                return self._write(router, path, encoded, headers, give_up)
-        return self._write(router, path, encoded, headers, give_up)
+                return self._exchange(router, write, None, give_up)
+        return self._exchange(router, write, None, give_up)
 
-    def _write(self, router: Router, path: str, encoded: bytes, headers: Metadata, give_up: Signal | None) -> bytes:
+    def _exchange(
+        self, router: Router, transfer: _transfer.Transfer, timeout: float | None, give_up: Signal | None
+    ) -> bytes:
         def attempt(connection: Connection, metadata: Metadata, deadline: float) -> bytes:
-            response = _transfer.write(router, connection, path, encoded, metadata + headers, deadline, give_up)
+            response = transfer(router, connection, metadata, deadline)
             connection.record_response(response)
             self.record_success(metadata)
             return response
 
-        return self.retry(attempt, router=router, give_up=give_up)
+        return self.retry(attempt, timeout, router=router, give_up=give_up)
 
     def record_success(self, metadata: Metadata) -> None:
         if self._token_file:
@@ -271,17 +261,9 @@ class Core:
         timeout: float | None = None,
         give_up: Signal | None = None,
     ) -> etcd.RangeResponse:
-        encoded = request.SerializeToString()
+        read = partial(_transfer.read, request.SerializeToString(), self._read_watchdog)
         router = self.router_for(may_be_large=may_be_large)
-        give_up = give_up or task_cancelled.get()
-
-        def attempt(connection: Connection, metadata: Metadata, deadline: float) -> bytes:
-            response = _transfer.read(router, connection, encoded, metadata, deadline, self._read_watchdog)
-            connection.record_response(response)
-            self.record_success(metadata)
-            return response
-
-        return etcd.RangeResponse.FromString(self.retry(attempt, timeout, router=router, give_up=give_up))
+        return etcd.RangeResponse.FromString(self._exchange(router, read, timeout, give_up or task_cancelled.get()))
 
     def list_range(
         self,

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from ._client import Client, core_of
 from ._record import Instance
 from ._roster import Roster
-from ._watch import Watch
+from ._watch import T, Watch
 
 
 @dataclass(frozen=True)
@@ -31,48 +31,42 @@ def instances(client: Client, service: str) -> list[Instance]:
 
 def watch_instances(client: Client, service: str) -> Watch[list[Instance]]:
     """Follow the result of `instances`. Each list is a private copy, so `watch_service_changes` is cheaper."""
-    return _InstancesWatch(client, core_of(client).children(service))
+    return _InstancesWatch(client, service)
 
 
 def watch_service_changes(client: Client, service: str) -> Watch[ServiceChanges]:
     """Yield all instances, even if there are none, and then the net changes since the previous item."""
-    return _ChangesWatch(client, core_of(client).children(service))
+    return _ChangesWatch(client, service)
 
 
-class _InstancesWatch(Watch[list[Instance]]):
-    def __init__(self, client: Client, keys: tuple[bytes, bytes]) -> None:
-        self._roster = Roster(keys[0])
-        self._start(client, keys)
+class _ServiceWatch(Watch[T]):
+    def __init__(self, client: Client, service: str) -> None:
+        prefix, end = core_of(client).children(service)
+        self._roster = Roster(prefix)
+        self._start(client, (prefix, end))
 
-    def _update(self) -> bool:
+
+class _InstancesWatch(_ServiceWatch[list[Instance]]):
+    def _take_new(self) -> list[list[Instance]]:
         changed = self._mirror.take_changes()
         if changed is None or (self._last and not changed):
-            return False
+            return []
         self._roster.apply(changed)
-        return self._store(self._roster.instances())
-
-    def _copy_of_last(self) -> list[Instance]:
-        return [_copy(instance) for instance in self._last[0]]
+        current = self._roster.instances()
+        return [[_copy(instance) for instance in current]] if self._store(current) else []
 
 
-class _ChangesWatch(Watch[ServiceChanges]):
-    def __init__(self, client: Client, keys: tuple[bytes, bytes]) -> None:
-        self._roster = Roster(keys[0])
-        self._start(client, keys)
-
-    def _update(self) -> bool:
+class _ChangesWatch(_ServiceWatch[ServiceChanges]):
+    def _take_new(self) -> list[ServiceChanges]:
         changed = self._mirror.take_changes()
         if changed is None:
-            return False
+            return []
 
         is_first = not self._last
         changes = self._roster.apply(changed)
         updated = {name: _copy(instance) for name, instance in changes.items() if instance}
         self._last = [ServiceChanges(updated, [name for name in changes if name not in updated])]
-        return is_first or bool(changes)
-
-    def _copy_of_last(self) -> ServiceChanges:
-        return self._last[0]  # It consists of copies, and is never compared.
+        return self._last if is_first or changes else []
 
 
 def _copy(instance: Instance) -> Instance:

@@ -6,7 +6,7 @@ import random
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TypeVar, overload
+from typing import TypedDict, TypeVar, Unpack, overload
 
 import grpc
 
@@ -24,6 +24,12 @@ T = TypeVar("T")
 # How long the thread that waits for `stop` can outlive `lead`.
 _STOP_WAIT_S = 1.0
 _RESIGNATION_WAIT_S = 1.0
+
+
+class LeadOptions(TypedDict, total=False):
+    value: bytes
+    ttl: float
+    grace: float | None
 
 
 class Backoff:
@@ -47,27 +53,13 @@ class Backoff:
 
 @overload
 def lead(
-    client: Client,
-    election: str,
-    work: Callable[[Guard], T],
-    *,
-    value: bytes = b"",
-    ttl: float = 10.0,
-    grace: float | None = None,
-    stop: None = None,
+    client: Client, election: str, work: Callable[[Guard], T], *, stop: None = None, **options: Unpack[LeadOptions]
 ) -> T: ...
 
 
 @overload
 def lead(
-    client: Client,
-    election: str,
-    work: Callable[[Guard], T],
-    *,
-    value: bytes = b"",
-    ttl: float = 10.0,
-    grace: float | None = None,
-    stop: threading.Event,
+    client: Client, election: str, work: Callable[[Guard], T], *, stop: threading.Event, **options: Unpack[LeadOptions]
 ) -> T | None: ...
 
 

@@ -10,16 +10,28 @@ import grpc
 
 from . import _clock
 from . import _etcd_pb2 as etcd
+from ._balancer import Call, send_unary
 from ._connection import MAX_ATTEMPT_TIMEOUT_S, REQUIRE_LEADER, RETRY_PAUSE_S, Connection
-from ._credentials import PasswordForms, read_password
-from ._errors import OutdatedLoginError, is_wrong_password, log, reason_of
-from ._overdue import MisroutedError, await_response
+from ._errors import OutdatedLoginError, UnavailableError, is_wrong_password, log, reason_of
 from ._router import Router
 from ._threads import Job, Signal, new_lock
 
 MAX_REJOIN_PAUSE_S = 5.0
+_AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
 # By default, a token expires 300 s after its last use.
 _RENEWAL_RANGE_S = (180, 240)
+
+
+def _read_password(file: Path) -> list[str]:
+    """Return the text without a byte order mark and a line end, and the exact one. The cluster may store either."""
+    try:
+        exact = file.read_bytes().decode()
+    except UnicodeError:
+        raise OSError(f"the password in {file} is not UTF-8") from None
+    trimmed = exact.removeprefix("\ufeff").rstrip("\r\n")
+    if not trimmed:
+        raise OSError(f"{file} contains no password")
+    return [exact] if trimmed == exact else [trimmed, exact]
 
 
 class PasswordLogin:
@@ -32,23 +44,21 @@ class PasswordLogin:
         self.renew_at = math.inf
         self._mutex = new_lock()
         self._path = path
-        self._fixed = PasswordForms(password, password)
+        self._fixed = [password]
         self._has_logged_in = False
         # The password that has worked last, until the cluster refuses it.
         self._accepted: str | None = None
         # The file's content at the latest login, if the cluster refused that login.
-        self._refused: PasswordForms | None = None
+        self._refused: list[str] | None = None
         self._read()  # Reports a wrong path now.
 
-    def _read(self) -> PasswordForms:
-        return read_password(self._path) if self._path else self._fixed
+    def _read(self) -> list[str]:
+        return _read_password(self._path) if self._path else self._fixed
 
     def schedule_renewal(self) -> None:
         self.renew_at = _clock.now() + random.uniform(*_RENEWAL_RANGE_S)
 
-    def token_after(
-        self, ageing: str | None, router: Router, connection: Connection, deadline: float, overdue: float
-    ) -> str:
+    def token_after(self, ageing: str | None, router: Router, connection: Connection, deadline: float) -> str:
         """Return a token other than `ageing`. If there is none, start or join the connection's one login.
 
         The login outlives a caller that gives up, so that the next caller does not queue for another password check.
@@ -57,22 +67,17 @@ class PasswordLogin:
             if (token := self.token) is not None and token != ageing:
                 return token
             if connection.login is None or connection.login.done.is_set():
-                connection.login = Job("login", partial(self._log_in, connection))
+                connection.login = Job("login", partial(self._log_in, router, connection))
             login = connection.login
 
-        try:
-            await_response(router, connection, login.done, deadline, overdue)
-        except MisroutedError:
-            with self._mutex:
-                if connection.login is login:
-                    connection.login = None
-            raise
+        if not login.done.wait(deadline - _clock.now()):
+            raise UnavailableError("no member responded in time: no response")
         return login.result()
 
-    def _log_in(self, connection: Connection) -> str:
+    def _log_in(self, router: Router, connection: Connection) -> str:
         forms = self._read()
         try:
-            token = self._authenticate(connection, forms)
+            token = self._authenticate(router, connection, forms)
             self.schedule_renewal()
         except grpc.RpcError as error:
             if is_wrong_password(error) and self._path and self._has_logged_in:
@@ -89,31 +94,29 @@ class PasswordLogin:
             self.token = token
         return token
 
-    def _authenticate(self, connection: Connection, forms: PasswordForms) -> str:
+    def _authenticate(self, router: Router, connection: Connection, forms: list[str]) -> str:
         """Return a token for the first password that works, or raise the last refusal."""
         accepted = self._accepted
-        *passwords, last = forms.attempts(accepted)
+        if accepted is None or accepted in forms:
+            passwords = sorted(forms, key=lambda form: form != accepted)
+        else:
+            # The file can change minutes before the cluster's password does, and that can change between two attempts.
+            passwords = [*forms, accepted, *forms]
+
         for password in passwords:
             if password == accepted and password not in forms:
                 log.warning("login failed with the password in %s, trying the previous one", self._path)
-            try:
-                return self._try_password(connection, password)
-            except grpc.RpcError as error:
-                if not is_wrong_password(error):
-                    raise
-        return self._try_password(connection, last)
-
-    def _try_password(self, connection: Connection, password: str) -> str:
-        request = etcd.AuthenticateRequest(name=self.user, password=password)
-        try:
-            reply = connection.call("/etcdserverpb.Auth/Authenticate", request, REQUIRE_LEADER, MAX_ATTEMPT_TIMEOUT_S)
-        except grpc.RpcError as error:
-            if is_wrong_password(error) and password == self._accepted:
+            request = etcd.AuthenticateRequest(name=self.user, password=password).SerializeToString()
+            send = partial(send_unary, connection.start, _AUTHENTICATE, request, REQUIRE_LEADER, MAX_ATTEMPT_TIMEOUT_S)
+            call = router.await_response(Call(router.detector, connection, send))
+            if not (isinstance(error := call.exception(), grpc.RpcError) and is_wrong_password(error)):
+                break
+            if password == self._accepted:
                 self._accepted = None
-            raise
 
+        token = etcd.AuthenticateResponse.FromString(call.result()).token
         self._accepted = password
-        return etcd.AuthenticateResponse.FromString(reply).token
+        return token
 
     def await_new_password(self, stop: Signal, deadline: float = math.inf) -> None:
         """If the password file was refused, wait for it to change.

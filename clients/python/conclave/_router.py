@@ -10,6 +10,9 @@ a third of them to the silent member defeats one search in 40 million.
 Handshakes are costly, so haste would make an overload worse. All clients of a crashed member dial at once, and have
 more time left, so a search begins slowly unless a heartbeat is overdue. In that case the member may only be slow, so
 the client *doubts* the connection: it competes with the dials, and is left only if it loses.
+
+An overdue call keeps its place in its member's queue for as long as a probe passes. A retry would start at the back and
+add to the load. If the probe fails, the client doubts the connection, and retries the call only if another one wins.
 """
 
 import math
@@ -17,15 +20,20 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import TypeVar
 
 import grpc
 
 from . import _clock
-from ._connection import Connection, Endpoint, NotServingError
+from ._balancer import URGENT_COPY_DELAY_S, BalancerDetector, Call, send_unary
+from ._connection import MAX_ATTEMPT_TIMEOUT_S, RETRY_PAUSE_S, Connection, Endpoint, NotServingError, probe_failure
 from ._errors import ClosedError, UnavailableError
-from ._threads import Condition, sleep, spawn
+from ._threads import Condition, Job, Signal, sleep, spawn
 from ._wait_log import WaitLog
 
+T = TypeVar("T")
+# A call is overdue after this time. Its member then has as long again to pass a probe.
+CALL_OVERDUE_S = 1.0
 _DIAL_INTERVAL_S = 0.15
 _PATIENCE_S = 1.0
 _FAST_SEARCH_S = 3.0
@@ -43,7 +51,10 @@ _NO_RESPONSE = "no connection was answered"
 class Router:
     """Thread-safe. `tls` returns the credentials for a new connection."""
 
-    def __init__(self, endpoints: list[Endpoint], tls: Callable[[], grpc.ChannelCredentials]) -> None:
+    def __init__(
+        self, endpoints: list[Endpoint], tls: Callable[[], grpc.ChannelCredentials], detector: BalancerDetector
+    ) -> None:
+        self.detector = detector
         self.is_closed = False
         # How many connections it takes to reach each member in turn.
         self.members_to_try = max(len(endpoints), _MIN_MEMBERS_TO_TRY)
@@ -67,19 +78,20 @@ class Router:
         self._next_dial_at = 0.0
         self._failure = _NO_RESPONSE
 
-    def connect(self, timeout: float) -> Connection:
-        """Return the current connection, after a search if there is none."""
+    def connect(self, timeout: float, give_up: Signal | None = None) -> Connection:
+        """Return the current connection, after a search if there is none. `give_up` ends the wait early."""
         deadline = _clock.now() + timeout
         with self._mutex:
             while not self.is_closed:
-                if self._current:
+                has_given_up = give_up is not None and give_up.is_set()
+                if self._current and not has_given_up:
                     return self._current
                 now = _clock.now()
-                if now >= deadline:
+                if now >= deadline or has_given_up:
                     raise UnavailableError(f"no member responded in time: {self._failure}")
                 if now >= self._next_dial_at:
                     self._start_dial(now)
-                self._mutex.wait(min(deadline, self._next_dial_at) - now)
+                self._mutex.wait(min(deadline, self._next_dial_at, now + RETRY_PAUSE_S if give_up else math.inf) - now)
         raise ClosedError("the client is closed")
 
     def retire(self, connection: Connection) -> None:
@@ -110,11 +122,41 @@ class Router:
             if not self._current and _clock.now() < self._fast_from:
                 self._fast_from = self._next_dial_at = _clock.now()
 
-    def doubt(self, connection: Connection, moment: float) -> None:
-        """Like `doubt_if_chosen_before`, but only if this is the current connection."""
-        with self._mutex:
-            if connection is self._current:
-                self.doubt_if_chosen_before(moment)
+    def await_response(
+        self,
+        call: Call[T],
+        deadline: float = math.inf,
+        overdue: float = CALL_OVERDUE_S,
+        is_uploading: Callable[[], bool] = lambda: False,
+    ) -> T:
+        """Return the copy that has a response. Raise ConnectionError if the call should be retried elsewhere.
+
+        A probe queues behind an upload, so its silence means nothing while `is_uploading` is true.
+        """
+        connection = call.connection
+        began = _clock.now()
+        with call:
+            while not (winner := call.wait(min(overdue, deadline - _clock.now()))):
+                if _clock.now() >= deadline:
+                    raise UnavailableError("no member responded in time: no response")
+                if _clock.now() >= began + MAX_ATTEMPT_TIMEOUT_S and not is_uploading():
+                    raise ConnectionError("no response")
+
+                if connection.shared_probe is None or connection.shared_probe[1].done.is_set():
+                    connection.shared_probe = _clock.now(), Job("probe", partial(self.is_serving, connection, overdue))
+                sent, probe = connection.shared_probe
+                if not (call.wait(math.inf, probe.done) or probe.result() or is_uploading()):
+                    self._doubt(call, sent, deadline)
+            return winner.call
+
+    def is_serving(self, connection: Connection, timeout: float) -> bool:
+        """Return whether a probe or one of its copies passes."""
+        with suppress(ValueError):  # gRPC's error for a closed channel.
+            send = partial(send_unary, connection.start_probe, timeout)
+            with Call(self.detector, connection, send, URGENT_COPY_DELAY_S) as call:
+                winner = call.wait(math.inf)
+            return winner is not None and not probe_failure(winner.call)
+        return False
 
     def close(self) -> None:
         with self._mutex:
@@ -125,6 +167,17 @@ class Router:
             self._mutex.notify_all()
         for connection in connections:
             connection.close()
+
+    def _doubt(self, call: Call[T], moment: float, deadline: float) -> None:
+        """Doubt a call's connection. Raise ConnectionError if another one wins before the response arrives."""
+        with self._mutex:
+            if call.connection is self._current:
+                self.doubt_if_chosen_before(moment)
+        while not call.wait(0) and _clock.now() < deadline:
+            with suppress(UnavailableError):
+                if self.connect(RETRY_PAUSE_S) is call.connection or call.wait(0):
+                    return
+                raise ConnectionError("no response")
 
     def _probe_doubted(self, connection: Connection, next_turn: int) -> None:
         try:

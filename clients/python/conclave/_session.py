@@ -9,10 +9,13 @@ records each promise, and the client's `Watchdog` wakes the holders when the pro
 
 import itertools
 import os
+import random
 import socket
 import sys
 import threading
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Self
 
 import grpc
@@ -20,11 +23,12 @@ import grpc
 from . import _clock
 from . import _etcd_pb2 as etcd
 from ._adapter import Adapter
+from ._balancer import CALL_COPY_DELAY_S, URGENT_COPY_DELAY_S, Call, Copy
 from ._client import Client, core_of
 from ._connection import ATTEMPT_TIMEOUT_S, RETRY_PAUSE_S, Connection, Metadata
 from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, UnavailableError, log
 from ._heartbeats import DEFAULT_INTERVAL_S, Participant, heartbeat_interval
-from ._overdue import CALL_OVERDUE_S, MisroutedError, await_response
+from ._router import CALL_OVERDUE_S
 from ._stream import RunStream, Stream
 from ._table import LockTable
 from ._threads import sleep, spawn, start_clean_up
@@ -33,7 +37,8 @@ from .v1.session_pb2 import Beat, Open
 
 # A response may have to wait behind a message for each lock.
 _ALLOWANCE_PER_LOCK_S = 0.001
-_MAX_SUPERSEDED_STREAMS = 16
+# The newest stream may be this many times slower than a superseded one.
+_LATENCY_MARGIN = 1.5
 
 
 def _this_process() -> ClientProcess:
@@ -61,8 +66,6 @@ class Session:
         self._core = core_of(client)
         self._table = LockTable(self._core.watchdog)
         self._stream_numbers = itertools.count(1)
-        # Overdue attempts to resume. They stay open until one succeeds, because closing one can start the grace period.
-        self._superseded: list[Stream] = []
         # When the last request that got a status was sent.
         self._last_heard = 0.0
         self._is_connected = True
@@ -75,6 +78,8 @@ class Session:
         self._core.has_sessions = True
         self._stream = self._core.retry(self._open)
         spawn("session", self._keep)
+        # Once a member is silent, only one other may be left to respond.
+        self._core.router.detector.survey_if_due(self._stream.connection)
 
     @property
     def ended(self) -> bool:
@@ -123,48 +128,54 @@ class Session:
         if self.ended:
             raise LostError("it was closed")
         deadline = max(deadline, _clock.now() + ATTEMPT_TIMEOUT_S)
+        arguments = connection, self._table.handle, metadata
         try:
-            stream = self._start(RunStream(connection, self._table.handle, metadata), deadline)
+            stream = self._start(connection, partial(RunStream, *arguments), deadline)
             self._core.record_success(metadata)
             return stream
         except grpc.RpcError as error:
             if error.code() != grpc.StatusCode.UNIMPLEMENTED:
                 raise
-        adapter = Adapter(connection, self._table.handle, metadata, has_locked=self._table.last_id > 0)
-        return self._start(adapter, deadline)
+        return self._start(connection, partial(Adapter, *arguments, has_locked=self._table.last_id > 0), deadline)
 
-    def _start(self, stream: Stream, deadline: float) -> Stream:
-        stream.number = next(self._stream_numbers)
-        request = Open(
-            session=self.id,
-            stream=stream.number,
-            ttl_ms=round(self._ttl * 1000),
-            grace_ms=round(self._grace * 1000),
-        )
-        router = self._core.router
-        overdue = self._time_to_respond() if self.id else CALL_OVERDUE_S
-        is_urgent = self._table.protected
+    def _start(self, connection: Connection, new_stream: Callable[[], Stream], deadline: float) -> Stream:
+        """Return a stream that has its first status.
 
-        try:
-            sent = _clock.now()
+        Each copy supersedes the earlier ones. They stay open meanwhile, because closing one can start the grace period.
+        """
+        ttl_ms = round(self._ttl * 1000)
+        grace_ms = round(self._grace * 1000)
+        sent: list[float] = []
+        latencies: list[float] = []
+
+        def send() -> Copy[Stream]:
+            sent.append(began := _clock.now())
+            stream = new_stream()
+            stream.responded.listen(lambda: latencies.append(_clock.now() - began))
+            stream.number = next(self._stream_numbers)
+            request = Open(session=self.id, stream=stream.number, ttl_ms=ttl_ms, grace_ms=grace_ms)
             start = StartSession(open=request, process=_this_process())
             self._table.attach(stream, start, keeps_waiters=isinstance(stream, RunStream))
-            await_response(router, stream.connection, stream.responded, deadline, overdue, is_urgent=is_urgent)
-            self._await_status(stream, sent, 0)
-        except BaseException as failure:
-            if self.id and isinstance(failure, MisroutedError):
-                self._superseded.append(stream)
-                self._close_superseded(keep=_MAX_SUPERSEDED_STREAMS)
-            else:
-                stream.close()
+            return Copy(stream, stream.responded, stream.close)
+
+        def is_excused() -> bool:
+            # A superseded stream's response shows how slow the healthy members are.
+            return _clock.now() < sent[-1] + _LATENCY_MARGIN * min(latencies, default=0)
+
+        router = self._core.router
+        # Each start of a new session can create a lease.
+        delay = URGENT_COPY_DELAY_S + len(self._table) * _ALLOWANCE_PER_LOCK_S if self.id else CALL_COPY_DELAY_S
+        call = Call(router.detector, connection, send, delay, is_excused=is_excused, can_race=False)
+        stream = router.await_response(call, deadline, self._response_timeout() if self.id else CALL_OVERDUE_S)
+        stream.responded.listeners.clear()
+        try:
+            self._await_status(stream, sent[-1], 0)
+        except BaseException:
+            stream.close()
             raise
         return stream
 
-    def _close_superseded(self, keep: int = 0) -> None:
-        while len(self._superseded) > keep:
-            self._superseded.pop(0).close()
-
-    def _time_to_respond(self) -> float:
+    def _response_timeout(self) -> float:
         return min(self._grace / 4, ATTEMPT_TIMEOUT_S) + len(self._table) * _ALLOWANCE_PER_LOCK_S
 
     def _await_status(self, stream: Stream, sent: float, timeout: float) -> None:
@@ -199,7 +210,6 @@ class Session:
                     self._core.router.leave_if_chosen_before(self._last_heard)
                     # Closing the old stream first would start the grace period.
                     self._stream = self._resume()
-                    self._close_superseded()
                     stream.close()
         except ConclaveError as error:
             reason = str(error)
@@ -208,7 +218,6 @@ class Session:
                 log.warning("session %x was lost: %s", self.id, error)
         finally:
             self._table.end(reason)
-            self._close_superseded()
             self._stream.close()
 
     def _is_unconfirmed_after(self, stream: Stream, last_heard: float, seconds: float) -> bool:
@@ -227,7 +236,7 @@ class Session:
 
             self._core.renew_token_if_due()
             sent = _clock.now()
-            timeout = self._time_to_respond()
+            timeout = self._response_timeout()
             others = participant.begin_heartbeat(last_heard, sent)
             if others is None:
                 # The wait for the promise comes out of the timeout, so a silent member is noticed no later.
@@ -255,12 +264,21 @@ class Session:
                 return self._await_status(stream, sent, 0)
         raise TimeoutError("no response")
 
+    def _open_in_turn(self, connection: Connection, metadata: Metadata, deadline: float) -> Stream:
+        # Locks lose their protection before the session ends, so they need no turn. Nor does a session that is running
+        # out of time. The jitter keeps many from doing so at once.
+        latest = self._last_heard + min(self._grace, self._ttl / 2) * random.uniform(1 / 2, 5 / 6)
+        with self._core.turns.await_turn(latest, lambda: len(self._table) == 0 and not self.ended):
+            if connection.failed.is_set():
+                raise ConnectionError("the connection has failed")
+            return self._open(connection, metadata, deadline)
+
     def _resume(self) -> Stream:
         deadline = self._last_heard + self._ttl
         while True:
             sleep(min(RETRY_PAUSE_S, self._grace / 32))
             try:
-                return self._core.retry(self._open, deadline - _clock.now(), overdue=self._time_to_respond())
+                return self._core.retry(self._open_in_turn, deadline - _clock.now())
             except OutdatedLoginError as error:
                 log.warning("cannot resume session %x, retrying: %s", self.id, error)
                 self._core.login.await_new_password(self._table.ended, deadline)

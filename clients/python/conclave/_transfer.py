@@ -7,23 +7,24 @@ headers of its response arrive. A write gets time for all unanswered bytes of it
 - Large writes can all end together, so one response is enough, also to a probe that was sent ahead of them.
 """
 
+import itertools
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
 
 import grpc
 
 from . import _clock
 from ._backlog import LARGE_BYTES
-from ._connection import ATTEMPT_TIMEOUT_S, Connection, Metadata, Probes
-from ._errors import ConclaveError, UnavailableError
+from ._balancer import Call, Copy, send_unary
+from ._connection import ATTEMPT_TIMEOUT_S, Connection, Metadata, probe_failure
+from ._errors import UnavailableError
 from ._gevent import native_grpc
-from ._overdue import CALL_OVERDUE_S, MisroutedError, await_response
-from ._router import Router
-from ._threads import Job, Signal, spawn
+from ._router import CALL_OVERDUE_S, Router
+from ._threads import Job, Signal
 from ._watchdog import Watchdog
 
+Transfer = Callable[[Router, Connection, Metadata, float], bytes]
 # The longest time between the responses to small writes on the slowest supported link, with a margin.
 _RESPONSE_GAP_S = 1.5
 # A write may be this many times slower than the last large one.
@@ -35,29 +36,29 @@ _MAX_TIMEOUT_S = 86400.0
 
 
 def write(
-    router: Router,
-    connection: Connection,
     path: str,
     request: bytes,
+    headers: Metadata,
+    give_up: Signal | None,
+    router: Router,
+    connection: Connection,
     metadata: Metadata,
     deadline: float,
-    give_up: Signal | None,
 ) -> bytes:
     """Make a call whose response is small. It looks at `give_up` about once a second."""
+
+    def send() -> "Copy[grpc.Future[bytes]]":
+        copy = send_unary(connection.start, path, request, metadata + headers, _timeout(deadline))
+        if give_up:
+            copy.responded.causes.append(give_up.is_set)
+        return copy
+
     with _upload(connection, len(request)) as is_uploading:
-        with native_grpc():
-            call = connection.unary(path).future(request, timeout=_timeout(deadline), metadata=metadata)
-        try:
-            responded = Signal()
-            call.add_done_callback(lambda _: responded.set())
-            if give_up:
-                responded.causes.append(give_up.is_set)
-            await_response(router, connection, responded, math.inf, is_uploading=is_uploading)
-            if not call.done():
-                raise UnavailableError("no member responded in time: no response")
-            return call.result()
-        finally:
-            call.cancel()
+        copies = Call(router.detector, connection, send, is_excused=is_uploading)
+        call = router.await_response(copies, is_uploading=is_uploading)
+        if call.cancel():
+            raise UnavailableError("no member responded in time: no response")
+        return call.result()
 
 
 @contextmanager
@@ -74,11 +75,12 @@ def _upload(connection: Connection, size: int) -> Iterator[Callable[[], bool]]:
         heard_at = max(connection.heard_at.copy().values(), default=-math.inf)
         if size <= LARGE_BYTES:
             return _clock.now() < heard_at + _RESPONSE_GAP_S
-        return heard_at > began or (connection.probe_ahead is not None and connection.probe_ahead.passed > 0)
+        probe = connection.probe_ahead
+        return heard_at > began or (probe is not None and probe.done() and not probe_failure(probe))
 
     with connection.writes.adding(size) as first_backlog:
         if first_backlog - size <= LARGE_BYTES < first_backlog:
-            connection.probe_ahead = Probes(connection, 1, 2 * CALL_OVERDUE_S)
+            connection.probe_ahead = connection.start_probe(2 * CALL_OVERDUE_S)
         try:
             yield is_uploading
         except BaseException:
@@ -93,32 +95,38 @@ def _upload(connection: Connection, size: int) -> Iterator[Callable[[], bool]]:
 
 
 def read(
-    router: Router, connection: Connection, request: bytes, metadata: Metadata, deadline: float, timer: Watchdog
+    request: bytes, timer: Watchdog, router: Router, connection: Connection, metadata: Metadata, deadline: float
 ) -> bytes:
     """Read a range. A stream of one response is the same on the wire as a unary call, but reveals its headers early."""
-    start: grpc.UnaryStreamMultiCallable[bytes, bytes] = connection.channel.unary_stream("/etcdserverpb.KV/Range")
-    with native_grpc():
-        call = start(request, timeout=_timeout(deadline), metadata=metadata)
-    failures: list[Exception] = []
+
+    def start() -> "grpc._CallIterator[bytes]":
+        method: grpc.UnaryStreamMultiCallable[bytes, bytes] = connection.channel.unary_stream("/etcdserverpb.KV/Range")
+        with native_grpc():
+            return method(request, timeout=_timeout(deadline), metadata=metadata)
+
+    first = start()
+    calls = itertools.chain([first], iter(start, None))
+    supervisors: list[Job[grpc._CallIterator[bytes]]] = []
+
+    def send() -> "Copy[grpc._CallIterator[bytes]]":
+        call = next(calls)
+        return Copy(call, Job("headers", call.initial_metadata).done, call.cancel)
 
     def supervise() -> None:
-        try:
-            await_response(router, connection, Job("headers", call.initial_metadata).done, math.inf)
-        except (ConnectionError, MisroutedError, ConclaveError, ValueError) as failure:
-            failures.append(failure)
-            call.cancel()
+        supervisors.append(Job("read", lambda: router.await_response(Call(router.detector, connection, send))))
 
-    alarm = partial(spawn, "read", supervise)
-    timer.schedule(alarm, _clock.now() + _QUICK_READ_S)
+    timer.schedule(supervise, _clock.now() + _QUICK_READ_S)
     try:
-        responses = list(call)
+        responses = list(first)
     except grpc.RpcError as error:
-        if failures:
-            raise failures.pop() from error.with_traceback(None)
-        raise
+        if not supervisors:
+            raise
+        # The supervisor cancels the first call if a copy wins, or if the connection has failed.
+        error.__traceback__ = None
+        responses = list(supervisors.pop().result())
     finally:
-        timer.cancel(alarm)
-        call.cancel()
+        timer.cancel(supervise)
+        first.cancel()
 
     if not responses:
         raise ConnectionError("the member ended the call without a response")

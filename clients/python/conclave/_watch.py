@@ -6,7 +6,6 @@ range again. A `Watch` is the public iterator. Its `view` function turns the mir
 
 import copy
 import itertools
-import math
 import threading
 import weakref
 from collections.abc import Callable
@@ -17,21 +16,19 @@ from typing import Generic, Self, TypeVar
 import grpc
 
 from . import _clock
+from ._balancer import Call, Copy
 from ._client import Client, core_of
 from ._connection import Connection, Metadata
 from ._core import Core
 from ._errors import ConclaveError, OutdatedLoginError, UnavailableError, log
-from ._overdue import await_response
 from ._router import Router
-from ._threads import Job, Signal, new_lock, new_queue, spawn, start_clean_up
-from ._watch_monitor import Watched, transfer_time
-from .v1.watch_pb2 import Event, KeyValue, WatchCreate, WatchCreateRequest, WatchRequest, WatchResponse
+from ._threads import Signal, new_lock, spawn, start_clean_up
+from ._watch_monitor import WatchStream, transfer_time
+from .v1.watch_pb2 import Event, KeyValue, WatchCreateRequest, WatchResponse
 
 T = TypeVar("T")
 _RESTART_PAUSE_S = 0.5
 _MAX_LISTING_TIMEOUT_S = 900.0
-# A member always refuses this at once, without ending the stream. It may leave a request for progress unanswered.
-_SIGN_OF_LIFE = WatchRequest(create=WatchCreate(watch=WatchCreateRequest(key=b"b", range_end=b"a", start_revision=-1)))
 
 
 class Mirror:
@@ -123,32 +120,31 @@ class Mirror:
     def _follow(
         self, revision: int, transfer_s: float, router: Router, connection: Connection, metadata: Metadata, _: float
     ) -> None:
-        create = WatchCreateRequest(key=self._first, range_end=self._end, start_revision=revision + 1)
-        requests = new_queue()
-        requests.put(WatchRequest(create=WatchCreate(watch=create)))
-        call = connection.stream("/conclave.v1.Watch/Watch", iter(requests.get, None), WatchResponse, metadata)
-        self._cancel = call.cancel
-        try:
-            creation = Job("watch", lambda: next(call, WatchResponse(canceled=True)))
-            await_response(router, connection, creation.done, math.inf)
-            created = creation.result()
-            member = created.header.member_id
-            connection.heard_at[member] = _clock.now()
+        def send() -> Copy[WatchStream]:
+            create = WatchCreateRequest(key=self._first, range_end=self._end, start_revision=revision + 1)
+            stream = WatchStream(connection, create, metadata, transfer_s)
+            self._cancel = stream.cancel
+            return Copy(stream, stream.creation.done, stream.cancel)
 
-            watched = Watched(member, transfer_s, partial(requests.put, _SIGN_OF_LIFE), call.cancel)
-            with self.core.watch_monitor.watching(router, connection, watched):
-                for response in itertools.chain([created], call):
-                    connection.heard_at[member] = _clock.now()
-                    is_sign_of_life = response.created and response is not created
-                    if (response.canceled and not is_sign_of_life) or self.closed.is_set():
+        stream = router.await_response(Call(router.detector, connection, send))
+        self._cancel = stream.cancel
+        try:
+            created = stream.creation.result()
+            stream.member = created.header.member_id
+            connection.heard_at[stream.member] = _clock.now()
+
+            with self.core.watch_monitor.watching(router, connection, stream):
+                for response in itertools.chain([created], stream.responses):
+                    connection.heard_at[stream.member] = _clock.now()
+                    answers_ping = response.created and response is not created
+                    if (response.canceled and not answers_ping) or self.closed.is_set():
                         return
                     self._apply(response)
         except grpc.RpcError:
             if not self.closed.is_set():
                 raise
         finally:
-            call.cancel()
-            requests.put(None)
+            stream.cancel()
 
     def _apply(self, response: WatchResponse) -> None:
         with self._mutex:
@@ -195,17 +191,17 @@ class Watch(Generic[T]):
 
     def _start(self, client: Client, keys: tuple[bytes, bytes]) -> None:
         self._mirror = Mirror(core_of(client), keys, Signal(), may_be_large=True)
-        # The latest value, or empty before the first. It is a list because None can be a value.
+        # The latest value, or empty before the first.
         self._last: list[T] = []
         weakref.finalize(self, self._mirror.close).atexit = False
 
     def next(self, timeout: float | None = None) -> T:
         """Return the next value. Raise TimeoutError after `timeout` seconds, or StopIteration once closed."""
         deadline = None if timeout is None or timeout >= threading.TIMEOUT_MAX else _clock.now() + timeout
-        while not self._advance():
+        while not (values := self._poll()):
             if not self._mirror.changed.wait(None if deadline is None else deadline - _clock.now()):
                 raise TimeoutError("the watched value did not change")
-        return self._copy_of_last()
+        return values[0]
 
     def close(self) -> None:
         """End the iteration, from any thread."""
@@ -223,26 +219,23 @@ class Watch(Generic[T]):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _copy_of_last(self) -> T:
-        """Return a value that the reader may edit without affecting the comparison in `_store`."""
-        return copy.deepcopy(self._last[0])
-
-    def _advance(self) -> bool:
-        """Store the newest value in `_last`, and return whether it differs."""
+    def _poll(self) -> list[T]:
+        """Return the next value, or nothing if there is none yet. It is a list because None can be a value."""
         mirror = self._mirror
         mirror.core.check_process()
         mirror.changed.clear()
         if mirror.closed.is_set():
             raise mirror.error or StopIteration
-        return self._update()
+        return self._take_new()
 
-    def _update(self) -> bool:
-        """Do the work of `_advance` for an open mirror. A subclass that overrides this needs no view."""
+    def _take_new(self) -> list[T]:
+        """Do the work of `_poll` for an open mirror. A subclass that overrides this needs no view."""
         version = self._mirror.version
         if version == self._seen_version:
-            return False
+            return []
         self._seen_version = version
-        return self._store(self._view(self._mirror.kvs or []))
+        # The reader may edit its value, which must not affect the next comparison.
+        return copy.deepcopy(self._last) if self._store(self._view(self._mirror.kvs or [])) else []
 
     def _store(self, value: T) -> bool:
         previous = self._last

@@ -20,7 +20,7 @@ from ._client import core_of
 from ._core import Core, as_bytes, task_cancelled
 from ._errors import ClosedError, log
 from ._interruption import PASSING_ERRORS, raise_interruption
-from ._lead import Backoff, log_last_error, log_rejoining, resign
+from ._lead import Backoff, LeadOptions, log_last_error, log_rejoining, resign
 from ._lock_base import Changes, LockBase
 from ._record import Instance
 from ._table import Acquisition
@@ -51,22 +51,13 @@ T = TypeVar("T")
 Resource = TypeVar("Resource", bound=_session.Session | _service.Registration)
 
 
-def _forward(signal: Signal, event: asyncio.Event, loop: asyncio.AbstractEventLoop) -> Callable[[], None]:
-    """Set `event` when `signal` is set. Return the listener."""
-    listener = on_loop(loop, event.set)
-    signal.listen(listener)
-    if signal.is_set():
-        event.set()
-    return listener
-
-
 class _LostEvent(asyncio.Event):
     """An event that is up to date even if the event loop has not run."""
 
     def __init__(self, signal: Signal, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__()
         self.causes = [signal.is_set]
-        _forward(signal, self, loop)
+        signal.listen(on_loop(loop, self.set))
 
     def is_set(self) -> bool:
         return super().is_set() or any(cause() for cause in self.causes)
@@ -91,14 +82,11 @@ class _LostEvent(asyncio.Event):
 
 async def _wait(signal: Signal, timeout: float | None) -> bool:
     event = asyncio.Event()
-    listener = _forward(signal, event, asyncio.get_running_loop())
-    try:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
+    with signal.listening(on_loop(asyncio.get_running_loop(), event.set)), suppress(TimeoutError):
+        async with asyncio.timeout(timeout):
+            if not signal.is_set():
                 await event.wait()
-        return signal.is_set()
-    finally:
-        signal.listeners.remove(listener)
+    return signal.is_set()
 
 
 def _start(task: Callable[[], T]) -> Future[T]:
@@ -317,11 +305,11 @@ class Watch(Generic[T]):
 
     async def __anext__(self) -> T:
         try:
-            while not self._inner._advance():
+            while not (values := self._inner._poll()):
                 await _wait(self._inner._mirror.changed, None)
         except StopIteration:
             raise StopAsyncIteration from None
-        return self._inner._copy_of_last()
+        return values[0]
 
     async def __aenter__(self) -> Self:
         return self
@@ -366,10 +354,8 @@ async def lead(
     election: str,
     work: Callable[[Guard], Awaitable[T]],
     *,
-    value: bytes = b"",
-    ttl: float = 10.0,
-    grace: float | None = None,
     stop: None = None,
+    **options: Unpack[LeadOptions],
 ) -> T: ...
 
 
@@ -379,10 +365,8 @@ async def lead(
     election: str,
     work: Callable[[Guard], Awaitable[T]],
     *,
-    value: bytes = b"",
-    ttl: float = 10.0,
-    grace: float | None = None,
     stop: asyncio.Event,
+    **options: Unpack[LeadOptions],
 ) -> T | None: ...
 
 

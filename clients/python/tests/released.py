@@ -1,11 +1,13 @@
-"""Runs the tests of a release, one of whose files the argument names, on today's package."""
+"""Runs the tests of a release, whose directory the argument names, on today's package."""
 
-import os
 import sys
 import unittest
 from functools import reduce
+from types import SimpleNamespace
 
+import conclave
 from conclave import Client, Session
+from conclave._connection import Connection
 from conclave.v1.lock_pb2 import ReleaseRequest
 
 # These replace the client's private connections or login. Their successors are in this directory.
@@ -49,12 +51,25 @@ def delete_key(session: Session, key: bytes) -> None:
     session._core.call("/conclave.v1.Lock/Release", ReleaseRequest(key=key))
 
 
+def hide_surveys(member: type) -> None:
+    """Keep a released `ScriptedMember` from counting a survey as work. Only probes were such calls at that time."""
+    create = member.__init__
+    member.__init__ = lambda self, respond: create(
+        self, lambda method, context: None if method == "AuthStatus" else respond(method, context)
+    )
+
+
 def main() -> None:
     Session._release = delete_key
+    conclave._client.Connection = Connection  # The tests of a9a5c95f import it from there.
+    # A test of 95d17781 patches these to shorten a wait that is gone.
+    conclave._overdue = SimpleNamespace(_IDENTIFY_AFTER_S=0, MAX_ATTEMPT_TIMEOUT_S=0)
     for name, path in MOVED_MEMBERS.items():
         setattr(Client, name, forward_to(path))
 
-    suite = PublicLoader().discover(os.path.dirname(sys.argv[1]))
+    suite = PublicLoader().discover(sys.argv[1])
+    if member := getattr(sys.modules.get("test_conclave"), "ScriptedMember", None):
+        hide_surveys(member)
     result = unittest.TextTestRunner().run(suite)
     sys.exit(not result.wasSuccessful() or result.testsRun == 0)
 

@@ -91,25 +91,28 @@ class Balancer(ExitStack):
 
 
 class GrpcBalancer(grpc.GenericRpcHandler):
-    """Gives calls in turn to three members, all played by one live member. Those in `silent` stop responding."""
+    """Gives calls in turn to its members, all played by one live member. Those in `silent` stop responding."""
 
-    def __init__(self, channel: grpc.Channel) -> None:
+    def __init__(self, channel: grpc.Channel, members: int = 3) -> None:
         self.silent: set[int] = set()
         # By method: the members that its next calls must get.
         self.planned: dict[str, list[int]] = {}
+        # By method: how long each of its calls waits for its member.
+        self.delays: dict[str, float] = {}
         self._channel = channel
+        self._members = members
         self._turns = count()
 
     def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler:
         method = details.method.rpartition("/")[2]
-        member = (self.planned.get(method) or [next(self._turns) % 3 + 1]).pop()
+        member = (self.planned.get(method) or [next(self._turns) % self._members + 1]).pop()
         # A field that is appended to an encoded message replaces the earlier one.
         header = b"" if method in ("Check", "Run") else AnyResponse(header={"member_id": member}).SerializeToString()
 
         def relay(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
             ended = threading.Event()
             context.add_callback(ended.set)
-            if member not in self.silent:
+            if not ended.wait(self.delays.get(method, 0)) and member not in self.silent:
                 call = self._channel.stream_stream(details.method)(requests, metadata=details.invocation_metadata)
                 context.add_callback(call.cancel)
                 with suppress(grpc.RpcError):
@@ -121,7 +124,7 @@ class GrpcBalancer(grpc.GenericRpcHandler):
 
 
 class ScriptedMember(grpc.GenericRpcHandler):
-    """Passes probes, and calls `respond` before it gives any other call an empty response."""
+    """Answers probes and surveys, and calls `respond` before it gives any other call an empty response."""
 
     def __init__(self, respond: Callable[[str, grpc.ServicerContext], None]) -> None:
         self._respond = respond
@@ -130,7 +133,7 @@ class ScriptedMember(grpc.GenericRpcHandler):
         method = details.method.rpartition("/")[2]
 
         def serve(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
-            if method != "Check":
+            if method not in ("Check", "AuthStatus"):
                 self._respond(method, context)
             status = LockSessionResponse(status={"session": 1, "safe_ms": 30_000})
             for _ in requests:

@@ -1,6 +1,7 @@
 """Silent members, balancers, slow links and renewed logins."""
 
 import asyncio
+import math
 import socket
 import threading
 import time
@@ -75,9 +76,67 @@ class FailoverTest(unittest.TestCase):
         client = self.connect(serve(self, balancer))
         balancer.planned = {"Txn": [4]}
         balancer.silent.add(4)
-        with patch("conclave._overdue._IDENTIFY_AFTER_S", 0), patch("conclave._overdue.MAX_ATTEMPT_TIMEOUT_S", 1000):
+        with patch("conclave._router.MAX_ATTEMPT_TIMEOUT_S", 1000):
             put(client, key := uuid.uuid4().hex, "arrived")
         self.assertEqual(get(client, key), b"arrived")
+
+    def test_a_login_a_read_and_a_watch_pass_a_silent_member_on_the_same_connection(self) -> None:
+        balancer = GrpcBalancer(self.enterContext(grpc.insecure_channel(ENDPOINTS.rpartition("//")[2])))
+        client = self.connect(serve(self, balancer))
+        connection = client._core.router.connect(TIMEOUT_S)
+        balancer.planned = {"Authenticate": [4, 4], "Range": [4, 4], "Watch": [4, 4]}
+        balancer.silent.add(4)
+
+        name = uuid.uuid4().hex
+        with watch_instances(client, name) as found:
+            self.assertEqual(found.next(TIMEOUT_S), [])
+            put(client, f"{name}/a:1", encode(Instance("a:1")))
+            self.assertEqual(len(found.next(TIMEOUT_S)), 1)
+        self.assertFalse(any(balancer.planned.values()))
+        self.assertIs(client._core.router.connect(TIMEOUT_S), connection)
+
+    def test_a_session_finds_a_balancer_of_two_members_before_one_falls_silent(self) -> None:
+        balancer = GrpcBalancer(self.enterContext(grpc.insecure_channel(ENDPOINTS.rpartition("//")[2])), members=2)
+        client = self.connect(serve(self, balancer))
+        with Session(client, ttl=60):
+            self.assertTrue(client._core.router.detector.is_balanced.wait(TIMEOUT_S))
+
+    def test_a_session_resumes_although_each_start_is_slower_than_its_copies(self) -> None:
+        balancer = GrpcBalancer(self.enterContext(grpc.insecure_channel(ENDPOINTS.rpartition("//")[2])))
+        client = self.connect(serve(self, balancer))
+        with Session(client, ttl=60) as session, Lock(session, uuid.uuid4().hex) as held:
+            self.assertTrue(client._core.router.detector.is_balanced.wait(TIMEOUT_S))
+            balancer.delays["Run"] = 2
+            session._stream.close()
+            Lock(session, uuid.uuid4().hex).acquire(TIMEOUT_S)
+            self.assertFalse(held.lost.is_set())
+            # By growing delays alone, it would take more than 20 streams.
+            self.assertLess(session._stream.number, 16)
+
+    def test_only_sessions_without_locks_take_turns_to_resume(self) -> None:
+        with patch("conclave._turns._MAX_RESUMING", 1):
+            client = self.connect(ENDPOINTS)
+        idle, holder = (self.enterContext(Session(client, ttl=600)) for _ in range(2))
+        Lock(holder, uuid.uuid4().hex).acquire()
+
+        with client._core.turns.await_turn(math.inf, lambda: True):
+            for session in idle, holder:
+                session._stream.close()
+            Lock(holder, uuid.uuid4().hex).acquire(TIMEOUT_S)
+            self.assertEqual(idle._stream.number, 1)
+        deadline = time.monotonic() + TIMEOUT_S
+        while idle._stream.number == 1:
+            self.assertLess(time.monotonic(), deadline)
+            time.sleep(0.05)
+
+    def test_a_session_that_gets_no_turn_resumes_in_time(self) -> None:
+        with patch("conclave._turns._MAX_RESUMING", 0):
+            client = self.connect(ENDPOINTS)
+        with Session(client, ttl=30) as session:
+            session._stream.close()
+            while session._stream.number == 1:
+                self.assertFalse(session.ended)
+                time.sleep(0.05)
 
     def test_lead_obeys_stop_in_an_outage(self) -> None:
         def stop_candidate(is_async: bool, has_led: bool) -> None:

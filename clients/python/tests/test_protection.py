@@ -24,7 +24,9 @@ class ProtectionTest(SessionTestCase):
         sessions = [self.enterContext(Session(self.client)) for _ in range(10)]
         self.enterContext(self.watch_keys("lock")).next(TIMEOUT_S)
         send = self.enterContext(patch.object(RunStream, "send", autospec=True, side_effect=RunStream.send))
-        probe = self.enterContext(patch.object(Connection, "probe", autospec=True, side_effect=Connection.probe))
+        probe = self.enterContext(
+            patch.object(Connection, "start_probe", autospec=True, side_effect=Connection.start_probe)
+        )
 
         # The heartbeats take a few rounds to join. A period is longer than a promise, and than the interval of probes.
         for _ in range(TIMEOUT_S // 6):

@@ -112,7 +112,7 @@ async fn released_tests_and_examples_pass_on_todays_packages() -> Result<()> {
     for release in releases_with_packages() {
         let build = today.0.join("released").join(release.commit());
         let mut python = today.python("tests/released.py");
-        python.arg(build.join("source/python/tests/test_conclave.py"));
+        python.arg(build.join("source/python/tests"));
         // A test of 191e86dd checks a fence with a serializable read, which a lagging follower would fail.
         // Those of 0.5.0 need several members behind a balancer.
         let members = if release == Release::V0_5 { 3 } else { 1 };
