@@ -5,7 +5,8 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 program=${1:?which program?}
 shift
-export CONCLAVE_ROCKSDB=source
+# Only the measured server needs RocksDB as a release compiles it.
+[[ -n ${CONCLAVE_BIN:-} && -n ${CONCLAVECTL_BIN:-} ]] || export CONCLAVE_ROCKSDB=source
 . scripts/env.sh
 . scripts/env-oracle.sh
 # Named, or the program would ask cargo for one of the two, and wait minutes for another build of it.

@@ -33,6 +33,7 @@ type options struct {
 	statFile    string
 	diskFile    string
 	untilEOF    bool
+	latencies   bool
 	shown       *access.Shown
 }
 
@@ -53,6 +54,8 @@ type result struct {
 	OwnMicros float64   `json:"client_cpu_us"`
 	Written   float64   `json:"written_per_op,omitempty"`
 	Timeline  []request `json:"timeline,omitempty"`
+
+	Latencies []time.Duration `json:"latencies_ns,omitempty"`
 }
 
 func main() {
@@ -69,6 +72,7 @@ func main() {
 	flag.StringVar(&o.statFile, "stat", "", "the servers' /proc/PID/stat, with commas between: their CPU time during the measurement is reported")
 	flag.StringVar(&o.diskFile, "disk", "", "a disk's /sys/dev/block/DEVICE/stat: the bytes that it wrote during the measurement are reported")
 	flag.BoolVar(&o.untilEOF, "until-eof", false, "the measurement ends with standard input, if that comes before its time is over; an open loop then also reports its timeline")
+	flag.BoolVar(&o.latencies, "latencies", false, "also report the latency of each request, so that samples can be pooled")
 	flag.Parse()
 	// Its heap is small, so it would be collected dozens of times a second, on cores that the servers need.
 	debug.SetGCPercent(400)

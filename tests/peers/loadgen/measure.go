@@ -162,6 +162,9 @@ func summary(o options, c *clock, recorders []recorder) (result, error) {
 	r.OpsPerSec = float64(len(all)) / r.Seconds
 	r.P50, r.P99, r.P999, r.Max = at(0.5), at(0.99), at(0.999), at(1)
 	r.charge(c.used[0], c.used[1])
+	if o.latencies {
+		r.Latencies = all
+	}
 	return r, nil
 }
 

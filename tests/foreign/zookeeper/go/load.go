@@ -26,6 +26,8 @@ type sample struct {
 	P99Ms       float64 `json:"p99_ms"`
 	MaxMs       float64 `json:"max_ms"`
 	Errors      int     `json:"errors"`
+
+	Latencies []time.Duration `json:"latencies_ns"`
 }
 
 // load runs one workload and prints a sample. Any failed request or lost session is fatal.
@@ -56,6 +58,7 @@ func load(servers, arguments []string) {
 		OpsPerS:     count / time.Since(start).Seconds(),
 		ServerCPUUs: (cpuMicroseconds(*pids) - serverCPU) / count,
 		ClientCPUUs: (cpuMicroseconds("self") - clientCPU) / count,
+		Latencies:   latencies,
 	}
 	slices.Sort(latencies)
 	quantile := func(part float64) float64 { return latencies[int(part*(count-1))].Seconds() * 1000 }

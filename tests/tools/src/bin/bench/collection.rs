@@ -28,9 +28,14 @@ impl Collection {
 
     /// Writes every key once, and returns the revision afterwards.
     pub(super) async fn write(self, client: &mut Client, shrink: u32, version: u32) -> Result<i64> {
+        self.write_every(1, client, shrink, version).await
+    }
+
+    /// Writes one key in every `step`, and returns the revision afterwards.
+    pub(super) async fn write_every(self, step: usize, client: &mut Client, shrink: u32, version: u32) -> Result<i64> {
         let mut rng = ChaCha8Rng::seed_from_u64(version.into());
         let text = json_like_text(&mut rng);
-        let mut numbers: Vec<_> = (0..self.keys / shrink).collect();
+        let mut numbers: Vec<_> = (0..self.keys / shrink).step_by(step).collect();
         numbers.shuffle(&mut rng);
 
         let txns = numbers.chunks(100).map(|numbers| {

@@ -14,7 +14,7 @@ use super::{
     Plan,
     one::{GET, MUTEX, PUT},
     page::{Goal::CpuAtMost, Page, interleaved},
-    sample::{Load, Target, generate, load},
+    sample::{Load, generate},
     three::target,
 };
 
@@ -27,9 +27,6 @@ const PUTS: &[Row] = &[
 ];
 const GETS_AND_HANDOVERS: &[Row] =
     &[("get, 64 clients, to all members", GET, true, 0.25), ("mutex handover, 16 contenders", MUTEX, true, 0.33)];
-const PEAK_MEMORY_GOAL: f64 = 0.9;
-/// A fixed number of puts, so that the faster server does not store more.
-const EQUAL_PUTS: Load = load("grow", 64, 50_000, 256);
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {
     let mut page = Page::against_etcd()?;
@@ -49,12 +46,11 @@ struct Comparison<'a> {
 impl Comparison<'_> {
     async fn run(mut self) -> Result<()> {
         self.saturate(PUTS).await?;
-        self.saturate(GETS_AND_HANDOVERS).await?;
-        self.peak_memory().await
+        self.saturate(GETS_AND_HANDOVERS).await
     }
 
     fn name(&self, row: &str) -> String {
-        format!("{}: {row}", if self.is_secured { "secured" } else { "plain" })
+        row_name(self.is_secured, row)
     }
 
     /// Measures the selected rows on new clusters, so that the background work of earlier rows does not count.
@@ -64,50 +60,38 @@ impl Comparison<'_> {
             return Ok(());
         }
 
-        let clusters = [self.start(Kind::Conclave).await?, self.start(Kind::Etcd).await?];
+        let clusters = [start(Kind::Conclave, self.is_secured).await?, start(Kind::Etcd, self.is_secured).await?];
         for &(row, load, to_all, goal) in rows {
-            let flags = [self.flags(&clusters[0], to_all).await?, self.flags(&clusters[1], to_all).await?];
+            let flags = [flags(&clusters[0], to_all).await?, flags(&clusters[1], to_all).await?];
             let samples = interleaved(self.plan.rounds, |side| generate(&flags[side], load, None, self.plan.seconds))?;
             self.page.row(&self.name(row), &[CpuAtMost(goal)], samples)?;
         }
         Ok(())
     }
+}
 
-    async fn peak_memory(&mut self) -> Result<()> {
-        let name = self.name("peak memory after 50,000 puts, MB");
-        if !self.plan.has(&name) {
-            return Ok(());
-        }
+pub(super) fn row_name(is_secured: bool, row: &str) -> String {
+    format!("{}: {row}", if is_secured { "secured" } else { "plain" })
+}
 
-        let load = Load { keys: EQUAL_PUTS.keys / self.plan.shrink, ..EQUAL_PUTS };
-        let peak_of = async |kind| {
-            let cluster = self.start(kind).await?;
-            generate(&self.flags(&cluster, true).await?, load, None, 0)?;
-            anyhow::Ok(vec![Target::all(&cluster).memory()? as f64])
-        };
-        let peaks = [peak_of(Kind::Conclave).await?, peak_of(Kind::Etcd).await?];
-        self.page.measurement_with_goal(&name, Some(PEAK_MEMORY_GOAL), peaks);
-        Ok(())
+/// Starts three members, with mutual TLS and authentication or with neither.
+pub(super) async fn start(kind: Kind, is_secured: bool) -> Result<Cluster> {
+    if !is_secured {
+        return Cluster::unproxied(kind, 3, Vec::new());
     }
 
-    async fn start(&self, kind: Kind) -> Result<Cluster> {
-        if !self.is_secured {
-            return Cluster::unproxied(kind, 3, Vec::new());
-        }
+    let cluster = start_with_tls(kind)?;
+    cluster.enable_authentication().await?;
+    Ok(cluster)
+}
 
-        let cluster = start_with_tls(kind)?;
-        cluster.enable_authentication().await?;
-        Ok(cluster)
+/// Returns the generator's flags.
+pub(super) async fn flags(cluster: &Cluster, to_all: bool) -> Result<Vec<String>> {
+    let mut flags = target(cluster, to_all).await?.flags()?;
+    if cluster.members[0].scheme == "https" {
+        flags.extend(certificate_flags(cluster));
     }
-
-    /// Returns the generator's flags.
-    async fn flags(&self, cluster: &Cluster, to_all: bool) -> Result<Vec<String>> {
-        let mut flags = target(cluster, to_all).await?.flags()?;
-        if self.is_secured {
-            flags.extend(certificate_flags(cluster));
-        }
-        Ok(flags)
-    }
+    Ok(flags)
 }
 
 /// Starts three members that require certificates from clients and peers.

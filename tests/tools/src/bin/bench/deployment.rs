@@ -76,7 +76,7 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn published(shrink: u32) -> Self {
-        let (instances, seconds) = if shrink == 1 { (vec![1_000, 10_000], 4) } else { (vec![1_000 / shrink], 1) };
+        let (instances, seconds) = if shrink == 1 { (vec![10_000], 4) } else { (vec![1_000 / shrink], 1) };
         Self { instances, seconds, only: Vec::new() }
     }
 

@@ -18,7 +18,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 
 use super::{
-    cpu,
+    cpu, middle,
     page::{Page, first_line, interleaved},
 };
 
@@ -90,12 +90,10 @@ pub(super) fn run(size: Size) -> Result<Page> {
     page.measurement("CPU µs per DNS query", repeated(System::dns_cpu_us)?);
     page.measurement("CPU µs per health query", repeated(System::health_cpu_us)?);
     page.measurement("KB per health reply", once(System::health_reply_kb)?);
-    page.measurement("Resident MB after the queries", once(|system| resident_mb(system.pid))?);
-    let delays = interleaved(size.rounds, |side| systems[side].watcher_delays_ms())?;
-    for percent in [50, 99] {
-        let values = delays.each_ref().map(|runs| runs.iter().map(|run| run[run.len() * percent / 100]).collect());
-        page.measurement(&format!("ms from a change to {} watchers, p{percent}", size.watchers), values);
-    }
+    page.measurement(
+        &format!("ms from a change to {} watchers, p50", size.watchers),
+        repeated(System::watcher_delay_ms)?,
+    );
     Ok(page)
 }
 
@@ -182,8 +180,8 @@ impl System {
         Ok(reply.body.len() as f64 / 1e3)
     }
 
-    /// Returns the sorted times from sending one change until each watcher has read its whole reply.
-    fn watcher_delays_ms(&self) -> Result<Vec<f64>> {
+    /// Returns the median time from sending one change until a watcher has read its whole reply.
+    fn watcher_delay_ms(&self) -> Result<f64> {
         let mut writer = Connection::open(self.ports.http)?;
         let index = writer.send("GET", "health/service/s0?passing", "")?.receive()?.ok()?.index;
         let watch = |_| {
@@ -199,8 +197,7 @@ impl System {
         let (changed, version) = (changed?, format!("\"v{index}\""));
         ensure!(woken.iter().all(|(_, reply, _)| reply.body.contains(&version)), "a watcher missed the change");
         let mut delays: Vec<_> = woken.iter().map(|(at, ..)| (*at - changed).as_secs_f64() * 1e3).collect();
-        delays.sort_by(f64::total_cmp);
-        Ok(delays)
+        Ok(middle(&mut delays))
     }
 }
 

@@ -27,6 +27,7 @@ const PACKAGE_CPU_GOAL: f64 = 0.8;
 const ETCD_CLIENT_CPU_GOAL: f64 = 0.4;
 const ON_PACKAGE: &[&str] = &["-package"];
 
+/// These use etcd's client. Afterwards, 100 of them are rewritten per second, to measure the cost of a change.
 const REGISTRATIONS: (&str, u32) = ("3,000 registrations", 3_000);
 const WITHOUT_LOCKS: &[&str] = &["-locks=false", "-ttl=15s"];
 const REGISTRATIONS_CPU_GOAL: f64 = 0.33;

@@ -25,11 +25,9 @@ use super::{
 const KEYS: u64 = 10_000;
 const IN_FLIGHT: usize = 60;
 const LIGHT_INTERVAL: Duration = Duration::from_millis(50);
-const FIGURES: [&str; 6] = [
+const FIGURES: [&str; 4] = [
     "slowest lease renewal",
     "median write under the lock",
-    "slowest write under the lock",
-    "median list of three keys",
     "slowest list of three keys",
     "time per request of the flood",
 ];
@@ -59,7 +57,7 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
 }
 
 /// Returns the [`FIGURES`].
-async fn sample(url: &str, heavy: &pb::TxnRequest, plan: &Plan) -> Result<[f64; 6]> {
+async fn sample(url: &str, heavy: &pb::TxnRequest, plan: &Plan) -> Result<[f64; 4]> {
     fill(&[url.to_owned()], "queue", KEYS / u64::from(plan.shrink), 16).await?;
     fill(&[url.to_owned()], "config", 3, 16).await?;
     let flooder = Client::connect(url).await?;
@@ -91,14 +89,10 @@ async fn sample(url: &str, heavy: &pb::TxnRequest, plan: &Plan) -> Result<[f64; 
         latencies_ms(end, async || Ok(reader.kv.clone().range(list("config")).await?.into_inner().kvs.len() == 3)),
     );
 
-    let mut writes = writes?;
-    let mut lists = lists?;
     Ok([
         rank(&mut renewals?, 1.0),
-        middle(&mut writes),
-        rank(&mut writes, 1.0),
-        middle(&mut lists),
-        rank(&mut lists, 1.0),
+        middle(&mut writes?),
+        rank(&mut lists?, 1.0),
         duration.as_secs_f64() * 1e3 / f64::from(completed.iter().sum::<u32>().max(1)),
     ])
 }

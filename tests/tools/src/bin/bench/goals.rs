@@ -12,16 +12,15 @@ use conclave_wire::etcdserverpb as pb;
 use tokio::runtime::Runtime;
 
 use super::{
-    LARGE_QUOTA, Plan, background, changes, cpu,
-    one::PUT,
+    LARGE_QUOTA, Plan, background, changes, cpu, etcd_tool,
+    one::{HUGE_PUT, PUT},
     page::{Page, interleaved},
     sample::{Load, Sample, Target, load, measure},
     store::on_disk,
     three::target,
-    tool,
 };
 
-const KINDS: [Kind; 2] = [Kind::Conclave, Kind::Etcd];
+pub(super) const KINDS: [Kind; 2] = [Kind::Conclave, Kind::Etcd];
 /// Time for both servers to free space after a compaction.
 const RECLAIM_SECONDS: u32 = 15;
 
@@ -63,11 +62,6 @@ impl Run<'_> {
         Ok(sample)
     }
 
-    /// Takes each sample on a new server, so that the background work of one cannot affect the next.
-    fn on_new_servers<T>(&self, sample: impl Fn(&Server) -> Result<T>) -> Result<[Vec<T>; 2]> {
-        interleaved(self.plan.rounds, |side| sample(&start(KINDS[side])?))
-    }
-
     fn fill(&self, server: &Server, keys: u32, value_bytes: u32) -> Result<Sample> {
         self.sample(&Target::of(server), load("grow", 1_000, keys, value_bytes))
     }
@@ -85,19 +79,15 @@ fn start(kind: Kind) -> Result<Server> {
     Server::start(kind, &Options { flags: vec![LARGE_QUOTA.to_owned()], ..Options::default() })
 }
 
-fn output(command: &mut Command) -> Result<String> {
+/// Takes each sample on a new server, so that the background work of one cannot affect the next.
+pub(super) fn on_new_servers<T>(rounds: u32, sample: impl Fn(&Server) -> Result<T>) -> Result<[Vec<T>; 2]> {
+    interleaved(rounds, |side| sample(&start(KINDS[side])?))
+}
+
+pub(super) fn output(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("{command:?}"))?;
     ensure!(output.status.success(), "{command:?} failed: {}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?)
-}
-
-/// Runs etcd's own benchmark tool and returns its report.
-fn etcd_benchmark(server: &Server, args: &str) -> Result<String> {
-    let report = output(
-        Command::new(tool("benchmark")?).args(["--precise", "--endpoints", &server.url()]).args(args.split(' ')),
-    )?;
-    ensure!(!report.contains("Error distribution"), "{report}");
-    Ok(report)
 }
 
 pub(super) fn number_after(text: &str, label: &str) -> Result<f64> {
@@ -106,15 +96,16 @@ pub(super) fn number_after(text: &str, label: &str) -> Result<f64> {
 }
 
 fn huge_puts(run: &mut Run<'_>, name: &str) -> Result<()> {
-    let puts = load("put", 64, 1_000, 100 << 10);
-    let samples = run.on_new_servers(|server| Ok([run.sample(&Target::of(server), puts)?.server_cpu_us]))?;
+    let samples =
+        on_new_servers(run.plan.rounds, |server| Ok([run.sample(&Target::of(server), HUGE_PUT)?.server_cpu_us]))?;
     run.rows(name, [("CPU per put, µs", Some(0.7))], &samples);
     Ok(())
 }
 
 fn large_puts(run: &mut Run<'_>, name: &str) -> Result<()> {
     let puts = load("put", 1_000, 1_000, 4 << 10);
-    let samples = run.on_new_servers(|server| Ok([1e6 / run.sample(&Target::of(server), puts)?.ops_per_s]))?;
+    let samples =
+        on_new_servers(run.plan.rounds, |server| Ok([1e6 / run.sample(&Target::of(server), puts)?.ops_per_s]))?;
     run.rows(name, [("time per put, µs", Some(0.6))], &samples);
     Ok(())
 }
@@ -122,10 +113,10 @@ fn large_puts(run: &mut Run<'_>, name: &str) -> Result<()> {
 fn txn_mixed(run: &mut Run<'_>, name: &str) -> Result<()> {
     const SHAPE: &str = "--clients=64 --conns=8 --key-space-size=1000 --val-size=256";
     let [updates, total] = [25_000, 10_000].map(|count| count / run.plan.shrink);
-    let samples = run.on_new_servers(|server| {
-        etcd_benchmark(server, &format!("put {SHAPE} --sequential-keys --total={updates}"))?;
+    let samples = on_new_servers(run.plan.rounds, |server| {
+        etcd_tool::report(&[server.url()], &[], &format!("put {SHAPE} --sequential-keys --total={updates}"))?;
         let before = cpu::seconds_of(server.pid())?;
-        etcd_benchmark(server, &format!("txn-mixed {SHAPE} --limit=100 --total={total}"))?;
+        etcd_tool::report(&[server.url()], &[], &format!("txn-mixed {SHAPE} --limit=100 --total={total}"))?;
         Ok([(cpu::seconds_of(server.pid())? - before) * 1e6 / f64::from(total)])
     })?;
     run.rows(name, [("CPU per operation, µs", Some(0.5))], &samples);
@@ -136,8 +127,8 @@ fn txn_mixed(run: &mut Run<'_>, name: &str) -> Result<()> {
 fn watch_latency(run: &mut Run<'_>, name: &str) -> Result<()> {
     // The tool sends the first 100 puts at once, and then 100 per second.
     let args = format!("watch-latency --put-total={}", 100 + 100 * run.plan.seconds);
-    let samples = run.on_new_servers(|server| {
-        let report = etcd_benchmark(server, &args)?;
+    let samples = on_new_servers(run.plan.rounds, |server| {
+        let report = etcd_tool::report(&[server.url()], &[], &args)?;
         let (puts, events) = report.split_once("Watch events summary").context("no events in the report")?;
         // An event that precedes the response counts as 0, which has no ratio.
         let median_us = |summary| number_after(summary, "50% in").map(|seconds| (seconds * 1e6).max(1.0));
@@ -212,9 +203,9 @@ fn small_puts(run: &mut Run<'_>, name: &str, members: usize, to_all: bool) -> Re
         let (bytes_before, first) = run.runtime.block_on(written_so_far(&target))?;
         let cpu_us = run.sample(&target, PUT)?.server_cpu_us;
         let (bytes, last) = run.runtime.block_on(written_so_far(&target))?;
-        Ok([cpu_us, target.memory()? as f64, (bytes - bytes_before) / (last - first) as f64])
+        Ok([cpu_us, (bytes - bytes_before) / (last - first) as f64])
     })?;
     let cpu = ("CPU per put, µs", Some(if to_all { 0.33 } else { 0.25 }));
-    run.rows(name, [cpu, ("peak memory, MB", Some(1.0)), ("`write_bytes` per put", Some(1.2))], &samples);
+    run.rows(name, [cpu, ("`write_bytes` per put", Some(1.2))], &samples);
     Ok(())
 }

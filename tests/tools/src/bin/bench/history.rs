@@ -22,6 +22,7 @@ use super::{
     nearly_full,
     page::{Goal, Page, interleaved},
     sample::{Target, idle_cpu, load, measure},
+    store::on_disk,
 };
 
 // Together 590 MB. The default block cache has 117 MB.
@@ -32,6 +33,8 @@ const COLLECTIONS: [Collection; 3] = [LEASES, OBJECTS, PODS];
 
 #[derive(Clone, Copy)]
 enum Work {
+    /// As in Kubernetes, whose revision is seconds old.
+    RecentList,
     OldList,
     OldCount,
     FirstCount,
@@ -41,9 +44,11 @@ enum Work {
 }
 
 /// Each row's name, work, index in [`COLLECTIONS`] and goal.
-const READS: [(&str, Work, usize, f64); 8] = [
-    ("paged list at an old revision, 500 B", Work::OldList, 0, 1.0),
-    ("paged list at an old revision, 2 KB", Work::OldList, 1, 1.0),
+const READS: [(&str, Work, usize, f64); 10] = [
+    ("old paged list, 1% changed, 500 B", Work::RecentList, 0, 1.0),
+    ("old paged list, 1% changed, 2 KB", Work::RecentList, 1, 1.0),
+    ("old paged list, all changed, 500 B", Work::OldList, 0, 1.0),
+    ("old paged list, all changed, 2 KB", Work::OldList, 1, 1.0),
     ("count at an old revision, 500 B", Work::OldCount, 0, 2.0),
     ("count at an old revision, 2 KB", Work::OldCount, 1, 2.0),
     ("first count of 1% of the keys, 2 KB", Work::FirstCount, 1, 2.0),
@@ -53,6 +58,7 @@ const READS: [(&str, Work, usize, f64); 8] = [
 ];
 const KUBERNETES: &str = "modelled Kubernetes, 5,000 nodes";
 const PERMISSIONS: &str = "put by a user with 1,000 permissions";
+const DISK: &str = "disk space with values like JSON";
 const IDLE: &str = "idle member";
 const SNAPSHOT: &str = "`etcdctl snapshot save`";
 const NEARLY_FULL: &str = "three compactions of a nearly full store";
@@ -60,7 +66,11 @@ const NEARLY_FULL: &str = "three compactions of a nearly full store";
 pub(super) fn run(plan: &Plan) -> Result<Page> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut page = Page::against_etcd()?;
-    if READS.iter().map(|(name, ..)| *name).chain([IDLE, SNAPSHOT, KUBERNETES, PERMISSIONS]).any(|name| plan.has(name))
+    if READS
+        .iter()
+        .map(|(name, ..)| *name)
+        .chain([DISK, IDLE, SNAPSHOT, KUBERNETES, PERMISSIONS])
+        .any(|name| plan.has(name))
     {
         on_large_stores(plan, &runtime, &mut page)?;
     }
@@ -76,6 +86,11 @@ fn on_large_stores(plan: &Plan, runtime: &Runtime, page: &mut Page) -> Result<()
     let fill = |kind| runtime.block_on(Store::fill(kind, plan.shrink));
     let mut stores = [fill(Kind::Conclave)?, fill(Kind::Etcd)?];
     stores.iter().try_for_each(Store::settle)?;
+
+    if plan.has(DISK) {
+        let used_mb = |side: usize| anyhow::Ok(vec![on_disk(&stores[side].server.data_dir)? as f64 / 1e6]);
+        page.measurement_with_goal(&format!("{DISK}, MB"), Some(1.0), [used_mb(0)?, used_mb(1)?]);
+    }
 
     for (name, work, collection, goal) in READS.into_iter().filter(|(name, ..)| plan.has(name)) {
         let costs = interleaved(2 * plan.rounds, |side| runtime.block_on(stores[side].read_ms(work, collection)))?;
@@ -119,6 +134,8 @@ struct Store {
     shrink: u32,
     /// For each collection, the revision at which all its keys had their first version.
     first_revisions: Vec<i64>,
+    /// The revision before the last change, which was to 1% of each collection's keys.
+    recent_revision: i64,
     /// Each read uses another revision or range, so that none can reuse an earlier result.
     reads: u32,
 }
@@ -135,10 +152,15 @@ impl Store {
             }
         }
         // This also leaves room for every read to use its own revision.
+        let mut recent_revision = 0;
         for _ in 0..MAX_REVISION_OFFSET {
-            client.kv.put(put("marker".into(), Bytes::new())).await?;
+            let response = client.kv.put(put("marker".into(), Bytes::new())).await?.into_inner();
+            recent_revision = response.header.context("no header")?.revision;
         }
-        Ok(Self { server, client, shrink, first_revisions, reads: 0 })
+        for collection in COLLECTIONS {
+            collection.write_every(100, &mut client, shrink, collection.versions).await?;
+        }
+        Ok(Self { server, client, shrink, first_revisions, recent_revision, reads: 0 })
     }
 
     fn settle(&self) -> Result<()> {
@@ -149,13 +171,19 @@ impl Store {
         self.reads += 1;
         let collection = COLLECTIONS[index];
         let keys = collection.keys / self.shrink;
-        let revision = self.first_revisions[index] + i64::from(self.reads % MAX_REVISION_OFFSET);
+        let offset = i64::from(self.reads % MAX_REVISION_OFFSET);
+        let revision = match work {
+            Work::RecentList => self.recent_revision - offset,
+            _ => self.first_revisions[index] + offset,
+        };
         let all = collection.range(0, keys + self.reads);
 
         let before = cpu::threads_us(self.server.pid(), "")?;
         let mut requests = 1;
         match work {
-            Work::OldList => self.list(pb::RangeRequest { revision, limit: 500, ..all }, keys).await?,
+            Work::RecentList | Work::OldList => {
+                self.list(pb::RangeRequest { revision, limit: 500, ..all }, keys).await?
+            }
             Work::OldCount => self.count(pb::RangeRequest { revision, count_only: true, ..all }, keys).await?,
             Work::FirstCount => {
                 requests = 50;

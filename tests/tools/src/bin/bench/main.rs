@@ -22,6 +22,7 @@ mod deployed;
 mod deployment;
 mod discovery;
 mod distant;
+mod etcd_tool;
 mod failover;
 mod fan_out;
 mod fleet;
@@ -35,6 +36,7 @@ mod leases;
 mod load_program;
 mod locks;
 mod many;
+mod memory;
 mod nearly_full;
 mod one;
 mod page;
@@ -54,6 +56,7 @@ mod stacks;
 mod store;
 mod storms;
 mod summary;
+mod tails;
 mod threads;
 mod three;
 mod zookeeper;
@@ -72,8 +75,12 @@ use page::Page;
 const PAGES: &[(&str, Measure)] = &[
     ("fleet", fleet::run),
     ("deployed", deployed::run),
+    ("etcd-tool", etcd_tool::run),
+    ("memory", memory::run),
+    ("tails", tails::run),
+    ("stacks", stacks::run),
     ("distant", distant::run),
-    ("small-calls", one::small_calls),
+    ("calls", one::calls),
     ("flood", flood::run),
     ("goals", goals::run),
     ("history", history::run),

@@ -5,12 +5,13 @@ use conclave_tests::{process::Kind, secured::TestCerts};
 
 use super::{
     Plan,
+    goals::on_new_servers,
     guarded::Wants,
     page::{
         Goal::{self, CpuAtMost, P99AtMost, RateAtLeast, WrittenAtMost},
         Page, interleaved,
     },
-    sample::{Load, generate, load},
+    sample::{Load, Target, generate, load, measure},
 };
 
 /// Name, load, requests a second if it is an open loop, goals.
@@ -21,6 +22,7 @@ pub(super) const GET: Load = load("get", 64, 10_000, 256);
 pub(super) const ECHO: Load = load("echo", 64, 1, 1);
 pub(super) const FAN_OUT: Load = load("watch", 1_000, 1_000, 256);
 pub(super) const MUTEX: Load = load("mutex", 16, 1, 0);
+pub(super) const HUGE_PUT: Load = load("put", 64, 1_000, 100 << 10);
 const LIST: Load = load("list", 16, 10_000, 1_024);
 const THIRD: Goal = CpuAtMost(1.0 / 3.0);
 const TWICE: Goal = RateAtLeast(2.0);
@@ -49,8 +51,8 @@ const LARGE_PUTS: &[Row] = &[
 ];
 /// No 1,000-client row: it would exceed the 64 MiB limit on in-flight writes.
 const HUGE_PUTS: &[Row] = &[
-    ("put 100 KiB, 1 client", load("put", 1, 1_000, 100 << 10), None, &[]),
-    ("put 100 KiB, 64 clients", load("put", 64, 1_000, 100 << 10), None, &[]),
+    ("put 100 KiB, 1 client", Load { clients: 1, ..HUGE_PUT }, None, &[]),
+    ("put 100 KiB, 64 clients", HUGE_PUT, None, &[]),
 ];
 const GETS: &[Row] = &[
     ("get, 1 client", Load { clients: 1, ..GET }, None, &[]),
@@ -108,19 +110,23 @@ const GROUPS: [(&[Row], Kind, Wants); 12] = [
     (NOISE, Kind::Conclave, Wants::Nothing),
 ];
 
+/// Takes each sample on a new server, so that neither one process's luck nor its background work biases a ratio.
+pub(super) fn calls(plan: &Plan) -> Result<Page> {
+    let mut page = Page::against_etcd()?;
+    let rows = [("put 256 B, 64 clients", PUT), ("get, 64 clients", GET), ("put 100 KiB, 64 clients", HUGE_PUT)];
+    for (name, load) in rows.into_iter().filter(|(name, _)| plan.has(name)) {
+        page.row(
+            name,
+            &[],
+            on_new_servers(plan.rounds, |server| measure(&Target::of(server), load, None, plan.seconds))?,
+        )?;
+    }
+    Ok(page)
+}
+
 pub(super) fn run(plan: &Plan) -> Result<Page> {
-    compare(plan, &GROUPS)
-}
-
-/// The quickest check of a change to the request path.
-pub(super) fn small_calls(plan: &Plan) -> Result<Page> {
-    const ROWS: [&[Row]; 2] = [&[("put 256 B, 64 clients", PUT, None, &[])], &[("get, 64 clients", GET, None, &[])]];
-    compare(plan, &ROWS.map(|rows| (rows, Kind::Etcd, Wants::Nothing)))
-}
-
-fn compare(plan: &Plan, groups: &[(&[Row], Kind, Wants)]) -> Result<Page> {
     let (mut page, certs) = (Page::against_etcd()?, TestCerts::new()?);
-    for &(rows, peer, wants) in groups {
+    for (rows, peer, wants) in GROUPS {
         let rows: Vec<_> = rows.iter().filter(|(name, ..)| plan.has(name)).collect();
         if rows.is_empty() {
             continue;

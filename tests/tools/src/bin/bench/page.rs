@@ -1,12 +1,13 @@
 //! Raw samples of a comparison, stored as JSON and rendered by [`report`](super::report). Goals are not stored.
 
-use std::process::Command;
+use std::{mem::take, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::process::Kind;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    rank,
     report::{self, Report},
     sample::Sample,
 };
@@ -30,6 +31,26 @@ pub(super) struct Row {
     #[serde(skip)]
     pub goals: Vec<Goal>,
     pub samples: [Vec<Sample>; 2],
+    #[serde(default)]
+    pub tails: [Tail; 2],
+}
+
+/// The 99th percentile of the requests of all samples together. An average of the samples' percentiles would not be one.
+#[derive(Debug, Default, Deserialize, Serialize)]
+pub(super) struct Tail {
+    pub requests: usize,
+    pub p99_ms: f64,
+}
+
+impl Tail {
+    /// Takes the latencies out of the samples.
+    fn pool(samples: &mut [Sample]) -> Self {
+        let mut latencies_ns: Vec<_> = samples.iter_mut().flat_map(|sample| take(&mut sample.latencies_ns)).collect();
+        if latencies_ns.is_empty() {
+            return Self::default();
+        }
+        Self { requests: latencies_ns.len(), p99_ms: rank(&mut latencies_ns, 0.99) / 1e6 }
+    }
 }
 
 /// A standalone measurement; lower is better.
@@ -59,10 +80,12 @@ impl Page {
 
     /// # Errors
     /// Fails if any request failed, because fast rejections would distort the results.
-    pub(super) fn row(&mut self, name: &str, goals: &[Goal], samples: [Vec<Sample>; 2]) -> Result<()> {
+    pub(super) fn row(&mut self, name: &str, goals: &[Goal], mut samples: [Vec<Sample>; 2]) -> Result<()> {
         let failed = samples.each_ref().map(|side| side.iter().map(|sample| sample.errors).sum::<f64>());
         ensure!(failed == [0.0; 2], "{name}: {failed:?} requests failed");
-        let row = Row { name: name.to_owned(), goals: goals.to_vec(), samples };
+
+        let tails = samples.each_mut().map(|side| Tail::pool(side));
+        let row = Row { name: name.to_owned(), goals: goals.to_vec(), samples, tails };
         eprintln!("{}", report::progress(&row));
         self.rows.push(row);
         Ok(())

@@ -8,11 +8,11 @@ use conclave_tests::{holder, process::ETCD_STAND_IN};
 
 use super::{
     PAGES, Plan, agents, apiserver, availability, catch_up, changes, deployment, discovery, fan_out, leases, locks,
-    profile, queues, report, results, rust_client, scale, sessions, size, stacks,
+    profile, queues, report, results, rust_client, scale, sessions, size,
 };
 
 /// The pages in which there is no etcd for another build to stand in for.
-const WITHOUT_ETCD: [&str; 3] = ["threads", "zookeeper", "consul"];
+const WITHOUT_ETCD: [&str; 4] = ["threads", "stacks", "zookeeper", "consul"];
 /// A name for the pages `zookeeper` and `consul-keys` together.
 const OTHERS: &str = "others";
 
@@ -84,9 +84,6 @@ struct Comparison {
     /// Run this build of Conclave in etcd's place.
     #[arg(long, value_name = "PROGRAM")]
     against: Option<PathBuf>,
-    /// Instead, print the CPU time per put and per get on both HTTP/2 stacks.
-    #[arg(long, conflicts_with_all = ["page", "against"])]
-    stacks: bool,
 }
 
 fn page_names() -> PossibleValuesParser {
@@ -131,19 +128,15 @@ pub(crate) fn run() -> Result<()> {
     }
 }
 
-fn compare(Comparison { page: mut chosen, plan, against, stacks }: Comparison) -> Result<()> {
-    if stacks {
-        return stacks::run(&plan).map(|table| print!("{table}"));
-    }
-
+fn compare(Comparison { page: mut chosen, plan, against }: Comparison) -> Result<()> {
     if chosen.iter().any(|name| name == OTHERS) {
         chosen.extend(["zookeeper", "consul-keys"].map(str::to_owned));
     }
     let other_build = against.map(|program| ETCD_STAND_IN.get_or_init(|| program));
     let can_run = |name: &str| other_build.is_none() || !WITHOUT_ETCD.iter().any(|system| name.starts_with(system));
     ensure!(chosen.iter().all(|name| can_run(name)), "--against needs pages that compare with etcd");
-    // `one-member` includes the rows of `small-calls`.
-    let is_default = |name: &str| chosen.is_empty() && can_run(name) && name != "small-calls";
+    // `one-member` includes the rows of `calls`.
+    let is_default = |name: &str| chosen.is_empty() && can_run(name) && name != "calls";
 
     let mut has_results = false;
     for (name, run) in PAGES.iter().filter(|(name, _)| is_default(name) || chosen.iter().any(|one| one == name)) {
@@ -154,6 +147,9 @@ fn compare(Comparison { page: mut chosen, plan, against, stacks }: Comparison) -
         }
         has_results |= !page.rows.is_empty() || !page.figures.is_empty();
         report::print(name, &page);
+        if other_build.is_some() {
+            println!("{}", report::precise_cpu_ratios(&page));
+        }
     }
     ensure!(has_results, "--only matches no load on these pages");
     Ok(())

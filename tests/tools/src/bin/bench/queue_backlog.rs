@@ -46,9 +46,21 @@ pub(super) async fn compare(report: &mut Report, jobs: usize) -> Result<()> {
         for kind in [Kind::Conclave, Kind::Etcd] {
             drain_queue(kind, workers, jobs, report.column(kind.name())).await?;
         }
-        Postgres::start()?.drain(workers, jobs, report.column("PostgreSQL"))?;
+        let postgres = Postgres::start()?;
+        let version = postgres.sql("SHOW server_version")?;
+        let name = format!("PostgreSQL {}", version.split_whitespace().next().context("no version")?);
+        postgres.drain(workers, jobs, report.column(&name))?;
     }
     Ok(())
+}
+
+/// Takes three samples of each store.
+pub(super) async fn published(shrink: u32) -> Result<Report> {
+    let mut report = Report::default();
+    for _ in 0..3 {
+        compare(&mut report, 2_000 / shrink as usize).await?;
+    }
+    Ok(report)
 }
 
 fn record(column: &mut Column, workers: usize, jobs: usize, seconds: f64, cpu_seconds: f64) {

@@ -14,8 +14,11 @@ pub(super) type Field = fn(&Sample) -> f64;
 const RATE: Field = |sample| sample.ops_per_s;
 pub(super) const CPU: Field = |sample| sample.server_cpu_us;
 const P50: Field = |sample| sample.p50_ms;
-pub(super) const P99: Field = |sample| sample.p99_ms;
 pub(super) const WRITTEN: Field = |sample| sample.written_per_op;
+
+/// With fewer requests, a 99th percentile depends on under ten of them. No table shows such a figure.
+const MIN_REQUESTS_FOR_P99: usize = 1_000;
+const EMPTY_PAIR: &str = "– / –";
 
 /// Statistics over the ratios of paired samples.
 #[derive(Debug, PartialEq)]
@@ -50,6 +53,12 @@ impl Row {
         self.samples.each_ref().map(|side| side.iter().map(field).collect())
     }
 
+    /// Returns each side's 99th percentile, if both have enough requests.
+    pub(super) fn p99_ms(&self) -> Option<[Vec<f64>; 2]> {
+        let has_enough = self.tails.iter().all(|tail| tail.requests >= MIN_REQUESTS_FOR_P99);
+        has_enough.then(|| self.tails.each_ref().map(|tail| vec![tail.p99_ms]))
+    }
+
     fn ratio(&self, field: Field) -> Ratio {
         Ratio::of(&self.values(field))
     }
@@ -60,13 +69,13 @@ impl Row {
 
     /// Describes the goal if this row misses it.
     fn missed(&self, goal: Goal) -> Option<String> {
-        let (name, field, bound) = match goal {
+        let (name, values, bound) = match goal {
             Goal::RateAtLeast(bound) => return (self.ratio(RATE).median < bound).then(|| format!("ops/s ≥ {bound}")),
-            Goal::CpuAtMost(bound) => ("CPU", CPU, bound),
-            Goal::P99AtMost(bound) => ("p99", P99, bound),
-            Goal::WrittenAtMost(bound) => ("disk", WRITTEN, bound),
+            Goal::CpuAtMost(bound) => ("CPU", Some(self.values(CPU)), bound),
+            Goal::P99AtMost(bound) => ("p99", self.p99_ms(), bound),
+            Goal::WrittenAtMost(bound) => ("disk", Some(self.values(WRITTEN)), bound),
         };
-        (self.ratio(field).median > bound).then(|| format!("{name} ≤ {bound:.3}"))
+        values.is_none_or(|values| Ratio::of(&values).median > bound).then(|| format!("{name} ≤ {bound:.3}"))
     }
 }
 
@@ -85,17 +94,41 @@ pub(super) fn progress(row: &Row) -> String {
     format!("{:<64} {:>18} ops/s ×{rate:<6.2} {:>16} CPU µs ×{cpu:.2}", row.name, row.pair(RATE), row.pair(CPU))
 }
 
-pub(super) fn markdown(page: &Page) -> String {
-    let headers = ["Load", "ops/s", "Ratio", "CPU µs/op", "Ratio", "p50 ms", "p99 ms", "Disk bytes/op", "Missed goal"];
-    let has_goals = page.rows.iter().any(|row| !row.goals.is_empty());
-    let headers = &headers[..headers.len() - usize::from(!has_goals)];
-    let loads = page.rows.iter().map(|row| {
-        let [rate, cpu, p50, p99, written] = [RATE, CPU, P50, P99, WRITTEN].map(|field| row.pair(field));
-        let [rate_ratio, cpu_ratio] = [RATE, CPU].map(|field| row.ratio(field).to_string());
+/// Formats the table of loads, without the columns that are empty in every row.
+fn loads_table(rows: &[Row]) -> String {
+    const HEADERS: [&str; 8] =
+        ["Load", "ops/s", "CPU µs/op", "CPU ratio", "p50 ms", "p99 ms", "Disk bytes/op", "Missed goal"];
+    let cells_of = |row: &Row| {
+        let [rate, cpu, p50, written] = [RATE, CPU, P50, WRITTEN].map(|field| row.pair(field));
+        let p99 = row.p99_ms().map_or(EMPTY_PAIR.to_owned(), pair);
         let missed: Vec<_> = row.goals.iter().filter_map(|goal| row.missed(*goal)).collect();
-        [row.name.clone(), rate, rate_ratio, cpu, cpu_ratio, p50, p99, written, missed.join(", ")][..headers.len()]
-            .to_vec()
+        [row.name.clone(), rate, cpu, row.ratio(CPU).to_string(), p50, p99, written, missed.join(", ")]
+    };
+    let rows: Vec<_> = rows.iter().map(cells_of).collect();
+
+    let is_used = |column: &usize| rows.iter().any(|cells| !["", EMPTY_PAIR].contains(&cells[*column].as_str()));
+    let columns: Vec<_> = (0..HEADERS.len()).filter(is_used).collect();
+    let headers: Vec<_> = columns.iter().map(|column| HEADERS[*column]).collect();
+    table(&headers, rows.iter().map(|cells| columns.iter().map(|column| cells[*column].clone()).collect()))
+}
+
+/// Formats each load's ratio of CPU times with its uncertainty, which tells whether two builds differ by a few percent.
+pub(super) fn precise_cpu_ratios(page: &Page) -> String {
+    let rows = page.rows.iter().map(|row| {
+        let [ours, theirs] = row.values(CPU);
+        let logarithms: Vec<_> = ours.iter().zip(theirs).map(|(ours, theirs)| (ours / theirs).ln()).collect();
+        let count = logarithms.len() as f64;
+        let mean = logarithms.iter().sum::<f64>() / count;
+        let variance = logarithms.iter().map(|value| (value - mean).powi(2)).sum::<f64>() / (count - 1.0);
+
+        let margin = 2.0 * (variance / count).sqrt();
+        let [ratio, low, high] = [mean, mean - margin, mean + margin].map(f64::exp);
+        vec![row.name.clone(), format!("{ratio:.3}"), format!("{low:.3}–{high:.3}")]
     });
+    table(&["Load", "CPU ratio, geometric mean", "Within two standard errors"], rows)
+}
+
+pub(super) fn markdown(page: &Page) -> String {
     let columns = if page.figures.iter().any(|figure| figure.goal.is_some()) { 4 } else { 3 };
     let figures = page.figures.iter().map(|figure| {
         let ratio = Ratio::of(&figure.values);
@@ -105,7 +138,7 @@ pub(super) fn markdown(page: &Page) -> String {
             .to_vec()
     });
     let figures = table(&["Measure (lower is better)", "Median", "Ratio", "Goal"][..columns], figures);
-    table(headers, loads) + &figures + &page.report.markdown()
+    loads_table(&page.rows) + &figures + &page.report.markdown()
 }
 
 pub(super) fn print(name: &str, page: &Page) {
@@ -147,6 +180,9 @@ pub(super) struct Column {
 struct Cell {
     measure: String,
     samples: Vec<f64>,
+    /// For a 99th percentile, the number of requests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    requests: Option<usize>,
     /// The highest median that passes.
     #[serde(skip)]
     limit: Option<f64>,
@@ -171,7 +207,7 @@ impl Report {
         let mut measures = Vec::new();
         for column in &self.columns {
             headers.push(&column.name);
-            for cell in &column.cells {
+            for cell in column.shown_cells() {
                 if !measures.contains(&&cell.measure) {
                     measures.push(&cell.measure);
                 }
@@ -179,7 +215,7 @@ impl Report {
         }
 
         let rows = measures.into_iter().map(|measure| {
-            let cells = self.columns.iter().map(|column| column.cells.iter().find(|cell| cell.measure == *measure));
+            let cells = self.columns.iter().map(|column| column.shown_cells().find(|cell| cell.measure == *measure));
             [measure.clone()].into_iter().chain(cells.map(|cell| cell.map_or("–".to_owned(), Cell::text))).collect()
         });
         table(&headers, rows)
@@ -214,12 +250,25 @@ impl Column {
         eprintln!("{}: {measure}: {}", self.name, number(value));
         match self.cells.iter_mut().find(|cell| cell.measure == measure) {
             Some(cell) => cell.samples.push(value),
-            None => self.cells.push(Cell { measure: measure.to_owned(), samples: vec![value], limit: limit.into() }),
+            None => self.cells.push(Cell::new(measure, value, limit.into())),
         }
+    }
+
+    /// Adds a 99th percentile. The limit applies even if there are too few requests for the table.
+    pub(super) fn add_p99(&mut self, measure: &str, value: f64, requests: usize, limit: Option<f64>) {
+        self.cells.push(Cell { requests: Some(requests), ..Cell::new(measure, value, limit) });
+    }
+
+    fn shown_cells(&self) -> impl Iterator<Item = &Cell> {
+        self.cells.iter().filter(|cell| cell.requests.is_none_or(|requests| requests >= MIN_REQUESTS_FOR_P99))
     }
 }
 
 impl Cell {
+    fn new(measure: &str, value: f64, limit: Option<f64>) -> Self {
+        Self { measure: measure.to_owned(), samples: vec![value], requests: None, limit }
+    }
+
     fn passes(&self) -> bool {
         self.limit.is_none_or(|limit| middle(&mut self.samples.clone()) <= limit)
     }
@@ -256,11 +305,43 @@ mod tests {
         assert!(!passes(&[f64::NAN]));
     }
 
+    fn page_with(samples: [Vec<Sample>; 2]) -> Page {
+        let mut page = Page::default();
+        page.row("load", &[], samples).unwrap();
+        page
+    }
+
+    /// Returns a sample of `count` requests, of which `stalled` took 500 ms and the others 7 ms.
+    fn requests(count: usize, stalled: usize) -> Sample {
+        let latencies_ns = [vec![500e6; stalled], vec![7e6; count - stalled]].concat();
+        Sample { latencies_ns, ..Sample::default() }
+    }
+
+    #[test]
+    fn a_p99_is_of_all_samples_together_and_is_stored() {
+        // The first sample's own percentile is 500 ms on both sides.
+        let page = page_with([vec![requests(500, 10), requests(500, 0)], vec![requests(500, 11), requests(500, 0)]]);
+        let stored: Page = serde_json::from_str(&serde_json::to_string(&page).unwrap()).unwrap();
+        assert!(markdown(&stored).contains("| 7.00 / 500 |"), "{}", markdown(&stored));
+    }
+
+    #[test]
+    fn no_table_shows_a_p99_of_too_few_requests() {
+        let mut page = page_with([vec![requests(5_000, 0)], vec![requests(500, 0), requests(499, 0)]]);
+        page.report.column("case").add_p99("short p99", 7.0, 999, None);
+        page.report.column("case").add_p99("long", 8.0, 1_000, None);
+
+        let text = markdown(&page);
+        assert!(!text.contains("p99") && !text.contains('7'), "{text}");
+        assert!(text.contains("| long | 8 |"), "{text}");
+    }
+
     #[test]
     fn ratios_compare_paired_runs() {
         let side = |costs: [f64; 3]| costs.map(|server_cpu_us| Sample { server_cpu_us, ..Sample::default() }).to_vec();
-        let row =
-            Row { name: String::new(), goals: Vec::new(), samples: [side([1.0, 6.0, 30.0]), side([4.0, 8.0, 60.0])] };
+        let page = page_with([side([1.0, 6.0, 30.0]), side([4.0, 8.0, 60.0])]);
+        let row = &page.rows[0];
+        assert!(precise_cpu_ratios(&page).contains("| 0.454 | 0.239–0.863 |"), "{}", precise_cpu_ratios(&page));
         assert_eq!(row.ratio(CPU), Ratio { median: 0.5, min: 0.25, max: 0.75 });
         assert_eq!([0.49, 0.5].map(|bound| row.missed(Goal::CpuAtMost(bound)).is_none()), [false, true]);
     }

@@ -17,31 +17,37 @@ use conclave_tests::process::root;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Measure, Page, Plan, Steady, consul_keys, deployed, deployment, discovery, fleet, flood, history, machine, many,
-    middle, one,
+    Measure, Page, Plan, Steady, consul_keys, deployed, deployment, discovery, etcd_tool, fleet, flood, history,
+    machine, many, memory, middle, one, queue_backlog,
     report::{self, Report, table},
     sessions::{self, Part},
-    summary::Summary,
-    threads, three, zookeeper,
+    stacks,
+    summary::{self, Summary},
+    tails, threads, three, zookeeper,
 };
 
 const START: &str = "<!-- results: ";
 const END: &str = "<!-- end -->";
 
 /// Each section's name, its comparison, and its loads if it does not show them all.
-const SECTIONS: [(&str, Measure, &[&str]); 15] = [
-    ("fleet", fleet::run, &[]),
+const SECTIONS: [(&str, Measure, &[&str]); 20] = [
+    ("fleet", fleet::run, &["100 applications", "1,000 applications"]),
     ("sessions", |plan| session_page(plan, Part::Cost), &[]),
     ("capacity", |plan| session_page(plan, Part::Capacity), &[]),
     ("applications", |plan| session_page(plan, Part::Applications), &[]),
     ("deployment", |plan| page_of(deployment::measure(&deployment::Plan::published(plan.shrink))), &[]),
     // The headline figures get more and longer samples.
     ("deployed", |plan| deployed::run(&Plan { seconds: 2 * plan.seconds, rounds: 2, ..plan.clone() }), &[]),
+    ("etcd-tool", etcd_tool::run, &[]),
+    ("memory", |plan| memory::run(&Plan { rounds: 2, ..plan.clone() }), &[]),
+    ("tails", |plan| tails::run(&Plan { rounds: 2, ..plan.clone() }), &[]),
+    ("stacks", |plan| stacks::run(&Plan { rounds: 2, ..plan.clone() }), &[]),
+    ("queue", |plan| page_of(queue_backlog::published(plan.shrink)), &[]),
     ("history", history::run, &[]),
     ("threads", threads::run, &[]),
     ("one-member", one::run, ONE_MEMBER),
     ("three-members", three::run, THREE_MEMBERS),
-    ("flood", |plan| flood::run(&Plan { seconds: 1, ..plan.clone() }), &[]),
+    ("flood", |plan| flood::run(&Plan { seconds: 1, ..plan.clone() }), &["writes"]),
     ("zookeeper", zookeeper::run, ZOOKEEPER),
     ("consul-keys", consul_keys::run, &[]),
     ("discovery", |plan| discovery::run(discovery::Size::published(plan.shrink)), &[]),
@@ -57,20 +63,10 @@ const ONE_MEMBER: &[&str] = &[
     "Lock service, 16 clients on one lock",
     "noise: put 256 B, 64 clients, Conclave on both sides",
 ];
-const THREE_MEMBERS: &[&str] = &[
-    three::LONE_PUT,
-    "put 256 B, 1 client, to the leader",
-    "put 256 B, 1,000 clients, to all members",
-    three::IDLE,
-    three::GAP,
-];
-const ZOOKEEPER: &[&str] = &[
-    "1 member: mixed: setData and getData in turn, 1 session",
-    "3 members: setData, 64 clients",
-    "3 members: getData, 64 clients",
-    "3 members: multi of 10, 64 clients",
-    "3 members: mixed: setData and getData in turn, 1 session",
-];
+const THREE_MEMBERS: &[&str] =
+    &["put 256 B, 1 client, to the leader", "put 256 B, 1,000 clients, to all members", three::IDLE, three::GAP];
+const ZOOKEEPER: &[&str] =
+    &["3 members: setData, 64 clients", "3 members: getData, 64 clients", "3 members: multi of 10, 64 clients"];
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Selection {
@@ -107,6 +103,7 @@ pub(super) fn publish(Selection { section: chosen, commit, trial, steady }: &Sel
         rustix::fs::sync();
         let page = measure(&Plan { seconds, rounds: 1, only: None, shrink, steady, names }).context(name)?;
         report::print(&format!("{name}, in {} s", started.elapsed().as_secs()), &page);
+        summary::check_names(name, &page)?;
 
         let json = serde_json::to_string(&Run { commit: commit.clone(), machine: machine(), page })?;
         let one_sample_per_line = json.replace("},{\"", "},\n{\"");
@@ -155,7 +152,7 @@ fn generate_from(dir: &Path) -> Result<[(&'static str, String); 3]> {
         pages.insert(name, page);
     }
 
-    let summary = Summary::of(&pages)?;
+    let summary = Summary::of(&pages);
     let text_of = |name: &str| pages.get(name).map_or("\nNot measured yet.\n".to_owned(), report::markdown);
     let mut texts: BTreeMap<_, _> = SECTIONS.iter().map(|(name, ..)| (*name, text_of(name))).collect();
     texts.insert("summary", summary.table());

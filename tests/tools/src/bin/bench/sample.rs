@@ -67,12 +67,14 @@ impl<'a> Target<'a> {
     /// change. Other processes share the disk, so the result is an upper bound.
     pub(super) fn flags(&self) -> Result<Vec<String>> {
         let device = fs::metadata(&self.servers[0].data_dir)?.dev();
+        let mut flags = self.flags_without_disk();
+        flags.push(format!("-disk=/sys/dev/block/{}:{}/stat", rustix::fs::major(device), rustix::fs::minor(device)));
+        Ok(flags)
+    }
+
+    pub(super) fn flags_without_disk(&self) -> Vec<String> {
         let stats: Vec<_> = self.servers.iter().map(|server| format!("/proc/{}/stat", server.pid())).collect();
-        Ok(vec![
-            format!("-endpoint={}", self.endpoints.join(",")),
-            format!("-stat={}", stats.join(",")),
-            format!("-disk=/sys/dev/block/{}:{}/stat", rustix::fs::major(device), rustix::fs::minor(device)),
-        ])
+        vec![format!("-endpoint={}", self.endpoints.join(",")), format!("-stat={}", stats.join(","))]
     }
 
     /// CPU time of all servers so far.
@@ -119,6 +121,9 @@ pub(super) struct Sample {
     #[serde(default)]
     pub written_per_op: f64,
     pub errors: f64,
+    /// Of every request. A row stores only their pooled percentile.
+    #[serde(default, skip_serializing)]
+    pub latencies_ns: Vec<f64>,
 }
 
 /// Takes one sample across all servers of the target. With `rate`, the load is open-loop.
@@ -129,7 +134,7 @@ pub(super) fn measure(target: &Target<'_>, load: Load, rate: Option<f64>, second
 /// Takes one sample, with flags from [`Target::flags`].
 pub(super) fn generate(flags: &[String], load: Load, rate: Option<f64>, seconds: u32) -> Result<Sample> {
     let mut command = load.command(rate)?;
-    command.args(flags).arg(format!("-duration={seconds}s"));
+    command.args(flags).arg(format!("-duration={seconds}s")).arg("-latencies");
     let output = command.stderr(Stdio::inherit()).output().context("the load generator")?;
     ensure!(output.status.success(), "{command:?} failed ({})", output.status);
     Ok(serde_json::from_slice(&output.stdout)?)

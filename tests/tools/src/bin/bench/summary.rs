@@ -2,84 +2,90 @@
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
-use anyhow::{Context, Result};
+use anyhow::{Result, ensure};
 
 use super::{
-    Page, middle,
-    report::{CPU, Field, P99, Ratio, WRITTEN, digits, hundredths, table},
-    three,
+    Page,
+    page::Row,
+    report::{self, Ratio, hundredths, table},
+    tails, three,
 };
 
-/// A label, a unit, the section and name of the samples, and their field if they are of a load.
-type Source = (&'static str, &'static str, &'static str, &'static str, Option<Field>);
+/// A label, the section and name of the samples, and their field if they are of a load.
+type Source = (&'static str, &'static str, &'static str, Option<Field>);
+type Field = fn(&Row) -> Option<[Vec<f64>; 2]>;
+
+const CPU: Field = |row| Some(row.values(report::CPU));
+const WRITTEN: Field = |row| Some(row.values(report::WRITTEN));
+const P99: Field = Row::p99_ms;
 
 const KUBERNETES: &str = "modelled Kubernetes, 5,000 nodes";
 const FLEET: &str = "fleet";
 const DEPLOYED: &str = "deployed";
 const SOURCES: &[Source] = &[
-    ("Fleet on Conclave's package: CPU", "ms/s", FLEET, "1,000 applications on Conclave's package: CPU, ms/s", None),
-    ("Fleet on Conclave's package: memory", "MB", FLEET, "1,000 applications on Conclave's package: memory, MB", None),
-    ("Fleet on etcd's client: CPU", "ms/s", FLEET, "1,000 applications on etcd's client: CPU, ms/s", None),
-    ("Fleet on etcd's client: memory", "MB", FLEET, "1,000 applications on etcd's client: memory, MB", None),
-    ("Deployed: CPU per put", "µs", DEPLOYED, "secured: put 256 B, 64 clients, to all members", Some(CPU)),
-    ("Deployed: CPU per put to the leader", "µs", DEPLOYED, "secured: put 256 B, 64 clients, to the leader", Some(CPU)),
-    ("Deployed: CPU per get", "µs", DEPLOYED, "secured: get, 64 clients, to all members", Some(CPU)),
-    ("Deployed: CPU per mutex handover", "µs", DEPLOYED, "secured: mutex handover, 16 contenders", Some(CPU)),
-    ("Deployed: peak memory after puts", "MB", DEPLOYED, "secured: peak memory after 50,000 puts, MB", None),
-    ("CPU per put, 64 clients", "µs", "one-member", "put 256 B, 64 clients", Some(CPU)),
-    ("CPU per get, 64 clients", "µs", "one-member", "get, 64 clients", Some(CPU)),
-    ("CPU per watch event", "µs", "one-member", "events, 1,000 watchers of one prefix", Some(CPU)),
-    ("Modelled Kubernetes: CPU per write", "µs", "history", KUBERNETES, Some(CPU)),
-    ("Modelled Kubernetes: write latency, p99", "ms", "history", KUBERNETES, Some(P99)),
-    ("Modelled Kubernetes: disk writes per write", "B", "history", KUBERNETES, Some(WRITTEN)),
-    ("CPU per list at an old revision", "ms", "history", "paged list at an old revision, 2 KB: CPU, ms", None),
-    ("CPU per count at an old revision", "ms", "history", "count at an old revision, 2 KB: CPU, ms", None),
-    ("Time to save an etcd snapshot", "ms", "history", "`etcdctl snapshot save`: time, ms", None),
-    ("Write beside a flood of writes", "ms", "flood", "flood of writes: median write under the lock, ms", None),
-    ("Write gap after the leader is killed", "ms", "three-members", three::GAP, None),
-    ("Memory of three small members", "MB", "three-members", "peak memory of all members, MB", None),
-    ("3 million keys: memory", "MB", "many-keys", "3 M keys: peak memory, MB", None),
-    ("3 million keys: restart", "s", "many-keys", "3 M keys: restart after SIGKILL, s", None),
-    ("3 million keys: disk space before compaction", "MB", "many-keys", "3 M keys: on disk, MB", None),
+    ("Fleet on Conclave's package: CPU", FLEET, "1,000 applications on Conclave's package: CPU, ms/s", None),
+    ("Fleet on etcd's client: CPU", FLEET, "1,000 applications on etcd's client: CPU, ms/s", None),
+    ("Fleet on etcd's client: memory", FLEET, "1,000 applications on etcd's client: memory, MB", None),
+    ("Deployed: CPU per put", DEPLOYED, "secured: put 256 B, 64 clients, to all members", Some(CPU)),
+    ("Deployed: CPU per get", DEPLOYED, "secured: get, 64 clients, to all members", Some(CPU)),
+    ("Deployed: CPU per mutex handover", DEPLOYED, "secured: mutex handover, 16 contenders", Some(CPU)),
+    ("Memory of three empty members", "memory", "plain: empty, MiB", None),
+    ("Memory after 50,000 puts", "memory", "plain: peak after 50,000 puts, MiB", None),
+    ("Puts that arrive alone: p99", "tails", tails::LONE_PUTS, Some(P99)),
+    ("Puts of 100 KiB: p99", "tails", tails::LARGE_PUTS, Some(P99)),
+    ("CPU per watch event", "one-member", "events, 1,000 watchers of one prefix", Some(CPU)),
+    ("Modelled Kubernetes: CPU per write", "history", KUBERNETES, Some(CPU)),
+    ("Modelled Kubernetes: disk writes per write", "history", KUBERNETES, Some(WRITTEN)),
+    ("CPU per old list, 1% changed", "history", "old paged list, 1% changed, 2 KB: CPU, ms", None),
+    ("CPU per old list, all changed", "history", "old paged list, all changed, 2 KB: CPU, ms", None),
+    ("CPU per count at an old revision", "history", "count at an old revision, 2 KB: CPU, ms", None),
+    ("Write beside a flood of writes", "flood", "flood of writes: median write under the lock, ms", None),
+    ("Write gap after the leader is killed", "three-members", three::GAP, None),
+    ("3 million keys: memory", "many-keys", "3 M keys: peak memory, MB", None),
+    ("3 million keys: restart", "many-keys", "3 M keys: restart after SIGKILL, s", None),
+    ("3 million keys: disk space before compaction", "many-keys", "3 M keys: on disk, MB", None),
 ];
 
 struct Line {
     label: &'static str,
     section: &'static str,
-    /// Conclave's and etcd's, with the unit.
-    medians: [String; 2],
     ratio: f64,
 }
 
 /// Conclave's costs relative to etcd's: the fleet, the deployed shape and then the rest, each from the lowest to the highest.
 pub(super) struct Summary(Vec<Line>);
 
+/// Fails unless a section that was just measured has all rows that the summary takes from it.
+pub(super) fn check_names(section: &str, page: &Page) -> Result<()> {
+    let names = || page.rows.iter().map(|row| &row.name).chain(page.figures.iter().map(|figure| &figure.name));
+    for (.., name, _) in SOURCES.iter().filter(|source| source.1 == section) {
+        ensure!(names().any(|measured| measured == name), "{section} has no samples of {name:?}");
+    }
+    Ok(())
+}
+
 impl Summary {
-    pub(super) fn of(pages: &BTreeMap<&str, Page>) -> Result<Self> {
+    /// Leaves out the rows that are not measured yet, and percentiles of too few requests.
+    pub(super) fn of(pages: &BTreeMap<&str, Page>) -> Self {
         let mut lines = Vec::new();
-        for &(label, unit, section, name, field) in SOURCES {
+        for &(label, section, name, field) in SOURCES {
             let Some(page) = pages.get(section) else { continue };
             let found = match field {
-                Some(field) => page.rows.iter().find(|row| row.name == name).map(|row| row.values(field)),
+                Some(field) => page.rows.iter().find(|row| row.name == name).and_then(field),
                 None => page.figures.iter().find(|figure| figure.name == name).map(|figure| figure.values.clone()),
             };
-            let values = found.with_context(|| format!("{section} has no samples of {name:?}"))?;
-
-            let ratio = Ratio::of(&values).median;
-            let medians = values.map(|mut side| format!("{} {unit}", digits(middle(&mut side))));
-            lines.push(Line { label, section, medians, ratio });
+            let Some(values) = found else { continue };
+            lines.push(Line { label, section, ratio: Ratio::of(&values).median });
         }
         lines.sort_by(|left, right| left.ratio.total_cmp(&right.ratio));
         lines.sort_by_key(|line| (line.section != FLEET, line.section != DEPLOYED));
-        Ok(Self(lines))
+        Self(lines)
     }
 
     pub(super) fn table(&self) -> String {
-        let rows = self.0.iter().map(|line| {
-            let [ours, theirs] = line.medians.clone();
-            vec![format!("[{}](#{})", line.label, line.section), ours, theirs, hundredths(line.ratio)]
-        });
-        table(&["Lower is better", "Conclave", "etcd", "Ratio"], rows)
+        let rows =
+            self.0.iter().map(|line| vec![format!("[{}](#{})", line.label, line.section), hundredths(line.ratio)]);
+        table(&["Lower is better", "Conclave ÷ etcd"], rows)
     }
 
     /// Draws each ratio as a bar from 1, on a logarithmic scale.

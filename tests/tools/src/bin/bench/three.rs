@@ -22,8 +22,6 @@ const ROWS: [(&str, Load, bool, &[Goal]); 7] = [
     ("get, 64 clients, to all members", GET, true, &[]),
     ("lease keepalive, 1 client, to the leader", load("keepalive", 1, 1, 1), false, &[]),
 ];
-/// The usual write of a coordination service, which shares no sync or wake-up with another.
-pub(super) const LONE_PUT: &str = "put 256 B, 50 per second, to all members";
 pub(super) const IDLE: &str = "CPU of all members while idle, ms/s";
 pub(super) const GAP: &str = "write gap after the leader is killed, ms";
 
@@ -42,24 +40,20 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
     let mut page = Page::against_etcd()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let start = |kind| Cluster::unproxied(kind, 3, Vec::new());
-    let mut clusters = [start(Kind::Conclave)?, start(Kind::Etcd)?];
+    let clusters = [start(Kind::Conclave)?, start(Kind::Etcd)?];
     if plan.has(IDLE) {
         let [ours, theirs] = clusters.each_ref().map(|cluster| runtime.block_on(target(cluster, false)));
         page.measurement_with_goal(IDLE, Some(0.7), runtime.block_on(idle_cpu(&[ours?, theirs?], plan.seconds))?);
-    }
-    if plan.has(LONE_PUT) {
-        let load = Load { clients: 3, ..PUT };
-        let sample =
-            |side: usize| measure(&runtime.block_on(target(&clusters[side], true))?, load, Some(50.0), plan.seconds);
-        page.row(LONE_PUT, &[Goal::CpuAtMost(0.45)], interleaved(plan.rounds, sample)?)?;
     }
     for (name, load, all, goals) in ROWS.into_iter().filter(|(name, ..)| plan.has(name)) {
         let sample = |side: usize| measure(&runtime.block_on(target(&clusters[side], all))?, load, None, plan.seconds);
         page.row(name, goals, interleaved(plan.rounds, sample)?)?;
     }
-    let memory = |side: usize| anyhow::Ok(vec![Target::all(&clusters[side]).memory()? as f64]);
-    page.measurement("peak memory of all members, MB", [memory(0)?, memory(1)?]);
+    drop(clusters);
+
     if plan.has(GAP) {
+        // After the loads above, the faster server would have more log to replay.
+        let mut clusters = [start(Kind::Conclave)?, start(Kind::Etcd)?];
         let kill = |side: usize| runtime.block_on(failover::measure_one(&mut clusters[side], plan.seconds));
         let [(gaps, rejoins), (their_gaps, their_rejoins)] =
             interleaved(2 * plan.rounds, kill)?.map(|side| side.into_iter().unzip());

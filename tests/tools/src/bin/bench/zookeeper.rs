@@ -200,7 +200,17 @@ impl<'a> Servers<'a> {
         latencies_ms.sort_by(f64::total_cmp);
         let [p50_ms, p99_ms, max_ms] =
             [50, 99, 100].map(|percent| latencies_ms[(latencies_ms.len() - 1) * percent / 100]);
-        let sample = Sample { ops_per_s, server_cpu_us, client_cpu_us, p50_ms, p99_ms, max_ms, ..Sample::default() };
+        let latencies_ns = latencies_ms.iter().map(|ms| ms * 1e6).collect();
+        let sample = Sample {
+            ops_per_s,
+            server_cpu_us,
+            client_cpu_us,
+            p50_ms,
+            p99_ms,
+            max_ms,
+            latencies_ns,
+            ..Sample::default()
+        };
         Ok((sample, (syncs_after - syncs_before) * 1e3 / (count / 2.0)))
     }
 
