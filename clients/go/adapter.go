@@ -22,12 +22,13 @@ const (
 	placeBits = 32
 )
 
-// adapter stands in for LockSession/Run on members of version 0.1.0, as docs/clients/protocol.md describes.
+// adapter stands in for LockSession/Run on members of version 0.1.0. It produces the same responses from other calls.
 // Heartbeats go straight to a Hold stream. All other work is a task, and tasks run one at a time.
 //
 // Each Lock/Acquire call creates the key NAME/SESSION/PLACE. The place is a number that is unique within the session.
 // A call that was abandoned may still arrive, and create a stray key, which belongs to no acquisition but blocks the
 // lock. Once a second, an audit lists the session's keys, deletes the stray ones, and reports held keys that are gone.
+// If a call has an unknown outcome, or an audit or release fails, the adapter fails as a stream does.
 type adapter struct {
 	*stream
 	conn    grpc.ClientConnInterface

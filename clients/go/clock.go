@@ -61,7 +61,7 @@ func (c *clock) reportWakes(last instant, lastMonotonic time.Time) {
 		c.mu.Lock()
 		if suspended > minSuspend {
 			for table := range c.tables {
-				go table.reportLapse()
+				go table.stopIfUnprotected()
 			}
 		}
 		isRunning = len(c.tables) > 0

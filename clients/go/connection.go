@@ -29,8 +29,6 @@ var errNotServing = status.Error(codes.Unavailable, "conclave: the member is not
 // connection leads to one address. Its calls carry the client's token, and require a leader.
 type connection struct {
 	target target
-	// turn is the router's turn that selected target.
-	turn   int
 	dialed *clientv3.Client
 	login  *login
 	// pendingLogin is guarded by the mutex of login.
@@ -45,23 +43,19 @@ type connection struct {
 	heartbeats heartbeatGroup
 	// suspect asks for a probe.
 	suspect chan struct{}
-	// probeTime is the time.Duration of the latest probe that passed, up to callOverdue.
-	probeTime atomic.Int64
 	// isRetired means that the connection stays in use only for its watches.
 	isRetired atomic.Bool
-	spreading *spreading
+	balancer  *balancerDetector
 	transfers transfers
 }
 
-func newConnection(to target, dialed *clientv3.Client, shared *login, spread *spreading) *connection {
-	c := &connection{target: to, dialed: dialed, login: shared, spreading: spread, suspect: make(chan struct{}, 1)}
+func newConnection(to target, dialed *clientv3.Client, shared *login, detector *balancerDetector) *connection {
+	c := &connection{target: to, dialed: dialed, login: shared, balancer: detector, suspect: make(chan struct{}, 1)}
 	c.inUse, c.leave = context.WithCancel(dialed.Ctx())
 	c.users.Store(1)
 	context.AfterFunc(c.inUse, c.release)
 	return c
 }
-
-func (c *connection) endpoint() string { return c.target.endpoint }
 
 // retain returns false if the connection is closed.
 func (c *connection) retain() bool {
@@ -141,7 +135,6 @@ func (c *connection) observe(ctx context.Context, token string, err error) {
 
 // probe returns nil if the member responds and has a leader. A rejection counts as a response.
 func (c *connection) probe(ctx context.Context) error {
-	sent := time.Now()
 	health := healthpb.NewHealthClient(c.dialed.ActiveConnection())
 	response, err := health.Check(clientv3.WithRequireLeader(withoutTokenFile(ctx)), &healthpb.HealthCheckRequest{}, grpc.WaitForReady(false))
 	if response.GetStatus() == healthpb.HealthCheckResponse_NOT_SERVING {
@@ -150,13 +143,12 @@ func (c *connection) probe(ctx context.Context) error {
 	if err != nil && (ctx.Err() != nil || transient(err) || strings.HasSuffix(err.Error(), "not supported for learner")) {
 		return err
 	}
-	c.probeTime.Store(int64(min(time.Since(sent), callOverdue)))
 	return nil
 }
 
 // probeAnyMember does not blame the connection for one silent member behind a balancer.
 func (c *connection) probeAnyMember(ctx context.Context) error {
-	_, err := passSilentMembers(ctx, c, 0, func(ctx context.Context) (any, error) { return nil, c.probe(ctx) })
+	_, err := firstResponse(ctx, c, urgentCopyDelay, func(ctx context.Context) (any, error) { return nil, c.probe(ctx) })
 	return err
 }
 

@@ -35,36 +35,30 @@ const (
 // target is one address of one of parent's endpoints.
 type target struct {
 	parent   *clientv3.Client
+	settings clientv3.Config
 	names    *nameCache
 	endpoint string
-	// lap selects one of the endpoint's addresses.
-	lap int
+	// turn is the router's turn that selected the endpoint. lap selects one of its addresses.
+	turn int
+	lap  int
 }
 
 func (t target) dialMain() (*clientv3.Client, error) {
-	settings, err := configOf(t.parent)
-	if err != nil {
-		return nil, err
+	if t.settings.DialKeepAliveTime == 0 {
+		t.settings.DialKeepAliveTime = pingInterval
+		t.settings.DialKeepAliveTimeout = pingTimeout
 	}
-	if settings.DialKeepAliveTime == 0 {
-		settings.DialKeepAliveTime = pingInterval
-		settings.DialKeepAliveTimeout = pingTimeout
-	}
-	return t.dial(settings, windowBytes)
+	return t.dial(windowBytes)
 }
 
 func (t target) dialBulk(observer stats.Handler) (*clientv3.Client, error) {
-	settings, err := configOf(t.parent)
-	if err != nil {
-		return nil, err
-	}
 	// A ping would time out behind an upload.
-	settings.DialKeepAliveTime = 0
-	return t.dial(settings, bulkWindowBytes, grpc.WithIdleTimeout(bulkIdleTimeout), grpc.WithStatsHandler(observer))
+	t.settings.DialKeepAliveTime = 0
+	return t.dial(bulkWindowBytes, grpc.WithIdleTimeout(bulkIdleTimeout), grpc.WithStatsHandler(observer))
 }
 
-// dial returns a client with the transport of settings, but without their login and retries. It does not wait for the network.
-func (t target) dial(settings clientv3.Config, window int32, options ...grpc.DialOption) (*clientv3.Client, error) {
+// dial returns a client with the parent's transport, but without its login and retries. It does not wait for the network.
+func (t target) dial(window int32, options ...grpc.DialOption) (*clientv3.Client, error) {
 	options = append(options, grpc.WithStaticStreamWindowSize(window), grpc.WithStaticConnWindowSize(window))
 	if isDirectTCP(t.endpoint) {
 		options = append(options, grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
@@ -74,11 +68,11 @@ func (t target) dial(settings clientv3.Config, window int32, options ...grpc.Dia
 	return clientv3.New(clientv3.Config{
 		Context:              t.parent.Ctx(),
 		Endpoints:            []string{t.endpoint},
-		TLS:                  settings.TLS,
-		DialKeepAliveTime:    settings.DialKeepAliveTime,
-		DialKeepAliveTimeout: settings.DialKeepAliveTimeout,
+		TLS:                  t.settings.TLS,
+		DialKeepAliveTime:    t.settings.DialKeepAliveTime,
+		DialKeepAliveTimeout: t.settings.DialKeepAliveTimeout,
 		// The application's options come last, so that its own dialer wins.
-		DialOptions:     append(options, settings.DialOptions...),
+		DialOptions:     append(options, t.settings.DialOptions...),
 		MaxUnaryRetries: 1,
 		Logger:          zap.NewNop(),
 	})

@@ -53,11 +53,11 @@ var routers sync.Map
 // have more time left, so a search begins slowly unless a heartbeat is overdue. In that case the member may only be
 // slow, so the router doubts the connection: it competes with the dials, and is left only if it loses.
 type router struct {
-	client    *clientv3.Client
-	names     nameCache
-	login     login
-	spreading *spreading
-	clock     *clock
+	client   *clientv3.Client
+	names    nameCache
+	login    login
+	balancer *balancerDetector
+	clock    *clock
 	// resuming has an element for each session that has its turn to resume.
 	resuming chan struct{}
 	waits    waitLog
@@ -92,13 +92,13 @@ func routerOf(client *clientv3.Client) *router {
 	}
 
 	found, existed := routers.LoadOrStore(client, &router{
-		client:    client,
-		names:     nameCache{lookUpHost: net.DefaultResolver.LookupHost, hosts: map[string]*knownHost{}},
-		login:     login{client: client, tokens: dialOptionOf[*tokenSource](client)},
-		spreading: newSpreading(),
-		clock:     systemClock,
-		resuming:  make(chan struct{}, maxResuming),
-		turn:      rand.IntN(1 << 16),
+		client:   client,
+		names:    nameCache{lookUpHost: net.DefaultResolver.LookupHost, hosts: map[string]*knownHost{}},
+		login:    login{client: client, tokens: dialOptionOf[*tokenSource](client)},
+		balancer: newBalancerDetector(),
+		clock:    systemClock,
+		resuming: make(chan struct{}, maxResuming),
+		turn:     rand.IntN(1 << 16),
 	})
 	if !existed {
 		context.AfterFunc(client.Ctx(), func() { routers.Delete(client) })
@@ -156,36 +156,27 @@ func (r *router) attempt(ctx context.Context, overdue time.Duration, call func(c
 		return errSilent
 	}
 	if r.login.isFileRefused(err) {
-		r.retire(conn)
+		// Another member may already have the token's key. Many refused callers must not cause a handshake each.
+		r.retire(conn, dialInterval)
 		return errTokenRefused
 	}
 	return err
 }
 
-// retire sends new calls to another member, which may already have a token's key. Open watches need no token, and stay.
-func (r *router) retire(conn *connection) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	// Many refused callers must not cause a handshake each.
-	if r.current == conn && time.Since(conn.chosen) > dialInterval {
-		r.current = nil
-		conn.isRetired.Store(true)
-	}
-}
-
 // membersToTry returns how many connections it takes to reach each member in turn.
 func (r *router) membersToTry() int { return max(len(r.client.Endpoints()), minMembersToTry) }
 
-// moveOn sends new calls to the member whose turn follows that of conn. Its sessions and watches stay.
-func (r *router) moveOn(conn *connection) {
+// retire sends new calls to the member whose turn follows that of conn, unless conn is younger than minAge.
+// Its sessions and watches stay.
+func (r *router) retire(conn *connection, minAge time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.current != conn {
+	if r.current != conn || time.Since(conn.chosen) < minAge {
 		return
 	}
 
 	r.current = nil
-	r.turn = conn.turn + 1
+	r.turn = conn.target.turn + 1
 	conn.isRetired.Store(true)
 	if conn.watches.Load() == 0 {
 		conn.leave()
@@ -254,7 +245,7 @@ func (r *router) failureOf(running *search) error {
 func (r *router) currentOrSearch() (*connection, *search) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.current != nil && !slices.Contains(r.client.Endpoints(), r.current.endpoint()) {
+	if r.current != nil && !slices.Contains(r.client.Endpoints(), r.current.target.endpoint) {
 		// SetEndpoints has removed it.
 		r.current.leave()
 	}
@@ -287,7 +278,7 @@ func (r *router) doubtIfChosenBefore(moment time.Time) {
 		r.search.nextDial.Reset(0)
 	}
 	if isInUse {
-		go r.compete(r.search, r.current, r.turn-1)
+		go r.compete(r.search, r.current)
 		r.search.pending++
 		r.current = nil
 	}
@@ -336,14 +327,16 @@ func (r *router) startDial(running *search, stepDelay time.Duration) error {
 	if len(endpoints) == 0 {
 		return clientv3.ErrNoAvailableEndpoints
 	}
-	next := target{parent: r.client, names: &r.names, endpoint: endpoints[r.turn%len(endpoints)], lap: r.turn / len(endpoints)}
+	settings, err := configOf(r.client)
+	if err != nil {
+		return err
+	}
+	next := target{parent: r.client, settings: settings, names: &r.names, endpoint: endpoints[r.turn%len(endpoints)], turn: r.turn, lap: r.turn / len(endpoints)}
 	dialed, err := next.dialMain()
 	if err != nil {
 		return err
 	}
-	candidate := newConnection(next, dialed, &r.login, r.spreading)
-	candidate.turn = r.turn
-	go r.compete(running, candidate, r.turn)
+	go r.compete(running, newConnection(next, dialed, &r.login, r.balancer))
 	r.turn++
 	running.dials++
 	running.pending++
@@ -352,7 +345,7 @@ func (r *router) startDial(running *search, stepDelay time.Duration) error {
 }
 
 // compete makes the candidate current if it is the first to pass its probe.
-func (r *router) compete(running *search, candidate *connection, turn int) {
+func (r *router) compete(running *search, candidate *connection) {
 	ctx, cancel := context.WithTimeout(running.ctx, dialTimeout)
 	defer cancel()
 	err := candidate.awaitLeader(ctx)
@@ -365,7 +358,7 @@ func (r *router) compete(running *search, candidate *connection, turn int) {
 		candidate.leave()
 	case err != nil:
 		candidate.leave()
-		running.failure = fmt.Errorf("%s: %w", candidate.endpoint(), err)
+		running.failure = fmt.Errorf("%s: %w", candidate.target.endpoint, err)
 		// Try each endpoint twice without a pause, since a name often has an IPv6 and an IPv4 address.
 		if running.dials < 2*len(r.client.Endpoints()) {
 			running.nextDial.Reset(0)
@@ -382,7 +375,7 @@ func (r *router) compete(running *search, candidate *connection, turn int) {
 		candidate.chosen = time.Now()
 		r.current = candidate
 		// The next search starts at any other endpoint. With a fixed order, a rolling restart would herd all clients.
-		r.turn = turn + 1 + rand.IntN(max(1, len(r.client.Endpoints())-1))
+		r.turn = candidate.target.turn + 1 + rand.IntN(max(1, len(r.client.Endpoints())-1))
 		r.search = nil
 		running.end()
 	}

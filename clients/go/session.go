@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	pb "github.com/conclave-dev/conclave/clients/go/conclavev1"
@@ -145,7 +146,7 @@ func (s *Session) openFirst(ctx context.Context) (*stream, error) {
 				if untried > 0 && (isMemberFull(err) || isMemberBusy(err)) {
 					untried--
 					hasMoved = true
-					s.router.moveOn(conn)
+					s.router.retire(conn, 0)
 				}
 				return err
 			})
@@ -177,21 +178,27 @@ func (s *Session) startAtAnyMember(attempt context.Context, conn *connection, us
 		return nil, err
 	}
 	allowance := time.Duration(s.table.size()) * allowancePerLock
+	firstDelay := urgentCopyDelay
+	if s.id == 0 {
+		// No lock is at risk yet, and each stream can create a lease.
+		firstDelay = callCopyDelay
+		// The proof needs two members that respond, and a balancer may have no more.
+		conn.surveyIfDue(routineSurveyAge)
+	}
+	// The quickest late response shows how slow the healthy members are, and the newest stream needs that time too.
+	var latency atomic.Int64
 
-	for repeats := 0; ; repeats++ {
-		if s.id == 0 {
-			// No lock is at risk yet, and each stream can create a lease.
-			allowance += repeatInterval
-		}
+	for copies := 0; ; copies++ {
 		sent := time.Now()
 		opened := s.start(conn, useAdapter)
 		waiting, stop := context.WithCancel(attempt)
-		timer := time.AfterFunc(allowance, func() {
-			conn.awaitRepeat(waiting, repeats)
-			stop()
-		})
+		go func() {
+			defer stop()
+			if pause(waiting, allowance+copyDelay(firstDelay, copies)) && conn.awaitBalancer(waiting) {
+				pause(waiting, time.Duration(latency.Load())*3/2-time.Since(sent))
+			}
+		}()
 		err := s.awaitStatus(waiting, opened, sent)
-		timer.Stop()
 		stop()
 		if err == nil {
 			return opened, nil
@@ -202,6 +209,14 @@ func (s *Session) startAtAnyMember(attempt context.Context, conn *connection, us
 		if err != errSilent || attempt.Err() != nil || opened.ctx.Err() != nil {
 			return nil, err
 		}
+		go func() {
+			select {
+			case <-opened.statuses:
+				took := int64(time.Since(sent))
+				latency.Store(min(took, cmp.Or(latency.Load(), took)))
+			case <-opened.ctx.Done():
+			}
+		}()
 	}
 }
 

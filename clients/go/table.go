@@ -41,7 +41,7 @@ type acquisition struct {
 // event (request.Last), so that the acquisition keeps its key.
 //
 // The response to a heartbeat promises that the session will not expire before safeUntil. Until then, its locks are
-// protected. If that time passes without a new promise, the protection lapses, and the holders are cancelled
+// protected. If that time passes without a new promise, they are unprotected, and the holders are cancelled
 // by a timer or by their next check.
 type lockTable struct {
 	session context.Context
@@ -57,13 +57,13 @@ type lockTable struct {
 	stream          *stream
 	maxRequestBytes int
 	hasGranted      bool
-	lapse           *time.Timer
+	protectionEnd   *time.Timer
 }
 
 func newLockTable(session context.Context) *lockTable {
 	t := &lockTable{session: session, clock: systemClock, entries: map[uint64]*acquisition{}}
-	t.lapse = time.AfterFunc(time.Hour, t.reportLapse)
-	t.lapse.Stop()
+	t.protectionEnd = time.AfterFunc(time.Hour, t.stopIfUnprotected)
+	t.protectionEnd.Stop()
 	return t
 }
 
@@ -163,8 +163,8 @@ func (t *lockTable) yieldToLateHeartbeat() {
 	}
 }
 
-// extend records a promise that came on another session's stream. It returns false if the session has locks whose
-// protection has lapsed. That returns only by its own stream, where the loss of a lock comes before the status.
+// extend records a promise that came on another session's stream. It returns false if the session has
+// unprotected locks. Protection returns only by its own stream, where the loss of a lock comes before the status.
 func (t *lockTable) extend(askedAt instant, safeMs int64) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -175,12 +175,12 @@ func (t *lockTable) extend(askedAt instant, safeMs int64) bool {
 	return true
 }
 
-// reportLapse stops all holders if the session can have expired. Otherwise it sets the timer, which a suspend delays.
-func (t *lockTable) reportLapse() {
+// stopIfUnprotected stops all holders if the session can have expired. Otherwise it sets the timer, which a suspend delays.
+func (t *lockTable) stopIfUnprotected() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if remaining := t.clock.until(instant(t.safeUntil.Load())); remaining > 0 {
-		t.lapse.Reset(remaining)
+		t.protectionEnd.Reset(remaining)
 		return
 	}
 	for _, entry := range t.entries {
@@ -206,7 +206,7 @@ func (t *lockTable) applyPromise(askedAt instant, safeMs int64) {
 		return
 	}
 
-	t.lapse.Reset(t.clock.until(safeUntil))
+	t.protectionEnd.Reset(t.clock.until(safeUntil))
 	for _, entry := range t.entries {
 		t.grant(entry)
 	}
@@ -232,7 +232,7 @@ func (t *lockTable) grant(entry *acquisition) {
 			context.AfterFunc(t.session, func() { t.clock.unsubscribe(t) })
 		}
 		// A table without locks sets no timer.
-		t.lapse.Reset(t.clock.until(instant(t.safeUntil.Load())))
+		t.protectionEnd.Reset(t.clock.until(instant(t.safeUntil.Load())))
 		entry.isGranted = true
 		entry.granted <- entry.request.Last
 	}

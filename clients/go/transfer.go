@@ -82,14 +82,14 @@ func (c *connection) sendIfSmall(ctx context.Context, call unaryCall) (response 
 
 	ctx, cancel := context.WithTimeoutCause(ctx, maxAttemptTimeout, errSilent)
 	defer cancel()
-	response, err = passSilentMembers(ctx, c, repeatInterval, func(ctx context.Context) (proto.Message, error) { return call.sendOn(ctx, c) })
+	response, err = firstResponse(ctx, c, callCopyDelay, func(ctx context.Context) (proto.Message, error) { return call.sendOn(ctx, c) })
 	isTooLarge := isPage && code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), "larger than max")
 	return response, !isTooLarge, err
 }
 
-// sendLarge repeats a stalled call on a new bulk connection, since a balancer may have led the old one to a silent member.
+// sendLarge sends a copy of a stalled call on a new bulk connection, since a balancer may have led the old one to a silent member.
 func (c *connection) sendLarge(ctx context.Context, call unaryCall) (proto.Message, error) {
-	return race(ctx, func(ctx context.Context, repeats int, repeat func()) (proto.Message, error) {
+	return race(ctx, func(ctx context.Context, copies int, sendCopy func()) (proto.Message, error) {
 		bulk, err := c.retainBulk()
 		if err != nil {
 			return nil, err
@@ -99,9 +99,9 @@ func (c *connection) sendLarge(ctx context.Context, call unaryCall) (proto.Messa
 		defer bulk.requestBytes.Add(-call.requestBytes)
 
 		go func() {
-			if bulk.awaitStall(ctx, repeats) {
+			if bulk.awaitStall(ctx, copies) {
 				bulk.leave()
-				repeat()
+				sendCopy()
 			}
 		}()
 		return call.sendOn(ctx, bulk.connection)
@@ -127,7 +127,7 @@ func (c *connection) retainBulk() (*bulkConnection, error) {
 	if err != nil {
 		return nil, err
 	}
-	bulk.connection = newConnection(c.target, dialed, c.login, newSpreading())
+	bulk.connection = newConnection(c.target, dialed, c.login, newBalancerDetector())
 	bulk.retain()
 	stop := context.AfterFunc(c.inUse, bulk.leave)
 	context.AfterFunc(bulk.inUse, func() { stop() })
@@ -140,17 +140,17 @@ func (b *bulkConnection) isOpen() bool {
 }
 
 // awaitStall returns true when a slow link no longer explains a call's delay, or false if ctx ends first.
-// Each repeat gets twice the time, so the first attempt finishes even on a link that the attempts share.
-func (b *bulkConnection) awaitStall(ctx context.Context, repeats int) bool {
+// Each copy gets twice the time, so the first attempt finishes even on a link that the attempts share.
+func (b *bulkConnection) awaitStall(ctx context.Context, copies int) bool {
 	began := time.Now()
 	var uploadTime time.Duration
-	for pause(ctx, attemptTimeout<<repeats) {
+	for pause(ctx, attemptTimeout<<copies) {
 		uploadTime = max(uploadTime, time.Duration(b.requestBytes.Load())*uploadTimePerByte)
 		allowed := uploadTime
 		if b.downloads.Load() > 0 {
 			allowed += maxAttemptTimeout
 		}
-		if !b.isOpen() || time.Since(began)>>repeats > allowed {
+		if !b.isOpen() || time.Since(began)>>copies > allowed {
 			return true
 		}
 	}

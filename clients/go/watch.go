@@ -191,13 +191,13 @@ func (r keyRange) followListing(caller context.Context, keys snapshot, revision 
 		return false
 	}
 	cancelIfSilent := func(ctx context.Context) {
-		// The response to a probe waits behind a large event.
+		// The response to a ping waits behind a large event.
 		awaitSilence(ctx, watcher, probeTimeout+transferTime)
 		cancel()
 	}
 	abandonStream := func() {}
 	if r.router != nil {
-		defer context.AfterFunc(r.router.spreading.found, func() { cancelIfSilent(ctx) })()
+		defer context.AfterFunc(r.router.balancer.found, func() { cancelIfSilent(ctx) })()
 	} else if r.conn != nil {
 		ctx, abandonStream = r.onSharedStream(ctx)
 		go cancelIfSilent(ctx)
@@ -231,13 +231,13 @@ func (r keyRange) onSharedStream(ctx context.Context) (context.Context, func()) 
 	return ctx, func() { current.CompareAndSwap(number, number+1) }
 }
 
-// awaitSilence returns when ctx ends or the watcher's member stops responding. Behind a balancer that spreads calls,
-// only the watcher's own stream is sure to reach that member. It refuses an empty range, before it checks any permission.
+// awaitSilence returns when ctx ends or the watcher's member stops responding. Behind a balancer, only the watcher's
+// own stream is sure to reach that member. The ping is an empty range, which it refuses before it checks any permission.
 func awaitSilence(ctx context.Context, watcher clientv3.Watcher, timeout time.Duration) {
-	for wait := repeatInterval; pause(ctx, wait); wait = probeInterval {
-		probing, cancel := context.WithTimeout(ctx, timeout)
-		<-watcher.Watch(probing, "b", clientv3.WithRange("a"), clientv3.WithRev(-1), clientv3.WithCreatedNotify())
-		isSilent := probing.Err() != nil
+	for wait := urgentCopyDelay; pause(ctx, wait); wait = probeInterval {
+		pinging, cancel := context.WithTimeout(ctx, timeout)
+		<-watcher.Watch(pinging, "b", clientv3.WithRange("a"), clientv3.WithRev(-1), clientv3.WithCreatedNotify())
+		isSilent := pinging.Err() != nil
 		cancel()
 		if isSilent {
 			return

@@ -2,6 +2,7 @@ package conclave
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"iter"
 	"log"
@@ -19,6 +20,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
 )
 
 // callBalancer spreads the calls of each connection over two members, and can make some of them fall silent.
@@ -131,6 +133,33 @@ func TestANewcomerPassesASilentMemberBehindAGRPCBalancer(t *testing.T) {
 	if found := must(Instances(ctx, client, t.Name())); len(found) != 1 {
 		t.Fatal(found)
 	}
+}
+
+func TestASessionResumesWithFewStreamsWhenAllMembersBehindAGRPCBalancerAreSlow(t *testing.T) {
+	t.Parallel()
+	var streams atomic.Int64
+	startSlowly := func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
+		streams.Add(1)
+		pause(ctx, time.Second)
+		return open(ctx, desc, conn, method, options...)
+	}
+	client := connectTo(t, startCallBalancer(t).address, grpc.WithChainStreamInterceptor(startSlowly))
+	ctx := withinAMinute(t)
+	session := must(NewSession(ctx, client, Options{TTL: time.Minute}))
+	defer session.Close()
+	held := must(session.Lock(ctx, t.Name()))
+
+	eventually(t, func(context.Context) (any, error) {
+		streams.Store(0)
+		session.table.stream.close(errNotServing)
+		must(0, must(session.Lock(ctx, t.Name()+"-after")).Unlock(ctx))
+		// The delay between copies alone exceeds a second only after 14 of them.
+		if count := streams.Load(); count < 2 || count > 9 {
+			return nil, fmt.Errorf("%d streams", count)
+		}
+		return nil, nil
+	})
+	must(0, context.Cause(held.Context()))
 }
 
 func TestALargeEventCrossesASlowLinkBehindAGRPCBalancer(t *testing.T) {
