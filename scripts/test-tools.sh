@@ -7,6 +7,7 @@ scripts/setup.sh chaos
 scripts/setup.sh power
 scripts/setup.sh programs
 scripts/setup.sh dig >/dev/null
+scripts/setup.sh haproxy >/dev/null
 scripts/setup.sh postgres >/dev/null
 scripts/peers.sh >/dev/null
 scripts/foreign.sh xds >/dev/null

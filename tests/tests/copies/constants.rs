@@ -13,6 +13,17 @@ const SHARED: &[&[(&str, &str)]] = &[
         ("clients/python/conclave/_heartbeats.py", "_MAX_OTHERS"),
     ],
     &[
+        ("client/src/failover/balancer.rs", "MAX_COPIES"),
+        ("clients/go/balancer.go", "maxCopies"),
+        ("clients/python/conclave/_balancer.py", "_MAX_COPIES"),
+    ],
+    &[("clients/go/balancer.go", "surveyCalls"), ("clients/python/conclave/_balancer.py", "_SURVEY_CALLS")],
+    &[
+        ("client/src/session/turns.rs", "MAX_RESUMING"),
+        ("clients/go/turns.go", "maxResuming"),
+        ("clients/python/conclave/_turns.py", "_MAX_RESUMING"),
+    ],
+    &[
         ("crates/api/src/lock_session/context.rs", "PLACE_BITS"),
         ("client/src/session/adapter/mod.rs", "PLACE_BITS"),
         ("clients/go/adapter.go", "placeBits"),

@@ -177,6 +177,8 @@ scenarios! {
     candidates_outlast_a_late_password_file: leaders::late_password_file, 1, None;
     no_check_passes_after_a_pause: steps::pause, 1, None;
     blocking_steps_see_a_loss: steps::blocking, 1, None;
+    leaders_survive_a_silent_member_behind_a_balancer: networks::grpc_balancer, 3, None;
+    many_rust_sessions_resume: networks::many_rust_sessions, 1, None;
     a_member_is_not_taken_for_a_balancer: networks::direct_connection, 1, None;
     rust_outlasts_a_late_signing_key: tokens::rust_with_a_late_key, 1, None;
     rust_names_the_fault_of_a_token_file: tokens::rust_with_an_unusable_file, 1, None;
@@ -191,7 +193,6 @@ scenarios! {
     default_timing_survives_a_silent_member: leaders::silent_member, 3, None;
     no_check_passes_after_a_suspend: steps::suspend, 1, None;
     a_slow_transfer_keeps_the_leadership: networks::slow_link, 1, None;
-    leaders_survive_a_silent_member_behind_a_balancer: networks::grpc_balancer, 3, None;
     observing_commands_survive_a_silent_member_behind_a_balancer: networks::commands_through_a_balancer, 3, None;
     rust_calls_survive_a_silent_member_behind_a_balancer: networks::rust_calls_through_a_balancer, 3, None;
     use_on_three_members: usage::one_session, 3, None;

@@ -10,10 +10,10 @@ use conclave_tests::{
     cluster::eventually,
     delay::delay,
     drop_in::Started,
-    process::{conclavectl, free_ports, script},
+    process::{conclavectl, free_ports, installed},
 };
 use futures::future::try_join_all;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{
     LONG_TTL, World,
@@ -25,6 +25,7 @@ const ONE_MEGABIT_IN_BYTES: u64 = 125_000;
 const CANDIDATES: usize = 4;
 /// Enough consecutive calls for the balancer to give each member some.
 const CALLS: usize = 12;
+const MANY_SESSIONS: usize = 200;
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn slow_link(world: &World) -> Result<()> {
@@ -53,7 +54,7 @@ async fn start_balancer(world: &World) -> Result<(String, Started)> {
     let config = world.cluster.dir().join("haproxy.cfg");
     fs::write(&config, lines.join("\n") + "\n")?;
 
-    let mut command = Command::new(script("scripts/setup.sh", &["haproxy"])?);
+    let mut command = Command::new(installed("scripts/setup.sh", &["haproxy"])?);
     command.args(["-db", "-f"]).arg(config);
     let balancer = Started::new(command)?;
     eventually("the balancer's port", async || Ok(TcpStream::connect(address)?)).await?;
@@ -156,6 +157,23 @@ pub(super) async fn commands_through_a_balancer(world: &World) -> Result<()> {
     silence_a_follower(world).await?;
     leader.proclaim("third").await?;
     observers.iter_mut().try_for_each(|observer| observer.until("third").map(drop))
+}
+
+/// More sessions than may resume at a time all get their turn. They are so long that none would go without one.
+pub(super) async fn many_rust_sessions(world: &mut World) -> Result<()> {
+    let options = SessionOptions { ttl: 100 * LONG_TTL, grace: 10 * LONG_TTL, ..SessionOptions::default() };
+    let sessions = try_join_all((0..MANY_SESSIONS).map(|_| Session::begin(&world.client, options))).await?;
+
+    world.cluster.kill(0)?;
+    let last_promise_ends = Instant::now() + options.grace;
+    world.cluster.start_member(0).await?;
+
+    eventually("a new promise for each session", async || {
+        let waiting = sessions.iter().filter(|session| session.protected_until() <= last_promise_ends).count();
+        ensure!(waiting == 0, "{waiting} sessions have not resumed");
+        Ok(())
+    })
+    .await
 }
 
 /// Otherwise the Rust client would repeat slow calls, and add to a member's load.
