@@ -77,7 +77,7 @@ const PAGES: &[(&str, Measure)] = &[
     ("deployed", deployed::run),
     ("etcd-tool", etcd_tool::run),
     ("memory", memory::run),
-    ("tails", tails::run),
+    ("tail-latency", tails::run),
     ("stacks", stacks::run),
     ("distant", distant::run),
     ("calls", one::calls),

@@ -40,7 +40,7 @@ const SECTIONS: [(&str, Measure, &[&str]); 20] = [
     ("deployed", |plan| deployed::run(&Plan { seconds: 2 * plan.seconds, rounds: 2, ..plan.clone() }), &[]),
     ("etcd-tool", etcd_tool::run, &[]),
     ("memory", |plan| memory::run(&Plan { rounds: 2, ..plan.clone() }), &[]),
-    ("tails", |plan| tails::run(&Plan { rounds: 2, ..plan.clone() }), &[]),
+    ("tail-latency", |plan| tails::run(&Plan { rounds: 2, ..plan.clone() }), &[]),
     ("stacks", |plan| stacks::run(&Plan { rounds: 2, ..plan.clone() }), &[]),
     ("queue", |plan| page_of(queue_backlog::published(plan.shrink)), &[]),
     ("history", history::run, &[]),
