@@ -36,14 +36,18 @@ use rocksdb::{
 const MIN_MEMTABLE_BYTES: usize = 256 << 10;
 
 /// Maximum bytes per second for flushes and compactions. RocksDB tunes the rate down to a twentieth of this, and raises
-/// it by 5% per hundred refills. See `docs/decisions/storage.md`.
-const MAX_WRITE_RATE: i64 = 4_000_000_000;
+/// it by 5% per hundred refills. That twentieth must be well above [`DELAYED_WRITE_RATE`], so that flushes catch up.
+const MAX_WRITE_RATE: i64 = 8_000_000_000;
+/// Bytes per second that writers get while flushes or compactions are behind. By default this follows the rate limiter's
+/// first value, which slows no writer, so a stream of large puts would run on until RocksDB stops it.
+const DELAYED_WRITE_RATE: u64 = 150_000_000;
 /// The rate limiter's refill period. It is short, so that client writes queue behind little background I/O.
 const REFILL_PERIOD_US: i64 = 2_000;
 
-/// Memtable arena block size, small enough for malloc to reuse. The default 1 MB blocks are mapped and zeroed again
+/// Memtable arena block size. mimalloc gives a block of 80 to 512 KiB a page of its own, which the next memtable reuses.
+/// Smaller blocks leave resident pages to sizes that hardly use them. The default 1 MB blocks are mapped and zeroed again
 /// each time, which costs 5% of apply time.
-const MEMTABLE_BLOCK_BYTES: usize = 64 << 10;
+const MEMTABLE_BLOCK_BYTES: usize = 124 << 10;
 
 /// Files are written back after this many bytes, so that a Raft log sync waits for one chunk instead of a whole file.
 const WRITTEN_BACK_BYTES: u64 = 256 << 10;
@@ -66,7 +70,9 @@ pub(crate) fn cache(options: &EngineOptions) -> Cache {
 
 /// Returns the settings of the whole database.
 pub(crate) fn store(options: &EngineOptions, cache: &Cache) -> Options {
-    let mut store = Options::default();
+    // The crate has no setter for this option.
+    let option_string = format!("delayed_write_rate={DELAYED_WRITE_RATE}");
+    let mut store = Options::default().get_options_from_string(option_string).expect("RocksDB knows the option");
     store.create_if_missing(true);
     store.create_missing_column_families(true);
     store.set_atomic_flush(true);
