@@ -1,4 +1,4 @@
-//! Gives the unused memory of worker threads back to the operating system.
+//! Gives unused memory back to the operating system.
 //!
 //! mimalloc keeps freed memory for each thread, and releases it only while that thread allocates. A worker that goes
 //! idle after a burst of requests would keep the memory, so each worker runs [`release_periodically`].
@@ -8,20 +8,35 @@
 
 use std::{sync::OnceLock, time::Duration};
 
+use conclave_node::handle::Handle;
+
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
+/// A larger store fills the block cache, beside which the allocator's free pages hardly count.
+const SMALL_STORE_BYTES: u64 = 64 << 20;
 
-static RELEASE: OnceLock<fn()> = OnceLock::new();
+static RELEASE: OnceLock<fn(Priority)> = OnceLock::new();
 
-/// Sets the function that releases the unused memory of the calling thread.
-pub fn set_release(release: fn()) {
+/// The resource that the allocator should save.
+#[derive(Clone, Copy, Debug)]
+pub enum Priority {
+    /// Return free pages early. This saves a few megabytes, but each large buffer then costs page faults.
+    Memory,
+    /// Keep free pages for reuse.
+    Cpu,
+}
+
+/// Sets the function that applies a priority, and releases the unused memory of the calling thread.
+pub fn set_release(release: fn(Priority)) {
+    release(Priority::Memory);
     RELEASE.get_or_init(|| release);
 }
 
 /// Runs for as long as the calling thread's runtime.
-pub(super) async fn release_periodically() {
+pub(super) async fn release_periodically(handle: Handle) {
     let Some(release) = RELEASE.get() else { return };
     loop {
         tokio::time::sleep(RELEASE_INTERVAL).await;
-        release();
+        let is_small = handle.recent_size().is_none_or(|bytes| bytes < SMALL_STORE_BYTES);
+        release(if is_small { Priority::Memory } else { Priority::Cpu });
     }
 }

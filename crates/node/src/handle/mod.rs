@@ -510,6 +510,12 @@ impl Handle {
         self.engine.size()
     }
 
+    /// The store's size as of the last second, which costs nothing to read. It is unknown just after the start.
+    #[must_use]
+    pub fn recent_size(&self) -> Option<u64> {
+        self.shared.quota.measured()
+    }
+
     /// The memory that the store holds.
     #[must_use]
     pub fn store_memory(&self) -> MemoryUse {

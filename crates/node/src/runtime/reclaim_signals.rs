@@ -1,6 +1,7 @@
 //! Lets the apply stage and the API send work to the reclaim thread, which frees disk space in the background.
 //!
 //! - Apply reports each *compaction* in etcd's sense, so that the thread can drop the history below that revision.
+//! - Apply reports the bytes that it has applied, so that a burst of writes is flushed before the thread's next poll.
 //! - The API awaits a `physical` compaction, whose history the thread then drops without the usual delay.
 //! - The API requests a *full compaction*, in which the storage engine rewrites all its files, as for `Defragment`.
 //!   Requests are numbered from 1. One rewrite satisfies all requests made before it began, and a requester polls
@@ -9,6 +10,9 @@
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use conclave_storage::{sync::lock, types::Revision};
+
+/// The thread wakes after this many bytes of entries. They take about three times as much in the memtables.
+const WAKE_BYTES: usize = 3 << 20;
 
 /// Signals that wake the reclaim thread early.
 #[derive(Debug, Default)]
@@ -30,6 +34,8 @@ pub(crate) struct ReclaimSignal {
     pub(crate) requested: u64,
     pub(crate) done: u64,
     pub(crate) stop: bool,
+    /// The bytes of the entries that were applied since the thread last woke.
+    applied_bytes: usize,
 }
 
 impl ReclaimSignals {
@@ -44,6 +50,14 @@ impl ReclaimSignals {
     pub(crate) fn compacted(&self, revision: Revision) {
         self.lock().compacted = Some(revision);
         self.changed.notify_one();
+    }
+
+    pub(crate) fn applied(&self, bytes: usize) {
+        let mut signal = self.lock();
+        signal.applied_bytes = signal.applied_bytes.saturating_add(bytes);
+        if signal.applied_bytes >= WAKE_BYTES {
+            self.changed.notify_one();
+        }
     }
 
     pub(crate) fn await_compaction(&self, revision: Revision) {
@@ -100,9 +114,35 @@ impl ReclaimSignals {
         requested: u64,
     ) -> ReclaimSignal {
         let idle = |signal: &mut ReclaimSignal| {
-            !signal.stop && (signal.compacted, signal.awaited, signal.requested) == (compacted, awaited, requested)
+            let is_known = (signal.compacted, signal.awaited, signal.requested) == (compacted, awaited, requested);
+            is_known && !signal.stop && signal.applied_bytes < WAKE_BYTES
         };
         let waited = self.changed.wait_timeout_while(self.lock(), timeout, idle);
-        *waited.unwrap_or_else(PoisonError::into_inner).0
+
+        let (mut signal, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        signal.applied_bytes = 0;
+        *signal
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::{ReclaimSignals, WAKE_BYTES};
+
+    #[test]
+    fn a_burst_of_writes_wakes_the_thread_once() {
+        let signals = ReclaimSignals::default();
+        let timeout = Duration::from_secs(60);
+        let started = std::time::Instant::now();
+
+        std::thread::scope(|scope| {
+            scope.spawn(|| signals.wait(timeout, None, None, 0));
+            signals.applied(WAKE_BYTES - 1);
+            signals.applied(1);
+        });
+        assert!(started.elapsed() < timeout);
+        assert_eq!(signals.read().applied_bytes, 0);
     }
 }

@@ -243,7 +243,7 @@ impl<Io: LogIo> ApplyStage<Io> {
         self.shared.prefetcher.wait_for(last.index);
 
         let entries = std::mem::take(&mut batch.entries);
-        batch.bytes = 0;
+        self.shared.reclaim.applied(std::mem::take(&mut batch.bytes));
         let count = entries.len();
         self.operations.clear();
         self.operations.extend(entries.iter().map(super::apply_stats::operation));

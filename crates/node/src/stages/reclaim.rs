@@ -173,7 +173,7 @@ impl<Io: LogIo> Reclaim<Io> {
             } else {
                 next_delay.min(POLL_INTERVAL)
             };
-            // The wait ends early for a compaction or a request other than the ones that this thread already knows.
+            // The wait ends early for a burst of writes, and for a compaction or request that this thread does not know.
             if self.shared.reclaim.wait(wait, self.compacted, self.awaited, self.rewrite.requested).stop {
                 return;
             }

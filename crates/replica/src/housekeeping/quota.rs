@@ -97,6 +97,12 @@ impl Quota {
         self.smallest.fetch_min(bytes, Relaxed);
     }
 
+    /// Returns the store's size at its last measurement, if there was one.
+    #[must_use]
+    pub fn measured(&self) -> Option<u64> {
+        Some(self.measured.load(Relaxed)).filter(|bytes| *bytes != UNMEASURED)
+    }
+
     /// Records that a full compaction begins on a store of this size.
     pub fn begin_full_compaction(&self, bytes: u64) {
         self.smallest.store(bytes, Relaxed);

@@ -154,7 +154,7 @@ impl Workers {
             let shutdown = ShutdownSignal { stopping: stopping.clone(), draining: handle.draining(), dismissal: None };
             let thread = thread::Builder::new().name(format!("{name}-{number}")).spawn(move || {
                 LocalSet::new().block_on(&runtime, async move {
-                    tokio::task::spawn_local(crate::server::allocator::release_periodically());
+                    tokio::task::spawn_local(crate::server::allocator::release_periodically(handle.clone()));
                     let service = Rc::new(make_service(handle.clone()));
                     serve_connections(handed_over, service, Rc::new(handle), settings, shutdown, connection_count)
                         .await;
