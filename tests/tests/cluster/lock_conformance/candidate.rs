@@ -11,16 +11,15 @@
 //! 4. It waits while the file `linger` exists, and prints `work returned`.
 
 use std::{
-    cell::RefCell,
-    fs::{self, File},
+    fs,
     os::unix::process::CommandExt,
     path::PathBuf,
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Command, ExitStatus, Stdio},
 };
 
-use anyhow::{Context, Result, ensure};
-use conclave_tests::{cluster::eventually, process::conclavectl};
-use rustix::process::{Pid, Signal, kill_process};
+use anyhow::Result;
+use conclave_tests::process::{Process, conclavectl};
+use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::Language;
@@ -38,7 +37,7 @@ const SHELL_WORK: &str = "
     while sleep 0.1; do [ ! -e steps ] || date '+step %s%3N'; done";
 
 pub(super) struct Candidate {
-    child: RefCell<Child>,
+    process: Process,
     dir: TempDir,
 }
 
@@ -77,9 +76,8 @@ impl Candidate {
             command.env("LD_PRELOAD", library);
         }
 
-        let output = File::options().create(true).append(true).open(dir.path().join("output"))?;
-        command.current_dir(&dir).process_group(0).stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        Ok(Self { child: RefCell::new(command.spawn()?), dir })
+        command.current_dir(&dir).process_group(0).stdin(Stdio::null());
+        Ok(Self { process: Process::spawn_logged(&mut command, &dir.path().join("output"))?, dir })
     }
 
     pub(super) fn file(&self, name: &str) -> PathBuf {
@@ -87,7 +85,7 @@ impl Candidate {
     }
 
     pub(super) fn output(&self) -> Result<String> {
-        Ok(fs::read_to_string(self.file("output"))?)
+        self.process.output()
     }
 
     /// Returns when the check before each step was made.
@@ -97,27 +95,15 @@ impl Candidate {
 
     /// Waits until the candidate has printed or logged `text` at least this many times.
     pub(super) async fn until(&self, text: &str, times: usize) -> Result<()> {
-        eventually(text, async || {
-            let output = self.output()?;
-            ensure!(output.matches(text).count() >= times, "the output is {output:?}");
-            Ok(())
-        })
-        .await
+        self.process.wait_for(text, times).await.map(drop)
     }
 
     pub(super) async fn exit_status(&self) -> Result<ExitStatus> {
-        eventually("exit", async || self.child.borrow_mut().try_wait()?.context(self.output()?)).await
+        self.process.exit_status().await
     }
 
     pub(super) fn signal(&self, signal: Signal) -> Result<()> {
-        Ok(kill_process(Pid::from_child(&self.child.borrow()), signal)?)
-    }
-}
-
-impl Drop for Candidate {
-    fn drop(&mut self) {
-        let _ = self.child.get_mut().kill();
-        let _ = self.child.get_mut().wait();
+        self.process.signal(signal)
     }
 }
 

@@ -10,18 +10,20 @@
 //! | `release` | Cancels the wait or starts the release | `ok` |
 //! | `write KEY` | Makes a fenced write | `ok` or `fenced` |
 //! | `contend NAME FILE` | Workers share one lock object, first with short deadlines and last with none. Each holder appends `enter TOKEN` and `leave TOKEN` to the file | `ok` |
-//! | `fork` | A child process uses and closes all that it inherited | `ok` if each use failed |
+//! | `fork` | A process process uses and closes all that it inherited | `ok` if each use failed |
 
 use std::{
     io::{BufRead, BufReader, Write},
-    os::unix::process::CommandExt,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_tests::{cluster::eventually, process::conclavectl};
-use rustix::process::{Pid, Signal, kill_process_group};
+use conclave_tests::{
+    cluster::eventually,
+    process::{Process, conclavectl},
+};
+use rustix::process::{Signal, kill_process_group};
 use tokio::sync::{Mutex, mpsc};
 
 use crate::client_packages::Packages;
@@ -65,7 +67,7 @@ pub(super) struct Driver {
     pub(super) language: Language,
     /// A lock that no other driver uses.
     pub(super) lock: String,
-    child: Child,
+    process: Process,
     answers: Mutex<mpsc::Receiver<String>>,
 }
 
@@ -74,15 +76,15 @@ impl Driver {
         let mut command = language.command()?;
         command.args([settings.endpoints.as_str(), settings.user, settings.user, settings.namespace]);
         command.arg(settings.ttl.as_secs().to_string());
-        let mut child = command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let mut process = Process::spawn_group(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
 
-        let output = BufReader::new(child.stdout.take().context("the output is piped")?);
+        let output = BufReader::new(process.stdout.take().context("the output is piped")?);
         let (sender, answers) = mpsc::channel(1);
         std::thread::spawn(move || {
             output.lines().map_while(Result::ok).try_for_each(|line| sender.blocking_send(line))
         });
-        let lock = format!("locks/{language:?}-{}", child.id());
-        let driver = Self { language, lock, child, answers: Mutex::new(answers) };
+        let lock = format!("locks/{language:?}-{}", process.id());
+        let driver = Self { language, lock, process, answers: Mutex::new(answers) };
         ensure!(driver.answer().await? == "ok");
         Ok(driver)
     }
@@ -93,7 +95,7 @@ impl Driver {
     }
 
     pub(super) async fn ask(&self, request: &str) -> Result<String> {
-        writeln!(self.child.stdin.as_ref().context("the input is piped")?, "{request}")?;
+        writeln!(self.process.stdin.as_ref().context("the input is piped")?, "{request}")?;
         self.answer().await
     }
 
@@ -121,13 +123,6 @@ impl Driver {
     }
 
     pub(super) fn signal(&self, signal: Signal) -> Result<()> {
-        Ok(kill_process_group(Pid::from_child(&self.child), signal)?)
-    }
-}
-
-impl Drop for Driver {
-    fn drop(&mut self) {
-        let _ = self.signal(Signal::KILL);
-        let _ = self.child.wait();
+        Ok(kill_process_group(self.process.pid(), signal)?)
     }
 }
