@@ -28,7 +28,8 @@ impl Release {
     /// The only release that CI builds. A test that runs another one is a long test.
     pub const LATEST: Self = Self::V0_5;
 
-    fn name(self) -> &'static str {
+    #[must_use]
+    pub fn name(self) -> &'static str {
         match self {
             Self::FirstBuild => "first",
             Self::V0_1 => "0.1.0",

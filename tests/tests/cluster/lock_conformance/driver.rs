@@ -10,7 +10,7 @@
 //! | `release` | Cancels the wait or starts the release | `ok` |
 //! | `write KEY` | Makes a fenced write | `ok` or `fenced` |
 //! | `contend NAME FILE` | Workers share one lock object, first with short deadlines and last with none. Each holder appends `enter TOKEN` and `leave TOKEN` to the file | `ok` |
-//! | `fork` | A process process uses and closes all that it inherited | `ok` if each use failed |
+//! | `fork` | A child process uses and closes all that it inherited | `ok` if each use failed |
 
 use std::{
     io::{BufRead, BufReader, Write},

@@ -24,7 +24,8 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 const SAME_FORMAT_VERSION: &str = "0.5.0";
 const ROLL_BACK: &str = "rollback --wait --timeout=10m";
 
-pub(super) async fn finalize(release: &Release, state: &Path, released: Released, old_version: &str) -> Result<()> {
+pub(super) async fn finalize(release: &Release, state: &Path, released: Released) -> Result<()> {
+    let old_version = released.name();
     let old_chart = install_released_operator(released, state)?;
     let mut values = with_application(release)?;
     values["image"] = json!({ "repository": released_image(released) });

@@ -182,8 +182,8 @@ async fn run_one(scenario: Scenario, state: &Path, seed: u64) -> Result<()> {
 
     let result = match scenario {
         Scenario::Upgrade => installs::upgrade(&release, state).await,
-        Scenario::Finalize => day_two::finalize(&release, state, Released::V0_1, "0.1.0").await,
-        Scenario::Previous => day_two::finalize(&release, state, Released::LATEST, "0.5.0").await,
+        Scenario::Finalize => day_two::finalize(&release, state, Released::V0_1).await,
+        Scenario::Previous => day_two::finalize(&release, state, Released::LATEST).await,
         Scenario::NoZones => no_zones::with_operator(&release, state).await,
         Scenario::NoZonesChart => no_zones::without_operator(&release, state).await,
         Scenario::Bitnami => bitnami::move_and_repair(&release, state).await,
