@@ -73,6 +73,7 @@ pub(super) fn report(endpoints: &[String], credentials: &[String], args: &str) -
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 mod tests {
     use conclave_tests::process::root;
 

@@ -45,7 +45,7 @@ pub(crate) enum Servers {
     /// Conclave or etcd, with TLS and authentication.
     Cluster(Box<Cluster>),
     /// Consul or ZooKeeper.
-    Other { system: System, commands: Vec<Command>, processes: [Option<Process>; 3] },
+    Other { system: System, commands: Vec<Command>, processes: Box<[Option<Process>; 3]> },
 }
 
 impl Servers {
