@@ -45,7 +45,7 @@ use tonic_prost::ProstCodec;
 use crate::{
     Client,
     error::Error,
-    failover::{LastArrival, RecordingChannel},
+    failover::{CALL_COPY_DELAY, LastArrival, RecordingChannel},
     router::Link,
     status::server_code,
 };
@@ -144,7 +144,8 @@ impl Client {
             };
 
             let abandon = self.until_abandoned(&link, upload_time, repeat, until);
-            let attempt = unavailable_on(abandon, async { link.first_response(may_copy, send).await?.finish().await });
+            let response = async { link.first_response(CALL_COPY_DELAY, may_copy, send).await?.finish().await };
+            let attempt = unavailable_on(abandon, response);
             let status = match self.within_deadline(until, &last_arrival, pin!(attempt)).await {
                 Some(Ok(mut response)) => {
                     self.namespace.strip_from(&mut response);
@@ -340,7 +341,7 @@ impl Client {
                 let (messages, sender) = begin();
                 Ok((self.stream_at(&link, path, messages).await?, sender))
             };
-            let opening = Box::pin(link.first_response(ready(()), open));
+            let opening = Box::pin(link.first_response(CALL_COPY_DELAY, ready(()), open));
             let opened = timeout_at(until, unavailable_on(self.switch_when_unhealthy(&link), opening)).await;
             let status = match opened {
                 Err(_) => return Err(Error::Deadline),
@@ -413,7 +414,7 @@ where
     T: Message + 'static,
     R: Message + Default + 'static,
 {
-    Box::pin(link.first_response(ready(()), || unary(link.channel.clone(), path, request()))).await
+    Box::pin(link.first_response(CALL_COPY_DELAY, ready(()), || unary(link.channel.clone(), path, request()))).await
 }
 
 /// A response that has begun to arrive.

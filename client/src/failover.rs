@@ -29,7 +29,9 @@ use crate::{
     session::HeartbeatGroup,
     store::cancel_on,
 };
-pub(crate) use balancer::{CALL_COPY_DELAY, LastArrival, RecordingChannel, URGENT_COPY_DELAY, copy_delay};
+pub(crate) use balancer::{
+    CALL_COPY_DELAY, LOGIN_COPY_DELAY, LastArrival, RecordingChannel, URGENT_COPY_DELAY, copy_delay,
+};
 use search::{Pace, Search};
 
 /// How long a request waits before its member is probed. The interval grows with the wait, up to the maximum.

@@ -1,6 +1,6 @@
 //! A client's auth token, which all members accept.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, future::ready, time::Duration};
 
 use conclave_proto::etcdserverpb as pb;
 use tokio::{
@@ -11,7 +11,8 @@ use tonic::{Code, Request, Status, metadata::AsciiMetadataValue};
 
 use crate::{
     Client, Error,
-    call::{AttemptOutcome, classify, repeatable_unary},
+    call::{AttemptOutcome, classify, unary},
+    failover::LOGIN_COPY_DELAY,
     locked,
     options::{Credentials, Password},
     router::Link,
@@ -241,7 +242,9 @@ pub(crate) fn header_value(token: String) -> Result<AsciiMetadataValue, Error> {
 
 async fn authenticate(link: &Link, user: &str, password: &str) -> Result<Option<String>, Error> {
     let request = || Request::new(pb::AuthenticateRequest { name: user.to_owned(), password: password.to_owned() });
-    match repeatable_unary::<_, pb::AuthenticateResponse>(link, "/etcdserverpb.Auth/Authenticate", request).await {
+    let path = "/etcdserverpb.Auth/Authenticate";
+    let send = || unary::<_, pb::AuthenticateResponse>(link.channel.clone(), path, request());
+    match Box::pin(link.first_response(LOGIN_COPY_DELAY, ready(()), send)).await {
         Ok(response) => Ok(Some(response.token)),
         Err(status) if status.message() == "etcdserver: authentication is not enabled" => Ok(None),
         Err(status) if classify(&status) == AttemptOutcome::Rejected => Err(Error::Login(status.message().to_owned())),

@@ -20,7 +20,10 @@ use crate::{locked, store::BoxFuture};
 /// The waits before the first copy. About ten urgent attempts fit in the time that a default session has left.
 pub(crate) const CALL_COPY_DELAY: Duration = Duration::from_millis(500);
 pub(crate) const URGENT_COPY_DELAY: Duration = Duration::from_millis(200);
-/// These fit in the default deadline. If a third of the calls reach a silent member, all do for one call in 59,000.
+/// Each copy of a login costs a member a slow password check.
+pub(crate) const LOGIN_COPY_DELAY: Duration = Duration::from_millis(1_200);
+/// A call's copies fit in the default deadline. If a third of the calls reach a silent member, all do for one call
+/// in 59,000.
 const MAX_COPIES: usize = 10;
 
 /// Returns the wait before the next copy of a call. Each is an eighth longer than the last. The jitter keeps several
@@ -39,7 +42,12 @@ impl Connection {
 
     /// Runs `send`. Behind a balancer, it also runs copies while the result is overdue, once `may_repeat` has completed.
     /// Returns the first result. Earlier copies keep running, so a call that is only slow loses no time.
-    pub(crate) async fn first_response<F: Future>(&self, may_repeat: impl Future, send: impl Fn() -> F) -> F::Output {
+    pub(crate) async fn first_response<F: Future>(
+        &self,
+        first_delay: Duration,
+        may_repeat: impl Future,
+        send: impl Fn() -> F,
+    ) -> F::Output {
         if !self.may_be_balanced() {
             return send().await;
         }
@@ -47,7 +55,7 @@ impl Connection {
         let mut copies = vec![Box::pin(send())];
         let mut may_repeat = Some(may_repeat);
         loop {
-            let delay = copy_delay(CALL_COPY_DELAY, copies.len() - 1);
+            let delay = copy_delay(first_delay, copies.len() - 1);
             let has_room = copies.len() < MAX_COPIES;
             let first = poll_fn(|cx| {
                 copies.iter_mut().map(|copy| copy.as_mut().poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)

@@ -434,10 +434,8 @@ impl KeepAliveTask {
 
     async fn await_turn<'a>(&self, turns: &'a Turns) -> Option<SemaphorePermit<'a>> {
         // Locks lose their protection before the session ends, so they go first.
-        if !locked(&self.shared.locks).is_empty() {
-            return None;
-        }
-        turns.await_turn(self.options.grace.min(self.options.ttl / 2), self.silence()).await
+        let is_needed = || locked(&self.shared.locks).is_empty();
+        turns.await_turn(self.options.grace.min(self.options.ttl / 2), self.silence(), is_needed).await
     }
 
     /// Prepares the client for the next stream, after one failed on `link`.
