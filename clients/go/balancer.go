@@ -16,6 +16,8 @@ const (
 	// The waits before the first copy. About nine urgent attempts fit into the time that a default session has left.
 	callCopyDelay   = 500 * time.Millisecond
 	urgentCopyDelay = 200 * time.Millisecond
+	// Each copy of a login costs a member a slow password check.
+	loginCopyDelay = 1200 * time.Millisecond
 	// If a third of the calls reach a silent member, all of these do for one call in 59,000.
 	maxCopies = 10
 
@@ -30,6 +32,7 @@ const (
 // A probe then says nothing about the member that has a call, so an unanswered call gets copies. Without a balancer,
 // a copy would only join the same member's queue. The proof is that two members respond to a survey, which is a few
 // simultaneous calls. Calls at different times would prove nothing, because gRPC may have reconnected in between.
+// If only one member is left to respond, the proof is that a later survey overtakes the rest of a partly answered one.
 type balancerDetector struct {
 	// found ends when the proof arrives.
 	found  context.Context
@@ -37,6 +40,8 @@ type balancerDetector struct {
 
 	mu         sync.Mutex
 	lastSurvey *survey
+	// earlierSurvey is the oldest that may still be split.
+	earlierSurvey *survey
 }
 
 type survey struct {
@@ -44,6 +49,7 @@ type survey struct {
 	began       time.Time
 	responses   atomic.Int64
 	firstMember atomic.Uint64
+	hasFailed   atomic.Bool
 }
 
 func newBalancerDetector() *balancerDetector {
@@ -60,6 +66,10 @@ func (c *connection) surveyIfDue(maxAge time.Duration) {
 		return
 	}
 
+	if !d.earlierSurvey.isSplitOn(c) {
+		d.earlierSurvey = d.lastSurvey
+	}
+	earlier := d.earlierSurvey
 	current := &survey{conn: c, began: time.Now()}
 	d.lastSurvey = current
 	for range surveyCalls {
@@ -73,11 +83,27 @@ func (c *connection) surveyIfDue(maxAge time.Duration) {
 			if member != 0 && !current.firstMember.CompareAndSwap(0, member) && current.firstMember.Load() != member {
 				d.report()
 			}
-			if !transient(err) && ctx.Err() == nil {
-				current.responses.Add(1)
+			if transient(err) || ctx.Err() != nil {
+				current.hasFailed.Store(true)
+				return
+			}
+
+			current.responses.Add(1)
+			// One slow member can reorder simultaneous calls, but not those that are so far apart.
+			if earlier.isSplitOn(c) && current.began.Sub(earlier.began) >= callCopyDelay {
+				d.report()
 			}
 		}()
 	}
+}
+
+// isSplitOn reports whether some of the survey's calls have a response, while the others still wait. s may be nil.
+func (s *survey) isSplitOn(conn *connection) bool {
+	if s == nil || s.conn != conn || s.hasFailed.Load() {
+		return false
+	}
+	responses := s.responses.Load()
+	return 0 < responses && responses < surveyCalls
 }
 
 func (s *survey) isOutdated(conn *connection, maxAge time.Duration) bool {

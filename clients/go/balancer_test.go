@@ -135,6 +135,62 @@ func TestANewcomerPassesASilentMemberBehindAGRPCBalancer(t *testing.T) {
 	}
 }
 
+func TestALoginWaitsLongerForItsCopy(t *testing.T) {
+	t.Parallel()
+	front := startCallBalancer(t)
+	client := connectTo(t, front.address)
+
+	front.silence(map[string]int{"Authenticate": 1})
+	began := time.Now()
+	must(Instances(withinAMinute(t), client, t.Name()))
+	if took := time.Since(began); took < time.Second {
+		t.Fatal(took)
+	}
+}
+
+// findsBalancer surveys one member, and calls hold before each call of a survey.
+func findsBalancer(t *testing.T, limit time.Duration, hold func(context.Context)) bool {
+	intercept := func(ctx context.Context, method string, request, response any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+		if path.Base(method) == "AuthStatus" {
+			hold(ctx)
+		}
+		return invoke(ctx, method, request, response, conn, options...)
+	}
+	member := strings.Split(os.Getenv("CONCLAVE_ENDPOINTS"), ",")[1]
+	conn := must(routerOf(connectTo(t, member, grpc.WithChainUnaryInterceptor(intercept))).connect(withinAMinute(t)))
+	defer conn.release()
+
+	ctx, cancel := context.WithTimeout(t.Context(), limit)
+	defer cancel()
+	return conn.awaitBalancer(ctx)
+}
+
+func TestABalancerIsFoundAlthoughOneOfItsTwoMembersIsSilent(t *testing.T) {
+	t.Parallel()
+	var calls atomic.Int64
+	silenceEverySecond := func(ctx context.Context) {
+		if calls.Add(1)%2 == 0 {
+			<-ctx.Done()
+		}
+	}
+	if !findsBalancer(t, time.Minute, silenceEverySecond) {
+		t.Fatal("no proof")
+	}
+}
+
+func TestOneMemberThatStallsInASurveyIsNoBalancer(t *testing.T) {
+	t.Parallel()
+	var calls atomic.Int64
+	stallAfterTwo := func(ctx context.Context) {
+		if calls.Add(1) > 2 {
+			<-ctx.Done()
+		}
+	}
+	if findsBalancer(t, 3*time.Second, stallAfterTwo) {
+		t.Fatal("a false proof")
+	}
+}
+
 func TestASessionResumesWithFewStreamsWhenAllMembersBehindAGRPCBalancerAreSlow(t *testing.T) {
 	t.Parallel()
 	var streams atomic.Int64

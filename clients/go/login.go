@@ -98,7 +98,7 @@ func (l *login) startOrJoin(conn *connection) *pendingLogin {
 
 func (l *login) authenticate(ctx context.Context, conn *connection) (string, error) {
 	request := &etcdserverpb.AuthenticateRequest{Name: l.client.Username, Password: l.client.Password}
-	response, err := firstResponse(ctx, conn, callCopyDelay, func(ctx context.Context) (*etcdserverpb.AuthenticateResponse, error) {
+	response, err := firstResponse(ctx, conn, loginCopyDelay, func(ctx context.Context) (*etcdserverpb.AuthenticateResponse, error) {
 		return etcdserverpb.NewAuthClient(conn.dialed.ActiveConnection()).Authenticate(withToken(ctx, ""), request)
 	})
 	if err != nil && rpctypes.Error(err) != rpctypes.ErrAuthNotEnabled {

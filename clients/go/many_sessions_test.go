@@ -156,3 +156,17 @@ func TestManySessionsResumeAFewAtATime(t *testing.T) {
 		must(0, session.Err())
 	}
 }
+
+func TestASessionWithAShortGracePeriodTakesNoTurn(t *testing.T) {
+	t.Parallel()
+	for grace, expected := range map[time.Duration]bool{600 * time.Millisecond: false, time.Hour: true} {
+		session := &Session{
+			router:  &router{resuming: make(chan struct{}, 1)},
+			options: Options{TTL: 2 * time.Hour, Grace: grace},
+			table:   newLockTable(t.Context()),
+		}
+		if session.awaitTurn(t.Context(), time.Now()); session.hasTurn != expected {
+			t.Error(grace, session.hasTurn)
+		}
+	}
+}

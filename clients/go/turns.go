@@ -12,15 +12,18 @@ import (
 // goroutine of the process, and so the heartbeats of the other sessions and of those that have just resumed.
 const maxResuming = 32
 
+// A session with less time than minAvailable may need all of it for the attempt itself, and takes no turn.
+const minAvailable = 2 * time.Second
+
 // awaitTurn returns when the session may resume, or ctx has ended. Call endTurn afterwards.
 func (s *Session) awaitTurn(ctx context.Context, lastHeard time.Time) {
+	available := min(s.options.Grace, s.options.TTL/2)
 	// Locks lose their protection before the session ends, so they go first.
-	if s.hasTurn || s.table.size() > 0 {
+	if s.hasTurn || s.table.size() > 0 || available < minAvailable {
 		return
 	}
 
 	// A session that is running out of time goes without a turn. The jitter keeps many from doing so at once.
-	available := min(s.options.Grace, s.options.TTL/2)
 	maxWait := available/2 + rand.N(available/3)
 	select {
 	case s.router.resuming <- struct{}{}:

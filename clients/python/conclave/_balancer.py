@@ -2,10 +2,10 @@
 
 Such a balancer picks a member for each call, so a probe says nothing about the other calls of its connection. An
 unanswered call therefore gets *copies*. Without a balancer, a copy would only join the same member's queue, so the
-client first needs proof: two members must respond to one *survey*, which is a few simultaneous calls.
+client first needs proof: two members must respond to one *survey*, which is a few simultaneous calls. If only
+one member is left to respond, the proof is that a later survey overtakes the rest of a partly answered one.
 """
 
-import math
 import random
 import weakref
 from collections.abc import Callable
@@ -17,15 +17,18 @@ import grpc
 
 from . import _clock
 from . import _etcd_pb2 as etcd
-from ._connection import Connection
+from ._connection import MAX_ATTEMPT_TIMEOUT_S, Connection, Metadata
 from ._errors import is_transient
 from ._threads import Signal, new_lock, wait_for_any
 
 T = TypeVar("T")
 CALL_COPY_DELAY_S = 0.5
 URGENT_COPY_DELAY_S = 0.2
+# Each copy of a login costs a member a slow password check.
+LOGIN_COPY_DELAY_S = 1.2
 _MAX_COPIES = 10
 _AUTH_STATUS = "/etcdserverpb.Auth/AuthStatus"
+_INFO = "/conclave.admin.v1.Admin/Info"
 _SURVEY_CALLS = 6
 # A survey that found one member is repeated after these times: for an overdue call, and otherwise.
 _URGENT_SURVEY_AGE_S = 10.0
@@ -37,43 +40,82 @@ def copy_delay(first_delay: float, earlier_copies: int) -> float:
     return first_delay * (9 / 8) ** earlier_copies * random.uniform(7 / 8, 9 / 8)
 
 
+class _Survey:
+    def __init__(self, connection: Connection) -> None:
+        self.began = _clock.now()
+        self.connection = weakref.ref(connection)
+        # Each response adds its member's ID, or 0 for a rejection.
+        self.members: list[int] = []
+        self.has_failed = False
+
+    def is_outdated(self, connection: Connection, max_age: float) -> bool:
+        if not self.members and self.connection() is connection:
+            max_age = _URGENT_SURVEY_AGE_S  # The member is silent or busy, so more calls would not help.
+        elif len(self.members) < _SURVEY_CALLS:
+            max_age = URGENT_COPY_DELAY_S
+        return _clock.now() >= self.began + max_age
+
+    def is_split_on(self, connection: Connection | None) -> bool:
+        """Return whether some of its calls have a response, while the others still wait."""
+        return self.connection() is connection and 0 < len(self.members) < _SURVEY_CALLS and not self.has_failed
+
+
 class BalancerDetector:
     """Thread-safe. All connections of a client share it."""
 
     def __init__(self) -> None:
         self.is_balanced = Signal()
         self._mutex = new_lock()
-        # The latest survey. Each response adds its member's ID, or 0 for a rejection.
-        self._surveyed_at = -math.inf
-        self._surveyed: Callable[[], Connection | None] = lambda: None
-        self._members: list[int] = []
+        self._latest: _Survey | None = None
+        # The oldest survey that may still be split.
+        self._earlier: _Survey | None = None
+        self._deduplicates: bool | None = None
 
     def survey_if_due(self, connection: Connection, max_age: float = _ROUTINE_SURVEY_AGE_S) -> None:
         """Start a survey, unless a complete one is younger than `max_age`. It does not wait."""
         with self._mutex:
-            if not self._members and self._surveyed() is connection:
-                max_age = _URGENT_SURVEY_AGE_S  # The member is silent or busy, so more calls would not help.
-            elif len(self._members) < _SURVEY_CALLS:
-                max_age = URGENT_COPY_DELAY_S
-            if self.is_balanced.is_set() or _clock.now() < self._surveyed_at + max_age:
+            if self.is_balanced.is_set() or (self._latest and not self._latest.is_outdated(connection, max_age)):
                 return
-            self._surveyed_at = _clock.now()
-            self._surveyed = weakref.ref(connection)
-            self._members = []
-            record = partial(self._record, self._members)
+            if not (self._earlier and self._earlier.is_split_on(connection)):
+                self._earlier = self._latest
+            self._latest = _Survey(connection)
+            record = partial(self._record, self._latest, self._earlier)
 
         # This call needs no login, which may itself be waiting for a silent member.
         with suppress(ValueError):  # gRPC's error for a closed channel.
             for _ in range(_SURVEY_CALLS):
                 connection.start(_AUTH_STATUS, b"", (), _URGENT_SURVEY_AGE_S).add_done_callback(record)
 
-    def _record(self, members: list[int], call: "grpc.Future[bytes]") -> None:
+    def _record(self, survey: _Survey, earlier: _Survey | None, call: "grpc.Future[bytes]") -> None:
         if not isinstance(error := call.exception(), grpc.RpcError):
-            members.append(etcd.AnyResponse.FromString(call.result()).header.member_id)
+            survey.members.append(etcd.AnyResponse.FromString(call.result()).header.member_id)
         elif not is_transient(error):
-            members.append(0)
-        if len(set(members) - {0}) > 1:
+            survey.members.append(0)
+        else:
+            survey.has_failed = True
+            return
+
+        # One slow member can reorder simultaneous calls, but not those that are so far apart.
+        has_overtaken = (
+            earlier is not None
+            and survey.began - earlier.began >= CALL_COPY_DELAY_S
+            and earlier.is_split_on(survey.connection())
+        )
+        if has_overtaken or len(set(survey.members) - {0}) > 1:
             self.is_balanced.set()
+
+    def deduplicates(self, connection: Connection, metadata: Metadata) -> bool:
+        """Return whether the members are known to apply only one copy of a write. If necessary, ask for next time."""
+        if self._deduplicates is None:
+            connection.start(_INFO, b"", metadata, MAX_ATTEMPT_TIMEOUT_S).add_done_callback(self._record_info)
+        return bool(self._deduplicates)
+
+    def _record_info(self, call: "grpc.Future[bytes]") -> None:
+        # Only Conclave deduplicates, and only Conclave has this method. Even a permission error shows that it exists.
+        if not isinstance(error := call.exception(), grpc.RpcError):
+            self._deduplicates = True
+        elif not is_transient(error):
+            self._deduplicates = error.code() != grpc.StatusCode.UNIMPLEMENTED
 
 
 class Copy(NamedTuple, Generic[T]):
@@ -150,7 +192,7 @@ class Call(Generic[T]):
                 wait_for_any(*signals, self._detector.is_balanced, timeout=min(pause, deadline - now))
 
     def _send_copy(self) -> None:
-        has_room = len(self._copies) < _MAX_COPIES or not self._can_race
-        if has_room and not self._is_excused():
+        is_below_limit = len(self._copies) < _MAX_COPIES or not self._can_race
+        if is_below_limit and not self._is_excused():
             self._copies.append(self._send())
         self._due = _clock.now() + copy_delay(self._first_delay, len(self._copies) - 1)

@@ -10,7 +10,7 @@ import grpc
 
 from . import _clock
 from . import _etcd_pb2 as etcd
-from ._balancer import Call, send_unary
+from ._balancer import LOGIN_COPY_DELAY_S, Call, send_unary
 from ._connection import MAX_ATTEMPT_TIMEOUT_S, REQUIRE_LEADER, RETRY_PAUSE_S, Connection
 from ._errors import OutdatedLoginError, UnavailableError, is_wrong_password, log, reason_of
 from ._router import Router
@@ -108,7 +108,7 @@ class PasswordLogin:
                 log.warning("login failed with the password in %s, trying the previous one", self._path)
             request = etcd.AuthenticateRequest(name=self.user, password=password).SerializeToString()
             send = partial(send_unary, connection.start, _AUTHENTICATE, request, REQUIRE_LEADER, MAX_ATTEMPT_TIMEOUT_S)
-            call = router.await_response(Call(router.detector, connection, send))
+            call = router.await_response(Call(router.detector, connection, send, LOGIN_COPY_DELAY_S))
             if not (isinstance(error := call.exception(), grpc.RpcError) and is_wrong_password(error)):
                 break
             if password == self._accepted:

@@ -32,6 +32,7 @@ from ._router import CALL_OVERDUE_S
 from ._stream import RunStream, Stream
 from ._table import LockTable
 from ._threads import sleep, spawn, start_clean_up
+from ._turns import MIN_AVAILABLE_S
 from .v1.lock_session_pb2 import ClientProcess, LockSessionRequest, SessionStream, StartSession
 from .v1.session_pb2 import Beat, Open
 
@@ -267,7 +268,8 @@ class Session:
     def _open_in_turn(self, connection: Connection, metadata: Metadata, deadline: float) -> Stream:
         # Locks lose their protection before the session ends, so they need no turn. Nor does a session that is running
         # out of time. The jitter keeps many from doing so at once.
-        latest = self._last_heard + min(self._grace, self._ttl / 2) * random.uniform(1 / 2, 5 / 6)
+        available = min(self._grace, self._ttl / 2)
+        latest = self._last_heard + available * random.uniform(1 / 2, 5 / 6) if available >= MIN_AVAILABLE_S else 0
         with self._core.turns.await_turn(latest, lambda: len(self._table) == 0 and not self.ended):
             if connection.failed.is_set():
                 raise ConnectionError("the connection has failed")

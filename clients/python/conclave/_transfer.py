@@ -45,7 +45,10 @@ def write(
     metadata: Metadata,
     deadline: float,
 ) -> bytes:
-    """Make a call whose response is small. It looks at `give_up` about once a second."""
+    """Make a call whose response is small. It looks at `give_up` about once a second.
+
+    `headers` has its idempotency key, and is empty if the call is harmless to repeat.
+    """
 
     def send() -> "Copy[grpc.Future[bytes]]":
         copy = send_unary(connection.start, path, request, metadata + headers, _timeout(deadline))
@@ -53,8 +56,12 @@ def write(
             copy.responded.causes.append(give_up.is_set)
         return copy
 
+    def may_copy() -> bool:
+        # If the server ignores the key, a late copy can undo the caller's next write.
+        return not headers or router.detector.deduplicates(connection, metadata)
+
     with _upload(connection, len(request)) as is_uploading:
-        copies = Call(router.detector, connection, send, is_excused=is_uploading)
+        copies = Call(router.detector, connection, send, is_excused=lambda: is_uploading() or not may_copy())
         call = router.await_response(copies, is_uploading=is_uploading)
         if call.cancel():
             raise UnavailableError("no member responded in time: no response")

@@ -12,6 +12,8 @@ from . import _clock
 from ._threads import new_queue
 
 _MAX_RESUMING = 32
+# A session with less time may need all of it for the attempt itself.
+MIN_AVAILABLE_S = 2.0
 _POLL_INTERVAL_S = 0.5
 
 

@@ -99,12 +99,16 @@ class GrpcBalancer(grpc.GenericRpcHandler):
         self.planned: dict[str, list[int]] = {}
         # By method: how long each of its calls waits for its member.
         self.delays: dict[str, float] = {}
+        # The methods that the members lack.
+        self.missing: set[str] = set()
         self._channel = channel
         self._members = members
         self._turns = count()
 
-    def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler:
+    def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler | None:
         method = details.method.rpartition("/")[2]
+        if method in self.missing:
+            return None
         member = (self.planned.get(method) or [next(self._turns) % self._members + 1]).pop()
         # A field that is appended to an encoded message replaces the earlier one.
         header = b"" if method in ("Check", "Run") else AnyResponse(header={"member_id": member}).SerializeToString()

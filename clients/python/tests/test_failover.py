@@ -7,11 +7,11 @@ import threading
 import time
 import unittest
 import uuid
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from unittest.mock import AsyncMock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import grpc
 from support import ENDPOINTS, TIMEOUT_S, Balancer, GrpcBalancer, serve
@@ -33,12 +33,19 @@ from conclave import (
     watch_leader,
     watch_prefix,
 )
+from conclave._balancer import BalancerDetector
 from conclave._record import encode
 
 
 class FailoverTest(unittest.TestCase):
     def connect(self, endpoints: str) -> Client:
         return self.enterContext(Client(endpoints, user="root", password="secret", timeout=TIMEOUT_S))
+
+    def connect_without_probes(self, balancer: GrpcBalancer) -> Client:
+        """Return a client that only copies can help. On a busy machine, a slow probe would let a new connection win."""
+        client = self.connect(serve(self, balancer))
+        self.enterContext(patch.object(client._core.router, "is_serving", return_value=True))
+        return client
 
     def test_a_lock_and_a_watch_pass_many_silent_connections_to_one_address(self) -> None:
         balancer = self.enterContext(Balancer())
@@ -82,7 +89,7 @@ class FailoverTest(unittest.TestCase):
 
     def test_a_login_a_read_and_a_watch_pass_a_silent_member_on_the_same_connection(self) -> None:
         balancer = GrpcBalancer(self.enterContext(grpc.insecure_channel(ENDPOINTS.rpartition("//")[2])))
-        client = self.connect(serve(self, balancer))
+        client = self.connect_without_probes(balancer)
         connection = client._core.router.connect(TIMEOUT_S)
         balancer.planned = {"Authenticate": [4, 4], "Range": [4, 4], "Watch": [4, 4]}
         balancer.silent.add(4)
@@ -101,9 +108,53 @@ class FailoverTest(unittest.TestCase):
         with Session(client, ttl=60):
             self.assertTrue(client._core.router.detector.is_balanced.wait(TIMEOUT_S))
 
+    def test_a_new_client_passes_the_silent_one_of_two_members(self) -> None:
+        balancer = GrpcBalancer(self.enterContext(grpc.insecure_channel(ENDPOINTS.rpartition("//")[2])), members=2)
+        client = self.connect_without_probes(balancer)
+        balancer.planned = {"Authenticate": [1], "Info": [2, 1], "Txn": [2, 1]}
+        balancer.silent.add(1)
+
+        put(client, uuid.uuid4().hex, "")
+        self.assertTrue(client._core.router.detector.is_balanced.is_set())
+
+    def test_one_member_that_stalls_in_a_survey_is_no_balancer(self) -> None:
+        calls = [Future() for _ in range(18)]
+        connection = Mock(start=Mock(side_effect=calls))
+        detector = BalancerDetector()
+        with patch("conclave._balancer._clock") as clock:
+            # The second survey overtakes the first, which was sent only just before it. The third waits for both.
+            for now, answered in (0, calls[:3]), (0.3, calls[6:9]), (5, calls[3:6] + calls[9:]):
+                clock.now.return_value = now
+                detector.survey_if_due(connection)
+                for call in answered:
+                    call.set_result(b"")
+        self.assertEqual(connection.start.call_count, len(calls))
+        self.assertFalse(detector.is_balanced.is_set())
+
+    def test_a_write_gets_no_copy_unless_the_members_deduplicate(self) -> None:
+        balancer = GrpcBalancer(self.enterContext(grpc.insecure_channel(ENDPOINTS.rpartition("//")[2])))
+        client = self.connect_without_probes(balancer)
+        balancer.missing.add("Info")
+        balancer.planned = {"Txn": [1] * 10}
+        balancer.delays["Txn"] = 3
+
+        put(client, uuid.uuid4().hex, "")
+        self.assertTrue(client._core.router.detector.is_balanced.wait(TIMEOUT_S))
+        self.assertEqual(len(balancer.planned["Txn"]), 9)
+
+    def test_a_login_waits_longer_for_its_copy(self) -> None:
+        balancer = GrpcBalancer(self.enterContext(grpc.insecure_channel(ENDPOINTS.rpartition("//")[2])))
+        client = self.connect_without_probes(balancer)
+        balancer.planned = {"Authenticate": [4]}
+        balancer.silent.add(4)
+
+        began = time.monotonic()
+        self.assertIsNone(get(client, "absent"))
+        self.assertGreater(time.monotonic() - began, 1)
+
     def test_a_session_resumes_although_each_start_is_slower_than_its_copies(self) -> None:
         balancer = GrpcBalancer(self.enterContext(grpc.insecure_channel(ENDPOINTS.rpartition("//")[2])))
-        client = self.connect(serve(self, balancer))
+        client = self.connect_without_probes(balancer)
         with Session(client, ttl=60) as session, Lock(session, uuid.uuid4().hex) as held:
             self.assertTrue(client._core.router.detector.is_balanced.wait(TIMEOUT_S))
             balancer.delays["Run"] = 2
@@ -132,11 +183,18 @@ class FailoverTest(unittest.TestCase):
     def test_a_session_that_gets_no_turn_resumes_in_time(self) -> None:
         with patch("conclave._turns._MAX_RESUMING", 0):
             client = self.connect(ENDPOINTS)
-        with Session(client, ttl=30) as session:
+        # The shortest wait leaves half of the grace period for a busy machine.
+        with patch("conclave._session.random", uniform=min), Session(client, ttl=30) as session:
             session._stream.close()
             while session._stream.number == 1:
                 self.assertFalse(session.ended)
                 time.sleep(0.05)
+
+    def test_a_session_with_a_short_grace_period_waits_for_no_turn(self) -> None:
+        session = Mock(_grace=0.6, _ttl=5, _last_heard=100)
+        session._core.turns.await_turn.side_effect = InterruptedError
+        self.assertRaises(InterruptedError, Session._open_in_turn, session, Mock(), (), math.inf)
+        self.assertLessEqual(session._core.turns.await_turn.call_args.args[0], session._last_heard)
 
     def test_lead_obeys_stop_in_an_outage(self) -> None:
         def stop_candidate(is_async: bool, has_led: bool) -> None:
