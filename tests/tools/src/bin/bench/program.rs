@@ -15,6 +15,8 @@ use super::{
 const WITHOUT_ETCD: [&str; 4] = ["threads", "stacks", "zookeeper", "consul"];
 /// A name for the pages `zookeeper` and `consul-keys` together.
 const OTHERS: &str = "others";
+/// Another name for the page `calls`.
+const SMALL_CALLS: &str = "small-calls";
 
 #[derive(Debug, Parser)]
 #[command(about = "Benchmarks Conclave. CONCLAVE_BIN names the server", args_conflicts_with_subcommands = true)]
@@ -84,10 +86,25 @@ struct Comparison {
     /// Run this build of Conclave in etcd's place.
     #[arg(long, value_name = "PROGRAM")]
     against: Option<PathBuf>,
+    /// The same as `--page stacks`.
+    #[arg(long, conflicts_with_all = ["page", "against"])]
+    stacks: bool,
+}
+
+impl Comparison {
+    /// Returns the names in [`PAGES`] that the options select. An empty list selects the default pages.
+    fn chosen_pages(&self) -> Vec<&str> {
+        let pages = self.page.iter().flat_map(|name| match name.as_str() {
+            OTHERS => vec!["zookeeper", "consul-keys"],
+            SMALL_CALLS => vec!["calls"],
+            name => vec![name],
+        });
+        pages.chain(self.stacks.then_some("stacks")).collect()
+    }
 }
 
 fn page_names() -> PossibleValuesParser {
-    PAGES.iter().map(|(name, _)| *name).chain([OTHERS]).into()
+    PAGES.iter().map(|(name, _)| *name).chain([OTHERS, SMALL_CALLS]).into()
 }
 
 /// Runs the benchmark that the process's arguments name.
@@ -105,7 +122,7 @@ pub(crate) fn run() -> Result<()> {
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     match command {
-        Command::Compare(comparison) => compare(comparison),
+        Command::Compare(comparison) => compare(&comparison),
         Command::Publish(selection) => results::publish(&selection),
         Command::Agents(plan) => runtime.block_on(agents::report(&plan)),
         Command::Apiserver(plan) => runtime.block_on(apiserver::report(&plan)),
@@ -128,19 +145,17 @@ pub(crate) fn run() -> Result<()> {
     }
 }
 
-fn compare(Comparison { page: mut chosen, plan, against }: Comparison) -> Result<()> {
-    if chosen.iter().any(|name| name == OTHERS) {
-        chosen.extend(["zookeeper", "consul-keys"].map(str::to_owned));
-    }
-    let other_build = against.map(|program| ETCD_STAND_IN.get_or_init(|| program));
+fn compare(comparison: &Comparison) -> Result<()> {
+    let chosen = comparison.chosen_pages();
+    let other_build = comparison.against.clone().map(|program| ETCD_STAND_IN.get_or_init(|| program));
     let can_run = |name: &str| other_build.is_none() || !WITHOUT_ETCD.iter().any(|system| name.starts_with(system));
     ensure!(chosen.iter().all(|name| can_run(name)), "--against needs pages that compare with etcd");
     // `one-member` includes the rows of `calls`.
     let is_default = |name: &str| chosen.is_empty() && can_run(name) && name != "calls";
 
     let mut has_results = false;
-    for (name, run) in PAGES.iter().filter(|(name, _)| is_default(name) || chosen.iter().any(|one| one == name)) {
-        let mut page = run(&plan)?;
+    for (name, run) in PAGES.iter().filter(|(name, _)| is_default(name) || chosen.contains(name)) {
+        let mut page = run(&comparison.plan)?;
         if let Some(program) = other_build {
             page.versions = vec![program.display().to_string()];
             page.expect_no_regression();
@@ -159,8 +174,25 @@ fn compare(Comparison { page: mut chosen, plan, against }: Comparison) -> Result
 mod tests {
     use clap::CommandFactory;
 
+    use super::*;
+
     #[test]
     fn the_options_of_all_commands_are_consistent() {
-        super::Args::command().debug_assert();
+        Args::command().debug_assert();
+    }
+
+    #[test]
+    fn aliases_select_existing_pages() {
+        let cases: [(&str, &[&str]); 3] = [
+            ("--page=deployed,small-calls", &["deployed", "calls"]),
+            ("--stacks", &["stacks"]),
+            ("--page=others", &["zookeeper", "consul-keys"]),
+        ];
+        for (option, pages) in cases {
+            let command = Args::try_parse_from(["bench", "bench", option]).unwrap().command;
+            let Some(Command::Compare(comparison)) = command else { panic!("{option} is not a comparison") };
+            assert_eq!(comparison.chosen_pages(), pages);
+            assert!(pages.iter().all(|page| PAGES.iter().any(|(name, _)| name == page)), "{option}");
+        }
     }
 }
