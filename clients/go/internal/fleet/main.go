@@ -95,6 +95,7 @@ func report() {
 	mutex.Lock()
 	defer mutex.Unlock()
 	counters["cpu_us"] = cpuMicroseconds()
+	counters["recent_writes"] = float64(len(latencies))
 	delete(counters, "p99_ms")
 	if len(latencies) > 0 {
 		slices.Sort(latencies)

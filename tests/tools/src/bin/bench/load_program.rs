@@ -65,7 +65,9 @@ pub(super) struct Counters {
     pub lapsed: f64,
     /// Writes that failed.
     pub failed: f64,
-    /// The latency of the writes that ended since the previous report.
+    /// The writes that ended since the previous report.
+    pub recent_writes: usize,
+    /// The latency of those writes.
     pub p99_ms: Option<f64>,
     /// The size of the service, as a watcher knows it.
     pub instances: f64,

@@ -220,14 +220,14 @@ async fn capacity(plan: &Plan, (_, kind, uses_package): Case, column: &mut Colum
     let size = CAPACITY_SESSIONS / plan.shrink;
     let mut cluster = Cluster::unproxied(kind, 3, Vec::new())?;
     let writer = start_writer(&cluster, CAPACITY_WRITES_PER_SECOND)?;
-    let add_write_latency = |column: &mut Column, period: &str, seconds: u32, limit: Option<f64>| {
+    let add_write_latency = |column: &mut Column, period: &str, limit: Option<f64>| {
+        let counters = writer.counters()?;
         // A cluster that has collapsed may complete no write in the period.
-        let Some(p99_ms) = writer.counters()?.p99_ms else {
+        let Some(p99_ms) = counters.p99_ms else {
             ensure!(kind == Kind::Etcd, "no write ended {period}");
             return Ok(());
         };
-        let writes = (seconds * CAPACITY_WRITES_PER_SECOND) as usize;
-        column.add_p99(&format!("Writes {period}: p99, ms"), p99_ms, writes, limit);
+        column.add_p99(&format!("Writes {period}: p99, ms"), p99_ms, counters.recent_writes, limit);
         anyhow::Ok(())
     };
 
@@ -237,12 +237,12 @@ async fn capacity(plan: &Plan, (_, kind, uses_package): Case, column: &mut Colum
     column.add("Sessions opened", opened);
     column.add_limited("Sessions not opened", f64::from(size) - opened, limit(0.0));
     column.add("Time to open them, s", started.elapsed().as_secs_f64());
-    add_write_latency(column, "while they open", u32::try_from(started.elapsed().as_secs())?, None)?;
+    add_write_latency(column, "while they open", None)?;
 
-    // By default, this is long enough for a percentile of 1,000 writes.
-    let rest_seconds = 2 * plan.seconds;
+    // By default, 1,250 writes are due. That leaves the 1,000 of a percentile even if the busy writer skips some.
+    let rest_seconds = 5 * plan.seconds / 2;
     let usage = Usage::sample(&cluster, slice::from_ref(&sessions), rest_seconds).await?;
-    add_write_latency(column, "beside resting sessions", rest_seconds, limit(MAX_WRITE_P99_MS))?;
+    add_write_latency(column, "beside resting sessions", limit(MAX_WRITE_P99_MS))?;
     column.add("Members' CPU, ms/s", usage.members_ms_per_s);
     column.add("Members' memory, MB", usage.members_mb);
     column.add("Clients' CPU, ms/s", usage.load_ms_per_s);
@@ -256,7 +256,7 @@ async fn capacity(plan: &Plan, (_, kind, uses_package): Case, column: &mut Colum
     cluster.kill(leader)?;
     let expiry_seconds = plan.ttl + EXPIRY_MARGIN_SECONDS;
     wait_one_period(expiry_seconds).await;
-    add_write_latency(column, "after the leader's death", expiry_seconds, None)?;
+    add_write_latency(column, "after the leader's death", None)?;
     column.add("Writes that failed", writer.counters()?.failed);
     let counters = sessions.counters()?;
     // A client may not know yet that its session has expired.
