@@ -1,4 +1,4 @@
-//! Compares the memory of three members after equal work: none, and a fixed number of puts.
+//! Compares the memory of three members after equal work: none, and fixed numbers of puts and overwrites.
 
 use anyhow::Result;
 use conclave_tests::process::Kind;
@@ -16,6 +16,10 @@ const EMPTY: &str = "plain: empty, MiB";
 const EMPTY_GOAL: f64 = 1.1;
 const PUTS: u32 = 50_000;
 const PEAK_GOAL: f64 = 0.9;
+pub(super) const OVERWRITES: &str = "plain: peak after 300,000 overwrites, MiB";
+const OVERWRITTEN_KEYS: u32 = 10_000;
+/// Enough for the store to pass 64 MiB, where the server's allocator starts to keep free pages.
+const OVERWRITES_PER_KEY: u32 = 30;
 const MB_PER_MIB: f64 = 1.048_576;
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {
@@ -33,6 +37,12 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
             page.measurement_with_goal(&name, Some(PEAK_GOAL), samples);
         }
     }
+
+    if plan.has(OVERWRITES) {
+        // A pair of samples takes over half a minute, so there is only one.
+        let [ours, theirs] = KINDS.map(|kind| runtime.block_on(overwritten_peak_mib(kind, plan)));
+        page.measurement(OVERWRITES, [vec![ours?], vec![theirs?]]);
+    }
     Ok(page)
 }
 
@@ -46,5 +56,14 @@ async fn empty_mib(kind: Kind, plan: &Plan) -> Result<f64> {
 async fn peak_mib(kind: Kind, is_secured: bool, plan: &Plan) -> Result<f64> {
     let cluster = start(kind, is_secured).await?;
     generate(&flags(&cluster, true).await?, load("grow", 64, PUTS / plan.shrink, 256), None, 0)?;
+    Ok(Target::all(&cluster).memory()? as f64)
+}
+
+async fn overwritten_peak_mib(kind: Kind, plan: &Plan) -> Result<f64> {
+    let cluster = start(kind, false).await?;
+    let flags = flags(&cluster, true).await?;
+    for _ in 0..OVERWRITES_PER_KEY {
+        generate(&flags, load("overwrite", 1_000, OVERWRITTEN_KEYS / plan.shrink, 256), None, 0)?;
+    }
     Ok(Target::all(&cluster).memory()? as f64)
 }

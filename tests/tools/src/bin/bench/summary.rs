@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt::Write as _};
 use anyhow::{Result, ensure};
 
 use super::{
-    Page,
+    Page, memory,
     page::Row,
     report::{self, Ratio, hundredths, table},
     tails, three,
@@ -31,6 +31,7 @@ const SOURCES: &[Source] = &[
     ("Deployed: CPU per mutex handover", DEPLOYED, "secured: mutex handover, 16 contenders", Some(CPU)),
     ("Memory of three empty members", "memory", "plain: empty, MiB", None),
     ("Memory after 50,000 puts", "memory", "plain: peak after 50,000 puts, MiB", None),
+    ("Memory after 300,000 overwrites", "memory", memory::OVERWRITES, None),
     ("Puts that arrive alone: p99", "tail-latency", tails::LONE_PUTS, Some(P99)),
     ("Puts of 100 KiB: p99", "tail-latency", tails::LARGE_PUTS, Some(P99)),
     ("Modelled Kubernetes: CPU per write", "history", KUBERNETES, Some(CPU)),

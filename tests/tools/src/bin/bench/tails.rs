@@ -1,7 +1,5 @@
 //! Compares the tail latency of puts at fixed rates, so that both servers do the same work.
 
-use std::{thread, time::Duration};
-
 use anyhow::Result;
 use conclave_tests::cluster::Cluster;
 
@@ -49,14 +47,9 @@ fn lone_puts(plan: &Plan) -> Result<[Vec<Sample>; 2]> {
     let flags = [flags_of(0)?, flags_of(1)?];
 
     let mut samples = [Vec::new(), Vec::new()];
-    for late_side in (0..plan.rounds).flat_map(|_| [0, 1]) {
-        let sample = |side: usize| {
-            // Otherwise every put would compete with one of the other cluster.
-            if side == late_side {
-                thread::park_timeout(Duration::from_secs_f64(0.5 / LONE_PUT_RATE));
-            }
-            generate(&flags[side], Load { clients: 3, ..PUT }, Some(LONE_PUT_RATE), 5 * plan.seconds)
-        };
+    for _ in 0..2 * plan.rounds {
+        let sample =
+            |side: usize| generate(&flags[side], Load { clients: 3, ..PUT }, Some(LONE_PUT_RATE), 5 * plan.seconds);
         let (pair, ()) = in_parallel(0..2, sample, || ())?;
         samples.iter_mut().zip(pair).for_each(|(side, sample)| side.push(sample));
     }
