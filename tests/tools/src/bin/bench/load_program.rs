@@ -6,13 +6,13 @@
 use std::{
     io::{BufRead, BufReader, Write},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     sync::{OnceLock, mpsc},
     thread,
 };
 
 use anyhow::{Context, Result, anyhow};
-use conclave_tests::process::script;
+use conclave_tests::process::{Process, script};
 use serde::{Deserialize, Serialize};
 
 use super::background::TIMEOUT;
@@ -76,26 +76,25 @@ pub(super) struct Counters {
 }
 
 pub(super) struct LoadProgram {
-    child: Child,
+    process: Process,
     reports: mpsc::Receiver<String>,
 }
 
 impl LoadProgram {
     /// Returns once the job has started.
     pub(super) fn start(command: &mut Command) -> Result<Self> {
-        let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mut child = spawned.with_context(|| format!("{command:?}"))?;
-        let output = BufReader::new(child.stdout.take().context("the output is piped")?);
+        let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
+        let output = BufReader::new(process.stdout.take().context("the output is piped")?);
         let (sender, reports) = mpsc::sync_channel(1);
         thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
 
-        let program = Self { child, reports };
+        let program = Self { process, reports };
         program.next_report().with_context(|| format!("{command:?}"))?;
         Ok(program)
     }
 
     pub(super) fn pid(&self) -> u32 {
-        self.child.id()
+        self.process.id()
     }
 
     pub(super) fn counters(&self) -> Result<Counters> {
@@ -104,7 +103,7 @@ impl LoadProgram {
 
     /// Lets Go applications change `count` registrations first.
     pub(super) fn change(&self, count: u32) -> Result<Counters> {
-        let mut input = self.child.stdin.as_ref().context("the input is piped")?;
+        let mut input = self.process.stdin.as_ref().context("the input is piped")?;
         writeln!(input, "{count}").context("the load has failed")?;
         self.next_report()
     }
@@ -112,13 +111,5 @@ impl LoadProgram {
     fn next_report(&self) -> Result<Counters> {
         let line = self.reports.recv_timeout(TIMEOUT).context("the load has failed")?;
         serde_json::from_str(&line).with_context(|| format!("the load printed {line:?}"))
-    }
-}
-
-impl Drop for LoadProgram {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

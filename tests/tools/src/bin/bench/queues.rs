@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     path::{Path, PathBuf},
-    process::{Child, Command},
+    process::Command,
     time::{Duration, Instant},
 };
 
@@ -14,8 +14,9 @@ use conclave_client::{
     queue::{Job, Length, Queue, QueueOptions},
     topic::{Record, Topic, TopicOptions},
 };
-use conclave_tests::process::{Kind, Options, Server};
+use conclave_tests::process::{Kind, Options, Process, Server};
 use futures::future::try_join_all;
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{
@@ -70,7 +71,10 @@ pub(super) async fn work(url: &str, batch: usize) -> Result<()> {
     }
 }
 
-struct Worker(Child, PathBuf);
+struct Worker {
+    process: Process,
+    log: PathBuf,
+}
 
 /// Job, token, start time and end time.
 type Run = [u64; 4];
@@ -78,14 +82,17 @@ type Run = [u64; 4];
 impl Worker {
     fn start(url: &str, batch: usize, log: &Path) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
-        Ok(Self(command.args(["work", url, &batch.to_string()]).stdout(File::create(log)?).spawn()?, log.into()))
+        command.args(["work", url, &batch.to_string()]).stdout(File::create(log)?);
+        Ok(Self { process: Process::spawn(&mut command)?, log: log.into() })
     }
 
     fn kill(&mut self, runs: &mut Vec<Run>) -> Result<()> {
-        self.0.kill()?;
+        // The work ends with the signal, which is some time before the process has exited.
+        self.process.signal(Signal::KILL)?;
         let killed_us = now_us();
-        self.0.wait()?;
-        let log = fs::read_to_string(&self.1)?;
+        self.process.kill()?;
+
+        let log = fs::read_to_string(&self.log)?;
         let mut lines = log.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
         while let Some(line) = lines.next() {
             let numbers = line.split(' ').map(str::parse).collect::<Result<Vec<u64>, _>>()?;
@@ -93,13 +100,6 @@ impl Worker {
             runs.extend(numbers[2..].iter().map(|job| [*job, numbers[1], numbers[0], ended_us]));
         }
         Ok(())
-    }
-}
-
-impl Drop for Worker {
-    fn drop(&mut self) {
-        // It may be gone already.
-        let _ = (self.0.kill(), self.0.wait());
     }
 }
 
