@@ -143,9 +143,8 @@ impl Client {
                 *retried = true;
             };
 
-            let abandon = self.until_abandoned(&link, upload_time, repeat, until);
             let response = async { link.first_response(CALL_COPY_DELAY, may_copy, send).await?.finish().await };
-            let attempt = unavailable_on(abandon, response);
+            let attempt = unavailable_on(self.until_abandoned(&link, upload_time, repeat, until), response);
             let status = match self.within_deadline(until, &last_arrival, pin!(attempt)).await {
                 Some(Ok(mut response)) => {
                     self.namespace.strip_from(&mut response);
