@@ -23,12 +23,7 @@ func Instances(ctx context.Context, client *clientv3.Client, service string) ([]
 	keys, _, err := children(client, service).list(ctx)
 	listed := newRoster(service)
 	listed.replace(keys)
-
-	var found []Instance
-	for _, instance := range listed.instances() {
-		found = append(found, *instance)
-	}
-	return found, err
+	return cloneInstances(listed.instances()), err
 }
 
 // WatchInstances follows the result of Instances, in the manner of WatchLeader. A slow reader gets only the newest list.
@@ -59,13 +54,11 @@ func WatchServiceChanges(ctx context.Context, client *clientv3.Client, service s
 	})
 }
 
+// cloneInstances returns nil if there are none.
 func cloneInstances(instances []*Instance) []Instance {
-	if len(instances) == 0 {
-		return nil
-	}
-	cloned := make([]Instance, len(instances))
-	for i, instance := range instances {
-		cloned[i] = instance.clone()
+	cloned := slices.Grow([]Instance(nil), len(instances))
+	for _, instance := range instances {
+		cloned = append(cloned, instance.clone())
 	}
 	return cloned
 }

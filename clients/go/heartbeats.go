@@ -128,10 +128,13 @@ func (p *participant) splitLargeTeam() (shouldWait bool) {
 	return p.isSender()
 }
 
-func (p *participant) promisedAt() time.Time {
+// catchUp advances lastHeard if another session's heartbeat has brought a newer promise.
+func (p *participant) catchUp(lastHeard *time.Time) {
 	p.group.mu.Lock()
 	defer p.group.mu.Unlock()
-	return p.lastPromise
+	if p.lastPromise.After(*lastHeard) {
+		*lastHeard = p.lastPromise
+	}
 }
 
 // waitingSince returns when the timeout began for a heartbeat that was sent at sent.

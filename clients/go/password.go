@@ -119,11 +119,8 @@ func isWrongPassword(err error) bool { return errors.Is(rpctypes.Error(err), rpc
 // worked before, because clientv3.New logs in. It then waits for the file to change, but only for a few seconds, since
 // the cluster's password may change instead. Faster retries would occupy the members with checks of a wrong password.
 func awaitNewPassword(ctx context.Context, client *clientv3.Client, err error) bool {
-	if !isWrongPassword(err) {
-		return false
-	}
 	file := passwordFileOf(client)
-	if file == nil {
+	if file == nil || !isWrongPassword(err) {
 		return false
 	}
 

@@ -120,16 +120,13 @@ func hostOf(address string) (string, bool) {
 	if socketPattern.MatchString(address) {
 		return "", true
 	}
-	authority := address
-	scheme, rest, isURL := strings.Cut(address, "://")
-	if isURL {
-		authority, _, _ = strings.Cut(rest, "/")
-	}
+	authority := authorityOf(address)
 	if parts := hostPortPattern.FindStringSubmatch(authority); parts != nil {
 		port, err := strconv.ParseUint(parts[2], 10, 16)
 		return parts[1], err == nil && port != 0 && isHost(parts[1])
 	}
-	return authority, isURL && (scheme == "http" || scheme == "https") && isHost(authority)
+	hasDefaultPort := strings.HasPrefix(address, "http://") || strings.HasPrefix(address, "https://")
+	return authority, hasDefaultPort && isHost(authority)
 }
 
 func isHost(host string) bool {

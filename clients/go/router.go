@@ -163,9 +163,6 @@ func (r *router) attempt(ctx context.Context, overdue time.Duration, call func(c
 	return err
 }
 
-// membersToTry returns how many connections it takes to reach each member in turn.
-func (r *router) membersToTry() int { return max(len(r.client.Endpoints()), minMembersToTry) }
-
 // retire sends new calls to the member whose turn follows that of conn, unless conn is younger than minAge.
 // Its sessions and watches stay.
 func (r *router) retire(conn *connection, minAge time.Duration) {

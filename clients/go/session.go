@@ -137,7 +137,7 @@ var thisProcess = sync.OnceValue(func() *pb.ClientProcess {
 
 // openFirst creates the session. If a member has no room for it, each of the others gets a turn.
 func (s *Session) openFirst(ctx context.Context) (*stream, error) {
-	untried := s.router.membersToTry() - 1
+	untried := max(len(s.router.client.Endpoints()), minMembersToTry) - 1
 	return retry(ctx, func(ctx context.Context) (opened *stream, err error) {
 		for hasMoved := true; hasMoved; {
 			hasMoved = false
@@ -273,16 +273,9 @@ func (s *Session) keep(current *stream) error {
 	}
 }
 
-// catchUp advances lastHeard if another session's heartbeat has brought a newer promise.
-func (s *Session) catchUp(on *stream) {
-	if promised := on.heartbeats.promisedAt(); promised.After(s.lastHeard) {
-		s.lastHeard = promised
-	}
-}
-
 func (s *Session) sendHeartbeats(on *stream) error {
 	on.heartbeats.join(&pb.SessionStream{Session: s.id, Stream: s.streams})
-	defer s.catchUp(on)
+	defer on.heartbeats.catchUp(&s.lastHeard)
 	defer func() { on.heartbeats.leave(s.ctx.Err() != nil || on.ctx.Err() != nil) }()
 
 	for number := uint64(1); ; number++ {
@@ -291,7 +284,7 @@ func (s *Session) sendHeartbeats(on *stream) error {
 			return context.Cause(on.ctx)
 		}
 		s.router.login.renewIfDue(s.router)
-		s.catchUp(on)
+		on.heartbeats.catchUp(&s.lastHeard)
 
 		// If another stream has found the member silent, this heartbeat has only until the session's turn to resume.
 		sent := time.Now()

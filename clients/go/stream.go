@@ -92,21 +92,20 @@ func (q *queue[T]) push(item T) {
 func (q *queue[T]) pop(ctx context.Context) (item T, ok bool) {
 	for ctx.Err() == nil {
 		q.mu.Lock()
-		if ok = len(q.items) > 0; ok {
+		if len(q.items) > 0 {
 			item = q.items[0]
 			clear(q.items[:1])
 			q.items = q.items[1:]
+			q.mu.Unlock()
+			return item, true
 		}
 		q.mu.Unlock()
-		if ok {
-			break
-		}
 		select {
 		case <-q.ready:
 		case <-ctx.Done():
 		}
 	}
-	return item, ok
+	return item, false
 }
 
 // notify signals on a channel of capacity 1 without blocking.

@@ -1,6 +1,7 @@
 package conclave
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"runtime"
@@ -56,7 +57,7 @@ type lockTable struct {
 	lastID          uint64
 	stream          *stream
 	maxRequestBytes int
-	hasGranted      bool
+	firstGrant      sync.Once
 	protectionEnd   *time.Timer
 }
 
@@ -140,9 +141,7 @@ func (t *lockTable) handle(from *stream, response *pb.LockSessionResponse) {
 	if from != t.stream {
 		return
 	}
-	if response.MaxRequestBytes > 0 {
-		t.maxRequestBytes = int(response.MaxRequestBytes)
-	}
+	t.maxRequestBytes = cmp.Or(int(response.MaxRequestBytes), t.maxRequestBytes)
 	for _, event := range response.Events {
 		if entry := t.entries[event.Id]; entry != nil {
 			t.apply(entry, event)
@@ -226,11 +225,10 @@ func (t *lockTable) send(entry *acquisition) {
 func (t *lockTable) grant(entry *acquisition) {
 	// After an outage, the grant can arrive while the session is not protected. applyPromise then calls this again.
 	if !entry.isGranted && entry.request.Last.GetState() == pb.LockEvent_HELD && t.isProtected() {
-		if !t.hasGranted {
-			t.hasGranted = true
+		t.firstGrant.Do(func() {
 			t.clock.subscribe(t)
 			context.AfterFunc(t.session, func() { t.clock.unsubscribe(t) })
-		}
+		})
 		// A table without locks sets no timer.
 		t.protectionEnd.Reset(t.clock.until(instant(t.safeUntil.Load())))
 		entry.isGranted = true

@@ -47,14 +47,11 @@ func Leader(ctx context.Context, client *clientv3.Client, name string) (string, 
 // Its last item is an error: the cause of ctx, or one that a retry cannot clear.
 func WatchLeader(ctx context.Context, client *clientv3.Client, name string) iter.Seq2[Leadership, error] {
 	return watch(ctx, children(client, name), func(keys snapshot) Leadership {
-		if len(keys) == 0 {
+		entries := keys.oldestFirst()
+		if len(entries) == 0 || !isCandidate(name, entries[0]) {
 			return Leadership{}
 		}
-		oldest := keys.oldestFirst()[0]
-		if !isCandidate(name, oldest) {
-			return Leadership{}
-		}
-		return Leadership{string(oldest.Value), oldest.CreateRevision}
+		return Leadership{string(entries[0].Value), entries[0].CreateRevision}
 	}, identity)
 }
 
