@@ -35,7 +35,20 @@ def _read_pem(file: Path | None) -> bytes | None:
     return content
 
 
-class Client:
+class Closable:
+    """An object that closes at the end of a `with` block."""
+
+    def close(self) -> None:
+        raise NotImplementedError
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Client(Closable):
     """A cluster, reached through any of its members. Threads and tasks may share it; processes may not.
 
     `endpoints` is a list or a comma-separated string. `timeout` limits each call in seconds, including its retries,
@@ -89,12 +102,6 @@ class Client:
     def close(self) -> None:
         """Close the connections. First stop `lead`, and close sessions and registrations."""
         self._core.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
 
 def core_of(client: Client) -> Core:

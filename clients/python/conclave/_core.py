@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from functools import partial
-from typing import TypeVar
+from typing import TypedDict, TypeVar, Unpack
 
 import grpc
 from google.protobuf.message import Message
@@ -58,6 +58,12 @@ def as_bytes(text: str | bytes) -> bytes:
     if not isinstance(text, str | bytes):
         raise TypeError(f"expected str or bytes, not {type(text).__name__}")
     return text.encode() if isinstance(text, str) else text
+
+
+class _ReadOptions(TypedDict, total=False):
+    may_be_large: bool
+    timeout: float | None
+    give_up: Signal | None
 
 
 class Core:
@@ -265,26 +271,17 @@ class Core:
         router = self.router_for(may_be_large=may_be_large)
         return etcd.RangeResponse.FromString(self._exchange(router, read, timeout, give_up or task_cancelled.get()))
 
-    def list_range(
-        self,
-        first: bytes,
-        end: bytes,
-        *,
-        may_be_large: bool = True,
-        timeout: float | None = None,
-        give_up: Signal | None = None,
-    ) -> tuple[list[KeyValue], int]:
+    def list_range(self, first: bytes, end: bytes, **options: Unpack[_ReadOptions]) -> tuple[list[KeyValue], int]:
         """Read a range in pages, each within `timeout`. Return its keys and the revision of all pages."""
-        read = partial(self.read_range, may_be_large=may_be_large, timeout=timeout, give_up=give_up)
         for _ in range(_MAX_LISTINGS):
             request = etcd.RangeRequest(key=first, range_end=end, limit=_PAGE_KEYS)
-            page = read(request)
+            page = self.read_range(request, **options)
             found = list(page.kvs)
             request.revision = page.header.revision
             try:
                 while page.more:
                     request.key = found[-1].key + b"\0"
-                    page = read(request)
+                    page = self.read_range(request, **options)
                     found += page.kvs
             except CompactedError:
                 continue

@@ -4,11 +4,11 @@ import math
 import re
 import threading
 from dataclasses import replace
-from typing import Self, TypedDict, Unpack
+from typing import TypedDict, Unpack
 
 from . import _clock
 from . import _etcd_pb2 as etcd
-from ._client import Client, core_of
+from ._client import Client, Closable, core_of
 from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, log
 from ._lead import Backoff
 from ._record import Instance, encode
@@ -27,7 +27,7 @@ class InstanceChanges(TypedDict, total=False):
     labels: dict[str, str]
 
 
-class Registration:
+class Registration(Closable):
     """Keeps an instance registered until it is closed, also after a lost session or a deleted key.
 
     Closing removes the instance, and then waits for `drain` seconds, in which callers learn of the removal. The program
@@ -101,12 +101,6 @@ class Registration:
             self._drained_at = min(self._drained_at, _clock.now() + self._drain)
         if self._drain:
             sleep(self._drained_at - _clock.now())
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def _open_session(self) -> Session:
         session = Session(self._client, ttl=self._ttl)

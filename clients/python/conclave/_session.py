@@ -16,7 +16,6 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Self
 
 import grpc
 
@@ -24,7 +23,7 @@ from . import _clock
 from . import _etcd_pb2 as etcd
 from ._adapter import Adapter
 from ._balancer import CALL_COPY_DELAY_S, URGENT_COPY_DELAY_S, Call, Copy
-from ._client import Client, core_of
+from ._client import Client, Closable, core_of
 from ._connection import ATTEMPT_TIMEOUT_S, RETRY_PAUSE_S, Connection, Metadata
 from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, UnavailableError, log
 from ._heartbeats import DEFAULT_INTERVAL_S, Participant, heartbeat_interval
@@ -48,7 +47,7 @@ def _this_process() -> ClientProcess:
     return ClientProcess(host=host, pid=os.getpid(), program="python" if program in ("", "-", "-c") else program)
 
 
-class Session:
+class Session(Closable):
     """A lease that a background thread keeps alive. `id` is its lease ID.
 
     It ends `ttl` seconds after this process falls silent, or `grace` seconds (by default half of `ttl`) after its
@@ -105,12 +104,6 @@ class Session:
             revoked.wait(min(self._core.timeout, self._ttl) + ATTEMPT_TIMEOUT_S)
         elif not sys.is_finalizing():
             self._revoke()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     @property
     def _is_protected(self) -> bool:

@@ -17,7 +17,7 @@ import grpc
 
 from . import _clock
 from ._balancer import Call, Copy
-from ._client import Client, core_of
+from ._client import Client, Closable, core_of
 from ._connection import Connection, Metadata
 from ._core import Core
 from ._errors import ConclaveError, OutdatedLoginError, UnavailableError, log
@@ -178,7 +178,7 @@ class Mirror:
             del self._unread[key]
 
 
-class Watch(Generic[T]):
+class Watch(Closable, Generic[T]):
     """An iterator over the current value and then each new one, for one reader. A slow reader gets only the newest.
 
     After the first value, it waits out any outage.
@@ -212,12 +212,6 @@ class Watch(Generic[T]):
 
     def __next__(self) -> T:
         return self.next()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def _poll(self) -> list[T]:
         """Return the next value, or nothing if there is none yet. It is a list because None can be a value."""

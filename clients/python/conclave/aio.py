@@ -97,20 +97,17 @@ def _start(task: Callable[[], T]) -> Future[T]:
     return future
 
 
-async def _in_thread(core: Core, task: Callable[[], T], cancelled: Signal | None) -> T:
+async def _call(core: Core, call: Callable[[], T], *, can_give_up: bool = True) -> T:
+    """Make a read or write in one of the client's threads. With `can_give_up`, a cancellation ends its retries."""
     core.check_process()
     if core.router.is_closed:
         raise ClosedError("the client is closed")
-    context = copy_context()
-    context.run(task_cancelled.set, cancelled)
-    return await asyncio.get_running_loop().run_in_executor(core.aio_threads, context.run, task)
 
-
-async def _call(core: Core, call: Callable[[], T]) -> T:
-    """Make a read or write in one of the client's threads. A cancellation ends its retries."""
     cancelled = Signal()
+    context = copy_context()
+    context.run(task_cancelled.set, cancelled if can_give_up else None)
     try:
-        return await _in_thread(core, call, cancelled)
+        return await asyncio.get_running_loop().run_in_executor(core.aio_threads, context.run, call)
     finally:
         cancelled.set()
 
@@ -193,7 +190,7 @@ class Registration(_Opened[_service.Registration]):
 
     async def update(self, **changes: Unpack[_service.InstanceChanges]) -> None:
         # It goes on after a cancellation, because an abandoned write could overtake the next one.
-        await _in_thread(self._inner._core, partial(self._inner.update, **changes), cancelled=None)
+        await _call(self._inner._core, partial(self._inner.update, **changes), can_give_up=False)
 
 
 class Lock(LockBase):
