@@ -89,7 +89,8 @@ func (c *connection) surveyIfDue(maxAge time.Duration) {
 			}
 
 			current.responses.Add(1)
-			// One slow member can reorder simultaneous calls, but not those that are so far apart.
+			// One member reorders calls only if they are simultaneous, or briefly when it catches up after a stall.
+			time.Sleep(urgentCopyDelay)
 			if earlier.isSplitOn(c) && current.began.Sub(earlier.began) >= callCopyDelay {
 				d.report()
 			}

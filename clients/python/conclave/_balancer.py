@@ -19,7 +19,7 @@ from . import _clock
 from . import _etcd_pb2 as etcd
 from ._connection import MAX_ATTEMPT_TIMEOUT_S, Connection, Metadata
 from ._errors import is_transient
-from ._threads import Signal, new_lock, wait_for_any
+from ._threads import Signal, new_lock, sleep, spawn, wait_for_any
 
 T = TypeVar("T")
 CALL_COPY_DELAY_S = 0.5
@@ -70,6 +70,7 @@ class BalancerDetector:
         # The oldest survey that may still be split.
         self._earlier: _Survey | None = None
         self._deduplicates: bool | None = None
+        self._next_info_call = 0.0
 
     def survey_if_due(self, connection: Connection, max_age: float = _ROUTINE_SURVEY_AGE_S) -> None:
         """Start a survey, unless a complete one is younger than `max_age`. It does not wait."""
@@ -95,18 +96,21 @@ class BalancerDetector:
             survey.has_failed = True
             return
 
-        # One slow member can reorder simultaneous calls, but not those that are so far apart.
-        has_overtaken = (
-            earlier is not None
-            and survey.began - earlier.began >= CALL_COPY_DELAY_S
-            and earlier.is_split_on(survey.connection())
-        )
-        if has_overtaken or len(set(survey.members) - {0}) > 1:
+        if len(set(survey.members) - {0}) > 1:
+            self.is_balanced.set()
+        elif earlier and survey.began - earlier.began >= CALL_COPY_DELAY_S and earlier.is_split_on(survey.connection()):
+            spawn("survey", partial(self._confirm_overtaken, earlier))
+
+    def _confirm_overtaken(self, survey: _Survey) -> None:
+        # One member reorders calls only if they are simultaneous, or briefly when it catches up after a stall.
+        sleep(URGENT_COPY_DELAY_S)
+        if survey.is_split_on(survey.connection()):
             self.is_balanced.set()
 
     def deduplicates(self, connection: Connection, metadata: Metadata) -> bool:
         """Return whether the members are known to apply only one copy of a write. If necessary, ask for next time."""
-        if self._deduplicates is None:
+        if self._deduplicates is None and _clock.now() >= self._next_info_call:
+            self._next_info_call = _clock.now() + CALL_COPY_DELAY_S
             connection.start(_INFO, b"", metadata, MAX_ATTEMPT_TIMEOUT_S).add_done_callback(self._record_info)
         return bool(self._deduplicates)
 

@@ -131,6 +131,27 @@ class FailoverTest(unittest.TestCase):
         self.assertEqual(connection.start.call_count, len(calls))
         self.assertFalse(detector.is_balanced.is_set())
 
+    def test_one_member_that_answers_out_of_order_after_a_stall_is_no_balancer(self) -> None:
+        calls = [Future() for _ in range(12)]
+        connection = Mock(start=Mock(side_effect=calls))
+        detector = BalancerDetector()
+        with patch("conclave._balancer._clock") as clock, patch("conclave._balancer.spawn") as spawn:
+            for now, answered in (0, calls[:3]), (5, calls[6:] + calls[3:6]):
+                clock.now.return_value = now
+                detector.survey_if_due(connection)
+                for call in answered:
+                    call.set_result(b"")
+        _, confirm = spawn.call_args.args
+        confirm()
+        self.assertFalse(detector.is_balanced.is_set())
+
+    def test_overdue_writes_share_one_question_about_deduplication(self) -> None:
+        connection = Mock()
+        detector = BalancerDetector()
+        with patch("conclave._balancer._clock", now=Mock(return_value=1)):
+            self.assertFalse(any(detector.deduplicates(connection, ()) for _ in range(10)))
+        connection.start.assert_called_once()
+
     def test_a_write_gets_no_copy_unless_the_members_deduplicate(self) -> None:
         balancer = GrpcBalancer(self.enterContext(grpc.insecure_channel(ENDPOINTS.rpartition("//")[2])))
         client = self.connect_without_probes(balancer)
