@@ -16,6 +16,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -188,6 +189,39 @@ func TestOneMemberThatStallsInASurveyIsNoBalancer(t *testing.T) {
 	}
 	if findsBalancer(t, 3*time.Second, stallAfterTwo) {
 		t.Fatal("a false proof")
+	}
+}
+
+func TestOnlyALastingReorderingProvesABalancer(t *testing.T) {
+	t.Parallel()
+	const secondSurvey = 2 * callCopyDelay
+	for lateBy, isProof := range map[time.Duration]bool{urgentCopyDelay / 2: false, 2 * urgentCopyDelay: true} {
+		var calls atomic.Int64
+		delayHalfOfFirstSurvey := func(context.Context, string, any, any, *grpc.ClientConn, grpc.UnaryInvoker, ...grpc.CallOption) error {
+			if calls.Add(1) <= surveyCalls/2 {
+				time.Sleep(secondSurvey + lateBy)
+			}
+			return nil
+		}
+		client := must(clientv3.New(clientv3.Config{
+			Endpoints:   strings.Split(os.Getenv("CONCLAVE_ENDPOINTS"), ","),
+			DialOptions: []grpc.DialOption{grpc.WithChainUnaryInterceptor(delayHalfOfFirstSurvey)},
+		}))
+		defer client.Close()
+		// The first call creates this channel. If the bubble owned it, Close would panic.
+		client.Ctx().Done()
+
+		synctest.Test(t, func(t *testing.T) {
+			conn := &connection{dialed: client, balancer: newBalancerDetector()}
+			conn.surveyIfDue(urgentSurveyAge)
+			time.Sleep(secondSurvey)
+			conn.surveyIfDue(urgentSurveyAge)
+			time.Sleep(urgentSurveyAge)
+
+			if isFound := conn.balancer.found.Err() != nil; isFound != isProof {
+				t.Errorf("responses that are %s late: found a balancer: %t", lateBy, isFound)
+			}
+		})
 	}
 }
 
