@@ -62,6 +62,10 @@ func (c *connection) surveyIfDue(maxAge time.Duration) {
 	d := c.balancer
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	// One survey can miss a balancer by chance, and the watches would then get no pings. So a second one follows soon.
+	if d.earlierSurvey == nil {
+		maxAge = urgentSurveyAge
+	}
 	if d.found.Err() != nil || d.lastSurvey != nil && !d.lastSurvey.isOutdated(c, maxAge) {
 		return
 	}

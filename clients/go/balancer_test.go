@@ -19,6 +19,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
@@ -192,27 +193,35 @@ func TestOneMemberThatStallsInASurveyIsNoBalancer(t *testing.T) {
 	}
 }
 
+// withFakeMembers runs a test on a fake clock. Each call of a survey gets its number, from 1, and returns a member's ID.
+func withFakeMembers(t *testing.T, answer func(call int64) uint64, test func(*testing.T, *connection)) {
+	var calls atomic.Int64
+	intercept := func(_ context.Context, _ string, _, response any, _ *grpc.ClientConn, _ grpc.UnaryInvoker, _ ...grpc.CallOption) error {
+		response.(*etcdserverpb.AuthStatusResponse).Header = &etcdserverpb.ResponseHeader{MemberId: answer(calls.Add(1))}
+		return nil
+	}
+	client := must(clientv3.New(clientv3.Config{
+		Endpoints:   strings.Split(os.Getenv("CONCLAVE_ENDPOINTS"), ","),
+		DialOptions: []grpc.DialOption{grpc.WithChainUnaryInterceptor(intercept)},
+	}))
+	defer client.Close()
+	// The first call creates this channel. If the bubble owned it, Close would panic.
+	client.Ctx().Done()
+
+	synctest.Test(t, func(t *testing.T) { test(t, &connection{dialed: client, balancer: newBalancerDetector()}) })
+}
+
 func TestOnlyALastingReorderingProvesABalancer(t *testing.T) {
 	t.Parallel()
 	const secondSurvey = 2 * callCopyDelay
 	for lateBy, isProof := range map[time.Duration]bool{urgentCopyDelay / 2: false, 2 * urgentCopyDelay: true} {
-		var calls atomic.Int64
-		delayHalfOfFirstSurvey := func(context.Context, string, any, any, *grpc.ClientConn, grpc.UnaryInvoker, ...grpc.CallOption) error {
-			if calls.Add(1) <= surveyCalls/2 {
+		delayHalfOfFirstSurvey := func(call int64) uint64 {
+			if call <= surveyCalls/2 {
 				time.Sleep(secondSurvey + lateBy)
 			}
-			return nil
+			return 1
 		}
-		client := must(clientv3.New(clientv3.Config{
-			Endpoints:   strings.Split(os.Getenv("CONCLAVE_ENDPOINTS"), ","),
-			DialOptions: []grpc.DialOption{grpc.WithChainUnaryInterceptor(delayHalfOfFirstSurvey)},
-		}))
-		defer client.Close()
-		// The first call creates this channel. If the bubble owned it, Close would panic.
-		client.Ctx().Done()
-
-		synctest.Test(t, func(t *testing.T) {
-			conn := &connection{dialed: client, balancer: newBalancerDetector()}
+		withFakeMembers(t, delayHalfOfFirstSurvey, func(t *testing.T, conn *connection) {
 			conn.surveyIfDue(urgentSurveyAge)
 			time.Sleep(secondSurvey)
 			conn.surveyIfDue(urgentSurveyAge)
@@ -223,6 +232,43 @@ func TestOnlyALastingReorderingProvesABalancer(t *testing.T) {
 			}
 		})
 	}
+}
+
+// surveyForAMinute does what a connection with a watch does.
+func surveyForAMinute(conn *connection) {
+	for range time.Minute / probeInterval {
+		conn.surveyIfDue(routineSurveyAge)
+		time.Sleep(probeInterval)
+	}
+}
+
+func TestAWatchFindsABalancerThatTheFirstSurveyMissed(t *testing.T) {
+	t.Parallel()
+	spreadOnlyLater := func(call int64) uint64 {
+		if call <= surveyCalls {
+			return 1
+		}
+		return uint64(1 + call%2)
+	}
+	withFakeMembers(t, spreadOnlyLater, func(t *testing.T, conn *connection) {
+		if surveyForAMinute(conn); conn.balancer.found.Err() == nil {
+			t.Fatal("no proof")
+		}
+	})
+}
+
+func TestAWatchOnOneMemberRestsAfterTwoSurveys(t *testing.T) {
+	t.Parallel()
+	var calls atomic.Int64
+	count := func(int64) uint64 {
+		calls.Add(1)
+		return 1
+	}
+	withFakeMembers(t, count, func(t *testing.T, conn *connection) {
+		if surveyForAMinute(conn); calls.Load() != 2*surveyCalls || conn.balancer.found.Err() != nil {
+			t.Fatal(calls.Load(), conn.balancer.found.Err())
+		}
+	})
 }
 
 func TestASessionResumesWithFewStreamsWhenAllMembersBehindAGRPCBalancerAreSlow(t *testing.T) {
