@@ -150,7 +150,7 @@ async fn play(plan: &Plan, nemesis: &mut Nemesis<'_>) -> Result<Report> {
     }
     let zero = clients.zero;
     let mut ops = clients.stop()?;
-    let windows = windows::check(&ops).map_err(|reason| anyhow::anyhow!("without revisions: {reason}"))?;
+    let without_revisions = windows::check(&ops);
     let (puts, mut leases) = tokio::task::spawn_blocking(move || lessors.stop()).await??;
     ops.extend(puts);
     let (compacted, compactions) = tokio::task::spawn_blocking(move || compactor.stop()).await??;
@@ -161,6 +161,8 @@ async fn play(plan: &Plan, nemesis: &mut Nemesis<'_>) -> Result<Report> {
     ops.push(op);
     let (seen, resumed) = tokio::task::spawn_blocking(move || watchers.stop(last)).await??;
     let history = final_checks::verify(cluster, &mut ops, &seen, base, compacted, last).await?;
+    // This is reported second, so that a failure shows that the two checkers disagree.
+    let windows = without_revisions.map_err(|reason| anyhow::anyhow!("only without revisions: {reason}"))?;
     for n in cluster.indexes() {
         cluster.check_records(n).await?;
     }

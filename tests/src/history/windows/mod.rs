@@ -60,15 +60,18 @@ fn window(all: &[Step], from: Time, until: Time) -> Vec<Step> {
     let (whole, others): (Vec<_>, Vec<_>) = here.partition(is_complete);
     let mut reported = BTreeMap::<Fact, usize>::new();
     whole.iter().flat_map(|step| &step.needs).for_each(|fact| *reported.entry(*fact).or_default() += 1);
-    let others = others.into_iter().filter_map(|step| {
+    let others = others.into_iter().flat_map(|step| {
         // Drop unobserved writes, and keep at most one identical write per observation.
         let is_handled = |fact: &&Fact| {
             reported
                 .get_mut(fact)
                 .is_some_and(|remaining| std::mem::replace(remaining, remaining.saturating_sub(1)) > 0)
         };
-        let writes: Vec<_> = step.writes.iter().filter(is_handled).copied().collect();
-        (!writes.is_empty()).then_some(Step { returned: None, needs: Vec::new(), writes, ..*step })
+        // A delete that is kept may stand for another that is dropped, so it must not be tied to its transaction's puts.
+        let (deletes, puts): (Vec<_>, Vec<_>) =
+            step.writes.iter().filter(is_handled).partition(|(_, cell)| *cell == Cell::Absent);
+        let parts = [puts, deletes].into_iter().filter(|writes| !writes.is_empty());
+        parts.map(|writes| Step { returned: None, needs: Vec::new(), writes, ..*step })
     });
     whole.into_iter().cloned().chain(others).collect()
 }

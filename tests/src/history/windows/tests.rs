@@ -214,3 +214,23 @@ fn long_histories_are_checked_in_windows() {
     }
     assert!(rejected > 15, "only {rejected} of 20 falsified long histories were rejected");
 }
+
+/// Both deletes cross an edge of the window that has the last read, and only the second explains that read.
+#[test]
+fn a_transaction_at_one_edge_does_not_hide_a_delete_at_the_other() {
+    let txn = |key: &'static str, puts: &[&'static str], delete: Option<&'static str>, called, returned| {
+        let puts = puts.iter().map(|key| (Bytes::from(*key), Bytes::from(*key))).collect();
+        let call = Call::Txn(Txn { key: key.into(), mod_revision: 0, puts, delete: delete.map(Bytes::from) });
+        op(call, OpResult::Txn { succeeded: true, found: None }, called, returned)
+    };
+    // Idle reads fill the time, so that the second window lasts from about 1,000 to 3,000.
+    let mut ops: Vec<_> = (0..2 * WINDOW as Time).map(|n| read("x", "y", &[], 10 * n, 10 * n + 1)).collect();
+    ops.extend([
+        txn("a", &["a"], Some("c"), 902, 1_102),
+        read("a", "b", &["a"], 1_202, 1_203),
+        txn("b", &["b", "c"], None, 1_302, 1_303),
+        op(Call::Delete { key: "c".into() }, OpResult::Delete { prev: Some(kv("c", "c")) }, 2_802, 3_102),
+        read("c", "d", &[], 2_812, 2_813),
+    ]);
+    assert_eq!(check(&ops), Ok(4));
+}
