@@ -25,12 +25,18 @@ mod zookeeper;
 
 use std::{ffi::OsString, process::ExitCode, time::Duration};
 
-use cli::Read;
+use cli::{Backup, Command, Read};
 use failure::{Failure, code};
 
 /// Tokio gives work to its idle threads in turn. With its default of 10 s, a command that writes files every few seconds
 /// would keep each thread that it ever started, and that thread's memory.
 const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(500);
+
+/// Tokio's default.
+const MAX_BLOCKING_THREADS: usize = 512;
+/// glibc gives each concurrent thread an arena, which outlives the thread and keeps freed memory. A backup schedule reads
+/// many files at once, so its memory would creep up in dozens of arenas. A test restore occupies one of these threads.
+const MAX_BLOCKING_THREADS_OF_SCHEDULE: usize = 4;
 
 fn main() -> ExitCode {
     let outcome = run();
@@ -49,18 +55,25 @@ fn run() -> Result<(), Failure> {
     let line: Vec<_> = std::env::args_os().collect();
     // `supervisor` starts this executable again, as a watchdog over the program that it runs.
     if line.get(1).is_some_and(|first| first == supervisor::watchdog::FLAG) {
-        return block_on(supervisor::watchdog::run(&line[2..]));
+        return block_on(supervisor::watchdog::run(&line[2..]), MAX_BLOCKING_THREADS);
     }
     let environment: Vec<(OsString, OsString)> = std::env::vars_os().collect();
     match cli::read(line, &environment, &mut print::warn)? {
         Read::Show(text) => print::emit(text.as_bytes()),
-        Read::Run(cli) => block_on(commands::run(*cli)),
+        Read::Run(cli) => {
+            let max_blocking_threads = match cli.command {
+                Command::Backup(Backup::Run { .. }) => MAX_BLOCKING_THREADS_OF_SCHEDULE,
+                _ => MAX_BLOCKING_THREADS,
+            };
+            block_on(commands::run(*cli), max_blocking_threads)
+        }
     }
 }
 
-fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+fn block_on(command: impl Future<Output = Result<(), Failure>>, max_blocking_threads: usize) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
+        .max_blocking_threads(max_blocking_threads)
         .thread_keep_alive(IDLE_THREAD_LIFETIME)
         .build()
         .map_err(|error| Failure::new(code::ERROR, format!("cannot start: {error}")))?;

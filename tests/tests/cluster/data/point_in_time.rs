@@ -10,6 +10,7 @@ use chrono::{TimeDelta, Utc};
 use conclave_tests::{
     client::{Client, TIMEOUT},
     cluster::{Cluster, eventually},
+    drop_in::Started,
     etcdctl::{Bare, RunningCtl},
     process::Kind,
 };
@@ -187,6 +188,26 @@ async fn backups_are_test_restored_and_pruned_with_their_increments() -> Result<
     running.stop()?;
     let output = done(dir, &format!("conclavectl backup verify {FROM} --all --test-restore-dir=."))?;
     ensure!(output.matches(&format!("test restore: revision {last}, 6 keys")).count() >= 2, "{output}");
+    Ok(())
+}
+
+/// Each thread would leave an arena of glibc behind, in which freed memory collects.
+#[test]
+fn a_schedule_prunes_many_backups_with_few_threads() -> Result<()> {
+    const BACKUPS: usize = 20;
+    let cluster = Cluster::unproxied(Kind::Conclave, 1, Vec::new())?;
+    fs::create_dir(cluster.dir().join("place"))?;
+    for _ in 0..BACKUPS {
+        let output = cluster.conclavectl(0, "backup create --to=place")?.output()?;
+        ensure!(output.status.success(), "{output:?}");
+    }
+
+    let mut schedule = Started::new(cluster.conclavectl(0, "backup run --to=place --every=1s --keep-last=1")?)?;
+    for _ in 0..BACKUPS {
+        schedule.until("deleted conclave-")?;
+        let threads = fs::read_dir(format!("/proc/{}/task", schedule.pid()))?.count();
+        ensure!(threads <= 8, "{threads} threads");
+    }
     Ok(())
 }
 
