@@ -22,11 +22,14 @@ pub(crate) const KEPT_BACKUPS: usize = 5;
 pub(crate) const BACKUP_INTERVAL: Duration = Duration::from_secs(9);
 
 /// These shorten periods, or make frequent logins affordable. The limits on memory keep their defaults.
+///
+/// A member keeps the segments that it once needed for a paused follower. One must be small beside the whole data
+/// directory of about 8 MiB, or it would count as growth.
 const FLAGS: [&str; 5] = [
     "--auto-compaction-retention=3s",
     "--auth-token-ttl=20",
     "--scrub-interval=1m",
-    "--log-segment-bytes=1048576",
+    "--log-segment-bytes=65536",
     "--bcrypt-cost=4",
 ];
 

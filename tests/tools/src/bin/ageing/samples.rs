@@ -21,6 +21,8 @@ use crate::deployment::{BACKUP_DIR, Deployment, MEMBERS};
 /// It divides no period of the test, so samples fall into all phases of the load, compactions and backups.
 const INTERVAL: Duration = Duration::from_millis(1_730);
 const MIB: f64 = 1_048_576.0;
+/// The size at which a small store starts a new RocksDB manifest.
+const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -152,11 +154,18 @@ fn time_fixed_job() -> Result<f64> {
 }
 
 /// Leaves out the ballast, whose size follows the free space, and files that are deleted meanwhile.
+///
+/// A manifest counts as full. It takes longer than a quarter of the run to fill, so its phase would decide the verdict.
 fn disk_bytes(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten().filter(|entry| entry.file_name() != "ballast");
     let bytes = |entry: fs::DirEntry| {
         let metadata = entry.metadata().ok()?;
-        Some(if metadata.is_dir() { disk_bytes(&entry.path()) } else { metadata.blocks() * 512 })
+        if metadata.is_dir() {
+            return Some(disk_bytes(&entry.path()));
+        }
+        let is_manifest = entry.file_name().to_string_lossy().starts_with("MANIFEST-");
+        let min_bytes = if is_manifest { MAX_MANIFEST_BYTES } else { 0 };
+        Some((metadata.blocks() * 512).max(min_bytes))
     };
     entries.filter_map(bytes).sum()
 }
