@@ -7,6 +7,8 @@
 //! - A request that is not fully inside the window is treated as an unconditional write with unknown outcome. A key's
 //!   initial value is set by its first observation, if that value was written earlier. Windows overlap by half, so few
 //!   requests are checked only at an edge.
+//! - If a transaction is at an edge or has no response, its delete may take effect apart from its puts. Only the other
+//!   checker finds that it was not atomic.
 //! - A mod revision serves only as a name for a value that a client observed.
 //! - Historical and serializable reads can only be checked by revision, so they are omitted.
 //!

@@ -68,6 +68,15 @@ const MUTATIONS: &[(&str, Mutation)] = &[
         ops.extend([op(txn, done, at, at + 9), read("y", "z", &["y2"], at + 1, at + 8)]);
         Some(())
     }),
+    ("a transaction's put is seen without its delete", |ops, rng| {
+        let at = after(ops, rng)?;
+        let puts = vec![("y2".into(), "y2".into())];
+        let txn = Call::Txn(Txn { key: "y2".into(), mod_revision: 0, puts, delete: Some("y1".into()) });
+        let done = OpResult::Txn { succeeded: true, found: None };
+        let both = read("y", "z", &["y1", "y2"], at + 3, at + 8);
+        ops.extend([put("y1", "y1", at, at + 1), op(txn, done, at + 2, at + 9), both]);
+        Some(())
+    }),
     ("two readers see two writes in different orders", |ops, rng| {
         let at = after(ops, rng)?;
         let writes = ["y1", "y2"].map(|key| put(key, key, at, at + 9));
