@@ -21,12 +21,14 @@ pub enum Release {
     V0_3,
     V0_4,
     V0_5,
+    V0_6,
 }
 
 impl Release {
-    pub const ALL: [Self; 6] = [Self::FirstBuild, Self::V0_1, Self::V0_2, Self::V0_3, Self::V0_4, Self::V0_5];
+    pub const ALL: [Self; 7] =
+        [Self::FirstBuild, Self::V0_1, Self::V0_2, Self::V0_3, Self::V0_4, Self::V0_5, Self::V0_6];
     /// The only release that CI builds. A test that runs another one is a long test.
-    pub const LATEST: Self = Self::V0_5;
+    pub const LATEST: Self = Self::V0_6;
 
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -37,6 +39,7 @@ impl Release {
             Self::V0_3 => "0.3.0",
             Self::V0_4 => "0.4.0",
             Self::V0_5 => "0.5.0",
+            Self::V0_6 => "0.6.0",
         }
     }
 

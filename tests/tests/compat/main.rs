@@ -5,6 +5,7 @@ mod binary_swap;
 mod certificate_forms;
 mod compaction_hashes;
 mod conclavectl;
+mod defaults;
 mod differential;
 mod drop_in;
 mod errors;

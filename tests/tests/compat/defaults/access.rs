@@ -1,0 +1,1 @@
+//! Streams and connections whose access was not withdrawn.

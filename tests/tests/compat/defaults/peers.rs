@@ -1,0 +1,1 @@
+//! Members that prove themselves to each other.

@@ -1,0 +1,1 @@
+//! HTTP clients, logs and the protection that flags ask for.
