@@ -2,6 +2,7 @@
 # Whether the charts are what they say: strict lint, values that must be refused, manifests that Kubernetes knows, alerts that speak
 # when they should, and READMEs that list the values of today (`scripts/charts.sh --write` only writes them anew).
 # `scripts/charts.sh --bench OPTIONS` instead measures the sync, on a release build.
+# `scripts/charts.sh --newest` instead tests the join policy on the newest Kubernetes, whose first build takes ten minutes.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -27,6 +28,14 @@ if [ "${1:-}" = --bench ]; then
   HELM=$(scripts/setup.sh helm)
   export CONCLAVE_BIN KUBERNETES_BIN HELM
   exec "$cache/bin/python" -B tests/charts/bench_sync.py "${@:2}"
+fi
+
+if [ "${1:-}" = --newest ]; then
+  CONCLAVE_BIN=$(realpath "${CONCLAVE_BIN:-$(scripts/build.sh conclave)}")
+  KUBERNETES_BIN=$(scripts/kubernetes.sh control-plane)
+  HELM=$(scripts/setup.sh helm)
+  export CONCLAVE_BIN KUBERNETES_BIN HELM
+  exec "$cache/bin/python" -B -m unittest discover tests/charts --pattern test_join.py
 fi
 
 work=$(mktemp -d)

@@ -1,4 +1,4 @@
-"""The join policy of charts/conclave-operator, on a real API server."""
+"""The join policy of charts/conclave-operator, on a real API server. `scripts/charts.sh --newest` runs this on Kubernetes 1.37."""
 
 import os
 import shutil
@@ -38,7 +38,14 @@ def names(items: list[Manifest]) -> list[str]:
 
 
 class Policy(ControlPlane):
-    api_server_flags = ("--feature-gates=MutatingAdmissionPolicy=true", f"--runtime-config={GROUP}/v1beta1=true")
+    def start_api_server(self) -> None:
+        version = subprocess.check_output([self.programs / "kube-apiserver", "--version"], text=True)
+        is_beta = int(version.split(".")[1]) < 36
+        if is_beta:
+            gate = "--feature-gates=MutatingAdmissionPolicy=true"
+            self.api_server_flags = (gate, f"--runtime-config={GROUP}/v1beta1=true")
+        self.policies = f"/apis/{GROUP}/{'v1beta1' if is_beta else 'v1'}/mutatingadmissionpolicies"
+        super().start_api_server()
 
     def test_labelled_pods_join(self) -> None:
         """The steps share one API server, because it is slow to start."""
@@ -87,7 +94,7 @@ class Policy(ControlPlane):
         before = operator_and_permissions()
 
         self.run_helm("upgrade", "conclave", str(CHART), "--reuse-values")
-        self.assertEqual(self.call("GET", f"/apis/{GROUP}/v1beta1/mutatingadmissionpolicies")["items"], [])
+        self.assertEqual(self.call("GET", self.policies)["items"], [])
 
         self.run_helm("upgrade", "conclave", str(CHART), "--reuse-values", ENABLE)
         self.assertEqual(operator_and_permissions(), before)
@@ -169,7 +176,7 @@ class Policy(ControlPlane):
         joined = self.admit(pod())["spec"]
         self.enter_namespace("shop")
         self.run_helm("install", "conclave", str(CHART), SETTINGS, ENABLE, "--set=namespace=shop")
-        self.assertEqual(len(self.call("GET", f"/apis/{GROUP}/v1beta1/mutatingadmissionpolicies")["items"]), 2)
+        self.assertEqual(len(self.call("GET", self.policies)["items"]), 2)
         self.assertEqual(self.admit(pod())["spec"], joined)
 
         self.run_helm("uninstall", "conclave", "--namespace=first")

@@ -12,6 +12,7 @@
 {{- $name := printf "%s-join.%s" (include "conclave-operator.fullname" .) .Release.Namespace }}
 # Gives a Pod with the label `conclave.dev/join: CLUSTER.NAMESPACE` conclavectl and a login to that cluster.
 # Each mutation adds only what the Pod lacks, so applying the policy again changes nothing.
+# A patch's value must not contain a part of `object`, which Kubernetes 1.37 cannot convert to JSON. So the patches only insert.
 # CEL needs `dyn` around values of different types in one list or map.
 apiVersion: {{ $apiVersion }}
 kind: MutatingAdmissionPolicy
@@ -65,7 +66,9 @@ spec:
          "image": dyn({{ include "conclave-operator.image" . | quote }}),
          "imagePullPolicy": dyn({{ .Values.image.pullPolicy | quote }}),
          "command": dyn(["conclavectl", "copy-self", "/conclave"]),
-         "resources": dyn(object.spec.containers[0].?resources.orValue({})),
+         "resources": dyn({
+           "limits": object.spec.containers[0].?resources.?limits.orValue({}).transformMap(name, amount, amount),
+           "requests": object.spec.containers[0].?resources.?requests.orValue({}).transformMap(name, amount, amount)}),
          "volumeMounts": dyn([variables.mounts[0]]),
          "securityContext": dyn({
            "runAsNonRoot": dyn(object.spec.?securityContext.?runAsUser.orValue(-1) != 0),
@@ -77,33 +80,45 @@ spec:
     - patchType: JSONPatch
       jsonPatch:
         expression: >-
-          [JSONPatch{op: "add", path: "/spec/volumes", value: object.spec.?volumes.orValue([]) +
-            variables.volumes.filter(added, !object.spec.?volumes.orValue([]).exists(own, own.name == added.name))}]
+          (has(object.spec.volumes) ? [] : [JSONPatch{op: "add", path: "/spec/volumes", value: []}]) +
+          variables.volumes.filter(added, !object.spec.?volumes.orValue([]).exists(own, own.name == added.name))
+            .map(added, JSONPatch{op: "add", path: "/spec/volumes/-", value: added})
     {{- range list "containers" "initContainers" }}
-    # The added variables come first, so that the container's own can refer to them.
+    {{- $containers := printf "object.spec.?%s.orValue([])" . }}
+    {{- $path := printf `"/spec/%s/" + string(index)` . }}
+    # Each variable is inserted at the front, so that the container's own can refer to it. The last one therefore goes first.
     - patchType: JSONPatch
       jsonPatch:
         expression: >-
-          object.spec.?{{ . }}.orValue([]).transformList(index, container, container.name != "conclave-tools",
-            JSONPatch{op: "add", path: "/spec/{{ . }}/" + string(index) + "/env", value:
-              variables.env.filter(added, !container.?env.orValue([]).exists(own,
-                own.name == added.name || added.name == "CONCLAVECTL_TOKEN_FILE" && own.name in variables.otherLogins)) +
-              container.?env.orValue([])})
+          {{ $containers }}.transformList(index, container, container.name != "conclave-tools" && !has(container.env),
+            JSONPatch{op: "add", path: {{ $path }} + "/env", value: []})
+          {{- range list 3 2 1 0 }} +
+          {{- $added := printf "variables.env[%d]" . }}
+          {{ $containers }}.transformList(index, container,
+            container.name != "conclave-tools" && !container.?env.orValue([]).exists(own,
+              own.name == {{ $added }}.name || {{ $added }}.name == "CONCLAVECTL_TOKEN_FILE" && own.name in variables.otherLogins),
+            JSONPatch{op: "add", path: {{ $path }} + "/env/0", value: {{ $added }}})
+          {{- end }}
     - patchType: JSONPatch
       jsonPatch:
         expression: >-
-          object.spec.?{{ . }}.orValue([]).transformList(index, container, container.name != "conclave-tools",
-            JSONPatch{op: "add", path: "/spec/{{ . }}/" + string(index) + "/volumeMounts", value:
-              container.?volumeMounts.orValue([]) +
-              variables.mounts.filter(added, !container.?volumeMounts.orValue([]).exists(own,
-                own.mountPath in [added.mountPath, added.mountPath + "/"]))})
+          {{ $containers }}.transformList(index, container, container.name != "conclave-tools" && !has(container.volumeMounts),
+            JSONPatch{op: "add", path: {{ $path }} + "/volumeMounts", value: []})
+          {{- range list 0 1 }} +
+          {{- $added := printf "variables.mounts[%d]" . }}
+          {{ $containers }}.transformList(index, container,
+            container.name != "conclave-tools" && !container.?volumeMounts.orValue([]).exists(own,
+              own.mountPath in [{{ $added }}.mountPath, {{ $added }}.mountPath + "/"]),
+            JSONPatch{op: "add", path: {{ $path }} + "/volumeMounts/-", value: {{ $added }}})
+          {{- end }}
     {{- end }}
     # It runs first, so that the Pod's own init containers can use conclavectl.
     - patchType: JSONPatch
       jsonPatch:
         expression: >-
           object.spec.?initContainers.orValue([]).exists(own, own.name == "conclave-tools") ? [] :
-          [JSONPatch{op: "add", path: "/spec/initContainers", value: [variables.initContainer] + object.spec.?initContainers.orValue([])}]
+          (has(object.spec.initContainers) ? [] : [JSONPatch{op: "add", path: "/spec/initContainers", value: []}]) +
+          [JSONPatch{op: "add", path: "/spec/initContainers/0", value: variables.initContainer}]
 ---
 apiVersion: {{ $apiVersion }}
 kind: MutatingAdmissionPolicyBinding
