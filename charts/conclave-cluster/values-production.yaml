@@ -7,7 +7,7 @@ storage:
 
 server:
   quotaBytes: 4294967296
-  # Without compaction, history grows until the quota rejects writes.
+  # Without this, history is compacted only near the quota, which makes backups and new members slower.
   autoCompaction: 1h
 
 auth: Enabled

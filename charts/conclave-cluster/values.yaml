@@ -4,7 +4,7 @@
 replicas: 3
 ## @param readReplicas Number of members that do not vote and serve clients through the Service `NAME-read`, up to 8
 readReplicas: 0
-## @param version Server version, which is also the default image tag. Defaults to the chart's appVersion
+## @param version Server version, 0.5.0 or later, which is also the default image tag. Defaults to the chart's appVersion
 version: ""
 ## @param finalizeVersion Finalize the upgrade to this version once all members run it. This ends the possibility of a rollback
 finalizeVersion: ""
@@ -41,7 +41,7 @@ tls:
   ## @param tls.clientCertificates `Required`, or `Optional` to let clients log in with only a password. `Optional` needs `auth: Enabled`
   clientCertificates: Required
 
-## @param auth Authentication: `Enabled`, `Disabled`, or `Unmanaged` (left to `conclavectl auth`)
+## @param auth Authentication: `Enabled`, `Disabled`, or `Unmanaged` (left to `conclavectl auth`; while it is off, new users get no certificate)
 auth: Unmanaged
 ## @param users Permissions by user, as `{billing: [{prefix: /billing/, access: ReadWrite}]}`. Each user gets a certificate in a Secret
 users: {}

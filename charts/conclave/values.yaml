@@ -10,7 +10,7 @@ allowDowntime: false
 image:
   ## @param image.repository Image name, with its registry
   repository: ghcr.io/conclave-dev/conclave
-  ## @param image.tag Image tag, of version 0.3.0 or later. Defaults to the chart's appVersion
+  ## @param image.tag Image tag, of version 0.5.0 or later. Defaults to the chart's appVersion
   tag: ""
   ## @param image.digest Image digest, which overrides the tag
   digest: ""
@@ -40,7 +40,7 @@ zookeeper:
   enabled: false
   ## @param zookeeper.plaintext Serve it without TLS, even if the client port has TLS
   plaintext: false
-  ## @param zookeeper.saslUsersSecret SASL users, one `user:password` per line, as `{name: SECRET, key: KEY}`
+  ## @param zookeeper.saslUsersSecret SASL users, one `user:password` per line, as `{name: SECRET, key: KEY}`. Needs a root password or client certificates
   saslUsersSecret: {}
   ## @param zookeeper.allowAnonymous Admit clients without a login despite a password or SASL users
   allowAnonymous: false
@@ -82,8 +82,8 @@ tls:
   requireClientCertificates: false
 
 networkPolicy:
-  ## @param networkPolicy.enabled Admit only the listed clients and this chart's own Pods
-  enabled: false
+  ## @param networkPolicy.enabled Admit only the listed clients and this chart's own Pods. Empty means `true` without a password or client certificates
+  enabled: ""
   ## @param networkPolicy.clients [array, default: Pods of the namespace] NetworkPolicy peers that may use any protocol
   clients: [{podSelector: {}}]
   ## @param networkPolicy.dnsClients [array, default: Pods of kube-system] Further peers that may send DNS queries
@@ -121,7 +121,7 @@ pod:
   env: []
 
 service:
-  ## @param service.type Type of the client Service
+  ## @param service.type Type of the client Service. `NodePort` and `LoadBalancer` need credentials or `networkPolicy.clients`
   type: ClusterIP
   ## @param service.annotations Annotations for the client Service
   annotations: {}

@@ -25,8 +25,8 @@ ROOT = Path(__file__).resolve().parents[2]
 TIMEOUT_SECONDS = 120
 
 
-def render(values: Manifest, chart: Path = ROOT / "charts/conclave") -> list[Manifest]:
-    command = [os.environ["HELM"], "template", "shop", str(chart), "--namespace=shop", "--values=-"]
+def render(values: Manifest, chart: Path = ROOT / "charts/conclave", *flags: str) -> list[Manifest]:
+    command = [os.environ["HELM"], "template", "shop", str(chart), "--namespace=shop", "--values=-", *flags]
     text = subprocess.check_output(command, input=json.dumps(values), text=True)
     return [manifest for manifest in yaml.safe_load_all(text) if manifest]
 

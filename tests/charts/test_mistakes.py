@@ -75,7 +75,7 @@ class Mistakes(ControlPlane):
         for values, cure in [
             ("auth.rootPassword=new", "user passwd root"),
             ("auth.existingSecret=own,auth.existingSecretPasswordKey=next", "user passwd root"),
-            ("auth.rootPassword=", "auth disable"),
+            ("auth.rootPassword=,networkPolicy.enabled=true", "auth disable"),
             (with_dns, "discovery.anonymousUser"),
         ]:
             self.assertIn(cure, self.accept(values, DRY_RUN).partition("WARNING")[2], values)
@@ -149,7 +149,9 @@ class Mistakes(ControlPlane):
         self.refuse(f"{move},replicas=1", "needs exactly the claims data-shop-etcd-0,")
         self.refuse(f"{move},restore.backup=monday,restore.place.claim=backups", "a restore needs new volumes")
 
-        self.accept(move)
+        self.refuse(move, "networkPolicy.enabled=true")
+        self.accept(f"{move},auth.rootPassword=of-root", DRY_RUN)
+        self.accept(f"{move},networkPolicy.enabled=true")
         self.assertEqual(self.call("GET", "services/shop-etcd")["spec"]["clusterIP"], address)
         [peer_urls] = [flag for flag in etcd["template"]["spec"]["containers"][0]["command"] if "advertise-peer" in flag]
         self.assertIn(peer_urls, self.call("GET", members)["spec"]["template"]["spec"]["containers"][0]["args"])

@@ -72,13 +72,22 @@ class Protocols(Site):
         self.assertEqual(ask_zookeeper(self.dial(member, "zookeeper")), 0)
         self.assertEqual(ask_consul(self.dial(member, "consul")), 200)
 
-    def test_sasl_users_keep_others_out_without_a_password(self) -> None:
+    def test_sasl_users_keep_others_out_with_certificates_in_place_of_a_password(self) -> None:
         (self.directory("logins") / "users").write_text("kafka:of-kafka\n")
-        member = self.start({"zookeeper": {"enabled": True, "saslUsersSecret": {"name": "logins", "key": "users"}}})
+        zookeeper = {"enabled": True, "plaintext": True, "saslUsersSecret": {"name": "logins", "key": "users"}}
+        member = self.start({"tls": MUTUAL_TLS, "zookeeper": zookeeper})
 
         self.assertEqual(ask_zookeeper(self.dial(member, "zookeeper"), b"kafka:of-kafka"), 0)
         self.assertEqual(ask_zookeeper(self.dial(member, "zookeeper"), b"kafka:wrong"), LOGIN_REQUIRED)
         self.assertEqual(ask_zookeeper(self.dial(member, "zookeeper")), LOGIN_REQUIRED)
+
+    def test_optional_logins_need_no_password(self) -> None:
+        (self.directory("logins") / "users").write_text("kafka:of-kafka\n")
+        zookeeper = {"enabled": True, "allowAnonymous": True, "saslUsersSecret": {"name": "logins", "key": "users"}}
+        member = self.start({"zookeeper": zookeeper})
+
+        for login in [b"kafka:of-kafka", b""]:
+            self.assertEqual(ask_zookeeper(self.dial(member, "zookeeper"), login), 0)
 
     def test_passwords_over_tls(self) -> None:
         (self.directory("logins") / "users").write_text("kafka:of-kafka\n")

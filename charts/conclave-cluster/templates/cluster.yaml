@@ -1,6 +1,14 @@
 {{- if eq (mod .Values.replicas 2) 0 }}
 {{- fail (printf "replicas is %v and must be odd: an even number tolerates no more failures" .Values.replicas) }}
 {{- end }}
+{{- if regexMatch "^0[.][0-4][.]" (include "conclave-cluster.version" .) }}
+{{- fail (printf "version %s is too old: the operator runs 0.5.0 and later. Upgrade the cluster with the operator and charts of 0.6.0 first" .Values.version) }}
+{{- end }}
+{{- /* The API server refuses this too, but `helm template` would not show it. */}}
+{{- $ownSettings := toJson (list (.Values.server).extraArgs (.Values.pod).env) }}
+{{- if and (eq .Values.tls.mode "Disabled") (.Values.zookeeper).enabled (regexMatch `"--zookeeper-require-auth=[^"]|"CONCLAVE_ZOOKEEPER_REQUIRE_AUTH"` $ownSettings) }}
+{{- fail "--zookeeper-require-auth needs TLS, or any client of port 2379 could read all znodes. Remove it, or restore a backup into a cluster with TLS" }}
+{{- end }}
 {{- /* All charts of a release share .Release, so it can record the names that other aliases have taken. */}}
 {{- $name := include "conclave-cluster.name" . }}
 {{- $claim := printf "conclave-cluster/%s" $name }}

@@ -19,11 +19,9 @@ spec:
         - podSelector: {matchLabels: {app.kubernetes.io/name: conclave}}
         # Backup Pods.
         - podSelector: {matchLabels: {conclave.dev/client-of: {{ $name | quote }}}}
-        # The operator under any name, and older releases of it, which lack that label.
+        # The operator, under any name.
         - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ .Values.networkPolicy.operatorNamespace | quote }}}}
           podSelector: {matchLabels: {conclave.dev/operator: "true"}}
-        - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ .Values.networkPolicy.operatorNamespace | quote }}}}
-          podSelector: {matchLabels: {app.kubernetes.io/name: conclave-operator}}
         {{- with .Values.networkPolicy.clients }}{{ toYaml . | nindent 8 }}{{ end }}
     {{- /* A rule without ports or peers would admit everything. */}}
     {{- $clients := default list .Values.networkPolicy.clients }}

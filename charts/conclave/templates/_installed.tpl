@@ -83,7 +83,7 @@ Helm cannot make a deletion conditional.
 {{- fail (printf "the members of %s have Bitnami's peer URLs, so keep fromBitnami=true and clusterDomain=%s" $name $domain) }}
 {{- end }}
 {{- if and $.Values.fromBitnami (not $domain) }}
-{{- fail (printf "%s was installed without fromBitnami, which would change its peer URLs. If its volumes do come from Bitnami, see docs/kubernetes/upgrades.md" $name) }}
+{{- fail (printf "%s was installed without fromBitnami, which would change its peer URLs. Leave that value off" $name) }}
 {{- end }}
 {{- end }}
 
@@ -111,6 +111,17 @@ Helm cannot make a deletion conditional.
 {{- fail (printf "the claims %s come from an etcd chart. To convert their data, take a backup and set fromBitnami=true, as docs/kubernetes/from-bitnami.md describes. Otherwise set another fullnameOverride" $found) }}
 {{- else if ne $found (join " " $expected) }}
 {{- fail (printf "fromBitnami needs exactly the claims %s, but found %s. Set fullnameOverride to the name of etcd's StatefulSet, and replicas to its size. Delete any claim that is left from scaling down" (join " " $expected) (default "none" $found)) }}
+{{- end }}
+{{- end }}
+
+{{- /* A rolling restart would stop at its first member, which cannot talk to the others. */}}
+{{- define "conclave.checkInstalledVersion" -}}
+{{- $name := include "conclave.name" . }}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- range dig "spec" "template" "spec" "containers" list $installed }}
+{{- if and (eq .name "conclave") (include "conclave.isTooOld" .image) $installed.spec.replicas }}
+{{- fail (printf "the members run %s, which is too old for a rolling upgrade. Take a backup, stop them with `kubectl scale statefulset %s --replicas=0`, and upgrade again. Helm 4 then needs --force-conflicts" .image $name) }}
+{{- end }}
 {{- end }}
 {{- end }}
 

@@ -71,6 +71,20 @@
 {{- end }}
 {{- end }}
 
+{{- /* Refuses ZooKeeper logins that the client port would bypass. The members would not start. */}}
+{{- define "conclave.checkZooKeeperLogins" -}}
+{{- if and (.Values.zookeeper).enabled (not (include "conclave.needsCredentials" .)) }}
+{{- $arguments := concat (include "conclave.protocols" . | fromYaml).args (default list .Values.server.extraArgs) }}
+{{- $needsLogin := regexMatch `"--?zookeeper-require-auth(=[^"]|")` (toJson $arguments) }}
+{{- range .Values.pod.env }}
+{{- $needsLogin = or $needsLogin (and (eq .name "CONCLAVE_ZOOKEEPER_REQUIRE_AUTH") (or .value .valueFrom)) }}
+{{- end }}
+{{- if $needsLogin }}
+{{- fail "ZooKeeper's clients must log in, but any client of port 2379 could read all znodes. Set auth.rootPassword or tls.requireClientCertificates, or make logins optional with zookeeper.allowAnonymous" }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- /* Refuses a plaintext port that would bypass the only protection, client certificates, unless the values say so. */}}
 {{- define "conclave.checkPlaintext" -}}
 {{- if and .Values.tls.requireClientCertificates (not (include "conclave.passwordSource" .)) }}

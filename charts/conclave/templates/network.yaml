@@ -1,6 +1,11 @@
-{{- if (.Values.networkPolicy).enabled }}
+{{- if include "conclave.hasPolicy" . }}
 {{- $members := dict "matchLabels" (include "conclave.selector" . | fromYaml) }}
-{{- $clients := default list .Values.networkPolicy.clients }}
+{{- $clients := default list (.Values.networkPolicy).clients }}
+{{- $dnsClients := default list (.Values.networkPolicy).dnsClients }}
+{{- /* OpenShift runs CoreDNS outside kube-system. */}}
+{{- if and (include "conclave.hasDefaultPolicy" .) (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}
+{{- $dnsClients = append $dnsClients (dict "namespaceSelector" (dict "matchLabels" (dict "kubernetes.io/metadata.name" "openshift-dns"))) }}
+{{- end }}
 {{- $ownPods := dict "matchLabels" (pick (include "conclave.labels" . | fromYaml) "app.kubernetes.io/name" "app.kubernetes.io/instance") }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -21,7 +26,7 @@ spec:
       from: {{ toJson $clients }}
     {{- end }}
     {{- end }}
-    {{- with and .Values.discovery.dns (concat $clients (default list .Values.networkPolicy.dnsClients)) }}
+    {{- with and .Values.discovery.dns (concat $clients $dnsClients) }}
     - ports: [{port: 8600, protocol: UDP}, {port: 8600, protocol: TCP}]
       from: {{ toJson . }}
     {{- end }}

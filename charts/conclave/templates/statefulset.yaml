@@ -3,6 +3,8 @@
 {{- $template := include "conclave.memberTemplate" . }}
 {{- include "conclave.checkVariables" (list . (first (fromYaml $template).spec.containers)) }}
 {{- include "conclave.checkVolumes" . }}
+{{- include "conclave.checkInstalledVersion" . }}
+{{- include "conclave.checkNewPolicy" . }}
 {{- include "conclave.checkQuorum" (list . (sha256sum $template)) }}
 apiVersion: apps/v1
 kind: StatefulSet
