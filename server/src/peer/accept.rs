@@ -15,12 +15,13 @@ use conclave_net::connection_limits::ConnectionSlot;
 use conclave_node::{
     peers::{
         admission::Admitted,
-        handshake::{self, Purpose, Rejection},
+        handshake::{self, Purpose},
     },
     runtime::stats::Stats,
     startup::join::JoinResponse,
 };
-use conclave_replica::raft::message::{Message, PEER_PROTOCOL as PROTOCOL};
+use conclave_replica::raft::message::Message;
+use conclave_storage::types::MemberId;
 use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use tokio::{net::TcpStream, sync::mpsc};
 
@@ -146,7 +147,10 @@ impl Inbound {
 
     /// Responds to a join request. The cluster decides on it, and no connection is admitted until the new member runs.
     async fn handle_join(&mut self, context: &PeerContext, hello: &pb::Hello) -> Result<(), WireError> {
-        let decision = if hello.protocol == PROTOCOL { Ok(()) } else { Err(Rejection::Protocol) };
+        let decision = handshake::check_program(hello.protocol, hello.level);
+        if let Err(rejection) = decision {
+            context.log_rejection(MemberId(hello.member), rejection);
+        }
         let request = hello.join.clone().and_then(join::request_from_proto);
         let response = match (decision, request, context.join_handler.get()) {
             (Ok(()), Some(request), Some(handler)) => handler(request).await,

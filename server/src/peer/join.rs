@@ -12,6 +12,7 @@ use conclave_node::{
     startup::join::{JoinGrant, JoinRequest, JoinResponse},
 };
 use conclave_replica::raft::message::PEER_PROTOCOL as PROTOCOL;
+use conclave_state::state::LEVEL;
 use conclave_storage::types::{ClusterId, MemberId};
 use conclave_wire::conclave::peer::v1 as pb;
 
@@ -36,6 +37,7 @@ pub async fn request_join(tls: &Dialer, url: &str, request: &JoinRequest) -> Res
         let join = pb::JoinAsk { peer_urls: request.peer_urls.clone(), member: member.0, incarnation };
         let hello = pb::Hello {
             protocol: PROTOCOL,
+            level: LEVEL,
             purpose: pb::Purpose::Join.into(),
             join: Some(join),
             ..pb::Hello::default()
@@ -60,6 +62,9 @@ pub async fn request_join(tls: &Dialer, url: &str, request: &JoinRequest) -> Res
     if let Some(rejection) = rejected {
         return Err(format!("{url} rejected the request: {}", rejection.text()));
     }
+    handshake::check_program(peer.protocol, peer.level)
+        .map_err(|rejection| format!("cannot join through {url}: {}", rejection.text()))?;
+
     let response = reply.join.map_or(JoinResponse::Unavailable, response_from_proto);
     Ok((peer.cluster, response))
 }
@@ -94,8 +99,6 @@ pub(super) fn response_to_proto(response: JoinResponse) -> pb::JoinAnswer {
             pb::JoinAnswer { members: addresses(members), ..answer(State::Unknown, MemberId(0)) }
         }
         JoinResponse::Expected { member, join_grant } => {
-            // A member that the cluster was created with must pass the peer handshake before it starts Raft. The first
-            // release would skip that after `Expected`. It does not know `Initial`, so it keeps waiting instead.
             let state = if join_grant.is_initial(member) { State::Initial } else { State::Expected };
             pb::JoinAnswer {
                 founders: addresses(join_grant.initial_members),

@@ -53,7 +53,8 @@ impl PeerLinks {
             cluster: identity.cluster,
             member: identity.member,
             incarnation: identity.incarnation,
-            level,
+            // The simulator runs one program at every level, so no peer is too old.
+            level: level.max(conclave_node::peers::handshake::OLDEST_PEER_LEVEL),
         };
         let mut member_list = transport.member_list();
         member_list.mark_changed();

@@ -44,8 +44,7 @@ pub struct Objection {
     pub rejection: Rejection,
 }
 
-/// What one end of a handshake knows about the first start of its cluster. The default describes a member of the first
-/// release, which sends nothing.
+/// What one end of a handshake knows about the first start of its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Bootstrap {
     /// The member may still create a cluster with a majority.
@@ -75,7 +74,7 @@ impl Bootstrap {
     pub(crate) fn conflicts(&self, local: &LocalIdentity, role: StartRole, known: &KnownPeers<impl LogIo>) -> bool {
         let our_incarnation_of = |member: MemberId| match known.cohort() {
             _ if member == local.member => Some(local.incarnation),
-            // A cluster of the first release has no cohort, but all its initial members have met.
+            // The oldest data directories store no cohort, but all their initial members have met.
             cohort if cohort.is_empty() && role == StartRole::Established => known.get(member),
             cohort => cohort.get(&member).copied(),
         };

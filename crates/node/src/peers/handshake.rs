@@ -8,6 +8,10 @@ use conclave_replica::raft::message::PEER_PROTOCOL as PROTOCOL;
 use conclave_storage::types::{ClusterId, LogIndex, MemberId};
 use conclave_wire::conclave::peer::v1 as pb;
 
+/// The lowest feature level that a peer's program must support, which is that of 0.5.0. The level that its cluster has
+/// agreed on, and the one that the store lists for it, may be lower.
+pub const OLDEST_PEER_LEVEL: u32 = 5;
+
 /// The type of traffic on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
@@ -46,6 +50,7 @@ pub struct PeerIdentity {
 /// Why a peer is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rejection {
+    /// The protocol versions differ, or one end is too old for the other.
     Protocol,
     Cluster,
     /// The peer meant to reach a different member.
@@ -91,7 +96,10 @@ impl Rejection {
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
-            Self::Protocol => "unsupported peer protocol version",
+            Self::Protocol => {
+                "the releases of the two members are too far apart. A rolling upgrade starts from the previous release. \
+                 From an older one, take a backup, stop all members, and start them all with the new program"
+            }
             Self::Cluster => "it belongs to another cluster",
             Self::Addressee => "the address belongs to a different member",
             Self::SameId => "both ends have the same member ID",
@@ -102,6 +110,16 @@ impl Rejection {
             Self::Removed => "it was removed from the cluster",
         }
     }
+}
+
+/// Checks that this member can work with a peer's program, given the protocol and feature level that the peer states.
+/// A level of 0 is not stated.
+///
+/// # Errors
+/// Returns [`Rejection::Protocol`] if it cannot.
+pub fn check_program(protocol: u32, level: u32) -> Result<(), Rejection> {
+    let is_too_old = (1..OLDEST_PEER_LEVEL).contains(&level);
+    if protocol != PROTOCOL || is_too_old { Err(Rejection::Protocol) } else { Ok(()) }
 }
 
 /// Validates the peer. `known` is its recorded incarnation, if any.
@@ -117,9 +135,7 @@ pub fn validate(
     membership: Membership,
     known: Option<u64>,
 ) -> Result<(), Rejection> {
-    if other.protocol != PROTOCOL {
-        return Err(Rejection::Protocol);
-    }
+    check_program(other.protocol, other.level)?;
     if other.cluster != local.cluster {
         return Err(Rejection::Cluster);
     }

@@ -12,6 +12,7 @@ use conclave_node::{
     },
     startup::bootstrap::StartRole,
 };
+use conclave_state::state::LEVEL;
 use conclave_storage::{
     fs::RealIo,
     types::{ClusterId, LogIndex, MemberId},
@@ -66,7 +67,7 @@ fn cluster<const SIZE: usize>() -> [Member; SIZE] {
             cluster: ClusterId(0xc),
             member: MemberId(n as u64 + 1),
             incarnation: n as u64 + 1,
-            level: 1,
+            level: LEVEL,
         };
         Member::open(tempfile::tempdir().unwrap(), local_id, SIZE, StartRole::Initial)
     })
@@ -175,7 +176,7 @@ fn a_late_member_joins_after_an_initial_member_was_replaced() {
 
 /// A member whose IDs do not follow from the flags of [`cluster`].
 fn with_other_ids(cluster: u64, role: StartRole) -> Member {
-    let identity = LocalIdentity { cluster: ClusterId(cluster), member: MemberId(9), incarnation: 9, level: 1 };
+    let identity = LocalIdentity { cluster: ClusterId(cluster), member: MemberId(9), incarnation: 9, level: LEVEL };
     Member::open(tempfile::tempdir().unwrap(), identity, 3, role)
 }
 

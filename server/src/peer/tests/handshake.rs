@@ -15,6 +15,7 @@ use conclave_node::{
     startup::bootstrap::StartRole,
 };
 use conclave_replica::raft::message::PEER_PROTOCOL as PROTOCOL;
+use conclave_state::state::LEVEL;
 use conclave_storage::{
     fs::RealIo,
     types::{ClusterId, LogIndex, MemberId},
@@ -22,7 +23,7 @@ use conclave_storage::{
 use conclave_wire::conclave::peer::v1 as pb;
 
 const LOCAL: LocalIdentity =
-    LocalIdentity { cluster: ClusterId(0xc), member: MemberId(1), incarnation: 0x11, level: 1 };
+    LocalIdentity { cluster: ClusterId(0xc), member: MemberId(1), incarnation: 0x11, level: LEVEL };
 const NO_COHORT: Bootstrap = Bootstrap { undecided: false, cohort: BTreeMap::new() };
 const OTHER: PeerIdentity = PeerIdentity {
     protocol: PROTOCOL,
@@ -30,7 +31,7 @@ const OTHER: PeerIdentity = PeerIdentity {
     member: MemberId(2),
     incarnation: 0x22,
     to: MemberId(1),
-    level: 1,
+    level: LEVEL,
     last: LogIndex(5),
 };
 
@@ -46,7 +47,10 @@ fn each_handshake_mismatch_has_its_own_rejection() {
         None,
         "levels are agreed upon later"
     );
+    assert_eq!(rejection(PeerIdentity { level: 5, ..OTHER }, IS, None), None, "the previous release");
     let table = [
+        (PeerIdentity { level: 1, ..OTHER }, IS, None, Rejection::Protocol),
+        (PeerIdentity { level: 4, ..OTHER }, IS, None, Rejection::Protocol),
         (PeerIdentity { protocol: 0, ..OTHER }, IS, None, Rejection::Protocol),
         (PeerIdentity { protocol: 2, ..OTHER }, IS, None, Rejection::Protocol),
         (PeerIdentity { cluster: ClusterId(0xd), ..OTHER }, IS, None, Rejection::Cluster),

@@ -16,13 +16,16 @@ use conclave_node::{
         handshake::{LocalIdentity, Purpose, Rejection, hello, reply},
         transport::Transport,
     },
-    startup::bootstrap::StartRole,
+    startup::{bootstrap::StartRole, join::JoinRequest},
 };
 use conclave_replica::{
     log::{EntryKind, LogEntry},
     raft::message::{Message, MessageKind},
 };
-use conclave_state::snapshot::{Chunk, SnapshotMeta, ToReceiver, ToSender};
+use conclave_state::{
+    snapshot::{Chunk, SnapshotMeta, ToReceiver, ToSender},
+    state::LEVEL,
+};
 use conclave_storage::{
     fs::RealIo,
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
@@ -40,7 +43,7 @@ use crate::peer::{
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn identity(member: u64) -> LocalIdentity {
-    LocalIdentity { cluster: ClusterId(0xc), member: MemberId(member), incarnation: 0x10 + member, level: 1 }
+    LocalIdentity { cluster: ClusterId(0xc), member: MemberId(member), incarnation: 0x10 + member, level: LEVEL }
 }
 
 /// A member's peer transport and its directory.
@@ -49,7 +52,7 @@ struct TestPeer {
     peers: Peers,
     address: SocketAddr,
     seen: Vec<String>,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 /// Returns an address that refuses connections while no listener is bound to it.
@@ -98,7 +101,7 @@ impl TestPeer {
             known(dir.path()),
         )
         .unwrap();
-        Self { transport, peers, address, seen: Vec::new(), _dir: dir }
+        Self { transport, peers, address, seen: Vec::new(), dir }
     }
 
     /// Waits until Raft receives the given event.
@@ -178,7 +181,7 @@ fn two_members_connect_and_exchange_messages() {
     }
 
     // Stop one member. The other notices, and reconnects after the restart.
-    let TestPeer { peers, address, _dir: dir, .. } = b;
+    let TestPeer { peers, address, dir, .. } = b;
     peers.stop();
     a.until("2 is unreachable");
     let listener = TcpListener::bind(address).unwrap();
@@ -472,6 +475,50 @@ fn unexpected_frames_close_the_connection() {
         assert!(scripted.receive::<pb::Frame>().is_none());
     }
     peer.peers.stop();
+}
+
+#[test]
+fn a_peer_that_is_too_old_is_refused_and_nothing_is_recorded() {
+    let (scripted, address) = listener();
+    let peer = TestPeer::start(1, listener(), &[(2, address)]);
+    peer.peers.set_join_handler(async |request| panic!("{request:?} was handled"));
+    let old = LocalIdentity { level: 4, ..identity(2) };
+
+    let join = pb::JoinAsk { peer_urls: vec![format!("http://{address}")], member: 2, incarnation: 0x12 };
+    for purpose in [Purpose::Control, Purpose::Append, Purpose::Snapshot, Purpose::Join] {
+        let mut caller = ScriptedPeer::new(TcpStream::connect(peer.address).unwrap());
+        let hello = hello(&old, MemberId(1), purpose, LogIndex(3), Vec::new());
+        caller.begin(&pb::Hello { join: Some(join.clone()), ..hello });
+        caller.read_magic();
+        assert_eq!(caller.receive::<pb::HelloReply>().unwrap().refusal(), pb::Refusal::Protocol);
+        assert!(caller.receive::<pb::Frame>().is_none());
+    }
+
+    // The old program accepts this member, which then hangs up without sending a frame.
+    let (mut connection, _) = accept_scripted(&scripted);
+    connection.begin(&reply(&old, LogIndex(3), Ok(()), None));
+    assert!(connection.receive::<pb::Frame>().is_none());
+
+    assert_eq!(std::fs::read_dir(peer.dir.path()).unwrap().count(), 0);
+    assert_eq!(peer.transport.drain_events(), [""; 0]);
+    peer.peers.stop();
+}
+
+#[tokio::test]
+async fn a_member_does_not_join_through_a_peer_that_is_too_old() {
+    let (scripted, address) = listener();
+    let old_member = std::thread::spawn(move || {
+        let (mut connection, _) = accept_scripted(&scripted);
+        let answer = pb::JoinAnswer { state: pb::join_answer::State::Expected.into(), member: 2, ..Default::default() };
+        let reply = reply(&LocalIdentity { level: 4, ..identity(1) }, LogIndex(3), Ok(()), None);
+        connection.begin(&pb::HelloReply { join: Some(answer), ..reply });
+    });
+
+    let request = JoinRequest { peer_urls: vec!["http://127.0.0.1:1".to_owned()], claim: None };
+    let error =
+        crate::peer::request_join(&Default::default(), &format!("http://{address}"), &request).await.unwrap_err();
+    assert!(error.contains("stop all members"), "{error}");
+    old_member.join().unwrap();
 }
 
 /// With the `SetMemberLocalAddr` feature gate, peers see the configured source address.
