@@ -6,8 +6,8 @@ use std::{fs, path::Path};
 use bytes::Bytes;
 use conclave_wire::conclave::peer::v1::{
     ArchiveAnswer, ArchiveBegin, ArchiveChunk, ArchiveMeta, Entry, EntryKind, Forward, Frame, Hello, HelloReply,
-    Installing, Kind, LeaseAnswer, LeaseAnswers, LeaseAsk, LeaseAsks, MayRest, Message, Messages, Ping, Pong, Purpose,
-    Refusal, Stretch, archive_answer, frame, message,
+    Installing, Kind, LeaseAnswer, LeaseAnswers, LeaseAsk, LeaseAsks, Message, Messages, Ping, Pong, Purpose, Refusal,
+    Stretch, archive_answer, frame, message,
 };
 
 fn hello() -> Hello {
@@ -123,14 +123,10 @@ fn compared() -> Messages {
     Messages { messages: vec![Message { kind: Kind::CompareAnswer.into(), index: 9, aside, ..Message::default() }] }
 }
 
-/// Returns the messages exchanged during a snapshot install.
+/// Returns the response of a member that is installing a snapshot.
 fn installing() -> Messages {
-    let message = |kind: Kind, extension| Message { kind: kind.into(), aside: Some(extension), ..Message::default() };
-    let messages = vec![
-        message(Kind::Heartbeat, message::Aside::MayRest(MayRest {})),
-        message(Kind::HeartbeatResponse, message::Aside::Installing(Installing {})),
-    ];
-    Messages { messages }
+    let aside = Some(message::Aside::Installing(Installing {}));
+    Messages { messages: vec![Message { kind: Kind::HeartbeatResponse.into(), aside, ..Message::default() }] }
 }
 
 fn frame(kind: frame::Kind) -> Vec<u8> {

@@ -64,7 +64,6 @@ impl PeerClient for PeerProber {
 }
 
 fn parse_opinion(response: &[u8]) -> Option<Opinion> {
-    let (head, body) = str::from_utf8(response).ok()?.split_once("\r\n\r\n")?;
-    // Earlier versions lack the page.
-    if head.starts_with("HTTP/1.1 404") { Some(Opinion::Abstained) } else { serde_json::from_str(body).ok() }
+    let (_, body) = str::from_utf8(response).ok()?.split_once("\r\n\r\n")?;
+    serde_json::from_str(body).ok()
 }

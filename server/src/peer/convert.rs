@@ -103,7 +103,6 @@ fn extension_to_proto(extension: Extension) -> pb::message::Aside {
         Extension::Forward(Forward { boot, number }) => pb::message::Aside::Forward(pb::Forward { life: boot, number }),
         Extension::DigestRange { after, sum } => pb::message::Aside::Stretch(pb::Stretch { after: after.0, sum }),
         Extension::Installing => pb::message::Aside::Installing(pb::Installing {}),
-        Extension::MayRest => pb::message::Aside::MayRest(pb::MayRest {}),
         Extension::LeaseQueries(queries) => pb::message::Aside::LeaseAsks(pb::LeaseAsks {
             asks: queries.into_iter().map(lease_query_to_proto).collect(),
         }),
@@ -181,8 +180,6 @@ fn extension_from_proto(extension: pb::message::Aside) -> Option<Extension> {
             Extension::DigestRange { after: LogIndex(after), sum }
         }
         pb::message::Aside::Installing(_) => Extension::Installing,
-        // Only leaders of older releases send this extension, and it is ignored.
-        pb::message::Aside::MayRest(_) => Extension::MayRest,
         pb::message::Aside::LeaseAsks(all) => {
             Extension::LeaseQueries(all.asks.into_iter().map(lease_query_from_proto).collect())
         }

@@ -98,14 +98,11 @@ pub(super) fn response_to_proto(response: JoinResponse) -> pb::JoinAnswer {
         JoinResponse::Unknown(members) => {
             pb::JoinAnswer { members: addresses(members), ..answer(State::Unknown, MemberId(0)) }
         }
-        JoinResponse::Expected { member, join_grant } => {
-            let state = if join_grant.is_initial(member) { State::Initial } else { State::Expected };
-            pb::JoinAnswer {
-                founders: addresses(join_grant.initial_members),
-                members: addresses(join_grant.members),
-                ..answer(state, member)
-            }
-        }
+        JoinResponse::Expected { member, join_grant } => pb::JoinAnswer {
+            founders: addresses(join_grant.initial_members),
+            members: addresses(join_grant.members),
+            ..answer(State::Expected, member)
+        },
     }
 }
 

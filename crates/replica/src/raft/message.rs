@@ -188,8 +188,6 @@ pub enum Extension {
     DigestRange { after: LogIndex, sum: Option<u64> },
     /// For `AppendResponse` and `HeartbeatResponse`: the sender is installing a snapshot.
     Installing,
-    /// For `Heartbeat`: sent only by older leaders, and ignored.
-    MayRest,
 }
 
 /// The ID and status of a recovery request.

@@ -140,7 +140,6 @@ fn message(rng: &mut ChaCha8Rng) -> Message {
             Some(Extension::DigestRange { after: LogIndex(number(rng)), sum: Some(number(rng)) })
         }
         MessageKind::HeartbeatResponse => Some(Extension::Installing),
-        MessageKind::Heartbeat => Some(Extension::MayRest),
         MessageKind::RecoverRequest => {
             Some(Extension::Recover(Recover { nonce: number(rng), state: RecoverState::Requesting }))
         }
