@@ -21,8 +21,7 @@ fn hello() -> Hello {
         purpose: Purpose::Append.into(),
         last_index: 300,
         peer_urls: Vec::new(),
-        join: None,
-        bootstrap: None,
+        ..Hello::default()
     }
 }
 
@@ -36,8 +35,7 @@ fn reply() -> HelloReply {
         last_index: 299,
         refusal: Refusal::Incarnation.into(),
         known_incarnation: 0x5152_5354_5556_5758,
-        join: None,
-        bootstrap: None,
+        ..HelloReply::default()
     }
 }
 

@@ -10,16 +10,23 @@
 //! The file also holds two facts that keep a cluster from being created twice (`peers::bootstrap`): the *cohort*, which
 //! lists the members that created the cluster with their incarnations, and whether this member saw an existing cluster
 //! before it first ran.
+//!
+//! While the peer port is guarded, the file holds the newest [`Roster`] too. A member whose store is behind or lost
+//! learns from it that callers need proof, and where the members are.
 
 use std::{collections::BTreeMap, io};
 
-use conclave_storage::{fs::LogIo, types::MemberId};
+use conclave_storage::{
+    fs::LogIo,
+    types::{LogIndex, MemberId},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
     IdentityError,
     sealed::{SealError, Sealed, from_hex},
 };
+use crate::peers::membership::Roster;
 
 /// Maximum peers recorded, far more than Raft can serve. Further ones are rejected.
 const MAX_PEERS: usize = 1024;
@@ -54,6 +61,7 @@ struct Content {
     peers: BTreeMap<MemberId, u64>,
     cohort: Cohort,
     seen_cluster: bool,
+    roster: Option<Roster>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -64,6 +72,15 @@ struct Stored {
     cohort: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     seen_cluster: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    roster: Option<StoredRoster>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredRoster {
+    index: u64,
+    /// Maps member IDs in hexadecimal to peer URLs.
+    members: BTreeMap<String, Vec<String>>,
 }
 
 impl<Io: LogIo> KnownPeers<Io> {
@@ -134,7 +151,7 @@ impl<Io: LogIo> KnownPeers<Io> {
         let mut peers = self.content.peers.clone();
         // Forget the peers that the cohort lists under another incarnation.
         peers.retain(|member, known| cohort.get(member).is_none_or(|listed| listed == known));
-        self.store(Content { peers, cohort, ..self.content })
+        self.store(Content { peers, cohort, ..self.content.clone() })
     }
 
     /// Whether this directory found signs of an existing cluster before it first ran.
@@ -152,6 +169,22 @@ impl<Io: LogIo> KnownPeers<Io> {
         self.store(self.content.clone())
     }
 
+    #[must_use]
+    pub fn roster(&self) -> Option<&Roster> {
+        self.content.roster.as_ref()
+    }
+
+    /// Durably replaces the roster, unless only its index differs.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn set_roster(&mut self, roster: Option<Roster>) -> io::Result<()> {
+        if self.roster().map(|stored| &stored.members) == roster.as_ref().map(|new| &new.members) {
+            return Ok(());
+        }
+        self.store(Content { roster, ..self.content.clone() })
+    }
+
     fn store(&mut self, content: Content) -> io::Result<()> {
         FILE.write(&self.io, &Stored::of(&content))?;
         self.content = content;
@@ -166,6 +199,7 @@ impl Stored {
             incarnations: content.peers.iter().map(hex).collect(),
             cohort: content.cohort.iter().map(hex).collect(),
             seen_cluster: content.seen_cluster,
+            roster: content.roster.as_ref().map(StoredRoster::of),
         }
     }
 
@@ -173,6 +207,23 @@ impl Stored {
         let parse = |map: BTreeMap<String, String>| -> Result<BTreeMap<MemberId, u64>, SealError> {
             map.iter().map(|(member, known)| Ok((MemberId(from_hex(member)?), from_hex(known)?))).collect()
         };
-        Ok(Content { peers: parse(self.incarnations)?, cohort: parse(self.cohort)?, seen_cluster: self.seen_cluster })
+        Ok(Content {
+            peers: parse(self.incarnations)?,
+            cohort: parse(self.cohort)?,
+            seen_cluster: self.seen_cluster,
+            roster: self.roster.map(StoredRoster::roster).transpose()?,
+        })
+    }
+}
+
+impl StoredRoster {
+    fn of(roster: &Roster) -> Self {
+        let members = roster.members.iter().map(|(member, urls)| (format!("{:x}", member.0), urls.clone())).collect();
+        Self { index: roster.index.0, members }
+    }
+
+    fn roster(self) -> Result<Roster, SealError> {
+        let members = self.members.into_iter().map(|(member, urls)| Ok((MemberId(from_hex(&member)?), urls)));
+        Ok(Roster { index: LogIndex(self.index), members: members.collect::<Result<_, SealError>>()? })
     }
 }

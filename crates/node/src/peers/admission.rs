@@ -47,7 +47,7 @@ use super::{
 };
 use crate::{
     datadir::{CONVERSION_ATTEMPT, Cohort, KnownPeers},
-    peers::membership::MemberList,
+    peers::membership::{Addresses, MemberList, Roster},
     startup::bootstrap::StartRole,
 };
 
@@ -104,7 +104,7 @@ impl<Io: LogIo> GateState<Io> {
     /// A learner never tells a peer that it was removed. The peer would exit, but the remaining voters may not know of
     /// the removal yet, and may need the peer's vote to elect a leader. A learner cannot pass the removal on to them.
     fn membership(&self, local_id: MemberId, member: MemberId, may_be_guest: bool) -> Membership {
-        let MemberList { members, learners, removed } = &self.member_list;
+        let MemberList { members, learners, removed, .. } = &self.member_list;
         if removed.contains(&member) {
             return if learners.contains(&local_id) { Membership::Unknown } else { Membership::Removed };
         }
@@ -211,6 +211,19 @@ impl<Io: LogIo> Gate<Io> {
         let mut state = self.lock();
         state.advertised.retain(|member, _| !member_list.removed.contains(member));
         state.member_list = member_list;
+    }
+
+    /// Replaces the addresses from hellos with trusted ones. The guests that these do not list are forgotten.
+    pub fn confine_to(&self, trusted: Addresses) {
+        self.lock().advertised = trusted;
+    }
+
+    /// Stores the roster for the next start.
+    ///
+    /// # Errors
+    /// Fails if it cannot be written.
+    pub fn save_roster(&self, roster: Option<Roster>) -> io::Result<()> {
+        self.lock().known.set_roster(roster)
     }
 
     /// Returns the addresses of all members, including this one, from the table and from hellos.
@@ -448,6 +461,20 @@ impl<Io: LogIo> Gate<Io> {
         })
     }
 
+    /// Refuses a hello whose sender has not proved itself, and records nothing.
+    ///
+    /// The reply still names a wrong cluster, a wrong address or a removal, because such a caller cannot be proved and
+    /// needs to know why.
+    #[must_use]
+    pub fn refuse_unproven(&self, hello: &pb::Hello, last: LogIndex) -> HelloDecision {
+        let (peer, _) = handshake::read_hello(hello);
+        let membership = self.lock().membership(self.identity.member, peer.member, true);
+        let rejection = validate(&self.identity, &peer, membership, None).err().unwrap_or(Rejection::Unproven);
+        // A member of another cluster asks only whether this one has data.
+        let reply = handshake::reply(&self.identity, last.min(LogIndex(1)), Err(rejection), None);
+        HelloDecision { reply, admitted: Err((peer.member, rejection)), moved: false }
+    }
+
     /// Validates the reply to a hello sent to `target`. Returns the admitted member and its last log index.
     ///
     /// # Errors
@@ -461,7 +488,10 @@ impl<Io: LogIo> Gate<Io> {
         // After a failed handshake, only a reply that says `undecided` shows that the peer has no data.
         let is_unidentified = outcome.is_err() && !Bootstrap::decode(reply.bootstrap.as_ref()).undecided;
         self.set_unidentified(target, is_unidentified);
-        if let Err(HandshakeFailure::Rejected(rejection) | HandshakeFailure::RejectedByPeer(rejection)) = outcome {
+        // A failed challenge is no objection: the next one may succeed.
+        if let Err(HandshakeFailure::Rejected(rejection) | HandshakeFailure::RejectedByPeer(rejection)) = outcome
+            && rejection != Rejection::Unproven
+        {
             let (peer, _) = handshake::read_reply(reply, self.identity.member);
             let urls = self.addresses().remove(&target).unwrap_or_default();
             self.record_refusal(peer, urls, rejection).map_err(HandshakeFailure::Disk)?;

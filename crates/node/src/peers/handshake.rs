@@ -65,6 +65,8 @@ pub enum Rejection {
     Removed,
     /// The cluster was created twice with the same ID, and the peer belongs to the other one. `admission` detects this.
     History,
+    /// The peer did not prove that it is the member that it names. The server's `peer::guard` decides this.
+    Unproven,
 }
 
 /// The peer's membership status, as known locally.
@@ -80,7 +82,7 @@ pub enum Membership {
 
 impl Rejection {
     /// Each rejection, and its code on the wire.
-    pub const ALL: [(Self, pb::Refusal); 9] = [
+    pub const ALL: [(Self, pb::Refusal); 10] = [
         (Self::Protocol, pb::Refusal::Protocol),
         (Self::Cluster, pb::Refusal::Cluster),
         (Self::Addressee, pb::Refusal::Addressee),
@@ -90,6 +92,7 @@ impl Rejection {
         (Self::Malformed, pb::Refusal::Malformed),
         (Self::Removed, pb::Refusal::Removed),
         (Self::History, pb::Refusal::History),
+        (Self::Unproven, pb::Refusal::Unproven),
     ];
 
     /// Describes the rejection for the log.
@@ -108,6 +111,9 @@ impl Rejection {
             Self::Malformed => "invalid handshake",
             Self::History => "the cluster was created twice, and the two members have different histories",
             Self::Removed => "it was removed from the cluster",
+            Self::Unproven => {
+                "authentication is on, and the caller is not in the member list or could not be reached at its peer URL"
+            }
         }
     }
 }
@@ -184,15 +190,14 @@ pub fn hello(
         .into(),
         last_index: last.0,
         peer_urls,
-        join: None,
-        bootstrap: None,
+        ..pb::Hello::default()
     }
 }
 
-/// Parses a hello. The purpose is `None` if unknown.
+/// Parses a hello. The purpose is `None` if it is unknown, or a challenge, which admits nobody.
 pub fn read_hello(hello: &pb::Hello) -> (PeerIdentity, Option<Purpose>) {
     let purpose = match hello.purpose() {
-        pb::Purpose::Unspecified => None,
+        pb::Purpose::Unspecified | pb::Purpose::Challenge => None,
         pb::Purpose::Control => Some(Purpose::Control),
         pb::Purpose::Append => Some(Purpose::Append),
         pb::Purpose::Archive => Some(Purpose::Snapshot),
@@ -234,8 +239,7 @@ pub fn reply(
         last_index: last.0,
         refusal: refusal.into(),
         known_incarnation: known.unwrap_or(0),
-        join: None,
-        bootstrap: None,
+        ..pb::HelloReply::default()
     }
 }
 

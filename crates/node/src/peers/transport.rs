@@ -466,6 +466,10 @@ impl Transport {
         transport
     }
 
+    pub fn set_member_list(&self, member_list: MemberList) {
+        self.0.member_lists.set(member_list);
+    }
+
     pub fn put(&self, messages: Vec<Message>) {
         self.send(messages);
     }

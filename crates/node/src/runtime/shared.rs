@@ -327,7 +327,7 @@ impl Shared {
 
     /// Publishes the membership of the latest view.
     pub(crate) fn publish_members(&self) {
-        self.member_list.publish(&self.published.load().view);
+        self.member_list.publish(&self.published.load());
         self.read_replica.store(is_read_replica(&self.published, self.identity.member), Relaxed);
     }
 

@@ -256,7 +256,11 @@ impl<Io: LogIo> ApplyStage<Io> {
         let is_hashed =
             is_hashable_compaction(&entries[0]) && self.state.logical_bytes() <= compaction_hashes::MAX_STORE_BYTES;
         let recorder = is_hashed.then(|| self.shared.compaction_hashes.begin(self.state.read_view()));
+        let affects_guard = entries.iter().any(crate::peers::membership::affects_guard);
         let applied = self.state.apply(entries)?;
+        if affects_guard {
+            self.shared.publish_members();
+        }
         let compacted = applied.first().and_then(|first| first.effects.compacted);
         if let Some((recorder, revision)) = recorder.zip(compacted) {
             recorder.record(revision);

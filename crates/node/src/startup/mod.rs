@@ -195,7 +195,6 @@ impl<V: Volume> Opening<V> {
             )?)),
         };
 
-        let view = engine.view();
         // A recovering member reports an empty log, since it may have lost any entry.
         let (last, members_outside_store) = match &condition {
             DataCondition::Intact(consistent) => (consistent.opened_log.last, consistent.initial_members.as_ref()),
@@ -204,7 +203,7 @@ impl<V: Volume> Opening<V> {
         // Before a first start or a recovery, the store may list no members, so the condition carries them.
         let member_list = match members_outside_store {
             Some(all) => MemberList::from(members::Members::from(all.clone())),
-            None => MemberList::of(&view),
+            None => MemberList::of(&state.read_view()),
         };
         let transport = Transport::new(last, member_list);
         let staging = Arc::new(Mutex::new(staging));
@@ -317,7 +316,7 @@ impl<V: Volume> Prepared<V> {
         );
 
         // Recovery may have replaced the member list.
-        transport.member_lists().publish(&state.read_view().view);
+        transport.member_lists().publish(&state.read_view());
         let is_upgraded = stored.is_upgraded();
         let parts =
             Parts { identity, start, state, engine, log, staging, transport: transport.clone(), config, is_upgraded };

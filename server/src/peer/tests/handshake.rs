@@ -78,8 +78,8 @@ fn each_handshake_mismatch_has_its_own_rejection() {
     for (other, belongs, known, expected) in table {
         assert_eq!(rejection(other, belongs, known), Some(expected), "{other:?} {belongs:?} {known:?}");
     }
-    // The gate compares histories; see `bootstrap`.
-    let named: BTreeSet<_> = table.iter().map(|row| row.3).chain([Rejection::History]).collect();
+    // The gate compares histories, and the guard asks for proof; see `bootstrap` and `guard`.
+    let named: BTreeSet<_> = table.iter().map(|row| row.3).chain([Rejection::History, Rejection::Unproven]).collect();
     assert_eq!(named.len(), Rejection::ALL.len(), "the table has every refusal");
     let texts: BTreeSet<_> = Rejection::ALL.into_iter().map(|(rejection, _)| rejection.text()).collect();
     assert_eq!(texts.len(), Rejection::ALL.len());
