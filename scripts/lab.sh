@@ -60,15 +60,12 @@ runs() {
   [[ $arguments == *"$1"* || ($arguments == *production* && $arguments != *--scenarios*) || ("$arguments " == "lab "* && $arguments != *--only*) ]]
 }
 if runs curator; then tests/lab/curator.sh "$LAB_STATE/images/curator.tar"; fi
-for start in upgrade=first finalize=0.1.0 previous=latest no-zones=latest; do
-  scenario=${start%=*} commit=$(scripts/release-commit.sh "${start#*=}")
-  if runs "$scenario"; then
-    released=${LAB_RELEASED:-}
-    if [ -z "$released" ] || [ "$scenario" != upgrade ]; then released=$(scripts/released.sh "$commit"); fi
-    tag=$(git show "$commit:charts/conclave-cluster/Chart.yaml" | sed -n 's/^appVersion: //p' | tr -d '"')
-    scripts/image.sh "$LAB_STATE/images/$commit.tar" "localhost/released-$commit:$tag" "$released"
-  fi
-done
+if runs upgrade || runs finalize || runs no-zones; then
+  commit=$(scripts/release-commit.sh latest)
+  released=${LAB_RELEASED:-$(scripts/released.sh "$commit")}
+  tag=$(git show "$commit:charts/conclave-cluster/Chart.yaml" | sed -n 's/^appVersion: //p' | tr -d '"')
+  scripts/image.sh "$LAB_STATE/images/$commit.tar" "localhost/released-$commit:$tag" "$released"
+fi
 
 programs=$(realpath "$programs")
 export LAB_STATE LAB_BIN CONCLAVE_BIN=$programs/conclave PATH=$programs:$PWD/tests/lab/bin:$peers:$(dirname "$helm"):$watchers$PATH

@@ -209,12 +209,9 @@ fn resources_have_their_own_hash() {
     let large = with(json!({ "requests": { "cpu": "2", "memory": "1Gi" } }));
     assert_eq!(manifest::template(&small), manifest::template(&plain()));
     assert_eq!(manifest::template(&large), manifest::template(&plain()));
-    let mut pod = manifest::pod(&small, Serial(1), &Start::Resume { cluster: None, member: None });
+    let pod = manifest::pod(&small, Serial(1), &Start::Resume { cluster: None, member: None });
     assert_eq!(manifest::pod_resources_hash(&pod), Some(manifest::resources_hash(&small)));
     assert_ne!(manifest::pod_resources_hash(&pod), Some(manifest::resources_hash(&large)));
-    let condition = json!({ "type": "PodResizePending", "status": "True", "reason": "Infeasible" });
-    pod.status = Some(serde_json::from_value(json!({ "conditions": [condition] })).unwrap());
-    assert_eq!(manifest::pod_resources_hash(&pod), None, "it has to be exchanged");
 }
 
 #[test]

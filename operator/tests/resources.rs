@@ -101,6 +101,25 @@ fn server_and_restore_settings_are_validated() {
 }
 
 #[test]
+fn required_zookeeper_logins_need_a_protected_client_port() {
+    let secret = json!({ "secretKeyRef": { "name": "a", "key": "b" } });
+    let variable = json!({ "pod": { "env": [{ "name": "CONCLAVE_ZOOKEEPER_REQUIRE_AUTH", "valueFrom": secret }] } });
+    let flag = |flag: &str| json!({ "server": { "extraArgs": [flag] } });
+    for (mut spec, mode, rejected) in [
+        (flag("--zookeeper-require-auth=sasl"), "Disabled", Some("needs TLS")),
+        (variable, "Disabled", Some("needs TLS")),
+        (flag("--zookeeper-require-auth=sasl"), "Auto", None),
+        (flag("--zookeeper-require-auth="), "Disabled", None),
+        (json!({}), "Disabled", None),
+    ] {
+        spec["version"] = "0.7.0".into();
+        spec["tls"] = json!({ "mode": mode });
+        spec["zookeeper"] = json!({ "enabled": true, "saslUsersSecret": { "name": "a", "key": "b" } });
+        assert_error(validation_error("a", &spec, None).as_deref(), rejected, &spec.to_string());
+    }
+}
+
+#[test]
 fn cluster_updates_are_validated() {
     let sized = |size: &str| json!({ "version": "0.4.1", "storage": { "size": size } });
     let of = |class: &str| json!({ "version": "0.4.1", "storage": { "storageClassName": class } });
@@ -117,16 +136,10 @@ fn cluster_updates_are_validated() {
         (of("fast"), of("slow"), Some("storage class")),
         (of("fast"), version("0.4.1"), Some("storage class")),
         (version("0.4.1"), of("fast"), Some("storage class")),
-        (version("0.1.0"), version(env!("CARGO_PKG_VERSION")), None),
-        (version(env!("CARGO_PKG_VERSION")), version("0.1.0"), None),
-        (version("0.2.0"), version(env!("CARGO_PKG_VERSION")), None),
-        (version(env!("CARGO_PKG_VERSION")), version("0.2.0"), None),
-        (version("0.3.0"), version(env!("CARGO_PKG_VERSION")), None),
-        (version("0.4.0"), version(env!("CARGO_PKG_VERSION")), None),
+        (version("0.4.0"), version("0.6.0"), None),
         (version("0.1.0"), version("0.30.0"), Some("one minor version at a time")),
-        (version("0.5.0"), version(env!("CARGO_PKG_VERSION")), None),
-        (version(env!("CARGO_PKG_VERSION")), version("0.5.0"), None),
         (version("0.6.0"), version("0.7.0"), None),
+        (version("0.7.0"), version("0.6.0"), None),
         (version("0.5.1"), version("0.7.0"), Some("one minor version at a time")),
         (version("0.10.0"), version("0.9.3"), None),
         (version("0.10.0"), version("0.8.3"), Some("one minor version at a time")),

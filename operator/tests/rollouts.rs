@@ -65,20 +65,18 @@ fn a_failing_update_stops_at_one_pod_and_is_reverted_without_approval() {
 }
 
 #[test]
-fn every_release_is_upgraded_in_one_rollout() {
+fn the_previous_release_is_upgraded_in_one_rollout() {
     let desired = |version| observe::desired(&cluster(&json!({ "version": version }))).unwrap().template;
-    let new = desired(env!("CARGO_PKG_VERSION"));
-    for release in ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"] {
-        let mut observed = settled(3);
-        observed.pods.values_mut().for_each(|pod| pod.template = desired(release));
-        observed.status.working.as_mut().unwrap().template = desired(release);
-        observed.desired.template = desired(release);
-        assert_eq!(plan(&observed), Plan::Settled, "{release}");
+    let (old, new) = (desired("0.6.0"), desired(env!("CARGO_PKG_VERSION")));
+    let mut observed = settled(3);
+    observed.pods.values_mut().for_each(|pod| pod.template = old);
+    observed.status.working.as_mut().unwrap().template = old;
+    observed.desired.template = old;
+    assert_eq!(plan(&observed), Plan::Settled);
 
-        observed.desired.template = new;
-        write_status(&mut observed);
-        assert!((1..=3).any(|serial| observed.revision_for(Serial(serial)).template == new), "{release}");
-    }
+    observed.desired.template = new;
+    write_status(&mut observed);
+    assert!((1..=3).any(|serial| observed.revision_for(Serial(serial)).template == new));
 }
 
 #[test]

@@ -33,10 +33,11 @@ class Operated(ControlPlane):
     member_uid = ""
     operator: Pod | None = None
     has_cluster = False
+    charts = ROOT / "charts"
 
     def release(self, name: str, chart: str, values: Manifest) -> None:
         (self.root / "values.json").write_text(json.dumps(values))
-        result = self.helm("upgrade", "--install", name, str(ROOT / "charts" / chart), "--values=values.json")
+        result = self.helm("upgrade", "--install", name, str(self.charts / chart), "--values=values.json")
         self.assertEqual(result.returncode, 0, result.stderr)
 
     def run_operator(self, values: Manifest) -> None:

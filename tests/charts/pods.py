@@ -186,6 +186,13 @@ class Site(unittest.TestCase):
         (self.root / name).mkdir(exist_ok=True)
         return self.root / name
 
+    def unpack_previous_charts(self) -> Path:
+        """Returns a directory with the charts of the previous release."""
+        commit = subprocess.check_output([ROOT / "scripts/release-commit.sh", "latest"], text=True).strip()
+        archive = subprocess.check_output(["git", "archive", commit, "charts"], cwd=ROOT)
+        subprocess.run(["tar", "--extract"], input=archive, cwd=self.root, check=True)
+        return self.root / "charts"
+
     def until(self, description: str, condition: Callable[[], object]) -> None:
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while not condition():

@@ -82,17 +82,11 @@ class Defaults(unittest.TestCase):
 class Upgrades(ControlPlane):
     def test_no_upgrade_cuts_clients_off_unasked(self) -> None:
         # The parts share one API server, which takes seconds to start.
-        self.previous_chart = self.unpack_previous_chart()
+        self.previous_chart = str(self.unpack_previous_charts() / "conclave")
         for check in [self.check_new, self.check_without_policy, self.check_protected, self.check_old_members]:
             with self.subTest(check.__name__):
                 self.enter_namespace(check.__name__.replace("_", "-"))
                 check()
-
-    def unpack_previous_chart(self) -> str:
-        commit = subprocess.check_output([ROOT / "scripts/release-commit.sh", "latest"], text=True).strip()
-        archive = subprocess.check_output(["git", "archive", commit, "charts/conclave"], cwd=ROOT)
-        subprocess.run(["tar", "--extract"], input=archive, cwd=self.root, check=True)
-        return str(self.root / "charts/conclave")
 
     def accept(self, *flags: str, chart: str = str(CHART)) -> None:
         result = self.helm("upgrade", "--install", "shop", chart, *flags)

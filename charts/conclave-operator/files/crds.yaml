@@ -40,7 +40,9 @@ spec:
             description: Desired state of a Conclave cluster.
             properties:
               auth:
-                description: Whether clients are limited to the permissions of their `ConclaveUser`.
+                description: |-
+                  Whether clients are limited to the permissions of their `ConclaveUser`. While this is unset and authentication is off,
+                  a new user gets no certificate.
                 enum:
                 - Enabled
                 - Disabled
@@ -54,8 +56,8 @@ spec:
                 properties:
                   restore:
                     description: >-
-                      Starts from stored data. Revisions increase by 1,000,000,000, so that none is
-                      reused.
+                      Starts from stored data. Revisions continue above those of the original cluster
+                      and of earlier restores, and can exceed 32 bits.
                     properties:
                       allowIncomplete:
                         description: >-
@@ -1848,7 +1850,9 @@ spec:
                 description: Server settings. Unset fields use the server's defaults.
                 properties:
                   autoCompaction:
-                    description: "History to keep during automatic compaction: a duration such as `1h`, or a number of revisions."
+                    description: |-
+                      History to keep during automatic compaction: a duration such as `1h`, or a number of revisions. `0` keeps all.
+                      If unset, members compact the oldest history only when the store nears its quota.
                     maxLength: 20
                     nullable: true
                     pattern: ^([0-9]+(h|m))+$|^[0-9]+$
@@ -2105,7 +2109,9 @@ spec:
                     type: string
                 type: object
               version:
-                description: Server version, such as 0.4.1. It is also the default image tag.
+                description: >-
+                  Server version, such as 0.7.0. The oldest that the operator runs is 0.5.0. It
+                  is also the default image tag.
                 maxLength: 14
                 pattern: ^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$
                 type: string
@@ -2166,6 +2172,16 @@ spec:
             - fieldPath: .auth
               message: "optional client certificates require `auth: Enabled`; otherwise any client could read and write all keys"
               rule: "!has(self.tls.clientCertificates) || self.tls.clientCertificates == 'Required' || (has(self.auth) && self.auth == 'Enabled')"
+            - fieldPath: .tls
+              message: >-
+                --zookeeper-require-auth needs TLS, or any client of port 2379 could read all
+                znodes; remove it, or restore a backup into a cluster with TLS
+              rule: >-
+                self.tls.mode != 'Disabled' || !has(self.zookeeper) ||
+                !has(self.zookeeper.enabled) || !self.zookeeper.enabled || !(has(self.server) &&
+                has(self.server.extraArgs) && self.server.extraArgs.exists(a, a.matches('^--zookeeper-require-auth=.'))
+                || has(self.pod) && has(self.pod.env) && self.pod.env.exists(e, e.name ==
+                'CONCLAVE_ZOOKEEPER_REQUIRE_AUTH'))
           status:
             default:
               observedGeneration: -1
@@ -3157,7 +3173,7 @@ spec:
                 nullable: true
                 type: string
               znodes:
-                description: Number of znodes in the backup. Version 0.1.0 does not report it.
+                description: Number of znodes in the backup.
                 format: int64
                 nullable: true
                 type: integer
@@ -3580,7 +3596,7 @@ spec:
                 nullable: true
                 properties:
                   fromIndex:
-                    description: Raft index of the oldest full backup. Version 0.1.0 does not report indexes.
+                    description: Raft index of the oldest full backup.
                     format: int64
                     nullable: true
                     type: integer

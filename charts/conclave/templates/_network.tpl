@@ -16,7 +16,7 @@
 {{- $listed := without (default list (.Values.networkPolicy).clients) $ownNamespace }}
 {{- $isGuarded := or (include "conclave.needsCredentials" .) (and (include "conclave.hasPolicy" .) $listed) }}
 {{- if and (ne .Values.service.type "ClusterIP") (not $isGuarded) }}
-{{- fail (printf "a %s needs credentials or listed clients, or anyone who reaches it could read and write all keys. Set auth.rootPassword or tls.requireClientCertificates, or list the callers in networkPolicy.clients with the policy on" .Values.service.type) }}
+{{- fail (printf "a %s needs credentials or listed clients, or any caller could read and write all keys. Set auth.rootPassword or tls.requireClientCertificates, or list the callers in networkPolicy.clients with the policy on" .Values.service.type) }}
 {{- end }}
 {{- end }}
 

@@ -102,6 +102,8 @@ pub enum UserState {
     Noted(String),
     /// Authentication is disabled.
     Unchecked,
+    /// Like `Unchecked`, and the user gets no certificate for that reason.
+    Withheld,
     NoCluster,
     /// The cluster is paused or hibernated, so changes are applied later.
     Suspended,
@@ -112,6 +114,19 @@ pub enum UserState {
         reason: &'static str,
         message: String,
     },
+}
+
+impl UserState {
+    /// Returns the state of a user whose first certificate has been withheld so far.
+    pub(crate) fn without_certificate(self) -> Self {
+        match self {
+            Self::Unchecked => Self::Withheld,
+            Self::Known | Self::Noted(_) => {
+                Self::Incomplete { reason: "CertificatePending", message: "the certificate is being issued".to_owned() }
+            }
+            other => other,
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

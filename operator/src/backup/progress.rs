@@ -29,7 +29,7 @@ pub struct BackupProgress {
 }
 
 impl BackupProgress {
-    /// Returns `None` if there is no valid response. Images of the first release have no status port.
+    /// Returns `None` if there is no valid response.
     pub async fn query(address: SocketAddr) -> Option<Self> {
         let exchange = async {
             let stream = TokioIo::new(TcpStream::connect(address).await.ok()?);

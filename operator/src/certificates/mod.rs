@@ -25,11 +25,13 @@ mod identity;
 mod next;
 mod request;
 mod stored;
+mod withheld;
 
 pub use credentials::credentials;
 pub use hosts::domain;
 pub use next::{CertificateState, Next, next};
 pub use request::progress_of;
+pub use withheld::withheld_users;
 
 /// A Secret is missing, has invalid contents, or does not fit the members' certificates.
 #[derive(Debug, thiserror::Error)]

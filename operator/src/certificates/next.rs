@@ -52,6 +52,7 @@ pub enum CertificateState {
 
 /// Returns the next action. `loaded` holds the members' responses, if they were queried since the last write.
 /// A member that did not respond maps to `None`. `outdated_copy` names a delivered copy that lags behind its original.
+/// The users in `withheld` get no certificate.
 ///
 /// # Errors
 /// Fails if a Secret needs manual intervention.
@@ -61,6 +62,7 @@ pub fn next(
     now_s: u64,
     loaded: Option<&BTreeMap<Serial, Option<Loaded>>>,
     outdated_copy: Option<&str>,
+    withheld: &BTreeSet<String>,
 ) -> Result<Next, Unusable> {
     let cluster = &objects.cluster;
     let names = Names::of(cluster);
@@ -86,7 +88,7 @@ pub fn next(
     if let Some(renewed) = inputs.renew(&members)? {
         return Ok(renewed);
     }
-    if let Some(update) = inputs.update_clients(&members)? {
+    if let Some(update) = inputs.update_clients(&members, withheld)? {
         return Ok(update);
     }
     inputs.rotate(&members, loaded, outdated_copy)
@@ -138,11 +140,11 @@ impl Inputs<'_> {
     }
 
     /// Updates the shared client Secret and the per-user Secrets to use the members' CA bundle and issuer.
-    fn update_clients(&self, members: &TlsIdentity) -> Result<Option<Next>, Unusable> {
+    fn update_clients(&self, members: &TlsIdentity, withheld: &BTreeSet<String>) -> Result<Option<Next>, Unusable> {
         let cluster = &self.objects.cluster;
         let shared = ("client".to_owned(), manifest::secret(cluster, Names::of(cluster).client_secret()));
-        let users = declared_users(&self.objects.users);
-        let per_user = users.into_iter().map(|(name, user)| (name, manifest::secret_of(cluster, user)));
+        let users = declared_users(&self.objects.users).into_iter().filter(|(name, _)| !withheld.contains(name));
+        let per_user = users.map(|(name, user)| (name, manifest::secret_of(cluster, user)));
         for (user_name, empty) in std::iter::once(shared).chain(per_user) {
             let client =
                 self.objects.secret(&empty.name_any()).and_then(|secret| TlsIdentity::read(secret, self.now_s));

@@ -3,6 +3,8 @@
 //! Every reconciliation of a cluster with TLS starts here. Each round asks [`next`] what to do: write a Secret, ask the
 //! members which certificates they have loaded, or stop.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, ResourceExt, api::PostParams, runtime::events::EventType};
 
@@ -19,18 +21,20 @@ use crate::{
 const MAX_ROUNDS: usize = 16;
 
 impl Operator {
-    /// Writes Secrets until none is pending, and updates `objects` to match.
+    /// Writes Secrets until none is pending, and updates `objects` to match. The users in `withheld` get none.
     ///
     /// # Errors
     /// Fails if the API server rejects a request or manual intervention is needed.
     pub(super) async fn reconcile_certificates(
         &self,
         objects: &mut Objects,
+        withheld: &BTreeSet<String>,
     ) -> Result<CertificateState, ReconcileError> {
         let mut loaded_by_members = None;
         let mut outdated_copy = None;
         for _ in 0..MAX_ROUNDS + 3 * objects.users.len() {
-            match next(objects, &self.domain, now_s(), loaded_by_members.as_ref(), outdated_copy.as_deref())? {
+            match next(objects, &self.domain, now_s(), loaded_by_members.as_ref(), outdated_copy.as_deref(), withheld)?
+            {
                 Next::QueryMembers => {
                     // This precedes each step of a rotation, which also depends on the copies.
                     outdated_copy = self.deliver(objects).await.outdated;

@@ -27,7 +27,7 @@ use crate::{
 const STARTING_POLL_S: u64 = 3;
 /// The same while the Pod works or the cluster is hibernated.
 const RUNNING_POLL_S: u64 = 15;
-/// After this time, a Pod whose status port does not respond is assumed to have an older image or to be firewalled.
+/// After this time, a Pod whose status port does not respond is assumed to be firewalled.
 const STATUS_GRACE_S: u64 = 30;
 /// A new Pod that stores nothing counts as `Reconciling` for this long. Helm gives up after five minutes by default.
 const START_GRACE_S: u64 = 120;

@@ -8,6 +8,9 @@ pub(super) const FORBIDDEN: u16 = 403;
 /// The object is invalid.
 pub(super) const UNPROCESSABLE: u16 = 422;
 
+/// The oldest version of the members that this operator runs. It relies on their flags, variables and requests.
+pub(super) const OLDEST_VERSION: &str = "0.5.0";
+
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReconcileError {
     #[error("{}", api_message(.0))]
@@ -22,6 +25,12 @@ pub(super) enum ReconcileError {
     Unusable(#[from] Unusable),
     #[error("the resource cannot be read: {0}")]
     Invalid(String),
+    #[error(
+        "version {0} is older than {OLDEST_VERSION}, so this operator leaves the cluster alone; upgrade it with the \
+         operator 0.6.0 first, or take a backup, delete this resource with `storage.whenDeleted: Retain`, and create \
+         it again with a current `version`"
+    )]
+    TooOld(String),
     #[error("there is no other member to join through")]
     Alone,
     #[error("{kind} {name} already exists and belongs to something else; delete it or choose another name")]
@@ -49,6 +58,7 @@ impl ReconcileError {
     pub(super) fn problem(&self, reason: &str) -> Problem {
         let (reason, needs_user) = match self {
             Self::NameConflict { .. } => ("NameConflict", true),
+            Self::TooOld(_) => ("VersionTooOld", true),
             Self::Unreadable(_) | Self::Invalid(_) => ("InvalidState", true),
             _ => (reason, false),
         };

@@ -14,7 +14,7 @@ use crate::{
     resource::declared_users,
 };
 
-const LINE_END_NOTE: &str = "the Secret's password has a line end, which third-party clients and those before 0.6.0 \
+const LINE_END_NOTE: &str = "the Secret's password has a line end, which third-party clients \
                              may drop from a password file: for them, write it with `printf %s`";
 
 /// The first obstacle of each user that has one, or else its first note.

@@ -17,8 +17,14 @@ use kube::{
 };
 
 use super::{
-    ClusterMemory, Operator, backups::update_status, error::ReconcileError, live, observation::Observation,
-    obstacles::obstacles, retention::has_finalizer, status::Outcome,
+    ClusterMemory, Operator,
+    backups::update_status,
+    error::{OLDEST_VERSION, ReconcileError},
+    live,
+    observation::Observation,
+    obstacles::obstacles,
+    retention::has_finalizer,
+    status::Outcome,
 };
 use crate::{
     certificates::{self, Unusable},
@@ -58,18 +64,25 @@ impl Operator {
             return Ok(Some(STEP_DELAY));
         }
 
-        let is_managed = !deleted && !cluster.spec.paused;
+        let is_too_old = !deleted && cluster.may_run_version_before(OLDEST_VERSION);
+        let is_managed = !deleted && !cluster.spec.paused && !is_too_old;
         let mut objects = self.caches.objects(cluster).await;
         let mut outcome = Outcome::default();
         // The operator needs the certificates to query the members.
         if is_managed && cluster.spec.tls.mode != TlsMode::Disabled {
-            outcome.certificates = Some(self.reconcile_certificates(&mut objects).await);
+            let withheld = memory.withheld_certificates(&objects);
+            outcome.certificates = Some(self.reconcile_certificates(&mut objects, &withheld).await);
             outcome.issuer_error = self.publish_issuer(&mut objects).await.err();
         }
         // A paused cluster can be deleted too, so a change to `Retain` must reach the CA's owner and the finalizer.
         let is_retained = cluster.spec.storage.when_deleted == Retention::Retain;
         if is_managed || (!deleted && is_retained) {
             outcome.failures.extend(self.sync_ca_owner(&mut objects).await.err());
+        }
+        if is_too_old {
+            let error = ReconcileError::TooOld(cluster.oldest_version().to_owned());
+            self.report_invalid(&cluster.metadata, &error).await?;
+            return Ok(Some(IDLE_INTERVAL));
         }
 
         let observation = self.observe(cluster, objects, memory).await?;

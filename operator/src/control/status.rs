@@ -73,7 +73,7 @@ impl Operator {
             .await
     }
 
-    /// Reports that the cluster cannot be interpreted. It is read untyped, because its specification may be the cause.
+    /// Reports that the cluster cannot be interpreted or run. It is read untyped, because its specification may be the cause.
     pub(super) async fn report_invalid(&self, meta: &ObjectMeta, error: &ReconcileError) -> Result<(), ReconcileError> {
         let data = self.untyped(meta).get(meta.name.as_deref().unwrap_or_default()).await?.data;
         let old: ClusterStatus = serde_json::from_value(data["status"].clone()).unwrap_or_default();

@@ -1,6 +1,10 @@
 //! Reconciles users' permissions and reports each user's status.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::StreamExt;
 use k8s_openapi::{apimachinery::pkg::apis::meta::v1::Time, jiff::Timestamp};
@@ -25,9 +29,10 @@ use super::{
 };
 use crate::{
     access::{Change, DesiredAccess, PasswordChanges, ROOT, UserState, changes, plan_bindings},
-    certificates::credentials,
+    certificates::{credentials, withheld_users},
     manifest::{Names, issuer_urls, pods_rely_on_auth},
     members::{Credentials, LeaderView, change_access, permissions},
+    observe::Objects,
     plan::{ClusterId, Stage},
     report,
     resource::{Auth, ConclaveCluster, ConclaveUser, declared_users},
@@ -35,6 +40,8 @@ use crate::{
 
 /// Interval between checks for manual changes. A check costs one request per user and role.
 const RECHECK_INTERVAL_S: u64 = 600;
+/// The same while a certificate waits for an administrator to enable authentication by hand.
+const WITHHELD_RECHECK_INTERVAL_S: u64 = 10;
 /// Interval between checks that the cluster of a user still exists. They read only the cache.
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -49,6 +56,16 @@ pub(super) struct AppliedAccess {
     /// Why a ServiceAccount is not bound, by user.
     binding_conflicts: BTreeMap<String, String>,
     recheck_at_s: u64,
+}
+
+impl ClusterMemory {
+    /// Returns the users whose first certificate must wait.
+    ///
+    /// `status.authEnabled` can be minutes old. A new user causes a new check, so only a check that included it counts.
+    pub(super) fn withheld_certificates(&self, objects: &Objects) -> BTreeSet<String> {
+        let enforced = self.applied_access.as_ref().filter(|applied| applied.auth_enabled);
+        withheld_users(objects, |user| enforced.is_some_and(|applied| applied.desired.users.contains_key(user)))
+    }
 }
 
 impl Operator {
@@ -98,6 +115,7 @@ impl Operator {
             obstacles.insert(pending.user, password_pending(&pending.due_at, has_line_end));
         }
 
+        let without_certificate = withheld_users(objects, |_| false);
         let declared = declared_users(&objects.users);
         for user in objects.users.iter().filter(|user| user.metadata.deletion_timestamp.is_none()) {
             let name = user.user_name();
@@ -112,6 +130,7 @@ impl Operator {
             let obstacle = obstacles.remove(&name).filter(|_| default_state == UserState::Known);
             let state =
                 failures.remove(&name).map(UserState::Rejected).or(obstacle).unwrap_or_else(|| default_state.clone());
+            let state = if without_certificate.contains(&name) { state.without_certificate() } else { state };
             write_status(&self.client, user, &state, existing_secret).await?;
         }
 
@@ -164,7 +183,9 @@ impl Operator {
         self.apply_changes(cluster, &leader_view.url, tls.as_ref(), changes(&desired, &current)).await?;
 
         let auth_enabled = desired.auth_enabled.unwrap_or(current.auth_enabled);
-        let recheck_at_s = last.as_ref().map_or(now_s + RECHECK_INTERVAL_S, |last| last.recheck_at_s);
+        let is_withholding = !withheld_users(&observation.objects, |_| auth_enabled).is_empty();
+        let due_s = now_s + if is_withholding { WITHHELD_RECHECK_INTERVAL_S } else { RECHECK_INTERVAL_S };
+        let recheck_at_s = last.as_ref().map_or(due_s, |last| last.recheck_at_s.min(due_s));
         let mut already_set = last.map(|last| last.passwords).unwrap_or_default();
         if auth_enabled {
             *failures = declared_passwords

@@ -170,7 +170,7 @@ pub fn backup(cluster: &ConclaveCluster, backup: &ConclaveBackup, attempt: i32) 
         let retention_flags = retention_flags(keep);
         let command: Vec<_> =
             ["backup", "prune"].into_iter().chain(retention_flags.iter().map(String::as_str)).collect();
-        // Older images ignore this variable, but would reject --cluster-id.
+        // Other clusters may store their backups in the same place.
         let id = cluster.status.as_ref().and_then(|status| status.cluster_id.clone());
         let name = "CONCLAVE_PRUNE_CLUSTER_ID".to_owned();
         let env = id.map(|id| vec![EnvVar { name, value: Some(id), ..EnvVar::default() }]);

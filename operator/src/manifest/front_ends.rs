@@ -1,4 +1,4 @@
-//! Flags, ports and files of the optional front ends. An unset field adds nothing, because older images reject the flags.
+//! Flags, ports and files of the optional front ends. An unset field adds nothing, so that a new field restarts no member.
 
 use k8s_openapi::api::core::v1::{SecretVolumeSource, Volume, VolumeMount};
 

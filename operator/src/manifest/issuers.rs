@@ -16,6 +16,8 @@ use crate::resource::{ClientCertificates, ConclaveCluster};
 const VOLUME: &str = "conclave-issuer";
 const DIRECTORY: &str = "/etc/conclave/oidc";
 const FILE: &str = "issuers.json";
+/// Earlier members reject a file in which an issuer has the field `name`.
+const FIRST_VERSION_WITH_NAMES: &str = "0.6.0";
 
 /// What the API server publishes about the tokens of ServiceAccounts.
 #[derive(Clone, Debug)]
@@ -28,14 +30,11 @@ pub struct Issuer {
 /// Returns what to change in the cluster's spec before its members accept tokens, or `None` if they do.
 #[must_use]
 pub fn setting_for_tokens(cluster: &ConclaveCluster) -> Option<&'static str> {
-    if ["0.0.", "0.1.", "0.2.", "0.3.", "0.4."].iter().any(|start| cluster.spec.version.starts_with(start)) {
-        return Some("`version: 0.5.0` or later");
-    }
     let needs_certificates = cluster.spec.tls.client_certificates != ClientCertificates::Optional;
     needs_certificates.then_some("`auth: Enabled` and `tls.clientCertificates: Optional`")
 }
 
-/// Mounts the file. Both settings that decide this are in the template hash, so the mount need not be.
+/// Mounts the file. The setting that decides this is in the template hash, so the mount need not be.
 pub(super) fn mount(cluster: &ConclaveCluster, spec: &mut PodSpec) {
     if setting_for_tokens(cluster).is_some() {
         return;
@@ -77,13 +76,22 @@ pub fn issuer_urls(secret: Option<&Secret>) -> Vec<String> {
 ///
 /// When Kubernetes renames its issuer, running Pods still have tokens and sessions under the previous name. So that
 /// name stays trusted, with the current keys.
+///
+/// Each entry states its name, so that it keeps its bindings if a flag in `extraArgs` has an issuer with the same URL.
 #[must_use]
 pub fn issuer_secret(cluster: &ConclaveCluster, existing: Option<&Secret>, issuer: &Issuer) -> Secret {
     let names = Names::of(cluster);
     let previous = issuer_urls(existing).into_iter().find(|url| *url != issuer.url);
     let urls = std::iter::once(&issuer.url).chain(&previous);
     let audience = audience(&cluster.name_any(), &cluster.namespace().unwrap_or_default());
-    let issuers: Vec<_> = urls.map(|url| json!({ "url": url, "audience": audience, "keys": issuer.keys })).collect();
+    let entry = |url: &String| {
+        let mut entry = json!({ "url": url, "audience": audience, "keys": issuer.keys });
+        if !cluster.may_run_version_before(FIRST_VERSION_WITH_NAMES) {
+            entry["name"] = json!(url);
+        }
+        entry
+    };
+    let issuers: Vec<_> = urls.map(entry).collect();
     let file = ByteString(json!({ "issuers": issuers }).to_string().into_bytes());
 
     let empty = || Secret { metadata: names.owned_meta(names.issuer_secret()), ..Secret::default() };

@@ -277,8 +277,8 @@ fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Contai
 
 /// Lets the cluster leave a NOSPACE alarm by itself, unless the user has set that flag.
 ///
-/// An older image ignores an unknown variable, but rejects an unknown flag. The variable is not in the template hash, so
-/// an upgrade of the operator restarts no member.
+/// That is the server's default only from 0.7.0, and this operator also runs the versions before it. The variable is not
+/// in the template hash, so an upgrade of the operator restarts no member.
 fn auto_disarm_variable(cluster: &ConclaveCluster) -> Option<EnvVar> {
     const NAME: &str = "CONCLAVE_AUTO_DISARM_NOSPACE";
 
@@ -367,7 +367,7 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
     arguments
 }
 
-/// Returns the address to listen on. Older servers bind 0.0.0.0 to IPv4 only.
+/// Returns the address to listen on. It is part of the template hash, so another choice would restart members.
 pub(super) fn wildcard(cluster: &ConclaveCluster) -> &'static str {
     if cluster.spec.service.ip_families.iter().any(|family| family == "IPv6") { "[::]" } else { "0.0.0.0" }
 }

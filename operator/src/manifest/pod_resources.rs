@@ -14,9 +14,6 @@ use crate::resource::ConclaveCluster;
 
 /// Annotation: the requested [`resources_hash`].
 const RESOURCES_ANNOTATION: &str = "conclave.dev/room";
-/// The Pod condition and reason for an in-place resize that failed. Earlier releases resized Pods in place.
-const PENDING: &str = "PodResizePending";
-const INFEASIBLE: &str = "Infeasible";
 
 /// The resources of a member. The default keeps it out of the `BestEffort` class, which is evicted first. It is not part of
 /// [`resources_hash`], so changing the default restarts no Pod.
@@ -39,13 +36,6 @@ pub fn resources_hash(cluster: &ConclaveCluster) -> u64 {
 /// Returns the hash of a Pod's requested resources, or `None` if the Pod must be replaced.
 #[must_use]
 pub fn pod_resources_hash(pod: &Pod) -> Option<u64> {
-    let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-    let is_rejected = conditions
-        .iter()
-        .any(|condition| condition.type_ == PENDING && condition.reason.as_deref() == Some(INFEASIBLE));
-    if is_rejected {
-        return None;
-    }
     u64::from_str_radix(pod.annotations().get(RESOURCES_ANNOTATION)?, 16).ok()
 }
 

@@ -9,7 +9,7 @@ use conclave_wire::{
         cluster_client::ClusterClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
     },
 };
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{Credentials, query::connect};
 use crate::plan::MemberId;
@@ -56,12 +56,7 @@ pub async fn change(leader_url: &str, tls: Option<&Credentials>, change: Change)
         }
         Change::AddReadReplica { peer_url } => {
             let request = AddReadReplicaRequest { peer_urls: vec![peer_url] };
-            match AdminClient::new(channel).add_read_replica(request).await {
-                Err(status) if status.code() == Code::Unimplemented => {
-                    Err(Status::unimplemented("this server version has no read replicas; upgrade the cluster first"))
-                }
-                response => response.map(drop),
-            }
+            AdminClient::new(channel).add_read_replica(request).await.map(drop)
         }
         Change::Promote(MemberId(id)) => cluster.member_promote(MemberPromoteRequest { id }).await.map(drop),
         Change::Remove(MemberId(id)) => cluster.member_remove(MemberRemoveRequest { id }).await.map(drop),

@@ -12,7 +12,7 @@ use conclave_wire::{
     },
 };
 use tokio::task::JoinSet;
-use tonic::{Code, Status, transport::Channel};
+use tonic::{Status, transport::Channel};
 
 use super::{Credentials, failure::Failure, handshake::rejects_certificate};
 use crate::plan::{ClusterId, MemberId, QuorumRisk};
@@ -161,11 +161,8 @@ async fn query_leader(
     let listed = ClusterClient::new(channel.clone()).member_list(pb::MemberListRequest { linearizable: true }).await?;
     // The member list shows a read replica as a learner, so the replicas must be fetched second. In the other order, a
     // replica that is added between the two calls would look like a leftover learner, and the planner would remove it.
-    let read_replicas = match client.read_replicas(admin::ReadReplicasRequest { linearizable: false }).await {
-        // An older server has no read replicas.
-        Err(status) if status.code() == Code::Unimplemented => BTreeSet::new(),
-        response => response?.into_inner().ids.into_iter().map(MemberId).collect(),
-    };
+    let replicas = client.read_replicas(admin::ReadReplicasRequest { linearizable: false }).await?;
+    let read_replicas = replicas.into_inner().ids.into_iter().map(MemberId).collect();
     let progress = client.progress(admin::ProgressRequest {}).await?.into_inner();
     let get = pb::AlarmRequest { action: AlarmAction::Get.into(), ..pb::AlarmRequest::default() };
     let alarms = MaintenanceClient::new(channel.clone()).alarm(get).await?.into_inner().alarms;

@@ -66,6 +66,14 @@ pub fn user(user: &ConclaveUser, user_state: &UserState, secret: Option<String>,
             "Unchecked",
             format!("permissions are not enforced until `auth` of {cluster} is Enabled"),
         ),
+        (UserState::Withheld, _) => ConditionState::new(
+            false,
+            "Unchecked",
+            format!(
+                "no certificate is issued, because authentication is off and it could read and write all keys: set \
+                 `auth` of {cluster} to Enabled, or to Disabled to give every user full access"
+            ),
+        ),
         (UserState::NoCluster, _) => {
             ConditionState::new(false, "NoCluster", format!("there is no ConclaveCluster {cluster} in this namespace"))
         }

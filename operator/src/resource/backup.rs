@@ -109,7 +109,7 @@ pub struct BackupStatus {
     /// Number of keys in the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys: Option<i64>,
-    /// Number of znodes in the backup. Version 0.1.0 does not report it.
+    /// Number of znodes in the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub znodes: Option<i64>,
     /// Size of the backup in bytes.

@@ -8,7 +8,7 @@ use super::{Place, is_default};
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Bootstrap {
-    /// Starts from stored data. Revisions increase by 1,000,000,000, so that none is reused.
+    /// Starts from stored data. Revisions continue above those of the original cluster and of earlier restores, and can exceed 32 bits.
     pub restore: Restore,
 }
 

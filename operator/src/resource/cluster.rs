@@ -67,7 +67,7 @@ fn flag_variable_rule() -> String {
     validation = Rule::new("self.replicas % 2 == 1")
         .message("replicas must be odd: an even number tolerates no more failures")
         .field_path(".replicas"),
-    // 0.3 to 0.6 can use the formats of 0.2, so they can run beside 0.1 too.
+    // A stored resource can name any version up to 0.6, and the operator 0.6.0 upgrades each of them in one step.
     validation = Rule::new(
         "self.version.matches('^0[.][1-6][.]') && oldSelf.version.matches('^0[.][1-6][.]') || \
          self.version.split('.')[0] == oldSelf.version.split('.')[0] && \
@@ -85,7 +85,14 @@ fn flag_variable_rule() -> String {
         "!has(self.tls.clientCertificates) || self.tls.clientCertificates == 'Required' || (has(self.auth) && self.auth == 'Enabled')"
     )
         .message("optional client certificates require `auth: Enabled`; otherwise any client could read and write all keys")
-        .field_path(".auth")
+        .field_path(".auth"),
+    validation = Rule::new(
+        "self.tls.mode != 'Disabled' || !has(self.zookeeper) || !has(self.zookeeper.enabled) || !self.zookeeper.enabled || !(\
+         has(self.server) && has(self.server.extraArgs) && self.server.extraArgs.exists(a, a.matches('^--zookeeper-require-auth=.')) || \
+         has(self.pod) && has(self.pod.env) && self.pod.env.exists(e, e.name == 'CONCLAVE_ZOOKEEPER_REQUIRE_AUTH'))"
+    )
+        .message("--zookeeper-require-auth needs TLS, or any client of port 2379 could read all znodes; remove it, or restore a backup into a cluster with TLS")
+        .field_path(".tls")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterSpec {
@@ -97,7 +104,7 @@ pub struct ClusterSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 8))]
     pub read_replicas: i32,
-    /// Server version, such as 0.4.1. It is also the default image tag.
+    /// Server version, such as 0.7.0. The oldest that the operator runs is 0.5.0. It is also the default image tag.
     #[schemars(regex(pattern = r"^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$"), length(max = 14))]
     pub version: String,
     /// Finalizes the upgrade to this version once all members run it. After that, they cannot return to an earlier version.
@@ -120,7 +127,8 @@ pub struct ClusterSpec {
     pub storage: DiskSpec,
     #[serde(default)]
     pub tls: Tls,
-    /// Whether clients are limited to the permissions of their `ConclaveUser`.
+    /// Whether clients are limited to the permissions of their `ConclaveUser`. While this is unset and authentication is off,
+    /// a new user gets no certificate.
     #[serde(default, skip_serializing_if = "is_default")]
     pub auth: Auth,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -288,7 +296,7 @@ pub struct TlsSecrets {
 
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Auth {
-    /// The operator neither enables nor disables authentication.
+    /// The operator neither enables nor disables authentication. While it is off, a new user gets no certificate.
     #[default]
     Unmanaged,
     Enabled,
@@ -314,7 +322,8 @@ pub struct ServerSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub quota_bytes: Option<i64>,
-    /// History to keep during automatic compaction: a duration such as `1h`, or a number of revisions.
+    /// History to keep during automatic compaction: a duration such as `1h`, or a number of revisions. `0` keeps all.
+    /// If unset, members compact the oldest history only when the store nears its quota.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(regex(pattern = "^([0-9]+(h|m))+$|^[0-9]+$"), length(max = 20))]
     pub auto_compaction: Option<String>,

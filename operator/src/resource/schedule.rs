@@ -110,7 +110,7 @@ pub struct Restorable {
     pub to_revision: i64,
     /// When that revision was stored.
     pub to_time: Time,
-    /// Raft index of the oldest full backup. Version 0.1.0 does not report indexes.
+    /// Raft index of the oldest full backup.
     pub from_index: Option<i64>,
     /// The newest stored Raft index. Every write advances it.
     pub to_index: Option<i64>,

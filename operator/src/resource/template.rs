@@ -78,4 +78,26 @@ impl ConclaveCluster {
         cluster.spec.service.ip_families = ip_families;
         Some(cluster)
     }
+
+    /// Returns the oldest version that a Pod can be created with: that of the spec, or of the last settings that worked.
+    #[must_use]
+    pub fn oldest_version(&self) -> &str {
+        let working = self.status.as_ref().and_then(|status| status.working_template.as_ref());
+        match working {
+            Some(working) if is_before(&working.version, &self.spec.version) => &working.version,
+            _ => &self.spec.version,
+        }
+    }
+
+    /// Returns whether a Pod can be created with a version before this one.
+    #[must_use]
+    pub fn may_run_version_before(&self, version: &str) -> bool {
+        is_before(self.oldest_version(), version)
+    }
+}
+
+/// Compares versions by their numbers, so that 0.9.0 comes before 0.10.0.
+fn is_before(version: &str, other: &str) -> bool {
+    let numbers = |version: &str| version.split('.').map(|number| number.parse().unwrap_or(0)).collect::<Vec<u32>>();
+    numbers(version) < numbers(other)
 }

@@ -8,7 +8,7 @@ mod world;
 use conclave_operator::{
     certificates::{CertificateState, Next, credentials, domain, progress_of},
     manifest::Names,
-    resource::{ConclaveUser, Phase, Retention},
+    resource::{Auth, ConclaveUser, Phase, Retention},
 };
 use handshake::has_name;
 use serde_json::json;
@@ -140,6 +140,37 @@ fn each_user_gets_its_own_certificate() {
     world.request_rotation(600);
     assert_eq!(world.settle().len(), 11, "it follows the same three steps as clients");
     greets(&world);
+}
+
+#[test]
+fn only_a_first_certificate_with_unintended_full_access_is_withheld() {
+    let user = |name| ConclaveUser::new(name, serde_json::from_value(json!({ "cluster": "orders" })).unwrap());
+    for (auth, is_auth_on, is_issued) in [
+        (Auth::Unmanaged, false, false),
+        (Auth::Unmanaged, true, true),
+        (Auth::Enabled, false, true),
+        (Auth::Disabled, false, true),
+    ] {
+        let mut world = World::new(&json!({}));
+        world.objects.users = vec![user("earlier")];
+        world.settle();
+        world.start_members(3);
+        let first = world.secret("orders-user-earlier");
+
+        world.objects.cluster.spec.auth = auth;
+        world.is_auth_on = is_auth_on;
+        world.objects.users.push(user("new"));
+        world.settle();
+        assert_eq!(world.objects.secret("orders-user-new").is_some(), is_issued, "{auth:?}");
+
+        // The earlier certificate is renewed, and follows a rotation, which the withheld one does not hold up.
+        world.now_s += 61 * DAY_S;
+        world.settle();
+        assert_ne!(world.secret("orders-user-earlier").data, first.data, "{auth:?}");
+        world.request_rotation(600);
+        world.settle();
+        world.handshake(&world.secret("orders-user-earlier"), &world.secret("orders-members"), "orders").unwrap();
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use conclave_operator::{
-    certificates::{CertificateState, Next, Unusable, credentials, next, progress_of},
+    certificates::{CertificateState, Next, Unusable, credentials, next, progress_of, withheld_users},
     manifest::with_lifetime_of_disks,
     members::Loaded,
     observe::Objects,
@@ -31,6 +31,7 @@ pub(crate) struct World {
     pub(crate) is_known: bool,
     /// A delivered copy that cannot be renewed.
     pub(crate) outdated_copy: Option<&'static str>,
+    pub(crate) is_auth_on: bool,
 }
 
 impl World {
@@ -47,7 +48,15 @@ impl World {
             users: Vec::new(),
             nodes: BTreeMap::new(),
         };
-        Self { objects, now_s: NOW_S, members: BTreeMap::new(), old_client: None, is_known: true, outdated_copy: None }
+        Self {
+            objects,
+            now_s: NOW_S,
+            members: BTreeMap::new(),
+            old_client: None,
+            is_known: true,
+            outdated_copy: None,
+            is_auth_on: true,
+        }
     }
 
     pub(crate) fn secret(&self, name: &str) -> Secret {
@@ -82,7 +91,8 @@ impl World {
     }
 
     pub(crate) fn next(&self, loaded: Option<&BTreeMap<Serial, Option<Loaded>>>) -> Result<Next, Unusable> {
-        next(&self.objects, "lab.example", self.now_s, loaded, self.outdated_copy)
+        let withheld = withheld_users(&self.objects, |_| self.is_auth_on);
+        next(&self.objects, "lab.example", self.now_s, loaded, self.outdated_copy, &withheld)
     }
 
     /// Reconciles until nothing is left to do, and returns the reason for each step.

@@ -1,4 +1,8 @@
 //! Keeps the records of one Service equal to its ready Pods.
+//!
+//! Each round chooses a [`Goal`] from the Service's annotations, and takes one [`Step`] towards it. For example, when
+//! the annotation changes from `cart` to `basket`, the first rounds withdraw the records of `cart`, and later rounds
+//! export `basket`.
 
 mod lease;
 mod plan;
@@ -16,7 +20,7 @@ use tokio::{
 pub(super) use self::lease::{Leases, Marker, markers, renew_all};
 use self::{
     lease::Lease,
-    records::{Goal, Records},
+    records::{Goal, Records, Step},
 };
 use super::{
     metrics::Counted,
@@ -37,7 +41,16 @@ pub(super) async fn run(term: Arc<Term>, service: ObjectName, view: watch::Recei
     }
 }
 
-/// `exported` is the name under which the Service has records.
+/// Chooses the next goal. `exported` is the name under which the Service has records now.
+///
+/// | The annotations | Has records | Goal |
+/// |---|---|---|
+/// | Have not been listed yet | | None |
+/// | Are valid, or were earlier in this term | No, or under the same name | `Export` |
+/// | Are valid, or were earlier in this term | Under another name | `Withdraw` that name first |
+/// | Have been wrong for this whole term | Yes | `Keep` |
+/// | Ask for no export | Yes | `Withdraw` |
+/// | Are wrong, or ask for no export | No | None |
 fn choose_goal(view: &View, exported: Option<&str>) -> Option<Goal> {
     match (&view.valid_export, exported) {
         _ if !view.is_listed => None,
@@ -71,34 +84,34 @@ impl Exporter<'_> {
             };
             let outcome = match &goal {
                 Some(goal) => Box::pin(self.step(goal)).await,
-                None => Ok(true),
+                None => Ok(Step::Done),
             };
 
             let name = goal.as_ref().map(Goal::name).or(self.lease.name()).unwrap_or_default();
             let failure = outcome.as_ref().err().or(self.lease.failure());
             problems.set(mistake.into_iter().chain(failure.map(|error| Problem::of_export(name, error))));
-            if !matches!(outcome, Ok(false)) {
+            if !matches!(outcome, Ok(Step::Again)) {
                 self.wait(&mut backoff, outcome.is_err()).await;
             }
         }
     }
 
-    /// Moves towards `goal`. Returns false if another step should follow at once.
-    async fn step(&mut self, goal: &Goal) -> Result<bool, Error> {
+    /// Moves towards `goal`. After a complete withdrawal, the next goal is chosen at once.
+    async fn step(&mut self, goal: &Goal) -> Result<Step, Error> {
         let outcome = self.write(goal).await;
         match goal {
             Goal::Export(_) | Goal::Keep { .. } => outcome,
             Goal::Withdraw(_) => {
                 // Records that the sync may no longer delete expire with their lease.
-                outcome.or_else(|error| if is_denied(&error) { Ok(true) } else { Err(error) })?;
+                outcome.or_else(|error| if is_denied(&error) { Ok(Step::Done) } else { Err(error) })?;
                 self.lease.give_up().await?;
                 self.records = None;
-                Ok(false)
+                Ok(Step::Again)
             }
         }
     }
 
-    async fn write(&mut self, goal: &Goal) -> Result<bool, Error> {
+    async fn write(&mut self, goal: &Goal) -> Result<Step, Error> {
         let records = match self.records.take().filter(|records| records.goal == *goal) {
             Some(records) => records,
             None => Records::open(self.term, self.service, goal.clone()).await?,
@@ -106,11 +119,11 @@ impl Exporter<'_> {
         let records = self.records.insert(records);
         records.set_slices(&self.view.borrow().slices);
 
-        let is_done = records.write(&mut self.lease).await?;
-        if is_done {
+        let step = records.write(&mut self.lease).await?;
+        if step == Step::Done {
             self.lease.drop_replaced();
         }
-        Ok(is_done)
+        Ok(step)
     }
 
     /// Waits for a change on either side, the next renewal, or the time to retry.

@@ -21,14 +21,21 @@ const MAX_BATCH: usize = 64;
 
 #[derive(Clone, PartialEq)]
 pub(super) enum Goal {
+    /// One record for each ready Pod, or for each address of the load balancer.
     Export(Export),
     /// The annotations have been wrong for this whole term. Records stay while their Pod or load balancer serves.
-    Keep {
-        name: String,
-        load_balancer: Vec<String>,
-    },
+    Keep { name: String, load_balancer: Vec<String> },
     /// No records under this name.
     Withdraw(String),
+}
+
+/// The result of one step towards a goal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Nothing is left to do until something changes.
+    Done,
+    /// Another step should follow at once.
+    Again,
 }
 
 impl Goal {
@@ -127,13 +134,13 @@ impl<'t> Records<'t> {
         }
     }
 
-    /// Puts one batch of records, and makes all deletions even if that fails. Returns whether nothing is left to do.
-    pub(super) async fn write(&mut self, lease: &mut Lease<'_>) -> Result<bool, Error> {
+    /// Puts one batch of records, and makes all deletions even if that fails.
+    pub(super) async fn write(&mut self, lease: &mut Lease<'_>) -> Result<Step, Error> {
         self.plan.set_lease(lease.id());
         // A transaction with a put is refused as a whole when the store is full.
         let put = self.put_batch(lease).await;
         self.delete_all().await?;
-        put.map(|()| !self.plan.has_puts())
+        put.map(|()| if self.plan.has_puts() { Step::Again } else { Step::Done })
     }
 
     async fn put_batch(&mut self, lease: &mut Lease<'_>) -> Result<(), Error> {

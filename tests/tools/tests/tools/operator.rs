@@ -29,7 +29,7 @@ fn the_server_accepts_all_generated_flags() -> Result<()> {
         [("1h", "Enabled", "IPv4"), ("30m", "ReadOnly", "IPv6"), ("1000", "Disabled", "IPv4")]
     {
         let mut spec = json!({
-            "version": "0.4.1", "server": server, "discovery": discovery, "zookeeper": zookeeper, "console": console,
+            "version": env!("CARGO_PKG_VERSION"), "server": server, "discovery": discovery, "zookeeper": zookeeper, "console": console,
             "tls": { "clientCertificates": "Optional" }, "service": { "ipFamilies": [family] },
         });
         spec["server"]["autoCompaction"] = history.into();

@@ -313,9 +313,9 @@ pub(super) async fn reads(url: &str, serializable: bool) -> Result<()> {
 /// Fails if one is accepted.
 pub(crate) async fn check_rejections(subject: &TestCluster) -> Result<()> {
     for (spec, word) in [
-        (json!({ "version": "0.1.0", "replicas": 2 }), "odd"),
+        (json!({ "version": env!("CARGO_PKG_VERSION"), "replicas": 2 }), "odd"),
         (json!({ "version": "latest" }), "version"),
-        (json!({ "version": "0.1.0", "storage": { "size": "1Mi" } }), "1Gi"),
+        (json!({ "version": env!("CARGO_PKG_VERSION"), "storage": { "size": "1Mi" } }), "1Gi"),
     ] {
         let cluster = serde_json::from_value(json!({
             "apiVersion": "conclave.dev/v1alpha1", "kind": "ConclaveCluster", "metadata": { "name": "wrong" }, "spec": spec,

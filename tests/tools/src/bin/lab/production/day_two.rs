@@ -20,15 +20,13 @@ use super::{
 use crate::{backups, pauses::Step, test_cluster::BOUND};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// An upgrade from this version has nothing to finalize.
-const SAME_FORMAT_VERSION: &str = "0.5.0";
 const ROLL_BACK: &str = "rollback --wait --timeout=10m";
 
-pub(super) async fn finalize(release: &Release, state: &Path, released: Released) -> Result<()> {
-    let old_version = released.name();
-    let old_chart = install_released_operator(released, state)?;
+pub(super) async fn finalize(release: &Release, state: &Path) -> Result<()> {
+    let old_version = Released::LATEST.name();
+    let old_chart = install_released_operator(state)?;
     let mut values = with_application(release)?;
-    values["image"] = json!({ "repository": released_image(released) });
+    values["image"] = json!({ "repository": released_image() });
     values["zookeeper"] = json!({ "enabled": true });
     release.install_chart(&old_chart, &values, &["--wait", "--timeout=10m"])?;
     let writer = Writer::start(as_application(release)).await?;
@@ -44,8 +42,7 @@ pub(super) async fn finalize(release: &Release, state: &Path, released: Released
 
     values["image"] = json!({});
     release.install(&values).await?;
-    let has_new_format = old_version != SAME_FORMAT_VERSION;
-    ensure_version(release, VERSION, if has_new_format { "True" } else { "False" }).await?;
+    ensure_version(release, VERSION, "True").await?;
     writer.end_step(Step::Planned, "an upgrade").await?;
 
     release.helm(ROLL_BACK)?;
@@ -57,15 +54,13 @@ pub(super) async fn finalize(release: &Release, state: &Path, released: Released
     ensure_version(release, VERSION, "False").await?;
     writer.end_step(Step::Planned, "a finalized upgrade").await?;
 
-    if has_new_format {
-        // The old version now refuses the data. The second rollback undoes the first.
-        release.helm("rollback")?;
-        release.until("to refuse the old version", async || Ok(pods_with(release, "newer-data").await? == 1)).await?;
-        writer.progress().await?;
-        release.helm(ROLL_BACK)?;
-        ensure_version(release, VERSION, "False").await?;
-        writer.end_step(Step::Planned, "a refused rollback").await?;
-    }
+    // The old version now refuses the data. The second rollback undoes the first.
+    release.helm("rollback")?;
+    release.until("to refuse the old version", async || Ok(pods_with(release, "newer-data").await? == 1)).await?;
+    writer.progress().await?;
+    release.helm(ROLL_BACK)?;
+    ensure_version(release, VERSION, "False").await?;
+    writer.end_step(Step::Planned, "a refused rollback").await?;
 
     ensure!(release.disks()? == disks, "a member was replaced");
     ensure!(can_log_in(release, "billing", "of-billing").await?);

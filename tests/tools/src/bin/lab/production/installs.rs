@@ -9,33 +9,33 @@ use serde_json::json;
 use super::{Release, install_operator, release::ADMIN, run, writer::Writer};
 use crate::{backups, pauses::Step, process, test_cluster::BOUND};
 
-/// `scripts/lab.sh` loads this image, with its version as the tag.
-pub(super) fn released_image(released: Released) -> String {
-    format!("localhost/released-{}", released.commit())
+/// `scripts/lab.sh` loads the previous release's image, with its version as the tag.
+pub(super) fn released_image() -> String {
+    format!("localhost/released-{}", Released::LATEST.commit())
 }
 
-/// Unpacks the charts of a released commit, and returns their directory.
-pub(super) fn released_charts(released: Released, state: &Path) -> Result<String> {
-    let commit = released.commit();
+/// Unpacks the charts of the previous release, and returns their directory.
+pub(super) fn released_charts(state: &Path) -> Result<String> {
+    let commit = Released::LATEST.commit();
     let state = state.display();
     run(&format!("git archive --output={state}/charts.tar --prefix={commit}/ {commit} charts"))?;
     run(&format!("tar --extract --file={state}/charts.tar --directory={state}"))?;
     Ok(format!("{state}/{commit}/charts"))
 }
 
-/// Installs the operator and CRDs of a released commit, and returns the path of its cluster chart.
-pub(super) fn install_released_operator(released: Released, state: &Path) -> Result<String> {
-    let charts = released_charts(released, state)?;
-    let image = format!("--set=image.repository={}", released_image(released));
+/// Installs the operator and CRDs of the previous release, and returns the path of its cluster chart.
+pub(super) fn install_released_operator(state: &Path) -> Result<String> {
+    let charts = released_charts(state)?;
+    let image = format!("--set=image.repository={}", released_image());
     install_operator(&format!("{charts}/conclave-operator"), &[&image])?;
     Ok(format!("{charts}/conclave-cluster"))
 }
 
 pub(super) async fn upgrade(release: &Release, state: &Path) -> Result<()> {
-    let old_chart = install_released_operator(Released::FirstBuild, state)?;
+    let old_chart = install_released_operator(state)?;
     backups::disk(&release.cluster, "backups").await?;
     let mut values = json!({
-        "version": "0.1.0", "image": { "repository": released_image(Released::FirstBuild) },
+        "version": Released::LATEST.name(), "image": { "repository": released_image() },
         "auth": "Enabled", "server": { "logLevel": "warn" },
         "users": { "billing": [{ "access": "ReadWrite", "prefix": "/billing/" }] },
         "backup": { "schedule": "0 0 1 1 *", "place": { "claim": "backups" } }, "networkPolicy": { "enabled": true },

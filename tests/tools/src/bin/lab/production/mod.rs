@@ -35,7 +35,6 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use conclave_tests::release::Release as Released;
 
 use super::charts::{OPERATOR, helm, restricted};
 use release::{Release, run};
@@ -45,13 +44,11 @@ const SIDE_BY_SIDE: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Scenario {
-    /// The operator, CRDs, chart and image of the first build are upgraded with unchanged values.
+    /// The operator, CRDs, chart and image of the previous release are upgraded with unchanged values.
     Upgrade,
-    /// A release of 0.1.0 is upgraded, rolled back, upgraded again and finalized.
+    /// A cluster of the previous release is upgraded, rolled back, upgraded again and finalized.
     Finalize,
-    /// The same for 0.5.0.
-    Previous,
-    /// On nodes without zones, an upgrade from 0.5.0 and an install leave a voter on each node, and no lock is lost.
+    /// On nodes without zones, an upgrade and an install leave a voter on each node, and no lock is lost.
     NoZones,
     /// The same for the chart without the operator.
     NoZonesChart,
@@ -113,7 +110,6 @@ impl Scenario {
             self,
             Self::Upgrade
                 | Self::Finalize
-                | Self::Previous
                 | Self::Deploy
                 | Self::Subchart
                 | Self::Curator
@@ -182,8 +178,7 @@ async fn run_one(scenario: Scenario, state: &Path, seed: u64) -> Result<()> {
 
     let result = match scenario {
         Scenario::Upgrade => installs::upgrade(&release, state).await,
-        Scenario::Finalize => day_two::finalize(&release, state, Released::V0_1).await,
-        Scenario::Previous => day_two::finalize(&release, state, Released::LATEST).await,
+        Scenario::Finalize => day_two::finalize(&release, state).await,
         Scenario::NoZones => no_zones::with_operator(&release, state).await,
         Scenario::NoZonesChart => no_zones::without_operator(&release, state).await,
         Scenario::Bitnami => bitnami::move_and_repair(&release, state).await,

@@ -6,7 +6,6 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use conclave_tests::release::Release as Released;
 use serde_json::json;
 
 use super::{
@@ -25,10 +24,10 @@ const LOGIN: [&str; 1] = ["--user=root:of-root"];
 
 pub(super) async fn with_operator(release: &Release, state: &Path) -> Result<()> {
     without_zones(async {
-        let old_chart = install_released_operator(Released::LATEST, state)?;
+        let old_chart = install_released_operator(state)?;
         release.secret("passwords", &json!({ "root": "of-root" }))?;
         let mut values = json!({
-            "image": { "repository": released_image(Released::LATEST) }, "storage": { "storageClassName": "movable" },
+            "image": { "repository": released_image() }, "storage": { "storageClassName": "movable" },
             "auth": "Enabled", "tls": { "clientCertificates": "Optional" },
             "rootPasswordSecret": { "name": "passwords", "key": "root" },
         });
@@ -54,8 +53,8 @@ pub(super) async fn with_operator(release: &Release, state: &Path) -> Result<()>
 pub(super) async fn without_operator(release: &Release, state: &Path) -> Result<()> {
     without_zones(async {
         release.appoint_admin().await?;
-        let old_charts = released_charts(Released::LATEST, state)?;
-        let old_image = format!("--set=image.repository={}", released_image(Released::LATEST));
+        let old_charts = released_charts(state)?;
+        let old_image = format!("--set=image.repository={}", released_image());
         let values = "--set=fullnameOverride=orders,auth.rootPassword=of-root,storage.storageClassName=movable";
         release.helm_as_admin(&format!("install orders {old_charts}/conclave {values} {old_image}"))?;
         let holders = Holders::start(release, &NODES, HOLDERS_PER_NODE, None, &LOGIN).await?;
