@@ -37,9 +37,10 @@ use crate::{
     supervisor::{Event, Running, Tree},
 };
 
-/// The program gets SIGTERM a tenth of the TTL before its lock can expire, and SIGKILL a hundredth before.
+/// The program gets SIGTERM a tenth of the TTL before its lock can expire, and SIGKILL a thirtieth before. Under a
+/// CPU limit, the process that sends the signal can wait some tenths of a second for its turn.
 pub(super) const SIGTERM_TTL_DIVISOR: u32 = 10;
-const SIGKILL_TTL_DIVISOR: u32 = 100;
+const SIGKILL_TTL_DIVISOR: u32 = 30;
 
 /// Fails if the program is missing or not executable, so that a worker finds out before it uses up a job or a run.
 pub(super) fn check_executable(argv: &[OsString]) -> Result<(), Failure> {

@@ -5,7 +5,10 @@
 
 use rustix::process::getpid;
 
-use super::processes::{self, PipeEnd, Process};
+use super::{
+    descendants,
+    processes::{PipeEnd, Process},
+};
 
 /// The daemons that GnuPG and OpenSSH keep for later commands.
 const AGENTS: [&str; 6] = ["gpg-agent", "dirmngr", "keyboxd", "scdaemon", "tpm2daemon", "ssh-agent"];
@@ -27,7 +30,7 @@ impl Leftovers {
     /// exits during the search then cannot hide its work, because it stays listed.
     pub(super) fn find(program_sessions: &[i32]) -> Self {
         let own = getpid();
-        let remaining = without_ssh_proxies(processes::descendants(own));
+        let remaining = without_ssh_proxies(descendants::list(own));
         let mut orphans = remaining.iter().filter(|process| process.parent == own.as_raw_nonzero().get());
         // A shared SSH connection becomes a daemon, but its connection to a jump host stays in the old session.
         let is_daemon =

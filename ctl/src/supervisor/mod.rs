@@ -14,6 +14,7 @@
 //! - [`run`] runs every other program. The watchdog exits with the program, which may leave daemons behind.
 
 mod deadline;
+mod descendants;
 mod leftovers;
 mod processes;
 mod running;
@@ -123,11 +124,18 @@ impl Tree {
 
     /// Lists the watchdog's children: the program, and the processes whose parent has exited.
     fn top_processes(&self) -> Vec<Process> {
-        processes::children(Pid::from_child(&self.watchdog))
+        descendants::children(Pid::from_child(&self.watchdog))
     }
 
-    fn all_processes(&self) -> Vec<Process> {
-        processes::descendants(Pid::from_child(&self.watchdog))
+    /// Returns the program, unless it has exited and the watchdog has reaped it.
+    fn program(&self) -> Option<Process> {
+        let Some(Report::Running(pid)) = self.report() else { return None };
+        // The watchdog reports the exit only after it has reaped the program, so another process could have the ID.
+        Process::find(pid).filter(|process| process.parent.cast_unsigned() == self.watchdog.id())
+    }
+
+    fn for_each_process(&self, visit: impl FnMut(i32)) {
+        descendants::for_each(Pid::from_child(&self.watchdog), visit);
     }
 
     /// Replaces the deadline that was given to [`Tree::spawn`] with a later one.
@@ -151,7 +159,7 @@ impl Tree {
         };
         // A watchdog that failed or was killed may have left processes behind.
         if !watchdog.success() {
-            processes::kill_all().await;
+            descendants::kill_all().await;
         }
         exit_status(watchdog, &self.report)
     }
@@ -170,7 +178,8 @@ impl Tree {
 
     /// Sends a signal to every process of the tree.
     pub(crate) fn signal(&self, signal: Signal) {
-        processes::signal_descendants(Pid::from_child(&self.watchdog), signal);
+        let watchdog = Pid::from_child(&self.watchdog);
+        if signal == Signal::KILL { descendants::kill(watchdog) } else { descendants::signal(watchdog, signal) }
     }
 
     /// Ends the watchdog, and lets the remaining processes continue.
@@ -184,7 +193,7 @@ impl Tree {
     /// As a container's first process, this one adopts orphans from outside the tree. Reaps those that have exited.
     fn reap_as_init(&self) {
         if getpid().is_init() {
-            let children = processes::children(getpid()).into_iter().filter_map(|child| Pid::from_raw(child.pid));
+            let children = descendants::children(getpid()).into_iter().filter_map(|child| Pid::from_raw(child.pid));
             for orphan in children.filter(|child| *child != Pid::from_child(&self.watchdog)) {
                 let _ = waitpid(Some(orphan), WaitOptions::NOHANG);
             }

@@ -1,7 +1,6 @@
-//! Finds, signals and reaps descendant processes.
+//! Reads, signals and reaps single processes.
 
 use std::{
-    collections::BTreeMap,
     fs,
     os::unix::fs::{FileTypeExt, MetadataExt},
     path::Path,
@@ -9,7 +8,7 @@ use std::{
 
 use rustix::{
     io::Errno,
-    process::{Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, wait},
+    process::{Pid, Signal, WaitOptions, WaitStatus, kill_process, wait},
 };
 
 /// Fields of `/proc/PID/stat`.
@@ -34,6 +33,10 @@ pub(super) struct PipeEnd {
 impl Process {
     pub(super) fn own() -> Option<Self> {
         Self::read(Path::new("/proc/self"))
+    }
+
+    pub(super) fn find(pid: i32) -> Option<Self> {
+        Self::read(Path::new(&format!("/proc/{pid}")))
     }
 
     fn read(directory: &Path) -> Option<Self> {
@@ -75,10 +78,7 @@ impl Process {
     }
 
     pub(super) fn signal(&self, signal: Signal) {
-        if let Some(pid) = Pid::from_raw(self.pid) {
-            // It may have exited since it was listed.
-            let _ = kill_process(pid, signal);
-        }
+        send_signal(self.pid, signal);
     }
 }
 
@@ -87,32 +87,11 @@ pub(super) fn has_terminal() -> bool {
     Process::own().is_some_and(|own| own.has_terminal)
 }
 
-fn all() -> impl Iterator<Item = Process> {
-    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| Process::read(&entry.path()))
-}
-
-pub(super) fn children(parent: Pid) -> Vec<Process> {
-    all().filter(|process| process.parent == parent.as_raw_nonzero().get()).collect()
-}
-
-/// Lists the processes below `root`, each after its parent.
-pub(super) fn descendants(root: Pid) -> Vec<Process> {
-    let mut by_parent: BTreeMap<i32, Vec<Process>> = BTreeMap::new();
-    for process in all() {
-        by_parent.entry(process.parent).or_default().push(process);
+pub(super) fn send_signal(pid: i32, signal: Signal) {
+    if let Some(pid) = Pid::from_raw(pid) {
+        // It may have exited since it was listed.
+        let _ = kill_process(pid, signal);
     }
-
-    let mut found = Vec::new();
-    let mut pending = by_parent.remove(&root.as_raw_nonzero().get()).unwrap_or_default();
-    while let Some(process) = pending.pop() {
-        pending.extend(by_parent.remove(&process.pid).unwrap_or_default());
-        found.push(process);
-    }
-    found
-}
-
-pub(super) fn signal_descendants(root: Pid, signal: Signal) {
-    descendants(root).iter().for_each(|process| process.signal(signal));
 }
 
 /// Reaps the children that have exited, and returns whether any remain.
@@ -123,15 +102,6 @@ pub(super) fn reap(mut exited: impl FnMut(Pid, WaitStatus)) -> bool {
             // `ECHILD` means that there are no children. `Ok(None)` means that they are all still running.
             outcome => return outcome.err() != Some(Errno::CHILD),
         }
-    }
-}
-
-/// Kills every descendant of this process, which must be a *subreaper*: Linux then makes it the parent of its orphaned
-/// descendants, so none is left once it has no children.
-pub(super) async fn kill_all() {
-    while reap(|_, _| {}) {
-        signal_descendants(getpid(), Signal::KILL);
-        tokio::time::sleep(super::POLL_INTERVAL).await;
     }
 }
 

@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use super::{
     Stop, Tree,
     leftovers::{Leftovers, is_helper, without_ssh_proxies},
-    processes::Process,
+    processes::{Process, send_signal},
     signals::{Terminal, asks_to_stop},
     watchdog::Report,
 };
@@ -134,14 +134,8 @@ impl Running {
 
     /// Passes a signal on to the program, or to the orphans that have taken its place.
     pub(crate) fn forward(&mut self, signal: Signal) {
-        let mut recipients = self.tree.top_processes();
+        let recipients = self.tree.program().map_or_else(|| self.tree.top_processes(), |program| vec![program]);
         let report = self.tree.report();
-        // The watchdog reports the program's exit only after it has reaped the program.
-        if let Some(Report::Running(program)) = report
-            && recipients.iter().any(|process| process.pid == program)
-        {
-            recipients.retain(|process| process.pid == program);
-        }
 
         // The terminal signals this process's whole group, so that group has the signal already.
         let is_from_terminal = self.terminal.has_sent(signal);
@@ -224,12 +218,12 @@ impl Running {
     /// A shell does not pass a signal on to its foreground command, and runs its trap only after that has ended.
     fn ask_all_to_stop(&mut self) {
         self.has_asked_all = true;
-        for process in self.tree.all_processes() {
-            if !self.asked_pids.contains(&process.pid) {
-                process.signal(Signal::TERM);
+        self.tree.for_each_process(|pid| {
+            if !self.asked_pids.contains(&pid) {
+                send_signal(pid, Signal::TERM);
                 self.interrupted_by = Some(Signal::TERM);
             }
-        }
+        });
     }
 
     fn leave_daemons(&mut self) -> io::Result<()> {

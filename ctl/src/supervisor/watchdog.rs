@@ -17,7 +17,7 @@ use rustix::{
 use tokio::signal::unix::{self, SignalKind};
 
 use super::{
-    POLL_INTERVAL, Stop, deadline,
+    POLL_INTERVAL, Stop, deadline, descendants,
     leftovers::Leftovers,
     processes::{self, Process},
 };
@@ -142,6 +142,8 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
             Some(status) if !has_children || mode == WAIT_FOR_PROGRAM => {
                 return Report::Exited(status).write(&report_file);
             }
+            // Classifying the leftovers takes time, which the kill must not wait for.
+            Some(_) if deadline::remaining(&report_file) == Some(Duration::ZERO) => Report::TimedOut,
             // If the program itself has called `setsid`, its session has its process ID.
             Some(status) => Report::Outlived(status, Leftovers::find(&[program.session, program.pid])),
         };
@@ -149,7 +151,7 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
 
         // Without a deadline, only a signal ends the wait.
         let mut pause = deadline::remaining(&report_file).map_or(Duration::MAX, |remaining| remaining.min(MAX_TIMER));
-        if pause.is_zero() {
+        if pause.is_zero() || report == Report::TimedOut {
             Report::TimedOut.write(&report_file)?;
             break;
         }
@@ -166,7 +168,7 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
     if mode == WAIT_FOR_PROGRAM {
         ask_descendants_to_exit(&mut sigchld).await;
     }
-    processes::kill_all().await;
+    descendants::kill_all().await;
     Ok(())
 }
 
@@ -201,7 +203,7 @@ impl Program {
 
 /// Sends SIGTERM to all descendants, and waits at most [`GRACE_PERIOD`] for them to exit.
 async fn ask_descendants_to_exit(sigchld: &mut unix::Signal) {
-    processes::signal_descendants(getpid(), Signal::TERM);
+    descendants::signal(getpid(), Signal::TERM);
     let all_exited = async {
         // `reap` collects the children that have exited, and returns whether any remain.
         while processes::reap(|_, _| {}) {

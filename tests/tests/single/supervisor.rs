@@ -162,6 +162,35 @@ async fn no_process_outlives_the_lock() -> Result<()> {
     Ok(())
 }
 
+/// Under a CPU limit that it shares with a busy program, the command would need seconds to read every process. The kernel
+/// counts the bytes that it reads, which shows that without a limit or a clock.
+#[tokio::test]
+async fn stopping_a_program_does_not_read_the_other_processes() -> Result<()> {
+    // One reading of these processes takes about 150 kB.
+    const CROWD: &str = "for n in $(seq 500); do sleep 120 & done; echo ready; wait";
+    const MAX_READ_BYTES: u64 = 100_000;
+
+    let (server, client, _) = start().await?;
+    let mut crowd = Process::spawn_group(Command::new("sh").args(["-c", CROWD]).stdout(Stdio::piped()))?;
+    ensure!(crowd.lines()?.recv_timeout(Duration::from_secs(60))? == "ready");
+
+    // The shell's count includes the command and its watchdog, once they have exited.
+    let dir = tempfile::tempdir()?;
+    let mut shell = Command::new("sh");
+    shell.args(["-c", r#""$@"; echo $? > code; cat /proc/$$/io > io"#, "sh"]).arg(conclavectl()?);
+    shell.args(["--endpoints", &server.url(), "lock", "a", "--", "sh", "-c", IGNORES_SIGNALS]).current_dir(&dir);
+    let mut holder = Running { process: Process::spawn_group(shell.stdin(Stdio::null()))?, dir };
+    let (_, orphan) = holder.watchdog_and_orphan().await?;
+
+    client.revoke_lease(client.leader("a").await?.context("the lock key")?.lease).await?;
+    ensure!(holder.exit_code()? == Some(0) && !exists(orphan));
+    ensure!(fs::read_to_string(holder.dir.path().join("code"))? == "75\n");
+    let counts = fs::read_to_string(holder.dir.path().join("io"))?;
+    let read_bytes: u64 = counts.lines().find_map(|line| line.strip_prefix("rchar: ")).context("no count")?.parse()?;
+    ensure!(read_bytes < MAX_READ_BYTES, "{counts}");
+    Ok(())
+}
+
 #[tokio::test]
 async fn the_lock_waits_for_background_processes() -> Result<()> {
     let (server, ..) = start().await?;
