@@ -63,11 +63,11 @@ mkdir "$package"
 mv "$tree" "$package/usr"
 install -D -m 644 packaging/conclave.service "$package/usr/lib/systemd/system/conclave.service"
 install -D -m 644 packaging/conclave.sysusers "$package/usr/lib/sysusers.d/conclave.conf"
-install -D -m 644 packaging/conclave.default "$package/etc/default/conclave"
+install -D -m 600 packaging/conclave.default "$package/etc/default/conclave"
 install -D -m 644 packaging/conclave-backup.service "$package/usr/lib/systemd/system/conclave-backup.service"
 install -D -m 600 packaging/conclave-backup.default "$package/etc/default/conclave-backup"
 install -D -m 644 packaging/conclave-consul-agent.service "$package/usr/lib/systemd/system/conclave-consul-agent.service"
-install -D -m 644 packaging/conclave-consul-agent.default "$package/etc/default/conclave-consul-agent"
+install -D -m 600 packaging/conclave-consul-agent.default "$package/etc/default/conclave-consul-agent"
 mv "$package"/usr/share/zsh/{site-functions,vendor-completions}
 # Debian has the text of the licence already, and a form of its own for changes.
 doc=$package/usr/share/doc/conclave

@@ -37,7 +37,9 @@ until_read "a kill"
 systemctl enable --now conclave-backup
 timeout 60 sh -c 'until [ -e /var/lib/conclave-backup/status.prom ]; do sleep 0.2; done' || fail "the schedule wrote no status"
 conclavectl backup verify --from=/var/lib/conclave-backup
-[ "$(stat --format %U:%a /etc/default/conclave-backup)" = root:600 ] || fail "others may read the store's credentials"
+for settings in /etc/default/conclave{,-backup,-consul-agent}; do
+  [ "$(stat --format %U:%a "$settings")" = root:600 ] || fail "others may read $settings"
+done
 
 define_service() {
   echo "service { name = \"$1\", port = 80, check { tcp = \"127.0.0.1:2379\", interval = \"1s\" } }" >"/etc/consul.d/$1.hcl"

@@ -72,6 +72,9 @@ if [ -n "${2:-}" ]; then
 fi
 
 install_package current
+for settings in /etc/default/{conclave,"$agent"}; do
+  [ "$(stat --format %U:%a "$settings")" = root:600 ] || fail "others may read $settings"
+done
 wait_for "the new member" runs_installed conclave conclave
 wait_for "the member's data" has_greeting
 wait_for "the new agent" runs_installed "$agent" conclavectl
