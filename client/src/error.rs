@@ -58,6 +58,9 @@ pub enum Error {
     /// Nothing was added.
     #[error("the limit of {most} items is reached; finish or discard some first")]
     Full { most: u32 },
+    /// Nothing was appended.
+    #[error("partition {partition} is full, and the group {group:?} has not committed its oldest records")]
+    TopicFull { partition: u32, group: String },
     /// Ownership of a job, shard or partition was lost.
     #[error("another worker may have taken over; stop this work")]
     Fenced,

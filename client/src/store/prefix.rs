@@ -15,8 +15,6 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::{Lease, Store, cancel_on};
 use crate::{Error, Keys, txn};
 
-/// Version of the layouts in `docs/clients/recipe-keys.md`.
-const VERSION: u32 = 1;
 const MAX_NAME_BYTES: usize = 128;
 /// Durations are capped at about 8,900 years, so that small sums cannot overflow.
 const MAX_MS: u64 = 1 << 48;
@@ -27,6 +25,13 @@ pub(super) struct RecipeInfo<T> {
     recipe: String,
     version: u32,
     settings: T,
+}
+
+/// Returns the version of the layout in `docs/clients/recipe-keys.md` that these settings need.
+///
+/// A topic that keeps unread records has its own, so that a producer which would drop them refuses to open it.
+fn layout_version(settings: &serde_json::Value) -> u32 {
+    if settings["drop_unread"] == false { 2 } else { 1 }
 }
 
 /// A store and a recipe's name. The methods take keys relative to `NAME/`.
@@ -143,14 +148,15 @@ impl KeyPrefix {
         if about.recipe != recipe {
             return Err(self.foreign(format!("its recipe is {}, not {recipe}", about.recipe)));
         }
-        if about.version != VERSION {
+        if about.version != layout_version(&about.settings) {
             return Err(self.foreign(format!("its layout has version {}: use a later library", about.version)));
         }
         serde_json::from_value(about.settings).map_err(|error| self.foreign(error))
     }
 
     pub(crate) fn put_settings(&self, recipe: &str, settings: &impl Serialize) -> RequestOp {
-        txn::put(self.key("about"), encode(&RecipeInfo { recipe: recipe.to_owned(), version: VERSION, settings }))
+        let version = layout_version(&serde_json::json!(settings));
+        txn::put(self.key("about"), encode(&RecipeInfo { recipe: recipe.to_owned(), version, settings }))
     }
 
     fn foreign(&self, reason: impl Display) -> Error {

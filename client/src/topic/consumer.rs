@@ -110,7 +110,7 @@ impl Topic {
             .map(drop)
     }
 
-    fn offset_key(&self, group: &str, partition: u32) -> Bytes {
+    pub(super) fn offset_key(&self, group: &str, partition: u32) -> Bytes {
         self.prefix.key(format_args!("offset/{group}/{partition:04}"))
     }
 }

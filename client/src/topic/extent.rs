@@ -14,6 +14,17 @@ use super::TopicOptions;
 /// retained segments at most, so there are no more than about fifty.
 const SEGMENTS: u64 = 16;
 
+/// Expired segments stay while a group needs them. Beyond this many, age closes no segment, which bounds their number.
+const MAX_SEGMENTS_BY_AGE: usize = 64;
+
+/// The number and size of the records to append.
+#[derive(Clone, Copy)]
+pub(super) struct Addition {
+    pub(super) records: u64,
+    pub(super) bytes: u64,
+    pub(super) now_ms: u64,
+}
+
 /// The retained records of one partition.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Extent {
@@ -27,7 +38,7 @@ struct Segment {
     records: u64,
     bytes: u64,
     began_ms: u64,
-    /// The time of the latest append, if there were several. Producers older than 0.5.0 remove it.
+    /// The time of the latest append, if there were several. Older records lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     ended_ms: Option<u64>,
 }
@@ -55,27 +66,45 @@ impl Extent {
         self.first..self.first.saturating_add(self.sum(|segment| segment.records))
     }
 
-    /// Applies retention and appends records. New records are kept even if they alone exceed a limit.
-    pub(super) fn append_and_apply_retention(&mut self, records: u64, bytes: u64, now_ms: u64, limits: &TopicOptions) {
-        // Drop the oldest records until the new ones fit and no segment has expired.
-        while let Some(oldest) = self.segments.front() {
-            let all_records = self.sum(|segment| segment.records).saturating_add(records);
-            let all_bytes = self.sum(|segment| segment.bytes).saturating_add(bytes);
-            let excess_records = all_records.saturating_sub(limits.keep_records);
-            let excess_bytes = all_bytes.saturating_sub(limits.keep_bytes);
-            if oldest.has_expired(now_ms, limits.keep_ms) {
-                self.drop_oldest(oldest.records);
-            } else if excess_records > 0 || excess_bytes > 0 {
-                self.drop_oldest(oldest.surplus(excess_records, excess_bytes, limits));
-            } else {
-                break;
+    /// Drops the oldest records until `addition` fits and no segment has expired. Keeps those from `first_needed` on.
+    pub(super) fn apply_retention(&mut self, addition: Addition, limits: &TopicOptions, first_needed: u64) {
+        loop {
+            match self.next_drop(addition, limits).min(first_needed.saturating_sub(self.first)) {
+                0 => return,
+                records => self.drop_oldest(records),
             }
         }
+    }
 
+    /// Returns how many records of the oldest segment the limits would drop before `addition`.
+    pub(super) fn next_drop(&self, addition: Addition, limits: &TopicOptions) -> u64 {
+        let Some(oldest) = self.segments.front() else { return 0 };
+        match self.excess(addition, limits) {
+            _ if oldest.has_expired(addition.now_ms, limits.keep_ms) => oldest.records,
+            (0, 0) => 0,
+            (records, bytes) => oldest.surplus(records, bytes, limits),
+        }
+    }
+
+    /// Whether older records would have to go. An empty partition takes new records even if they alone exceed a limit.
+    pub(super) fn is_too_full_for(&self, addition: Addition, limits: &TopicOptions) -> bool {
+        !self.segments.is_empty() && self.excess(addition, limits) != (0, 0)
+    }
+
+    /// Returns by how many records and bytes the partition would exceed its limits after `addition`.
+    fn excess(&self, addition: Addition, limits: &TopicOptions) -> (u64, u64) {
+        let records = self.sum(|segment| segment.records).saturating_add(addition.records);
+        let bytes = self.sum(|segment| segment.bytes).saturating_add(addition.bytes);
+        (records.saturating_sub(limits.keep_records), bytes.saturating_sub(limits.keep_bytes))
+    }
+
+    pub(super) fn append(&mut self, Addition { records, bytes, now_ms }: Addition, limits: &TopicOptions) {
+        let can_close_by_age = self.segments.len() < MAX_SEGMENTS_BY_AGE;
         let is_open = |last: &Segment| {
+            let is_old = now_ms.saturating_sub(last.began_ms) > limits.keep_ms / SEGMENTS;
             last.records < limits.keep_records / SEGMENTS
                 && last.bytes <= limits.keep_bytes / SEGMENTS
-                && now_ms.saturating_sub(last.began_ms) <= limits.keep_ms / SEGMENTS
+                && !(is_old && can_close_by_age)
         };
         match self.segments.back_mut() {
             // The caller only wanted to apply retention.
@@ -110,6 +139,26 @@ impl Extent {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Extent {
+        fn append_and_apply_retention(&mut self, records: u64, bytes: u64, now_ms: u64, limits: &TopicOptions) {
+            self.apply_retention(Addition { records, bytes, now_ms }, limits, u64::MAX);
+            self.append(Addition { records, bytes, now_ms }, limits);
+        }
+    }
+
+    #[test]
+    fn needed_records_outlast_their_age_in_a_bounded_number_of_segments() {
+        let limits = TopicOptions { keep_ms: 16, ..Default::default() };
+        let mut extent = Extent::default();
+        for now_ms in 1..=1_000 {
+            let addition = Addition { records: 1, bytes: 10, now_ms };
+            extent.apply_retention(addition, &limits, /* first_needed */ 5);
+            assert!(!extent.is_too_full_for(addition, &limits));
+            extent.append(addition, &limits);
+        }
+        assert_eq!((extent.offsets(), extent.segments.len()), (5..1_000, MAX_SEGMENTS_BY_AGE));
+    }
 
     /// A record of 10 bytes each millisecond.
     #[test]

@@ -19,23 +19,25 @@
 //!
 //! - A partition's offsets have no gaps and are never reused.
 //! - Only a partition's owner can commit, and only records that it received.
-//! - A consumer gets an error if retention deleted records that it had not read.
+//! - Retention deletes no record that a group has yet to commit, unless [`TopicOptions::drop_unread`] allows that.
+//!   The group's consumer then gets an error.
 //!
 //! Guarantees, costs, failures, and when to use Kafka instead: `docs/clients/recipes.md`.
 
 mod consumer;
 mod extent;
+mod groups;
 
 use std::ops::Range;
 
 use bytes::Bytes;
 pub use consumer::{Batch, Consumer, Progress};
-use extent::Extent;
+use extent::{Addition, Extent};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Error, Keys,
+    Compare, Error, Keys,
     placement::{check_slots, slot_of},
     store::{Attempts, KeyPrefix, MAX_BATCH_BYTES, Store, decode, decode_settings, encode, require},
     txn,
@@ -55,11 +57,33 @@ pub struct TopicOptions {
     pub keep_bytes: u64,
     /// Retention time. Defaults to one week.
     pub keep_ms: u64,
+    /// Whether the limits also drop records that a group has not committed. Otherwise an append that would need to
+    /// fails with [`Error::TopicFull`].
+    ///
+    /// The default, `None`, keeps the setting of an existing topic. A new one then drops such records only if one of its
+    /// limits differs from the default.
+    #[serde(default = "drops_unread", skip_serializing_if = "is_drop_unread")]
+    pub drop_unread: Option<bool>,
+}
+
+/// Stored settings of layout version 1 have no `drop_unread`, and mean that it is true.
+fn drops_unread() -> Option<bool> {
+    Some(true)
+}
+
+fn is_drop_unread(setting: &Option<bool>) -> bool {
+    *setting == drops_unread()
+}
+
+impl TopicOptions {
+    fn has_default_limits(self) -> bool {
+        self == Self { partitions: self.partitions, drop_unread: self.drop_unread, ..Self::default() }
+    }
 }
 
 impl Default for TopicOptions {
     fn default() -> Self {
-        Self { partitions: 16, keep_records: 100_000, keep_bytes: 64 << 20, keep_ms: 7 * 86_400_000 }
+        Self { partitions: 16, keep_records: 100_000, keep_bytes: 64 << 20, keep_ms: 7 * 86_400_000, drop_unread: None }
     }
 }
 
@@ -105,7 +129,9 @@ impl Topic {
         change: impl Fn(&mut TopicOptions),
     ) -> Result<Self, Error> {
         let change_and_check = move |options: &mut TopicOptions| {
+            let stored_setting = options.drop_unread;
             change(options);
+            options.drop_unread = options.drop_unread.or(stored_setting).or(Some(!options.has_default_limits()));
             check_slots("partitions", options.partitions)?;
             let lowest_limit = options.keep_records.min(options.keep_bytes).min(options.keep_ms);
             require(lowest_limit > 0, "retention limits must be above 0")
@@ -142,7 +168,7 @@ impl Topic {
     /// Atomically appends up to [`MAX_BATCH`](crate::store::MAX_BATCH) records and returns the first offset.
     ///
     /// # Errors
-    /// [`Error::TooLarge`], [`Error::NoSuch`] or [`Error::Contended`]; nothing was appended.
+    /// [`Error::TopicFull`], [`Error::TooLarge`], [`Error::NoSuch`] or [`Error::Contended`]; nothing was appended.
     pub async fn append(&self, partition: u32, records: &[Record]) -> Result<u64, Error> {
         txn::check_batch(records.len())?;
         self.trim_and_append(partition, records).await
@@ -179,7 +205,10 @@ impl Topic {
             let mut extent = extent.kvs.first().map(decode::<Extent>).transpose()?.unwrap_or_default();
 
             let before = extent.offsets();
-            extent.append_and_apply_retention(records.len() as u64, bytes as u64, prefix.store.wall_ms(), &limits);
+            let addition =
+                Addition { records: records.len() as u64, bytes: bytes as u64, now_ms: prefix.store.wall_ms() };
+            let same_groups = self.make_room(partition, &mut extent, addition, &limits).await?;
+            extent.append(addition, &limits);
             if extent.offsets() == before {
                 // Nothing to append or to drop.
                 return Ok(before.end);
@@ -196,6 +225,7 @@ impl Topic {
                 // A delayed write must not delete records after their limit was raised.
                 conditions
                     .push(txn::written_at(prefix.key("about"), about.kvs.first().map_or(0, |kv| kv.mod_revision)));
+                conditions.extend(same_groups);
                 writes.push(txn::delete(self.record_keys(partition, dropped)));
             }
             let is_committed = prefix.write(conditions, writes).await?.is_some();
@@ -203,6 +233,30 @@ impl Topic {
                 return Ok(before.end);
             }
             attempts.back_off(&*prefix.store).await?;
+        }
+    }
+
+    /// Drops from `extent` what the limits require, as far as the groups allow. If it had to ask the groups, it returns
+    /// the condition under which their answer still holds.
+    async fn make_room(
+        &self,
+        partition: u32,
+        extent: &mut Extent,
+        addition: Addition,
+        limits: &TopicOptions,
+    ) -> Result<Option<Compare>, Error> {
+        // Most appends drop nothing, and need not read the groups.
+        let needs_groups = limits.drop_unread == Some(false) && extent.next_drop(addition, limits) > 0;
+        let readers = if needs_groups { Some(self.readers(partition).await?) } else { None };
+        let (slowest, same_groups) = readers.map(|readers| (readers.slowest, readers.are_unchanged)).unzip();
+        let slowest = slowest.flatten();
+
+        extent.apply_retention(addition, limits, slowest.as_ref().map_or(u64::MAX, |(committed, _)| *committed));
+        match slowest {
+            Some((_, group)) if addition.records > 0 && extent.is_too_full_for(addition, limits) => {
+                Err(Error::TopicFull { partition, group })
+            }
+            _ => Ok(same_groups),
         }
     }
 

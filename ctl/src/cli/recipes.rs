@@ -178,6 +178,9 @@ pub(crate) enum Topic {
         /// Maximum age of a record [new topic: 168h]
         #[arg(long, value_parser = value::duration)]
         keep_for: Option<Duration>,
+        /// Also drop records that a group has not committed, instead of refusing appends [new topic: true if a limit is changed]
+        #[arg(long, default_missing_value = "true", num_args = 0..=1, require_equals = true, value_parser = value::boolean)]
+        drop_unread: Option<bool>,
     },
     /// Append a value, or each non-blank line of the standard input, to the partition of a key
     Append {
@@ -194,7 +197,7 @@ Examples:
 
 The program reads up to 64 records of one partition from its standard input, one per line. They are committed if it succeeds.
 It gets CONCLAVE_TOPIC_PARTITION, CONCLAVE_TOPIC_OFFSET and CONCLAVE_TOPIC_TOKEN.
-Without a program, records are committed once they are printed, so a reader that crashes loses them.")]
+Without a program, records are committed once they are printed, so a pipe needs --at-most-once or --count.")]
     #[command(mut_arg("count", |count| count.help("Exit after this many records are committed")))]
     #[command(mut_arg("words", |words| words.required(false)))]
     Consume {
@@ -203,6 +206,9 @@ Without a program, records are committed once they are printed, so a reader that
         /// Delay before a failed batch runs again; other partitions continue meanwhile
         #[arg(long, default_value = "5s", value_parser = value::duration)]
         retry_in: Duration,
+        /// Allow printing into a pipe, although its reader loses records if it crashes
+        #[arg(long, conflicts_with = "words")]
+        at_most_once: bool,
         #[command(flatten)]
         program: Program,
     },
@@ -210,6 +216,8 @@ Without a program, records are committed once they are printed, so a reader that
     Status { name: String, group: Option<String> },
     /// Set the offset of a group in a partition
     Seek { name: String, group: String, partition: u32, offset: u64 },
+    /// Remove a group that has no consumer, so that the topic no longer keeps records for it
+    RemoveGroup { name: String, group: String },
     /// Delete expired records from partitions that get no appends
     Trim { name: String },
 }

@@ -41,11 +41,6 @@ pub(super) async fn run(
     let has_program = !program.words.is_empty();
     if has_program {
         check_executable(&program.words)?;
-    } else if is_output_piped() {
-        warn(format_args!(
-            "records are committed once they are in the pipe, so its reader loses them if it crashes; \
-             add `-- PROGRAM` to handle each at least once"
-        ));
     }
 
     let config = &context.invocation.config;
@@ -84,8 +79,22 @@ pub(super) async fn run(
     .await
 }
 
-fn is_output_piped() -> bool {
-    fstat(io::stdout()).is_ok_and(|output| FileType::from_raw_mode(output.st_mode) == FileType::Fifo)
+/// Fails if printed records would be committed while they only wait in a pipe. With `--count` it only warns, because a
+/// script reads a few records that way.
+pub(super) fn refuse_pipe(program: &Program) -> Result<(), Failure> {
+    const RISK: &str = "records are committed once they are in the pipe, so its reader loses them if it crashes";
+    const ADVICE: &str = "`-- PROGRAM` to handle each at least once, or --at-most-once to accept the loss";
+
+    // Some shells and runtimes connect their children with sockets instead of pipes.
+    let output_type = fstat(io::stdout()).map(|output| FileType::from_raw_mode(output.st_mode));
+    if !program.words.is_empty() || !matches!(output_type, Ok(FileType::Fifo | FileType::Socket)) {
+        return Ok(());
+    }
+    if program.count.is_none() {
+        return Err(Failure::bad_args(RISK).hint(format!("Add {ADVICE}.")));
+    }
+    warn(format_args!("{RISK}; add {ADVICE}"));
+    Ok(())
 }
 
 /// Formats each record as one line.

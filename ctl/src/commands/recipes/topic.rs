@@ -1,44 +1,52 @@
 //! `topic`: creates topics, appends records, and shows or moves the offsets of groups.
 
-use conclave_client::topic::{Record, Topic, TopicOptions};
+use conclave_client::{
+    Error,
+    topic::{Record, Topic, TopicOptions},
+};
 
 use super::{RecipeContext, bytes, consume, duration_argument, each_batch, show};
-use crate::{cli::recipes::Topic as Command, failure::Failure};
+use crate::{cli::recipes::Topic as Command, failure::Failure, print::shell_word};
 
 pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(), Failure> {
     let open = async |name: String| Topic::open(&context.client, &name).await;
     match command {
-        Command::Create { name, partitions, keep_records, keep_bytes, keep_for } => {
+        Command::Create { name, partitions, keep_records, keep_bytes, keep_for, drop_unread } => {
             let keep_ms = keep_for.map(|time| time.as_millis().try_into().unwrap_or(u64::MAX));
             let apply_flags = |options: &mut TopicOptions| {
                 options.partitions = partitions.unwrap_or(options.partitions);
                 options.keep_records = keep_records.unwrap_or(options.keep_records);
                 options.keep_bytes = keep_bytes.unwrap_or(options.keep_bytes);
                 options.keep_ms = keep_ms.unwrap_or(options.keep_ms);
+                options.drop_unread = drop_unread;
             };
             let options = Topic::configure(&context.client, &name, apply_flags).await?.options();
             eprintln!(
-                "The topic now has --partitions={} --keep-records={} --keep-bytes={} --keep-for={}",
+                "The topic now has --partitions={} --keep-records={} --keep-bytes={} --keep-for={} --drop-unread={}",
                 options.partitions,
                 options.keep_records,
                 options.keep_bytes,
-                duration_argument(options.keep_ms)
+                duration_argument(options.keep_ms),
+                options.drop_unread == Some(true)
             );
         }
         Command::Append { name, record_key, value } => {
-            let topic = open(name).await?;
+            let topic = open(name.clone()).await?;
             let key = bytes(record_key);
             let partition = topic.partition_of(&key);
             each_batch(value, async |values| {
                 let records: Vec<_> = values.into_iter().map(|value| Record::new(key.clone(), value)).collect();
-                let first = topic.append(partition, &records).await?;
+                let first = topic.append(partition, &records).await.map_err(|error| append_failure(&name, error))?;
                 (first..)
                     .take(records.len())
                     .try_for_each(|offset| show!(context, partition = partition, offset = offset))
             })
             .await?;
         }
-        Command::Consume { name, group, retry_in, program } => {
+        Command::Consume { name, group, retry_in, at_most_once, program } => {
+            if !at_most_once {
+                consume::refuse_pipe(&program)?;
+            }
             consume::run(context, &name, &group, retry_in, &program).await?;
         }
         Command::Status { name, group } => {
@@ -67,7 +75,17 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
             open(name).await?.seek(&group, partition, offset).await?;
             eprintln!("The group now continues at offset {offset} of partition {partition}");
         }
+        Command::RemoveGroup { name, group } => open(name).await?.remove_group(&group).await?,
         Command::Trim { name } => open(name).await?.trim().await?,
     }
     Ok(())
+}
+
+fn append_failure(topic: &str, error: Error) -> Failure {
+    let Error::TopicFull { group, .. } = &error else { return error.into() };
+    let [topic, group] = [topic, group].map(|name| shell_word(name.as_bytes()));
+    Failure::from(error).hint(format!(
+        "Run the group's consumers, or raise the topic's limits. If the group is no longer needed, run \
+         `conclavectl topic remove-group {topic} {group}`."
+    ))
 }
