@@ -1,10 +1,14 @@
 //! Command failures: etcdctl's message and exit code, followed by hints.
 
-use std::{fmt, io};
+use std::{error::Error as _, fmt, io};
 
 use conclave_backup::{BackupError, ErrorKind};
+use tonic::{Code, Status};
 
-use crate::print::escaped;
+use crate::{
+    print::escaped,
+    server_error::{Direction, Kind, ServerError},
+};
 
 /// Exit codes, as scripts around etcdctl test them.
 pub(crate) mod code {
@@ -36,6 +40,8 @@ pub(crate) struct Failure {
     /// `None` if there is nothing to print, for example because the command has printed the error itself.
     text: Option<String>,
     hints: Vec<String>,
+    /// The error of the server or the connection that caused this.
+    status: Option<Box<Status>>,
     /// What a timeout's text does not say: the last attempt's error.
     pub(crate) cause: Option<String>,
     /// A long-running command can continue with a new session.
@@ -48,9 +54,18 @@ pub(crate) struct Failure {
 
 impl Failure {
     pub(crate) fn new(code: i32, text: impl Into<String>) -> Self {
-        let text = text.into();
-        let hints = hint_for(&text).into_iter().map(str::to_owned).collect();
-        Self { text: Some(text), hints, ..Self::silent(code) }
+        Self { text: Some(text.into()), ..Self::silent(code) }
+    }
+
+    /// Records the status that the text describes, and adds the hint for it.
+    pub(crate) fn caused_by(mut self, status: &Status) -> Self {
+        self.hints.extend(hint_for(status).map(str::to_owned));
+        Self { status: Some(Box::new(status.clone())), ..self }
+    }
+
+    /// Whether the connection failed, as when one side refuses the other's certificate.
+    pub(crate) fn is_lost_connection(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.source().is_some())
     }
 
     pub(crate) fn bad_args(text: impl Into<String>) -> Self {
@@ -63,6 +78,7 @@ impl Failure {
             code,
             text: None,
             hints: Vec::new(),
+            status: None,
             cause: None,
             is_retryable: false,
             is_refused_login: false,
@@ -103,6 +119,12 @@ impl Failure {
     }
 }
 
+impl ServerError for Failure {
+    fn reply(&self) -> Option<(Code, &str)> {
+        self.status.as_ref()?.reply()
+    }
+}
+
 impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Self {
         let code = match error.kind {
@@ -134,73 +156,72 @@ impl fmt::Display for Failure {
 const TIMEOUT_HINT: &str = "No majority agreed in time; the change may or may not have happened. `conclavectl status` \
                             shows which members respond.";
 
-/// (error substring, hint) pairs. The first match wins.
-const HINTS: &[(&str, &str)] = &[
+const HINTS: &[(Kind, &str)] = &[
     (
-        "mvcc: database space exceeded",
+        Kind::NoSpace,
         "Writes are rejected until space is free. Delete any unneeded keys or znodes, and read the revision from \
          `conclavectl status`. Then run `conclavectl compaction REVISION`, `conclavectl defrag --cluster` and \
          `conclavectl alarm disarm`.",
     ),
     (
-        "required revision has been compacted",
+        Kind::Compacted,
         "That part of the history is gone. Leave out --rev for the newest state, and start watches from its revision.",
     ),
+    (Kind::FutureRev, "The store has not reached that revision; `conclavectl status` shows it."),
     (
-        "required revision is a future revision",
-        "The store has not reached that revision; `conclavectl status` shows it.",
-    ),
-    (
-        "etcdserver: no leader",
+        Kind::NoLeader,
         "The cluster has no leader: most members must run and reach each other. `conclavectl status` shows which members respond.",
     ),
     (
-        "etcdserver: not leader",
+        Kind::NotLeader,
         "Only the leader can do this: name all members with --endpoints; `conclavectl status` shows the leader.",
     ),
-    ("etcdserver: request timed out", TIMEOUT_HINT),
-    ("code = DeadlineExceeded", TIMEOUT_HINT),
+    (Kind::Timeout, TIMEOUT_HINT),
+    (Kind::TimeoutDueToLeaderFail, TIMEOUT_HINT),
+    (Kind::TimeoutDueToConnectionLost, TIMEOUT_HINT),
+    (Kind::TimeoutWaitAppliedIndex, TIMEOUT_HINT),
+    (Kind::TimeoutLeaderTransfer, TIMEOUT_HINT),
     (
-        "requested lease not found",
+        Kind::LeaseNotFound,
         "A lease ends when it is not renewed in time; `conclavectl lease list` shows the current leases.",
     ),
-    ("request is too large", "Raise --max-request-bytes on all members, or store less under one key."),
-    ("too many operations in txn", "Raise --max-txn-ops on all members, or split the transaction."),
-    ("user name is empty", "Authentication is enabled: use --user NAME:PASSWORD."),
-    ("invalid auth token", "The token may have expired. For an issuer's token, the member's log names the cause."),
+    (Kind::RequestTooLarge, "Raise --max-request-bytes on all members, or store less under one key."),
+    (Kind::TooManyOps, "Raise --max-txn-ops on all members, or split the transaction."),
+    (Kind::UserEmpty, "Authentication is enabled: use --user NAME:PASSWORD."),
+    (Kind::InvalidAuthToken, "The token may have expired. For an issuer's token, the member's log names the cause."),
+    (Kind::AuthFailed, "Check --user and --password; names and passwords are case-sensitive."),
     (
-        "authentication failed, invalid user ID or password",
-        "Check --user and --password; names and passwords are case-sensitive.",
-    ),
-    (
-        "permission denied",
+        Kind::PermissionDenied,
         "An administrator can grant access with `conclavectl role grant-permission ROLE readwrite KEY`.",
     ),
-    ("can only promote a learner member which is in sync", "It is still catching up: try again in a moment."),
-    ("not enough started members", "Start the member that was added last, or remove it, before changing more."),
+    (Kind::LearnerNotReady, "It is still catching up: try again in a moment."),
+    (Kind::MemberNotEnoughStarted, "Start the member that was added last, or remove it, before changing more."),
     (
-        "etcdserver: unhealthy cluster",
+        Kind::Unhealthy,
         "Voters must have been connected for five seconds. Check them with `conclavectl status`, then try again.",
     ),
     (
-        "read replicas need feature level",
+        Kind::ReadReplicasNotEnabled,
         "A new cluster reaches that level once all its initial members run. Start or remove any that is down.",
     ),
-    ("too many learner members", "Promote or remove the existing learner, or raise --max-learners."),
-    ("Peer URLs already exists", "A member with this URL is listed by `conclavectl member list`."),
-    ("etcdserver: member not found", "`conclavectl member list` shows the members and their ids (hexadecimal)."),
-    (
-        "etcdserver: corrupt cluster",
-        "Members disagree about their data; compare `conclavectl endpoint hashkv --cluster`.",
-    ),
-    ("received message larger than max", "Raise --max-recv-bytes, or ask for less with --limit."),
-    ("trying to send message larger than max", "Raise --max-request-bytes here, and on all members."),
-    ("tree already holds znodes", "`conclavectl zookeeper ls /` shows them. --replace deletes them."),
-    ("code = Unimplemented", "This server does not support the request."),
+    (Kind::TooManyLearners, "Promote or remove the existing learner, or raise --max-learners."),
+    (Kind::PeerURLExist, "A member with this URL is listed by `conclavectl member list`."),
+    (Kind::MemberNotFound, "`conclavectl member list` shows the members and their ids (hexadecimal)."),
+    (Kind::Corrupt, "Members disagree about their data; compare `conclavectl endpoint hashkv --cluster`."),
+    (Kind::ZnodesExist, "`conclavectl zookeeper ls /` shows them. --replace deletes them."),
 ];
 
-fn hint_for(text: &str) -> Option<&'static str> {
-    HINTS.iter().find(|(part, _)| text.contains(part)).map(|(_, hint)| *hint)
+fn hint_for(status: &Status) -> Option<&'static str> {
+    if let Some((_, hint)) = HINTS.iter().find(|(kind, _)| status.is(*kind)) {
+        return Some(hint);
+    }
+    match (status.oversized_message(), status.code()) {
+        (Some(Direction::Receiving), _) => Some("Raise --max-recv-bytes, or ask for less with --limit."),
+        (Some(Direction::Sending), _) => Some("Raise --max-request-bytes here, and on all members."),
+        (None, Code::DeadlineExceeded) => Some(TIMEOUT_HINT),
+        (None, Code::Unimplemented) => Some("This server does not support the request."),
+        (None, _) => None,
+    }
 }
 
 #[cfg(test)]
@@ -209,7 +230,8 @@ mod tests {
 
     #[test]
     fn the_first_line_matches_etcdctl_and_the_hint_follows() {
-        let failure = Failure::new(code::ERROR, "etcdserver: mvcc: database space exceeded");
+        let status = Status::resource_exhausted(Kind::NoSpace.text());
+        let failure = Failure::new(code::ERROR, status.message()).caused_by(&status);
         let displayed = failure.to_string();
         let mut lines = displayed.lines();
         assert_eq!(lines.next(), Some("Error: etcdserver: mvcc: database space exceeded"));

@@ -7,6 +7,7 @@
 //! | `client` | Connections, logins and retries |
 //! | `contexts` | Named endpoints and credentials from the user's configuration file |
 //! | `input`, `print`, `failure` | Line-oriented input; the five output formats; error messages and exit codes |
+//! | `server_error` | Tells which error a server returned |
 //! | `supervisor` | Runs other programs, so that they do not outlive this process |
 //! | `consul`, `zookeeper` | Read the data and configuration of those systems; `consul` also replaces Consul's agent |
 //!
@@ -20,6 +21,7 @@ mod contexts;
 mod failure;
 mod input;
 mod print;
+mod server_error;
 mod supervisor;
 mod zookeeper;
 

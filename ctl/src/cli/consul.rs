@@ -106,7 +106,7 @@ pub(crate) struct ConsulImport {
     #[arg(long, value_name = "URLS", value_delimiter = ',', required = true)]
     pub(crate) to: Vec<String>,
     /// Copy only the keys with this prefix, and no nodes or services
-    #[arg(long, value_name = "PREFIX")]
+    #[arg(long, value_name = "PREFIX", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) key_prefix: Option<String>,
     /// Copy only nodes and services
     #[arg(long)]

@@ -106,7 +106,7 @@ pub(crate) struct Del {
     /// KEY, and optionally where a range ends (exclusive)
     #[arg(value_name = "KEY [RANGE_END]")]
     pub(crate) args: Vec<OsString>,
-    /// All keys that begin with KEY
+    /// All keys that begin with KEY, which must not be empty
     #[arg(long)]
     pub(crate) prefix: bool,
     /// Print the deleted keys and values

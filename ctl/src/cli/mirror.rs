@@ -64,11 +64,11 @@ pub(crate) struct Ends {
     #[arg(value_name = "DESTINATION")]
     pub(crate) args: Vec<String>,
     /// Mirror only keys with this prefix
-    #[arg(long, default_value = "")]
-    pub(crate) prefix: OsString,
+    #[arg(long)]
+    pub(crate) prefix: Option<OsString>,
     /// Prefix that replaces --prefix at the destination
-    #[arg(long, default_value = "")]
-    pub(crate) dest_prefix: OsString,
+    #[arg(long)]
+    pub(crate) dest_prefix: Option<OsString>,
     /// Strip --prefix from keys at the destination
     #[arg(long)]
     pub(crate) no_dest_prefix: bool,

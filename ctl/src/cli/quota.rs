@@ -7,11 +7,11 @@ use clap::{Args, Subcommand};
 /// `quota`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Quota {
-    /// Set the quota of a prefix; existing keys count towards it
+    /// Set the quota of a prefix, or change only the given limits; existing keys count towards it
     #[command(after_help = "\
 Examples:
   conclavectl quota set /team-a/ --keys=10000 --bytes=64MiB
-  conclavectl quota set /team-a/ --writes=100      per second and member; removes the other limits")]
+  conclavectl quota set /team-a/ --writes=100      per second and member; keeps the other limits")]
     Set(QuotaLimits),
     /// List quotas and their usage
     List,
@@ -41,14 +41,14 @@ pub(crate) struct QuotaLimits {
     #[arg(value_name = "PREFIX")]
     pub(crate) prefix: OsString,
     /// Maximum number of keys; 0 for no limit
-    #[arg(long, default_value = "0")]
-    pub(crate) keys: u64,
+    #[arg(long)]
+    pub(crate) keys: Option<u64>,
     /// Maximum size of keys and values, such as 1000, 64KiB or 1GiB; 0 for no limit
-    #[arg(long, default_value = "0", value_parser = bytes)]
-    pub(crate) bytes: u64,
+    #[arg(long, value_parser = bytes)]
+    pub(crate) bytes: Option<u64>,
     /// Maximum writes per second at each member; 0 for no limit
-    #[arg(long, default_value = "0")]
-    pub(crate) writes: u32,
+    #[arg(long)]
+    pub(crate) writes: Option<u32>,
 }
 
 /// Returns the value of `SetStorageQuotaRequest.bytes`.

@@ -119,7 +119,7 @@ pub(crate) struct ServiceInstance {
     #[arg(long, value_name = "URL", value_parser = probe::target)]
     pub(crate) check: Option<Check>,
     /// Withdraw an instance that is not managed when checks have failed for this long [default: 10s]
-    #[arg(long, alias = "patience", value_parser = value::duration, requires = "check")]
+    #[arg(long, value_parser = value::duration, requires = "check")]
     pub(crate) withdraw_after: Option<Duration>,
     /// Remove the registration when checks have failed for this long [default: never]
     #[arg(long, value_parser = value::duration, requires = "checks")]

@@ -18,6 +18,7 @@ use super::{Client, CredentialFile, Credentials, MAX_ATTEMPTS, PasswordFile, bal
 use crate::{
     failure::{Failure, code},
     print::{escaped, warn},
+    server_error::{Kind, ServerError},
 };
 
 /// Initial delay after no endpoint could be connected to. Doubles up to `MAX_PAUSE`.
@@ -29,7 +30,6 @@ const RESEND_PAUSE: Duration = Duration::from_millis(25);
 const REPLACEMENT_WAIT: Duration = Duration::from_secs(3);
 /// Further delay after a refused login, because each one costs the member a slow password check.
 const REFUSED_LOGIN_PAUSE: Duration = Duration::from_secs(1);
-const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
 /// The version of the API that this client was written for; etcd logs and counts it.
 const API_VERSION: &str = "3.7";
 
@@ -99,6 +99,7 @@ impl From<conclave_client::Error> for Fault {
             Error::Deadline => Self::Deadline { connect_error: None },
             Error::Login(text) => Self::Login(Status::invalid_argument(text)),
             Error::Refused { code, text } => Self::Status(Status::new(code, text)),
+            Error::Compacted => Self::Status(Status::out_of_range(Kind::Compacted.text())),
             other => Self::Rejected(other.to_string()),
         }
     }
@@ -108,6 +109,15 @@ impl From<conclave_client::Error> for Fault {
 impl From<Fault> for Failure {
     fn from(fault: Fault) -> Self {
         fault.failure(code::ERROR)
+    }
+}
+
+impl ServerError for Fault {
+    fn reply(&self) -> Option<(Code, &str)> {
+        match self {
+            Self::Status(status) | Self::Login(status) => status.reply(),
+            Self::Deadline { .. } | Self::Rejected(_) => None,
+        }
     }
 }
 
@@ -147,7 +157,8 @@ impl Fault {
                 "A member accepted the request but did not respond in time; a write may still have been applied. \
                  Check `conclavectl status`, or raise --command-timeout.",
             ),
-            Self::Status(_) | Self::Login(_) | Self::Rejected(_) => failure,
+            Self::Status(status) | Self::Login(status) => failure.caused_by(status),
+            Self::Rejected(_) => failure,
         }
     }
 
@@ -162,18 +173,14 @@ impl Fault {
 
     /// Whether a long-running command can continue with a new session.
     fn is_retryable(&self) -> bool {
-        // etcd's lock services report every error with the code `Unknown`, so only the text identifies these.
-        const TRANSIENT_ERRORS: [&str; 5] = [
-            TOO_MANY_REQUESTS,
-            "etcdserver: requested lease not found",
-            "mutex: session is expired",
-            "election: not leader",
-            "context canceled",
-        ];
+        const TRANSIENT_ERRORS: [Kind; 4] =
+            [Kind::RequestTooManyRequests, Kind::LeaseNotFound, Kind::SessionExpired, Kind::ElectionNotLeader];
+        // Go's own error, which etcd's lock services return with the code `Unknown` when the member stops.
+        const CANCELLED: &str = "context canceled";
         match self {
             Self::Deadline { .. } => true,
             Self::Status(status) => {
-                self.is_unavailable() || TRANSIENT_ERRORS.iter().any(|text| status.message().starts_with(text))
+                self.is_unavailable() || status.is_any(&TRANSIENT_ERRORS) || status.message() == CANCELLED
             }
             Self::Login(_) | Self::Rejected(_) => false,
         }
@@ -234,7 +241,7 @@ fn ascii(token: String) -> Result<AsciiMetadataValue, Fault> {
 
 /// Whether a login failed for a reason other than its credentials.
 fn is_down_or_busy(status: &Status) -> bool {
-    is_member_down(status) || status.message().starts_with(TOO_MANY_REQUESTS)
+    is_member_down(status) || status.is(Kind::RequestTooManyRequests)
 }
 
 /// Logs in with the newest of the file's values that the member accepts.
@@ -310,7 +317,7 @@ impl Client {
             }
             // The token is stale. Dropping the token and the connection makes `connected` log in again. If the new token
             // is rejected too, another login would not help, so the error is returned below.
-            if !has_renewed_token && self.can_reauthenticate(status.message()) {
+            if !has_renewed_token && self.can_reauthenticate(&status) {
                 self.token = None;
                 self.replacement = self.connection.take();
                 has_renewed_token = true;
@@ -377,9 +384,8 @@ impl Client {
     }
 
     /// Whether this error says that the token is stale, and there is a way to get a new one.
-    pub(crate) fn can_reauthenticate(&self, error: &str) -> bool {
-        let stale = ["invalid auth token", "revision of auth store is old", "user name is empty"];
-        self.config.logs_in() && stale.iter().any(|text| error.ends_with(text))
+    pub(crate) fn can_reauthenticate(&self, error: &impl ServerError) -> bool {
+        self.config.logs_in() && error.is_any(&[Kind::InvalidAuthToken, Kind::AuthOldRevision, Kind::UserEmpty])
     }
 
     /// Wraps a message with the timeout, API version and auth token.
@@ -523,7 +529,7 @@ impl Client {
         match deadline.limit(AuthClient::new(channel.clone()).authenticate(request)).await {
             None => Err(self.deadline_fault()),
             Some(Ok(response)) => ascii(response.into_inner().token).map(Some),
-            Some(Err(status)) if status.message() == "etcdserver: authentication is not enabled" => Ok(None),
+            Some(Err(status)) if status.is(Kind::AuthNotEnabled) => Ok(None),
             Some(Err(status)) => Err(Fault::Login(status)),
         }
     }
@@ -549,7 +555,7 @@ impl Client {
 
     /// Prepares to reopen a stream that ended with `fault`: with a new token if that was stale, or else at a healthy member.
     pub(crate) async fn prepare_reconnect(&mut self, fault: &Fault) {
-        if self.can_reauthenticate(&fault.text()) {
+        if self.can_reauthenticate(fault) {
             self.token = None;
             self.replacement = self.connection.take();
         } else if let (Some(failed), None) = (&self.connection, &self.replacement) {

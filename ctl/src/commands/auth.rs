@@ -8,6 +8,7 @@ use crate::{
     client::{Client, Fault, Repeat},
     failure::Failure,
     print::{Printable, Users, emit},
+    server_error::{Kind, ServerError},
 };
 
 pub(super) async fn run(globals: &Globals, command: &Auth) -> Result<(), Failure> {
@@ -41,7 +42,7 @@ pub(super) async fn run(globals: &Globals, command: &Auth) -> Result<(), Failure
 async fn enable(client: &mut Client) -> Result<(), Fault> {
     let root = || "root".to_owned();
     match rpc!(*client, Repeat::No, AuthClient.auth_enable, pb::AuthEnableRequest {}) {
-        Err(Fault::Status(status)) if status.message() == "etcdserver: root user does not have root role" => {}
+        Err(fault) if fault.is(Kind::RootRoleNotExist) => {}
         other => return other.map(drop),
     }
     rpc!(*client, Repeat::No, AuthClient.role_add, pb::AuthRoleAddRequest { name: root() })?;

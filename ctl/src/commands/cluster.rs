@@ -14,6 +14,7 @@ use crate::{
     client::{Client, Endpoint, Fault, Repeat},
     failure::{Failure, code},
     print::{Format, draw, emit, escaped, warn},
+    server_error::{Kind, ServerError},
 };
 
 pub(super) async fn run(globals: &Globals, command: Cluster) -> Result<(), Failure> {
@@ -214,7 +215,7 @@ async fn replace_in_place(invocation: &Invocation, name: &str) -> Result<(), Fai
         let request = pb::MemberAddRequest { peer_ur_ls: lost.peer_ur_ls.clone(), is_learner: false };
         match rpc!(leader, Repeat::No, ClusterClient.member_add, request) {
             Ok(_) => break,
-            Err(Fault::Status(status)) if status.message().ends_with("unhealthy cluster") && Instant::now() < until => {
+            Err(fault) if fault.is(Kind::Unhealthy) && Instant::now() < until => {
                 tokio::time::sleep(LEADER_POLL_INTERVAL).await;
             }
             Err(fault) => {

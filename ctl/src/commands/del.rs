@@ -31,6 +31,10 @@ pub(super) fn request(args: Del) -> Result<pb::DeleteRangeRequest, Failure> {
     let mut words = args.args.into_iter();
     let key = words.next().expect("counted above");
     let end = words.next();
+    if args.prefix && key.is_empty() && end.is_none() {
+        return Err(Failure::bad_args("the prefix is empty, so this would delete every key")
+            .hint("Check for an unset variable. If you mean every key, use `conclavectl del --from-key ''`."));
+    }
     if let (Some(end), Span::Given, false) = (&end, span, args.range) {
         eprintln!(
             "Warning: Keys between {} and {} will be deleted. Please interrupt the command within next 2 seconds to \

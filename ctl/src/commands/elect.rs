@@ -75,7 +75,7 @@ async fn observe(invocation: &Invocation, name: OsString) -> Result<(), Failure>
             Err(ObserveError::Stream(fault)) => fault,
             Err(ObserveError::Output(failure)) => return Err(failure),
         };
-        if !fault.is_unavailable() && !client.can_reauthenticate(&fault.text()) {
+        if !fault.is_unavailable() && !client.can_reauthenticate(&fault) {
             return Err(fault.into());
         }
         warn(format_args!("{}; reconnecting", fault.text()));

@@ -14,6 +14,7 @@ use crate::{
     client::{Client, Deadline, Endpoint, Fault, Repeat},
     failure::{Failure, code},
     print::{Health, Printable, duration},
+    server_error::{Kind, ServerError},
 };
 
 pub(super) async fn run(globals: &Globals, args: &EndpointArgs) -> Result<(), Failure> {
@@ -79,7 +80,7 @@ async fn check_health(mut client: Client) -> Health {
 
     // As in etcdctl, a denied read counts as a success. An empty `error` means that the member is healthy.
     let error = match read {
-        Err(fault) if fault.text() != "etcdserver: permission denied" => fault.text(),
+        Err(fault) if !fault.is(Kind::PermissionDenied) => fault.text(),
         _ => match alarms(&mut client, deadline).await {
             Ok(response) => describe_alarms(&response.alarms),
             Err(_) => "Unable to fetch the alarm list".to_owned(),

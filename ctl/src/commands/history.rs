@@ -25,6 +25,7 @@ use crate::{
     client::{Client, Deadline, Fault, Repeat},
     failure::Failure,
     print::{Format, Paint, Palette, display, emit, humanize},
+    server_error::{Kind, ServerError},
 };
 
 /// Interval between watch progress requests.
@@ -103,10 +104,6 @@ struct HistoryReader {
     remaining: usize,
 }
 
-pub(super) fn is_compacted(fault: &Fault) -> bool {
-    matches!(fault, Fault::Status(status) if status.message() == "etcdserver: mvcc: required revision has been compacted")
-}
-
 impl HistoryReader {
     /// Reads the key at `revision`, where 0 means the latest. Returns the key if it existed then, and the store's
     /// current revision.
@@ -134,7 +131,7 @@ impl HistoryReader {
             }
             current = match self.read_at(until).await {
                 Ok((before, _)) => before,
-                Err(fault) if is_compacted(&fault) => return Ok(Reached::End(End::Compacted)),
+                Err(fault) if fault.is(Kind::Compacted) => return Ok(Reached::End(End::Compacted)),
                 Err(fault) => return Err(fault.into()),
             };
         }

@@ -138,7 +138,7 @@ async fn renew_until_expired(
                 Err(Fault::Deadline { .. }) if was_renewed => return Ok(()),
                 Err(fault @ Fault::Deadline { .. }) => return Err(fault.failure(code::BAD_CONNECTION)),
                 // Only connection, election and stale token errors are retried.
-                Err(fault) if fault.is_unavailable() || client.can_reauthenticate(&fault.text()) => break fault,
+                Err(fault) if fault.is_unavailable() || client.can_reauthenticate(&fault) => break fault,
                 Err(fault) => return Err(fault.failure(code::BAD_CONNECTION)),
             }
         };

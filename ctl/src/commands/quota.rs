@@ -6,7 +6,7 @@ use serde_json::json;
 use super::{Invocation, bytes, rpc};
 use crate::{
     cli::{Globals, Quota, QuotaLimits},
-    client::Repeat,
+    client::{Client, Repeat},
     failure::Failure,
     print::{Format, draw, emit, humanize, quote},
 };
@@ -33,14 +33,7 @@ pub(super) async fn run(globals: &Globals, command: Quota) -> Result<(), Failure
             rpc!(client, Repeat::Yes, AdminClient.set_storage_quota, request)?;
             return show_storage(size, is_json);
         }
-        Quota::Set(QuotaLimits { prefix, keys, bytes: size, writes }) => {
-            if (keys, size, writes) == (0, 0, 0) {
-                return Err(Failure::bad_args("quota set needs at least one of --keys, --bytes and --writes")
-                    .hint("To remove a quota, use `conclavectl quota remove PREFIX`."));
-            }
-            let prefix = bytes(prefix);
-            (admin::Quota { prefix, max_keys: keys, max_bytes: size, max_writes: writes, ..Default::default() }, false)
-        }
+        Quota::Set(limits) => (changed_quota(&mut client, limits).await?, false),
         Quota::Remove { prefix } => (admin::Quota { prefix: bytes(prefix), ..Default::default() }, true),
     };
     let request = admin::SetQuotaRequest { quota: Some(quota), remove };
@@ -50,6 +43,23 @@ pub(super) async fn run(globals: &Globals, command: Quota) -> Result<(), Failure
         Some(quota) => show(&[quota], is_json),
         None => Ok(()),
     }
+}
+
+/// Returns the prefix's quota with the given limits in place of its present ones.
+async fn changed_quota(client: &mut Client, limits: QuotaLimits) -> Result<admin::Quota, Failure> {
+    let prefix = bytes(limits.prefix);
+    let quotas = rpc!(*client, Repeat::Yes, AdminClient.quotas, admin::QuotasRequest {})?.quotas;
+    let present = quotas.into_iter().find(|quota| quota.prefix == prefix).unwrap_or_default();
+
+    let max_keys = limits.keys.unwrap_or(present.max_keys);
+    let max_bytes = limits.bytes.unwrap_or(present.max_bytes);
+    let max_writes = limits.writes.unwrap_or(present.max_writes);
+    let names_no_limit = (limits.keys, limits.bytes, limits.writes) == (None, None, None);
+    if names_no_limit || (max_keys, max_bytes, max_writes) == (0, 0, 0) {
+        return Err(Failure::bad_args("quota set needs at least one of --keys, --bytes and --writes above 0")
+            .hint("To remove a quota, use `conclavectl quota remove PREFIX`."));
+    }
+    Ok(admin::Quota { prefix, max_keys, max_bytes, max_writes, ..Default::default() })
 }
 
 /// Prints the storage quota. `bytes` is 0 if it is unset, and negative if it is unlimited.

@@ -128,7 +128,7 @@ pub(super) fn failure(error: &RestoreFailed) -> Failure {
 fn text_report(source: &str, restored: &Restored, options: &Restore) -> String {
     // `snapshot` describes the file. `origin` has the old cluster's ID and the point that was restored, and
     // `origin.began` is the new cluster's first revision.
-    let Restored { cluster, member, members, origin, held: snapshot } = restored;
+    let Restored { cluster, member, members, origin, held: snapshot, .. } = restored;
     // etcd's format does not record the cluster ID.
     let is_etcd_snapshot = origin.cluster.0 == 0;
     let old_cluster =

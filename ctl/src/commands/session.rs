@@ -6,9 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_client::{
-    Backoff, Error, Guard, KeyValue, SessionOptions, State, placement::Shard, queue::Claim, status::is_quota_error,
-};
+use conclave_client::{Backoff, Error, Guard, KeyValue, SessionOptions, State, placement::Shard, queue::Claim};
 use conclave_wire::{etcdserverpb as pb, mvccpb};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -18,6 +16,7 @@ use crate::{
     client::{Config, Deadline},
     failure::{Failure, code},
     print::{display, library_log, notice, warn},
+    server_error::ServerError,
 };
 
 /// The default of etcd's client.
@@ -289,7 +288,7 @@ impl Holder {
                     () = stop.requested() => return Ok(None),
                     reopened = reopen => match reopened {
                         Ok(opened) => break opened,
-                        Err(next) if is_quota_error(next.text()) => failure = next.retryable(true),
+                        Err(next) if next.is_quota_error() => failure = next.retryable(true),
                         Err(next) => failure = next,
                     },
                 }

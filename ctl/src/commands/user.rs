@@ -15,6 +15,7 @@ use crate::{
     client::{Client, Fault, Repeat, prompt_password},
     failure::{Failure, code},
     print::{Printable, Users, emit},
+    server_error::ServerError,
 };
 
 pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure> {
@@ -84,7 +85,7 @@ pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure>
 pub(super) fn ignoring<T>(expected: Error, result: Result<T, impl Into<Failure>>) -> Result<Option<T>, Failure> {
     let result: Result<T, Failure> = result.map_err(Into::into);
     match result {
-        Err(failure) if failure.text().contains(expected.text()) => Ok(None),
+        Err(failure) if failure.is(expected) => Ok(None),
         result => result.map(Some),
     }
 }

@@ -233,8 +233,10 @@ impl WatchSession<'_> {
             return Ok(());
         }
         // The auth token is stale. Reconnecting logs in again.
-        if response.canceled && self.client.can_reauthenticate(&response.cancel_reason) {
-            return self.on_disconnect(&Status::unauthenticated(response.cancel_reason)).await;
+        if let Some(status) = response.canceled.then(|| Status::unauthenticated(&response.cancel_reason))
+            && self.client.can_reauthenticate(&status)
+        {
+            return self.on_disconnect(&status).await;
         }
         if response.created {
             return self.on_created(&response).await;
@@ -317,7 +319,7 @@ impl WatchSession<'_> {
     async fn on_disconnect(&mut self, status: &Status) -> Result<(), Failure> {
         self.stream = None;
         let fault = Fault::Status(status.clone());
-        if fault.is_unavailable() || self.client.can_reauthenticate(status.message()) {
+        if fault.is_unavailable() || self.client.can_reauthenticate(status) {
             warn(format_args!("{}; reconnecting", fault.text()));
             tokio::join!(self.client.prepare_reconnect(&fault), self.backoff.wait());
             return Ok(());

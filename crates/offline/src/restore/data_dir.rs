@@ -82,6 +82,8 @@ pub struct Restored {
     pub cluster: ClusterId,
     pub member: MemberId,
     pub members: Vec<Member>,
+    /// See [`Source::members`].
+    pub source_members: Vec<Member>,
     pub origin: Origin,
     /// Describes the file, except that the counts include the increments.
     pub held: SnapshotSummary,
@@ -192,6 +194,7 @@ impl Restore {
             cluster: initial.cluster(),
             member: initial.this,
             members: initial.all,
+            source_members: source.members,
             origin,
             held: source.held,
         })

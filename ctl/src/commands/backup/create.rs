@@ -13,15 +13,16 @@ use conclave_wire::{
     etcdserverpb::{self as pb, kv_client::KvClient},
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tonic::Streaming;
+use tonic::{Code, Streaming};
 
 use super::list;
 use crate::{
     cli,
-    client::{Client, Deadline, Endpoint, Repeat},
+    client::{Client, Deadline, Endpoint, Fault, Repeat},
     commands::{Invocation, endpoint, rpc, serializable, stub},
     failure::{Failure, code},
     print::{Progress, humanize},
+    server_error::{Kind, ServerError},
 };
 
 /// After a signal, a backup that is fully streamed gets this long to complete.
@@ -163,9 +164,9 @@ async fn open_snapshot_stream(invocation: &Invocation, allow_stale: bool) -> Res
         }
     }
     let failure = failure.unwrap_or_else(|| Failure::new(code::BAD_CONNECTION, "etcdclient: no available endpoints"));
-    let rejections = ["permission denied", "authentication failed", "user name is empty", "certificate"];
-    let is_rejected = rejections.iter().any(|words| failure.text().contains(words));
-    Err(if failure.text().contains("code = Unimplemented") {
+    let is_rejected =
+        failure.is_any(&[Kind::PermissionDenied, Kind::AuthFailed, Kind::UserEmpty]) || failure.is_lost_connection();
+    Err(if failure.has_code(Code::Unimplemented) {
         failure.hint("Backups need a Conclave member. For etcd, use `conclavectl snapshot save FILE`.")
     } else if allow_stale || is_rejected {
         failure
@@ -224,6 +225,22 @@ async fn ranked_endpoints(invocation: &Invocation) -> Vec<Endpoint> {
     ranked.into_iter().map(|(_, target)| target).collect()
 }
 
+/// Returns the stream of a snapshot, and the cluster's lineage: fingerprints of its data directories.
+pub(in crate::commands) async fn request_archive(
+    client: &mut Client,
+    deadline: Deadline,
+) -> Result<(Streaming<pb::SnapshotResponse>, Vec<String>), Fault> {
+    // `rpc!` would drop the response's metadata, which has the lineage.
+    let limit = client.config.max_recv;
+    let requested = client.call(Repeat::Yes, deadline, pb::SnapshotRequest {}, async |channel, request| {
+        let response = stub!(AdminClient, channel, limit).archive(request).await?;
+        let lineage = response.metadata().get(LINEAGE_HEADER).and_then(|value| value.to_str().ok());
+        let lineage: Vec<_> = lineage.unwrap_or_default().split_terminator(',').map(str::to_owned).collect();
+        Ok(response.map(|stream| (stream, lineage)))
+    });
+    requested.await
+}
+
 async fn open_on_member(
     invocation: &Invocation,
     target: Endpoint,
@@ -242,26 +259,19 @@ async fn open_on_member(
         match rpc!(client, by deadline, Repeat::Yes, KvClient.range, request) {
             Ok(reply) => acknowledged_revision = reply.header.unwrap_or_default().revision,
             // The user may not read this key, so the snapshot's revision goes unchecked.
-            Err(fault) if fault.text() == "etcdserver: permission denied" => {}
+            Err(fault) if fault.is(Kind::PermissionDenied) => {}
             Err(fault) => return Err(failed(fault.failure(code::INTERRUPTED))),
         }
     }
 
-    // `rpc!` would drop the response's metadata, which has the lineage: fingerprints of the cluster's data directories.
-    let limit = client.config.max_recv;
-    let requested = client.call(Repeat::Yes, Deadline::NEVER, pb::SnapshotRequest {}, async |channel, request| {
-        let response = stub!(AdminClient, channel, limit).archive(request).await?;
-        let lineage = response.metadata().get(LINEAGE_HEADER).and_then(|value| value.to_str().ok());
-        let lineage: Vec<_> = lineage.unwrap_or_default().split_terminator(',').map(str::to_owned).collect();
-        Ok(response.map(|stream| (stream, lineage)))
-    });
+    let requested = request_archive(&mut client, Deadline::NEVER);
     let (mut rest, lineage) = requested.await.map_err(|fault| failed(fault.failure(code::INTERRUPTED)))?;
 
     let rejected = |reason: String| failed(Failure::new(code::INTERRUPTED, reason));
     let first = match deadline.limit(rest.message()).await {
         Some(Ok(Some(first))) => first,
         Some(Ok(None)) => return Err(rejected("the snapshot stream was empty".to_owned())),
-        Some(Err(status)) => return Err(rejected(crate::client::status_text(&status))),
+        Some(Err(status)) => return Err(rejected(crate::client::status_text(&status)).caused_by(&status)),
         None => return Err(rejected("timed out waiting for the snapshot".to_owned())),
     };
     let header = first.header.unwrap_or_default();

@@ -15,7 +15,10 @@ use std::{fs::File, io::Write, path::Path};
 
 use conclave_backup::{Access, Inventory, Keys, Location, Rules};
 
-pub(super) use self::scratch::Scratch;
+pub(super) use self::{
+    create::request_archive,
+    scratch::{Provenance, Scratch},
+};
 use self::{
     create::{Stop, create},
     fetch::{choose_backup, fetch},

@@ -14,7 +14,7 @@ use std::{
 
 use conclave_backup::Location;
 use conclave_node::{datadir::RestoreDir, startup::InitialMember};
-use conclave_offline::restore::Restore;
+use conclave_offline::restore::{Restore, Restored};
 use tempfile::TempDir;
 
 use super::restore::{Input, choose, prepare};
@@ -87,27 +87,44 @@ impl Scratch {
         }
     }
 
-    /// Restores what `backup restore` would for the same arguments.
+    /// Restores what an unattended `backup restore` would for the same arguments, so it never guesses the cluster.
     pub(in crate::commands) async fn restore_backup(
         &self,
         location: &Location,
         name: Option<&str>,
         target: &RestoreTarget,
-    ) -> Result<(), Failure> {
+    ) -> Result<Provenance, Failure> {
         let mut options = self.options();
-        let restore_dir = if let Some(snapshot) = &target.snapshot {
-            prepare(&mut options, location, Input::SnapshotFile(snapshot)).await?
+        let (restore_dir, lineage) = if let Some(snapshot) = &target.snapshot {
+            (prepare(&mut options, location, Input::SnapshotFile(snapshot)).await?, Vec::new())
         } else {
-            let (choice, until) = choose(location, name, target, /* unattended */ false).await?;
-            prepare(&mut options, location, Input::Backup(&choice.backup, until)).await?
+            let (choice, until) = choose(location, name, target, /* unattended */ true).await?;
+            (prepare(&mut options, location, Input::Backup(&choice.backup, until)).await?, choice.backup.lineage)
         };
-        run_until_dropped(options, restore_dir).await
+        Ok(Provenance::of(&run_until_dropped(options, restore_dir).await?, lineage))
     }
 
-    pub(in crate::commands) async fn restore_file(&self, file: PathBuf) -> Result<(), Failure> {
+    pub(in crate::commands) async fn restore_file(&self, file: PathBuf) -> Result<Provenance, Failure> {
         let options = Restore { file, ..self.options() };
         let restore_dir = RestoreDir::begin(&options.data_dir).map_err(|error| restore::failure(&error.into()))?;
-        run_until_dropped(options, restore_dir).await
+        Ok(Provenance::of(&run_until_dropped(options, restore_dir).await?, /* lineage */ Vec::new()))
+    }
+}
+
+/// What a backup or snapshot file records about its cluster.
+pub(in crate::commands) enum Provenance {
+    /// Only a backup has a lineage.
+    Cluster { id: u64, lineage: Vec<String> },
+    /// A file in etcd's format has the IDs of the members, but not that of the cluster.
+    Members(Vec<u64>),
+}
+
+impl Provenance {
+    fn of(restored: &Restored, lineage: Vec<String>) -> Self {
+        match restored.held.meta.cluster.0 {
+            0 => Self::Members(restored.source_members.iter().map(|member| member.id.0).collect()),
+            id => Self::Cluster { id, lineage },
+        }
     }
 }
 
@@ -125,7 +142,7 @@ impl Drop for Halt {
 }
 
 /// A restore cannot be cancelled. If this future is dropped, its thread stays parked until the process exits.
-async fn run_until_dropped(options: Restore, restore_dir: RestoreDir) -> Result<(), Failure> {
+async fn run_until_dropped(options: Restore, restore_dir: RestoreDir) -> Result<Restored, Failure> {
     let (confirm_halt, halted) = mpsc::channel();
     let is_requested = Arc::new(AtomicBool::new(false));
     let _halt = Halt { is_requested: Arc::clone(&is_requested), halted };
@@ -141,5 +158,5 @@ async fn run_until_dropped(options: Restore, restore_dir: RestoreDir) -> Result<
             })
         })
     });
-    done.await.expect("the task neither panics nor is aborted").map(drop)
+    done.await.expect("the task neither panics nor is aborted")
 }

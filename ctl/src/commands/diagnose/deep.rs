@@ -17,6 +17,7 @@ use crate::{
     cli::Globals,
     client::{Client, Endpoint, Fault, Repeat},
     commands::{Invocation, endpoint, rpc},
+    server_error::{Kind, ServerError},
 };
 
 /// How long changes are followed.
@@ -108,7 +109,7 @@ async fn old_revision(invocation: &Invocation, newest: i64) -> Result<Option<i64
     let request = pb::RangeRequest { key: "\0".into(), revision, serializable: true, ..Default::default() };
     match rpc!(invocation.client(), Repeat::Yes, KvClient.range, request) {
         Ok(_) => Ok(Some(revision)),
-        Err(fault) if fault.text().contains("has been compacted") => Ok(None),
+        Err(fault) if fault.is(Kind::Compacted) => Ok(None),
         Err(fault) => Err(fault),
     }
 }

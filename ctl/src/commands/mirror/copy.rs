@@ -8,7 +8,7 @@
 use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
 use bytes::Bytes;
-use conclave_client::{Backoff, Client, Error, Keys, status::is_quota_error};
+use conclave_client::{Backoff, Client, Error, Keys};
 use conclave_state::state;
 use conclave_wire::{
     etcdserverpb::{self as pb, RangeRequest, RangeResponse},
@@ -24,6 +24,7 @@ use super::{
 use crate::{
     client::Config,
     print::{Progress, emit},
+    server_error::ServerError,
 };
 
 /// Progress report interval, as in etcdctl.
@@ -278,7 +279,7 @@ impl Mirror {
                     self.require_same_source().await?;
                     match self.write_events(&changes.events, changes.revision).await {
                         // With nothing to copy, the checkpoint can wait until the destination has space.
-                        Err(Error::Refused { text, .. }) if changes.events.is_empty() && is_quota_error(&text) => {}
+                        Err(error) if changes.events.is_empty() && error.is_quota_error() => {}
                         written => written.map_err(MirrorError::Destination)?,
                     }
                 }

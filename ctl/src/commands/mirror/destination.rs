@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use conclave_client::{Backoff, Client, Error, Keys, status::is_rate_error};
+use conclave_client::{Backoff, Client, Error, Keys};
 use conclave_wire::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, PutRequest, RequestOp, ResponseHeader, TxnRequest,
@@ -22,7 +22,10 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
 use super::witness::Witness;
-use crate::print::{Progress, warn};
+use crate::{
+    print::{Progress, warn},
+    server_error::ServerError,
+};
 
 /// Maximum bytes per transaction. Members accept at least 1.5 MiB.
 const MAX_BYTES: usize = 1 << 20;
@@ -131,7 +134,7 @@ pub(in crate::commands) async fn within_rate_quota<T>(
     let mut backoff = Backoff::default();
     loop {
         match write().await {
-            Err(Error::Refused { text, .. }) if is_rate_error(&text) => warn(format_args!("{text}; waiting")),
+            Err(error) if error.is_rate_error() => warn(format_args!("{error}; waiting")),
             done => return done,
         }
         backoff.wait().await;

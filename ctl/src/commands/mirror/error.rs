@@ -1,13 +1,14 @@
 //! Why a mirror stops, with advice for the user.
 
 use bytes::Bytes;
-use conclave_client::{Error, status::is_quota_error};
+use conclave_client::Error;
 use tonic::Code;
 
 use crate::{
     client::Fault,
     failure::{Failure, code},
     print::quote,
+    server_error::{Kind, ServerError},
 };
 
 pub(super) enum MirrorError {
@@ -93,7 +94,7 @@ fn destination_failure(error: Error) -> Failure {
             return Failure::new(code::ERROR, "a lease ended at the destination before the copy was complete")
                 .hint("Run this command again. It restores the lease and its keys if the source still has them.");
         }
-        Error::Refused { text, .. } if is_quota_error(text) => {
+        _ if error.is_quota_error() => {
             "The destination is full. Raise its limit, disarm any NOSPACE alarm there, and run this command again."
                 .to_owned()
         }
@@ -101,7 +102,7 @@ fn destination_failure(error: Error) -> Failure {
             format!("No response from the destination {endpoint}: {why}. Check its address and the --dest flags.")
         }
         Error::Login(_) => LOGIN_HINT.to_owned(),
-        Error::Refused { text, .. } if text.ends_with("user name is empty") => LOGIN_HINT.to_owned(),
+        _ if error.is(Kind::UserEmpty) => LOGIN_HINT.to_owned(),
         Error::Refused { code: Code::PermissionDenied, .. } => {
             "The destination's user must read and write the destination prefix and the checkpoint, which is under \
              __conclave/mirror/ unless you set --checkpoint-key. Service registrations and Consul's sessions need the \

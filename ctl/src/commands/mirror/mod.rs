@@ -83,8 +83,8 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<Mi
     let destination =
         Destination::new(destination_config.connect().await.map_err(MirrorError::Destination)?, max_txn_ops);
 
-    let prefix = bytes(ends.prefix);
-    let dest_prefix = match (ends.no_dest_prefix, bytes(ends.dest_prefix)) {
+    let prefix = bytes(ends.prefix.unwrap_or_default());
+    let dest_prefix = match (ends.no_dest_prefix, bytes(ends.dest_prefix.unwrap_or_default())) {
         (true, _) => Bytes::new(),
         (false, given) if given.is_empty() => prefix.clone(),
         (false, given) => given,
@@ -136,6 +136,12 @@ fn stopped(has_copied: bool) -> Result<(), Failure> {
 }
 
 pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Failure> {
+    let prefixes = [&args.ends.prefix, &args.ends.dest_prefix];
+    if args.overwrite && prefixes.into_iter().flatten().any(|prefix| prefix.is_empty()) {
+        return Err(Failure::bad_args("a prefix is empty, so --overwrite could delete keys that you did not name")
+            .hint("Check for an unset variable. To mirror without a prefix, leave out its flag."));
+    }
+
     let mut mirror = connect(globals, "mirror", args.ends).await?;
     let key = match args.checkpoint_key {
         Some(key) => bytes(key),

@@ -18,7 +18,6 @@ use std::{
 use conclave_client::{
     Backoff, Error, Schedule, Scheduler,
     queue::{Claim, Queue},
-    status::is_quota_error,
 };
 use rustix::fs::{MemfdFlags, memfd_create};
 
@@ -33,6 +32,7 @@ use crate::{
     },
     failure::Failure,
     print::{notice, warn},
+    server_error::ServerError,
 };
 
 /// A claim is extended this many times per visibility timeout, so that it survives a failed extension.
@@ -40,7 +40,7 @@ const EXTENSIONS_PER_TIMEOUT: u32 = 4;
 
 /// Whether the same request can succeed later: after an outage, with a new password, or once a quota allows it.
 pub(super) fn can_retry(config: &Config, error: &Error) -> bool {
-    config.can_retry(error) || is_quota_error(&error.to_string())
+    config.can_retry(error) || error.is_quota_error()
 }
 
 /// Reports an error that will be retried. Pauses after a refusal, which a member returns without any delay.
@@ -92,7 +92,7 @@ pub(super) async fn run_in_session(
     let attempt = async |holder: &mut Holder| match work(holder, &mut stop, &mut remaining).await {
         // No run is left, so a new session would have nothing to do.
         Err(failure) if remaining == 0 => Err(failure.permanent()),
-        Err(failure) if is_quota_error(failure.text()) => Err(failure.retryable(true)),
+        Err(failure) if failure.is_quota_error() => Err(failure.retryable(true)),
         outcome => outcome,
     };
     let done = holder.rejoining(attempt).await;

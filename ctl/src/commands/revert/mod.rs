@@ -7,10 +7,12 @@
 //! *Invariants*
 //!
 //! - A key that changed after the revert began keeps that change (`writer`, `deletions`).
+//! - A backup or snapshot file is used only if it holds the keys that the connection sees (`origin`).
 //! - The whole plan is read once before the first write, so a recipe or a missing read permission changes nothing.
 //! - Memory does not grow with the number of keys.
 
 mod deletions;
+mod origin;
 mod plan;
 mod recipes;
 mod report;
@@ -18,8 +20,8 @@ mod state;
 mod writer;
 
 use bytes::Bytes;
-use conclave_client::{Keys, status::is_quota_error};
-use conclave_wire::etcdserverpb::{RangeRequest, kv_client::KvClient};
+use conclave_client::Keys;
+use conclave_wire::etcdserverpb::{RangeRequest, ResponseHeader, kv_client::KvClient};
 
 use self::{
     plan::{Decision, Plan},
@@ -27,11 +29,12 @@ use self::{
     state::State,
     writer::Writer,
 };
-use super::{Invocation, Span, bytes, history::is_compacted, rpc, session::Stop};
+use super::{Invocation, Span, bytes, rpc, session::Stop};
 use crate::{
     cli::{Globals, Revert},
     client::{Client, Fault, Repeat},
     failure::{Failure, code},
+    server_error::{Kind, ServerError},
 };
 
 /// The keys to revert.
@@ -45,6 +48,11 @@ impl Scope {
     fn of(args: &Revert) -> Result<Self, Failure> {
         match (args.args.as_slice(), &args.prefix) {
             ([key], None) if !key.is_empty() => Ok(Self::Key(bytes(key.clone()))),
+            ([], None) if args.all => Ok(Self::Prefix(Bytes::new())),
+            ([prefix], Some(None)) | ([], Some(Some(prefix))) if prefix.is_empty() => {
+                Err(Failure::bad_args("the prefix is empty, so this would revert every key")
+                    .hint("Check for an unset variable. If you mean every key, use --all instead."))
+            }
             ([prefix], Some(None)) | ([], Some(Some(prefix))) => Ok(Self::Prefix(bytes(prefix.clone()))),
             _ => Err(Failure::bad_args("revert takes either one key or --prefix=PREFIX")),
         }
@@ -114,16 +122,20 @@ pub(super) async fn run(globals: &Globals, args: Revert) -> Result<(), Failure> 
 }
 
 impl Job {
-    /// Checks that the keys can be read at `revision`, where 0 means now. Returns the cluster's revision.
-    async fn try_read_at(&mut self, revision: i64) -> Result<i64, Fault> {
+    /// Checks that the keys can be read at `revision`, where 0 means now. Returns the response's header.
+    async fn try_read_at(&self, revision: i64) -> Result<ResponseHeader, Fault> {
         let (key, range_end) = self.scope.range();
         let request = RangeRequest { key, range_end, revision, limit: 1, keys_only: true, ..Default::default() };
-        let response = rpc!(self.client, Repeat::Yes, KvClient.range, request)?;
-        Ok(response.header.unwrap_or_default().revision)
+        let response = rpc!(self.client.clone(), Repeat::Yes, KvClient.range, request)?;
+        Ok(response.header.unwrap_or_default())
     }
 
     async fn begin(&mut self) -> Result<(), Failure> {
-        let current = self.try_read_at(self.began).await?;
+        // All later requests use copies of the client, which then share one connection and login.
+        let deadline = self.client.deadline();
+        self.client.connected(deadline).await?;
+
+        let current = self.try_read_at(self.began).await?.revision;
         self.began = self.args.began_at.unwrap_or(current);
         match self.args.rev {
             Some(revision) if revision > self.began && !state::is_stored(&self.args) => {
@@ -135,11 +147,14 @@ impl Job {
     }
 
     async fn revert(&self, report: &mut Report) -> Result<(), Failure> {
-        let target = State::target(&self.args, &self.client).await?;
+        let target = State::target(self).await?;
         if let Some(revision) = target.revision_to_pin(&self.args) {
             report.pin(revision);
         }
         let start = State::Cluster { client: self.client.clone(), revision: self.began };
+        if state::is_stored(&self.args) {
+            origin::refuse_to_empty(self, &start, &target).await?;
+        }
         recipes::refuse_above(&self.scope, [&start, &target]).await?;
 
         let mut steps = 0;
@@ -165,11 +180,10 @@ impl Job {
     }
 
     /// Replaces the general hints, some of which would destroy the history that a revert needs.
-    async fn with_advice(&mut self, failure: Failure) -> Failure {
+    async fn with_advice(&self, failure: Failure) -> Failure {
         let began = self.began;
-        let text = failure.text();
-        let advice = if text.contains("has been compacted") {
-            if self.try_read_at(began).await.is_err_and(|fault| is_compacted(&fault)) {
+        let advice = if failure.is(Kind::Compacted) {
+            if self.try_read_at(began).await.is_err_and(|fault| fault.is(Kind::Compacted)) {
                 format!(
                     "The history no longer shows which keys changed after revision {began}. Start again without \
                      --began-at, from a backup (--from=LOCATION), and check the preview: it includes those changes."
@@ -179,7 +193,7 @@ impl Job {
                  snapshot file with --snapshot=FILE."
                     .to_owned()
             }
-        } else if is_quota_error(text) {
+        } else if failure.is_quota_error() {
             let oldest_needed = self.args.rev.filter(|_| !state::is_stored(&self.args)).unwrap_or(began);
             format!(
                 "Raise the quota with `conclavectl quota`, or delete other keys, and run `conclavectl alarm disarm` \

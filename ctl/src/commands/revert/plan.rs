@@ -27,6 +27,7 @@ use crate::{
     },
     failure::Failure,
     print::quote,
+    server_error::{Kind, ServerError},
 };
 
 /// Conclave's own keys, apart from the reserved ones: checks, mirror checkpoints and the state of the Kubernetes sync.
@@ -120,7 +121,7 @@ impl Records {
 }
 
 fn with_permission_advice(failure: Failure) -> Failure {
-    if !failure.text().contains("permission denied") {
+    if !failure.is(Kind::PermissionDenied) {
         return failure;
     }
     let [flags, holders] = [Table::Meta, Table::Holders].map(|table| quote(table.prefix()));

@@ -11,6 +11,7 @@ use crate::{
     },
     failure::{Failure, code},
     print::{quote, warn},
+    server_error::{Kind, ServerError},
 };
 
 /// The keys under `NAME/` that identify a recipe, in key order.
@@ -81,7 +82,7 @@ pub(super) async fn refuse_above(scope: &Scope, states: [&State; 2]) -> Result<(
             for segment in IDENTIFYING_KEYS {
                 match state.list(&Scope::Key([parent, segment].concat().into())).next().await {
                     Ok(found) => found.map_or(Ok(()), |kv| recognizer.refuse(&kv))?,
-                    Err(failure) if failure.text().contains("permission denied") => unreadable = Some(parent),
+                    Err(failure) if failure.is(Kind::PermissionDenied) => unreadable = Some(parent),
                     Err(failure) => return Err(failure),
                 }
             }

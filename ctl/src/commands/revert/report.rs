@@ -187,6 +187,7 @@ impl Report {
     fn undo_command(&self, (before, last): (i64, i64), is_exact: bool) -> String {
         let name = shell_word(self.scope.name());
         let scope = match &self.scope {
+            Scope::Prefix(prefix) if prefix.is_empty() => "--all".to_owned(),
             Scope::Prefix(_) => format!("--prefix={name}"),
             Scope::Key(key) if key.starts_with(b"-") => format!("-- {name}"),
             Scope::Key(_) => name,

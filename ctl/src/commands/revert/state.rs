@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_client::{Code, Error, status::is_rate_error};
+use conclave_client::{Code, Error};
 use conclave_node::datadir::DataDir;
 use conclave_state::{
     mvcc::{self, KeyRange, Position, Query},
@@ -20,17 +20,19 @@ use conclave_storage::{
 };
 use conclave_wire::mvccpb::KeyValue;
 
-use super::Scope;
+use super::{Job, Scope, origin};
 use crate::{
     cli::{RestoreTarget, Revert},
     client::{Client, Fault},
     commands::{
         backup::{Scratch, open_location},
+        bytes,
         diff::Keys,
         mirror::within_rate_quota,
         pages::{MAX_PAGE_KEYS, PAGE_BYTES, Pages},
     },
     failure::{Failure, code},
+    server_error::ServerError,
 };
 
 /// Keys are read in order, so a larger cache would not help.
@@ -61,10 +63,23 @@ pub(super) fn check_source(args: &Revert) -> Result<(), Failure> {
         return Err(Failure::bad_args("revert needs --rev=REVISION, --from=LOCATION or --snapshot=FILE")
             .hint("`conclavectl history KEY` shows the revisions of a key. Use one before the mistake."));
     }
+    if (args.other_cluster || args.namespace.is_some()) && !is_stored(args) {
+        return Err(Failure::bad_args("--other-cluster and --namespace need --from=LOCATION or --snapshot=FILE"));
+    }
     if [args.rev, args.began_at].into_iter().flatten().any(|revision| revision < 1) {
         return Err(Failure::bad_args("revisions begin with 1"));
     }
     Ok(())
+}
+
+/// Returns what to restore from a backup location. Several clusters can share one, so the connected one is the default.
+async fn point_in_location(job: &Job) -> Result<RestoreTarget, Failure> {
+    let args = &job.args;
+    let mut point = RestoreTarget { to_revision: args.point.to_revision.or(args.rev), ..args.point.clone() };
+    if point.cluster_id.is_none() && args.backup.is_none() && !args.other_cluster {
+        point.cluster_id = Some(origin::cluster_name(job.try_read_at(/* revision */ 0).await?.cluster_id));
+    }
+    Ok(point)
 }
 
 pub(super) enum State {
@@ -73,23 +88,27 @@ pub(super) enum State {
 }
 
 impl State {
-    /// Returns the state to return to. A backup or a snapshot file is restored first.
-    pub(super) async fn target(args: &Revert, client: &Client) -> Result<Self, Failure> {
+    /// Returns the state to return to. A backup or a snapshot file is restored and checked first.
+    pub(super) async fn target(job: &Job) -> Result<Self, Failure> {
+        let args = &job.args;
         if let Some(revision) = args.rev.filter(|_| !is_stored(args)) {
-            return Ok(Self::Cluster { client: client.clone(), revision });
+            return Ok(Self::Cluster { client: job.client.clone(), revision });
         }
 
         let scratch = Scratch::create(&std::env::temp_dir())?;
-        if let Some(file) = local_file(args) {
-            scratch.restore_file(file).await?;
+        let provenance = if let Some(file) = local_file(args) {
+            scratch.restore_file(file).await?
         } else {
             let location = open_location("restore", "--from", &args.from.from, &args.from.store)?;
-            let point = RestoreTarget { to_revision: args.point.to_revision.or(args.rev), ..args.point.clone() };
-            scratch.restore_backup(&location, args.backup.as_deref(), &point).await?;
-        }
-        let store = Store::open(scratch, args.rev)?;
-        eprintln!("Using the stored state of revision {}.", store.revision);
-        Ok(Self::Restored(Rc::new(store)))
+            scratch.restore_backup(&location, args.backup.as_deref(), &point_in_location(job).await?).await?
+        };
+        let store = Store::open(scratch, args.rev, args.namespace.clone().map(bytes).unwrap_or_default())?;
+
+        let revision = store.revision.0;
+        let target = Self::Restored(Rc::new(store));
+        origin::check(job, &target, &provenance, revision).await?;
+        eprintln!("Using the stored state of revision {revision}.");
+        Ok(target)
     }
 
     /// Returns this state's revision if `args` mean "the newest", which the next backup or increment would change.
@@ -102,13 +121,13 @@ impl State {
     }
 
     pub(super) fn list(&self, scope: &Scope) -> Listing {
-        let (key, end) = scope.range();
         match self {
             Self::Cluster { client, revision } => {
                 let keys_only = false;
-                Listing::Cluster(Box::new(Pages::new(client.clone(), (key, end), *revision, keys_only)))
+                Listing::Cluster(Box::new(Pages::new(client.clone(), scope.range(), *revision, keys_only)))
             }
             Self::Restored(store) => {
+                let (key, end) = scope.renamed([&store.namespace[..], scope.name()].concat().into()).range();
                 let unread = Some(KeyRange::parse(&key, &end));
                 Listing::Restored { store: Rc::clone(store), unread, page: Vec::new().into_iter() }
             }
@@ -122,12 +141,14 @@ pub(super) struct Store {
     position: Position,
     /// The revision to read.
     revision: Revision,
+    /// The start of the stored keys that the connection sees. It sees them without this.
+    namespace: Bytes,
     /// Declared last, so that the engine is closed before its files are removed.
     _scratch: Scratch,
 }
 
 impl Store {
-    fn open(scratch: Scratch, revision: Option<i64>) -> Result<Self, Failure> {
+    fn open(scratch: Scratch, revision: Option<i64>, namespace: Bytes) -> Result<Self, Failure> {
         let (engine, point) = open_engine(&scratch.data_dir())
             .map_err(|error| Failure::new(code::ERROR, format!("cannot read the restored state: {error}")))?;
         let revision = revision.map_or(point.revision, Revision);
@@ -137,7 +158,7 @@ impl Store {
             return Err(Failure::new(code::ERROR, text).hint("Omit --rev to use its latest state."));
         }
         let position = Position { revision: point.revision, compacted: point.compacted };
-        Ok(Self { engine, position, revision, _scratch: scratch })
+        Ok(Self { engine, position, revision, namespace, _scratch: scratch })
     }
 
     /// Returns the first keys of `range`, and the part of it that remains.
@@ -151,7 +172,7 @@ impl Store {
             }
             bytes += stored.key.len() + stored.value.len();
             page.push(KeyValue {
-                key: Bytes::copy_from_slice(stored.key),
+                key: Bytes::copy_from_slice(&stored.key[self.namespace.len()..]),
                 value: Bytes::copy_from_slice(stored.value),
                 create_revision: stored.create.0,
                 mod_revision: stored.modified.0,
@@ -183,7 +204,7 @@ impl Keys for Listing {
         match self {
             Self::Cluster(pages) => {
                 let read = async || match pages.next().await {
-                    Err(failure) if is_rate_error(failure.text()) => {
+                    Err(failure) if failure.is_rate_error() => {
                         Err(Error::Refused { code: Code::ResourceExhausted, text: failure.text().to_owned() })
                     }
                     outcome => Ok(outcome),

@@ -23,6 +23,7 @@ use crate::{
     commands::mirror::within_rate_quota,
     failure::{Failure, code},
     print::quote,
+    server_error::ServerError,
 };
 
 /// These two bound the memory of a transaction, even if the members would accept a larger one.
@@ -53,10 +54,6 @@ fn key_in(response: ResponseOp) -> Option<KeyValue> {
     range.kvs.into_iter().next()
 }
 
-fn is_too_large(text: &str) -> bool {
-    ["too many operations", "request is too large", "larger than max"].iter().any(|part| text.contains(part))
-}
-
 /// Returns the response and its revision.
 async fn send(client: &Client, request: TxnRequest) -> Result<(TxnResponse, i64), Error> {
     let response = within_rate_quota(async || client.txn(request.clone()).await).await?;
@@ -75,7 +72,7 @@ async fn operation_limit(client: &Client, key: &Bytes, wanted: usize) -> Result<
         let request = TxnRequest { compare: vec![never; count], success: vec![read(key); count], failure: Vec::new() };
         match send(client, request).await {
             Ok(_) => accepted = count,
-            Err(error) if is_too_large(&error.to_string()) => refused = count,
+            Err(error) if error.is_too_large() => refused = count,
             Err(error) => return Err(error),
         }
     }
@@ -146,7 +143,7 @@ impl<'a> Writer<'a> {
         self.deletions.forget_before(batch[0].change.key());
 
         match self.apply(&mut batch, report).await {
-            Err(failure) if is_too_large(failure.text()) => {
+            Err(failure) if failure.is_too_large() => {
                 if let [step] = batch.as_slice() {
                     let key = quote(step.change.key());
                     return Err(failure.within(code::ERROR, |text| format!("cannot revert {key}: {text}")));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use conclave_client::{Backoff, Client, Error, Record, Registration, SessionOptions, status::is_quota_error};
+use conclave_client::{Backoff, Client, Error, Record, Registration, SessionOptions};
 use tokio::{
     task::JoinHandle,
     time::{Instant, timeout},
@@ -13,6 +13,7 @@ use crate::{
     client::Config,
     failure::Failure,
     print::{escaped, library_log, notice, warn},
+    server_error::ServerError,
 };
 
 const DEFAULT_SESSION_TTL: Duration = Duration::from_secs(5);
@@ -66,7 +67,7 @@ impl<'a> Listing<'a> {
     }
 
     fn is_temporary(&self, error: &Error) -> bool {
-        error.can_rejoin() || self.config.can_retry(error) || is_quota_error(&error.to_string())
+        error.can_rejoin() || self.config.can_retry(error) || error.is_quota_error()
     }
 
     /// Deletes the record, if it is published. Marking it as unhealthy would not do, because etcd's resolver ignores that.

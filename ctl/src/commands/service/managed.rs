@@ -13,6 +13,7 @@ use super::print_line;
 use crate::{
     cli::{CheckStatus, InstanceName, ServiceInstance, millis},
     failure::{Failure, code},
+    server_error::ServerError,
 };
 
 pub(super) fn instance(client: &Client, name: &InstanceName) -> ManagedInstance {
@@ -75,10 +76,9 @@ pub(super) async fn register(client: &Client, args: ServiceInstance) -> Result<(
 pub(super) async fn check_target(client: &Client, args: &ServiceInstance) -> Result<(), Error> {
     let Some(check) = checks(args).pop() else { return Ok(()) };
     let absent = client.registry().instance(&args.service, &format!("absent-{:016x}", rand::random::<u64>()));
-    // The API's other rules do not apply to a plain record.
-    let applies = |text: &str| text.contains("checks are disabled") || text.contains("is not among");
     match absent.add_check(check).await {
-        Err(error) if applies(&error.to_string()) => Err(error),
+        Err(error) if error.is_forbidden_check_target() => Err(error),
+        // The API's other rules do not apply to a plain record.
         _ => Ok(()),
     }
 }

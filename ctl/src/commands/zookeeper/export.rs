@@ -85,7 +85,7 @@ async fn download(invocation: &Invocation) -> Result<(Summary, Vec<Record>), Fai
     };
     let mut validator = StreamValidator::new();
     let mut parts = rpc!(client, by Deadline::NEVER, Repeat::Yes, AdminClient.archive, SnapshotRequest {})?;
-    while let Some(part) = parts.message().await.map_err(|status| failed(status_text(&status)))? {
+    while let Some(part) = parts.message().await.map_err(|status| failed(status_text(&status)).caused_by(&status))? {
         validator.push(&part.blob, &mut keep_znodes).map_err(failed)?;
     }
     validator.finish(&mut keep_znodes).map_err(failed)?;

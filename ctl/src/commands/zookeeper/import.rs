@@ -29,6 +29,7 @@ use crate::{
     commands::{Invocation, rpc},
     failure::{Failure, code},
     print::{Format, Progress, emit, humanize, warn},
+    server_error::ServerError,
     zookeeper::{SourceTree, differences, files, live},
 };
 
@@ -125,7 +126,7 @@ fn with_password(credentials: &str) -> Result<String, Failure> {
 }
 
 fn with_feature_level_hint(failure: Failure) -> Failure {
-    if failure.text().contains(Error::NotCapable.text()) {
+    if failure.is(Error::NotCapable) {
         return failure.hint("Znodes need feature level 3: upgrade and start every member.");
     }
     failure
@@ -196,7 +197,7 @@ impl Upload {
         let finish = ZnodeImportFinish { total: tree.nodes.len() as u64, zxid: tree.zxid };
         let batches = into_batches(tree.nodes.into_values());
         let explain = |failure: Failure, hint: &str| {
-            if failure.text().contains(Error::ZnodesExist.text()) {
+            if failure.is(Error::ZnodesExist) {
                 return Failure::new(code::ERROR, format!("{chroot} already exists, or is below an ephemeral znode"))
                     .hint("Nothing was imported. Delete it, or choose another --chroot.");
             }
@@ -243,7 +244,7 @@ impl Upload {
     /// Discards an unfinished import. The `Abort` step handles only a staged one, and is rejected as invalid otherwise.
     async fn abort(&mut self) -> Result<(), Failure> {
         match self.send(Step::Abort(ZnodeImportAbort {})).await {
-            Err(failure) if failure.text().contains(Error::ZnodeImportInvalid.text()) => {}
+            Err(failure) if failure.is(Error::ZnodeImportInvalid) => {}
             outcome => return outcome.map(drop),
         }
 
@@ -251,7 +252,7 @@ impl Upload {
         // Without `replace`, the cluster refuses that if it holds a complete tree.
         let replace = false;
         match self.import(SourceTree::default(), replace).await {
-            Err(failure) if failure.text().contains(Error::ZnodesExist.text()) => {
+            Err(failure) if failure.is(Error::ZnodesExist) => {
                 Err(Failure::new(code::ERROR, "no import is unfinished, and the cluster already holds znodes"))
             }
             outcome => outcome,
@@ -275,7 +276,7 @@ impl Upload {
         // Try the largest batch. The cluster checks size limits and alarms first, and only then rejects the batch as
         // superseded, because this import has not begun.
         match self.send(Step::Batch(largest.clone())).await {
-            Err(failure) if failure.text().contains(Error::ZnodeImportSuperseded.text()) => Ok(()),
+            Err(failure) if failure.is(Error::ZnodeImportSuperseded) => Ok(()),
             other => other.map(drop),
         }
     }

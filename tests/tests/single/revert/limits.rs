@@ -78,7 +78,7 @@ async fn a_compaction_during_the_run_stops_it_with_advice() -> Result<()> {
     let earlier = site.fill("__conclave/", 6_000, 6).await?;
     site.delete("").await?;
 
-    let mut command = site.command(&format!("revert --prefix= --rev={earlier} --yes"))?;
+    let mut command = site.command(&format!("revert --all --rev={earlier} --yes"))?;
     let mut revert = Process::spawn(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
     let mut lines = BufReader::new(revert.stdout.take().context("no pipe")?).lines().map_while(Result::ok);
     ensure!(lines.any(|line| line.starts_with("Left ")));

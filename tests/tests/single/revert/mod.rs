@@ -1,6 +1,7 @@
 //! `conclavectl revert`.
 
 mod limits;
+mod origins;
 mod safety;
 mod scale;
 mod sources;
@@ -150,7 +151,8 @@ async fn random_histories_return_to_the_earlier_state() -> Result<()> {
         if only_deleted {
             expected.extend(values_before.clone());
         }
-        let summary = site.revert(&format!("--prefix={prefix} --rev={revision} --only-deleted={only_deleted}")).await?;
+        let scope = if prefix.is_empty() { "--all".to_owned() } else { format!("--prefix={prefix}") };
+        let summary = site.revert(&format!("{scope} --rev={revision} --only-deleted={only_deleted}")).await?;
         assert_eq!(site.values(prefix).await?, expected, "seed {seed}");
 
         let after = site.keys("").await?;
@@ -247,6 +249,7 @@ async fn guesses_and_mistakes_get_directions() -> Result<()> {
         ("undo", "`conclavectl revert`"),
         ("restore /app/ --prefix", "`conclavectl revert`"),
         ("revert --rev=1 --prefix", "either one key or --prefix"),
+        ("revert --rev=1 --prefix=", "--all"),
         ("revert k", "needs --rev"),
         ("revert k --rev=0", "revisions begin with 1"),
         ("revert k --rev=99", "is after revision 1"),

@@ -59,7 +59,7 @@ async fn leases_service_records_and_own_keys_are_left_and_named() -> Result<()> 
     let mut expected = site.values("").await?;
     expected.insert("plain".into(), "x".into());
 
-    let printed = site.run(&format!("revert --prefix= --rev={earlier} --yes")).await?.stdout;
+    let printed = site.run(&format!("revert --all --rev={earlier} --yes")).await?.stdout;
     assert_eq!(site.values("").await?, expected);
     for part in ["6 left", "lock/old: it has or had a lease", "web/new: it is or was a service", "mirror/: it belongs"]
     {
