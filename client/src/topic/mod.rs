@@ -207,7 +207,7 @@ impl Topic {
             let before = extent.offsets();
             let addition =
                 Addition { records: records.len() as u64, bytes: bytes as u64, now_ms: prefix.store.wall_ms() };
-            let same_groups = self.make_room(partition, &mut extent, addition, &limits).await?;
+            let same_groups = self.apply_retention(partition, &mut extent, addition, &limits).await?;
             extent.append(addition, &limits);
             if extent.offsets() == before {
                 // Nothing to append or to drop.
@@ -236,9 +236,9 @@ impl Topic {
         }
     }
 
-    /// Drops from `extent` what the limits require, as far as the groups allow. If it had to ask the groups, it returns
+    /// Drops the records beyond the limits from `extent`, as far as the groups allow. If it had to ask the groups, it returns
     /// the condition under which their answer still holds.
-    async fn make_room(
+    async fn apply_retention(
         &self,
         partition: u32,
         extent: &mut Extent,

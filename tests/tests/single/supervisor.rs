@@ -167,12 +167,12 @@ async fn no_process_outlives_the_lock() -> Result<()> {
 #[tokio::test]
 async fn stopping_a_program_does_not_read_the_other_processes() -> Result<()> {
     // One reading of these processes takes about 150 kB.
-    const CROWD: &str = "for n in $(seq 500); do sleep 120 & done; echo ready; wait";
+    const SLEEPERS: &str = "for n in $(seq 500); do sleep 120 & done; echo ready; wait";
     const MAX_READ_BYTES: u64 = 100_000;
 
     let (server, client, _) = start().await?;
-    let mut crowd = Process::spawn_group(Command::new("sh").args(["-c", CROWD]).stdout(Stdio::piped()))?;
-    ensure!(crowd.lines()?.recv_timeout(Duration::from_secs(60))? == "ready");
+    let mut sleepers = Process::spawn_group(Command::new("sh").args(["-c", SLEEPERS]).stdout(Stdio::piped()))?;
+    ensure!(sleepers.lines()?.recv_timeout(Duration::from_secs(60))? == "ready");
 
     // The shell's count includes the command and its watchdog, once they have exited.
     let dir = tempfile::tempdir()?;

@@ -111,7 +111,7 @@ impl Scratch {
     }
 }
 
-/// What a backup or snapshot file records about its cluster.
+/// The identity of the cluster that a backup or snapshot file came from.
 pub(in crate::commands) enum Provenance {
     /// Only a backup has a lineage.
     Cluster { id: u64, lineage: Vec<String> },

@@ -32,7 +32,7 @@ use crate::{
 const MAX_COMPARED_KEYS: usize = 1_000;
 const NAMESPACE_HINT: &str = "If you connect through a proxy with a namespace, give it as --namespace=PREFIX.";
 
-/// What the cluster's keys say about a stored state.
+/// The result of comparing a stored state with the cluster's keys.
 enum Evidence {
     /// Some key has the same name, value and revisions in both, and none contradicts the state.
     Agrees,

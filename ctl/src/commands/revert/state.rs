@@ -72,7 +72,7 @@ pub(super) fn check_source(args: &Revert) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns what to restore from a backup location. Several clusters can share one, so the connected one is the default.
+/// Returns the cluster and point to restore from a backup location. Several clusters can share one, so the connected one is the default.
 async fn point_in_location(job: &Job) -> Result<RestoreTarget, Failure> {
     let args = &job.args;
     let mut point = RestoreTarget { to_revision: args.point.to_revision.or(args.rev), ..args.point.clone() };
