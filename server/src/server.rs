@@ -42,7 +42,7 @@ mod causes;
 mod connection;
 mod conversion;
 mod front_ends;
-mod logging;
+pub(crate) mod logging;
 mod members;
 mod monitors;
 mod ports;
@@ -164,8 +164,11 @@ fn serve(config: Config) -> ExitCode {
     failure::set_termination_log(config.termination_log.clone());
 
     match main_runtime.and_then(|main_runtime| run_member(config, main_runtime)) {
-        // All state is durable. Skip C++ global destructors, because an export thread may still be using the store.
-        Ok(()) => signal_hook::low_level::exit(0),
+        Ok(()) => {
+            logging::flush();
+            // All state is durable. Skip C++ global destructors, because an export thread may still be using the store.
+            signal_hook::low_level::exit(0)
+        }
         Err(reason) => reason.stop(),
     }
 }
@@ -545,6 +548,7 @@ fn shut_down(
             },
             signal = stop_signals.next() => {
                 tracing::warn!(signal, "received a second signal; exiting immediately");
+                logging::flush();
                 // Acknowledged writes are on disk, so SIGKILL loses nothing. `exit` would run library exit handlers
                 // while threads still use the libraries.
                 let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);

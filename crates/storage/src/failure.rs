@@ -19,6 +19,7 @@ pub const EXIT_STATE: i32 = 70;
 const MAX_TERMINATION_LOG: usize = 4096;
 
 static TERMINATION_LOG: OnceLock<PathBuf> = OnceLock::new();
+static PRINTER: OnceLock<fn(&str)> = OnceLock::new();
 
 /// A fatal error. `cause` is machine-readable; [`Failure::of_disk`] sets it for disk errors.
 #[derive(Debug)]
@@ -32,6 +33,12 @@ pub struct Failure {
 /// container provides it, and it is of no use elsewhere.
 pub fn set_termination_log(termination_log: PathBuf) {
     let _ = TERMINATION_LOG.set(termination_log);
+}
+
+/// Sets the function that writes a failure's line to standard error, for a program that queues its output. It must
+/// flush the log too, and return even if an output is blocked. Only the first call has an effect.
+pub fn set_printer(print: fn(&str)) {
+    let _ = PRINTER.set(print);
 }
 
 /// Returns whether the error means a full disk or an exhausted disk quota.
@@ -56,14 +63,11 @@ impl Failure {
     pub fn report(&self) {
         tracing::error!(target: "conclave", error = self.text, cause = self.cause, "fatal error");
         let line = self.line();
-        // Not `eprintln!`: the test harness would capture the line and lose it at the exit.
-        let _ = writeln!(io::stderr(), "{line}");
-        let Some(path) = TERMINATION_LOG.get() else { return };
-        let file = OpenOptions::new().write(true).truncate(true).open(path);
-        if let Err(error) = file.and_then(|mut file| file.write_all(line.as_bytes()))
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            tracing::warn!(target: "conclave", error = %error, file = %path.display(), "cannot write the termination log");
+        write_termination_log(&line);
+        match PRINTER.get() {
+            Some(print) => print(&line),
+            // Not `eprintln!`: the test harness would capture the line and lose it at the exit.
+            None => drop(writeln!(io::stderr(), "{line}")),
         }
     }
 
@@ -79,6 +83,16 @@ impl Failure {
         let whole = line(&self.text);
         // Truncating the line would make it invalid JSON.
         if whole.len() <= MAX_TERMINATION_LOG { whole } else { line("see the log") }
+    }
+}
+
+fn write_termination_log(line: &str) {
+    let Some(path) = TERMINATION_LOG.get() else { return };
+    let file = OpenOptions::new().write(true).truncate(true).open(path);
+    if let Err(error) = file.and_then(|mut file| file.write_all(line.as_bytes()))
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(target: "conclave", error = %error, file = %path.display(), "cannot write the termination log");
     }
 }
 

@@ -24,6 +24,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Set once the writing thread runs.
 static WRITER: OnceLock<BackgroundWriter> = OnceLock::new();
+static STDOUT_WRITER: OnceLock<BackgroundWriter> = OnceLock::new();
 
 enum Message {
     Line(String),
@@ -43,7 +44,7 @@ impl BackgroundWriter {
         let writer = Self { queue, queued_lines: Arc::default() };
 
         let queued_lines = Arc::clone(&writer.queued_lines);
-        thread::Builder::new().name("stderr".to_owned()).spawn(move || {
+        thread::Builder::new().name("output".to_owned()).spawn(move || {
             for message in messages {
                 match message {
                     Message::Line(line) => {
@@ -80,16 +81,30 @@ pub(crate) fn notice(text: impl Display) {
     }
 }
 
-/// Starts the writing thread. Afterwards, [`notice`] never blocks.
+/// Prints one line of a long-running command's log on standard output.
+pub(crate) fn announce(text: impl Display) {
+    let line = format!("{text}\n");
+    match STDOUT_WRITER.get() {
+        Some(writer) => writer.queue_line(line),
+        None => write_stdout(&line),
+    }
+}
+
+/// Starts the writing threads. Afterwards, [`notice`] and [`announce`] never block.
 pub(crate) fn write_in_background() -> io::Result<()> {
     // If a thread was started earlier, this drops the new writer, which ends its thread.
     let _ = WRITER.set(BackgroundWriter::start(write)?);
+    let _ = STDOUT_WRITER.set(BackgroundWriter::start(write_stdout)?);
     Ok(())
 }
 
-/// Prints the command's error, if any, after the queued lines. Waits for the writing thread for at most
+/// Prints the command's error, if any, after the queued lines. Waits for each writing thread for at most
 /// [`FLUSH_TIMEOUT`]. `main` calls this before it exits.
 pub(crate) fn finish(error: Option<impl Display>) {
+    if let Some(writer) = STDOUT_WRITER.get() {
+        writer.finish(String::new(), FLUSH_TIMEOUT);
+    }
+
     let error = error.map(|error| error.to_string()).unwrap_or_default();
     let text: String = error.lines().flat_map(|line| [line, "\n"]).collect();
     match WRITER.get() {
@@ -101,6 +116,14 @@ pub(crate) fn finish(error: Option<impl Display>) {
 /// Ignores errors, because standard error may be a terminal that has closed.
 fn write(line: &str) {
     let _ = io::stderr().write_all(line.as_bytes());
+}
+
+/// A closed output is no reason to stop.
+fn write_stdout(line: &str) {
+    // Locking standard output could wait for another thread's blocked write.
+    if !line.is_empty() {
+        let _ = io::stdout().write_all(line.as_bytes());
+    }
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ use super::{
     call_metrics::{self, CallCollector},
     health::PROBES,
 };
+use crate::server::logging;
 
 /// Name and help of the gauge that is 1 during recovery from peers, and 0 while serving.
 pub(super) const RECOVERING: (&str, &str) =
@@ -46,6 +47,8 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     contents(&mut text, handle);
     znodes(&mut text, handle);
     feature_gates(&mut text, shared);
+    let help = "Log lines that were dropped because an output was not read in time.";
+    text.single("conclave_log_lines_dropped_total", Kind::Counter, help, logging::dropped_lines());
 
     if let Some(counts) = &shared.audit_counters {
         audit_log(&mut text, counts);

@@ -68,13 +68,15 @@ pub(super) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
             return if error.use_stderr() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
         }
     };
-    match result {
+    let code = match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
-            eprintln!("conclave: {reason}");
+            logging::write_stderr(format!("conclave: {reason}\n"));
             ExitCode::FAILURE
         }
-    }
+    };
+    logging::flush();
+    code
 }
 
 fn start_log(level: tracing::Level) -> Result<(), String> {

@@ -4,6 +4,7 @@ mod admission;
 mod attacks;
 mod auth_matrix;
 mod bad_input;
+mod blocked_log;
 mod certificates;
 mod client_failures;
 mod costs;

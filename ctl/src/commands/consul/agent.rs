@@ -13,7 +13,7 @@ use crate::{
         machine::{Link, Machine, Mode, Options, default_data_dir, host_name},
     },
     failure::{Failure, code},
-    print::{emit, escaped, escaped_json, warn},
+    print::{emit, escaped, escaped_json, notices::announce, warn},
 };
 
 pub(super) async fn run(globals: &Globals, invocation: &Invocation, args: &ConsulAgent) -> Result<(), Failure> {
@@ -57,7 +57,7 @@ pub(super) async fn run(globals: &Globals, invocation: &Invocation, args: &Consu
     }
     let machine = Rc::new(Machine::start(link, options, files).await?);
     for listener in &listeners {
-        emit(format!("serving the node {} on {}\n", escaped(&node), listener.local_addr()?).as_bytes())?;
+        announce(format_args!("serving the node {} on {}", escaped(&node), listener.local_addr()?));
     }
     agent::serve(listeners, &machine);
     if !dns_addresses.is_empty() {

@@ -29,7 +29,7 @@ use tokio::{
 };
 
 use super::{local_check::connect_udp, machine::Link};
-use crate::print::{emit, warn};
+use crate::print::{notices::announce, warn};
 use relay::Relay;
 use upstreams::Upstreams;
 
@@ -71,8 +71,7 @@ pub(crate) async fn serve(addresses: Vec<SocketAddr>, dns_to: Vec<String>, link:
     let relay = Relay::new(Upstreams::find(dns_to, link).await);
     for address in addresses {
         match listen(address, &relay).await {
-            // A closed output is no reason to stop.
-            Ok(()) => emit(format!("relaying DNS on {address}\n").as_bytes()).unwrap_or(()),
+            Ok(()) => announce(format_args!("relaying DNS on {address}")),
             Err(error) => warn(format_args!("cannot serve DNS on {address}: {error}; ports.dns = -1 turns it off")),
         }
     }

@@ -60,7 +60,7 @@ use super::{
 };
 use crate::{
     failure::{Failure, code},
-    print::warn,
+    print::{notices, warn},
     supervisor::Stop,
 };
 
@@ -123,6 +123,9 @@ pub(crate) struct Machine {
 impl Machine {
     /// Loads the files' entries and the saved ones, and starts their checks.
     pub(crate) async fn start(link: Link, options: Options, files: Definitions) -> Result<Self, Failure> {
+        // This thread sends the heartbeats and serves the agent's port, so it must not wait for a log's reader.
+        notices::write_in_background()?;
+
         let machine = Self {
             link: Rc::new(link),
             options,

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     consul::{ApiError, encoded},
-    print::{emit, escaped},
+    print::{escaped, notices::announce},
 };
 
 /// The status from which a local check's runs count, given whether its service or node `was_healthy` in the listing.
@@ -106,8 +106,7 @@ impl Machine {
             check.allow_reports();
             check.report_soon();
         }
-        // A closed output is no reason to stop the checks.
-        let _ = emit(format!("{} registered\n", escaped(&definition.label())).as_bytes());
+        announce(format_args!("{} registered", escaped(&definition.label())));
         Ok(())
     }
 

@@ -1,12 +1,32 @@
 //! Logs in zap's format, for compatibility with etcd log pipelines.
+//!
+//! # Invariants
+//!
+//! - No thread that logs waits for an output. Each output has its own [`Queue`] and thread, so one that blocks delays
+//!   no other.
+//! - After [`start`], other text for standard error goes through [`write_stderr`]. That includes a panic's message.
+//! - Each exit first calls [`flush`], so the last lines are lost only if their output is blocked.
 
 mod journal;
 mod output;
+mod queue;
 mod rotate;
 
-use std::{fmt, io, time::SystemTime};
+use std::{
+    backtrace::{Backtrace, BacktraceStatus},
+    fmt,
+    io::{self, Write},
+    panic::{self, PanicHookInfo},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    thread,
+    time::{Duration, Instant, SystemTime},
+};
 
 use chrono::{DateTime, SecondsFormat, Utc};
+use conclave_storage::failure;
 use serde_json::{Map, Value};
 use tracing::{
     Event, Level, Subscriber,
@@ -18,22 +38,104 @@ use tracing_subscriber::{
 };
 
 use crate::config::{LogConfig, LogOutput, Rotation};
-use output::{Output, Outputs};
+use output::Output;
+use queue::Queue;
+
+/// How long an exit waits for blocked outputs. A member that has failed must not linger, because it may be the leader.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+
+static QUEUES: OnceLock<Queues> = OnceLock::new();
+
+struct Queues {
+    /// One for each configured output.
+    log: Vec<Arc<Queue>>,
+    /// This is also in `log`, unless the log goes elsewhere.
+    stderr: Arc<Queue>,
+    /// Ends the log, so that the report of a failure stays the last line.
+    has_failed: AtomicBool,
+}
+
+/// Each call of `write` is one line of the log.
+impl Write for &Queues {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if !self.has_failed.load(Relaxed) {
+            self.log.iter().for_each(|queue| queue.push(line.to_vec()));
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
 
 /// Installs the global logger. Earlier lines are lost.
 ///
 /// # Errors
 /// Fails if an output cannot be opened.
 pub(super) fn start(config: &LogConfig) -> Result<(), String> {
-    let outputs = Outputs::open(config)?;
+    let format = Zap { json: config.json };
+    let start_queue = |output: &LogOutput| {
+        let output = Output::open(output, config.rotation)?;
+        // An output's error, such as a full disk, cannot be logged.
+        Queue::start(move |line| drop(output.write(line)), move |count| format.describe_gap(count))
+            .map_err(super::thread_failed)
+    };
+    let stderr = start_queue(&LogOutput::Stderr)?;
+    let queue_of =
+        |output: &LogOutput| if *output == LogOutput::Stderr { Ok(Arc::clone(&stderr)) } else { start_queue(output) };
+    let log = config.outputs.iter().map(queue_of).collect::<Result<_, _>>()?;
+    let queues = QUEUES.get_or_init(|| Queues { log, stderr, has_failed: AtomicBool::new(false) });
+
     let subscriber = tracing_subscriber::fmt()
         .with_max_level(config.level)
-        .event_format(Zap { json: config.json })
-        .with_writer(move || outputs.clone())
+        .event_format(format)
+        .with_writer(move || queues)
         .finish();
     // Keep a logger that a test has already installed.
     let _ = tracing::subscriber::set_global_default(subscriber);
+    panic::set_hook(Box::new(report_panic));
+    failure::set_printer(report_failure);
     Ok(())
+}
+
+/// Writes text that is not part of the log to standard error. Before [`start`], this may block.
+pub(super) fn write_stderr(text: String) {
+    match QUEUES.get() {
+        Some(queues) => queues.stderr.push(text.into_bytes()),
+        // Ignore a closed pipe.
+        None => drop(io::stderr().write_all(text.as_bytes())),
+    }
+}
+
+/// Waits for at most [`FLUSH_TIMEOUT`] until all outputs have the lines so far.
+pub(super) fn flush() {
+    let Some(queues) = QUEUES.get() else { return };
+    let deadline = Instant::now() + FLUSH_TIMEOUT;
+    queues.log.iter().chain([&queues.stderr]).for_each(|queue| queue.flush(deadline));
+}
+
+pub(crate) fn dropped_lines() -> u64 {
+    queue::DROPPED_LINES.load(Relaxed)
+}
+
+/// Replaces the standard hook, which would wait forever for a blocked standard error instead of ending the process.
+fn report_panic(panic: &PanicHookInfo<'_>) {
+    let mut text = format!("thread '{}' {panic}\n", thread::current().name().unwrap_or("<unnamed>"));
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        text += &format!("stack backtrace:\n{backtrace}");
+    }
+    write_stderr(text);
+    flush();
+}
+
+fn report_failure(line: &str) {
+    if let Some(queues) = QUEUES.get() {
+        queues.has_failed.store(true, Relaxed);
+    }
+    write_stderr(format!("{line}\n"));
+    flush();
 }
 
 /// Opens an output separate from the main log. Each call writes one line, which must include its newline.
@@ -48,8 +150,26 @@ pub(super) fn open(
     Ok(move |line: &[u8]| output.write(line))
 }
 
+#[derive(Clone, Copy)]
 struct Zap {
     json: bool,
+}
+
+impl Zap {
+    fn render(self, level: Level, caller: String, fields: Fields) -> String {
+        let line = Line { level: level_name(level), time: rfc3339(SystemTime::now()), caller, fields };
+        let text = if self.json { line.json() } else { line.console() };
+        text + "\n"
+    }
+
+    /// Returns the line that stands for `count` dropped ones.
+    fn describe_gap(self, count: u64) -> String {
+        let fields = Fields {
+            message: "dropped log lines because this output was not read in time".to_owned(),
+            rest: Map::from_iter([("lines".to_owned(), Value::from(count))]),
+        };
+        self.render(Level::WARN, caller(Some(file!()), Some(line!())), fields)
+    }
 }
 
 impl<S, N> FormatEvent<S, N> for Zap
@@ -61,13 +181,7 @@ where
         let metadata = event.metadata();
         let mut fields = Fields::default();
         event.record(&mut fields);
-        let line = Line {
-            level: level(*metadata.level()),
-            time: rfc3339(SystemTime::now()),
-            caller: caller(metadata.file(), metadata.line()),
-            fields,
-        };
-        writeln!(writer, "{}", if self.json { line.json() } else { line.console() })
+        writer.write_str(&self.render(*metadata.level(), caller(metadata.file(), metadata.line()), fields))
     }
 }
 
@@ -146,7 +260,7 @@ impl Visit for Fields {
     }
 }
 
-fn level(level: Level) -> &'static str {
+fn level_name(level: Level) -> &'static str {
     match level {
         Level::ERROR => "error",
         Level::WARN => "warn",

@@ -3,15 +3,11 @@
 use std::{
     fs::{File, OpenOptions},
     io::{self, Write},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Mutex, PoisonError},
 };
 
 use super::{journal::Journal, rotate::RotatingFile};
-use crate::config::{LogConfig, LogOutput, Rotation};
-
-/// All outputs of the log. Each call of `write` is one line.
-#[derive(Clone)]
-pub(super) struct Outputs(Arc<Vec<Output>>);
+use crate::config::{LogOutput, Rotation};
 
 /// One log destination.
 pub(super) enum Output {
@@ -21,17 +17,6 @@ pub(super) enum Output {
     /// Each line is appended atomically, even if several processes share the file.
     File(File),
     Rotating(Mutex<RotatingFile>),
-}
-
-impl Outputs {
-    /// Opens all configured outputs.
-    ///
-    /// # Errors
-    /// Fails with etcd's message if one cannot be opened.
-    pub(super) fn open(config: &LogConfig) -> Result<Self, String> {
-        let open = |output| Output::open(output, config.rotation);
-        Ok(Self(Arc::new(config.outputs.iter().map(open).collect::<Result<_, _>>()?)))
-    }
 }
 
 impl Output {
@@ -58,7 +43,7 @@ impl Output {
         })
     }
 
-    /// Writes one line, which must include its newline.
+    /// Writes one line, which must include its newline. This blocks for as long as the output does.
     ///
     /// # Errors
     /// Fails if the line was not completely written.
@@ -71,19 +56,5 @@ impl Output {
             // Ignore poisoning: each line is one write, so the file is intact.
             Self::Rotating(file) => file.lock().unwrap_or_else(PoisonError::into_inner).write(line),
         }
-    }
-}
-
-impl Write for Outputs {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        // A failing output, such as a full disk, must not affect the others, and the error cannot be logged.
-        for output in self.0.iter() {
-            let _ = output.write(line);
-        }
-        Ok(line.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }

@@ -7,12 +7,16 @@ use std::{
     io::{self, Write},
     os::unix::fs::{MetadataExt, PermissionsExt},
     path::Path,
+    thread,
 };
 
 use conclave_net::url::Endpoint;
 use tempfile::{NamedTempFile, TempDir};
 
-use crate::config::{Config, ConsoleMode, ZooKeeperConfig};
+use crate::{
+    config::{Config, ConsoleMode, ZooKeeperConfig},
+    server::logging,
+};
 
 const DIRECTORY_PREFIX: &str = "conclave-dev-";
 /// This file marks a directory as a throwaway one. It is locked while the member runs.
@@ -78,7 +82,12 @@ pub(crate) fn announce(config: &Config) {
     ];
     let lines: String = places.into_iter().filter_map(|(name, place)| Some(format!("{name}: {}\n", place?))).collect();
 
-    // A closed pipe is no reason to stop.
-    let _ = write!(io::stderr(), "A throwaway member is ready. Its data is deleted when it stops.\n{lines}");
-    let _ = writeln!(io::stdout(), "{client_url}");
+    logging::write_stderr(format!("A throwaway member is ready. Its data is deleted when it stops.\n{lines}"));
+    let client_url = client_url.to_string();
+    // The calling thread accepts connections, so it must not wait for either output.
+    thread::spawn(move || {
+        logging::flush();
+        // A closed pipe is no reason to stop.
+        let _ = writeln!(io::stdout(), "{client_url}");
+    });
 }

@@ -9,7 +9,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
-    thread::{self, JoinHandle},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -35,6 +35,9 @@ const QUEUE_BYTES: usize = 8 << 20;
 
 /// Minimum interval between reports of dropped lines.
 const DROP_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A shutdown waits for the queued lines until the output has accepted none for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The kind of a line. Each kind has its own rate limit, so a flood of one cannot hide another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +69,8 @@ pub struct Audit {
     queue: Option<Sender<String>>,
     queued_bytes: Arc<AtomicUsize>,
     counts: Arc<AuditCounters>,
-    writer: Option<JoinHandle<()>>,
+    /// Closes when the writer thread ends. Nothing is sent.
+    writer_ended: Receiver<()>,
 }
 
 /// An approximate counter for the current second. Threads can race when the second changes.
@@ -89,9 +93,13 @@ impl Audit {
         let (queue, lines) = bounded(QUEUE_LINES);
         let queued_bytes = Arc::new(AtomicUsize::new(0));
         let writer = Writer { write, counts: Arc::clone(&counts), reported: Default::default(), failing: false };
-        let writer = thread::Builder::new().name("audit-log".to_owned()).spawn({
+        let (running, writer_ended) = bounded::<()>(0);
+        thread::Builder::new().name("audit-log".to_owned()).spawn({
             let queued_bytes = Arc::clone(&queued_bytes);
-            move || writer.run(&lines, &queued_bytes)
+            move || {
+                writer.run(&lines, &queued_bytes);
+                drop(running);
+            }
         })?;
         Ok(Self {
             log_reads: config.reads,
@@ -101,7 +109,7 @@ impl Audit {
             queue: Some(queue),
             queued_bytes,
             counts,
-            writer: Some(writer),
+            writer_ended,
         })
     }
 
@@ -138,9 +146,16 @@ impl Drop for Audit {
     fn drop(&mut self) {
         // Closing the channel makes the writer exit once it has written the queued lines.
         self.queue = None;
-        if let Some(writer) = self.writer.take() {
-            // A panic in the writer has already been reported.
-            let _ = writer.join();
+        loop {
+            let written = self.counts.read_written();
+            if self.writer_ended.recv_timeout(STALL_TIMEOUT) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+            if self.counts.read_written() == written {
+                let lost_bytes = self.queued_bytes.load(Relaxed);
+                tracing::error!(lost_bytes, "stopping without the last audit lines, because their output is blocked");
+                return;
+            }
         }
     }
 }
