@@ -11,7 +11,10 @@ use std::{
     time::Duration,
 };
 
-use conclave_proto::etcdserverpb::{AuthStatusRequest, AuthStatusResponse};
+use conclave_proto::{
+    etcdserverpb::{AuthStatusRequest, AuthStatusResponse},
+    text,
+};
 use tokio::{task::spawn_blocking, time::sleep};
 use tonic::{Request, metadata::AsciiMetadataValue};
 
@@ -27,7 +30,7 @@ const MAX_FILE_BYTES: u64 = 64 << 10;
 /// The file is also read after each refusal.
 const REREAD_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the token in a file, without a byte order mark or surrounding white space. `conclavectl` shares this.
+/// Returns the token in a file, without surrounding white space. `conclavectl` shares this.
 ///
 /// # Errors
 /// [`Error::Login`] if the file cannot be read, or does not hold one token.
@@ -42,8 +45,8 @@ pub fn read_token_file(path: &Path) -> Result<String, Error> {
         return Err(unusable(&format!("it is larger than {MAX_FILE_BYTES} bytes")));
     }
 
-    let text = String::from_utf8_lossy(&bytes);
-    match text.trim_start_matches('\u{feff}').trim() {
+    let content = text::decode(&bytes).map_err(|error| unusable(&error.to_string()))?;
+    match content.trim() {
         "" => Err(unusable("it is empty")),
         token if token.bytes().all(|byte| byte.is_ascii_graphic()) => Ok(token.to_owned()),
         _ => Err(unusable("it must hold one token of ASCII characters, without spaces")),

@@ -16,6 +16,8 @@
 
 #[doc(hidden)]
 pub mod lock_stream;
+#[doc(hidden)]
+pub mod text;
 
 pub mod authpb {
     include!(concat!(env!("OUT_DIR"), "/authpb.rs"));

@@ -90,8 +90,6 @@ impl Record {
         if value.len() > MAX_BYTES {
             return Err(BadRecord::TooLong(value.len()));
         }
-        // Skip a byte order mark.
-        let value = value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value);
         let update: Update<Value> =
             serde_json::from_slice(value).map_err(|error| BadRecord::Json(error.to_string()))?;
         if update.addr.is_empty() {

@@ -59,13 +59,9 @@ impl Keys {
             BackupError::invalid_option(format!("--encryption-key-file {}: {reason}", file.display()))
                 .hint("`head -c 32 /dev/urandom | base64` makes a key. Keep a copy away from the cluster.")
         };
-        let text = std::fs::read_to_string(file).map_err(|error| invalid(&error))?;
-        // U+FEFF is the byte order mark that some editors put at the start of a file.
-        let keys: Option<Arc<[Key]>> = text
-            .trim_start_matches('\u{feff}')
-            .split_whitespace()
-            .map(|key| STANDARD.decode(key).ok()?.try_into().ok())
-            .collect();
+        let text = conclave_wire::text::read(file).map_err(|error| invalid(&error))?;
+        let keys: Option<Arc<[Key]>> =
+            text.split_whitespace().map(|key| STANDARD.decode(key).ok()?.try_into().ok()).collect();
         keys.filter(|keys| !keys.is_empty()).map(Self).ok_or_else(|| invalid(&"each line must be 32 bytes in base64"))
     }
 

@@ -134,9 +134,9 @@ impl Manifest {
             version: u32,
         }
 
-        // Skip a byte order mark. Then check the version first, because a later one may have other fields.
-        let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
-        let head: Head = serde_json::from_slice(bytes).map_err(|_| ManifestError::Invalid)?;
+        let json = conclave_wire::text::decode(bytes).map_err(|_| ManifestError::Invalid)?;
+        // Check the version first, because a later one may have other fields.
+        let head: Head = serde_json::from_str(&json).map_err(|_| ManifestError::Invalid)?;
         if head.format != FORMAT || head.version == 0 {
             return Err(ManifestError::Invalid);
         }
@@ -144,7 +144,7 @@ impl Manifest {
             return Err(ManifestError::Version(head.version));
         }
 
-        let manifest: Self = serde_json::from_slice(bytes).map_err(|_| ManifestError::Invalid)?;
+        let manifest: Self = serde_json::from_str(&json).map_err(|_| ManifestError::Invalid)?;
         // Reject references to other objects, which could hold unrelated data.
         let matches_name = manifest.name == name.to_string() && manifest.archive.object == name.object(Part::Snapshot);
         if matches_name { Ok(manifest) } else { Err(ManifestError::OtherBackup) }

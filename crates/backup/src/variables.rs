@@ -34,7 +34,7 @@ impl Variables {
                 // Skip a variable that is not UTF-8.
                 continue;
             };
-            let value = value.trim_start_matches('\u{feff}').trim();
+            let value = value.trim();
             let variable = (name.to_owned(), value.to_owned());
             match (prefix, name) {
                 _ if value.is_empty() => {}

@@ -15,8 +15,6 @@ pub(crate) struct Fields(Map<String, Value>);
 
 impl Fields {
     pub(crate) fn parse(body: &[u8]) -> Result<Self, Error> {
-        // Skip a byte order mark.
-        let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
         serde_json::from_slice(body)
             .map_err(|error| Error::invalid(format!("Request decode failed: the body is not a JSON object: {error}")))
     }

@@ -53,14 +53,10 @@ pub fn checked_record(definition: &[u8]) -> Option<Bytes> {
     definition.get("record").map(|record| record.to_string().into())
 }
 
-pub(crate) fn without_bom(value: &[u8]) -> &[u8] {
-    value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value)
-}
-
 /// A cheap test that rejects most values that are not records.
 pub(crate) fn is_candidate(value: &[u8]) -> bool {
     value.len() <= MAX_BYTES
-        && without_bom(value).trim_ascii_start().starts_with(b"{")
+        && value.trim_ascii_start().starts_with(b"{")
         && str::from_utf8(value).is_ok_and(|text| text.contains("\"Addr\""))
 }
 
@@ -69,7 +65,7 @@ pub(crate) fn decode(key: &InstanceKey, value: &[u8]) -> Option<Instance> {
     if !is_candidate(value) {
         return None;
     }
-    let mut fields: Map<String, Value> = serde_json::from_slice(without_bom(value)).ok()?;
+    let mut fields: Map<String, Value> = serde_json::from_slice(value).ok()?;
     let metadata = Metadata::read(&fields.remove("Metadata").unwrap_or_default());
     let address = fields.remove("Addr")?;
     let address = address.as_str()?;
@@ -117,7 +113,7 @@ pub(crate) fn decode(key: &InstanceKey, value: &[u8]) -> Option<Instance> {
 pub(crate) fn address_of_spare<'s>(suffix: &'s str, value: &[u8]) -> Option<&'s str> {
     let is_lease = |text: &str| text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let (address, _) = suffix.rsplit_once('#').filter(|(address, lease)| !address.is_empty() && is_lease(lease))?;
-    let record: Value = serde_json::from_slice(without_bom(value)).ok()?;
+    let record: Value = serde_json::from_slice(value).ok()?;
     (record["Addr"] == address).then_some(address)
 }
 

@@ -40,7 +40,7 @@ pub(crate) fn encode(instance: &Instance) -> Bytes {
 }
 
 pub(crate) fn decode(key: &InstanceKey, value: &[u8]) -> serde_json::Result<Instance> {
-    let Versioned::<Instance>::V1(instance) = serde_json::from_slice(record::without_bom(value))?;
+    let Versioned::<Instance>::V1(instance) = serde_json::from_slice(value)?;
     Ok(Instance { service: key.service.clone(), suffix: key.suffix.clone(), managed: true, ..instance })
 }
 
@@ -151,7 +151,7 @@ impl Sources {
         let mut exposed = Vec::new();
         let rest = scan(view, prefix_range(EXPOSED), MAX_EXPOSED, &mut |kv| {
             let service = String::from_utf8_lossy(&kv.key[EXPOSED.len()..]);
-            match serde_json::from_slice(record::without_bom(kv.value)) {
+            match serde_json::from_slice(kv.value) {
                 Ok(Exposed { prefix }) if !prefix.is_empty() && keys::is_plain_record_name(&service) => {
                     exposed.push((service.into(), prefix.into()));
                 }

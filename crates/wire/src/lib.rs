@@ -12,7 +12,7 @@
 mod binding;
 
 pub use binding::Binding;
-pub use conclave_proto::{authpb, etcdserverpb, grpc, lock_stream, mvccpb, otlp, v3electionpb, v3lockpb};
+pub use conclave_proto::{authpb, etcdserverpb, grpc, lock_stream, mvccpb, otlp, text, v3electionpb, v3lockpb};
 
 pub mod conclave {
     pub use conclave_proto::conclave::v1;

@@ -45,7 +45,7 @@ async fn an_odd_field_changes_no_other_field() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let client = conclave_client::Options::new([server.url()]).connect().await?;
     for MetadataCase { stored, weight, zone, healthy, labels } in serde_json::from_str::<Cases>(CASES)?.metadata {
-        let value = format!("\u{feff}{}\r\n", json!({ "Op": 0, "Addr": "a:1", "Metadata": stored }));
+        let value = format!("{}\r\n", json!({ "Op": 0, "Addr": "a:1", "Metadata": stored }));
         let expected = Record { address: "a:1".into(), weight, zone, healthy, labels };
         ensure!(Record::decode(value.as_bytes())? == expected, "{stored}");
 

@@ -158,7 +158,7 @@ async fn authenticate(api: &Api, message: Bytes, metadata: &Metadata) -> Result<
         // it fails below like any wrong password.
         let password = request.password.as_bytes();
         if oidc::names_issuer(password) && api.oidc.logs_in(&view, &request.name, password, metadata.origin()) {
-            let token = String::from_utf8_lossy(oidc::trim(password)).into_owned();
+            let token = String::from_utf8_lossy(password.trim_ascii()).into_owned();
             return Ok(codec::encode(&pb::AuthenticateResponse { header: Some(api.current_header()), token }));
         }
 

@@ -29,8 +29,6 @@ const MAX_OPERATIONS: usize = 128;
 
 pub(crate) fn parse(body: &[u8]) -> Result<Transaction, Error> {
     let malformed = |reason: &str| Error::invalid(format!("Failed to parse body: {reason}"));
-    // Skip a byte order mark.
-    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
     let items: Option<Vec<Fields>> = serde_json::from_slice(body).map_err(|error| malformed(&error.to_string()))?;
     let items = items.unwrap_or_default();
     if items.len() > MAX_OPERATIONS {

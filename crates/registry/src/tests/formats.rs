@@ -44,7 +44,7 @@ fn any_id_has_its_own_keys() {
 fn only_endpoint_records_become_instances() {
     for (key, value, expected) in [
         ("web/a", r#"{"Op":0,"Addr":"a:1","Metadata":null}"#, Some(("a:1", 1))),
-        ("web/a", "\u{feff}{\r\n\"Addr\": \"[::1]:1\"}\r\n", Some(("[::1]:1", 1))),
+        ("web/a", "{\r\n\"Addr\": \"[::1]:1\"}\r\n", Some(("[::1]:1", 1))),
         ("web/a", r#"{"Addr":"a:1","Metadata":{"weight":3,"labels":null}}"#, Some(("a:1", 3))),
         ("web/a", r#"{"Addr":"a:1","Metadata":{"healthy":false}}"#, Some(("a:1", 0))),
         ("web/a", r#"{"Op":0,"Addr":"a:1","Metadata":{"weight":"heavy"},"New":1}"#, Some(("a:1", 1))),

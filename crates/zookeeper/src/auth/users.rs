@@ -28,7 +28,7 @@ impl Users {
     /// Names the invalid line by its number, since its text may be a password.
     pub fn parse(text: &str) -> Result<Self, UsersError> {
         let mut users = BTreeMap::new();
-        for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim)) {
+        for (number, line) in (1..).zip(text.lines().map(str::trim)) {
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn windows_files_are_read_and_errors_name_their_line() {
-        let users = Users::parse("\u{feff}ann:a:b\r\n\r\n# comment\r\nbob:é").expect("the file is valid");
+        let users = Users::parse("ann:a:b\r\n\r\n# comment\r\nbob:é").expect("the file is valid");
         assert!(users.accept(b"ann:a:b") && users.accept("bob:é".as_bytes()) && !users.accept(b"ann:a"));
         for text in ["a:b\nsecret", "a:b\na:secret", "a:b\nc:", "a:b\nc:secret\rd:e"] {
             let parsed = Users::parse(text).map_err(|error| error.to_string());

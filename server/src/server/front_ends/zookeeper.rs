@@ -8,7 +8,6 @@ mod admission;
 mod driver;
 
 use std::{
-    fs,
     rc::Rc,
     sync::Arc,
     time::{Duration, SystemTime},
@@ -116,7 +115,7 @@ fn reader_pool(common: &Common) -> ReaderPool {
 fn load_users(config: &ZooKeeperConfig) -> Result<Live<Users>, String> {
     let Some(path) = config.users_file.clone() else { return Ok(Live::fixed(Users::default())) };
     Live::new("SASL user", vec![path.clone()], move || {
-        let users = fs::read_to_string(&path)
+        let users = conclave_wire::text::read(&path)
             .map_err(|error| error.to_string())
             .and_then(|text| Users::parse(&text).map_err(|error| error.to_string()));
         users.map_err(|reason| format!("--zookeeper-sasl-users-file={}: {reason}", path.display()))

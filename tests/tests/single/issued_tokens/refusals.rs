@@ -147,15 +147,15 @@ async fn a_subject_has_one_user_who_is_not_root() -> Result<()> {
 }
 
 #[test]
-fn line_ends_and_a_byte_order_mark_around_a_token_are_ignored() -> Result<()> {
+fn a_line_end_after_a_token_and_a_byte_order_mark_in_its_file_are_ignored() -> Result<()> {
     let issuer = Issuer::new();
     let cluster = start(issuer.url(), &[&issuer.flag()])?;
     let token = issuer.token(SUBJECT, HOUR);
     let file = cluster.dir().join("token");
     let ctl = Bare::conclavectl(cluster.members[0].client)?;
 
-    for content in [format!("{token}\n"), format!("{token}\r\n"), format!("\u{feff}{token}")] {
-        fs::write(&file, &content)?;
+    for content in [format!("{token}\n"), format!("{token}\r\n")] {
+        fs::write(&file, format!("\u{feff}{content}"))?;
         for login in [format!("--user=web:{content}"), format!("--token-file={}", file.display())] {
             ctl.succeed([&login, "put", "web/key", "value"], "")?;
         }

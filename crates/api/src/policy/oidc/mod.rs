@@ -37,10 +37,7 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use ring::digest::{SHA256, digest};
 use tokio::{sync::Semaphore, time::timeout_at};
 
-pub(crate) use self::{
-    binding::BoundUser,
-    token::{trim, without_scheme},
-};
+pub(crate) use self::{binding::BoundUser, token::without_scheme};
 pub use self::{issuer::Issuer, refresh::RefreshSchedule, token::names_issuer};
 use self::{
     refusal::{Refusal, RefusalLog},
@@ -87,14 +84,14 @@ impl Oidc {
     /// Whether the token is already known to come from a trusted issuer.
     pub(crate) fn has_verified(&self, token: &[u8]) -> bool {
         let trust = self.trust();
-        !trust.issuers.is_empty() && cache_key(trim(token)).is_ok_and(|key| trust.cached(&key).is_some())
+        !trust.issuers.is_empty() && cache_key(token.trim_ascii()).is_ok_and(|key| trust.cached(&key).is_some())
     }
 
     /// If a token lacks only a known key, has its issuer's keys refreshed and returns the wait for that.
     ///
     /// The wait is boxed, so that it does not enlarge the future of every request.
     pub(crate) fn fetch_missing_key<'a>(&'a self, credential: &'a [u8]) -> Option<impl Future<Output = ()> + 'a> {
-        let token = trim(without_scheme(credential));
+        let token = without_scheme(credential).trim_ascii();
         if !token.starts_with(token::JWT_PREFIX) {
             return None;
         }
@@ -124,7 +121,7 @@ impl Oidc {
 
     /// Returns the user of a token, or logs why there is none.
     pub(crate) fn identify(&self, view: &ReadView, token: &[u8], client: Option<SocketAddr>) -> Option<Arc<BoundUser>> {
-        let token = trim(token);
+        let token = token.trim_ascii();
         let verified = self.trust().verify(token, seconds_now());
         let user = verified.and_then(|verified| BoundUser::find(&view.view, &verified.role_prefix));
         user.inspect_err(|refusal| self.refusals.record(*refusal, token, client)).ok()
@@ -134,7 +131,7 @@ impl Oidc {
     pub(crate) fn logs_in(&self, view: &ReadView, user: &str, token: &[u8], client: Option<SocketAddr>) -> bool {
         let Some(bound) = self.identify(view, token, client) else { return false };
         if bound.name != user {
-            self.refusals.record(Refusal::OtherUser, trim(token), client);
+            self.refusals.record(Refusal::OtherUser, token.trim_ascii(), client);
         }
         bound.name == user
     }

@@ -38,11 +38,6 @@ pub(super) struct Verified {
     pub(super) accepted_until: f64,
 }
 
-/// Removes what a token file may have around its token.
-pub(crate) fn trim(token: &[u8]) -> &[u8] {
-    token.strip_prefix("\u{feff}".as_bytes()).unwrap_or(token).trim_ascii()
-}
-
 /// Removes the scheme `Bearer`, in any case, from the value of a header.
 pub(crate) fn without_scheme(credential: &[u8]) -> &[u8] {
     const SCHEME: &[u8] = b"Bearer ";
@@ -55,7 +50,7 @@ pub(crate) fn without_scheme(credential: &[u8]) -> &[u8] {
 /// Whether a credential claims to be an issuer's token. This verifies nothing.
 #[must_use]
 pub fn names_issuer(credential: &[u8]) -> bool {
-    parse(trim(without_scheme(credential))).is_ok_and(|(_, claims)| claims.iss.is_some())
+    parse(without_scheme(credential).trim_ascii()).is_ok_and(|(_, claims)| claims.iss.is_some())
 }
 
 pub(super) fn parse(token: &[u8]) -> Result<(Parts<'_>, Claims), Refusal> {
