@@ -84,7 +84,6 @@ pub mod placement;
 pub mod queue;
 pub mod registry;
 mod rejoin;
-mod renamed;
 #[doc(hidden)]
 pub mod rereading;
 mod router;
@@ -139,7 +138,6 @@ pub use login::passwords_in;
 pub use mutexes::{Guards, Mutexes};
 pub use options::Options;
 pub use rejoin::Backoff;
-pub use renamed::*;
 pub use scheduler::{LastRun, Run, Schedule, Scheduler};
 pub use sequence::Sequence;
 pub use service::{

@@ -30,13 +30,6 @@ pub use saga::{Context, Saga, SagaOptions, SagaRecord, Step, StepError};
 pub use sqlite::Sqlite;
 pub use two_phase::{Transaction, TwoPhase, TwoPhaseOptions};
 
-#[doc(hidden)]
-pub use StepError as Setback;
-#[doc(hidden)]
-pub use resolve_in_doubt as time_out;
-#[deprecated(note = "renamed to `SagaRecord`")]
-pub type Story = SagaRecord;
-
 /// Truncates an external error message for storage.
 fn truncate_message(message: &str) -> String {
     message.chars().take(256).collect()
