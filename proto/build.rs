@@ -4,7 +4,7 @@ use std::path::Path;
 
 use prost::Message;
 
-/// The files to compile, one per line. `conclave-wire` compiles the same list.
+/// The files to compile, one per line.
 const FILES: &str = include_str!("files.txt");
 
 /// `conclave.v1` repeats these messages of etcd so that it compiles on its own. In Rust, both names are one type.
@@ -19,14 +19,11 @@ const SHARED: [(&str, &str); 7] = [
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    for directory in ["frozen", "proto/conclave/v1", "proto/etcd", "proto/grpc", "proto/otlp"] {
-        println!("cargo:rerun-if-changed={directory}");
-    }
-
-    // A file in `frozen` hides the current file of the same name.
-    let descriptors = protox::compile(FILES.lines(), ["frozen", "proto"])?;
+    println!("cargo:rerun-if-changed=proto");
+    let descriptors = protox::compile(FILES.lines(), ["proto"])?;
     let out = std::env::var("OUT_DIR")?;
     std::fs::write(Path::new(&out).join("descriptors.bin"), descriptors.encode_to_vec())?;
+
     let mut builder = tonic_prost_build::configure();
     for (package, name) in SHARED {
         builder = builder.extern_path(format!(".conclave.v1.{name}"), format!("crate::{package}::{name}"));

@@ -1,29 +1,19 @@
-//! Generates the current admin, peer and Raft types, and the descriptors of everything that the server serves.
+//! Generates the peer and Raft types.
 
-use std::path::Path;
-
-use prost::Message;
-
-const FILES: &str = include_str!("../../proto/files.txt");
 const SOURCES: &str = "../../proto/proto";
-/// The packages that the internal ones import. Their Rust types come from `conclave-proto`.
-const IMPORTED: [&str; 3] = ["authpb", "etcdserverpb", "mvccpb"];
+const FILES: [&str; 2] = ["conclave/peer/v1/peer.proto", "conclave/raft/v1/entry.proto"];
+/// The packages that these files import. Their Rust types come from `conclave-proto`.
+const IMPORTED: [&str; 4] = ["authpb", "etcdserverpb", "mvccpb", "conclave.admin.v1"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed={SOURCES}");
-    let descriptors = protox::compile(FILES.lines(), [SOURCES])?;
-    let out = std::env::var("OUT_DIR")?;
-    std::fs::write(Path::new(&out).join("descriptors.bin"), descriptors.encode_to_vec())?;
+    let descriptors = protox::compile(FILES, [SOURCES])?;
 
     let mut builder = tonic_prost_build::configure();
     for package in IMPORTED {
-        builder = builder.extern_path(format!(".{package}"), format!("::conclave_proto::{package}"));
+        builder =
+            builder.extern_path(format!(".{package}"), format!("::conclave_proto::{}", package.replace('.', "::")));
     }
-    builder
-        .bytes(".")
-        .btree_map(".")
-        .build_server(false)
-        .build_client(std::env::var_os("CARGO_FEATURE_CLIENT").is_some())
-        .compile_fds(descriptors)?;
+    builder.bytes(".").btree_map(".").build_server(false).build_client(false).compile_fds(descriptors)?;
     Ok(())
 }

@@ -7,15 +7,11 @@
 //!
 //! # Stability
 //!
-//! A new field breaks struct literals, and a new variant breaks matches. A released message therefore never changes
-//! here: `conclave::v1` grows by new messages and methods, and `LockSession` and `conclave::{admin, peer, raft}` are
-//! generated from the copies in `frozen/`. Servers still accept the frozen messages. To use newer fields, generate stubs
-//! from `proto/conclave`.
+//! A release may add fields and variants. End each literal of a message with `..Default::default()`, and each match
+//! with a wildcard.
 
 #![allow(clippy::doc_markdown, clippy::large_enum_variant, unreachable_pub)]
 
-#[doc(hidden)]
-pub mod lock_stream;
 #[doc(hidden)]
 pub mod text;
 
@@ -53,24 +49,13 @@ pub mod otlp {
 pub mod conclave {
     pub mod v1 {
         include!(concat!(env!("OUT_DIR"), "/conclave.v1.rs"));
+
+        /// The most streams that one heartbeat may name in [`LockSessionRequest::others`].
+        pub const MAX_OTHERS: usize = 256;
     }
     pub mod admin {
         pub mod v1 {
             include!(concat!(env!("OUT_DIR"), "/conclave.admin.v1.rs"));
-        }
-    }
-    #[deprecated(since = "0.2.0", note = "internal to the server; these types describe feature level 3")]
-    #[allow(deprecated)]
-    pub mod peer {
-        pub mod v1 {
-            include!(concat!(env!("OUT_DIR"), "/conclave.peer.v1.rs"));
-        }
-    }
-    #[deprecated(since = "0.2.0", note = "internal to the server; these types describe feature level 3")]
-    #[allow(deprecated)]
-    pub mod raft {
-        pub mod v1 {
-            include!(concat!(env!("OUT_DIR"), "/conclave.raft.v1.rs"));
         }
     }
 }

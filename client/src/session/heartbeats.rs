@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use conclave_proto::lock_stream::{LockSessionResponse, MAX_OTHERS, SessionStream};
+use conclave_proto::conclave::v1::{LockSessionResponse, MAX_OTHERS, SessionStream};
 use tokio::time::Instant;
 
 use super::{SessionShared, timing::Timing};

@@ -17,9 +17,10 @@ use std::{
 };
 
 use conclave_proto::{
-    conclave::v1::{ClientProcess, Close, Open, StartSession, lock_session_request::Request},
+    conclave::v1::{
+        ClientProcess, Close, LockSessionResponse, Open, SessionStream, StartSession, lock_session_request::Request,
+    },
     etcdserverpb as pb,
-    lock_stream::{LockSessionResponse, SessionStream},
 };
 use tokio::{
     sync::{Notify, SemaphorePermit, oneshot},

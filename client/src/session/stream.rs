@@ -1,8 +1,7 @@
 //! One stream of a session: `LockSession.Run`, or its emulation for servers that lack it.
 
-use conclave_proto::{
-    conclave::v1::{Beat, lock_session_request::Request},
-    lock_stream::{LockSessionRequest, LockSessionResponse, SessionStream},
+use conclave_proto::conclave::v1::{
+    Beat, LockSessionRequest, LockSessionResponse, SessionStream, lock_session_request::Request,
 };
 use tokio::sync::mpsc;
 use tokio_stream::{StreamExt, wrappers::UnboundedReceiverStream};

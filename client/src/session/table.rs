@@ -6,11 +6,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use conclave_proto::{
-    conclave::v1::{
-        AcquireLock, LockEvent, ReleaseLock, StartSession, lock_event::State, lock_session_request::Request,
-    },
-    lock_stream::LockSessionResponse,
+use conclave_proto::conclave::v1::{
+    AcquireLock, LockEvent, LockSessionResponse, ReleaseLock, StartSession, lock_event::State,
+    lock_session_request::Request,
 };
 use tokio::sync::{mpsc, watch};
 use tonic::Code;

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use conclave_api::{Method, Shape, Status, ok_trailers};
 use conclave_http2::Cancelled;
 use conclave_state::error::Code;
-use conclave_wire::{conclave::v1, etcdserverpb as pb, lock_stream, v3electionpb as election, v3lockpb as lock};
+use conclave_wire::{conclave::v1, etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
 use futures::{StreamExt, stream};
 use http::{Request, Response};
 use http_body::Frame;
@@ -77,13 +77,13 @@ fn is_cluster_wide(method: Method) -> bool {
 fn rewrites(method: Method, max_request_bytes: u64) -> Option<(Rewrite, Rewrite)> {
     Some(match method {
         Method::LockSession => (
-            rewrite(|namespace, request: &mut lock_stream::LockSessionRequest| {
+            rewrite(|namespace, request: &mut v1::LockSessionRequest| {
                 // The member itself adds and strips `key_prefix` for every name and key on this stream.
                 if let Some(v1::lock_session_request::Request::Start(start)) = &mut request.request {
                     namespace.prefix_name(&mut start.key_prefix);
                 }
             }),
-            rewrite(move |_, response: &mut lock_stream::LockSessionResponse| {
+            rewrite(move |_, response: &mut v1::LockSessionResponse| {
                 // This tells the client how large a request may be, and the proxy's limit may be the lower one.
                 response.max_request_bytes = response.max_request_bytes.min(max_request_bytes);
             }),

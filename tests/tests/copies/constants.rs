@@ -8,7 +8,7 @@ use super::{between, read, read_code};
 /// The file and the name of a constant, and then those of its copies.
 const SHARED: &[&[(&str, &str)]] = &[
     &[
-        ("proto/src/lock_stream.rs", "MAX_OTHERS"),
+        ("proto/src/lib.rs", "MAX_OTHERS"),
         ("clients/go/heartbeats.go", "maxOthers"),
         ("clients/python/conclave/_heartbeats.py", "_MAX_OTHERS"),
     ],

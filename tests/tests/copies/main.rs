@@ -1,7 +1,6 @@
 //! Compares each handwritten copy of a definition with its source.
 //!
-//! `tests/charts/test_schema.py` does the same for the values of the cluster's chart, and
-//! `tests/tests/compat/release/messages.rs` for `proto/frozen`.
+//! `tests/charts/test_schema.py` does the same for the values of the cluster's chart.
 
 mod console_types;
 mod constants;

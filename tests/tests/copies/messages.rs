@@ -1,13 +1,10 @@
-//! Handwritten protobuf messages match the current files in `proto/proto`.
-
-use std::collections::BTreeSet;
+//! The Python package's copies of etcd's messages match the files in `proto/proto`.
 
 use anyhow::{Context, Result, ensure};
-use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
+use prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
 
-use super::{between, read_code};
+use super::read_code;
 
-const LOCK_STREAM: &str = "proto/src/lock_stream.rs";
 const PYTHON_MESSAGES: &str = "clients/python/conclave/_etcd.proto";
 
 /// Returns the name of a type without its package.
@@ -17,72 +14,6 @@ fn type_name(kind: &Kind) -> String {
         Kind::Enum(enumeration) => enumeration.name().to_owned(),
         scalar => format!("{scalar:?}"),
     }
-}
-
-/// Returns the attribute and the start of the declaration that prost needs for a field, or for its whole `oneof`.
-fn prost_declaration(field: &FieldDescriptor) -> String {
-    let is_optional = field.field_descriptor_proto().proto3_optional();
-    if let Some(oneof) = field.containing_oneof().filter(|_| !is_optional) {
-        let tags: Vec<_> = oneof.fields().map(|variant| variant.number().to_string()).collect();
-        return format!("tags = \"{}\")]\npub {}:", tags.join(", "), oneof.name());
-    }
-
-    let encoding = match field.kind() {
-        Kind::Message(_) => "message".to_owned(),
-        Kind::Enum(enumeration) => format!("enumeration = \"{}\"", enumeration.name()),
-        Kind::Bytes => "bytes = \"bytes\"".to_owned(),
-        scalar => type_name(&scalar),
-    };
-    let (label, rust_type) = match field.kind() {
-        Kind::Message(message) if field.is_list() => (", repeated", format!(" Vec<{}>", message.name())),
-        Kind::Message(message) => (", optional", format!(" Option<{}>", message.name())),
-        _ if field.is_list() => (", repeated", String::new()),
-        _ if is_optional => (", optional", String::new()),
-        _ => ("", String::new()),
-    };
-    format!("#[prost({encoding}{label}, tag = \"{}\")]\npub {}:{rust_type}", field.number(), field.name())
-}
-
-fn check_struct(fields: &str, message: &MessageDescriptor, frozen: Option<&MessageDescriptor>) -> Result<()> {
-    let expected: BTreeSet<_> = message.fields().map(|field| prost_declaration(&field)).collect();
-    for declaration in &expected {
-        ensure!(fields.contains(declaration), "a field is missing or differs:\n{declaration}");
-    }
-    ensure!(fields.matches("#[prost(").count() == expected.len(), "the struct has a field that the message lacks");
-
-    // The struct takes the enum of a `oneof` from the frozen message.
-    for oneof in message.oneofs().filter(|oneof| oneof.fields().len() > 1) {
-        for variant in oneof.fields() {
-            let released = frozen.and_then(|frozen| frozen.get_field(variant.number()));
-            let is_same = released.is_some_and(|old| old.field_descriptor_proto() == variant.field_descriptor_proto());
-            ensure!(is_same, "the frozen enum lacks the variant {}", variant.name());
-        }
-    }
-    Ok(())
-}
-
-/// `proto/frozen` hides the current `lock_session.proto`, so an edit to that file changes no Rust type.
-#[test]
-fn the_rust_types_of_conclave_v1_match_the_current_messages() -> Result<()> {
-    let current = DescriptorPool::decode(conclave_wire::DESCRIPTORS)?;
-    let published = DescriptorPool::decode(conclave_proto::DESCRIPTORS)?;
-    let source = read_code(LOCK_STREAM)?;
-
-    let mut compared = 0;
-    for message in current.all_messages().filter(|message| message.package_name() == "conclave.v1") {
-        let name = message.name();
-        let frozen = published.get_message_by_name(message.full_name());
-        if let Ok(fields) = between(&source, &format!("pub struct {name} {{"), "\n}") {
-            check_struct(fields, &message, frozen.as_ref()).with_context(|| format!("{name} in {LOCK_STREAM}"))?;
-            compared += 1;
-        } else {
-            let is_same = frozen.is_some_and(|frozen| frozen.descriptor_proto() == message.descriptor_proto());
-            ensure!(is_same, "{name} differs from proto/frozen, so it needs a struct in {LOCK_STREAM}");
-        }
-    }
-
-    ensure!(compared > 0 && compared == source.matches("pub struct ").count(), "a struct has no message");
-    Ok(())
 }
 
 /// Checks a declaration such as `repeated bytes keys = 5`.

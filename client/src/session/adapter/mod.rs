@@ -24,9 +24,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::{
-    conclave::v1::{AcquireLock, LockEvent, StartSession, lock_event::State, lock_session_request::Request},
-    lock_stream::LockSessionResponse,
+use conclave_proto::conclave::v1::{
+    AcquireLock, LockEvent, LockSessionResponse, StartSession, lock_event::State, lock_session_request::Request,
 };
 use tokio::{
     sync::{mpsc, oneshot, watch},

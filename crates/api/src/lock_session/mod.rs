@@ -30,11 +30,9 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use conclave_state::error::{Code, Error};
-use conclave_wire::{
-    conclave::v1::{
-        AcquireLock, HoldResponse, LockEvent, StartSession, lock_event::State, lock_session_request::Request,
-    },
-    lock_stream::{LockSessionRequest, LockSessionResponse, MAX_OTHERS},
+use conclave_wire::conclave::v1::{
+    AcquireLock, HoldResponse, LockEvent, LockSessionRequest, LockSessionResponse, MAX_OTHERS, StartSession,
+    lock_event::State, lock_session_request::Request,
 };
 
 use self::table::{MAX_ACQUISITIONS, MAX_TABLE_BYTES, Table};

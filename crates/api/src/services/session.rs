@@ -20,10 +20,7 @@ use conclave_state::{
     state,
 };
 use conclave_storage::types::LeaseId;
-use conclave_wire::{
-    conclave::v1::{HoldRequest, HoldResponse, Open, hold_request::Request},
-    lock_stream::SessionStream,
-};
+use conclave_wire::conclave::v1::{HoldRequest, HoldResponse, Open, SessionStream, hold_request::Request};
 use futures::future::OptionFuture;
 use tokio::time::timeout;
 

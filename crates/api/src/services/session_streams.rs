@@ -13,7 +13,7 @@ use std::{
 use conclave_node::runtime::revocations::{Revocations, Revoked};
 use conclave_state::{lease, session::Hold};
 use conclave_storage::types::LeaseId;
-use conclave_wire::lock_stream::SessionStream;
+use conclave_wire::conclave::v1::SessionStream;
 use tokio::sync::Notify;
 
 use crate::{Api, ConnectionState, pipeline::metadata::Metadata};

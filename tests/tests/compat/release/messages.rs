@@ -52,23 +52,6 @@ fn compare(
     Ok(())
 }
 
-/// A new field breaks struct literals, and a new variant breaks matches. Add a new message instead.
-#[test]
-fn published_rust_types_are_unchanged() -> Result<()> {
-    for fixture in [
-        Release::V0_1.fixture("descriptors.bin"),
-        Release::V0_2.fixture("published.bin"),
-        Release::V0_3.fixture("published.bin"),
-        Release::V0_4.fixture("published.bin"),
-        Release::V0_5.fixture("published.bin"),
-    ] {
-        compare(&fixture, conclave_proto::DESCRIPTORS, BTreeSet::eq)?;
-        let of_server = compare(&fixture, conclave_wire::DESCRIPTORS, BTreeSet::eq);
-        ensure!(of_server.is_err(), "the server's own messages have new fields");
-    }
-    Ok(())
-}
-
 #[test]
 fn the_server_keeps_every_released_field() -> Result<()> {
     for release in [Release::V0_1, Release::V0_2, Release::V0_3, Release::V0_4, Release::V0_5] {

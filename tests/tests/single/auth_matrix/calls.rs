@@ -257,7 +257,8 @@ fn leases() -> Vec<Call> {
     let renew = |id| pb::LeaseKeepAliveRequest { id };
     let session = HoldRequest { request: Some(HoldMessage::Open(Open { stream: 1, ..Default::default() })) };
     let start = StartSession { open: Some(Open { stream: 1, ..Default::default() }), ..Default::default() };
-    let lock_session = LockSessionRequest { request: Some(lock_session_request::Request::Start(start)) };
+    let lock_session =
+        LockSessionRequest { request: Some(lock_session_request::Request::Start(start)), ..Default::default() };
     vec![
         Call::new(name("of a lock session"), Method::LockSession, &lock_session, Requirement::AnyUser),
         Call {

@@ -39,7 +39,7 @@ impl Stream {
     async fn open(server: &Server, first: Vec<Request>) -> Result<Self> {
         let (requests, mut receiver) = mpsc::unbounded_channel();
         for request in first {
-            requests.send(LockSessionRequest { request: Some(request) })?;
+            requests.send(LockSessionRequest { request: Some(request), ..Default::default() })?;
         }
         let mut client = LockSessionClient::new(Channel::from_shared(server.url())?.connect().await?);
         let responses = client.run(futures::stream::poll_fn(move |cx| receiver.poll_recv(cx))).await?.into_inner();
@@ -53,7 +53,7 @@ impl Stream {
     }
 
     fn send(&self, request: Request) -> Result<()> {
-        Ok(self.requests.send(LockSessionRequest { request: Some(request) })?)
+        Ok(self.requests.send(LockSessionRequest { request: Some(request), ..Default::default() })?)
     }
 
     async fn next(&mut self) -> Result<LockSessionResponse> {

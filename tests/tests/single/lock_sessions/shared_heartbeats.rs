@@ -5,14 +5,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use conclave_client::{Keys, Session, SessionOptions, State};
 use conclave_tests::{client::in_time, cluster::eventually, delay::delay, http1::get, process::Server};
-use conclave_wire::{
-    conclave::v1::{AcquireLock, Beat, LockEvent, Open, StartSession, lock_event, lock_session_request::Request},
-    lock_stream::{LockSessionRequest, LockSessionResponse, MAX_OTHERS, SessionStream},
+use conclave_wire::conclave::v1::{
+    AcquireLock, Beat, LockEvent, LockSessionRequest, LockSessionResponse, MAX_OTHERS, Open, SessionStream,
+    StartSession, lock_event, lock_session_client::LockSessionClient, lock_session_request::Request,
 };
 use futures::future::try_join_all;
 use tokio::sync::mpsc;
-use tonic::{Streaming, client::Grpc, transport::Channel};
-use tonic_prost::ProstCodec;
+use tonic::{Streaming, transport::Channel};
 
 use super::{
     rights::{add_users, token_of},
@@ -63,14 +62,11 @@ impl Stream {
         let (requests, mut receiver) = mpsc::unbounded_channel();
         requests.send(LockSessionRequest { request: Some(start), others: Vec::new() })?;
 
-        let mut grpc = Grpc::new(channel.clone());
-        grpc.ready().await?;
         let mut messages = tonic::Request::new(futures::stream::poll_fn(move |cx| receiver.poll_recv(cx)));
         if let Some(user) = user {
             messages.metadata_mut().insert("token", token_of(channel, user).await?.parse()?);
         }
-        let call = grpc.streaming(messages, "/conclave.v1.LockSession/Run".parse()?, ProstCodec::default()).await?;
-        let mut responses: Streaming<LockSessionResponse> = call.into_inner();
+        let mut responses = LockSessionClient::new(channel.clone()).run(messages).await?.into_inner();
         let session = responses.message().await?.and_then(|first| first.status).context("no status")?.session;
         Ok(Self { name: SessionStream { session, stream: 1 }, requests, responses })
     }
