@@ -18,7 +18,7 @@
 //! | Recipe | Guarantee | Cost |
 //! |---|---|---|
 //! | [`Session`] | Its keys are deleted soon after its process dies, and do not expire while it reports [`State::Alive`] | A heartbeat about every 400 ms |
-//! | [`Mutex`], [`RwLock`], [`Semaphore`] | Granted in order of arrival, with rising fencing tokens | One write to acquire and one to release. On etcd and Conclave 0.1.0, also a read per second and session while held |
+//! | [`Mutex`], [`RwLock`], [`Semaphore`] | Granted in order of arrival, with rising fencing tokens | One write to acquire and one to release. On etcd, also a read per second and session while held |
 //! | [`Election`], [`LeaderLatch`] | A mutex whose holder every client can observe | The same |
 //! | [`Mutexes`] | Several mutexes, all or none, without deadlock | The same for each |
 //! | [`Barrier`], [`Latch`] | Waiters continue once it is open, or all parts are done | One write to open, or one per part |

@@ -6,8 +6,8 @@
 //! Each acknowledged heartbeat extends the period in which the session's locks are *safe*: the session cannot expire,
 //! so no other client can get them.
 //!
-//! The task prefers the server's `LockSession` stream. If the server lacks it, the client emulates the locks
-//! (`adapter`). If the server has no sessions either, as in etcd, the session is a plain lease.
+//! The stream is the server's `LockSession`. etcd lacks that call, so there the session is a plain lease, and the client
+//! emulates the stream (`adapter`).
 
 use std::{
     future::pending,
@@ -68,18 +68,8 @@ struct KeepAliveTask {
     session: i64,
     /// Counts the attempts to open a stream, so that the server can tell the newest stream from stale ones.
     stream_number: u64,
-    /// The server does not support sessions, so a lease is used.
-    is_lease: bool,
     /// Notified when the application closes the session.
     closing: Arc<Notify>,
-}
-
-#[derive(Clone, Copy)]
-enum StreamKind {
-    /// The server's `LockSession` stream.
-    Native,
-    /// The client's emulation of that stream (`adapter`).
-    Emulated,
 }
 
 /// A new stream and its first response.
@@ -104,15 +94,7 @@ pub(super) async fn begin(
     closing: Arc<Notify>,
     dropped: oneshot::Receiver<()>,
 ) -> Result<i64, Error> {
-    let mut task = KeepAliveTask {
-        client: client.clone(),
-        options,
-        shared,
-        session: 0,
-        stream_number: 0,
-        is_lease: false,
-        closing,
-    };
+    let mut task = KeepAliveTask { client: client.clone(), options, shared, session: 0, stream_number: 0, closing };
     let (stream, link) = task.create().await?;
 
     let id = task.session;
@@ -143,7 +125,7 @@ impl KeepAliveTask {
 
             match classify(&status) {
                 // The server has no sessions. The next attempt uses a lease.
-                _ if status.code() == Code::Unimplemented && !self.is_lease => self.fall_back_to_lease().await?,
+                _ if status.code() == Code::Unimplemented && !self.is_lease() => self.fall_back_to_lease().await?,
                 AttemptOutcome::Rejected if status.message().starts_with(TOO_MANY_LEASES) && members_left > 1 => {
                     members_left -= 1;
                     error_at_deadline = Error::rejected(&status);
@@ -161,6 +143,10 @@ impl KeepAliveTask {
         }
     }
 
+    fn is_lease(&self) -> bool {
+        self.shared.is_emulated.load(Relaxed)
+    }
+
     /// Makes the session a plain lease, and adopts the TTL that the server granted.
     async fn fall_back_to_lease(&mut self) -> Result<(), Error> {
         let ttl = i64::try_from(self.options.ttl.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX);
@@ -169,7 +155,7 @@ impl KeepAliveTask {
         let granted: pb::LeaseGrantResponse =
             self.client.call("/etcdserverpb.Lease/LeaseGrant", Repeat::Yes, request).await?;
         self.session = granted.id;
-        self.is_lease = true;
+        self.shared.is_emulated.store(true, Relaxed);
         // Only the TTL matters: closing the stream does not end a lease.
         self.options.ttl = Duration::from_secs(u64::try_from(granted.ttl).unwrap_or(0));
         self.options.grace = self.options.ttl;
@@ -180,15 +166,8 @@ impl KeepAliveTask {
     /// session has ended.
     async fn open(&mut self, link: &Link) -> Result<Option<Stream>, Status> {
         self.stream_number += 1;
-        let native = if self.is_lease { None } else { Some(self.start_native(link).await) };
-        let native = native.filter(|started| !matches!(started, Err(status) if status.code() == Code::Unimplemented));
-        let is_emulated = native.is_none();
-        let (stream, first) = match native {
-            Some(started) => started?,
-            None => self.start(link, StreamKind::Emulated).await?,
-        };
+        let (stream, first) = if self.is_lease() { self.start(link).await? } else { self.start_native(link).await? };
 
-        self.shared.is_emulated.store(is_emulated, Relaxed);
         let has_ended = reports_session_end(&first);
         self.apply(first);
         Ok(if has_ended { None } else { Some(stream) })
@@ -198,7 +177,7 @@ impl KeepAliveTask {
     /// started again whenever the response is overdue. Only the newest stream can be used.
     async fn start_native(&mut self, link: &Link) -> Started {
         if !link.may_be_balanced() {
-            return self.start(link, StreamKind::Native).await;
+            return self.start(link).await;
         }
 
         // Earlier streams stay open, because the end of the newest one that reached a member starts the grace period.
@@ -209,7 +188,7 @@ impl KeepAliveTask {
         loop {
             let delay = copy_delay(first_delay, overdue.len() + answered.len());
             let sent = Instant::now();
-            let mut newest = Box::pin(self.start(link, StreamKind::Native));
+            let mut newest = Box::pin(self.start(link));
             loop {
                 // A late response shows how slow the healthy members are, and the newest stream needs that time too.
                 let latency = answered.iter().map(|(_, latency)| *latency).min().unwrap_or(Duration::ZERO);
@@ -226,11 +205,11 @@ impl KeepAliveTask {
         }
     }
 
-    /// Starts one kind of stream, and replays the session's lock requests on it.
+    /// Starts a stream, and replays the session's lock requests on it.
     ///
     /// The replay directs all later lock requests to the new stream. So even if this fails, no further response of the
     /// previous stream may be applied.
-    fn start(&self, link: &Link, kind: StreamKind) -> impl Future<Output = Started> + use<> {
+    fn start(&self, link: &Link) -> impl Future<Output = Started> + use<> {
         let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
         let open = Open {
             session: self.session,
@@ -247,11 +226,12 @@ impl KeepAliveTask {
 
         let client = self.client.clone();
         let link = Arc::clone(link);
-        let is_lease = self.is_lease;
+        let is_lease = self.is_lease();
         async move {
-            let mut stream = match kind {
-                StreamKind::Native => Stream::native(&client, &link, requests).await?,
-                StreamKind::Emulated => Stream::emulated(&client, &link, requests, is_lease).await?,
+            let mut stream = if is_lease {
+                Stream::emulated(&client, &link, requests).await?
+            } else {
+                Stream::native(&client, &link, requests).await?
             };
             let first = stream.next_response().await?;
             Ok((stream, first))
@@ -318,7 +298,7 @@ impl KeepAliveTask {
         link: &Link,
         dropped: &mut oneshot::Receiver<()>,
     ) -> StreamEnd {
-        let timing = Timing::new(self.options, self.is_lease);
+        let timing = Timing::new(self.options, self.is_lease());
 
         // The start of the stream counts as the first heartbeat.
         let since_start = self.silence();
@@ -391,7 +371,7 @@ impl KeepAliveTask {
     /// Opens a stream on any healthy member. `failure` says how the last stream broke, if it did. Returns `None` if the
     /// session ended or its TTL passed without a response.
     async fn resume(&mut self, mut failure: Option<(Link, Status)>) -> Option<(Stream, Link)> {
-        let Timing { interval, response_timeout, .. } = Timing::new(self.options, self.is_lease);
+        let Timing { interval, response_timeout, .. } = Timing::new(self.options, self.is_lease());
         // Resuming waits for the leader. While the member is healthy, starting again elsewhere would only add load.
         let resume_timeout = response_timeout.max(self.options.ttl / 3);
         let until = self.expiry();
@@ -454,7 +434,7 @@ impl KeepAliveTask {
     async fn close(&self, mut stream: Stream, link: &Link) {
         // Other clients get the locks before the confirmation arrives, so report them as lost to the application now.
         locked(&self.shared.locks).end();
-        if !self.is_lease {
+        if !self.is_lease() {
             stream.send(Request::Close(Close {}));
             let confirmed = async {
                 while let Ok(response) = stream.next_response().await {

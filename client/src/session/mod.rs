@@ -108,7 +108,7 @@ struct SessionShared {
     /// Its times are those of [`clock::now_ms`].
     heartbeat: StdMutex<Heartbeat>,
     locks: StdMutex<LockTable>,
-    /// The current server lacks the `LockSession` RPC, so `adapter` emulates it.
+    /// The server lacks the `LockSession` RPC, so the session is a plain lease, and `adapter` emulates its stream.
     is_emulated: AtomicBool,
     /// How often the session has become protected again. It shows an unprotected period to a task that did not run during it.
     recoveries: AtomicU64,

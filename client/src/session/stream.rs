@@ -1,4 +1,4 @@
-//! One stream of a session: `LockSession.Run`, or its emulation for servers that lack it.
+//! One stream of a session: `LockSession.Run`, or its emulation for etcd.
 
 use conclave_proto::conclave::v1::{
     Beat, LockSessionRequest, LockSessionResponse, SessionStream, lock_session_request::Request,
@@ -36,15 +36,9 @@ impl Stream {
         })
     }
 
-    /// `is_lease` selects lease keep-alives instead of `Session.Hold`.
-    pub(super) async fn emulated(
-        client: &Client,
-        link: &Link,
-        requests: Requests,
-        is_lease: bool,
-    ) -> Result<Self, Status> {
+    pub(super) async fn emulated(client: &Client, link: &Link, requests: Requests) -> Result<Self, Status> {
         let sender = requests.sender.clone();
-        let adapter = Box::pin(Adapter::open(client, link, requests, is_lease)).await?;
+        let adapter = Box::pin(Adapter::open(client, link, requests)).await?;
         Ok(Self { requests: sender, heartbeats: None, responses: Responses::Emulated(Box::new(adapter)) })
     }
 

@@ -54,7 +54,7 @@ use crate::{
         admin, alarm, auth, cluster, downgrade, election, fenced_lock, health, keep_alive, kv, lease, lineage, lock,
         maintenance, quotas,
         range::{self, Reply},
-        range_stream, registry, session, snapshot, upgrade, watch, znode_edit, znodes,
+        range_stream, registry, snapshot, upgrade, watch, znode_edit, znodes,
     },
 };
 
@@ -495,7 +495,6 @@ impl Api {
                 Box::pin(watch::watch(self, messages, &metadata, out, watch::decode_multi_range_request)).await
             }
             Method::LeaseKeepAlive => Box::pin(keep_alive::serve(self, messages, &metadata, out)).await,
-            Method::SessionHold => Box::pin(session::hold(self, messages, &metadata, out)).await,
             Method::LockSession => Box::pin(crate::lock_session::run(self, messages, metadata, out)).await,
             Method::RangeStream => Box::pin(range_stream::range_stream(self, messages, &metadata, out)).await,
             Method::Snapshot => Box::pin(snapshot::stream(self, BackupFormat::Etcd, messages, out)).await,

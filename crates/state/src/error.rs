@@ -157,7 +157,6 @@ errors! {
     LockHeld => FailedPrecondition, "conclave: somebody else has the lock";
     PlaceLost => NotFound, "conclave: the place in the lock's line is gone: its session ended, or it was given back";
     NotAPlace => InvalidArgument, "conclave: place is not provided";
-    SessionStream => InvalidArgument, "conclave: a session stream must send Open exactly once, as its first message, with a stream number above 0";
     PrefixFull => ResourceExhausted, "conclave: a quota is used up that the key's prefix has: delete keys, or have it raised";
     NoSpaceToDelete => ResourceExhausted, "conclave: too little disk space to keep the deleted keys in the history; compact, then delete fewer keys at a time and compact after each part";
     PrefixBusy => ResourceExhausted, "conclave: write rate quota exceeded for the key's prefix; slow down or raise the quota";

@@ -62,7 +62,6 @@ const PATHS: &[(&str, Method)] = &[
     ("election/observe", Method::Observe),
     ("election/resign", Method::Resign),
     // `conclave.v1`, which etcd does not have.
-    ("conclave/session/hold", Method::SessionHold),
     ("conclave/locksession/run", Method::LockSession),
     ("conclave/lock/acquire", Method::LockAcquire),
     ("conclave/lock/release", Method::LockRelease),

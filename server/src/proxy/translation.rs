@@ -54,7 +54,6 @@ fn is_cluster_wide(method: Method) -> bool {
                 | Method::LeaseGrant
                 | Method::LeaseRevoke
                 | Method::LeaseLeases
-                | Method::SessionHold
                 | Method::AdminProgress
                 | Method::AdminCanRemove
                 | Method::AdminCanStop

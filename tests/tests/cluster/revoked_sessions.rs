@@ -7,7 +7,10 @@ use conclave_tests::{
     process::{Kind, Tracer, metric},
 };
 use conclave_wire::{
-    conclave::v1::{HoldRequest, HoldResponse, Open, hold_request::Request, session_client::SessionClient},
+    conclave::v1::{
+        LockSessionRequest, LockSessionResponse, Open, StartSession, lock_session_client::LockSessionClient,
+        lock_session_request::Request,
+    },
     etcdserverpb as pb,
 };
 use futures::{StreamExt, stream};
@@ -28,7 +31,7 @@ async fn voter_and_replica(flags: &[&str]) -> Result<(Cluster, usize)> {
 /// A stream that sends no heartbeats, so that no renewal can reveal the end of its session.
 struct RestingSession {
     id: i64,
-    responses: Streaming<HoldResponse>,
+    responses: Streaming<LockSessionResponse>,
 }
 
 impl RestingSession {
@@ -37,10 +40,12 @@ impl RestingSession {
         let id = cluster.client(VOTER).await?.lease.lease_grant(grant).await?.into_inner().id;
         let open = Open { session: id, stream: 2, ttl_ms: 900_000, grace_ms: 600_000, delay_ms: 0 };
         eventually("resumed session", async || {
-            let requests = stream::iter([HoldRequest { request: Some(Request::Open(open)) }]).chain(stream::pending());
+            let start = Request::Start(StartSession { open: Some(open), ..Default::default() });
+            let requests = stream::iter([LockSessionRequest { request: Some(start), ..Default::default() }])
+                .chain(stream::pending());
             let channel = Channel::from_shared(cluster.members[member].url())?.connect().await?;
-            let mut responses = SessionClient::new(channel).hold(requests).await?.into_inner();
-            ensure!(!responses.message().await?.context("no status")?.ended);
+            let mut responses = LockSessionClient::new(channel).run(requests).await?.into_inner();
+            ensure!(!responses.message().await?.and_then(|first| first.status).context("no status")?.ended);
             Ok(Self { id, responses })
         })
         .await
@@ -53,7 +58,7 @@ impl RestingSession {
 
     async fn expect_end(mut self) -> Result<()> {
         match in_time("end of the session", self.responses.message()).await? {
-            Ok(Some(status)) if status.ended => Ok(()),
+            Ok(Some(LockSessionResponse { status: Some(status), .. })) if status.ended => Ok(()),
             // On a slow machine, the member can be behind for so long that it sends its clients away.
             Err(status) if status.code() == Code::Unavailable => {
                 println!("the member sent the session away: {status}");

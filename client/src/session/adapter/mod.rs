@@ -1,4 +1,4 @@
-//! Emulates `LockSession.Run` with etcd's API, for etcd, its proxy and members of version 0.1.0.
+//! Emulates `LockSession.Run` with etcd's API, for etcd and its proxy. The session is then a plain lease.
 //!
 //! A session uses one stream at a time, and opens the next when that one fails. Requests come from the session's
 //! *table* of the locks that it holds or waits for. An *acquisition* is one entry of that table.
@@ -9,7 +9,7 @@
 //! Another task (`audit`) detects keys that have vanished. It also *sweeps*: it deletes the session's lock keys that
 //! belong to no acquisition. An earlier stream or a delayed write can leave such keys behind.
 //!
-//! The emulation follows the server's rules, so a session can move between real and emulated streams: a place contains
+//! The emulation follows the server's rules, so both kinds of stream can wait for one lock: a place contains
 //! the stream's number, and a reported key is deleted only after its release. If a failure leaves it unknown whether a
 //! key exists, the stream fails. The next stream is sent the whole table, and sweeps the keys that are not in it.
 
@@ -108,14 +108,14 @@ pub(super) struct Adapter {
 }
 
 impl Adapter {
-    /// Starts an emulated stream. `is_lease` means that the server has no sessions, so the session is a plain lease.
-    pub(super) async fn open(client: &Client, link: &Link, requests: Requests, is_lease: bool) -> Result<Self, Status> {
+    /// Starts an emulated stream.
+    pub(super) async fn open(client: &Client, link: &Link, requests: Requests) -> Result<Self, Status> {
         let Requests { receiver: mut requests, may_have_stale_keys, .. } = requests;
         let Ok(Request::Start(StartSession { open: Some(open), resumed: resumed_count, .. })) = requests.try_recv()
         else {
             unreachable!("the table starts each stream");
         };
-        let mut heartbeats = Heartbeats::open(client, link, open, is_lease).await?;
+        let mut heartbeats = Heartbeats::open(client, link, open.session).await?;
         let status = heartbeats.next_status().await?;
 
         let (event_sender, events) = mpsc::unbounded_channel();
@@ -198,7 +198,6 @@ impl Adapter {
     fn handle(&mut self, request: Request) -> Result<(), Status> {
         match request {
             Request::Beat(beat) => self.heartbeats.send(beat),
-            Request::Close(_) => self.heartbeats.close(),
             Request::Acquire(request) => self.acquire(request)?,
             Request::Release(release) if self.acquisitions.contains_key(&release.id) => self.begin_release(release.id),
             Request::Release(release) => {
@@ -210,6 +209,7 @@ impl Adapter {
                 });
             }
             Request::Start(_) => unreachable!("the table starts each stream once"),
+            Request::Close(_) => unreachable!("a plain lease is revoked instead"),
         }
         Ok(())
     }

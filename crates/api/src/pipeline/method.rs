@@ -99,9 +99,6 @@ methods! {
         MemberUpdate = "MemberUpdate" Unary,
         MemberPromote = "MemberPromote" Unary,
     }
-    "conclave.v1.Session" {
-        SessionHold = "Hold" BidiStream,
-    }
     "conclave.v1.LockSession" {
         LockSession = "Run" BidiStream,
     }

@@ -42,7 +42,7 @@ const CUT_OFF: &str = "the member has no leader: it is cut off from the cluster"
 /// etcd's clients do not repeat a lock request. As in etcd, theirs waits for a leader unless it asks otherwise.
 pub(crate) fn is_shed(method: Method, metadata: &Metadata) -> bool {
     match method {
-        Method::SessionHold | Method::LockSession | Method::LockAcquire => true,
+        Method::LockSession | Method::LockAcquire => true,
         Method::Lock | Method::Campaign => metadata.require_leader || metadata.moves_on_drain(),
         _ => false,
     }

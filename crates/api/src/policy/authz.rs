@@ -68,10 +68,8 @@ pub(crate) fn requirement(method: Method) -> Requirement {
         | AdminInfo => Requirement::AnyUser,
         Range | Put | Txn | DeleteRange | RangeStream | Watch | LeaseKeepAlive | LeaseRevoke | LeaseTimeToLive
         | LeaseLeases | Alarm | UserGet | RoleGet | InspectOverview | InspectListKeys | InspectListLeases
-        | InspectListLocks | SessionHold | WatchMany | PutNumbered | LockAcquire | LockRelease | Lock | Unlock
-        | Campaign | Proclaim | Leader | Observe | Resign | LockSession | InspectListDeletions => {
-            Requirement::ByMessage
-        }
+        | InspectListLocks | WatchMany | PutNumbered | LockAcquire | LockRelease | Lock | Unlock | Campaign
+        | Proclaim | Leader | Observe | Resign | LockSession | InspectListDeletions => Requirement::ByMessage,
         RegistryRegister
         | RegistryDeregister
         | RegistrySetCheck

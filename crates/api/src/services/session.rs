@@ -1,4 +1,4 @@
-//! `conclave.v1.Session`: a stream of heartbeats keeps a client's session and its keys alive.
+//! The session of a `LockSession` stream, whose heartbeats keep it and its keys alive.
 //!
 //! A session is a lease. If the client falls silent, the session ends after its TTL. If the stream breaks, the session
 //! ends after the shorter *grace period*, unless the client resumes it on a new stream. Each response has `safe_ms`:
@@ -20,7 +20,7 @@ use conclave_state::{
     state,
 };
 use conclave_storage::types::LeaseId;
-use conclave_wire::conclave::v1::{HoldRequest, HoldResponse, Open, SessionStream, hold_request::Request};
+use conclave_wire::conclave::v1::{HoldResponse, Open, SessionStream};
 use futures::future::OptionFuture;
 use tokio::time::timeout;
 
@@ -31,12 +31,7 @@ use super::{
 };
 use crate::{
     Api,
-    pipeline::{
-        codec,
-        metadata::Metadata,
-        status::Status,
-        streams::{Outgoing, Requests},
-    },
+    pipeline::{metadata::Metadata, status::Status},
     policy::identification::Credential,
 };
 
@@ -47,7 +42,7 @@ const RENEWAL_ELECTIONS: u32 = 2;
 /// Renewals are late if they take the election timeout divided by this. The member then sends each of them again.
 const LATE_DIVISOR: u64 = 2;
 
-/// Released clients recognize the start of this text, and back off as they do for `--max-leases`.
+/// Clients recognize the start of this text, and back off as they do for `--max-leases`.
 const FULL: Status = Status::new(
     Code::ResourceExhausted,
     "conclave: too many leases: renewals are late, so this member accepts no new session; try again later",
@@ -55,38 +50,6 @@ const FULL: Status = Status::new(
 
 /// The `beat` of a response that answers no heartbeat.
 const NO_BEAT: u64 = 0;
-
-/// Serves one stream: an `Open`, and then heartbeats until the session or the stream ends.
-pub(crate) async fn hold(
-    api: &Rc<Api>,
-    mut messages: Requests,
-    metadata: &Metadata,
-    out: &Outgoing,
-) -> Result<(), Status> {
-    let first = messages.next().await?.ok_or(Error::SessionStream)?;
-    let HoldRequest { request: Some(Request::Open(open)) } = codec::decode_streamed(first)? else {
-        return Err(Error::SessionStream.into());
-    };
-    let mut session = HeldSession::open(api, metadata.clone(), open).await?;
-    out.send(codec::encode(&session.status(NO_BEAT))).await;
-
-    while !session.has_ended() {
-        let status = tokio::select! {
-            biased;
-            message = messages.next() => {
-                let Some(message) = message? else { return Ok(()) };
-                match codec::decode_streamed::<HoldRequest>(message)?.request {
-                    Some(Request::Beat(beat)) => session.heartbeat(beat.number),
-                    Some(Request::Close(_)) => session.close().await?,
-                    Some(Request::Open(_)) | None => return Err(Error::SessionStream.into()),
-                }
-            }
-            ended = session.run() => ended?,
-        };
-        out.send(codec::encode(&status)).await;
-    }
-    Ok(())
-}
 
 /// Yields the extended hold, or `None` if the lease has ended.
 type Renewal = Pin<Box<dyn Future<Output = Result<Option<Hold>, Error>>>>;
@@ -115,9 +78,6 @@ impl HeldSession {
         let Open { session, stream, ttl_ms, grace_ms, delay_ms } = open;
         let terms = Terms::new(ttl_ms, grace_ms, delay_ms)
             .map_err(|error| Status::with(Code::InvalidArgument, error.to_string()))?;
-        if stream == 0 {
-            return Err(Error::SessionStream.into());
-        }
 
         let started = Instant::now();
         let is_new = session == 0;

@@ -73,9 +73,9 @@ async fn mutex() -> Result<()> {
 }
 
 #[tokio::test]
-async fn mutex_on_a_member_without_lock_sessions() -> Result<()> {
+async fn mutex_on_a_plain_lease() -> Result<()> {
     with_every_fault(async |run| {
-        run.proxy.is_old_member.store(true, std::sync::atomic::Ordering::SeqCst);
+        run.proxy.is_like_etcd.store(true, std::sync::atomic::Ordering::SeqCst);
         contend(run, 1, async |session| session.mutex("l").lock().await.map(Held::One)).await
     })
     .await

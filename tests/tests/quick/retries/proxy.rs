@@ -88,8 +88,8 @@ pub(super) struct Proxy {
     pub(super) endpoint: String,
     /// Notified when the caller must drop its future.
     pub(super) cancel: Notify,
-    /// Rejects `LockSession`, as a member of version 0.1.0 does.
-    pub(super) is_old_member: AtomicBool,
+    /// Rejects `LockSession`, as etcd does.
+    pub(super) is_like_etcd: AtomicBool,
     fault: Fault,
     server: Channel,
     state: Mutex<State>,
@@ -104,7 +104,7 @@ impl Proxy {
         let proxy = Arc::new(Self {
             endpoint,
             cancel: Notify::new(),
-            is_old_member: false.into(),
+            is_like_etcd: false.into(),
             fault,
             server,
             state: Mutex::default(),
@@ -191,7 +191,7 @@ impl Proxy {
 
     /// Relays a `LockSession` stream. A fault ends it for the client only, so the server takes it for the current one.
     async fn relay(self: Arc<Self>, request: Request<Incoming>) -> Option<Response<Body>> {
-        if self.is_old_member.load(SeqCst) {
+        if self.is_like_etcd.load(SeqCst) {
             return Some(Status::unimplemented("unknown service").into_http());
         }
         let (head, mut requests) = request.into_parts();
@@ -273,7 +273,7 @@ impl Proxy {
 /// Reads a unary request into memory, and returns whether it is a write. Streams count as reads.
 async fn buffer(request: Request<Incoming>) -> Option<(Request<Body>, bool)> {
     let method = request.uri().path().rsplit('/').next()?.to_owned();
-    if ["Hold", "LeaseKeepAlive", "Watch", "Observe", "Range", "Info"].contains(&&*method) {
+    if ["LeaseKeepAlive", "Watch", "Observe", "Range", "Info"].contains(&&*method) {
         return Some((request.map(Body::new), false));
     }
     let (head, body) = request.into_parts();

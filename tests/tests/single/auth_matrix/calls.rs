@@ -9,9 +9,8 @@ use conclave_wire::{
     conclave::{
         admin::v1 as admin,
         v1::{
-            self, AcquireRequest, HoldRequest, LockSessionRequest, Open, PutNumberedRequest, ReleaseRequest,
-            StartSession, WatchCreate, WatchRange, WatchRequest, hold_request::Request as HoldMessage,
-            lock_session_request, watch_request,
+            self, AcquireRequest, LockSessionRequest, Open, PutNumberedRequest, ReleaseRequest, StartSession,
+            WatchCreate, WatchRange, WatchRequest, lock_session_request, watch_request,
         },
     },
     etcdserverpb::{
@@ -255,7 +254,6 @@ fn leases() -> Vec<Call> {
     let time = |id, keys| pb::LeaseTimeToLiveRequest { id, keys };
     let revoke = |id| pb::LeaseRevokeRequest { id };
     let renew = |id| pb::LeaseKeepAliveRequest { id };
-    let session = HoldRequest { request: Some(HoldMessage::Open(Open { stream: 1, ..Default::default() })) };
     let start = StartSession { open: Some(Open { stream: 1, ..Default::default() }), ..Default::default() };
     let lock_session =
         LockSessionRequest { request: Some(lock_session_request::Request::Start(start)), ..Default::default() };
@@ -270,7 +268,6 @@ fn leases() -> Vec<Call> {
             ..Call::leased(name("revoke"), Method::LeaseRevoke, &revoke(LEASE), held(Write))
         },
         Call { then: gone, ..Call::leased(name("revoke none"), Method::LeaseRevoke, &revoke(NO_LEASE), Vec::new()) },
-        Call::new(name("of a session"), Method::SessionHold, &session, Requirement::AnyUser),
         Call::leased(name("renew"), Method::LeaseKeepAlive, &renew(LEASE), held(Write)),
         Call::leased(name("renew none"), Method::LeaseKeepAlive, &renew(NO_LEASE), Vec::new()),
         Call::leased(name("keys"), Method::LeaseTimeToLive, &time(LEASE, true), held(Read)),

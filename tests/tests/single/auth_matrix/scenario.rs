@@ -72,7 +72,6 @@ fn effect(call: &Call) -> Result<Effect> {
         | Method::Lock
         | Method::Campaign
         | Method::Proclaim
-        | Method::SessionHold
         | Method::LockSession
         | Method::LockAcquire => Effect::Adds,
         Method::DeleteRange

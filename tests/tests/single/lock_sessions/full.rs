@@ -15,7 +15,8 @@ use conclave_tests::{
     process::{Kind, Server, SlowDisk, conclavectl, metric, run_to_end},
 };
 use conclave_wire::conclave::v1::{
-    Beat, HoldRequest, HoldResponse, Open, hold_request::Request, session_client::SessionClient,
+    Beat, LockSessionRequest, LockSessionResponse, Open, StartSession, lock_session_client::LockSessionClient,
+    lock_session_request::Request,
 };
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
@@ -40,8 +41,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 struct Stream {
     session: i64,
-    requests: mpsc::UnboundedSender<HoldRequest>,
-    responses: Streaming<HoldResponse>,
+    requests: mpsc::UnboundedSender<Request>,
+    responses: Streaming<LockSessionResponse>,
 }
 
 impl Stream {
@@ -49,9 +50,10 @@ impl Stream {
     async fn open(channel: &Channel, session: i64, ttl_ms: i64) -> Result<Self> {
         let open = Open { session, stream: if session == 0 { 1 } else { 2 }, ttl_ms, grace_ms: ttl_ms, delay_ms: 0 };
         let (requests, mut receiver) = mpsc::unbounded_channel();
-        requests.send(HoldRequest { request: Some(Request::Open(open)) })?;
-        let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx));
-        let responses = SessionClient::new(channel.clone()).hold(messages).await?.into_inner();
+        requests.send(Request::Start(StartSession { open: Some(open), ..Default::default() }))?;
+        let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx))
+            .map(|request| LockSessionRequest { request: Some(request), ..Default::default() });
+        let responses = LockSessionClient::new(channel.clone()).run(messages).await?.into_inner();
 
         let mut stream = Self { session, requests, responses };
         stream.expect_alive().await?;
@@ -63,7 +65,8 @@ impl Stream {
     }
 
     async fn expect_alive(&mut self) -> Result<()> {
-        let status = in_time("status", self.responses.message()).await??.context("the stream ended")?;
+        let response = in_time("status", self.responses.message()).await??.context("the stream ended")?;
+        let status = response.status.context("no status")?;
         ensure!(!status.ended, "an accepted session was lost");
         self.session = status.session;
         Ok(())
@@ -76,7 +79,7 @@ async fn send_heartbeats(streams: &mut [Stream], interval: &Cell<Duration>) -> R
         let mut ticker = tokio::time::interval(interval.get() / RENEWING);
         for stream in streams.iter() {
             ticker.tick().await;
-            stream.requests.send(HoldRequest { request: Some(Request::Beat(Beat { number: 1 })) })?;
+            stream.requests.send(Request::Beat(Beat { number: 1 }))?;
         }
         for stream in streams.iter_mut() {
             stream.expect_alive().await?;

@@ -10,7 +10,10 @@ use conclave_tests::{
     secured::{TestCerts, secure},
 };
 use conclave_wire::{
-    conclave::v1::{Beat, HoldRequest, Open, hold_request::Request, session_client::SessionClient},
+    conclave::v1::{
+        Beat, LockSessionRequest, Open, StartSession, lock_session_client::LockSessionClient,
+        lock_session_request::Request,
+    },
     etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
 };
 use futures::{StreamExt, future::try_join_all, stream};
@@ -51,19 +54,22 @@ async fn hold(client: &Client, name: &str) -> Result<Guard> {
     Ok(Session::begin(client, SHORT).await?.mutex(name).lock().await?)
 }
 
-/// Keeps a key alive with `Session.Hold`, as clients of version 0.1.0 do. The task returns the code that ends the stream.
-async fn hold_as_old_client(server: &Server, root: &Client, user: &str) -> Result<JoinHandle<Code>> {
+/// Keeps a key alive with a stream that requests no lock. The task returns the code that ends the stream.
+async fn hold_key(server: &Server, root: &Client, user: &str) -> Result<JoinHandle<Code>> {
     let channel = Channel::from_shared(server.url())?.connect().await?;
     let token = token_of(&channel, user).await?;
 
     let mut ticks = tokio::time::interval(Duration::from_millis(200));
     let beats = stream::poll_fn(move |cx| ticks.poll_tick(cx).map(|_| Some(Request::Beat(Beat { number: 1 }))));
-    let open = stream::iter([Request::Open(Open { stream: 1, ..Default::default() })]);
-    let mut request = tonic::Request::new(open.chain(beats).map(|request| HoldRequest { request: Some(request) }));
+    let start = StartSession { open: Some(Open { stream: 1, ..Default::default() }), ..Default::default() };
+    let requests = stream::iter([Request::Start(start)]).chain(beats);
+    let mut request = tonic::Request::new(
+        requests.map(|request| LockSessionRequest { request: Some(request), ..Default::default() }),
+    );
     request.metadata_mut().insert("token", token.parse()?);
-    let mut responses = SessionClient::new(channel).hold(request).await?.into_inner();
+    let mut responses = LockSessionClient::new(channel).run(request).await?.into_inner();
 
-    let session = responses.message().await?.context("no response")?.session;
+    let session = responses.message().await?.and_then(|first| first.status).context("no status")?.session;
     root.transaction().then(Put::new(format!("{user}/{session:x}/1"), "").lease(session)).commit().await?;
     Ok(tokio::spawn(async move {
         loop {
@@ -86,7 +92,7 @@ async fn locks_end_with_their_users_rights_but_not_with_its_token() -> Result<()
 
     let root = log_in(&server, "root").await?;
     let hold_twice = async |user: &str| {
-        anyhow::Ok((hold(&log_in(&server, user).await?, user).await?, hold_as_old_client(&server, &root, user).await?))
+        anyhow::Ok((hold(&log_in(&server, user).await?, user).await?, hold_key(&server, &root, user).await?))
     };
     let (kept, kept_stream) = hold_twice("kept").await?;
     let losers = try_join_all(LOSERS.map(&hold_twice)).await?;
