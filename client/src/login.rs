@@ -2,7 +2,7 @@
 
 use std::{convert::Infallible, future::ready, time::Duration};
 
-use conclave_proto::etcdserverpb as pb;
+use conclave_proto::{etcdserverpb as pb, text};
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep, timeout},
@@ -221,18 +221,20 @@ impl Client {
     }
 }
 
-/// Returns the passwords that a file's `text` may stand for, in the order to try them. `conclavectl` shares this.
+/// Returns the passwords that a file's `exact` text may stand for, in the order to try them. `conclavectl` shares this.
 ///
 /// An editor adds a line end or byte order mark to the file, but a password that was set from the same file includes
-/// them. So the first line comes before the exact text, unless the cluster has `accepted` that.
+/// them. So the text without them comes before the exact one, unless the cluster has `accepted` that.
 #[doc(hidden)]
 #[must_use]
-pub fn passwords_in(text: &str, accepted: Option<&str>) -> Vec<String> {
-    let first_line = text.trim_start_matches('\u{feff}').lines().next().unwrap_or_default().trim_end_matches('\r');
-    if first_line == text || first_line.is_empty() {
-        return vec![text.to_owned()];
+pub fn passwords_in(exact: &str, accepted: Option<&str>) -> Vec<String> {
+    let decoded = text::decode(exact.as_bytes()).expect("a string is valid UTF-8");
+    let trimmed = decoded.trim_end_matches(['\r', '\n']);
+    if trimmed == exact || trimmed.is_empty() {
+        return vec![exact.to_owned()];
     }
-    let order = if accepted == Some(text) { [text, first_line] } else { [first_line, text] };
+
+    let order = if accepted == Some(exact) { [exact, trimmed] } else { [trimmed, exact] };
     order.map(str::to_owned).into()
 }
 

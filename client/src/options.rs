@@ -81,8 +81,8 @@ impl Options {
     }
 
     /// Like [`user`](Self::user), for a password that changes. `password` is called for each login, on another thread.
-    /// It may return a file's whole text: the client tries the first line without a byte order mark or line end, and the
-    /// exact text if that is refused.
+    /// It may return a file's whole text: the client tries it without a byte order mark and the final line end, and
+    /// the exact text if that is refused.
     ///
     /// A wrong password fails [`connect`](Self::connect). If the cluster rejects the password later, single requests fail
     /// with [`Error::Login`], whereas sessions, candidates, caches and registrations log a warning and try again.

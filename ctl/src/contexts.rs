@@ -59,7 +59,7 @@ pub(crate) struct Context {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Secret {
-    /// The first line of a file, or else its exact text.
+    /// A file's text without the final line end, or else its exact text.
     PasswordFile(PathBuf),
     /// The first line of a shell command's output.
     PasswordCommand(String),
@@ -132,10 +132,19 @@ impl Secret {
 
         let to_failure = |reason: String| Failure::new(code::ERROR, format!("no password from {from}: {reason}"));
         let contents = contents.map_err(|error| to_failure(error.to_string()))?;
-        let text = String::from_utf8(contents).map_err(|_| to_failure("it is not UTF-8 text".to_owned()))?;
-        let first = text.trim_start_matches('\u{feff}').lines().next().filter(|line| !line.is_empty());
-        let first = first.map(str::to_owned).ok_or_else(|| to_failure("the first line is empty".to_owned()))?;
-        Ok(if matches!(self, Self::PasswordFile(_)) { text } else { first })
+        let decoded =
+            conclave_wire::text::decode(&contents).map_err(|_| to_failure("it is not UTF-8 text".to_owned()))?;
+        match self {
+            Self::PasswordFile(_) if decoded.lines().all(str::is_empty) => Err(to_failure("it is empty".to_owned())),
+            // The stored password may include the byte order mark, which decoding removes.
+            Self::PasswordFile(_) => {
+                String::from_utf8(contents).map_err(|_| to_failure("it is not UTF-8 text".to_owned()))
+            }
+            Self::PasswordCommand(_) => {
+                let first = decoded.lines().next().filter(|line| !line.is_empty());
+                first.map(str::to_owned).ok_or_else(|| to_failure("the first line is empty".to_owned()))
+            }
+        }
     }
 }
 
@@ -148,7 +157,7 @@ pub(crate) fn path() -> Option<PathBuf> {
 
 /// The text of the file; an empty one if there is none.
 pub(crate) fn text(path: &Path) -> Result<String, Failure> {
-    match fs::read_to_string(path) {
+    match conclave_wire::text::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
         read => read.map_err(|error| Failure::new(code::ERROR, format!("cannot read {}: {error}", path.display()))),
     }
@@ -456,7 +465,7 @@ endpoints = ["https://m1:2379"]
             fs::write(&file, text).unwrap();
             Secret::PasswordFile(file.path().into()).read()
         };
-        for text in ["secret\nnote\n", "\u{feff}secret\r\n"] {
+        for text in ["secret\n", "\u{feff}secret\r\n"] {
             assert_eq!(conclave_client::passwords_in(&read(text).unwrap(), None), ["secret", text]);
         }
         assert!(read("").is_err());

@@ -32,7 +32,7 @@ The file is $CONCLAVECTL_CONFIG, or conclavectl/config.toml in $XDG_CONFIG_HOME 
     Set {
         #[arg(value_name = "NAME")]
         args: Vec<String>,
-        /// File whose first line is the password; passwords themselves are not kept
+        /// File that holds the password; passwords themselves are not kept
         #[arg(long, value_name = "FILE")]
         password_file: Option<String>,
         /// Command whose first line of output is the password

@@ -64,7 +64,7 @@ pub(crate) struct Globals {
     #[arg(long, global = true, hide_short_help = true, default_value = "")]
     pub(crate) password: String,
 
-    /// File whose first line is the password of --user; read again for each login
+    /// File that holds the password of --user; read again for each login
     #[arg(long, global = true, hide_short_help = true, value_name = "FILE", default_value = "")]
     pub(crate) password_file: String,
 

@@ -133,6 +133,44 @@ fn refused_logins(server: &Server) -> Result<u64> {
     Ok(series.and_then(|line| line.rsplit(' ').next()).map_or(Ok(0), str::parse)?)
 }
 
+/// A file, and the passwords that a client tries for it. The Go and Python packages test the same files.
+#[derive(serde::Deserialize)]
+struct Case {
+    file: String,
+    passwords: Vec<String>,
+}
+
+fn cases() -> Result<Vec<Case>> {
+    Ok(serde_json::from_str(include_str!("../../../../clients/passwords.json"))?)
+}
+
+/// Returns a file's text, the stored password, the number of refusals, and whether the login succeeds.
+fn logins() -> Result<Vec<(String, String, u64, bool)>> {
+    let mut logins = Vec::new();
+    for Case { file, passwords } in cases()?.into_iter().filter(|case| !case.passwords.is_empty()) {
+        logins.push((file.clone(), "other".to_owned(), passwords.len() as u64, false));
+        logins.extend((0..).zip(passwords).map(|(refusals, password)| (file.clone(), password, refusals, true)));
+    }
+    Ok(logins)
+}
+
+#[tokio::test]
+async fn a_file_without_a_password_is_refused() -> Result<()> {
+    let (server, _root) = start_with_password("pw").await?;
+    let file = tempfile::NamedTempFile::new()?;
+
+    for case in cases()?.iter().filter(|case| case.passwords.is_empty()) {
+        fs::write(&file, &case.file)?;
+        assert!(connect_with_file(&server, file.path()).await.is_err(), "{:?}", case.file);
+
+        let mut ctl = Command::new(conclavectl()?);
+        ctl.args(["--endpoints", &server.url(), "--user=app", "get", "key", "--password-file"]).arg(file.path());
+        let ended = run_to_end(ctl)?;
+        assert!(!ended.status.success() && format!("{ended:?}").contains("it is empty"), "{ended:?}");
+    }
+    Ok(())
+}
+
 #[tokio::test]
 async fn a_login_tries_the_trimmed_text_and_then_the_exact_one() -> Result<()> {
     let (server, root) = start_with_password("pw").await?;
@@ -144,18 +182,9 @@ async fn a_login_tries_the_trimmed_text_and_then_the_exact_one() -> Result<()> {
         format!("cat {:?} | {ctl} --password-file=/dev/stdin put key value", file.path()),
     ];
 
-    for (text, password, refusals_per_login, succeeds) in [
-        ("pw", "pw", 0, true),
-        ("pw\n", "pw", 0, true),
-        ("\u{feff}pw\r\n", "pw", 0, true),
-        (" pw \nnote\n", " pw ", 0, true),
-        ("pw\n", "pw\n", 1, true),
-        ("\u{feff}pw\r\n", "\u{feff}pw\r\n", 1, true),
-        ("wrong", "pw", 1, false),
-        ("wrong\n", "pw", 2, false),
-    ] {
-        root.admin().change_password("app", password).await?;
-        fs::write(&file, text)?;
+    for (text, password, refusals_per_login, succeeds) in logins()? {
+        root.admin().change_password("app", &password).await?;
+        fs::write(&file, &text)?;
         let before = refused_logins(&server)?;
 
         assert_eq!(connect_with_file(&server, file.path()).await.is_ok(), succeeds, "{text:?}");
