@@ -184,26 +184,6 @@ func TestStaleAndAgeingTokensAreReplaced(t *testing.T) {
 	}
 }
 
-func TestASessionFallsBackOnTheCallsOfOldMembers(t *testing.T) {
-	t.Parallel()
-	ctx := withinAMinute(t)
-	var isHidden atomic.Bool
-	hideRun := func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
-		isHidden.Store(true)
-		return open(ctx, desc, conn, strings.Replace(method, "/Run", "/Unknown", 1), options...)
-	}
-	front := startBalancer(t, listen("127.0.0.1:0"))
-	session := must(NewSession(ctx, connectTo(t, front.Addr().String(), grpc.WithChainStreamInterceptor(hideRun)), Options{TTL: time.Minute}))
-	defer session.Close()
-	held := must(session.Lock(ctx, t.Name()))
-
-	front.silence(0)
-	if _, err := session.TryLock(ctx, t.Name()); err != ErrHeld || !isHidden.Load() {
-		t.Fatal(err, isHidden.Load())
-	}
-	must(0, context.Cause(held.Context()))
-}
-
 // slowMethod delays each call of one method as a busy member would, and counts those calls.
 type slowMethod struct {
 	name  string

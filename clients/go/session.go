@@ -28,7 +28,8 @@ var (
 	// ErrHeld is returned by TryLock when it would have to wait.
 	ErrHeld = errors.New("conclave: the lock is held by another client")
 
-	errSilent = status.Error(codes.DeadlineExceeded, "conclave: the member did not respond in time")
+	errSilent     = status.Error(codes.DeadlineExceeded, "conclave: the member did not respond in time")
+	errNoSessions = status.Error(codes.Unimplemented, "conclave: sessions need a Conclave server")
 )
 
 // A response may have to wait behind a message for each lock.
@@ -155,15 +156,16 @@ func (s *Session) openFirst(ctx context.Context) (*stream, error) {
 	})
 }
 
-// openOn starts a LockSession/Run stream. If the member lacks that call, an adapter emulates it with older calls.
+// openOn starts a stream, and starts another if the member refuses a token that can be replaced.
 func (s *Session) openOn(attempt context.Context, conn *connection) (*stream, error) {
-	useAdapter := false
 	for tries := 1; ; tries++ {
-		opened, err := s.startAtAnyMember(attempt, conn, useAdapter)
+		opened, err := s.startAtAnyMember(attempt, conn)
+		if code(err) == codes.Unimplemented {
+			err = errNoSessions
+		}
+
 		hasOtherToken := s.router.login.canClear(err) || tries == 1 && s.router.login.isFileRefused(err)
-		if code(err) == codes.Unimplemented && !useAdapter {
-			useAdapter = true
-		} else if !hasOtherToken || tries >= maxLogins {
+		if !hasOtherToken || tries >= maxLogins {
 			conn.observe(attempt, "", err)
 			return opened, err
 		}
@@ -172,7 +174,7 @@ func (s *Session) openOn(attempt context.Context, conn *connection) (*stream, er
 
 // startAtAnyMember starts streams until one gets its status, in case a balancer sends some to a silent member.
 // Only the newest stream may be used, so they cannot race.
-func (s *Session) startAtAnyMember(attempt context.Context, conn *connection, useAdapter bool) (*stream, error) {
+func (s *Session) startAtAnyMember(attempt context.Context, conn *connection) (*stream, error) {
 	// A slow login is no reason for another stream.
 	if _, err := conn.login.token(attempt, conn); err != nil {
 		return nil, err
@@ -190,7 +192,7 @@ func (s *Session) startAtAnyMember(attempt context.Context, conn *connection, us
 
 	for copies := 0; ; copies++ {
 		sent := time.Now()
-		opened := s.start(conn, useAdapter)
+		opened := s.start(conn)
 		waiting, stop := context.WithCancel(attempt)
 		go func() {
 			defer stop()
@@ -220,7 +222,7 @@ func (s *Session) startAtAnyMember(attempt context.Context, conn *connection, us
 	}
 }
 
-func (s *Session) start(conn *connection, useAdapter bool) *stream {
+func (s *Session) start(conn *connection) *stream {
 	opened := newStream(s.ctx, s.table)
 	opened.heartbeats = newParticipant(&conn.heartbeats, s.table, s.options)
 	conn.retain()
@@ -229,14 +231,8 @@ func (s *Session) start(conn *connection, useAdapter bool) *stream {
 	s.streams++
 	opened.askedAt.Store(int64(s.table.clock.now()))
 	open := &pb.Open{Session: s.id, Stream: s.streams, TtlMs: s.options.TTL.Milliseconds(), GraceMs: s.options.Grace.Milliseconds()}
-	hasLocked := s.table.attach(opened, &pb.StartSession{Open: open, Process: thisProcess()}, !useAdapter)
-	go func() {
-		if useAdapter {
-			opened.close(adapt(opened, conn, hasLocked))
-		} else {
-			opened.close(opened.run(conn))
-		}
-	}()
+	s.table.attach(opened, &pb.StartSession{Open: open, Process: thisProcess()})
+	go func() { opened.close(opened.run(conn)) }()
 	return opened
 }
 

@@ -19,7 +19,7 @@ type stream struct {
 	ctx      context.Context
 	close    context.CancelCauseFunc
 	table    *lockTable
-	requests *queue[*pb.LockSessionRequest]
+	requests *requestQueue
 	statuses chan *pb.HoldResponse
 	// askedAt is the instant before the latest request for a status was sent. Only one is unanswered at a time.
 	askedAt atomic.Int64
@@ -29,7 +29,7 @@ type stream struct {
 
 func newStream(session context.Context, table *lockTable) *stream {
 	ctx, cancel := context.WithCancelCause(session)
-	return &stream{ctx: ctx, close: cancel, table: table, requests: newQueue[*pb.LockSessionRequest](), statuses: make(chan *pb.HoldResponse)}
+	return &stream{ctx: ctx, close: cancel, table: table, requests: newRequestQueue(), statuses: make(chan *pb.HoldResponse)}
 }
 
 // run calls LockSession/Run until it fails.
@@ -44,13 +44,13 @@ func (s *stream) run(conn grpc.ClientConnInterface) error {
 			_ = call.Send(request)
 		}
 	}()
-	return s.receive(call.Recv)
+	return s.receive(call)
 }
 
 // receive passes responses to the table, and then statuses to the goroutine that sends heartbeats.
-func (s *stream) receive(next func() (*pb.LockSessionResponse, error)) error {
+func (s *stream) receive(call pb.LockSession_RunClient) error {
 	for {
-		response, err := next()
+		response, err := call.Recv()
 		if err == io.EOF {
 			return status.Error(codes.Unavailable, "conclave: the member ended the stream")
 		}
@@ -72,16 +72,16 @@ func (s *stream) receive(next func() (*pb.LockSessionResponse, error)) error {
 	}
 }
 
-// queue has one reader, and never blocks a writer. If the reader stalls, a timeout ends its stream.
-type queue[T any] struct {
+// requestQueue has one reader, and never blocks a writer. If the reader stalls, a timeout ends its stream.
+type requestQueue struct {
 	mu    sync.Mutex
-	items []T
+	items []*pb.LockSessionRequest
 	ready chan struct{}
 }
 
-func newQueue[T any]() *queue[T] { return &queue[T]{ready: make(chan struct{}, 1)} }
+func newRequestQueue() *requestQueue { return &requestQueue{ready: make(chan struct{}, 1)} }
 
-func (q *queue[T]) push(item T) {
+func (q *requestQueue) push(item *pb.LockSessionRequest) {
 	q.mu.Lock()
 	q.items = append(q.items, item)
 	q.mu.Unlock()
@@ -89,7 +89,7 @@ func (q *queue[T]) push(item T) {
 }
 
 // pop returns false once ctx has ended.
-func (q *queue[T]) pop(ctx context.Context) (item T, ok bool) {
+func (q *requestQueue) pop(ctx context.Context) (item *pb.LockSessionRequest, ok bool) {
 	for ctx.Err() == nil {
 		q.mu.Lock()
 		if len(q.items) > 0 {
@@ -105,7 +105,7 @@ func (q *queue[T]) pop(ctx context.Context) (item T, ok bool) {
 		case <-ctx.Done():
 		}
 	}
-	return item, false
+	return nil, false
 }
 
 // notify signals on a channel of capacity 1 without blocking.

@@ -104,17 +104,12 @@ func (t *lockTable) release(entry *acquisition) {
 }
 
 // attach resumes on a stream, and ignores all earlier ones from now on.
-// keepsWaiters is false for a stream that cannot resume a wait. Waiters then join their queues again.
-// It returns whether the session ever asked for a lock.
-func (t *lockTable) attach(on *stream, start *pb.StartSession, keepsWaiters bool) bool {
+func (t *lockTable) attach(on *stream, start *pb.StartSession) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var wanted, released []*acquisition
 	for _, id := range slices.Sorted(maps.Keys(t.entries)) {
 		entry := t.entries[id]
-		if !keepsWaiters && entry.request.Last.GetState() == pb.LockEvent_WAITING {
-			entry.request.Last = nil
-		}
 		if entry.isReleased {
 			released = append(released, entry)
 		} else {
@@ -132,7 +127,6 @@ func (t *lockTable) attach(on *stream, start *pb.StartSession, keepsWaiters bool
 	for _, entry := range append(wanted, released...) {
 		t.send(entry)
 	}
-	return t.lastID > 0
 }
 
 func (t *lockTable) handle(from *stream, response *pb.LockSessionResponse) {

@@ -232,3 +232,16 @@ func TestADrainRemovesTheInstanceBeforeItWaits(t *testing.T) {
 		t.Fatal(time.Since(began), err)
 	}
 }
+
+func TestASessionFailsAtOnceOnAServerWithoutSessions(t *testing.T) {
+	t.Parallel()
+	members := startRefusingMembers(t)
+	for _, address := range members.client.Endpoints() {
+		members.refusals.Store(address, status.Error(codes.Unimplemented, "unknown service conclave.v1.LockSession"))
+	}
+
+	_, err := NewSession(withinAMinute(t), members.client, Options{})
+	if err != errNoSessions || members.attempts.Load() != 1 {
+		t.Fatalf("%d attempts: %v", members.attempts.Load(), err)
+	}
+}

@@ -21,104 +21,8 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-type HoldRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Types that are valid to be assigned to Request:
-	//
-	//	*HoldRequest_Open
-	//	*HoldRequest_Beat
-	//	*HoldRequest_Close
-	Request       isHoldRequest_Request `protobuf_oneof:"request"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *HoldRequest) Reset() {
-	*x = HoldRequest{}
-	mi := &file_conclave_v1_session_proto_msgTypes[0]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *HoldRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*HoldRequest) ProtoMessage() {}
-
-func (x *HoldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_session_proto_msgTypes[0]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use HoldRequest.ProtoReflect.Descriptor instead.
-func (*HoldRequest) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_session_proto_rawDescGZIP(), []int{0}
-}
-
-func (x *HoldRequest) GetRequest() isHoldRequest_Request {
-	if x != nil {
-		return x.Request
-	}
-	return nil
-}
-
-func (x *HoldRequest) GetOpen() *Open {
-	if x != nil {
-		if x, ok := x.Request.(*HoldRequest_Open); ok {
-			return x.Open
-		}
-	}
-	return nil
-}
-
-func (x *HoldRequest) GetBeat() *Beat {
-	if x != nil {
-		if x, ok := x.Request.(*HoldRequest_Beat); ok {
-			return x.Beat
-		}
-	}
-	return nil
-}
-
-func (x *HoldRequest) GetClose() *Close {
-	if x != nil {
-		if x, ok := x.Request.(*HoldRequest_Close); ok {
-			return x.Close
-		}
-	}
-	return nil
-}
-
-type isHoldRequest_Request interface {
-	isHoldRequest_Request()
-}
-
-type HoldRequest_Open struct {
-	Open *Open `protobuf:"bytes,1,opt,name=open,proto3,oneof"`
-}
-
-type HoldRequest_Beat struct {
-	Beat *Beat `protobuf:"bytes,2,opt,name=beat,proto3,oneof"`
-}
-
-type HoldRequest_Close struct {
-	Close *Close `protobuf:"bytes,3,opt,name=close,proto3,oneof"`
-}
-
-func (*HoldRequest_Open) isHoldRequest_Request() {}
-
-func (*HoldRequest_Beat) isHoldRequest_Request() {}
-
-func (*HoldRequest_Close) isHoldRequest_Request() {}
-
+// A session is an etcd lease that a stream of `LockSession/Run` keeps alive. When the stream breaks, the client has `grace_ms` to
+// open another at any member. When it only falls silent, the session lasts for `ttl_ms`.
 type Open struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The session to resume, or 0 to create one.
@@ -137,7 +41,7 @@ type Open struct {
 
 func (x *Open) Reset() {
 	*x = Open{}
-	mi := &file_conclave_v1_session_proto_msgTypes[1]
+	mi := &file_conclave_v1_session_proto_msgTypes[0]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -149,7 +53,7 @@ func (x *Open) String() string {
 func (*Open) ProtoMessage() {}
 
 func (x *Open) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_session_proto_msgTypes[1]
+	mi := &file_conclave_v1_session_proto_msgTypes[0]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -162,7 +66,7 @@ func (x *Open) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Open.ProtoReflect.Descriptor instead.
 func (*Open) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_session_proto_rawDescGZIP(), []int{1}
+	return file_conclave_v1_session_proto_rawDescGZIP(), []int{0}
 }
 
 func (x *Open) GetSession() int64 {
@@ -211,7 +115,7 @@ type Beat struct {
 
 func (x *Beat) Reset() {
 	*x = Beat{}
-	mi := &file_conclave_v1_session_proto_msgTypes[2]
+	mi := &file_conclave_v1_session_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -223,7 +127,7 @@ func (x *Beat) String() string {
 func (*Beat) ProtoMessage() {}
 
 func (x *Beat) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_session_proto_msgTypes[2]
+	mi := &file_conclave_v1_session_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -236,7 +140,7 @@ func (x *Beat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Beat.ProtoReflect.Descriptor instead.
 func (*Beat) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_session_proto_rawDescGZIP(), []int{2}
+	return file_conclave_v1_session_proto_rawDescGZIP(), []int{1}
 }
 
 func (x *Beat) GetNumber() uint64 {
@@ -255,7 +159,7 @@ type Close struct {
 
 func (x *Close) Reset() {
 	*x = Close{}
-	mi := &file_conclave_v1_session_proto_msgTypes[3]
+	mi := &file_conclave_v1_session_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -267,7 +171,7 @@ func (x *Close) String() string {
 func (*Close) ProtoMessage() {}
 
 func (x *Close) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_session_proto_msgTypes[3]
+	mi := &file_conclave_v1_session_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -280,9 +184,10 @@ func (x *Close) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Close.ProtoReflect.Descriptor instead.
 func (*Close) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_session_proto_rawDescGZIP(), []int{3}
+	return file_conclave_v1_session_proto_rawDescGZIP(), []int{2}
 }
 
+// The status of a session.
 type HoldResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Header *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
@@ -301,7 +206,7 @@ type HoldResponse struct {
 
 func (x *HoldResponse) Reset() {
 	*x = HoldResponse{}
-	mi := &file_conclave_v1_session_proto_msgTypes[4]
+	mi := &file_conclave_v1_session_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -313,7 +218,7 @@ func (x *HoldResponse) String() string {
 func (*HoldResponse) ProtoMessage() {}
 
 func (x *HoldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_session_proto_msgTypes[4]
+	mi := &file_conclave_v1_session_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -326,7 +231,7 @@ func (x *HoldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HoldResponse.ProtoReflect.Descriptor instead.
 func (*HoldResponse) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_session_proto_rawDescGZIP(), []int{4}
+	return file_conclave_v1_session_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *HoldResponse) GetHeader() *ResponseHeader {
@@ -368,12 +273,7 @@ var File_conclave_v1_session_proto protoreflect.FileDescriptor
 
 const file_conclave_v1_session_proto_rawDesc = "" +
 	"\n" +
-	"\x19conclave/v1/session.proto\x12\vconclave.v1\x1a\x18conclave/v1/header.proto\"\x96\x01\n" +
-	"\vHoldRequest\x12'\n" +
-	"\x04open\x18\x01 \x01(\v2\x11.conclave.v1.OpenH\x00R\x04open\x12'\n" +
-	"\x04beat\x18\x02 \x01(\v2\x11.conclave.v1.BeatH\x00R\x04beat\x12*\n" +
-	"\x05close\x18\x03 \x01(\v2\x12.conclave.v1.CloseH\x00R\x05closeB\t\n" +
-	"\arequest\"\x85\x01\n" +
+	"\x19conclave/v1/session.proto\x12\vconclave.v1\x1a\x18conclave/v1/header.proto\"\x85\x01\n" +
 	"\x04Open\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x03R\asession\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\x04R\x06stream\x12\x15\n" +
@@ -388,9 +288,7 @@ const file_conclave_v1_session_proto_rawDesc = "" +
 	"\asession\x18\x02 \x01(\x03R\asession\x12\x12\n" +
 	"\x04beat\x18\x03 \x01(\x04R\x04beat\x12\x17\n" +
 	"\asafe_ms\x18\x04 \x01(\x03R\x06safeMs\x12\x14\n" +
-	"\x05ended\x18\x05 \x01(\bR\x05ended2J\n" +
-	"\aSession\x12?\n" +
-	"\x04Hold\x12\x18.conclave.v1.HoldRequest\x1a\x19.conclave.v1.HoldResponse(\x010\x01Bg\n" +
+	"\x05ended\x18\x05 \x01(\bR\x05endedBg\n" +
 	"\x0fdev.conclave.v1B\fSessionProtoP\x01Z6github.com/conclave-dev/conclave/clients/go/conclavev1\xaa\x02\vConclave.V1b\x06proto3"
 
 var (
@@ -405,27 +303,21 @@ func file_conclave_v1_session_proto_rawDescGZIP() []byte {
 	return file_conclave_v1_session_proto_rawDescData
 }
 
-var file_conclave_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_conclave_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_conclave_v1_session_proto_goTypes = []any{
-	(*HoldRequest)(nil),    // 0: conclave.v1.HoldRequest
-	(*Open)(nil),           // 1: conclave.v1.Open
-	(*Beat)(nil),           // 2: conclave.v1.Beat
-	(*Close)(nil),          // 3: conclave.v1.Close
-	(*HoldResponse)(nil),   // 4: conclave.v1.HoldResponse
-	(*ResponseHeader)(nil), // 5: conclave.v1.ResponseHeader
+	(*Open)(nil),           // 0: conclave.v1.Open
+	(*Beat)(nil),           // 1: conclave.v1.Beat
+	(*Close)(nil),          // 2: conclave.v1.Close
+	(*HoldResponse)(nil),   // 3: conclave.v1.HoldResponse
+	(*ResponseHeader)(nil), // 4: conclave.v1.ResponseHeader
 }
 var file_conclave_v1_session_proto_depIdxs = []int32{
-	1, // 0: conclave.v1.HoldRequest.open:type_name -> conclave.v1.Open
-	2, // 1: conclave.v1.HoldRequest.beat:type_name -> conclave.v1.Beat
-	3, // 2: conclave.v1.HoldRequest.close:type_name -> conclave.v1.Close
-	5, // 3: conclave.v1.HoldResponse.header:type_name -> conclave.v1.ResponseHeader
-	0, // 4: conclave.v1.Session.Hold:input_type -> conclave.v1.HoldRequest
-	4, // 5: conclave.v1.Session.Hold:output_type -> conclave.v1.HoldResponse
-	5, // [5:6] is the sub-list for method output_type
-	4, // [4:5] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	4, // 0: conclave.v1.HoldResponse.header:type_name -> conclave.v1.ResponseHeader
+	1, // [1:1] is the sub-list for method output_type
+	1, // [1:1] is the sub-list for method input_type
+	1, // [1:1] is the sub-list for extension type_name
+	1, // [1:1] is the sub-list for extension extendee
+	0, // [0:1] is the sub-list for field type_name
 }
 
 func init() { file_conclave_v1_session_proto_init() }
@@ -434,20 +326,15 @@ func file_conclave_v1_session_proto_init() {
 		return
 	}
 	file_conclave_v1_header_proto_init()
-	file_conclave_v1_session_proto_msgTypes[0].OneofWrappers = []any{
-		(*HoldRequest_Open)(nil),
-		(*HoldRequest_Beat)(nil),
-		(*HoldRequest_Close)(nil),
-	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_conclave_v1_session_proto_rawDesc), len(file_conclave_v1_session_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   4,
 			NumExtensions: 0,
-			NumServices:   1,
+			NumServices:   0,
 		},
 		GoTypes:           file_conclave_v1_session_proto_goTypes,
 		DependencyIndexes: file_conclave_v1_session_proto_depIdxs,

@@ -128,16 +128,9 @@ class Connection:
         with native_grpc():
             self.channel.close()
 
-    def unary(self, path: str) -> "grpc.UnaryUnaryMultiCallable[bytes, bytes]":
-        return self.channel.unary_unary(path)
-
     def start(self, path: str, request: bytes, metadata: Metadata, timeout: float) -> "grpc.Future[bytes]":
         with native_grpc():
-            return self.unary(path).future(request, timeout=timeout, metadata=metadata)
-
-    def call(self, path: str, request: Message, metadata: Metadata) -> bytes:
-        """Only for background threads, because it would block all greenlets."""
-        return self.unary(path)(request.SerializeToString(), timeout=ATTEMPT_TIMEOUT_S, metadata=metadata)
+            return self.channel.unary_unary(path).future(request, timeout=timeout, metadata=metadata)
 
     def stream(
         self, path: str, requests: Iterator[Message], response: type[Response], metadata: Metadata

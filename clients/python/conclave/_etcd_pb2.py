@@ -26,7 +26,7 @@ from conclave.v1 import header_pb2 as conclave_dot_v1_dot_header__pb2
 from conclave.v1 import watch_pb2 as conclave_dot_v1_dot_watch__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14\x63onclave/_etcd.proto\x12\x0f\x63onclave.python\x1a\x18\x63onclave/v1/header.proto\x1a\x17\x63onclave/v1/watch.proto\":\n\x0b\x41nyResponse\x12+\n\x06header\x18\x01 \x01(\x0b\x32\x1b.conclave.v1.ResponseHeader\"x\n\x0cRangeRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\r\n\x05limit\x18\x03 \x01(\x03\x12\x10\n\x08revision\x18\x04 \x01(\x03\x12\x12\n\nsort_order\x18\x05 \x01(\x05\x12\x13\n\x0bsort_target\x18\x06 \x01(\x05\"n\n\rRangeResponse\x12+\n\x06header\x18\x01 \x01(\x0b\x32\x1b.conclave.v1.ResponseHeader\x12\"\n\x03kvs\x18\x02 \x03(\x0b\x32\x15.conclave.v1.KeyValue\x12\x0c\n\x04more\x18\x03 \x01(\x08\"7\n\nPutRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\r\n\x05lease\x18\x03 \x01(\x03\"!\n\x12\x44\x65leteRangeRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\"^\n\x07\x43ompare\x12\x0e\n\x06target\x18\x02 \x01(\x05\x12\x0b\n\x03key\x18\x03 \x01(\x0c\x12\x19\n\x0f\x63reate_revision\x18\x05 \x01(\x03H\x00\x12\x0f\n\x05lease\x18\x08 \x01(\x03H\x00\x42\n\n\x08\x65xpected\"j\n\tRequestOp\x12(\n\x03put\x18\x02 \x01(\x0b\x32\x1b.conclave.python.PutRequest\x12\x33\n\x06\x64\x65lete\x18\x03 \x01(\x0b\x32#.conclave.python.DeleteRangeRequest\"d\n\nTxnRequest\x12)\n\x07\x63ompare\x18\x01 \x03(\x0b\x32\x18.conclave.python.Compare\x12+\n\x07success\x18\x02 \x03(\x0b\x32\x1a.conclave.python.RequestOp\" \n\x0bTxnResponse\x12\x11\n\tsucceeded\x18\x02 \x01(\x08\"2\n\x16LeaseTimeToLiveRequest\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x0c\n\x04keys\x18\x02 \x01(\x08\"\'\n\x17LeaseTimeToLiveResponse\x12\x0c\n\x04keys\x18\x05 \x03(\x0c\" \n\x12LeaseRevokeRequest\x12\n\n\x02id\x18\x01 \x01(\x03\"5\n\x13\x41uthenticateRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\"%\n\x14\x41uthenticateResponse\x12\r\n\x05token\x18\x02 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14\x63onclave/_etcd.proto\x12\x0f\x63onclave.python\x1a\x18\x63onclave/v1/header.proto\x1a\x17\x63onclave/v1/watch.proto\":\n\x0b\x41nyResponse\x12+\n\x06header\x18\x01 \x01(\x0b\x32\x1b.conclave.v1.ResponseHeader\"x\n\x0cRangeRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\r\n\x05limit\x18\x03 \x01(\x03\x12\x10\n\x08revision\x18\x04 \x01(\x03\x12\x12\n\nsort_order\x18\x05 \x01(\x05\x12\x13\n\x0bsort_target\x18\x06 \x01(\x05\"n\n\rRangeResponse\x12+\n\x06header\x18\x01 \x01(\x0b\x32\x1b.conclave.v1.ResponseHeader\x12\"\n\x03kvs\x18\x02 \x03(\x0b\x32\x15.conclave.v1.KeyValue\x12\x0c\n\x04more\x18\x03 \x01(\x08\"7\n\nPutRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\r\n\x05lease\x18\x03 \x01(\x03\"!\n\x12\x44\x65leteRangeRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\"^\n\x07\x43ompare\x12\x0e\n\x06target\x18\x02 \x01(\x05\x12\x0b\n\x03key\x18\x03 \x01(\x0c\x12\x19\n\x0f\x63reate_revision\x18\x05 \x01(\x03H\x00\x12\x0f\n\x05lease\x18\x08 \x01(\x03H\x00\x42\n\n\x08\x65xpected\"j\n\tRequestOp\x12(\n\x03put\x18\x02 \x01(\x0b\x32\x1b.conclave.python.PutRequest\x12\x33\n\x06\x64\x65lete\x18\x03 \x01(\x0b\x32#.conclave.python.DeleteRangeRequest\"d\n\nTxnRequest\x12)\n\x07\x63ompare\x18\x01 \x03(\x0b\x32\x18.conclave.python.Compare\x12+\n\x07success\x18\x02 \x03(\x0b\x32\x1a.conclave.python.RequestOp\" \n\x0bTxnResponse\x12\x11\n\tsucceeded\x18\x02 \x01(\x08\" \n\x12LeaseRevokeRequest\x12\n\n\x02id\x18\x01 \x01(\x03\"5\n\x13\x41uthenticateRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\"%\n\x14\x41uthenticateResponse\x12\r\n\x05token\x18\x02 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -51,14 +51,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TXNREQUEST']._serialized_end=782
   _globals['_TXNRESPONSE']._serialized_start=784
   _globals['_TXNRESPONSE']._serialized_end=816
-  _globals['_LEASETIMETOLIVEREQUEST']._serialized_start=818
-  _globals['_LEASETIMETOLIVEREQUEST']._serialized_end=868
-  _globals['_LEASETIMETOLIVERESPONSE']._serialized_start=870
-  _globals['_LEASETIMETOLIVERESPONSE']._serialized_end=909
-  _globals['_LEASEREVOKEREQUEST']._serialized_start=911
-  _globals['_LEASEREVOKEREQUEST']._serialized_end=943
-  _globals['_AUTHENTICATEREQUEST']._serialized_start=945
-  _globals['_AUTHENTICATEREQUEST']._serialized_end=998
-  _globals['_AUTHENTICATERESPONSE']._serialized_start=1000
-  _globals['_AUTHENTICATERESPONSE']._serialized_end=1037
+  _globals['_LEASEREVOKEREQUEST']._serialized_start=818
+  _globals['_LEASEREVOKEREQUEST']._serialized_end=850
+  _globals['_AUTHENTICATEREQUEST']._serialized_start=852
+  _globals['_AUTHENTICATEREQUEST']._serialized_end=905
+  _globals['_AUTHENTICATERESPONSE']._serialized_start=907
+  _globals['_AUTHENTICATERESPONSE']._serialized_end=944
 # @@protoc_insertion_point(module_scope)

@@ -89,20 +89,6 @@ class TxnResponse(_message.Message):
     succeeded: bool
     def __init__(self, succeeded: bool = ...) -> None: ...
 
-class LeaseTimeToLiveRequest(_message.Message):
-    __slots__ = ("id", "keys")
-    ID_FIELD_NUMBER: _ClassVar[int]
-    KEYS_FIELD_NUMBER: _ClassVar[int]
-    id: int
-    keys: bool
-    def __init__(self, id: _Optional[int] = ..., keys: bool = ...) -> None: ...
-
-class LeaseTimeToLiveResponse(_message.Message):
-    __slots__ = ("keys",)
-    KEYS_FIELD_NUMBER: _ClassVar[int]
-    keys: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
-
 class LeaseRevokeRequest(_message.Message):
     __slots__ = ("id",)
     ID_FIELD_NUMBER: _ClassVar[int]

@@ -1,7 +1,7 @@
 """Opens a session, sends its heartbeats and resumes it at another member.
 
-A session uses one stream at a time: LockSession/Run, or an `Adapter` if the member lacks that call. The member answers
-the start of the stream and each heartbeat with a *status*, which says for how long the session cannot expire.
+A session uses one stream of LockSession/Run at a time. The member answers the start of the stream and each heartbeat
+with a *status*, which says for how long the session cannot expire.
 
 One thread (`_keep`) sends the heartbeats, and replaces a stream that fails or falls silent. The stream's own thread
 records each promise, and the client's `Watchdog` wakes the holders when the promised time has passed.
@@ -13,22 +13,19 @@ import random
 import socket
 import sys
 import threading
-from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 
 import grpc
 
 from . import _clock
 from . import _etcd_pb2 as etcd
-from ._adapter import Adapter
 from ._balancer import CALL_COPY_DELAY_S, URGENT_COPY_DELAY_S, Call, Copy
 from ._client import Client, Closable, core_of
 from ._connection import ATTEMPT_TIMEOUT_S, RETRY_PAUSE_S, Connection, Metadata
 from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, UnavailableError, log
 from ._heartbeats import DEFAULT_INTERVAL_S, Participant, heartbeat_interval
 from ._router import CALL_OVERDUE_S
-from ._stream import RunStream, Stream
+from ._stream import Stream
 from ._table import LockTable
 from ._threads import sleep, spawn, start_clean_up
 from ._turns import MIN_AVAILABLE_S
@@ -122,17 +119,16 @@ class Session(Closable):
         if self.ended:
             raise LostError("it was closed")
         deadline = max(deadline, _clock.now() + ATTEMPT_TIMEOUT_S)
-        arguments = connection, self._table.handle, metadata
         try:
-            stream = self._start(connection, partial(RunStream, *arguments), deadline)
-            self._core.record_success(metadata)
-            return stream
+            stream = self._start(connection, metadata, deadline)
         except grpc.RpcError as error:
-            if error.code() != grpc.StatusCode.UNIMPLEMENTED:
-                raise
-        return self._start(connection, partial(Adapter, *arguments, has_locked=self._table.last_id > 0), deadline)
+            if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+                raise ConclaveError("sessions need a Conclave server") from error
+            raise
+        self._core.record_success(metadata)
+        return stream
 
-    def _start(self, connection: Connection, new_stream: Callable[[], Stream], deadline: float) -> Stream:
+    def _start(self, connection: Connection, metadata: Metadata, deadline: float) -> Stream:
         """Return a stream that has its first status.
 
         Each copy supersedes the earlier ones. They stay open meanwhile, because closing one can start the grace period.
@@ -144,12 +140,12 @@ class Session(Closable):
 
         def send() -> Copy[Stream]:
             sent.append(began := _clock.now())
-            stream = new_stream()
+            stream = Stream(connection, self._table.handle, metadata)
             stream.responded.listen(lambda: latencies.append(_clock.now() - began))
             stream.number = next(self._stream_numbers)
             request = Open(session=self.id, stream=stream.number, ttl_ms=ttl_ms, grace_ms=grace_ms)
             start = StartSession(open=request, process=_this_process())
-            self._table.attach(stream, start, keeps_waiters=isinstance(stream, RunStream))
+            self._table.attach(stream, start)
             return Copy(stream, stream.responded, stream.close)
 
         def is_excused() -> bool:

@@ -1,8 +1,7 @@
 """One stream of a session."""
 
-from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from queue import SimpleQueue
 
 import grpc
@@ -18,10 +17,13 @@ from .v1.session_pb2 import HoldResponse
 Handler = Callable[["Stream", LockSessionResponse], None]
 
 
-class Stream(ABC):
-    """Passes each response to a handler, and then its status to the thread that sends heartbeats."""
+class Stream:
+    """A call of LockSession/Run.
 
-    def __init__(self, connection: Connection, handle: Handler) -> None:
+    It passes each response to a handler, and then its status to the thread that sends heartbeats.
+    """
+
+    def __init__(self, connection: Connection, handle: Handler, metadata: Metadata) -> None:
         self.connection = connection
         # The session sets these when it starts the stream, and when it begins to send heartbeats.
         self.number = 0
@@ -33,13 +35,18 @@ class Stream(ABC):
         self._handle = handle
         self._statuses: deque[HoldResponse | Exception] = deque()
 
-    @abstractmethod
+        self._requests: SimpleQueue[LockSessionRequest | None] = new_queue()
+        self._call = connection.stream("/conclave.v1.LockSession/Run", self._outgoing(), LockSessionResponse, metadata)
+        spawn("stream", self._receive)
+
     def send(self, request: LockSessionRequest) -> None:
         """Queue a request without blocking."""
+        self._requests.put(request)
 
-    @abstractmethod
     def close(self) -> None:
         """End the stream, which starts the grace period if it is the session's newest."""
+        self._call.cancel()
+        self._requests.put(None)
 
     def next_status(self, timeout: float) -> HoldResponse:
         deadline = _clock.now() + timeout
@@ -56,17 +63,20 @@ class Stream(ABC):
             raise LostError("it expired or was revoked")
         return status
 
-    def _record_sending(self, request: LockSessionRequest) -> None:
-        if request.HasField("beat") or request.HasField("start"):
-            self.asked_at = _clock.now()
+    def _outgoing(self) -> Iterator[LockSessionRequest]:
+        # gRPC's sending thread runs this, so the wait for that thread is not deducted from the promise.
+        while (request := self._requests.get()) is not None:
+            if request.HasField("beat") or request.HasField("start"):
+                self.asked_at = _clock.now()
+            yield request
 
     def _deliver(self, status: HoldResponse | Exception) -> None:
         self._statuses.append(status)
         self.responded.set()
 
-    def _receive(self, responses: Iterable[LockSessionResponse]) -> None:
+    def _receive(self) -> None:
         try:
-            for response in responses:
+            for response in self._call:
                 self._handle(self, response)
                 if response.HasField("status"):
                     if self.heartbeats and not response.status.ended:
@@ -75,26 +85,3 @@ class Stream(ABC):
             self._deliver(ConnectionError("the member ended the stream"))
         except grpc.RpcError as error:
             self._deliver(error)
-
-
-class RunStream(Stream):
-    """A call of conclave.v1.LockSession/Run."""
-
-    def __init__(self, connection: Connection, handle: Handler, metadata: Metadata) -> None:
-        super().__init__(connection, handle)
-        self._requests: SimpleQueue[LockSessionRequest | None] = new_queue()
-        self._call = connection.stream("/conclave.v1.LockSession/Run", self._outgoing(), LockSessionResponse, metadata)
-        spawn("stream", lambda: self._receive(self._call))
-
-    def send(self, request: LockSessionRequest) -> None:
-        self._requests.put(request)
-
-    def close(self) -> None:
-        self._call.cancel()
-        self._requests.put(None)
-
-    def _outgoing(self) -> Iterator[LockSessionRequest]:
-        # gRPC's sending thread runs this, so the wait for that thread is not deducted from the promise.
-        while (request := self._requests.get()) is not None:
-            self._record_sending(request)
-            yield request

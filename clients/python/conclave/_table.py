@@ -87,7 +87,7 @@ class LockTable:
 
     def __init__(self, watchdog: Watchdog) -> None:
         self.ended = Signal()
-        self.last_id = 0
+        self._last_id = 0
         self.mutex = Condition()
         self._watchdog = watchdog
         self._end_reason = ""
@@ -128,18 +128,13 @@ class LockTable:
                 for sibling in entry.siblings:
                     self._grant(sibling)
 
-    def attach(self, stream: Stream, start: StartSession, *, keeps_waiters: bool) -> None:
-        """Resume on `stream`, and ignore all earlier streams from now on.
-
-        `keeps_waiters` is false for a stream that cannot resume a wait. Waiters then join their queues again.
-        """
+    def attach(self, stream: Stream, start: StartSession) -> None:
+        """Resume on `stream`, and ignore all earlier streams from now on."""
         with self.mutex:
             self._stream = stream
             start.resumed = sum(not entry.is_released for entry in self._entries.values())
             stream.send(LockSessionRequest(start=start))
             for entry in sorted(self._entries.values(), key=lambda entry: entry.is_released):
-                if not keeps_waiters and entry.request.last.state == LockEvent.WAITING:
-                    entry.request.ClearField("last")
                 self._send(entry)
 
     def handle(self, stream: Stream, response: LockSessionResponse) -> None:
@@ -182,11 +177,11 @@ class LockTable:
                     entry.lost.set()
 
     def _insert(self, entry: Acquisition) -> None:
-        self.last_id += 1
-        entry.request.id = self.last_id
+        self._last_id += 1
+        entry.request.id = self._last_id
         entry.request.ClearField("last")
         entry.is_sent = False
-        self._entries[self.last_id] = entry
+        self._entries[self._last_id] = entry
 
     def _remove(self, entry: Acquisition) -> None:
         self._entries.pop(entry.request.id, None)

@@ -16,14 +16,14 @@ from conclave import (
 )
 from conclave._connection import Connection
 from conclave._heartbeats import heartbeat_interval
-from conclave._stream import RunStream
+from conclave._stream import Stream
 
 
 class ProtectionTest(SessionTestCase):
     def test_a_resting_client_sends_one_heartbeat_for_all_sessions_and_no_probe(self) -> None:
         sessions = [self.enterContext(Session(self.client)) for _ in range(10)]
         self.enterContext(self.watch_keys("lock")).next(TIMEOUT_S)
-        send = self.enterContext(patch.object(RunStream, "send", autospec=True, side_effect=RunStream.send))
+        send = self.enterContext(patch.object(Stream, "send", autospec=True, side_effect=Stream.send))
         probe = self.enterContext(
             patch.object(Connection, "start_probe", autospec=True, side_effect=Connection.start_probe)
         )

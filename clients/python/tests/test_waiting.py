@@ -23,6 +23,7 @@ from conclave import (
     AlarmError,
     Client,
     ClosedError,
+    ConclaveError,
     DeniedError,
     Instance,
     Lock,
@@ -150,6 +151,15 @@ class RefusalTest(unittest.TestCase):
             self.asked.clear()
             self.assertRaisesRegex(AlarmError, refusal, Session, self.client)
             self.assertEqual(len(self.asked), expected)
+
+    def test_a_session_fails_at_once_on_a_server_without_sessions(self) -> None:
+        def respond(method: str, context: grpc.ServicerContext) -> None:
+            self.asked.append(0)
+            context.abort(grpc.StatusCode.UNIMPLEMENTED, "unknown service conclave.v1.LockSession")
+
+        client = self.enterContext(Client(serve(self, ScriptedMember(respond)), timeout=TIMEOUT_S))
+        self.assertRaisesRegex(ConclaveError, "sessions need a Conclave server", Session, client)
+        self.assertEqual(len(self.asked), 1)
 
     def test_a_long_wait_for_a_session_or_a_connection_is_logged_with_its_cause(self) -> None:
         self.refusals = dict.fromkeys(range(5), "etcdserver: too many requests")

@@ -26,8 +26,6 @@ const SHARED: &[&[(&str, &str)]] = &[
     &[
         ("crates/api/src/lock_session/context.rs", "PLACE_BITS"),
         ("client/src/session/adapter/mod.rs", "PLACE_BITS"),
-        ("clients/go/adapter.go", "placeBits"),
-        ("clients/python/conclave/_adapter.py", "_PLACE_BITS"),
     ],
     &[
         ("crates/registry/src/record.rs", "MAX_BYTES"),

@@ -5,16 +5,6 @@ from typing import ClassVar as _ClassVar, Mapping as _Mapping, Optional as _Opti
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
-class HoldRequest(_message.Message):
-    __slots__ = ("open", "beat", "close")
-    OPEN_FIELD_NUMBER: _ClassVar[int]
-    BEAT_FIELD_NUMBER: _ClassVar[int]
-    CLOSE_FIELD_NUMBER: _ClassVar[int]
-    open: Open
-    beat: Beat
-    close: Close
-    def __init__(self, open: _Optional[_Union[Open, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., close: _Optional[_Union[Close, _Mapping]] = ...) -> None: ...
-
 class Open(_message.Message):
     __slots__ = ("session", "stream", "ttl_ms", "grace_ms", "delay_ms")
     SESSION_FIELD_NUMBER: _ClassVar[int]
