@@ -429,7 +429,7 @@ func TestRecordsAreValidatedAndReadFieldByField(t *testing.T) {
 	}
 	for _, c := range cases.Metadata {
 		expected := Instance{"a:1", c.Weight, c.Zone, c.Labels, !c.Healthy, c.Weight == 0}
-		for _, record := range []string{"\ufeff" + `{"Addr":"a:1","Metadata":` + string(c.Stored) + "}", must(expected.encode())} {
+		for _, record := range []string{`{"Addr":"a:1","Metadata":` + string(c.Stored) + "}", must(expected.encode())} {
 			if found, _ := decodeInstance([]byte(record)); !reflect.DeepEqual(found, expected) {
 				t.Errorf("%s: %+v", record, found)
 			}

@@ -1,7 +1,6 @@
 package conclave
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/tls"
@@ -9,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"os"
 	"slices"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -64,7 +62,7 @@ func (f CredentialFiles) readTLS(base *tls.Config) (credentials.TransportCredent
 			return nil, err
 		}
 		config.RootCAs = x509.NewCertPool()
-		if !config.RootCAs.AppendCertsFromPEM(authorities) {
+		if !config.RootCAs.AppendCertsFromPEM([]byte(authorities)) {
 			return nil, fmt.Errorf("conclave: %s contains no PEM certificate", f.CA)
 		}
 	}
@@ -72,18 +70,13 @@ func (f CredentialFiles) readTLS(base *tls.Config) (credentials.TransportCredent
 	if f.Certificate != "" {
 		certificate, certificateErr := readText(f.Certificate)
 		key, keyErr := readText(f.Key)
-		pair, pairErr := tls.X509KeyPair(certificate, key)
+		pair, pairErr := tls.X509KeyPair([]byte(certificate), []byte(key))
 		if err := cmp.Or(certificateErr, keyErr, pairErr); err != nil {
 			return nil, fmt.Errorf("conclave: cannot use %s and %s: %w", f.Certificate, f.Key, err)
 		}
 		config.Certificates = []tls.Certificate{pair}
 	}
 	return credentials.NewTLS(config), nil
-}
-
-func readText(path string) ([]byte, error) {
-	content, err := os.ReadFile(path)
-	return bytes.TrimPrefix(content, []byte("\ufeff")), err
 }
 
 // renewedTLS reads its files for each handshake.

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
+	"unicode/utf8"
 
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -85,18 +86,25 @@ func (f *passwordFile) isWorthTrying() bool {
 
 // passwordForms are the two readings of a password file. The cluster may have stored either.
 type passwordForms struct {
-	// trimmed has no byte order mark and no line end.
+	// trimmed has no byte order mark and no final line end.
 	trimmed, exact string
 }
 
 func readPassword(path string) (passwordForms, error) {
 	content, err := os.ReadFile(path)
-	exact := string(content)
-	trimmed := strings.TrimRight(strings.TrimPrefix(exact, "\ufeff"), "\r\n")
-	if err == nil && trimmed == "" {
-		err = fmt.Errorf("conclave: %s contains no password", path)
+	if err != nil {
+		return passwordForms{}, err
 	}
-	return passwordForms{trimmed: trimmed, exact: exact}, err
+	text, err := decodeText(content)
+	if err != nil || !utf8.Valid(content) {
+		return passwordForms{}, fmt.Errorf("conclave: the password in %s is not UTF-8", path)
+	}
+
+	trimmed := strings.TrimRight(text, "\r\n")
+	if trimmed == "" {
+		return passwordForms{}, fmt.Errorf("conclave: %s contains no password", path)
+	}
+	return passwordForms{trimmed: trimmed, exact: string(content)}, nil
 }
 
 // attempts returns the passwords for one login, in order. accepted is the latest one that worked, or nil.
@@ -108,7 +116,8 @@ func (p passwordForms) attempts(accepted *string) []string {
 	case *accepted == p.exact:
 		return []string{p.exact, p.trimmed}
 	default:
-		// The file can change minutes before the cluster's password does, and that can change between two attempts.
+		// The file can change minutes before the cluster's password does, so the previous password follows the new one.
+		// If that fails too, the cluster may have changed between the two attempts, so the new one is tried again.
 		return slices.Concat(forms, []string{*accepted}, forms)
 	}
 }

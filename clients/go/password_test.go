@@ -3,6 +3,7 @@ package conclave
 import (
 	"context"
 	"crypto/rand"
+	"encoding/json"
 	"os"
 	"path/filepath"
 	"slices"
@@ -14,6 +15,28 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 )
+
+func TestAPasswordFileIsReadAsInTheOtherClients(t *testing.T) {
+	var cases []struct {
+		File      string
+		Passwords []string
+	}
+	must(0, json.Unmarshal(must(os.ReadFile("../passwords.json")), &cases))
+	path := filepath.Join(t.TempDir(), "password")
+
+	for _, c := range cases {
+		must(0, os.WriteFile(path, []byte(c.File), 0o600))
+		forms, err := readPassword(path)
+		if (err != nil) != (len(c.Passwords) == 0) || err == nil && !slices.Equal(forms.attempts(nil), c.Passwords) {
+			t.Errorf("%q: got %q, and %v", c.File, forms.attempts(nil), err)
+		}
+	}
+
+	must(0, os.WriteFile(path, []byte("caf\xe9"), 0o600))
+	if _, err := readPassword(path); err == nil {
+		t.Error("a password in Latin-1 was accepted")
+	}
+}
 
 func TestALoginTriesEachFormOfAPasswordAndRemembersTheRightOne(t *testing.T) {
 	file := newPasswordFile(filepath.Join(t.TempDir(), "password"), "app", "original")

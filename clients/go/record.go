@@ -78,7 +78,6 @@ func (i Instance) encode() (string, error) {
 
 // decodeInstance reads each field on its own, because other clients may store any JSON.
 func decodeInstance(value []byte) (Instance, bool) {
-	value = bytes.TrimPrefix(value, []byte("\ufeff"))
 	decoder := json.NewDecoder(bytes.NewReader(value))
 	decoder.UseNumber()
 	var record map[string]any

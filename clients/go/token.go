@@ -54,7 +54,11 @@ func (f TokenFile) read() (string, error) {
 	}
 	defer file.Close()
 	content, err := io.ReadAll(io.LimitReader(file, maxTokenFileBytes+1))
-	token := strings.TrimSpace(strings.TrimPrefix(string(content), "\ufeff"))
+	if err != nil {
+		return "", err
+	}
+	text, err := decodeText(content)
+	token := strings.TrimSpace(text)
 
 	switch {
 	case err != nil:

@@ -1,6 +1,5 @@
 """The public client. It checks its arguments, reads certificates, and leaves all other work to a `Core`."""
 
-import codecs
 import os
 from collections.abc import Sequence
 from functools import partial
@@ -12,6 +11,7 @@ import grpc
 from ._connection import Endpoint
 from ._core import Core, as_bytes
 from ._login import PasswordLogin
+from ._text import decode_text
 from ._token_file import TokenFile
 
 File = str | os.PathLike[str]
@@ -29,10 +29,10 @@ def _read_tls(ca: Path | None, certificate: Path | None, key: Path | None) -> gr
 def _read_pem(file: Path | None) -> bytes | None:
     if file is None:
         return None
-    content = file.read_bytes().removeprefix(codecs.BOM_UTF8)
-    if b"-----END " not in content:
+    text = decode_text(file.read_bytes())
+    if "-----END " not in text:
         raise OSError(f"{file} is not a complete PEM file")
-    return content
+    return text.encode()
 
 
 class Closable:

@@ -14,6 +14,7 @@ from ._balancer import LOGIN_COPY_DELAY_S, Call, send_unary
 from ._connection import MAX_ATTEMPT_TIMEOUT_S, REQUIRE_LEADER, RETRY_PAUSE_S, Connection
 from ._errors import OutdatedLoginError, UnavailableError, is_wrong_password, log, reason_of
 from ._router import Router
+from ._text import decode_text
 from ._threads import Job, Signal, new_lock
 
 MAX_REJOIN_PAUSE_S = 5.0
@@ -23,12 +24,14 @@ _RENEWAL_RANGE_S = (180, 240)
 
 
 def _read_password(file: Path) -> list[str]:
-    """Return the text without a byte order mark and a line end, and the exact one. The cluster may store either."""
+    """Return the text without a byte order mark and the final line end, and the exact one. Either may be stored."""
+    content = file.read_bytes()
     try:
-        exact = file.read_bytes().decode()
+        exact = content.decode()
     except UnicodeError:
         raise OSError(f"the password in {file} is not UTF-8") from None
-    trimmed = exact.removeprefix("\ufeff").rstrip("\r\n")
+
+    trimmed = decode_text(content).rstrip("\r\n")
     if not trimmed:
         raise OSError(f"{file} contains no password")
     return [exact] if trimmed == exact else [trimmed, exact]

@@ -50,7 +50,7 @@ def encode(instance: Instance) -> bytes:
 def decode(value: bytes) -> Instance | None:
     """Read each field on its own, because other clients may store any JSON. Return None if this is no record."""
     try:
-        record = _fields(json.loads(value)) if len(value) <= _MAX_BYTES else {}
+        record = _fields(json.loads(value.decode())) if len(value) <= _MAX_BYTES else {}
     except (ValueError, RecursionError):
         return None
     address = record.get("Addr")

@@ -1,6 +1,5 @@
 """Follows a file with a token from an OpenID Connect issuer."""
 
-import codecs
 import math
 import re
 from contextlib import suppress
@@ -8,6 +7,7 @@ from pathlib import Path
 
 from . import _clock
 from ._errors import log
+from ._text import decode_text
 from ._threads import new_lock
 
 # Members refuse larger tokens.
@@ -78,11 +78,11 @@ class TokenFile:
 
 def _read(path: Path) -> str:
     with path.open("rb") as file:
-        token = file.read(2 * _MAX_TOKEN_BYTES).removeprefix(codecs.BOM_UTF8).strip()
+        token = decode_text(file.read(2 * _MAX_TOKEN_BYTES)).strip()
     if not token:
         raise OSError(f"{path} contains no token")
     if len(token) > _MAX_TOKEN_BYTES:
         raise OSError(f"the token in {path} is larger than {_MAX_TOKEN_BYTES} bytes")
-    if not re.fullmatch(rb"[!-~]+", token):
+    if not re.fullmatch(r"[!-~]+", token):
         raise OSError(f"{path} must contain one token in printable ASCII")
-    return token.decode()
+    return token

@@ -78,7 +78,7 @@ class RegistrationTest(SessionTestCase):
             with self.subTest(fields):
                 self.assertRaises(ValueError, Registration, self.client, "web", replace(Instance("a:1"), **fields))
         for case in RECORDS["metadata"]:
-            self.writer.put("web/a:1", "\ufeff" + json.dumps({"Addr": "a:1", "Metadata": case.pop("stored")}))
+            self.writer.put("web/a:1", json.dumps({"Addr": "a:1", "Metadata": case.pop("stored")}))
             self.assertEqual(instances(self.client, "web"), [Instance("a:1", **case)])
 
     def test_a_service_may_exceed_a_page_and_four_mebibytes(self) -> None:

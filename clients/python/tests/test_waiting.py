@@ -1,6 +1,7 @@
 """Logins, refusals and waits that must end."""
 
 import asyncio
+import json
 import socket
 import subprocess
 import sys
@@ -73,6 +74,26 @@ class PasswordMember(grpc.GenericRpcHandler):
 class PasswordTest(unittest.TestCase):
     def setUp(self) -> None:
         self.file = Path(self.enterContext(TemporaryDirectory())) / "password"
+
+    def test_a_password_file_is_read_as_in_the_other_clients(self) -> None:
+        member = PasswordMember()
+        open_client = partial(Client, serve(self, member), user="app", password_file=self.file, timeout=TIMEOUT_S)
+
+        for case in json.loads((Path(__file__).parents[2] / "passwords.json").read_bytes()):
+            with self.subTest(case):
+                self.file.write_bytes(case["file"].encode())
+                if not case["passwords"]:
+                    self.assertRaisesRegex(OSError, "no password", open_client)
+                    continue
+
+                member.sent.clear()
+                member.stored = case["passwords"][-1]
+                with open_client() as client:
+                    get(client, "key")
+                self.assertEqual(member.sent, case["passwords"])
+
+        self.file.write_bytes(b"caf\xe9")
+        self.assertRaisesRegex(OSError, "not UTF-8", open_client)
 
     def test_a_login_tries_each_form_of_a_password_and_remembers_the_right_one(self) -> None:
         member = PasswordMember()
