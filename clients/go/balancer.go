@@ -30,9 +30,18 @@ const (
 // balancerDetector records whether a gRPC balancer spreads the calls of one connection over several members.
 //
 // A probe then says nothing about the member that has a call, so an unanswered call gets copies. Without a balancer,
-// a copy would only join the same member's queue. The proof is that two members respond to a survey, which is a few
-// simultaneous calls. Calls at different times would prove nothing, because gRPC may have reconnected in between.
-// If only one member is left to respond, the proof is that a later survey overtakes the rest of a partly answered one.
+// a copy would only join the same member's queue.
+//
+// A survey is a few simultaneous calls. Calls at different times would prove nothing, because gRPC may have reconnected
+// in between. A survey is split while some of its calls have a response and the others still wait. Either of two
+// observations proves a balancer:
+//
+//   - Two members respond to one survey.
+//   - A later survey overtakes a split one, by getting a response while that is still split.
+//
+// The second is for a balancer that has only one healthy member left. Suppose that it alternates between A and a silent
+// B. A answers three calls of a survey, and the other three wait at B. A second later, A answers a call of the next
+// survey. A single member would have answered the three older calls first, so they must be at another one.
 type balancerDetector struct {
 	// found ends when the proof arrives.
 	found  context.Context
@@ -62,44 +71,69 @@ func (c *connection) surveyIfDue(maxAge time.Duration) {
 	d := c.balancer
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	// One survey can miss a balancer by chance, and the watches would then get no pings. So a second one follows soon.
-	if d.earlierSurvey == nil {
-		maxAge = urgentSurveyAge
-	}
-	if d.found.Err() != nil || d.lastSurvey != nil && !d.lastSurvey.isOutdated(c, maxAge) {
+	if !d.isSurveyDue(c, maxAge) {
 		return
 	}
 
 	if !d.earlierSurvey.isSplitOn(c) {
 		d.earlierSurvey = d.lastSurvey
 	}
-	earlier := d.earlierSurvey
-	current := &survey{conn: c, began: time.Now()}
-	d.lastSurvey = current
+	d.lastSurvey = &survey{conn: c, began: time.Now()}
 	for range surveyCalls {
-		go func() {
-			ctx, cancel := context.WithTimeout(c.dialed.Ctx(), urgentSurveyAge)
-			defer cancel()
-			// This call needs no login, which may itself be waiting for a silent member.
-			auth := etcdserverpb.NewAuthClient(c.dialed.ActiveConnection())
-			response, err := auth.AuthStatus(withoutTokenFile(ctx), &etcdserverpb.AuthStatusRequest{}, grpc.WaitForReady(false))
-			member := response.GetHeader().GetMemberId()
-			if member != 0 && !current.firstMember.CompareAndSwap(0, member) && current.firstMember.Load() != member {
-				d.report()
-			}
-			if transient(err) || ctx.Err() != nil {
-				current.hasFailed.Store(true)
-				return
-			}
-
-			current.responses.Add(1)
-			// One member reorders calls only if they are simultaneous, or briefly when it catches up after a stall.
-			time.Sleep(urgentCopyDelay)
-			if earlier.isSplitOn(c) && current.began.Sub(earlier.began) >= callCopyDelay {
-				d.report()
-			}
-		}()
+		go d.lookForProof(d.lastSurvey, d.earlierSurvey)
 	}
+}
+
+// isSurveyDue needs the mutex.
+func (d *balancerDetector) isSurveyDue(conn *connection, maxAge time.Duration) bool {
+	if d.found.Err() != nil {
+		return false
+	}
+	// One survey can miss a balancer by chance, and the watches would then get no pings. So a second one follows soon.
+	if d.earlierSurvey == nil {
+		maxAge = urgentSurveyAge
+	}
+	return d.lastSurvey == nil || d.lastSurvey.isOutdated(conn, maxAge)
+}
+
+// lookForProof makes one call of the current survey, and reports a balancer if the response proves one.
+func (d *balancerDetector) lookForProof(current, earlier *survey) {
+	member, isAnswered := current.call()
+	if !isAnswered {
+		return
+	}
+	if current.isSecondMember(member) || current.overtakes(earlier) {
+		d.report()
+	}
+}
+
+// call makes one of the survey's calls, and counts its outcome. member is 0 if the response is an error.
+func (s *survey) call() (member uint64, isAnswered bool) {
+	ctx, cancel := context.WithTimeout(s.conn.dialed.Ctx(), urgentSurveyAge)
+	defer cancel()
+	// This call needs no login, which may itself be waiting for a silent member.
+	auth := etcdserverpb.NewAuthClient(s.conn.dialed.ActiveConnection())
+	response, err := auth.AuthStatus(withoutTokenFile(ctx), &etcdserverpb.AuthStatusRequest{}, grpc.WaitForReady(false))
+	if transient(err) || ctx.Err() != nil {
+		s.hasFailed.Store(true)
+		return 0, false
+	}
+
+	s.responses.Add(1)
+	return response.GetHeader().GetMemberId(), true
+}
+
+// isSecondMember remembers the first member that responds, and reports whether this is another.
+func (s *survey) isSecondMember(member uint64) bool {
+	s.firstMember.CompareAndSwap(0, member)
+	return member != 0 && member != s.firstMember.Load()
+}
+
+// overtakes reports whether earlier, which may be nil, stays split after this survey has got a response.
+func (s *survey) overtakes(earlier *survey) bool {
+	// One member reorders calls only if they are simultaneous, or briefly when it catches up after a stall.
+	time.Sleep(urgentCopyDelay)
+	return earlier.isSplitOn(s.conn) && s.began.Sub(earlier.began) >= callCopyDelay
 }
 
 // isSplitOn reports whether some of the survey's calls have a response, while the others still wait. s may be nil.
@@ -111,6 +145,7 @@ func (s *survey) isSplitOn(conn *connection) bool {
 	return 0 < responses && responses < surveyCalls
 }
 
+// isOutdated reports whether another survey may follow this one on conn.
 func (s *survey) isOutdated(conn *connection, maxAge time.Duration) bool {
 	switch responses := s.responses.Load(); {
 	case responses == surveyCalls:

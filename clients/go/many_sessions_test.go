@@ -8,8 +8,10 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	pb "github.com/conclave-dev/conclave/clients/go/conclavev1"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/stats"
@@ -169,4 +171,22 @@ func TestASessionWithAShortGracePeriodTakesNoTurn(t *testing.T) {
 			t.Error(grace, session.hasTurn)
 		}
 	}
+}
+
+func TestALockThatIsRequestedMeanwhileEndsTheWaitForATurn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		session := &Session{
+			router:  &router{resuming: make(chan struct{})},
+			options: Options{TTL: 2 * time.Hour, Grace: time.Hour},
+			table:   newLockTable(t.Context()),
+		}
+		session.table.stream = newStream(t.Context(), session.table)
+		began := time.Now()
+		time.AfterFunc(time.Second, func() { must(session.table.acquire(&pb.AcquireLock{Name: []byte("l")})) })
+
+		session.awaitTurn(t.Context(), began)
+		if waited := time.Since(began); waited != time.Second || session.hasTurn {
+			t.Error(waited, session.hasTurn)
+		}
+	})
 }

@@ -50,6 +50,8 @@ type lockTable struct {
 	// Both are instants, and change under the mutex. From lateFrom on, the next promise should have arrived.
 	safeUntil atomic.Int64
 	lateFrom  atomic.Int64
+	// requested is notified of each new acquisition.
+	requested chan struct{}
 
 	mu sync.Mutex
 	// A released acquisition stays until the member confirms that.
@@ -62,7 +64,7 @@ type lockTable struct {
 }
 
 func newLockTable(session context.Context) *lockTable {
-	t := &lockTable{session: session, clock: systemClock, entries: map[uint64]*acquisition{}}
+	t := &lockTable{session: session, clock: systemClock, requested: make(chan struct{}, 1), entries: map[uint64]*acquisition{}}
 	t.protectionEnd = time.AfterFunc(time.Hour, t.stopIfUnprotected)
 	t.protectionEnd.Stop()
 	return t
@@ -90,6 +92,7 @@ func (t *lockTable) acquire(request *pb.AcquireLock) (*acquisition, error) {
 	entry.request.Id = t.lastID
 	t.entries[t.lastID] = entry
 	t.send(entry)
+	notify(t.requested)
 	return entry, nil
 }
 

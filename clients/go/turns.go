@@ -18,18 +18,23 @@ const minAvailable = 2 * time.Second
 // awaitTurn returns when the session may resume, or ctx has ended. Call endTurn afterwards.
 func (s *Session) awaitTurn(ctx context.Context, lastHeard time.Time) {
 	available := min(s.options.Grace, s.options.TTL/2)
-	// Locks lose their protection before the session ends, so they go first.
-	if s.hasTurn || s.table.size() > 0 || available < minAvailable {
+	if s.hasTurn || available < minAvailable {
 		return
 	}
 
 	// A session that is running out of time goes without a turn. The jitter keeps many from doing so at once.
 	maxWait := available/2 + rand.N(available/3)
-	select {
-	case s.router.resuming <- struct{}{}:
-		s.hasTurn = true
-	case <-time.After(maxWait - time.Since(lastHeard)):
-	case <-ctx.Done():
+	ctx, cancel := context.WithDeadline(ctx, lastHeard.Add(maxWait))
+	defer cancel()
+
+	// Locks lose their protection before the session ends, so they need no turn, even if they are requested meanwhile.
+	for !s.hasTurn && s.table.size() == 0 && ctx.Err() == nil {
+		select {
+		case s.router.resuming <- struct{}{}:
+			s.hasTurn = true
+		case <-s.table.requested:
+		case <-ctx.Done():
+		}
 	}
 }
 

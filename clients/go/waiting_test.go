@@ -236,9 +236,7 @@ func TestADrainRemovesTheInstanceBeforeItWaits(t *testing.T) {
 func TestASessionFailsAtOnceOnAServerWithoutSessions(t *testing.T) {
 	t.Parallel()
 	members := startRefusingMembers(t)
-	for _, address := range members.client.Endpoints() {
-		members.refusals.Store(address, status.Error(codes.Unimplemented, "unknown service conclave.v1.LockSession"))
-	}
+	members.refuseAll(status.Error(codes.Unimplemented, "unknown service conclave.v1.LockSession"))
 
 	_, err := NewSession(withinAMinute(t), members.client, Options{})
 	if err != errNoSessions || members.attempts.Load() != 1 {

@@ -16,24 +16,12 @@ from . import _clock, _gevent, _transfer
 from . import _etcd_pb2 as etcd
 from ._backlog import LARGE_BYTES, Backlog
 from ._balancer import BalancerDetector
-from ._connection import ATTEMPT_TIMEOUT_S, REQUIRE_LEADER, RETRY_PAUSE_S, Connection, Endpoint, Metadata
-from ._errors import (
-    ClosedError,
-    CompactedError,
-    ConclaveError,
-    ForkedError,
-    OutdatedLoginError,
-    UnavailableError,
-    is_member_full,
-    is_stale_token,
-    is_transient,
-    log,
-    reason_of,
-    rejection,
-)
+from ._connection import REQUIRE_LEADER, Connection, Endpoint, Metadata
+from ._errors import ClosedError, CompactedError, ConclaveError, ForkedError, UnavailableError, is_stale_token, log
 from ._login import PasswordLogin
+from ._retries import Retries
 from ._router import Router
-from ._threads import Signal, sleep, spawn, start_clean_up
+from ._threads import Signal, spawn, start_clean_up
 from ._token_file import TokenFile
 from ._turns import Turns
 from ._wait_log import WaitLog
@@ -42,10 +30,6 @@ from ._watchdog import Watchdog
 from .v1.watch_pb2 import KeyValue
 
 T = TypeVar("T")
-_FIRST_PAUSE_S = 0.025
-_MAX_PAUSE_S = 0.5
-# Each refusal of all tokens costs a new connection.
-_MAX_REFUSED_PAUSE_S = 2.0
 _PAGE_KEYS = 250
 _MAX_LISTINGS = 5
 _MAX_AIO_THREADS = 32
@@ -170,62 +154,30 @@ class Core:
         `give_up` ends the retries before the timeout.
         """
         self.check_process()
-        router = router or self.router
-        began = _clock.now()
-        deadline = began + (self.timeout if timeout is None else timeout)
-        untried_members = router.members_to_try - 1
-        pause = _FIRST_PAUSE_S
-        advice = ""
+        timeout = self.timeout if timeout is None else timeout
+        retries = Retries(router or self.router, timeout, self.timeout, give_up, self._failing_calls)
+        credentials = self._token_file or self.login
+
         while True:
-            connection = router.connect(max(deadline - _clock.now(), ATTEMPT_TIMEOUT_S), give_up)
-            limit = max(deadline, _clock.now() + ATTEMPT_TIMEOUT_S)
-            max_pause = _MAX_PAUSE_S
-            token = self._token_file.choose() if self._token_file else ""
+            connection = retries.begin_attempt()
+            token = ""
             try:
-                if self.login.user:
-                    token = self.login.token_after(None, router, connection, limit)
-                return attempt(connection, (*REQUIRE_LEADER, ("token", token)) if token else REQUIRE_LEADER, limit)
+                token = credentials.token_for(connection, retries)
+                metadata = (*REQUIRE_LEADER, ("token", token)) if token else REQUIRE_LEADER
+                return attempt(connection, metadata, retries.attempt_deadline)
             except OSError as error:
-                reason = str(error)
-                router.leave(connection)
+                retries.leave_member(connection, str(error))
             except grpc.RpcError as error:
-                reason = reason_of(error)
                 # The error is the call, so its traceback forms a cycle that would keep a retired connection open.
                 error.__traceback__ = None
-                if self._token_file and is_stale_token(error):
-                    if self._token_file.record_refusal(token, reason) and _clock.now() < deadline + ATTEMPT_TIMEOUT_S:
-                        continue
-                    # Another member may have the token's key. Open watches outlive their tokens, so they stay.
-                    router.retire(connection)
-                    max_pause = _MAX_REFUSED_PAUSE_S
-                    if _clock.now() >= deadline:
-                        raise OutdatedLoginError(self._token_file.describe_refusal(reason)) from error
-                elif self.login.user and is_stale_token(error):
-                    # Another thread may have logged in meanwhile.
-                    if token == self.login.token:
-                        self.login.token = None
-                elif is_member_full(error) and untried_members > 0:
-                    untried_members -= 1
-                    router.retire(connection)
-                    continue
-                elif is_transient(error):
-                    # The attempt used all of its time. gRPC's timer, or the member's, can fire a little early.
-                    if _clock.now() >= limit - RETRY_PAUSE_S:
-                        advice = f"; for a large transfer on a slow link, raise `timeout` (now {self.timeout:g} s)"
-                    router.leave(connection)
+                if is_stale_token(error):
+                    credentials.recover(error, token, connection, retries)
                 else:
-                    raise rejection(error) from error
+                    retries.recover(error, connection)
             except ValueError:  # gRPC's error for a closed channel.
-                if not self.router.is_closed:
-                    raise
-                break
-
-            if _clock.now() >= deadline or (give_up and give_up.is_set()):
-                raise UnavailableError(f"no member responded in time: {reason}{advice}")
-            self._failing_calls.warn_if_due(began, reason)
-            sleep(min(pause, deadline - _clock.now()))
-            pause = min(pause * 1.5, max_pause)
-        raise ClosedError("the client is closed")
+                if self.router.is_closed:
+                    raise ClosedError("the client is closed") from None
+                raise
 
     def call(self, path: str, request: Message, headers: Metadata = (), give_up: Signal | None = None) -> bytes:
         self.check_process()  # A fork may have copied the backlog's mutex while it was held.

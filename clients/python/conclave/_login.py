@@ -12,7 +12,8 @@ from . import _clock
 from . import _etcd_pb2 as etcd
 from ._balancer import LOGIN_COPY_DELAY_S, Call, send_unary
 from ._connection import MAX_ATTEMPT_TIMEOUT_S, REQUIRE_LEADER, RETRY_PAUSE_S, Connection
-from ._errors import OutdatedLoginError, UnavailableError, is_wrong_password, log, reason_of
+from ._errors import OutdatedLoginError, UnavailableError, is_wrong_password, log, reason_of, rejection
+from ._retries import Retries
 from ._router import Router
 from ._text import decode_text
 from ._threads import Job, Signal, new_lock
@@ -35,6 +36,18 @@ def _read_password(file: Path) -> list[str]:
     if not trimmed:
         raise OSError(f"{file} contains no password")
     return [exact] if trimmed == exact else [trimmed, exact]
+
+
+def _passwords_to_try(forms: list[str], accepted: str | None) -> list[str]:
+    """Return the passwords for one login, in order. `accepted` is the one that has worked last."""
+    if accepted is None or accepted in forms:
+        return sorted(forms, key=lambda form: form != accepted)
+
+    # The file has a new password, which the cluster may get minutes later.
+    if_cluster_has_changed = forms
+    if_cluster_has_not_changed = [accepted]
+    if_cluster_changed_between_those_attempts = forms
+    return if_cluster_has_changed + if_cluster_has_not_changed + if_cluster_changed_between_those_attempts
 
 
 class PasswordLogin:
@@ -60,6 +73,20 @@ class PasswordLogin:
 
     def schedule_renewal(self) -> None:
         self.renew_at = _clock.now() + random.uniform(*_RENEWAL_RANGE_S)
+
+    def token_for(self, connection: Connection, retries: Retries) -> str:
+        """Return the token for the next attempt, and log in if there is none."""
+        return self.token_after(None, retries.router, connection, retries.attempt_deadline) if self.user else ""
+
+    def recover(self, error: grpc.RpcError, token: str, connection: Connection, retries: Retries) -> None:
+        """After a member has refused `token`, return when the next attempt is due, or raise if there is none."""
+        if not self.user:
+            raise rejection(error) from error
+
+        # Another thread may have logged in meanwhile.
+        if token == self.token:
+            self.token = None
+        retries.pause(reason_of(error))
 
     def token_after(self, ageing: str | None, router: Router, connection: Connection, deadline: float) -> str:
         """Return a token other than `ageing`. If there is none, start or join the connection's one login.
@@ -100,13 +127,7 @@ class PasswordLogin:
     def _authenticate(self, router: Router, connection: Connection, forms: list[str]) -> str:
         """Return a token for the first password that works, or raise the last refusal."""
         accepted = self._accepted
-        if accepted is None or accepted in forms:
-            passwords = sorted(forms, key=lambda form: form != accepted)
-        else:
-            # The file can change minutes before the cluster's password does, and that can change between two attempts.
-            passwords = [*forms, accepted, *forms]
-
-        for password in passwords:
+        for password in _passwords_to_try(forms, accepted):
             if password == accepted and password not in forms:
                 log.warning("login failed with the password in %s, trying the previous one", self._path)
             request = etcd.AuthenticateRequest(name=self.user, password=password).SerializeToString()

@@ -5,8 +5,12 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
+import grpc
+
 from . import _clock
-from ._errors import log
+from ._connection import ATTEMPT_TIMEOUT_S, Connection
+from ._errors import OutdatedLoginError, log, reason_of
+from ._retries import Retries
 from ._text import decode_text
 from ._threads import new_lock
 
@@ -15,6 +19,8 @@ _MAX_TOKEN_BYTES = 8192
 # How long an earlier token stands in for a refused one, and the least time between two warnings.
 _REFUSAL_S = 5.0
 _RESTING_READ_INTERVAL_S = 1.0
+# Each refusal of all tokens costs a new connection.
+_MAX_REFUSED_PAUSE_S = 2.0
 
 
 class TokenFile:
@@ -29,8 +35,8 @@ class TokenFile:
         self._read_at = _clock.now()
         self._warned_at = -math.inf
 
-    def choose(self) -> str:
-        """Return the token for the next call."""
+    def token_for(self, connection: Connection, retries: Retries) -> str:
+        """Return the token for the next attempt."""
         self._reread()
         with self._mutex:
             return next(iter(self._untried()), self._newest)
@@ -44,12 +50,25 @@ class TokenFile:
             if token in (self._newest, self._previous):
                 self._accepted = token
 
-    def record_refusal(self, token: str, reason: str) -> bool:
+    def recover(self, error: grpc.RpcError, token: str, connection: Connection, retries: Retries) -> None:
+        """After a member has refused `token`, return when the next attempt is due, or raise if there is none."""
+        reason = reason_of(error)
+        has_other_token = self._record_refusal(token, reason)
+        if has_other_token and _clock.now() < retries.deadline + ATTEMPT_TIMEOUT_S:
+            return
+
+        # Another member may have the token's key. Open watches outlive their tokens, so they stay.
+        retries.router.retire(connection)
+        if _clock.now() >= retries.deadline:
+            raise OutdatedLoginError(self._describe_refusal(reason)) from error
+        retries.pause(reason, _MAX_REFUSED_PAUSE_S)
+
+    def _record_refusal(self, token: str, reason: str) -> bool:
         """Return whether another token is left to try. If not, the next member gets all of them again."""
         now = _clock.now()
         if now >= self._warned_at + _REFUSAL_S:
             self._warned_at = now
-            log.warning("%s", self.describe_refusal(reason))
+            log.warning("%s", self._describe_refusal(reason))
 
         with self._mutex:
             self._refused_until = {other: until for other, until in self._refused_until.items() if until > now}
@@ -59,7 +78,7 @@ class TokenFile:
             self._refused_until.clear()
             return False
 
-    def describe_refusal(self, reason: str) -> str:
+    def _describe_refusal(self, reason: str) -> str:
         return f"login failed with the token in {self._path}: {reason}"
 
     def _untried(self) -> list[str]:
