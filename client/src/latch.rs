@@ -70,8 +70,8 @@ impl Latch {
     }
 
     /// Returns how many parts are not done. A key belongs to a nested latch if the part that its value names is not the
-    /// whole rest of the key after `NAME/`. A value without [`PART`] counts, because older clients and other tools omit
-    /// it.
+    /// whole rest of the key after `NAME/`. A value without [`PART`] counts, because other tools write none, and a
+    /// part that was stored by an early build has none.
     fn remaining(&self, kvs: &[KeyValue]) -> usize {
         let is_own = |kv: &&KeyValue| {
             kv.value.strip_prefix(PART.as_bytes()).is_none_or(|part| kv.key.get(self.name.len() + 1..) == Some(part))

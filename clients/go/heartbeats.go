@@ -17,8 +17,8 @@ const maxOthers = 256
 // maxSenderLocks is the most locks of a stream that sends heartbeats for others. Its responses wait behind their events.
 const maxSenderLocks = 100
 
-// timeAlone is how long a stream stays out of any team after a refusal. Earlier releases always refuse, and so can the
-// members behind a balancer.
+// timeAlone is how long a stream stays out of any team after a refusal. Behind a balancer, the streams may be at
+// different members, which always refuse.
 const timeAlone = time.Minute
 
 const (

@@ -117,7 +117,7 @@ impl RateLimiter {
     /// Returns the writes that replace the bucket's rate with this limiter's.
     async fn change_rate(&self, bucket: &Bucket) -> Result<Vec<RequestOp>, Error> {
         let Self { prefix, rate } = self;
-        // Releases before 0.5.0 change the rate without converting, so an older `paid` is not at the stored rate.
+        // A `paid` that is older than the stored rate was not converted to it, so there is no rate to convert from.
         let former = if bucket.full_revision < bucket.rate_revision { *rate } else { bucket.rate };
         let mut full_ns = rate.convert(former, bucket.full_ns, bucket.now_ns);
         let mut writes = vec![prefix.put_settings(RECIPE, rate), txn::delete(prefix.one(turns::KEY))];

@@ -4,7 +4,7 @@
 //! leaves in the write that claims a job. The others watch their neighbours. The last one also checks that the first
 //! one makes progress. If not, it claims the job and deletes the whole line, which the live waiters then form again.
 //!
-//! *Invariant*: the line only saves requests. A claim is safe without a place, so older workers may ignore the line.
+//! *Invariant*: the line only saves requests. A claim is safe without a place, so a worker may ignore the line.
 
 use std::sync::Arc;
 

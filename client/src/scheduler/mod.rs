@@ -15,7 +15,7 @@ use crate::{
 };
 
 const LAST_RUN_KEY: &str = "last";
-/// The schedule in force. Only the leader writes it. It is not in `about`, which earlier releases overwrite.
+/// The schedule in force. Only the leader writes it.
 const PLAN_KEY: &str = "plan";
 /// Each candidate's schedule, attached to its lease. The leader already watches `office/`.
 const WANTED_PREFIX: &str = "office/schedule/";

@@ -97,8 +97,8 @@ impl Plan {
         self.schedule.latest(now_s).filter(|time_s| *time_s > last_s.max(self.since_s))
     }
 
-    /// Returns the plan that puts this one's schedule into force. `stored` is `None` if only releases before 0.5.0 have
-    /// led, which keep no plan.
+    /// Returns the plan that puts this one's schedule into force. `stored` is `None` if the scheduler has no plan yet,
+    /// although it may have a last run.
     pub(super) fn succeed(self, stored: Option<&Self>, history: History, now_s: i64) -> Self {
         let Self { schedule, since_s } = self;
         let since_s = match stored {
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schedule_does_not_apply_while_an_earlier_release_follows_another() {
+    fn a_schedule_does_not_apply_while_runs_follow_another() {
         assert_eq!(due(None, hour(27), "0 4 * * *", hour(26)), None);
         assert_eq!(due(Some("0 4 * * *"), hour(27), "0 4 * * *", hour(26)), None);
     }

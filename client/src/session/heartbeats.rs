@@ -15,8 +15,8 @@ use tokio::time::Instant;
 use super::{SessionShared, timing::Timing};
 use crate::{clock, locked};
 
-/// How long a stream stays out of its group after a refusal. Earlier releases always refuse, and so can the members
-/// behind a balancer.
+/// How long a stream stays out of its group after a refusal. Behind a balancer, the streams may be at different
+/// members, which always refuse.
 const TIME_ALONE: Duration = Duration::from_secs(60);
 
 /// The session streams of one connection.

@@ -130,7 +130,8 @@ class Connection:
 
     def start(self, path: str, request: bytes, metadata: Metadata, timeout: float) -> "grpc.Future[bytes]":
         with native_grpc():
-            return self.channel.unary_unary(path).future(request, timeout=timeout, metadata=metadata)
+            method: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self.channel.unary_unary(path)
+            return method.future(request, timeout=timeout, metadata=metadata)
 
     def stream(
         self, path: str, requests: Iterator[Message], response: type[Response], metadata: Metadata

@@ -15,8 +15,8 @@ from .v1.lock_session_pb2 import SessionStream
 
 # The most streams that one heartbeat may name.
 _MAX_OTHERS = 256
-# How long a stream stays out of its group after a refusal. Earlier releases always refuse, and so can the members
-# behind a balancer.
+# How long a stream stays out of its group after a refusal. Behind a balancer, the streams may be at different members,
+# which always refuse.
 _TIME_ALONE_S = 60.0
 DEFAULT_INTERVAL_S = 1.0
 # Proxies end a stream that is idle for a minute, and heartbeats also prompt the renewal of the login.

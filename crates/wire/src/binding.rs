@@ -1,7 +1,7 @@
 //! Binds the subject of an OpenID Connect issuer to a user.
 //!
 //! A binding is stored as a role without permissions, named `oidc:ISSUER#SUBJECT#USER`, and holds while that user has
-//! the role. So only root can create one, a user that is created again has none, and older releases and etcd keep it.
+//! the role. So only root can create one, a user that is created again has none, and etcd keeps it.
 
 /// The tokens of `issuer` for `subject` log in as `user`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
