@@ -6,7 +6,6 @@
 #   scripts/clients.sh build DIR [COMMIT]      install both packages, their examples and their tests into DIR
 #   scripts/clients.sh current                 the same for the checkout, once, in the cache; prints the directory
 #   scripts/clients.sh examples DIR HOST:PORT  after `build DIR`, run the examples of the guides and the packages
-#   scripts/clients.sh released DIR HOST:PORT  after `build DIR`, run the examples of each release on today's packages
 #   scripts/clients.sh testing DIR CONCLAVE    after `build DIR`, run the Go and Python tests of the testing guide
 #   scripts/clients.sh java DIR                generate Java stubs and compile them into DIR, beside jetcd
 set -euo pipefail
@@ -31,18 +30,6 @@ pip_install() {
 # Runs a holder program until its output is closed, and checks that it got the lock twice.
 takes_turns() {
   [ "$(timeout 120 "$@" 2>holder.log | head -n 6 | uniq | wc -l)" -ge 2 ] || { cat holder.log >&2; return 1; }
-}
-
-# Builds a release's Go tests and example against today's package, and unpacks its Python ones, into $2.
-build_released() {
-  rm -rf "$2"
-  mkdir -p "$2/source"
-  cp -R clients/go "$2/source"
-  rm "$2"/source/go/*_test.go
-  tar -xzf "$1" -C "$2/source"
-  # These expect a login to fail although the last password that worked is still valid. files_test.go has their successors.
-  sed -i -E 's/^func Test(RenewedFilesAreReadAgain|LeadRejoinsIfTheWorkHidesARefusedLogin)\(/func superseded\1(/' "$2"/source/go/*_test.go
-  build_go "$2"
 }
 
 build_go() {
@@ -117,9 +104,6 @@ case ${1:-} in
       "$go" -C "$out/source/go" build -trimpath -o "$out/go-driver" ./internal/driver
       "$go" -C "$out/source/go" build -trimpath -ldflags=-s -o "$out/go-fleet" ./internal/fleet
       build_testing_guide "$out"
-      for archive in clients/released/*.tar.gz; do
-        build_released "$archive" "$out/released/$(basename "$archive" .tar.gz)"
-      done
     fi
     build_go "$out"
     pip_install --no-compile --no-warn-conflicts --upgrade --target "$out/python" "$out/source/python" gevent
@@ -164,17 +148,6 @@ case ${1:-} in
     takes_turns "$out/go-holder" "$endpoint" go
     takes_turns python3 "$out/source/python/examples/holder.py" "$endpoint" python
     ;;
-  released)
-    out=$(realpath "${2:?released needs a directory}")
-    endpoint=${3:?released needs the address of a member}
-    logs=$(mktemp -d)
-    trap 'rm -r "$logs"' EXIT
-    cd "$logs"
-    for release in "$out"/released/*; do
-      takes_turns "$release/go-holder" "$endpoint" "go-${release##*/}"
-      PYTHONPATH=$out/python takes_turns python3 "$release/source/python/examples/holder.py" "$endpoint" "python-${release##*/}"
-    done
-    ;;
   testing)
     out=$(realpath "${2:?testing needs a directory}")
     PATH=$(dirname "${3:?testing needs the path of conclave}"):$PATH
@@ -196,7 +169,7 @@ case ${1:-} in
     javac -J-XX:TieredStopAtLevel=1 -cp "$out/lib/*" -d "$out" "$out"/dev/conclave/v1/*.java tests/foreign/java/GeneratedStubs.java
     ;;
   *)
-    sed -n '2,11s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,10s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

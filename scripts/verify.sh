@@ -156,16 +156,13 @@ prove_dependencies() {
   fi
 }
 
-# Programs that use the released Rust libraries still compile. Cargo would allow a break between any two 0.x versions.
+# Lists what no longer compiles against the previous release's Rust libraries. Cargo would allow a break between any two 0.x versions.
 prove_semver() {
-  local checker release releases
+  local checker
   checker=$(scripts/setup.sh semver)
-  mapfile -t releases < <(awk '/^[0-9]/ { print $2 }' tests/releases.txt)
-  for release in "${releases[@]}"; do
-    # Otherwise each version of each library would compile the same dependencies again.
-    CARGO_BUILD_BUILD_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}/semver-build") \
-      "$checker" semver-checks --baseline-rev "$release" --release-type minor -p conclave-client -p conclave-proto
-  done
+  # Otherwise each version of each library would compile the same dependencies again.
+  CARGO_BUILD_BUILD_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}/semver-build") \
+    "$checker" semver-checks --baseline-rev "$(scripts/release-commit.sh latest)" --release-type minor -p conclave-client -p conclave-proto
 }
 
 # A short run must notice a planted leak. Then nothing may grow in an hour without it.

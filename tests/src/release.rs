@@ -1,13 +1,13 @@
 //! The released versions, with which this one must stay compatible.
 
 use std::{
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
 use anyhow::{Result, ensure};
 
-use crate::process::root;
+use crate::process::{root, stdout_of};
 
 const TABLE: &str = include_str!("../releases.txt");
 
@@ -27,7 +27,7 @@ pub enum Release {
 impl Release {
     pub const ALL: [Self; 7] =
         [Self::FirstBuild, Self::V0_1, Self::V0_2, Self::V0_3, Self::V0_4, Self::V0_5, Self::V0_6];
-    /// The only release that CI builds. A test that runs another one is a long test.
+    /// The only release whose programs the tests run. Of the others, they use the recorded data.
     pub const LATEST: Self = Self::V0_6;
 
     #[must_use]
@@ -75,6 +75,16 @@ impl Release {
     #[must_use]
     pub fn fixture(self, name: &str) -> PathBuf {
         root().join("tests/tests/compat/release").join(self.commit()).join(name)
+    }
+
+    /// Unpacks a recorded archive into `dir`.
+    ///
+    /// # Errors
+    /// If `tar` fails.
+    pub fn unpack(self, name: &str, dir: &Path) -> Result<()> {
+        let mut tar = Command::new("tar");
+        tar.arg("-xzf").arg(self.fixture(name)).current_dir(dir);
+        stdout_of(tar).map(drop)
     }
 }
 

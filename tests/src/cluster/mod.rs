@@ -8,6 +8,7 @@
 mod access;
 mod conditions;
 mod membership;
+mod previous_release;
 mod records;
 mod situation;
 

@@ -12,7 +12,6 @@ use crate::{
     chaos::clocks::Clock,
     drop_in::Started,
     process::{Kind, free_ports, succeed},
-    release::Release,
 };
 
 /// Half the default, as is the heartbeat interval: more elections in the same time.
@@ -131,8 +130,7 @@ impl Cluster {
             self.kind = Kind::Etcd;
         }
         if self.situation().origin == Origin::Upgraded {
-            let released = Release::V0_1.programs()?.join("conclave");
-            self.members.iter_mut().for_each(|member| member.program = Some(released.clone()));
+            self.use_previous_release()?;
         }
         self.voters().for_each(|n| self.use_founding_flags(n));
         self.resume(self.voters()).await?;

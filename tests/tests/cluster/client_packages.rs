@@ -53,14 +53,14 @@ impl Packages {
         let mut python = Command::new("python3");
         python.args(["-m", "unittest", "discover"]).arg(self.0.join("source/python/tests"));
         python.env("PYTHONPATH", self.0.join("python"));
-        run_tests(python, &self.0, 3).await
+        run_tests(python, &self.0).await
     }
 }
 
 /// Runs Python tests, and the Go tests in `build`, on a cluster with authentication.
-/// With several members, the first endpoint is the dead leader.
-async fn run_tests(python: Command, build: &Path, members: usize) -> Result<()> {
-    let mut cluster = Cluster::unproxied(Kind::Conclave, members, vec!["--bcrypt-cost=4".to_owned()])?;
+/// The first endpoint is the dead leader.
+async fn run_tests(python: Command, build: &Path) -> Result<()> {
+    let mut cluster = Cluster::unproxied(Kind::Conclave, 3, vec!["--bcrypt-cost=4".to_owned()])?;
     let leader = cluster.leader().await?;
     let mut urls = cluster.urls();
     urls.rotate_left(leader);
@@ -71,9 +71,7 @@ async fn run_tests(python: Command, build: &Path, members: usize) -> Result<()> 
         let options = Options::new([url]).user("root", "secret");
         eventually("a read as root", async || Ok(options.clone().connect().await?.get("k").await?)).await?;
     }
-    if members > 1 {
-        cluster.kill(leader)?;
-    }
+    cluster.kill(leader)?;
 
     for mut tests in [python, Command::new(build.join("go-tests"))] {
         tests.env("CONCLAVE_ENDPOINTS", urls.join(",")).current_dir(build.join("source/go"));
@@ -102,35 +100,11 @@ fn the_testing_guide_shows_the_rust_test_that_runs() -> Result<()> {
     Ok(())
 }
 
-fn releases_with_packages() -> impl Iterator<Item = Release> {
-    Release::ALL.into_iter().filter(|release| *release != Release::FirstBuild)
-}
-
 #[tokio::test]
-async fn released_tests_and_examples_pass_on_todays_packages() -> Result<()> {
-    let today = Packages::current()?;
-    for release in releases_with_packages() {
-        let build = today.0.join("released").join(release.commit());
-        let mut python = today.python("tests/released.py");
-        python.arg(build.join("source/python/tests"));
-        // A test of 191e86dd checks a fence with a serializable read, which a lagging follower would fail.
-        // Those of 0.5.0 need several members behind a balancer.
-        let members = if release == Release::V0_5 { 3 } else { 1 };
-        run_tests(python, &build, members).await?;
-    }
-
-    let cluster = Cluster::bootstrap(Kind::Conclave, 1, &[]).await?;
-    script("released", &today.0, Some(&cluster.members[0].client.to_string()))
-}
-
-#[tokio::test]
-#[ignore = "long: builds the packages of each release"]
-async fn the_released_packages_pass_their_tests() -> Result<()> {
-    for release in releases_with_packages() {
-        let dir = tempfile::tempdir()?;
-        Packages::install(dir.path(), Some(release.commit()))?.test().await?;
-    }
-    Ok(())
+#[ignore = "long: builds the packages of the previous release"]
+async fn the_previous_releases_packages_pass_their_tests() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    Packages::install(dir.path(), Some(Release::LATEST.commit()))?.test().await
 }
 
 #[tokio::test]

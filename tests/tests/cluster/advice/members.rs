@@ -189,11 +189,11 @@ async fn advice_about_connections_works() -> Result<()> {
 async fn advice_finalizes_an_upgrade_without_a_lost_learner() -> Result<()> {
     let mut cluster = Cluster::plan(Kind::Conclave, 1, 0)?;
     let shell = Shell::new(&cluster.members[0].url())?;
-    let released = Some(Release::V0_1.programs()?.join("conclave"));
-    cluster.members[0].program = released.clone();
+    cluster.restore_data_of(Release::V0_1)?;
+    cluster.use_previous_release()?;
     cluster.start_members(&[0])?;
     let learner = cluster.plan_added(0, true).await?;
-    cluster.members[learner].program = released;
+    cluster.use_previous_release()?;
     cluster.spawn(learner)?;
     cluster.has_started(0, learner).await?;
     cluster.wait_for_feature_level(Release::V0_1.level()).await?;

@@ -157,7 +157,7 @@ pub(super) async fn quorum_loss(world: &mut World) -> Result<()> {
 
 pub(super) async fn upgrade_and_rollback(world: &mut World) -> Result<()> {
     survive(world, async |world, drivers| {
-        for program in [None, Some(Release::V0_1.programs()?.join("conclave")), None] {
+        for program in [None, Some(Release::LATEST.programs()?.join("conclave")), None] {
             for member in 0..world.cluster.members.len() {
                 world.cluster.stop(member).await?;
                 world.cluster.members[member].program.clone_from(&program);

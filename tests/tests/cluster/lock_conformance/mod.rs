@@ -45,14 +45,11 @@ impl World {
         let mut cluster = Cluster::plan(Kind::Conclave, size, 1)?;
         cluster.flags.extend(["--bcrypt-cost=4", "--auth-token-ttl=3"].map(str::to_owned));
         let issuer = Issuer::new();
-        if let Some(release) = release {
-            let program = release.programs()?.join("conclave");
-            cluster.members.iter_mut().for_each(|member| member.program = Some(program.clone()));
-        } else {
-            cluster.flags.push(issuer.flag());
-        }
+        cluster.flags.push(issuer.flag());
+        let program = release.map(Release::programs).transpose()?.map(|programs| programs.join("conclave"));
+        cluster.members.iter_mut().for_each(|member| member.program.clone_from(&program));
         cluster.start_members(&Vec::from_iter(0..size))?;
-        cluster.wait_for_feature_level(Release::V0_1.level()).await?;
+        cluster.wait_for_feature_level(Release::LATEST.level()).await?;
         Ok(Self { client: Options::new(cluster.urls()).connect().await?, cluster, issuer })
     }
 
@@ -207,9 +204,5 @@ scenarios! {
     leader_loss: faults::leader_loss, 3, None;
     hung_member: faults::hung_member, 3, None;
     quorum_loss: faults::quorum_loss, 3, None;
-    old_members_use: usage::one_session, 3, Some(Release::V0_1);
-    old_members_proxy: usage::proxy, 1, Some(Release::V0_1);
-    old_members_release_in_an_outage: faults::release_in_an_outage, 1, Some(Release::V0_1);
-    old_members_changed_credentials: faults::changed_credentials, 1, Some(Release::V0_1);
-    old_members_upgrade_and_rollback: faults::upgrade_and_rollback, 3, Some(Release::V0_1);
+    upgrade_and_rollback: faults::upgrade_and_rollback, 3, Some(Release::LATEST);
 }

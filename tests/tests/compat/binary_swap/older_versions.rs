@@ -1,4 +1,4 @@
-//! Directories that the last release converted, and those of etcd releases with a v2 store.
+//! Directories that 0.1.0 converted, and those of etcd releases with a v2 store.
 
 use std::{fs, net::TcpStream, process::Command};
 
@@ -15,65 +15,50 @@ use super::{
     commands::{assert_etcd_is_blocked, follow_advice, keys, refuses, succeeds},
     ctl, etcd_cluster, start_as, stop,
 };
+use crate::release::Recorded;
 
+/// Two members keep their Raft logs inside etcd's `member`, and hold the key `a`. The third is still etcd's.
 #[test]
-#[ignore = "long: builds the last release"]
-fn directories_that_the_last_release_converted_become_safe() -> Result<()> {
-    let released = Release::V0_1.programs()?.join("conclave");
-    let mut cluster = etcd_cluster(3)?;
+fn directories_that_do_not_block_etcd_become_safe() -> Result<()> {
+    let mut recorded = Recorded::unpack(Release::V0_1, "converted.tar.gz", 3)?;
+    let cluster = &mut recorded.cluster;
     for member in &mut cluster.members {
         member.flags.push(format!("--wal-dir={}/member/wal", member.data_dir.display()));
     }
-    start_as(&mut cluster, Kind::Etcd, &ALL)?;
-    ALL.into_iter().try_for_each(|n| cluster.kill(n))?;
-    cluster.members[..2].iter_mut().for_each(|member| member.program = Some(released.clone()));
-    start_as(&mut cluster, Kind::Conclave, &[0, 1])?;
-    retry_until_ok(|| ctl(&cluster, 0, "put a 1"))?;
-    refuses(&cluster, 0, "cleanup", "keeps its Raft log in `member`")?;
-    // The last member is swapped straight to this version.
-    cluster.start_members(&[2])?;
 
-    ALL.into_iter().try_for_each(|n| cluster.kill(n))?;
-    succeeds(&cluster, 0, "cleanup")?;
-    cluster.members.iter_mut().for_each(|member| member.program = None);
+    // Deleting etcd's files must not take the Raft log along.
+    succeeds(cluster, 0, "cleanup")?;
     cluster.start_members(&ALL)?;
     fs::remove_dir_all(cluster.members[1].data_dir.join("member"))?;
-    retry_until_ok(|| ctl(&cluster, 0, "put b 1"))?;
+    retry_until_ok(|| ctl(cluster, 0, "put b 1"))?;
 
     for n in ALL {
         cluster.kill(n)?;
-        assert_etcd_is_blocked(&cluster, n)?;
-        cluster.members[n].program = Some(released.clone());
+        assert_etcd_is_blocked(cluster, n)?;
     }
     cluster.start_members(&ALL)?;
     for n in ALL {
-        assert_eq!(keys(&cluster, n)?, "a b");
+        assert_eq!(keys(cluster, n)?, "a b");
     }
     Ok(())
 }
 
+/// The converted member wrote the key `conclave`. Then etcd ran on the same directory, and wrote the key `etcd`.
 #[test]
-#[ignore = "long: builds the last release"]
 fn either_history_can_be_kept_after_etcd_ran_on_converted_data() -> Result<()> {
     for (advice, kept) in [("conclavectl conversion cleanup", "conclave"), ("conclavectl conversion rollback", "etcd")]
     {
-        let mut cluster = etcd_cluster(1)?;
+        let mut recorded = Recorded::unpack(Release::V0_1, "two-histories.tar.gz", 1)?;
+        let cluster = &mut recorded.cluster;
         let wal_dir = cluster.members[0].data_dir.with_extension("wal");
         cluster.members[0].flags.push(format!("--wal-dir={}", wal_dir.display()));
-        let released = Some(Release::V0_1.programs()?.join("conclave"));
-        for (program, line) in [(None, "get a"), (released, "put conclave 1"), (None, "put etcd 1")] {
-            cluster.members[0].program = program;
-            cluster.start_members(&[0])?;
-            ctl(&cluster, 0, line)?;
-            stop(&mut cluster, 0)?;
-        }
 
-        refuses(&cluster, 0, "cleanup", "etcd has run or been restored here since")?;
-        let message = run_to_end(command_as(&cluster, 0, &Kind::Conclave.program()?)?)?.stderr;
-        follow_advice(&cluster, 0, &message, advice)?;
+        refuses(cluster, 0, "cleanup", "etcd has run or been restored here since")?;
+        let message = run_to_end(command_as(cluster, 0, &Kind::Conclave.program()?)?)?.stderr;
+        follow_advice(cluster, 0, &message, advice)?;
         assert_eq!(fs::read_dir(&wal_dir)?.count(), 1, "only one of the two logs remains");
-        start_as(&mut cluster, Kind::Conclave, &[0])?;
-        assert_eq!(keys(&cluster, 0)?, kept);
+        start_as(cluster, Kind::Conclave, &[0])?;
+        assert_eq!(keys(cluster, 0)?, kept);
     }
     Ok(())
 }

@@ -12,9 +12,14 @@ use rand_chacha::ChaCha8Rng;
 use super::{Procedure, World, stop_at_every_step, world::plan};
 
 const ALL: [usize; 3] = [0, 1, 2];
-const RELEASE: Release = Release::V0_1;
+const RELEASE: Release = Release::LATEST;
 
-struct Upgrade;
+/// Starts from a cluster that the release created, or from one with older data that was never finalized.
+struct Upgrade<const HAS_OLDER_DATA: bool>;
+
+impl<const HAS_OLDER_DATA: bool> Upgrade<HAS_OLDER_DATA> {
+    const DATA: Release = if HAS_OLDER_DATA { Release::V0_1 } else { RELEASE };
+}
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -24,7 +29,7 @@ enum Step {
     Finalize,
 }
 
-impl Procedure for Upgrade {
+impl<const HAS_OLDER_DATA: bool> Procedure for Upgrade<HAS_OLDER_DATA> {
     type Step = Step;
 
     fn steps() -> Vec<Step> {
@@ -32,11 +37,13 @@ impl Procedure for Upgrade {
     }
 
     fn set_up(random: ChaCha8Rng) -> Result<(Self, World)> {
-        let released = RELEASE.programs()?.join("conclave");
         let mut cluster = plan(Kind::Conclave, ALL.len())?;
-        cluster.members.iter_mut().for_each(|member| member.program = Some(released.clone()));
+        cluster.use_previous_release()?;
+        if HAS_OLDER_DATA {
+            cluster.restore_data_of(Self::DATA)?;
+        }
         let world = World::start(cluster, ALL.len(), random)?;
-        world.runtime.block_on(world.cluster.wait_for_feature_level(RELEASE.level()))?;
+        world.runtime.block_on(world.cluster.wait_for_feature_level(Self::DATA.level()))?;
         Ok((Self, world))
     }
 
@@ -51,7 +58,7 @@ impl Procedure for Upgrade {
             Step::Observe => {
                 world.check()?;
                 let level = metric(world.cluster.members[0].client, "conclave_feature_level")?;
-                ensure!(level == f64::from(RELEASE.level()), "the level rose to {level} by itself");
+                ensure!(level == f64::from(Self::DATA.level()), "the level rose to {level} by itself");
                 Ok(())
             }
             Step::Finalize => {
@@ -96,5 +103,11 @@ impl Procedure for Upgrade {
 #[test]
 #[ignore = "long: builds the last release"]
 fn an_upgrade_and_its_rollback_lose_nothing() -> Result<()> {
-    stop_at_every_step::<Upgrade>()
+    stop_at_every_step::<Upgrade<false>>()
+}
+
+#[test]
+#[ignore = "long: builds the last release"]
+fn an_upgrade_of_a_cluster_that_was_never_finalized_loses_nothing() -> Result<()> {
+    stop_at_every_step::<Upgrade<true>>()
 }

@@ -6,11 +6,13 @@ use anyhow::{Context, Result, ensure};
 use conclave_state::mvcc;
 use conclave_storage::{engine::EngineOptions, types::Revision};
 use conclave_tests::{
+    client::Client,
     cluster::eventually,
     http1::post,
     process::{ctl, metric},
     release::Release,
 };
+use conclave_wire::etcdserverpb as pb;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -107,5 +109,27 @@ async fn large_values_open_whole_and_convert_when_overwritten() -> Result<()> {
     server.stop()?;
     let store = conclave_disk::open(&dir.join("default/kv"), &EngineOptions::default())?;
     assert_eq!(mvcc::check_large_values(&store.view(), Revision::NEVER), Ok(1));
+    Ok(())
+}
+
+/// Keys-only lists use an index that 0.1.0 does not maintain. It wrote 100 keys for the third time, after a later release
+/// had built that index.
+#[tokio::test]
+async fn a_keys_only_list_shows_the_writes_of_a_rollback() -> Result<()> {
+    let dir = unpack(Release::V0_1, "rolled-back.tar.gz")?;
+
+    for version in [3, 4] {
+        let mut server = serve(dir.path())?;
+        let mut client = Client::connect(&server.url()).await?;
+        let list = pb::RangeRequest { key: "k".into(), range_end: "l".into(), keys_only: true, ..Default::default() };
+        let listed = client.kv.range(list).await?.into_inner().kvs;
+        assert_eq!(Vec::from_iter(listed.iter().map(|kv| kv.version)), [version; 100]);
+
+        for kv in listed {
+            client.kv.put(pb::PutRequest { key: kv.key, value: vec![7; 2000].into(), ..Default::default() }).await?;
+        }
+        drop(client);
+        tokio::task::spawn_blocking(move || server.stop()).await??;
+    }
     Ok(())
 }

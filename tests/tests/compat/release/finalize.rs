@@ -5,8 +5,9 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use conclave_state::state::LEVEL;
 use conclave_tests::{
-    cluster::eventually,
-    process::{ctl, metric, wait_for_metric},
+    cluster::{Cluster, eventually},
+    consul_keys::KeyClient,
+    process::{Kind, ctl, metric, wait_for_metric},
     release::Release,
 };
 use conclave_wire::conclave::admin::v1::{OverviewRequest, inspect_client::InspectClient};
@@ -49,4 +50,19 @@ async fn the_advice_of_status_finalizes_and_a_restore_keeps_the_level() -> Resul
         restored.stop()?;
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn consul_sessions_wait_for_the_finalization() -> Result<()> {
+    let mut cluster = Cluster::plan(Kind::Conclave, 1, 1)?;
+    cluster.restore_data_of(Release::V0_1)?;
+    let consul = KeyClient::plan(&mut cluster, 0)?;
+    cluster.start_members(&[0])?;
+    let session = r#"{"TTL":"10m"}"#;
+
+    let refusal = consul.call("PUT", "session/create", session)?;
+    ensure!(refusal.body.contains("upgrade finalize"), "{refusal:?}");
+
+    eventually("finalization", async || cluster.run_conclavectl(0, &["upgrade", "finalize"])).await?;
+    eventually("a session", async || consul.create_session(session)).await.map(drop)
 }

@@ -1,6 +1,6 @@
-//! Every released command, flag, route and metric still exists. Each probe is also shown to reject an invented name.
+//! The previous release's commands, flags, routes and metrics still exist. Each probe also rejects an invented name.
 
-use std::{collections::BTreeSet, fs, future::poll_fn, net::TcpStream, process::Command};
+use std::{fs, future::poll_fn, net::TcpStream, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
@@ -12,13 +12,8 @@ use conclave_tests::{
 };
 use tonic::{codegen::Service, transport::Channel};
 
-/// Returns the distinct lines of a fixture of all releases.
-fn released_lines(name: &str) -> Result<BTreeSet<String>> {
-    let mut lines = BTreeSet::new();
-    for release in Release::ALL {
-        lines.extend(fs::read_to_string(release.fixture(name))?.lines().map(str::to_owned));
-    }
-    Ok(lines)
+fn released_lines(name: &str) -> Result<Vec<String>> {
+    Ok(fs::read_to_string(Release::LATEST.fixture(name))?.lines().map(str::to_owned).collect())
 }
 
 /// Never runs the command: a flag that takes the first `--help` as its value leaves the second.

@@ -1,7 +1,8 @@
-//! The data of each release opens whole, and its interfaces are still accepted. `README.md` describes the fixtures.
+//! The data of each release opens whole, and the previous release can be upgraded. `README.md` describes the fixtures.
 
 mod data;
 mod finalize;
+mod full_stop;
 mod interfaces;
 mod messages;
 mod pacing;
@@ -9,10 +10,11 @@ mod queues;
 mod sequences;
 mod upgrade;
 
-use std::{path::Path, process::Command};
+use std::{fs::File, net::SocketAddr, path::Path};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use conclave_tests::{
+    cluster::{Cluster, Layout, MemberAddresses},
     process::{Kind, Options, Server},
     release::Release,
 };
@@ -20,11 +22,36 @@ use tempfile::TempDir;
 
 fn unpack(release: Release, name: &str) -> Result<TempDir> {
     let dir = tempfile::tempdir()?;
-    ensure!(Command::new("tar").arg("-xzf").arg(release.fixture(name)).current_dir(&dir).status()?.success());
+    release.unpack(name, dir.path())?;
     Ok(dir)
 }
 
 /// Starts this version on the data directory `default` in `dir`.
 fn serve(dir: &Path) -> Result<Server> {
     Server::start(Kind::Conclave, &Options { data_dir: Some(dir.join("default")), ..Options::default() })
+}
+
+/// The stopped members that a fixture holds.
+pub(crate) struct Recorded {
+    pub(crate) cluster: Cluster,
+    /// The members' data names their peer addresses, so only one test at a time can run them. Declared last, so that
+    /// the members have ended when the next test gets its turn.
+    _turn: File,
+}
+
+impl Recorded {
+    pub(crate) fn unpack(release: Release, name: &str, size: u8) -> Result<Self> {
+        let turn = File::create(std::env::temp_dir().join("conclave-recorded-members.lock"))?;
+        turn.lock()?;
+
+        // These are the addresses in `record.py`.
+        let peers = (1..=size).map(|number| SocketAddr::from(([127, 22, 38, number], 22380)));
+        let addresses = peers.map(|peer| Ok(MemberAddresses { peer, ..MemberAddresses::free()? }));
+        let addresses = addresses.collect::<Result<_>>()?;
+        let layout =
+            Layout { kind: Kind::Conclave, size: size.into(), seed: 0, flags: Vec::new(), dir: None, addresses };
+        let cluster = Cluster::configure(&layout)?;
+        release.unpack(name, cluster.dir())?;
+        Ok(Self { cluster, _turn: turn })
+    }
 }

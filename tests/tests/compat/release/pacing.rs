@@ -1,4 +1,4 @@
-//! A release's `conclavectl` shares a rate limit and a schedule with this one.
+//! The previous release's `conclavectl` shares a rate limit and a schedule with this one.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,8 @@ use conclave_tests::{
     release::Release,
 };
 
-fn start(release: Release) -> Result<(Server, Bare, Bare)> {
-    let programs = release.programs()?;
+fn start() -> Result<(Server, Bare, Bare)> {
+    let programs = Release::LATEST.programs()?;
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let released = Bare::new(server.client).by(programs.join("conclavectl"));
     let current = Bare::conclavectl(server.client)?;
@@ -19,11 +19,7 @@ fn start(release: Release) -> Result<(Server, Bare, Bare)> {
 
 #[test]
 fn both_versions_draw_from_one_bucket_across_a_change_of_its_rate() -> Result<()> {
-    check_one_bucket(Release::LATEST)
-}
-
-fn check_one_bucket(release: Release) -> Result<()> {
-    let (_server, released, current) = start(release)?;
+    let (_server, released, current) = start()?;
     let take = |ctl: &Bare, permits| ctl.run(&["throttle", "l", permits, "24h", "--burst=6", "--now"], "");
     let mut granted = 0;
     for (ctl, permits) in [(&released, "1"), (&current, "1"), (&released, "1"), (&current, "9")] {
@@ -40,11 +36,7 @@ fn check_one_bucket(release: Release) -> Result<()> {
 
 #[test]
 fn versions_that_alternate_between_two_rates_get_no_more_than_the_higher() -> Result<()> {
-    check_alternating_rates(Release::LATEST)
-}
-
-fn check_alternating_rates(release: Release) -> Result<()> {
-    let (_server, released, current) = start(release)?;
+    let (_server, released, current) = start()?;
     let mut granted = 0;
     for _ in 0..6 {
         for (ctl, permits) in [(&current, "100"), (&released, "1")] {
@@ -57,11 +49,7 @@ fn check_alternating_rates(release: Release) -> Result<()> {
 
 #[test]
 fn no_time_runs_twice_while_the_versions_take_turns() -> Result<()> {
-    check_schedule(Release::LATEST)
-}
-
-fn check_schedule(release: Release) -> Result<()> {
-    let (_server, released, current) = start(release)?;
+    let (_server, released, current) = start()?;
     let run_twice = |ctl: &Bare, schedule| {
         ctl.succeed(["cron", "c", schedule, "--count=2", "--", "printenv", "CONCLAVE_CRON_TIME"], "")
     };
@@ -76,13 +64,4 @@ fn check_schedule(release: Release) -> Result<()> {
     })?;
     ensure!(output.lines().collect::<BTreeSet<_>>().len() == 8, "{output}");
     Ok(())
-}
-
-/// The running clients of 0.4.0 do not follow a new rate or schedule.
-#[test]
-#[ignore = "long: builds the released commit once"]
-fn a_release_with_fixed_settings_shares_a_rate_limit_and_a_schedule() -> Result<()> {
-    check_one_bucket(Release::V0_4)?;
-    check_alternating_rates(Release::V0_4)?;
-    check_schedule(Release::V0_4)
 }

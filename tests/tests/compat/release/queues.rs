@@ -1,4 +1,4 @@
-//! A release's `conclavectl` shares a queue and a topic with this one.
+//! The previous release's `conclavectl` shares a queue and a topic with this one.
 
 use std::{fs, path::PathBuf, process::Command};
 
@@ -22,8 +22,8 @@ struct Versions {
 }
 
 impl Versions {
-    fn start(release: Release) -> Result<Self> {
-        let programs = [release.programs()?.join("conclavectl"), conclavectl()?];
+    fn start() -> Result<Self> {
+        let programs = [Release::LATEST.programs()?.join("conclavectl"), conclavectl()?];
         Ok(Self { server: Server::start(Kind::Conclave, &Options::default())?, programs, dir: tempfile::tempdir()? })
     }
 
@@ -47,19 +47,13 @@ impl Versions {
 
 #[tokio::test]
 async fn workers_of_both_versions_run_each_job_once_and_in_order() -> Result<()> {
-    check_queue(Release::LATEST).await
-}
-
-async fn check_queue(release: Release) -> Result<()> {
-    let versions = Versions::start(release)?;
+    let versions = Versions::start()?;
     versions.ctl(OLD, "queue create q --visibility=10m").await?;
 
     let work = r#"queue work q --count=4 --ttl=60 -- sh -c 'echo "$CONCLAVE_JOB_TOKEN $(cat)" >>log'"#;
     let workers = try_join_all([OLD, NEW, OLD, NEW].map(|version| versions.ctl(version, work)));
-    // Idle workers of 0.4.0 have no key.
-    let idle_keys = if release == Release::V0_4 { 2 } else { 4 };
     let producers = async {
-        versions.wait_for_keys("q/worker/idle/", idle_keys).await?;
+        versions.wait_for_keys("q/worker/idle/", 4).await?;
         for job in 0..16 {
             versions.ctl(job % 2, &format!("queue put q {job} --once={job}")).await?;
         }
@@ -89,11 +83,7 @@ async fn check_queue(release: Release) -> Result<()> {
 
 #[tokio::test]
 async fn consumers_of_both_versions_share_a_group() -> Result<()> {
-    check_topic(Release::LATEST).await
-}
-
-async fn check_topic(release: Release) -> Result<()> {
-    let versions = Versions::start(release)?;
+    let versions = Versions::start()?;
     versions.ctl(OLD, "topic create t --partitions=1").await?;
 
     let producers = async {
@@ -114,12 +104,4 @@ async fn check_topic(release: Release) -> Result<()> {
     versions.ctl(NEW, "topic append t k 8").await?;
     assert_eq!(versions.ctl(OLD, "topic status t g").await?, "partition=0 first=4 end=9 lag=1\n");
     Ok(())
-}
-
-/// The running clients of 0.4.0 do not follow new limits.
-#[tokio::test]
-#[ignore = "long: builds the released commit once"]
-async fn a_release_with_fixed_settings_shares_a_queue_and_a_topic() -> Result<()> {
-    check_queue(Release::V0_4).await?;
-    check_topic(Release::V0_4).await
 }

@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""Records the fixtures of a release with its own programs. Usage: record.py VERSION"""
+"""Records the fixtures of a release with its own programs. Usage: record.py VERSION [FIXTURE...]"""
 
 import base64
 import http.client
 import json
+import os
 import re
 import socket
 import subprocess
@@ -18,7 +19,7 @@ from pathlib import Path
 from kazoo.client import KazooClient
 from kazoo.security import make_digest_acl
 
-VERSION = sys.argv[1] if len(sys.argv) == 2 else sys.exit(__doc__)
+VERSION = sys.argv[1] if len(sys.argv) >= 2 else sys.exit(__doc__)
 ROOT = Path(__file__).resolve().parents[4]
 RELEASES = [row.split() for row in (ROOT / "tests/releases.txt").read_text().splitlines() if not row.startswith("#")]
 COMMIT, LEVEL = {name: (commit, int(level)) for name, commit, level in RELEASES}[VERSION]
@@ -101,6 +102,11 @@ if LEVEL >= 5:
 
 def output(*command: str | Path, cwd: Path = OUT.parent) -> str:
     return subprocess.check_output(command, cwd=cwd, text=True, timeout=60)
+
+
+def installed(script: str, *arguments: str) -> Path:
+    """Runs a script that installs programs, and returns their directory."""
+    return Path(subprocess.check_output([ROOT / "scripts" / script, *arguments], text=True).strip())
 
 
 def wait_for(condition: Callable[[], object]) -> None:
@@ -238,11 +244,94 @@ def record_large_values(binaries: Path, work: Path) -> None:
     pack(work, "large.tar.gz")
 
 
+class Members:
+    """Members with the names and peer addresses that the tests give them again."""
+
+    def __init__(self, stack: ExitStack, work: Path, size: int) -> None:
+        self.stack, self.work = stack, work
+        self.peers = {f"m{n}": f"http://127.22.38.{n}:22380" for n in range(1, size + 1)}
+        self.clients = {name: free_address() for name in self.peers}
+        self.running: dict[str, subprocess.Popen[bytes]] = {}
+
+    def start(self, program: Path, names: str, wal_dir: str = "") -> None:
+        """Starts the members, and waits until they serve. `{}` in `wal_dir` stands for a member's name."""
+        initial = ",".join(f"{name}={peer}" for name, peer in self.peers.items())
+        for name in names.split():
+            client, peer = f"http://{self.clients[name]}", self.peers[name]
+            flags = f"""--name={name} --data-dir={name} --initial-cluster={initial} --log-level=error
+                --listen-client-urls={client} --advertise-client-urls={client}
+                --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}""".split()
+            flags += [f"--wal-dir={wal_dir.format(name)}"] if wal_dir else []
+            flags += ["--log-segment-bytes=4194304"] if program.name == "conclave" else []
+            self.running[name] = start(self.stack, self.work, program, *flags)
+        wait_for(lambda: all('"true"' in request(self.clients[name], "/health") for name in names.split()))
+
+    def stop(self, names: str) -> None:
+        for name in names.split():
+            self.running[name].terminate()
+            self.running[name].wait(60)
+
+    def run(self, binaries: Path, name: str, *lines: str) -> None:
+        for line in lines:
+            output(binaries / "conclavectl", f"--endpoints={self.clients[name]}", *line.split())
+
+
+def record_cluster(binaries: Path, work: Path) -> None:
+    with ExitStack() as stack:
+        members = Members(stack, work, 3)
+        members.start(binaries / "conclave", "m1 m2 m3")
+        request(members.clients["m2"], "/v3/lease/grant", {"ID": 7, "TTL": 86400})
+        members.run(binaries, "m2", "put changed first", f"put large {'a' * 50_000}", "put deleted gone")
+        members.run(binaries, "m2", "put leased value --lease=7", "defrag")
+        members.stop("m1")
+        members.run(binaries, "m2", "put changed second", "del deleted", "put late value")
+        members.run(binaries, "m2", "user add root:secret", "user grant-role root root", "auth enable")
+    pack(work, "cluster.tar.gz")
+
+
+def record_conversion(binaries: Path, work: Path) -> None:
+    with ExitStack() as stack:
+        members = Members(stack, work, 3)
+        members.start(installed("peers.sh") / "etcd", "m1 m2 m3", "{}/member/wal")
+        members.stop("m3 m2 m1")
+        members.start(binaries / "conclave", "m1 m2", "{}/member/wal")
+        members.run(binaries, "m1", "put a 1")
+    pack(work, "converted.tar.gz")
+
+
+def record_two_histories(binaries: Path, work: Path) -> None:
+    etcd = installed("peers.sh") / "etcd"
+    with ExitStack() as stack:
+        members = Members(stack, work, 1)
+        for program, line in [(etcd, "get a"), (binaries / "conclave", "put conclave 1"), (etcd, "put etcd 1")]:
+            members.start(program, "m1", "{}.wal")
+            members.run(binaries, "m1", line)
+            members.stop("m1")
+    pack(work, "two-histories.tar.gz")
+
+
+def record_rollback(binaries: Path, work: Path) -> None:
+    with ExitStack() as stack:
+        members = Members(stack, work, 1)
+        for programs in [binaries, installed("released.sh", "latest"), binaries]:
+            members.start(programs / "conclave", "m1")
+            members.run(binaries, "m1", "get --prefix k --keys-only")
+            members.run(binaries, "m1", *(f"put k{number} {'v' * 2000}" for number in range(100)))
+            members.stop("m1")
+    (work / "m1").rename(work / "default")
+    pack(work, "rolled-back.tar.gz")
+
+
 def pack(work: Path, name: str) -> None:
     with tarfile.open(OUT / name, "w:gz") as archive:
         for path in sorted(work.rglob("*")):
+            # The tests unpack it into another directory.
+            if path.is_symlink():
+                target = os.path.relpath(path.resolve(), path.parent)
+                path.unlink()
+                path.symlink_to(target)
             # Reserved space and RocksDB's diagnostics hold no data.
-            if not path.name.startswith(("ballast", "LOG")):
+            if not path.name.startswith(("ballast", "LOG", "0.tmp")):
                 archive.add(path, path.relative_to(work), recursive=False)
 
 
@@ -274,8 +363,7 @@ def record_interfaces(binaries: Path, work: Path) -> None:
         [line for root in roots for line in commands(binaries, root.split(), set())],
     )
     with ExitStack() as stack:
-        front_ends = FRONT_ENDS if HAS_LEVEL_3 else []
-        extra = " ".join(f"--listen-{flag}{free_address()}" for flag in front_ends)
+        extra = " ".join(f"--listen-{flag}{free_address()}" for flag in FRONT_ENDS)
         members = start_cluster(stack, binaries, work, ["m1", "m2", "m3"], extra)
         request(members[0], "/v3/kv/put", {"key": "YQ=="})
         for page in PAGES:
@@ -296,23 +384,27 @@ def record_interfaces(binaries: Path, work: Path) -> None:
 
 
 def record_descriptors(_binaries: Path, work: Path) -> None:
-    def record(name: str, *includes: str) -> None:
-        protoc = [sys.executable, "-m", "grpc_tools.protoc", *includes]
-        output(*protoc, f"--descriptor_set_out={OUT / name}", *files, cwd=work)
-
     output("git", "archive", "-o", work / "all.tar", f"{COMMIT}:proto", cwd=ROOT)
     output("tar", "-xf", "all.tar", cwd=work)
     sources = work / "proto"
     files = sorted(path.relative_to(sources) for path in sources.rglob("*.proto"))
-    record("descriptors.bin", "-Iproto")
-    if (work / "frozen").exists():
-        record("published.bin", "-Ifrozen", "-Iproto")
+    protoc = [sys.executable, "-m", "grpc_tools.protoc", "-Iproto"]
+    output(*protoc, f"--descriptor_set_out={OUT / 'descriptors.bin'}", *files, cwd=work)
 
+
+FIXTURES = {
+    "data": record_data,
+    "interfaces": record_interfaces,
+    "descriptors": record_descriptors,
+    "large": record_large_values,
+    "cluster": record_cluster,
+    "converted": record_conversion,
+    "two-histories": record_two_histories,
+    "rolled-back": record_rollback,
+}
 
 if __name__ == "__main__":
-    built = subprocess.check_output([ROOT / "scripts/released.sh", COMMIT], text=True)
     OUT.mkdir(exist_ok=True)
-    specific = record_descriptors if HAS_LEVEL_3 else record_large_values
-    for record in [record_data, record_interfaces, specific]:
+    for fixture in sys.argv[2:] or ["data", "interfaces", "descriptors"]:
         with tempfile.TemporaryDirectory() as directory:
-            record(Path(built.strip()), Path(directory))
+            FIXTURES[fixture](installed("released.sh", COMMIT), Path(directory))

@@ -1,4 +1,4 @@
-//! Members of two versions agree on the end of a ZooKeeper sequence.
+//! A ZooKeeper sequence ends as the feature level of its data says.
 
 use std::net::SocketAddr;
 
@@ -48,12 +48,11 @@ async fn expect_children(addresses: &[SocketAddr], parent: &str, expected: &[&st
 }
 
 #[tokio::test]
-#[ignore = "long: builds the released commit once"]
 async fn a_sequence_stops_once_the_upgrade_is_finalized_unless_it_has_wrapped() -> Result<()> {
     let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
     let listeners = cluster.members.iter_mut().map(|member| add_listener(&mut member.flags, &[LONG_SESSIONS]));
     let addresses: Vec<_> = listeners.collect::<Result<_>>()?;
-    cluster.members[2].program = Some(Release::V0_4.programs()?.join("conclave"));
+    cluster.restore_data_of(Release::V0_4)?;
     cluster.start_members(&[0, 1, 2])?;
     cluster.wait_for_feature_level(Release::V0_4.level()).await?;
     import_full_parents(&cluster).await?;
@@ -63,9 +62,6 @@ async fn a_sequence_stops_once_the_upgrade_is_finalized_unless_it_has_wrapped() 
     }
     expect_children(&addresses, "/early", &["n-2147483648", "n2147483647"]).await?;
 
-    cluster.stop(2).await?;
-    cluster.members[2].program = None;
-    cluster.start_members(&[2])?;
     eventually("finalization", async || cluster.run_conclavectl(0, &["upgrade", "finalize"])).await?;
 
     for (prefix, expected) in [("/early/n", 0), ("/late/n", 0), ("/late/n", Code::NodeExists as i32)] {

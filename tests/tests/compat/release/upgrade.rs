@@ -1,9 +1,9 @@
-//! A cluster of each release is upgraded member by member while clients write.
+//! A cluster of the previous release is upgraded member by member while clients write.
 
 use std::{path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use conclave_state::{state::LEVEL, version::LAST_AUTOMATIC_LEVEL};
+use conclave_state::state::LEVEL;
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
@@ -57,12 +57,16 @@ struct Upgrade {
 }
 
 impl Upgrade {
-    async fn from(release: Release) -> Result<Self> {
-        let released = release.programs()?.join("conclave");
+    /// Starts the previous release. Its cluster has the feature level of `creator`.
+    async fn start(creator: Release) -> Result<Self> {
+        let released = Release::LATEST.programs()?.join("conclave");
         let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
-        cluster.members.iter_mut().for_each(|member| member.program = Some(released.clone()));
+        cluster.use_previous_release()?;
+        if creator != Release::LATEST {
+            cluster.restore_data_of(creator)?;
+        }
         cluster.start_members(&[0, 1, 2])?;
-        cluster.wait_for_feature_level(release.level()).await?;
+        cluster.wait_for_feature_level(creator.level()).await?;
 
         let writers = Writers::throttled(cluster.urls(), 6, "w", Duration::from_millis(20));
         writers.more(100).await?;
@@ -90,15 +94,6 @@ impl Upgrade {
         Ok(())
     }
 
-    /// Restarts every member as `program`, or as this version. Both have the same formats, so nothing awaits finalization.
-    async fn restart_all(&mut self, program: Option<PathBuf>) -> Result<()> {
-        for member in 0..3 {
-            self.restart(member, program.clone()).await?;
-        }
-        self.expect_metric("conclave_feature_level", LEVEL).await?;
-        self.expect_metric("conclave_upgrade_finalization_pending", 0).await
-    }
-
     async fn expect_metric(&self, name: &str, expected: u32) -> Result<()> {
         eventually(name, async || {
             for member in &self.cluster.members {
@@ -123,7 +118,7 @@ impl Upgrade {
         }
         self.restart(2, None).await?;
         self.expect_metric("conclave_upgrade_finalization_pending", 1).await?;
-        self.expect_metric("conclave_feature_level", old_level.max(LAST_AUTOMATIC_LEVEL)).await
+        self.expect_metric("conclave_feature_level", old_level).await
     }
 
     /// Finalizes, and checks that the release then refuses the data and that no write was lost.
@@ -139,10 +134,6 @@ impl Upgrade {
         ensure!(refused.status.code() == Some(78), "{refused:?}");
         self.cluster.start_members(&[0])?;
 
-        self.check_writes().await
-    }
-
-    async fn check_writes(self) -> Result<()> {
         let acknowledged = self.writers.stop()?;
         self.cluster.wait_converged().await?;
         for url in self.cluster.urls() {
@@ -153,114 +144,42 @@ impl Upgrade {
 }
 
 #[tokio::test]
-#[ignore = "long: builds the released commit once"]
 async fn a_rolling_upgrade_loses_no_write() -> Result<()> {
-    let mut upgrade = Upgrade::from(Release::FirstBuild).await?;
-    upgrade.upgrade_all(Release::FirstBuild.level()).await?;
+    let mut upgrade = Upgrade::start(Release::LATEST).await?;
+    upgrade.upgrade_all(Release::LATEST.level()).await?;
     upgrade.finish().await
 }
 
 #[tokio::test]
-#[ignore = "long: builds the released commit once"]
+async fn a_cluster_that_was_never_finalized_is_upgraded_in_the_same_way() -> Result<()> {
+    let mut upgrade = Upgrade::start(Release::V0_1).await?;
+    upgrade.upgrade_all(Release::V0_1.level()).await?;
+    upgrade.finish().await
+}
+
+#[tokio::test]
+#[ignore = "long: restarts each member six times"]
 async fn all_members_roll_back_until_the_upgrade_is_finalized() -> Result<()> {
-    for release in [Release::V0_1, Release::V0_2, Release::V0_3, Release::V0_4] {
-        let mut upgrade = Upgrade::from(release).await?;
-        upgrade.upgrade_all(release.level()).await?;
+    for creator in [Release::LATEST, Release::V0_1] {
+        let mut upgrade = Upgrade::start(creator).await?;
+        upgrade.upgrade_all(creator.level()).await?;
         for member in 0..3 {
             upgrade.restart(member, Some(upgrade.released.clone())).await?;
         }
-        upgrade.upgrade_all(release.level()).await?;
+        upgrade.upgrade_all(creator.level()).await?;
         upgrade.finish().await?;
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn an_upgrade_from_the_latest_release_loses_no_write() -> Result<()> {
-    let mut upgrade = Upgrade::from(Release::LATEST).await?;
-    upgrade.restart_all(None).await?;
-    upgrade.check_writes().await
-}
-
-#[tokio::test]
-#[ignore = "long: builds the released commit once"]
-async fn a_release_of_the_same_level_rolls_back_after_a_finalization() -> Result<()> {
-    let mut upgrade = Upgrade::from(Release::V0_5).await?;
-    upgrade.restart_all(None).await?;
-    upgrade.finalize()?;
-    upgrade.restart_all(Some(upgrade.released.clone())).await?;
-    upgrade.check_writes().await
-}
-
-#[tokio::test]
-#[ignore = "long: builds the released commit once"]
-async fn a_member_with_large_values_rolls_back_until_the_level_is_raised() -> Result<()> {
-    let released = Release::FirstBuild.programs()?.join("conclave");
-    let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
-    // Member 0 starts new, so that the release opens files which this version created.
-    cluster.members[1..].iter_mut().for_each(|member| member.program = Some(released.clone()));
-    cluster.start_members(&[0, 1, 2])?;
-    for (round, program) in (0..).zip([Some(released), None]) {
-        for number in 0..15 {
-            let value = vec![round + number; 500_000].into();
-            let put = pb::PutRequest { key: format!("k{}", number % 4).into(), value, ..Default::default() };
-            eventually("a put", async || {
-                Ok(Client::connect(&cluster.members[0].url()).await?.kv.put(put.clone()).await?)
-            })
-            .await?;
-        }
-        cluster.members[0].server.take().context("a running member")?.stop()?;
-        cluster.members[0].program = program;
-        cluster.start_members(&[0])?;
-        eventually("agreement on the hash of all records", async || {
-            let mut hashes = Vec::new();
-            for url in cluster.urls() {
-                hashes.push(Client::connect(&url).await?.maintenance.hash(pb::HashRequest {}).await?.into_inner().hash);
-            }
-            ensure!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
-            Ok(())
-        })
-        .await?;
-        ensure!(metric(cluster.members[0].client, "conclave_archives_installed_total")? == 0.0, "{}", cluster.logs());
-    }
-    Ok(())
-}
-
-/// Keys-only lists use an index that the release does not maintain.
-#[tokio::test]
-#[ignore = "long: builds the released commit once"]
-async fn a_keys_only_list_shows_the_writes_of_a_rollback() -> Result<()> {
-    let released = Release::V0_1.programs()?.join("conclave");
-    let mut cluster = Cluster::plan(Kind::Conclave, 1, 1)?;
-    for (writes_so_far, is_released) in (0..).zip([true, false, true, false, false]) {
-        cluster.members[0].program = is_released.then(|| released.clone());
-        cluster.start_member(0).await?;
-        cluster.wait_for_feature_level(Release::V0_1.level()).await?;
-        let mut client = Client::connect(&cluster.members[0].url()).await?;
-
-        let list = pb::RangeRequest { key: "k".into(), range_end: "l".into(), keys_only: true, ..Default::default() };
-        let versions: Vec<_> = client.kv.range(list).await?.into_inner().kvs.iter().map(|kv| kv.version).collect();
-        ensure!(writes_so_far == 0 || versions == [writes_so_far; 100], "after {writes_so_far} writes: {versions:?}");
-
-        for number in 0..100 {
-            let key = format!("k{number}").into();
-            client.kv.put(pb::PutRequest { key, value: vec![7; 2000].into(), ..Default::default() }).await?;
-        }
-        cluster.stop(0).await?;
-    }
-    Ok(())
-}
-
-#[tokio::test]
-#[ignore = "long: builds the released commit once"]
 async fn an_outdated_learner_stops_after_a_finalization_and_is_not_promoted() -> Result<()> {
-    let released = Release::V0_1.programs()?.join("conclave");
     let mut cluster = Cluster::plan(Kind::Conclave, 1, 1)?;
-    cluster.members[0].program = Some(released.clone());
+    cluster.use_previous_release()?;
     cluster.start_member(0).await?;
-    cluster.wait_for_feature_level(Release::V0_1.level()).await?;
+    cluster.wait_for_feature_level(Release::LATEST.level()).await?;
     let learner = cluster.plan_added(0, true).await?;
-    cluster.members[learner].program = Some(released);
+    cluster.use_previous_release()?;
     cluster.spawn(learner)?;
     let id = cluster.has_started(0, learner).await?;
 

@@ -9,7 +9,6 @@ use conclave_tests::{
     issuer::Issuer,
     process::{Kind, free_ports, root},
     raw_codec::RawCodec,
-    release::Release,
 };
 use serde_json::{Value, json};
 
@@ -82,21 +81,10 @@ async fn a_token_serves_as_the_password_of_its_own_user() -> Result<()> {
     cluster.wait_for_log(0, "bound to another user").await
 }
 
+/// Only the replica knows the issuer. The leader stores the binding, and applies the replica's writes.
 #[tokio::test]
 async fn a_read_replica_accepts_tokens() -> Result<()> {
-    check_replica(Cluster::plan(Kind::Conclave, 1, 1)?).await
-}
-
-#[tokio::test]
-#[ignore = "long: builds the released commit once"]
-async fn a_member_accepts_tokens_under_a_leader_that_predates_them() -> Result<()> {
     let mut cluster = Cluster::plan(Kind::Conclave, 1, 1)?;
-    cluster.members[0].program = Some(Release::V0_4.programs()?.join("conclave"));
-    check_replica(cluster).await
-}
-
-/// Only the replica knows the issuer. The leader stores the binding, and applies the replica's writes.
-async fn check_replica(mut cluster: Cluster) -> Result<()> {
     let issuer = Issuer::new();
     cluster.start_members(&[0])?;
     let replica = cluster.plan_read_replica(0).await?;

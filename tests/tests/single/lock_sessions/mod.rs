@@ -5,7 +5,6 @@ mod full;
 mod protocol;
 mod rights;
 mod shared_heartbeats;
-mod upgrade;
 
 use std::time::Duration;
 

@@ -80,7 +80,7 @@ fn main() -> Result<()> {
                 Kind::Etcd.program()?;
                 conclavectl()?;
                 if args.may_start_upgraded() {
-                    Release::V0_1.programs()?;
+                    Release::LATEST.programs()?;
                 }
                 let namespaces = Namespaces::make(MAX_MEMBERS)?;
                 let status = runtime.block_on(namespaces.run_inside())?;

@@ -90,7 +90,7 @@ const ON_MEMBERSHIP: &[Scenario] = scenarios! {
     members::replacement, Always: "Membership changes lose", "A removed member cannot", "A new member serves no state";
 };
 
-/// This finalizes an upgrade, so it needs a cluster of its own.
+/// This restarts members with another port, so it needs a cluster of its own.
 const ON_CONSUL: &[Scenario] = scenarios! {
     consul::consul_lock, Always: "A Consul lock has one holder", "A Consul session can be renewed";
 };

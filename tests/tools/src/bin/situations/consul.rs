@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use conclave_sim::situation::{Access, Condition, Origin};
+use conclave_sim::situation::{Access, Condition};
 use conclave_tests::{
     cluster::{APP, Cluster, eventually},
     consul_keys::KeyClient,
@@ -31,12 +31,6 @@ pub(crate) async fn consul_lock(cluster: &mut Cluster) -> Result<()> {
     let other = cluster.voter_besides(subject);
     let app = connect(cluster, subject, APP).await?;
     let rival = connect(cluster, other, "root").await?;
-    if situation.origin == Origin::Upgraded {
-        let early = app.call("PUT", "session/create", SESSION)?;
-        ensure!(early.body.contains("upgrade finalize"), "a session began before the upgrade was final: {early:?}");
-        eventually("finalized upgrade", async || succeed(cluster.conclavectl(subject, "upgrade finalize")?).await)
-            .await?;
-    }
 
     let first = eventually("first session", async || app.create_session(SESSION)).await?;
     let second = rival.create_session(SESSION)?;

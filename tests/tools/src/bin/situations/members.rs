@@ -221,7 +221,7 @@ pub(crate) async fn replacement(cluster: &mut Cluster) -> Result<()> {
 /// Goes back to the release and upgrades again. The release's conclavectl is used throughout.
 pub(crate) async fn rolling_upgrade(cluster: &mut Cluster) -> Result<()> {
     let subject = cluster.subject();
-    let released = Release::V0_1.programs()?;
+    let released = Release::LATEST.programs()?;
     let run_released = async |cluster: &Cluster, line: &str| {
         let mut command = Command::new(released.join("conclavectl"));
         command.args(cluster.conclavectl(subject, line)?.get_args()).current_dir(cluster.dir());
