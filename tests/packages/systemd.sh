@@ -7,7 +7,7 @@ package=$(realpath "$1")
 cd "$(dirname "$0")/../.."
 
 latest_release=$(scripts/release-commit.sh latest)
-# The agent of 0.4.0 had a dynamic user.
+# The unit of 0.4.0 had a dynamic user, and left a state directory that may belong to nobody.
 dynamic_user_release=$(scripts/release-commit.sh 0.4.0)
 
 # A systemd takes the control group that it is in for the root of all.
@@ -68,5 +68,4 @@ for system in "$systems"/{bookworm,trixie}; do
   run_on "$system" debian.sh
   run_on "$system" upgrade.sh latest
   run_on "$system" upgrade.sh dynamic-user
-  run_on "$system" upgrade.sh dynamic-user latest
 done

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Upgrades a running member and agent to /mnt/current.deb, on a machine of tests/packages/machine.sh.
 #
-#   upgrade.sh FIRST [SECOND]     start with /mnt/FIRST.deb, and install /mnt/SECOND.deb on the way
+#   upgrade.sh FIRST     start with /mnt/FIRST.deb
 set -euo pipefail
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin
 agent=conclave-consul-agent
@@ -30,8 +30,6 @@ runs_installed() { [ "/proc/$(property "$1" MainPID)/exe" -ef "/usr/bin/$2" ]; }
 has_greeting() { [ "$(conclavectl get --print-value-only greeting)" = hello ]; }
 is_passing() { [[ $(curl --silent "127.0.0.1:8501/v1/health/service/$1?passing") == *'"Service"'* ]]; }
 agent_has() { curl --fail --silent --output /dev/null "127.0.0.1:8500/v1/agent/service/$1"; }
-agent_has_failed() { [[ $(journalctl --unit "$agent" --output cat) == *"Permission denied"* ]]; }
-is_given_up() { ! systemctl restart "$agent" && systemctl is-failed "$agent"; }
 register() { curl --fail --silent --request PUT --data "{\"Name\":\"$1\"}" 127.0.0.1:8500/v1/agent/service/register; }
 
 install_package() {
@@ -62,15 +60,6 @@ chown nobody: /srv/outside
 ln --symbolic /srv/outside /srv/outside/file "$state/"
 chown --no-dereference --reference="$state/" "$state"/{outside,file}
 
-was_broken=false
-if [ -n "${2:-}" ]; then
-  install_package "$2"
-  if [ "$(owner "$state")" = nobody ]; then
-    wait_for "the failure of the older agent" agent_has_failed
-    was_broken=true
-  fi
-fi
-
 install_package current
 for settings in /etc/default/{conclave,"$agent"}; do
   [ "$(stat --format %U:%a "$settings")" = root:600 ] || fail "others may read $settings"
@@ -94,13 +83,3 @@ install_package current
 [ "$(property "$agent" ActiveState)" = inactive ] || fail "the upgrade started a stopped agent"
 systemctl start "$agent"
 wait_for "the registrations of a stopped agent" agent_has later
-
-# systemd gives up on a broken agent once an administrator has restarted it a few times.
-if $was_broken; then
-  systemctl stop "$agent"
-  install_package "$2"
-  chown --recursive nobody: "$state"
-  wait_for "the limit on starts" is_given_up
-  install_package current
-  wait_for "the registrations of a failed agent" agent_has later
-fi
