@@ -179,6 +179,21 @@ pub(crate) async fn a_group_consumes_in_order_with_minimal_rebalancing(store: St
     assert_eq!(*handled.borrow(), [36; PARTITIONS]);
 }
 
+pub(crate) async fn a_group_that_has_only_joined_holds_back_producers(store: Store) {
+    let options = TopicOptions { partitions: 1, keep_records: 2, drop_unread: Some(false), ..Default::default() };
+    let (topic, session) = (Topic::declare(&store.client, "t", options).await.unwrap(), store.long_session().await);
+    let (mut consumer, record) = (topic.consumer(&session, "g", "c").await.unwrap(), [Record::new("k", "v")]);
+    let appends = join_all((0..3).map(|_| topic.append(0, &record))).await;
+    let is_refused =
+        |append: &&Result<u64, Error>| matches!(append, Err(Error::TopicFull { group, .. }) if group == "g");
+    assert_eq!(appends.iter().filter(is_refused).count(), 1);
+    assert!(matches!(topic.remove_group("g").await, Err(Error::BadArgument(_))));
+
+    consumer.poll(1).await.unwrap().commit().await.unwrap();
+    assert_eq!(topic.append(0, &record).await.unwrap(), 2);
+    assert_eq!(consumer.poll(9).await.unwrap().offset, 1);
+}
+
 pub(crate) async fn a_consumer_overtaken_by_retention_is_notified(store: Store) {
     let options = TopicOptions { partitions: 1, keep_records: 4, ..Default::default() };
     let (topic, session) = (Topic::declare(&store.client, "t", options).await.unwrap(), store.long_session().await);
