@@ -29,7 +29,7 @@ impl Topic {
         // A group without an offset in this partition needs all its records.
         let mut committed = BTreeMap::new();
         for kv in assigners.kvs.iter().chain(&offsets.kvs) {
-            let group = prefix.suffix(kv).split('/').nth(1).unwrap_or_default();
+            let group = prefix.suffix(kv).split('/').next().unwrap_or_default();
             let offset = committed.entry(group).or_insert(0);
             if kv.key == self.offset_key(group, partition) {
                 *offset = decode::<u64>(kv)?;

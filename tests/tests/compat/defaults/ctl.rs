@@ -31,7 +31,7 @@ impl Shell {
 
     fn output(&self, script: &str) -> Result<CommandOutput> {
         let function = |name: &str, program: &Path| {
-            format!("{name}() {{ '{}' --endpoints={} \"$@\"; }}", program.display(), self.cluster.urls()[0])
+            format!("{name}() {{ '{}' --endpoints={} \"$@\"; }}", program.display(), self.cluster.members[0].url())
         };
         let ctl = function("ctl", &conclavectl()?);
         let old = function("old", &Release::LATEST.programs()?.join("conclavectl"));
