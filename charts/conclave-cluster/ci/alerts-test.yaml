@@ -201,5 +201,5 @@ tests:
           - exp_labels: {severity: warning, namespace: trial, cluster: orders, source: staging}
             exp_annotations:
               summary: trial/orders ignores the keys of a token issuer
-              description: An earlier source than staging has the same issuer name, or has not answered yet.
+              description: Another source than staging has the same issuer name, or has not answered yet.
               runbook_url: https://wiki.example.com/conclave#conclavetokenkeysignored

@@ -137,4 +137,4 @@ rules:
     labels: {severity: warning}
     annotations:
       summary: $namespace/$cluster ignores the keys of a token issuer
-      description: An earlier source than {{ $labels.source }} has the same issuer name, or has not answered yet.
+      description: Another source than {{ $labels.source }} has the same issuer name, or has not answered yet.

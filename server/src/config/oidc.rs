@@ -13,7 +13,6 @@ pub(super) const ISSUER_SEPARATOR: &str = ";";
 
 const OPTIONS: [&str; 8] = ["url", "kubernetes", "name", "audience", "keys", "ca", "token", "max-lifetime"];
 
-/// Returns the sources in the order in which they claim an issuer's name.
 pub(super) fn check(values: &Values<'_>) -> Result<Vec<Source>, String> {
     let mut sources = Vec::new();
     let file = values.text("oidc-issuers-file");

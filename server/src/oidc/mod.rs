@@ -1,13 +1,14 @@
 //! Keeps the keys of the trusted OpenID Connect issuers current. `conclave_api::Oidc` verifies tokens with them.
 //!
 //! Each [`Source`] has a thread of its own, so a silent issuer or a slow disk delays no other refresh. [`trust`]
-//! combines their keys.
+//! combines their keys, and [`names`] settles conflicts between them.
 //!
 //! # Invariants
 //!
 //! - A source that fails keeps its last good keys, also across a restart.
 //! - Tokens cannot make a member ask an issuer more often than once in [`MIN_FETCH_INTERVAL`].
 
+mod names;
 mod remote;
 mod source;
 mod trust;
@@ -21,9 +22,9 @@ use std::{
     time::Duration,
 };
 
-use conclave_api::{Issuer, RefreshSchedule};
+use conclave_api::RefreshSchedule;
 
-use self::source::IssuerList;
+use self::{names::Claim, source::IssuerList};
 pub use self::{
     remote::Remote,
     source::{DEFAULT_MAX_LIFETIME, KeyLocation, Source},
@@ -84,6 +85,7 @@ pub(crate) fn start(sources: &[Source], data_dir: &Path) -> Result<Arc<TrustedIs
 
     drop(fetching);
     let _ = all_fetched.recv_timeout(FIRST_FETCH_WAIT);
+    trusted.finish_start();
     Ok(trusted)
 }
 
@@ -107,22 +109,22 @@ impl Follower {
             return false;
         }
         let restored =
-            source::read_json(&self.saved_at).and_then(|list| self.replace(list)).map(|issuers| self.publish(issuers));
+            source::read_json(&self.saved_at).and_then(|list| self.replace(list)).map(|claims| self.publish(claims));
         restored.inspect_err(|reason| tracing::warn!(reason, "ignoring the saved keys of a token issuer")).is_ok()
     }
 
-    /// Adopts a list if it is valid, and returns its issuers.
-    fn replace(&mut self, list: IssuerList) -> Result<Vec<Issuer>, String> {
-        let issuers = self.source.issuers(&list)?;
+    /// Adopts a list if it is valid, and returns its claims.
+    fn replace(&mut self, list: IssuerList) -> Result<Vec<Claim>, String> {
+        let claims = self.source.claims(&list)?;
         self.list = list;
-        Ok(issuers)
+        Ok(claims)
     }
 
-    fn publish(&self, mut issuers: Vec<Issuer>) {
-        for issuer in &mut issuers {
+    fn publish(&self, mut claims: Vec<Claim>) {
+        for issuer in claims.iter_mut().flat_map(|claim| &mut claim.issuer) {
             issuer.schedule = Some(Arc::clone(&self.schedule));
         }
-        self.trusted.set(self.number, issuers);
+        self.trusted.set(self.number, claims);
         tracing::info!(source = %self.source, issuers = self.list.summary(), "loaded the keys of token issuers");
     }
 
@@ -131,13 +133,13 @@ impl Follower {
         if list == self.list {
             return Ok(());
         }
-        let issuers = self.replace(list)?;
+        let claims = self.replace(list)?;
 
         // Save first, so that a restart undoes no change that clients have seen. A full disk must not keep the change
         // from them, so `refresh` reports a failure and tries again.
         self.is_saved = false;
         let _ = self.save();
-        self.publish(issuers);
+        self.publish(claims);
         Ok(())
     }
 

@@ -18,7 +18,7 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-use super::source::{MAX_DOCUMENT_BYTES, read_file, without_bom};
+use super::source::{MAX_DOCUMENT_BYTES, read_file};
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -54,8 +54,8 @@ impl Remote {
     fn authorization(&self) -> Result<Option<HeaderValue>, String> {
         let Some(path) = &self.token_file else { return Ok(None) };
         let content = read_file(path)?;
-        let token = without_bom(&content).trim_ascii();
-        let value = HeaderValue::from_bytes(&[b"Bearer ", token].concat()).ok().filter(|_| !token.is_empty());
+        let token = content.trim_ascii();
+        let value = HeaderValue::try_from(format!("Bearer {token}")).ok().filter(|_| !token.is_empty());
         value.map(Some).ok_or_else(|| format!("{}: the file must hold a token on one line", path.display()))
     }
 

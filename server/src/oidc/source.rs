@@ -8,10 +8,11 @@ use std::{
 };
 
 use conclave_api::Issuer;
+use conclave_wire::text;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use super::remote::Remote;
+use super::{names::Claim, remote::Remote};
 
 /// The tokens of Azure's managed identities last a few minutes longer than a day.
 pub const DEFAULT_MAX_LIFETIME: Duration = Duration::from_secs(25 * 60 * 60);
@@ -142,7 +143,7 @@ impl Source {
 
     pub(super) fn read(&self, last: &IssuerList) -> Result<IssuerList, String> {
         match self {
-            // The names stay taken. Otherwise a later source of the same name would inherit their bindings.
+            // The names stay taken. Otherwise another source of the same name would inherit their bindings.
             Self::IssuersFile(_) if self.is_absent() => Ok(last.without_keys()),
             Self::IssuersFile(path) => read_json(path),
             Self::Flag { keys, audience, .. } => {
@@ -152,18 +153,15 @@ impl Source {
         }
     }
 
-    pub(super) fn issuers(&self, list: &IssuerList) -> Result<Vec<Issuer>, String> {
+    pub(super) fn claims(&self, list: &IssuerList) -> Result<Vec<Claim>, String> {
         let build = |listed: &ListedIssuer| {
             let (name, audience, max_lifetime) = match self {
                 // The flag may have changed since the list was saved.
                 Self::Flag { name, audience, max_lifetime, .. } => (name, audience, *max_lifetime),
                 Self::IssuersFile(_) => (&listed.name, &listed.audience, DEFAULT_MAX_LIFETIME),
             };
-            let mut issuer = Issuer::new(&listed.url, audience, max_lifetime, &listed.keys)?;
-            if let Some(name) = name.as_ref().filter(|name| !name.is_empty()) {
-                issuer.name.clone_from(name);
-            }
-            Ok(issuer)
+            let issuer = Issuer::new(&listed.url, audience, max_lifetime, &listed.keys)?;
+            Ok(Claim::new(issuer, name.as_deref().filter(|name| !name.is_empty())))
         };
         list.issuers.iter().map(build).collect()
     }
@@ -187,7 +185,7 @@ impl KeyLocation {
     fn read(&self) -> Result<(String, KeySet), String> {
         let remote = match self {
             Self::File { url, path } => {
-                let set = parse_json(&read_file(path)?)
+                let set = parse_json(read_file(path)?.as_bytes())
                     .map_err(|reason| format!("{}: {reason}; keys needs a JSON Web Key Set", path.display()))?;
                 return Ok((url.clone(), set));
             }
@@ -222,21 +220,17 @@ fn fetch_json<T: DeserializeOwned>(remote: &Remote, url: &str) -> Result<T, Stri
 }
 
 pub(super) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, String> {
-    parse_json(&read_file(path)?).map_err(|reason| format!("{}: {reason}", path.display()))
+    parse_json(read_file(path)?.as_bytes()).map_err(|reason| format!("{}: {reason}", path.display()))
 }
 
 fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    serde_json::from_slice(without_bom(bytes)).map_err(|error| format!("not the expected JSON document: {error}"))
+    serde_json::from_slice(bytes).map_err(|error| format!("not the expected JSON document: {error}"))
 }
 
-pub(super) fn without_bom(bytes: &[u8]) -> &[u8] {
-    bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes)
-}
-
-pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, String> {
+pub(super) fn read_file(path: &Path) -> Result<String, String> {
     let mut bytes = Vec::new();
     match fs::File::open(path).and_then(|file| file.take(MAX_DOCUMENT_BYTES as u64 + 1).read_to_end(&mut bytes)) {
-        Ok(..=MAX_DOCUMENT_BYTES) => Ok(bytes),
+        Ok(..=MAX_DOCUMENT_BYTES) => text::decode(&bytes).map_err(|error| format!("{}: {error}", path.display())),
         Ok(_) => Err(format!("{}: the file is larger than 1 MiB", path.display())),
         Err(error) => Err(format!("{}: {error}", path.display())),
     }

@@ -1,8 +1,4 @@
-//! Decides which keys of the sources a member trusts, and reports the state of each source.
-//!
-//! Bindings refer to an issuer by name, and unrelated issuers can have the same one, as Kubernetes clusters do. So a
-//! name belongs to the first source that has it, in the order of the configuration. A later source of that name adds
-//! its audience, but no key. Sharing some keys would prove nothing, because anyone can publish a copy of a public key.
+//! Gives the verifier the keys that [`Names`] admits, and reports the state of each source.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,22 +10,30 @@ use conclave_api::{Issuer, Oidc};
 use conclave_node::metrics::{Kind, Text};
 use conclave_storage::sync::lock;
 
-use super::Source;
+use super::{
+    Source,
+    names::{Claim, Conflict, Names},
+};
 
 /// The sources of a member, and the verifier that uses their keys.
 #[derive(Default)]
 pub struct TrustedIssuers {
     oidc: Arc<Oidc>,
-    /// In the order of precedence.
-    sources: Mutex<Vec<SourceState>>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    names: Names,
+    /// In the order of the configuration.
+    sources: Vec<SourceState>,
 }
 
 struct SourceState {
-    source: Source,
-    /// `None` until the source, or its saved copy, has been read.
-    issuers: Option<Vec<Issuer>>,
+    label: String,
     /// In Unix seconds, or 0 before the first successful refresh of this process.
     refreshed_at: u64,
+    has_answered: bool,
     is_failing: bool,
     decision: Decision,
 }
@@ -40,44 +44,44 @@ struct Decision {
     trusted_keys: usize,
     /// By the name of the issuer.
     ignored_keys: BTreeMap<String, usize>,
-    conflicts: BTreeSet<Conflict>,
-}
-
-/// Why keys of `issuer` are ignored. `earlier` is the label of the source that takes precedence.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Conflict {
-    NameTaken { issuer: String, earlier: String },
-    NameUndecided { issuer: String, earlier: String },
+    /// Each with the name of the issuer.
+    conflicts: BTreeSet<(String, Conflict)>,
 }
 
 impl TrustedIssuers {
     pub(super) fn new(sources: &[Source]) -> Self {
-        let unread = |source: &Source| SourceState {
-            source: source.clone(),
-            // The issuers file is read before the member serves clients, and lists nothing until it first appears.
-            issuers: matches!(source, Source::IssuersFile(_)).then(Vec::new),
+        let names = Names::new(sources);
+        let unread = |(number, source): (usize, &Source)| SourceState {
+            label: source.label(),
             refreshed_at: 0,
+            has_answered: names.has_answered(number),
             is_failing: false,
             decision: Decision::default(),
         };
-        Self { oidc: Arc::default(), sources: Mutex::new(sources.iter().map(unread).collect()) }
+        let sources = sources.iter().enumerate().map(unread).collect();
+        Self { oidc: Arc::default(), state: Mutex::new(State { names, sources }) }
     }
 
     pub(crate) fn verifier(&self) -> Arc<Oidc> {
         Arc::clone(&self.oidc)
     }
 
-    /// Replaces the issuers of the source with this number, and decides again for all sources.
-    pub(super) fn set(&self, number: usize, issuers: Vec<Issuer>) {
-        let mut sources = lock(&self.sources);
-        sources[number].issuers = Some(issuers);
+    /// From now on, a new issuer cannot contest a name that is in use.
+    pub(super) fn finish_start(&self) {
+        lock(&self.state).names.is_running = true;
+    }
+
+    /// Replaces the claims of the source with this number, and decides again for all sources.
+    pub(super) fn set(&self, number: usize, claims: Vec<Claim>) {
+        let State { names, sources } = &mut *lock(&self.state);
+        names.set(number, claims);
+        sources[number].has_answered = true;
 
         let mut trusted = Vec::new();
-        for number in 0..sources.len() {
-            let decision = decide(&sources[..=number], &mut trusted);
-            let state = &mut sources[number];
-            for conflict in decision.conflicts.difference(&state.decision.conflicts) {
-                conflict.log(&state.source.label());
+        for (number, state) in sources.iter_mut().enumerate() {
+            let decision = decide(names, number, &mut trusted);
+            for (issuer, conflict) in decision.conflicts.difference(&state.decision.conflicts) {
+                log_conflict(conflict, issuer, &state.label);
             }
             state.decision = decision;
         }
@@ -85,8 +89,7 @@ impl TrustedIssuers {
     }
 
     pub(super) fn record_refresh(&self, number: usize, has_succeeded: bool) {
-        let mut sources = lock(&self.sources);
-        let state = &mut sources[number];
+        let state = &mut lock(&self.state).sources[number];
         state.is_failing = !has_succeeded;
         if has_succeeded {
             state.refreshed_at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -94,12 +97,12 @@ impl TrustedIssuers {
     }
 
     pub(crate) fn write_metrics(&self, text: &mut Text) {
-        let sources = lock(&self.sources);
+        let sources = &lock(&self.state).sources;
         if sources.is_empty() {
             return;
         }
         // A flag that is given twice must not repeat a series.
-        let by_label: BTreeMap<_, _> = sources.iter().map(|state| (state.source.label(), state)).collect();
+        let by_label: BTreeMap<_, _> = sources.iter().map(|state| (state.label.as_str(), state)).collect();
 
         let mut gauge = |name: &str, help: &str, value: fn(&SourceState) -> u64| {
             text.family(name, Kind::Gauge, help);
@@ -118,10 +121,10 @@ impl TrustedIssuers {
         gauge(
             "conclave_oidc_refresh_failing",
             "1 if the last refresh of a source of token keys failed, or its first keys have not arrived, otherwise 0.",
-            |state| u64::from(state.is_failing || state.issuers.is_none()),
+            |state| u64::from(state.is_failing || !state.has_answered),
         );
 
-        let help = "Token keys that are ignored because an earlier source has, or may have, the same issuer name.";
+        let help = "Token keys that are ignored because another source has, or may have, the same issuer name.";
         text.family("conclave_oidc_ignored_keys", Kind::Gauge, help);
         for (label, state) in &by_label {
             for (issuer, count) in &state.decision.ignored_keys {
@@ -132,72 +135,34 @@ impl TrustedIssuers {
     }
 }
 
-/// Adds the issuers of the last of `sources` to `trusted`, with only the keys that their names admit.
-fn decide(sources: &[SourceState], trusted: &mut Vec<Issuer>) -> Decision {
+/// Adds the issuers of one source to `trusted`, with only the keys that their names admit.
+fn decide(names: &Names, source: usize, trusted: &mut Vec<Issuer>) -> Decision {
+    let key_count = |issuer: &Option<Issuer>| issuer.as_ref().map_or(0, Issuer::key_count);
     let mut decision = Decision::default();
-    let Some(own) = sources.last() else { return decision };
+    for (_, claim) in names.claims().filter(|(number, claim)| *number == source && claim.issuer.is_some()) {
+        let (admitted, conflict) = names.admit(source, claim);
+        let ignored_keys = key_count(&claim.issuer) - key_count(&admitted);
 
-    for issuer in own.issuers.iter().flatten() {
-        let (admitted, conflict) = admit(issuer, &own.source, sources);
-        let trusted_keys = admitted.as_ref().map_or(0, Issuer::key_count);
-        let ignored_keys = issuer.key_count() - trusted_keys;
-
-        decision.trusted_keys += trusted_keys;
-        *decision.ignored_keys.entry(issuer.name.clone()).or_default() += ignored_keys;
-        decision.conflicts.extend(conflict.filter(|_| ignored_keys > 0));
+        decision.trusted_keys += key_count(&admitted);
+        *decision.ignored_keys.entry(claim.name.clone()).or_default() += ignored_keys;
+        decision.conflicts.extend(conflict.filter(|_| ignored_keys > 0).map(|conflict| (claim.name.clone(), conflict)));
         trusted.extend(admitted);
     }
     decision
 }
 
-/// Returns the trusted part of an issuer of `source`, and the reason for which keys may be missing from it.
-fn admit(issuer: &Issuer, source: &Source, sources: &[SourceState]) -> (Option<Issuer>, Option<Conflict>) {
-    for SourceState { source: earlier, issuers, .. } in sources {
-        let first = issuers.iter().flatten().find(|first| first.name == issuer.name);
-        let has_name = first.is_some() || earlier.configured_name() == Some(&issuer.name);
-        let is_same_location = earlier.location().is_some() && earlier.location() == source.location();
-
-        // Two flags that read one location have the same keys, although one may see a new key a moment earlier.
-        if has_name && is_same_location {
-            break;
-        }
-        if has_name {
-            let shared = first.map(|first| {
-                let mut shared = issuer.clone();
-                shared.retain_keys_of(first);
-                shared
-            });
-            let conflict = Conflict::NameTaken { issuer: issuer.name.clone(), earlier: earlier.label() };
-            return (shared, Some(conflict));
-        }
-
-        // An API server that has never answered may turn out to have any name, except one that the administrator chose.
-        let is_name_unknown = issuers.is_none() && earlier.configured_name().is_none();
-        let has_chosen_name = matches!(source, Source::Flag { name: Some(_), .. });
-        if is_name_unknown && !is_same_location && !has_chosen_name {
-            return (None, Some(Conflict::NameUndecided { issuer: issuer.name.clone(), earlier: earlier.label() }));
-        }
-    }
-    (Some(issuer.clone()), None)
-}
-
-impl Conflict {
-    fn log(&self, source: &str) {
-        match self {
-            Self::NameTaken { issuer, earlier } => tracing::warn!(
-                issuer,
-                source,
-                earlier,
-                "ignoring token keys that an earlier source with the same issuer name lacks; if this is another \
-                 issuer, give it its own name with name=NAME"
-            ),
-            // This is no warning, because sources answer in any order. One that fails logs its own warning.
-            Self::NameUndecided { issuer, earlier } => tracing::info!(
-                issuer,
-                source,
-                earlier,
-                "ignoring token keys until an earlier source has named its issuer"
-            ),
+fn log_conflict(conflict: &Conflict, issuer: &str, source: &str) {
+    match conflict {
+        Conflict::NameShared(other) => tracing::warn!(
+            issuer,
+            source,
+            other,
+            "ignoring token keys that another source with the same issuer name lacks; if they are two issuers, give the \
+             newer one its own name with name=NAME"
+        ),
+        // This is no warning, because sources answer in any order. One that fails logs its own warning.
+        Conflict::NameUndecided(other) => {
+            tracing::info!(issuer, source, other, "ignoring token keys until another source has answered");
         }
     }
 }

@@ -40,7 +40,7 @@ pub(super) fn failing_sources(report: &ClusterReport) -> Vec<Finding> {
     findings
 }
 
-/// Reports the keys that a member ignores because their issuer's name belongs to an earlier source.
+/// Reports the keys that a member ignores because another source has their issuer's name.
 pub(super) fn ignored_keys(report: &ClusterReport) -> Vec<Finding> {
     const METRIC: &str = "conclave_oidc_ignored_keys";
 
@@ -52,11 +52,11 @@ pub(super) fn ignored_keys(report: &ClusterReport) -> Vec<Finding> {
                 "token-keys-ignored",
                 Severity::Warning,
                 format!(
-                    "{member_name} ignores token keys from {source}, because an earlier source also has the issuer \
+                    "{member_name} ignores token keys from {source}, because another source also has the issuer \
                      name {issuer}, or has not answered yet"
                 ),
                 "it refuses the tokens that these keys have signed",
-                "if this is another issuer, add name=NAME to its source and bind its subjects with --issuer=NAME; \
+                "if they are two issuers, add name=NAME to the source of the newer one and bind its subjects with --issuer=NAME; \
                  otherwise give both sources the same keys (docs/operations/issuers.md)",
             ));
         }

@@ -1,6 +1,6 @@
 //! Several sources with one issuer name, as two clusters from kubeadm have.
 
-use std::fs;
+use std::{fs, path::Path};
 
 use anyhow::{Result, ensure};
 use conclave_tests::{
@@ -16,7 +16,7 @@ use super::{
 
 const NAME: &str = "https://kubernetes.invalid";
 const OTHER_AUDIENCE: &str = "other";
-const NAME_TAKEN: &str = "an earlier source with the same issuer name";
+const NAME_TAKEN: &str = "another source with the same issuer name";
 const UNKNOWN_KEY: &str = "not among the issuer's keys";
 const UNTRUSTED: &str = "issuer is not trusted";
 
@@ -28,32 +28,44 @@ fn entry(issuer: &Issuer) -> Value {
     json!({ "url": issuer.url(), "audience": AUDIENCE, "keys": issuer.key_set()["keys"] })
 }
 
+fn write_file(file: &Path, entries: &[Value]) -> Result<()> {
+    Ok(fs::write(file, json!({ "issuers": entries }).to_string())?)
+}
+
+fn named_entry(issuer: &Issuer, name: &str) -> Value {
+    let mut entry = entry(issuer);
+    entry["name"] = json!(name);
+    entry
+}
+
 async fn restart(cluster: &mut Cluster) -> Result<()> {
     cluster.stop(0).await?;
     cluster.start_member(0).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn the_first_source_keeps_its_name_whichever_answers_first() -> Result<()> {
+async fn two_flags_lock_each_other_out_until_one_states_the_name() -> Result<()> {
     let mut production = ApiServer::start(NAME).await?;
     let staging = ApiServer::start(NAME).await?;
     production.go_down();
     let mut cluster = start(NAME, &[&production.flag(AUDIENCE), &staging.flag(OTHER_AUDIENCE)])?;
     let foreign = token_for(&staging.issuer, OTHER_AUDIENCE);
 
-    cluster.wait_for_log(0, "until an earlier source has named its issuer").await?;
+    cluster.wait_for_log(0, "until another source has answered").await?;
     assert_refused(&cluster, &foreign, UNTRUSTED).await?;
     // Only staging's keys are saved so far.
     restart(&mut cluster).await?;
     assert_refused(&cluster, &foreign, UNTRUSTED).await?;
 
     production.publish();
-    until_accepted(&cluster, &production.issuer.token(SUBJECT, HOUR)).await?;
     cluster.wait_for_log(0, NAME_TAKEN).await?;
+    assert_refused(&cluster, &production.issuer.token(SUBJECT, HOUR), UNKNOWN_KEY).await?;
     assert_refused(&cluster, &foreign, UNKNOWN_KEY).await?;
     let findings = doctor(&cluster)?;
     ensure!(findings.contains("ignores token keys") && findings.contains(&staging.url), "{findings}");
 
+    cluster.flags[0] += &format!(",name={NAME}");
+    restart(&mut cluster).await?;
     production.issuer.rotate();
     production.issuer.withdraw_old_keys();
     production.publish();
@@ -71,9 +83,10 @@ async fn an_issuers_file_that_disappears_keeps_its_names() -> Result<()> {
     let production = Issuer::at(NAME);
     let staging = Issuer::at(NAME);
     let file = production.keys_file().with_file_name("issuers.json");
-    fs::write(&file, json!({ "issuers": [entry(&production)] }).to_string())?;
+    write_file(&file, &[named_entry(&production, NAME)])?;
     let mut cluster = start(NAME, &[&format!("--oidc-issuers-file={}", file.display()), &staging.flag()])?;
     let foreign = staging.token(SUBJECT, HOUR);
+    assert_accepted(&cluster, &production.token(SUBJECT, HOUR)).await?;
 
     fs::remove_file(&file)?;
     until_refused(&cluster, &production.token(SUBJECT, HOUR), UNKNOWN_KEY).await?;
@@ -81,31 +94,74 @@ async fn an_issuers_file_that_disappears_keeps_its_names() -> Result<()> {
     restart(&mut cluster).await?;
     assert_refused(&cluster, &foreign, UNKNOWN_KEY).await?;
 
-    fs::write(&file, json!({ "issuers": [] }).to_string())?;
+    write_file(&file, &[])?;
     until_accepted(&cluster, &foreign).await
 }
 
 #[tokio::test]
-async fn the_issuers_file_comes_first_and_a_copied_key_admits_no_other() -> Result<()> {
+async fn a_new_entry_takes_over_no_flag() -> Result<()> {
     let production = Issuer::at(NAME);
-    let listed = Issuer::at(NAME);
-    let flagged = Issuer::at(NAME);
+    let staging = Issuer::at(NAME);
+    let [own, foreign] = [&production, &staging].map(|issuer| issuer.token(SUBJECT, HOUR));
     let file = production.keys_file().with_file_name("issuers.json");
-    fs::write(&file, json!({ "issuers": [entry(&production), entry(&listed)] }).to_string())?;
-    let with_copy = [&production, &flagged].map(|issuer| issuer.key_set()["keys"][0].clone());
-    fs::write(flagged.keys_file(), json!({ "keys": with_copy }).to_string())?;
+    let mut cluster = start(NAME, &[&production.flag(), &format!("--oidc-issuers-file={}", file.display())])?;
 
-    let cluster = start(NAME, &[&flagged.flag(), &format!("--oidc-issuers-file={}", file.display())])?;
-    let own = production.token(SUBJECT, HOUR);
+    write_file(&file, &[entry(&staging)])?;
+    cluster.wait_for_log(0, NAME_TAKEN).await?;
     assert_accepted(&cluster, &own).await?;
-    for other in [&listed, &flagged] {
-        assert_refused(&cluster, &other.token(SUBJECT, HOUR), UNKNOWN_KEY).await?;
+    assert_refused(&cluster, &foreign, UNKNOWN_KEY).await?;
+
+    restart(&mut cluster).await?;
+    for token in [&own, &foreign] {
+        assert_refused(&cluster, token, UNKNOWN_KEY).await?;
     }
+    write_file(&file, &[named_entry(&staging, "staging")])?;
+    until_accepted(&cluster, &own).await?;
+    ensure!(!is_accepted_at(cluster.members[0].client, &foreign).await?);
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_entry_keeps_its_name_against_a_new_one_with_a_copy_of_its_key() -> Result<()> {
+    let mut production = Issuer::at(NAME);
+    let staging = Issuer::at(NAME);
+    let foreign = staging.token(SUBJECT, HOUR);
+    let file = production.keys_file().with_file_name("issuers.json");
+    write_file(&file, &[entry(&production)])?;
+    let cluster = start(NAME, &[&format!("--oidc-issuers-file={}", file.display())])?;
+
+    let mut with_copy = named_entry(&staging, NAME);
+    with_copy["keys"] = json!([&production, &staging].map(|issuer| issuer.key_set()["keys"][0].clone()));
+    write_file(&file, &[with_copy.clone(), entry(&production)])?;
+    cluster.wait_for_log(0, NAME_TAKEN).await?;
+    assert_refused(&cluster, &foreign, UNKNOWN_KEY).await?;
+
+    production.rotate();
+    production.withdraw_old_keys();
+    let rotated = production.token(SUBJECT, HOUR);
+    write_file(&file, &[with_copy.clone(), entry(&production)])?;
+    until_accepted(&cluster, &rotated).await?;
 
     // An issuer without keys still has its name.
-    fs::write(&file, json!({ "issuers": [{ "url": NAME, "audience": AUDIENCE, "keys": [] }] }).to_string())?;
-    until_refused(&cluster, &own, UNKNOWN_KEY).await?;
-    assert_refused(&cluster, &flagged.token(SUBJECT, HOUR), UNKNOWN_KEY).await
+    write_file(&file, &[with_copy, json!({ "url": NAME, "audience": AUDIENCE, "keys": [] })])?;
+    until_refused(&cluster, &rotated, UNKNOWN_KEY).await?;
+    assert_refused(&cluster, &foreign, UNKNOWN_KEY).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_entry_gains_nothing_while_an_api_server_is_silent() -> Result<()> {
+    let production = ApiServer::start(NAME).await?;
+    let staging = Issuer::at(NAME);
+    let foreign = staging.token(SUBJECT, HOUR);
+    let file = staging.keys_file().with_file_name("issuers.json");
+    write_file(&file, &[entry(&staging)])?;
+    production.go_down();
+    let cluster = start(NAME, &[&production.flag(AUDIENCE), &format!("--oidc-issuers-file={}", file.display())])?;
+    assert_refused(&cluster, &foreign, UNTRUSTED).await?;
+
+    production.publish();
+    cluster.wait_for_log(0, NAME_TAKEN).await?;
+    assert_refused(&cluster, &foreign, UNKNOWN_KEY).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -119,9 +175,7 @@ async fn each_kind_of_source_can_have_a_name_with_its_own_bindings() -> Result<(
     let [production, listed, in_file] = [(); 3].map(|()| Issuer::at(&url));
 
     let file = production.keys_file().with_file_name("issuers.json");
-    let mut named_entry = entry(&listed);
-    named_entry["name"] = json!("listed");
-    fs::write(&file, json!({ "issuers": [entry(&production), named_entry] }).to_string())?;
+    write_file(&file, &[entry(&production), named_entry(&listed, "listed")])?;
     let flags = [
         format!("--oidc-issuers-file={}", file.display()),
         format!("{},name=kubernetes", kubernetes.flag(AUDIENCE)),
