@@ -1,8 +1,9 @@
-//! An HTTP port on which a long-running command answers every request with its status.
+//! An HTTP port on which a long-running command answers requests for any path with its status.
 
 use std::{convert::Infallible, future::ready, io, net::Ipv6Addr, time::Duration};
 
-use hyper::{Response, http, server::conn::http1, service::service_fn};
+use conclave_net::sites::SitePolicy;
+use hyper::{Request, Response, body::Incoming, http, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use tokio::{
     net::TcpListener,
@@ -40,7 +41,12 @@ pub async fn serve(
         };
 
         let status = status.clone();
-        let respond = service_fn(move |_| ready(status()));
+        let respond = service_fn(move |request: Request<Incoming>| {
+            ready(match SitePolicy::default().check(&request.into_parts().0) {
+                Ok(()) => status(),
+                Err(refusal) => Ok(refusal.response()),
+            })
+        });
         let connection = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), respond);
         connections.spawn(timeout(TIMEOUT, connection));
     }

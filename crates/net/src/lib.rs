@@ -1,4 +1,5 @@
-//! Network building blocks that the server and `conclavectl` share: URLs, DNS, dialing, TLS and connection limits.
+//! Network building blocks that the server and `conclavectl` share: URLs, DNS, dialing, TLS, connection limits, and
+//! the rule that keeps other web sites away from HTTP ports.
 
 pub mod connection_limits;
 pub mod dial;
@@ -7,6 +8,7 @@ pub mod initial_cluster;
 pub mod lookup;
 pub mod network;
 pub mod reload;
+pub mod sites;
 pub mod tls;
 pub mod unary;
 pub mod url;

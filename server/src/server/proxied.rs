@@ -10,6 +10,7 @@ use clap::Parser;
 use conclave_net::{
     dial, lookup,
     reload::Live,
+    sites::SitePolicy,
     tls::{self, TlsFlags, TlsVersions, TrustPolicy},
     url::{Endpoint, Url},
 };
@@ -323,6 +324,15 @@ fn responder(proxy: &Rc<Proxy>, role: PortRole) -> impl Fn(Request<Incoming>) ->
     let proxy = Rc::clone(proxy);
     let highest_seen_revision = HighestRevision::default();
     move |request| {
+        let (parts, body) = request.into_parts();
+        // A page cannot send gRPC's content type, but a gRPC-Web proxy may forward a page's headers with it.
+        if !conclave_api::is_grpc(&parts.headers)
+            && let Err(refusal) = SitePolicy::default().check(&parts)
+        {
+            return Box::pin(std::future::ready(refusal.response().map(Body::full)));
+        }
+        let request = Request::from_parts(parts, body);
+
         let proxy = Rc::clone(&proxy);
         if role == PortRole::Client && for_grpc(&request) {
             return Box::pin(proxy.call(request, highest_seen_revision.clone()));

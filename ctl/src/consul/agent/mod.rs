@@ -3,7 +3,8 @@
 //!
 //! # Invariants
 //!
-//! - A request reaches a member with its own token or the default one, and with none of its other headers.
+//! - A request reaches a member with its own token or the default one, and with none of its other headers. The member
+//!   therefore cannot recognize a web page, so the agent refuses those itself.
 
 mod access;
 mod health;
@@ -14,6 +15,7 @@ use std::{convert::Infallible, io, rc::Rc, sync::Arc, time::Duration};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use conclave_consul::{EncodedTargets, for_agents::root_page};
+use conclave_net::sites::SitePolicy;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
@@ -141,6 +143,7 @@ async fn answer(machine: Rc<Machine>, peer: Peer, request: http::Request<Incomin
     let timed_out =
         |_| Refusal(StatusCode::REQUEST_TIMEOUT, format!("the request body took more than {BODY_TIMEOUT:?}"));
     let body = timeout(BODY_TIMEOUT, read_body(body)).await.map_err(timed_out)??;
+    SitePolicy::default().check(&parts).map_err(|refusal| Refusal(refusal.status(), refusal.to_string()))?;
 
     if parts.uri.path() == "/" {
         access::admit(&machine, peer, &parts)?;
