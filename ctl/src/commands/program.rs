@@ -17,6 +17,7 @@ use std::{
     path::PathBuf,
     pin::pin,
     process::{Command, ExitStatus},
+    time::Duration,
 };
 
 use rustix::{
@@ -41,6 +42,8 @@ use crate::{
 /// CPU limit, the process that sends the signal can wait some tenths of a second for its turn.
 pub(super) const SIGTERM_TTL_DIVISOR: u32 = 10;
 const SIGKILL_TTL_DIVISOR: u32 = 30;
+/// However short the TTL, a SIGTERM that is this late is no sign of a CPU limit.
+const ORDINARY_DELAY: Duration = Duration::from_millis(300);
 
 /// Fails if the program is missing or not executable, so that a worker finds out before it uses up a job or a run.
 pub(super) fn check_executable(argv: &[OsString]) -> Result<(), Failure> {
@@ -190,12 +193,20 @@ async fn stop_before_expiry(
     argv: &[OsString],
 ) -> Failure {
     tree.postpone_deadline(session.at_risk_from(holding, SIGKILL_TTL_DIVISOR));
-    tree.signal(Signal::TERM);
-    let has_ended = tokio::select! {
-        _ = tree.wait() => true,
-        () = session.at_risk(holding, SIGKILL_TTL_DIVISOR) => false,
-        // The session may recover, but the decision to stop stands.
-        () = sleep(session.ttl / SIGTERM_TTL_DIVISOR) => false,
+
+    // If this process had to wait for the CPU, its next turn will be as late. When that would put SIGKILL after the
+    // expiry, the program is killed in this turn.
+    let warning_time = session.ttl / SIGTERM_TTL_DIVISOR;
+    let delay = warning_time.saturating_sub(session.protected_for());
+    let is_late = delay > ORDINARY_DELAY.max(session.ttl / SIGKILL_TTL_DIVISOR);
+    let has_ended = !is_late && {
+        tree.signal(Signal::TERM);
+        tokio::select! {
+            _ = tree.wait() => true,
+            () = session.at_risk(holding, SIGKILL_TTL_DIVISOR) => false,
+            // The session may recover, but the decision to stop stands.
+            () = sleep(warning_time) => false,
+        }
     };
     match tree.kill().await {
         Ok(_) if has_ended && !tree.has_timed_out() => unprotected(argv, "stopped"),

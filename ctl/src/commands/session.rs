@@ -123,6 +123,10 @@ impl OpenSession {
         now + left
     }
 
+    pub(super) fn protected_for(&self) -> Duration {
+        self.session.protected_until().saturating_duration_since(Instant::now())
+    }
+
     /// Waits until the session is not close to expiry. Just after an outage, little protected time may be left, and a
     /// program that started then would get SIGTERM at once.
     async fn wait_until_protected(&self) {
