@@ -1,4 +1,6 @@
 //! Line-oriented input, which reads the same with CRLF or a byte order mark as without.
+//!
+//! Lines from the standard input and edited values can hold any bytes, so they are not decoded as text.
 
 pub(crate) const BOM: &[u8] = "\u{feff}".as_bytes();
 

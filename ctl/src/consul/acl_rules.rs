@@ -92,8 +92,6 @@ pub(crate) struct Rules {
 impl Rules {
     /// Adds the rules of a policy document in HCL or JSON.
     pub(crate) fn add(&mut self, source: &str) -> Result<(), String> {
-        // Skip a byte order mark.
-        let source = source.trim_start_matches('\u{feff}');
         let document: Value =
             if source.trim_start().starts_with('{') { json::parse(source)? } else { hcl::parse(source)? };
 
@@ -199,7 +197,7 @@ mod tests {
     #[test]
     fn the_most_specific_rule_decides_and_deny_wins_a_tie() -> Result<(), String> {
         let mut rules = Rules::default();
-        rules.add("\u{feff}key_prefix \"\" { policy = \"read\" }\r\nkey_prefix \"a/\" { policy = \"write\" }")?;
+        rules.add("key_prefix \"\" { policy = \"read\" }\r\nkey_prefix \"a/\" { policy = \"write\" }")?;
         rules.add(r#"key_prefix "a/s" { policy = "deny" } key "a/s" { policy = "read" } operator = "read""#)?;
         rules.add(r#"{"key_prefix": {"a/s": {"policy": "write"}}}"#)?;
 

@@ -255,15 +255,14 @@ fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 fn parse(file: &Path) -> Result<Value, String> {
-    let mut source = String::new();
-    let read = File::open(file).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_string(&mut source));
+    let mut bytes = Vec::new();
+    let read = File::open(file).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
     let length = read.map_err(|error| error.to_string())?;
     if length as u64 > MAX_FILE_BYTES {
         return Err(format!("the file has more than {MAX_FILE_BYTES} bytes"));
     }
 
-    let byte_order_mark = '\u{feff}';
-    let source = source.trim_start_matches(byte_order_mark);
+    let source = &conclave_wire::text::decode(&bytes).map_err(|error| error.to_string())?;
     // An empty file is not valid JSON, so it is read as HCL whatever its name.
     let is_named_json = file.extension().is_some_and(|suffix| suffix == "json") && !source.trim().is_empty();
     if is_named_json || source.trim_start().starts_with('{') { super::json::parse(source) } else { hcl::parse(source) }

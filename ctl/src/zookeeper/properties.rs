@@ -43,14 +43,7 @@ pub(crate) fn parse(file: &[u8]) -> Result<BTreeMap<String, String>, SyntaxError
 
 /// Java reads Latin-1, but editors save UTF-8, or UTF-16 with a byte order mark.
 fn decode(file: &[u8]) -> String {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&file.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-    match file {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        _ => str::from_utf8(file).map_or_else(|_| file.iter().copied().map(char::from).collect(), str::to_owned),
-    }
+    conclave_wire::text::decode(file).unwrap_or_else(|_| file.iter().copied().map(char::from).collect())
 }
 
 fn ends_with_escape(text: &str) -> bool {

@@ -87,7 +87,7 @@ fn read_rules(paths: &[PathBuf]) -> Result<Option<Rules>, Failure> {
     let mut rules = Rules::default();
     for path in paths {
         let added =
-            std::fs::read_to_string(path).map_err(|error| error.to_string()).and_then(|source| rules.add(&source));
+            conclave_wire::text::read(path).map_err(|error| error.to_string()).and_then(|source| rules.add(&source));
         added.map_err(|reason| Failure::new(code::INVALID_INPUT, format!("{}: {reason}", path.display())))?;
     }
     Ok((!paths.is_empty()).then_some(rules))

@@ -1,12 +1,6 @@
 //! `zookeeper config`: prints the flags that correspond to a `zoo.cfg`.
 
-use std::{
-    collections::BTreeMap,
-    fmt::Display,
-    fs::{self, File},
-    io::Read as _,
-    path::Path,
-};
+use std::{collections::BTreeMap, fmt::Display, fs::File, io::Read as _, path::Path};
 
 use serde_json::json;
 
@@ -32,7 +26,7 @@ pub(super) fn run(path: &Path, format: Format) -> Result<(), Failure> {
         settings.remove("version");
     }
 
-    let own_id = settings.get("dataDir").and_then(|dir| fs::read_to_string(Path::new(dir).join("myid")).ok());
+    let own_id = settings.get("dataDir").and_then(|dir| conclave_wire::text::read(Path::new(dir).join("myid")).ok());
     let translation = translate(settings, own_id.as_deref().map(str::trim));
     let Translation { flags, notes } = translation.map_err(|error| unusable(path, error))?;
     if format == Format::Json {

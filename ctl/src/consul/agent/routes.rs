@@ -121,8 +121,7 @@ impl Call {
     }
 
     fn json_body(&self) -> Result<Value, Refusal> {
-        let body = &self.request.body[..];
-        serde_json::from_slice(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body))
+        serde_json::from_slice(&self.request.body)
             .map_err(|error| Refusal::invalid(format!("Request decode failed: {error}")))
     }
 

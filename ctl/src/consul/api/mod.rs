@@ -4,7 +4,7 @@ mod forward;
 
 use std::{
     cell::Cell,
-    env, fs,
+    env,
     path::Path,
     time::{Duration, Instant},
 };
@@ -143,13 +143,12 @@ impl Api {
         let file = |name: &str| variable(name).map(|path| File::new(name, Path::new(&path)));
         let token =
             match variable("CONSUL_HTTP_TOKEN_FILE") {
-                Some(path) => Some(fs::read_to_string(&path).map_err(|error| {
+                Some(path) => Some(conclave_wire::text::read(&path).map_err(|error| {
                     Failure::bad_args(format!("cannot read CONSUL_HTTP_TOKEN_FILE {path}: {error}"))
                 })?),
                 None => variable("CONSUL_HTTP_TOKEN"),
             };
-        // U+FEFF is the byte order mark that some editors put at the start of a file.
-        let token = token.map(|token| token.trim_start_matches('\u{feff}').trim().to_owned());
+        let token = token.map(|token| token.trim().to_owned());
 
         let switch = |name: &str| variable(name).and_then(|value| boolean(&value));
         let prefers_tls = switch("CONSUL_HTTP_SSL") == Some(true);

@@ -2,7 +2,6 @@
 
 use std::{
     cell::{Cell, RefCell},
-    fs,
     path::Path,
 };
 
@@ -59,8 +58,8 @@ impl TokenSource {
 }
 
 fn read_token(path: &Path) -> Result<String, String> {
-    let content = fs::read_to_string(path).map_err(|error| error.to_string())?;
-    let token = content.trim_start_matches('\u{feff}').trim();
+    let content = conclave_wire::text::read(path).map_err(|error| error.to_string())?;
+    let token = content.trim();
     if token.is_empty() || token.contains(char::is_control) {
         return Err("expected one line with a token".to_owned());
     }
