@@ -24,6 +24,8 @@ pub struct Compaction {
 /// How much history automatic compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
+    /// As much as fits below the quota.
+    NearQuota,
     Periodic(Duration),
     Revisions(i64),
 }
@@ -48,6 +50,10 @@ fn auto_compaction(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Resu
     let number = text.parse::<i64>().ok().filter(|number| *number >= 0);
     if !matches!(mode.as_str(), "periodic" | "revision") {
         return Err(format!("unknown auto-compaction-mode {mode:?}"));
+    }
+
+    if text.is_empty() {
+        return Ok(Some(AutoCompaction::NearQuota));
     }
 
     let is_periodic = mode == "periodic";

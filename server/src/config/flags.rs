@@ -163,8 +163,8 @@ flags! {
         "strict-reconfig-check" Bool, "true", Works, "Reject membership changes that would cause a loss of quorum.";
         "pre-vote" Bool, "true", Works,
             "Use Raft pre-vote, so that a member returning from a partition does not disrupt the leader.";
-        "auto-compaction-retention" Text, "0", Works,
-            "History that automatic compaction keeps. A duration (30m), or a number of hours or revisions; 0 disables it.";
+        "auto-compaction-retention" Text, "", Works,
+            "History that automatic compaction keeps. A duration (30m), or a number of hours or revisions; 0 keeps all. If unset, the oldest history is compacted only near the quota, and five minutes always stay.";
         "auto-compaction-mode" Word(&["periodic", "revision"]), "periodic", Works,
             "Whether --auto-compaction-retention is a time or a number of revisions.";
         "v2-deprecation" Choice(&["not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"]),
@@ -307,8 +307,8 @@ flags! {
             "Maximum number of expired leases that the leader revokes per second. 0 means no limit.";
         "self-heal" Bool, "true", Works,
             "Exit when the local state is corrupt or differs from the majority, and fetch a snapshot at the next start.";
-        "auto-disarm-nospace" Bool, "false", Works,
-            "Disarm the NOSPACE alarm of the quota once an eighth of the quota has been free for 5 seconds. Set it on all voters.";
+        "auto-disarm-nospace" Bool, "true", Works,
+            "Disarm the NOSPACE alarm of the quota once an eighth of the quota has been free for 5 seconds.";
         "max-open-files" Number, "1024", Works, "Maximum number of store files kept open. 0 means no limit.";
         "api-threads" Number, "0", Works, "Number of threads that serve clients, at most 192. 0 means one per core.";
         "http2" Choice(&["own", "hyper", "tonic"]), "own", Works,

@@ -88,7 +88,7 @@ fn defaults_match_etcd() {
     assert_eq!(config.data_dir.to_str(), Some("default.etcd"));
     assert_eq!(config.listen_client[0].to_string(), "http://localhost:2379");
     assert_eq!(config.max_request_bytes, 1_572_864);
-    assert_eq!((config.quota_bytes, config.compaction.automatic), (2_147_483_648, None));
+    assert_eq!((config.quota_bytes, config.compaction.automatic), (2_147_483_648, Some(AutoCompaction::NearQuota)));
     assert_eq!(config.election_timeout, Duration::from_secs(1));
     assert_eq!(config.keepalive_interval, Some(Duration::from_secs(7200)));
     assert_eq!(config.initial_cluster.unwrap().keys().collect::<Vec<_>>(), ["default"]);
@@ -133,6 +133,7 @@ fn quota_and_compaction_flags_are_parsed() {
     assert_eq!(found("periodic", "2"), minutes(120));
     assert_eq!(found("periodic", "30m"), minutes(30));
     assert_eq!(found("revision", "1000"), Some(AutoCompaction::Revisions(1_000)));
+    assert_eq!(found("revision", ""), Some(AutoCompaction::NearQuota));
     for off in ["0", "0s"] {
         assert_eq!(found("periodic", off), None);
     }

@@ -127,7 +127,7 @@ pub(super) fn start(
     })?;
     if !config.front_ends.listen_consul.is_empty() && config.compaction.automatic.is_none() {
         tracing::warn!(
-            "Consul's clients never compact, so history will fill the quota; set --auto-compaction-retention"
+            "Consul's clients never compact, so history will fill the quota; remove --auto-compaction-retention=0"
         );
     }
     let dns_port = config.front_ends.listen_dns.iter().min_by_key(|url| url.is_loopback()).map(|url| url.port);

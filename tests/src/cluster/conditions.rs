@@ -117,12 +117,8 @@ impl Cluster {
         eventually("NOSPACE alarm", async || {
             let alarm = pb::AlarmRequest {
                 action: AlarmAction::Activate.into(),
-                member_id: self
-                    .status(self.voter_besides(self.subject()))
-                    .await?
-                    .header
-                    .context("missing header")?
-                    .member_id,
+                // An alarm that names a member would end when that member restarts with enough space.
+                member_id: 0,
                 alarm: pb::AlarmType::Nospace.into(),
             };
             self.client(self.subject()).await?.maintenance.alarm(alarm).await?;

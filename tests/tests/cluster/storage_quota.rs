@@ -1,5 +1,5 @@
-//! The cluster's storage quota overrides every member's flag, and stays with the data. On request, its alarm ends once
-//! space has returned.
+//! The cluster's storage quota overrides every member's flag, and stays with the data. Its alarm ends once space has
+//! returned.
 
 use anyhow::{Result, bail, ensure};
 use conclave_client::{Client, Keys};
@@ -16,8 +16,7 @@ use conclave_tests::{
 use conclave_wire::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 use conclave_zookeeper::codec::Opcode;
 
-const SELF_DISARMING: [&str; 3] =
-    ["--quota-backend-bytes=4194304", "--auto-disarm-nospace", "--auto-compaction-retention=3s"];
+const SELF_DISARMING: [&str; 2] = ["--quota-backend-bytes=4194304", "--auto-compaction-retention=3s"];
 /// Sixteen of these fill the quota, which even a busy machine does between two compactions.
 const VALUE_BYTES: usize = 256 << 10;
 const MAX_WRITES: usize = 200;
@@ -137,7 +136,7 @@ async fn the_leader_disarms_for_a_stopped_member_and_keeps_other_alarms() -> Res
 
 #[tokio::test]
 async fn deleting_znodes_ends_the_alarm() -> Result<()> {
-    let (server, address) = start_member(&SELF_DISARMING[..2]).await?;
+    let (server, address) = start_member(&SELF_DISARMING[..1]).await?;
     let mut session = Session::open(address).await?;
     let mut created = 0;
     while created < MAX_WRITES && session.call(&request::create(&format!("/{created}"), &noise(), 0)).await?.code == 0 {

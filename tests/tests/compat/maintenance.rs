@@ -244,8 +244,8 @@ async fn free_space(client: &mut Client, each: &mut [Client]) -> Result<()> {
 #[tokio::test]
 async fn etcds_procedure_recovers_from_a_full_quota() -> Result<()> {
     const QUOTA: &str = "--quota-backend-bytes=25165824";
-    let options = Options { flags: vec![QUOTA.to_owned()], ..Options::default() };
-    for kind in [Kind::Etcd, Kind::Conclave] {
+    for (kind, flags) in [(Kind::Etcd, &[QUOTA][..]), (Kind::Conclave, &[QUOTA, "--auto-disarm-nospace=false"])] {
+        let options = Options { flags: flags.iter().map(ToString::to_string).collect(), ..Options::default() };
         let server = Server::start(kind, &options)?;
         let mut client = Client::connect(&server.url()).await?;
         let first = fill(&mut client, 0).await?;
@@ -284,7 +284,7 @@ async fn a_full_member_stops_all_writes_until_space_is_freed() -> Result<()> {
         kind: Kind::Conclave,
         size: 3,
         seed: 11,
-        flags: vec!["--quota-backend-bytes=16777216".to_owned()],
+        flags: vec!["--quota-backend-bytes=16777216".to_owned(), "--auto-disarm-nospace=false".to_owned()],
         dir: None,
         addresses: Vec::new(),
     };

@@ -23,7 +23,7 @@ pub(super) fn history(report: &ClusterReport) -> Vec<Finding> {
         "compaction",
         Severity::Warning,
         format!("revision {old}, from {} changes ago, is still readable: history is not being compacted", newest - old),
-        "the store grows with every write until it reaches its quota",
+        "the store grows with every write until it nears its quota, or with --auto-compaction-retention=0 until writes stop",
         needing_quorum(
             report,
             format!("run `conclavectl compaction {newest}`, and start members with --auto-compaction-retention=1h"),

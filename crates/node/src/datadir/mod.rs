@@ -5,6 +5,7 @@
 //! DATA/known-peers the recorded incarnation of each other member
 //! DATA/*.copy      copies of those two files, in case one is corrupted
 //! DATA/members     peer addresses, in case the state is lost
+//! DATA/history-ages the ages of recent revisions, once the store has come near its quota
 //! DATA/unfinished  marks an offline operation in progress, which prevents start-up
 //! DATA/log/        the Raft log, or a link to it under `--wal-dir` (`log_link`)
 //! DATA/kv/         the store
@@ -44,6 +45,7 @@ mod addresses;
 mod conversion;
 mod discard;
 pub mod etcd;
+mod history_ages;
 mod identity;
 mod known;
 mod log_link;
@@ -73,6 +75,7 @@ pub use addresses::{save_members, saved_members};
 pub use building::RestoreDir;
 pub use conversion::{Conversion, ConversionSource};
 pub use discard::discard_unstarted_member;
+pub use history_ages::{RevisionAge, save_ages, saved_ages};
 pub(crate) use identity::DirectoryFormat;
 pub use identity::{FORMAT, Identity, IdentityError, read_identity, write_identity};
 pub use known::{CONVERSION_ATTEMPT, Cohort, KnownPeers};

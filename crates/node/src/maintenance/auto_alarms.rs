@@ -8,7 +8,7 @@
 //! - It clears an alarm that names a removed member or a member without a vote, because the voters do not depend on
 //!   those.
 //!
-//! With `--auto-disarm-nospace`, every member also calls `clear_quota_alarm`, whose rules are in `quota_alarms`.
+//! Unless `--auto-disarm-nospace` is false, every member also calls `clear_quota_alarm`, whose rules are in `quota_alarms`.
 
 use bytes::Bytes;
 use conclave_replica::{
@@ -32,8 +32,8 @@ use prost::Message as _;
 use super::quota_alarms::ActiveAlarm;
 use crate::{handle::Handle, runtime::shared::Shared, stages::raft::RaftStage};
 
-/// How long an alarm that names a learner or read replica lasts. Only an administrator or a member of version 0.1 raises
-/// one. The delay lets the named member see it and verify its data.
+/// How long an alarm that names a learner or read replica lasts. An administrator can raise one, and old data can
+/// hold one. The delay lets the named member see it and verify its data.
 const NON_VOTER_ALARM_MS: u64 = 1_000;
 
 /// The command that clears an alarm, and its caller. Only root may clear alarms while authentication is enabled.

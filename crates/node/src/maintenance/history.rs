@@ -110,7 +110,9 @@ impl ReclaimWork {
     }
 
     fn begin(&mut self, chunks: Vec<CompactionRange>, floor: Revision) {
-        let revisions = u64::try_from(floor.0.saturating_sub(self.from.0)).unwrap_or(0);
+        // A restore skips revisions, which need no pause. Each real one has at least a byte in the chunks.
+        let bytes = chunks.iter().map(|chunk| chunk.bytes).sum();
+        let revisions = u64::try_from(floor.0.saturating_sub(self.from.0)).unwrap_or(0).min(bytes);
         self.pause = self.pause_settings.pause(revisions, chunks.len());
         self.ranges = chunks;
         self.from = floor;
@@ -210,5 +212,8 @@ mod tests {
         // There is no pause when the space is needed.
         work.step(&engine, &Throttle::default(), now + pause, true);
         assert_eq!(work.next_delay(now + pause), None);
+
+        work.begin(engine.compaction_ranges(), Revision(1 << 42));
+        assert!(work.pause < Duration::from_secs(600), "revisions that a restore skipped cause no pause");
     }
 }

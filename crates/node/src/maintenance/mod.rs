@@ -13,5 +13,6 @@ pub(crate) mod findings;
 pub mod history;
 pub mod integrity;
 pub(crate) mod quota_alarms;
+pub(crate) mod quota_compactor;
 pub(crate) mod scrub;
 pub mod space;

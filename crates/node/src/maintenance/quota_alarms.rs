@@ -47,7 +47,7 @@ pub(crate) struct QuotaAlarms {
     /// The time and cost of the latest refusal.
     last_refusal: Option<(u64, u64)>,
     /// Whether an earlier poll has seen all alarms from before this member's start.
-    knows_earlier_alarms: bool,
+    pub(crate) knows_earlier_alarms: bool,
 }
 
 impl QuotaAlarms {

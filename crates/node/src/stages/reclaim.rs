@@ -16,6 +16,7 @@
 //! - When the quota is *tight* (nearly used up), it rewrites the parts of the store that hold enough garbage. It
 //!   rewrites the whole store on `Defragment`, and when the quota is exhausted. This runs in chunks, interleaved with
 //!   the other work.
+//! - It has the oldest history compacted if removing the garbage leaves too little space (`quota_compactor`).
 //!
 //! The thread drops history without waiting for historical reads or lagging watchers. Those readers detect the loss
 //! themselves, by checking the compacted revision before and after reading.
@@ -36,7 +37,10 @@ use conclave_storage::{
 
 use super::log::TruncationIndex;
 use crate::{
-    maintenance::history::{ReclaimThrottle, ReclaimWork},
+    maintenance::{
+        history::{ReclaimThrottle, ReclaimWork},
+        quota_compactor::QuotaCompactor,
+    },
     runtime::shared::Shared,
 };
 
@@ -81,6 +85,8 @@ pub(crate) struct Reclaim<Io: LogIo> {
     /// Whether many leases were about to expire at the last poll.
     mass_expiry_is_due: bool,
     rewrite: Rewrite,
+    /// `None` if the member has a retention flag.
+    quota_compactor: Option<QuotaCompactor>,
 }
 
 struct ReleaseProgress {
@@ -141,6 +147,7 @@ impl<Io: LogIo> Reclaim<Io> {
         truncate_below: Arc<TruncationIndex>,
         keep: KeepLog,
         throttle: ReclaimThrottle,
+        quota_compactor: Option<QuotaCompactor>,
     ) -> Self {
         Self {
             history_rewrite: ReclaimWork::new(&engine, throttle),
@@ -158,6 +165,7 @@ impl<Io: LogIo> Reclaim<Io> {
             is_low_on_space: false,
             mass_expiry_is_due: false,
             rewrite: Rewrite::default(),
+            quota_compactor,
         }
     }
 
@@ -198,6 +206,9 @@ impl<Io: LogIo> Reclaim<Io> {
             self.flush_wanted_since.get_or_insert(now);
         }
 
+        if let Some(compactor) = &mut self.quota_compactor {
+            compactor.observe(&self.shared);
+        }
         self.observe_release(now);
         let new_conditions = self.observe_conditions();
         if self.is_flush_due(now, new_conditions) {
@@ -207,8 +218,9 @@ impl<Io: LogIo> Reclaim<Io> {
             self.shared.stats.flushes.record(self.shared.host.now() - started);
         }
 
-        // After a revision bump, the pauses for a billion revisions would keep a caller waiting for hours.
-        let hurry = self.awaited > signal.reclaimed || self.is_low_on_space || self.shared.quota.is_tight();
+        let lacks_space = self.quota_compactor.is_some() && self.shared.quota.bytes_to_free().is_some();
+        let hurry =
+            self.awaited > signal.reclaimed || self.is_low_on_space || self.shared.quota.is_tight() || lacks_space;
         self.history_rewrite.step(&self.engine, &self.shared.throttle, self.shared.host.now(), hurry);
         // The engine flushes by itself too, when its buffers are full.
         self.drop_flushed_data();
@@ -279,17 +291,38 @@ impl<Io: LogIo> Reclaim<Io> {
             return;
         }
 
+        let needs_compaction = self.needs_compaction();
         let quota = &self.shared.quota;
         let is_idle = self.rewrite.in_progress.is_none() && self.rewrite.requested == self.rewrite.done;
-        if is_idle && !quota.is_tight() {
+        if is_idle && !quota.is_tight() && !needs_compaction {
             self.rewrite.smallest_size = 0;
             return;
         }
 
         let size = self.engine.logical_bytes();
         quota.set_measured(size);
+        let has_removed_garbage = self.rewrite.in_progress.is_some() && !self.rewrite.has_new_compaction;
         self.finish_rewrite(size);
         self.begin_rewrite_if_due(size);
+
+        // History goes only if the store still lacks space without its garbage. A full disk allows no rewrite.
+        if needs_compaction && let Some(compactor) = &mut self.quota_compactor {
+            if has_removed_garbage || self.is_low_on_space {
+                compactor.propose(&self.shared);
+            } else if self.rewrite.in_progress.is_none() {
+                self.begin_rewrite(RewriteScope::RangesWithGarbage);
+            }
+        }
+    }
+
+    /// Returns whether history should be compacted for the quota. That is unknown until the space of the last
+    /// compaction has returned, which a backup can delay.
+    fn needs_compaction(&mut self) -> bool {
+        let Some(compactor) = &mut self.quota_compactor else { return false };
+        let view = self.shared.published.load_full();
+        let is_reclaimed =
+            self.dropped >= view.position.compacted && self.release.is_none() && !self.history_rewrite.has_chunks();
+        is_reclaimed && compactor.is_due(&self.shared, &view)
     }
 
     /// Ends the running rewrite, if any. All its chunks are done, and have left the store with `size` bytes.

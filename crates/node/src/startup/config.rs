@@ -97,6 +97,8 @@ pub struct NodeConfig {
     /// Whether to clear a NOSPACE alarm for the quota once space has returned.
     pub auto_disarm_nospace: bool,
     pub auto_compaction: Option<AutoCompaction>,
+    /// Whether to compact the oldest history when the store nears its quota.
+    pub compacts_near_quota: bool,
     /// How often the leader checks whether a downgrade is complete. 0 disables the check.
     pub downgrade_check_ms: u64,
     pub elections: Elections,
@@ -141,6 +143,7 @@ impl NodeConfig {
             quota_bytes: None,
             auto_disarm_nospace: false,
             auto_compaction: None,
+            compacts_near_quota: false,
             downgrade_check_ms: 5_000,
             elections: Elections { early: true, pre_vote: true },
             slow_apply_ms: 100,

@@ -62,6 +62,8 @@ pub struct Quota {
     excess: AtomicU64,
     /// The largest cost of a request that was refused since [`Quota::take_refused_cost`], or 0.
     refused_cost: AtomicU64,
+    /// The largest cost of a refused request for which no compaction has freed enough yet, or 0.
+    unmet_cost: AtomicU64,
 }
 
 impl Quota {
@@ -76,6 +78,7 @@ impl Quota {
             compacting_znode_bytes: AtomicU64::new(0),
             excess: AtomicU64::new(0),
             refused_cost: AtomicU64::new(0),
+            unmet_cost: AtomicU64::new(0),
         }
     }
 
@@ -197,6 +200,7 @@ impl Quota {
     /// Records that a request of this cost was refused, which raises the alarm.
     pub fn record_refusal(&self, cost: u64) {
         self.refused_cost.fetch_max(cost, Relaxed);
+        self.unmet_cost.fetch_max(cost, Relaxed);
     }
 
     /// Returns the largest cost that was refused since the last call, if any was.
@@ -212,6 +216,20 @@ impl Quota {
         // Without an upper bound, one request that can never fit would stop all others for good.
         let needed = refused_cost.clamp(limit / TIGHT_DIVISOR, limit / 2);
         self.measured.load(Relaxed) < limit - needed
+    }
+
+    /// Returns how many bytes of history a compaction should free, or `None` if the store has enough space.
+    ///
+    /// That is so while a quarter of the quota is free, and the refused requests would fit. A compaction aims
+    /// for a twelfth more, so that the next one is not due at once.
+    pub fn bytes_to_free(&self) -> Option<u64> {
+        let (limit, size) = (self.limit()?, self.measured()?);
+        let needed = self.unmet_cost.load(Relaxed).clamp(limit / 4, limit / 2);
+        if size < limit - needed {
+            self.unmet_cost.store(0, Relaxed);
+            return None;
+        }
+        Some(size - (limit - needed) + limit / 12)
     }
 
     /// Estimates the store's size. Returns [`UNMEASURED`] before the first measurement.
@@ -284,6 +302,21 @@ mod tests {
         };
         assert!(quota.admits_while_reclaiming(1, outdated_size));
         assert!(quota.admits_while_reclaiming(1, || 700));
+    }
+
+    #[test]
+    fn history_has_to_go_above_three_quarters_or_for_a_refused_request() {
+        let quota = Quota::new(Some(1_200));
+        let to_free_at = |size| {
+            quota.set_measured(size);
+            quota.bytes_to_free()
+        };
+        assert_eq!([899, 900, 1_500].map(to_free_at), [None, Some(100), Some(700)]);
+
+        quota.record_refusal(500);
+        assert_eq!([800, 699, 800].map(to_free_at), [Some(200), None, None]);
+        quota.set_cluster_limit(NonZeroI64::new(-1));
+        assert_eq!(to_free_at(1_500), None);
     }
 
     #[test]

@@ -7,14 +7,16 @@
 //! longer readable and are stripped when the compaction is applied. Otherwise, deleting everything in one revision and
 //! compacting there would free nothing until the next compaction.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use conclave_storage::{
-    engine::{Batch, Family, Key, Read},
+    engine::{Batch, Family, Key, Read, View},
     types::{Revision, Sub},
 };
 
 use super::{
-    Position,
+    Position, feed,
     value::{Record, corrupt},
 };
 use crate::error::Error;
@@ -22,6 +24,10 @@ use crate::error::Error;
 /// Maximum number of changes processed per step.
 const STEP_CHANGES: usize = 1_000;
 const STEP_BYTES: usize = 1 << 20;
+/// Bytes of history that one call of [`Savings::extend`] reads, which takes about a second.
+const ESTIMATE_BYTES: usize = 256 << 20;
+/// The approximate size of a stored version without its key and value.
+const VERSION_OVERHEAD_BYTES: usize = 32;
 
 /// Returns the position after a compaction at `revision`. Follows etcd in the order of checks, and in accepting 0 once
 /// if the store was never compacted.
@@ -65,4 +71,41 @@ pub fn forget_replaced(batch: &mut Batch, compacted: Revision, first: Sub) -> Op
         batch.put(&Key::Log { revision: compacted, sub }, encoded);
     }
     next
+}
+
+/// An estimate of the bytes that a compaction at `revision` would free: the versions that were replaced or deleted up
+/// to there, before compression.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Savings {
+    pub revision: Revision,
+    pub bytes: u64,
+}
+
+impl Savings {
+    /// The savings of a compaction that goes no further than the last one.
+    #[must_use]
+    pub fn none(compacted: Revision) -> Self {
+        Self { revision: compacted.max(Revision::FIRST), bytes: 0 }
+    }
+
+    /// Adds later revisions, up to `last`, until `wanted_bytes` are reached. Ends early in a long history, and the next
+    /// call continues there.
+    ///
+    /// # Errors
+    /// `Compacted` if the history was dropped meanwhile.
+    pub fn extend(&mut self, view: &View, last: Revision, wanted_bytes: u64) -> Result<(), Error> {
+        let mut read_bytes = 0;
+        feed::sweep(view, self.revision.next(), last, &mut |revision, _, encoded| {
+            if revision > self.revision && (self.bytes >= wanted_bytes || read_bytes >= ESTIMATE_BYTES) {
+                return ControlFlow::Break(());
+            }
+
+            let Record { key, before, .. } = Record::decode(encoded);
+            self.bytes += before.map_or(0, |before| key.len() + before.value.len() + VERSION_OVERHEAD_BYTES) as u64;
+            self.revision = revision;
+            read_bytes += encoded.len();
+            ControlFlow::Continue(())
+        })?;
+        Ok(())
+    }
 }

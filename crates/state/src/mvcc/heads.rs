@@ -12,7 +12,7 @@
 //! - A head may be missing, but is never outdated. It is written and deleted in the same batch as its key.
 //! - Heads are used for a whole bucket of the count index or not at all. If there are as many heads as the bucket has
 //!   keys, none is missing. Otherwise the reader stays with `cur`.
-//! - Heads are not replicated, and apply never reads them. A store from a snapshot or an older version starts with none,
+//! - Heads are not replicated, and apply never reads them. A store from a snapshot, or one that predates them, has none,
 //!   and [`Backfill`] adds them once a reader has missed one.
 
 use std::{collections::VecDeque, ops::Range};

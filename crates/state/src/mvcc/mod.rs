@@ -103,7 +103,7 @@ pub mod tests;
 
 pub use browse::{Browse, KeyInfo, browse, count_in, last_deletion};
 pub use change::{Change, Changes, Deleted, Kind};
-pub use compact::{compact, forget_replaced};
+pub use compact::{Savings, compact, forget_replaced};
 pub use count::count_all;
 pub use deleted::{deletion_of_key, visit_deleted};
 pub use effort::Effort;

@@ -87,12 +87,14 @@ pub(crate) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
         // A negative quota means unlimited.
         quota_bytes: u64::try_from(config.quota_bytes).ok(),
         auto_disarm_nospace: config.compaction.auto_disarm_nospace,
-        auto_compaction: config.compaction.automatic.map(|mode| match mode {
+        auto_compaction: config.compaction.automatic.and_then(|mode| match mode {
+            config::AutoCompaction::NearQuota => None,
             config::AutoCompaction::Periodic(retention) => {
-                AutoCompaction::Periodic { retention_ms: milliseconds(retention) }
+                Some(AutoCompaction::Periodic { retention_ms: milliseconds(retention) })
             }
-            config::AutoCompaction::Revisions(retention) => AutoCompaction::Revisions { retention },
+            config::AutoCompaction::Revisions(retention) => Some(AutoCompaction::Revisions { retention }),
         }),
+        compacts_near_quota: config.compaction.automatic == Some(config::AutoCompaction::NearQuota),
         token_ttl_ms: milliseconds(config.token_ttl),
         downgrade_check_ms: milliseconds(config.downgrade_check),
         elections: Elections { early: config.early_election, pre_vote: config.pre_vote },

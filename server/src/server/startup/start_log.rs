@@ -33,6 +33,7 @@ pub(crate) fn begin(config: &Config) {
 fn settings(config: &Config) {
     let (mode, retention) = match config.compaction.automatic {
         None => ("periodic", "0s".to_owned()),
+        Some(AutoCompaction::NearQuota) => ("periodic", "until near the quota".to_owned()),
         Some(AutoCompaction::Periodic(time)) => ("periodic", format!("{time:?}")),
         Some(AutoCompaction::Revisions(count)) => ("revision", count.to_string()),
     };
