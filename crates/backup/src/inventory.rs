@@ -107,7 +107,7 @@ impl History {
         backup.lineage.iter().any(|fingerprint| self.lineage.contains(fingerprint))
     }
 
-    /// Whether the cluster ID and the lineage allow `backup` to belong here. Older releases record no lineage.
+    /// Whether the cluster ID and the lineage allow `backup` to belong here. A manifest may lack the lineage.
     fn may_include(&self, backup: &Manifest) -> bool {
         let is_lineage_unknown = self.lineage.is_empty() || backup.lineage.is_empty();
         self.newest().cluster == backup.cluster && (is_lineage_unknown || self.shares_lineage(backup))

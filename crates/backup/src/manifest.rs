@@ -31,7 +31,7 @@ pub struct Manifest {
     pub index: u64,
     pub term: u64,
     pub keys: u64,
-    /// The numbers of leases, znodes and other records. Release 0.1.0 does not record them.
+    /// The numbers of leases, znodes and other records. A manifest may lack them.
     #[serde(flatten)]
     pub counts: Option<Counts>,
     pub archive: SnapshotInfo,

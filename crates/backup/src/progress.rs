@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use super::{BackupError, Increment, Manifest, status_port};
 
-/// A variable rather than a flag, because the operator also sets it for older images.
+/// The variable with the port on which the operator asks for the progress.
 const STATUS_PORT: &str = "CONCLAVE_BACKUP_STATUS_PORT";
 
 #[derive(Default)]

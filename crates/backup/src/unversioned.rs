@@ -65,7 +65,7 @@ impl Inventory {
     async fn examine(&self, location: &Location, backup: &Manifest) -> Result<Unversioned, BackupError> {
         let mut found = Unversioned::of_counts(match backup.counts {
             Some(counts) => counts,
-            // Manifests of release 0.1.0 have no counts, so download the snapshot and count its records.
+            // This manifest has no counts, so download the snapshot and count its records.
             None => read(location, backup, |_, _| Ok::<_, BackupError>(())).await?,
         });
 

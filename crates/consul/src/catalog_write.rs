@@ -161,7 +161,7 @@ impl Writer<'_> {
                 return Err(change_denied(instance));
             }
             let write = Write { key: instance.key(), change: change.clone() };
-            let planned = access.registry().plan(access.handle(), &access.handle().read_view(), &write).await;
+            let planned = access.registry().plan(&access.handle().read_view(), &write).await;
             ignore_not_found(planned.map(drop).map_err(Status::from))?;
         }
 

@@ -1,11 +1,10 @@
-//! Detects that an older release has written to the store, which leaves the index [`Family::Heads`] outdated.
+//! Detects a store that was written without updating the index [`Family::Heads`].
 //!
 //! That index holds copies of the current records without their long values. It lives in RocksDB's default column
-//! family, which older releases open but never update. After a downgrade and a new upgrade, it could thus list deleted
-//! keys.
+//! family. In a store that went through a rollback to a program without the index, it could list deleted keys.
 //!
 //! While the index is in use, each batch that writes the applied position also copies it into the index, as a *stamp*.
-//! An older release advances the position and leaves the stamp as it was. When the store is opened, [`is_current`]
+//! Any other write advances the position and leaves the stamp as it was. When the store is opened, [`is_current`]
 //! compares the two, and [`discard`] deletes the index if they differ.
 
 use conclave_storage::engine::{Family, Key, MetaKey};
@@ -22,7 +21,7 @@ pub(crate) fn is_current(families: &Families) -> Result<bool, rocksdb::Error> {
     let Some(stamp) = get(Family::Heads, STAMP_KEY)? else { return Ok(false) };
     let applied = get(Family::Meta, &Key::Meta(MetaKey::Applied).encode())?;
     // The first batches of a large entry change keys without advancing the position. If an entry is partly
-    // applied, an older release may therefore have changed keys although the stamp still matches.
+    // applied, keys may therefore have changed without the index although the stamp still matches.
     let is_within_entry = get(Family::Meta, &Key::Meta(MetaKey::Resume).encode())?.is_some();
     Ok(applied == Some(stamp) && !is_within_entry)
 }

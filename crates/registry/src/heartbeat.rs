@@ -16,7 +16,7 @@
 //! - Both exist. A change is in progress.
 //! - Neither exists. The check may be critical or removed.
 //!
-//! This holds from feature level 4 ([`NODES_LEVEL`]) on. Older members change a status without changing its lease.
+//! This holds from feature level 4 ([`NODES_LEVEL`]) on. In data of a lower level, a check can have either lease.
 
 use std::time::Duration;
 

@@ -5,20 +5,16 @@
 //!
 //! A *node* is a machine that instances run on, as in Consul. Its *record* holds its own address and checks, and is
 //! stored like an instance.
-//!
-//! A *feature level* numbers the stored formats that all members of a cluster support.
 
 use std::{borrow::Cow, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Alias, Host, InstanceKey, NODES, keys,
+    Alias, Host, InstanceKey, NODES,
     probe::{Probe, ProbeOptions},
 };
 
-/// A member at feature level 3 rejects every change to an instance that has more checks.
-const MAX_CHECKS_AT_LEVEL_3: usize = 16;
 /// The length of a node's ID.
 pub const UUID_BYTES: usize = 36;
 
@@ -199,17 +195,6 @@ impl Instance {
         (&self.host, self.port, &self.zone, self.weight) == (&other.host, other.port, &other.zone, other.weight)
             && (&self.node, self.warning_weight) == (&other.node, other.warning_weight)
             && (&self.tags, &self.meta, &self.consul) == (&other.tags, &other.meta, &other.consul)
-    }
-
-    /// Whether a member at feature level 3 would skip or misread the registration.
-    pub(crate) fn needs_level_4(&self) -> bool {
-        !keys::is_plain_record_name(&self.service)
-            || self.checks.len() > MAX_CHECKS_AT_LEVEL_3
-            || self.checks.iter().any(|check| match &check.kind {
-                CheckKind::Reported { .. } | CheckKind::Alias(_) => true,
-                CheckKind::Probe(spec) => spec.options.need_level_4() || matches!(spec.probe, Probe::H2Ping { .. }),
-                CheckKind::Ttl { .. } | CheckKind::Record => false,
-            })
     }
 
     /// The instance's share of traffic in its current state.

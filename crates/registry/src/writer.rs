@@ -18,10 +18,8 @@ use crate::{
     transaction::Transaction,
 };
 
-/// The feature level of nodes, of essential writes, and of the registrations that older members would misread.
+/// The [feature level](conclave_state::version) of nodes and of essential writes.
 pub const NODES_LEVEL: u32 = 4;
-/// The feature level that any registration needs. A leader of an older level would not run the health checks.
-const REQUIRED_LEVEL: u32 = 3;
 /// How often a write is attempted while concurrent changes conflict with it.
 const MAX_ATTEMPTS: usize = 32;
 
@@ -52,13 +50,6 @@ impl Registry {
         write: &Write,
         authorize: &dyn Fn(&ReadView) -> Result<(), Error>,
     ) -> Result<Revision, RegistryError> {
-        if matches!(write.change, Change::Register { .. }) && !handle.has_level(REQUIRED_LEVEL).await {
-            let reason = format!(
-                "the service registry needs feature level {REQUIRED_LEVEL}; start and upgrade all members first"
-            );
-            return Err(RegistryError::Rejected(reason));
-        }
-
         // A commit waits for apply, and the instance's lease could expire while apply is slow. So a heartbeat also
         // renews the lease directly. If the check's status is unchanged, that renewal completes the write.
         tokio::select! {
@@ -96,7 +87,7 @@ impl Registry {
     ///
     /// # Errors
     /// Fails if the change does not fit the instance, this member's settings or the registry's limits.
-    pub async fn plan(&self, handle: &Handle, view: &ReadView, write: &Write) -> Result<Transition, RegistryError> {
+    pub async fn plan(&self, view: &ReadView, write: &Write) -> Result<Transition, RegistryError> {
         let Write { key, change } = write;
         // Reject probes of forbidden targets, which include this machine and the cluster's own ports. This comes
         // first, so that `conclavectl` can test a target without registering an instance.
@@ -112,9 +103,6 @@ impl Registry {
         };
 
         if matches!(change, Change::Register { .. } | Change::AddCheck(_)) {
-            if next.needs_level_4() && !handle.has_level(NODES_LEVEL).await {
-                return Err(Error::UpgradeNotFinalized.into());
-            }
             let totals = self.catalog_at(view.position.revision).await?.totals();
             self.check_limits(totals, current.as_ref(), &next)?;
             next.node_record = store::node_of(view, &next);
@@ -132,7 +120,7 @@ impl Registry {
         started: Instant,
     ) -> Result<Revision, RegistryError> {
         let Write { key, change } = write;
-        let Transition { current, mut next } = self.plan(handle, view, write).await?;
+        let Transition { current, mut next } = self.plan(view, write).await?;
         let current = current.as_ref();
         if let (Change::Heartbeat { .. }, Some(current), Some(next)) = (change, current, &mut next) {
             // Storing the output text of every heartbeat would keep waking the service's watchers.

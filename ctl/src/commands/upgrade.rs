@@ -5,7 +5,7 @@ use conclave_wire::conclave::admin::v1::{self as admin, admin_client::AdminClien
 use super::{cluster, rpc};
 use crate::{
     cli::{Globals, Upgrade},
-    client::{Client, Fault, Repeat},
+    client::{Client, Repeat},
     failure::Failure,
     print::emit,
 };
@@ -15,13 +15,7 @@ pub(super) async fn run(globals: &Globals, command: Upgrade) -> Result<(), Failu
     let invocation = cluster::invocation(globals)?;
 
     let request = admin::FinalizeUpgradeRequest { voters_only };
-    let response = match rpc!(invocation.client(), Repeat::Yes, AdminClient.finalize_upgrade, request) {
-        Err(Fault::Status(status)) if status.code() == tonic::Code::Unimplemented => {
-            let failure = Failure::from(Fault::Status(status));
-            return Err(failure.hint("This member runs an earlier version. Upgrade every member first."));
-        }
-        response => response?,
-    };
+    let response = rpc!(invocation.client(), Repeat::Yes, AdminClient.finalize_upgrade, request)?;
 
     let admin::FinalizeUpgradeResponse { previous_level, level, .. } = response;
     let text = if previous_level == level {

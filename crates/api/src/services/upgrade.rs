@@ -1,8 +1,7 @@
 //! Admin.FinalizeUpgrade: raises the feature level, which ends the time in which members can be rolled back.
 //!
-//! The *feature level* numbers the formats of the log and the store. Each member publishes the highest level that it
-//! supports, which for this release is [`LEVEL`]. The handler checks that the members support that level, and then
-//! proposes it as the cluster's.
+//! The handler checks that the members support this program's [feature level](conclave_state::version), [`LEVEL`],
+//! and then proposes it as the cluster's.
 
 use std::time::Duration;
 

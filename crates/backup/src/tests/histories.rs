@@ -198,7 +198,7 @@ fn advice_names_the_requested_point_and_every_history() {
 
 #[test]
 fn a_rollback_stays_visible_after_pruning() {
-    // Manifests of the first release, and disks that were reverted to a volume snapshot.
+    // Manifests without a lineage, and disks that were reverted to a volume snapshot.
     for lineage in ["", "a"] {
         let mut location = Location::default();
         location.backup(lineage, 5, Some(1));

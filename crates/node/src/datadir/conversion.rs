@@ -30,7 +30,7 @@ pub(super) const FILE: Sealed = Sealed {
     max_bytes: 4096,
 };
 
-/// A conversion that has begun or finished. Version 0.1.0 knows only the first two fields.
+/// A conversion that has begun or finished. A stored record may have only the first two fields.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Conversion {
     /// Hash of the start of etcd's database. It covers the meta pages, which every commit changes.

@@ -86,7 +86,7 @@ pub(super) fn resolve(path: &Path) -> PathBuf {
     path.ancestors().find_map(resolve_from).unwrap_or(path)
 }
 
-/// Moves a Raft log that version 0.1.0 put under `member` to its usual place. Returns whether there was one.
+/// Moves a Raft log that lies under `member` to its usual place. Returns whether there was one.
 ///
 /// In that layout, [`LOG`] is a symbolic link into `member`. A directory cannot be renamed over a link, so the log
 /// first moves to [`LOG_MOVED`], then the link is deleted, and then the log takes the link's name.

@@ -3,7 +3,7 @@
 //! The format number covers the whole data directory and is read first, so that an older version stops before it
 //! misreads a newer layout.
 //!
-//! A directory starts in format 1, which older versions can open. It is *raised* to format 2 when the store first needs
+//! A directory starts in format 1. It is *raised* to format 2 when the store first needs
 //! an optional column family. The store requests that through its [`FormatGuard`].
 
 use std::{

@@ -1,7 +1,7 @@
 //! Builds log entries from commands.
 //!
-//! The *feature level* says which behaviour all members support. An entry's `required_level` also selects how apply
-//! treats it, so that all members make the same choice.
+//! An entry names the [feature level](conclave_state::version) that it requires. That also selects how apply treats
+//! it, so that all members make the same choice.
 
 use bytes::Bytes;
 use conclave_replica::raft::request::RequestToken;

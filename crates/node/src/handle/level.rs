@@ -1,8 +1,7 @@
-//! Tells request handlers which feature level the cluster has agreed on.
+//! Tells request handlers which [feature level](conclave_state::version) the cluster has agreed on.
 //!
-//! The *feature level* says which commands and formats all members understand. An upgrade is *finalized* once the
-//! cluster has agreed on a level that it does not reach by itself. Every proposal needs the level, so the handle caches it.
-//! The level never decreases, so the store is read again only if the cached value is too low.
+//! Every proposal needs the level, so the handle caches it. The level never decreases, so the store is read again only
+//! if the cached value is too low.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 

@@ -4,9 +4,8 @@
 //! result in the *mailbox*: the table of pending requests that each tokio runtime has. A read uses the *published
 //! view*, the store as of the last applied batch. The modules `leases`, `level` and `zookeeper` add further methods.
 //!
-//! A proposal that exceeds the quota or the agreed feature level is rejected before it reaches the log.
-//! The *feature level* says which commands all members understand. A new cluster starts at level 1. An upgrade is
-//! *finalized* once the cluster has agreed on this version's level.
+//! A proposal that exceeds the quota or the agreed [feature level](conclave_state::version) is rejected before it
+//! reaches the log.
 //!
 //! # Why local reads are linearizable
 //!

@@ -121,7 +121,7 @@ impl EtcdPaths {
         let point = member.state(info_log_dir).ok()?.point()?;
 
         // The revision of the conversion comes from the first of these that exists:
-        // 1. The conversion record's `source`, which describes the converted data. Version 0.1.0 did not write it.
+        // 1. The conversion record's `source`, which describes the converted data. A record may lack it.
         // 2. The member's origin, if it was the one elected to convert its data.
         // 3. etcd's database in this directory.
         let source = Conversion::read(&self.data_dir).ok()?.and_then(|conversion| conversion.source);

@@ -33,8 +33,6 @@ use crate::{
     store, system_caller,
 };
 
-/// The feature level needed to publish. Below it, a member that never withdraws records could become the leader.
-const REQUIRED_LEVEL: u32 = 2;
 const DEFAULT_WITHDRAW_AFTER_MS: u64 = 10_000;
 
 /// How long a check may fail before its record is deleted (withdrawn), and before the check itself is (removed).
@@ -90,9 +88,6 @@ impl Publication {
         let is_up_to_date = self.stored_record(handle).is_some_and(|kv| kv.mod_revision > self.definition.mod_revision);
         if is_up_to_date {
             return Ok(());
-        }
-        if handle.agreed_versions().level < REQUIRED_LEVEL {
-            return Err(Error::NotCapable);
         }
 
         let put = pb::PutRequest {

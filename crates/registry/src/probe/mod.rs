@@ -99,12 +99,6 @@ impl ProbeOptions {
         }
     }
 
-    /// Whether these options need feature level 4. A leader of an older release ignores all options, and would run
-    /// another probe than the one requested, such as a GET instead of a POST.
-    pub(crate) fn need_level_4(&self) -> bool {
-        !self.method.is_empty() || !self.body.is_empty() || !self.server_name.is_empty() || self.tcp_tls.is_some()
-    }
-
     pub(crate) fn text_bytes(&self) -> usize {
         self.method.len() + self.body.len() + self.local_name.len() + self.server_name.len()
     }

@@ -16,16 +16,11 @@ fn the_stored_registration_is_stable() {
 }
 
 #[test]
-fn checks_that_older_members_cannot_run_need_level_4() {
-    let numbered =
-        |count: usize| instance(Vec::from_iter((0..count).map(|n| pb::InstanceCheck { id: n.to_string(), ..ttl() })));
-    assert_eq!([16, 17].map(|count| numbered(count).needs_level_4()), [false, true]);
-
+fn alias_and_h2ping_checks_keep_their_stored_forms() {
     let given = pb::InstanceCheck::default();
     for check in [Check::alias(&given, "node", "db"), Check::h2ping(&given, "a:1", None)] {
         let checked = Instance { checks: [check.unwrap()].into(), ..instance([]) };
         check_stored_forms(&checked.key(), &checked);
-        assert!(checked.needs_level_4());
     }
 }
 

@@ -1,7 +1,8 @@
 //! Schedules version proposals: each member publishes its capabilities, and the leader publishes those common to all.
 //! The `version` module makes the decisions.
 //!
-//! A member's *capabilities* are the etcd version that it serves and the highest feature *level* that it supports.
+//! A member's *capabilities* are the etcd version that it serves and the highest
+//! [feature level](conclave_state::version) that it supports.
 
 use conclave_state::{
     members,

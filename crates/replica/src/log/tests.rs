@@ -150,7 +150,7 @@ fn merged_batches_keep_the_latest_entries_and_state() {
     assert_eq!((first.reset, first.entries), (reset, vec![entry(51, 3, 1)]));
 }
 
-/// Files written by version 0.1 must always stay readable. Covers each record type and both positions of each slot.
+/// Files of the first format must always stay readable. Covers each record type and both positions of each slot.
 #[test]
 fn log_file_format_is_stable() {
     let dir = tempfile::tempdir().unwrap();

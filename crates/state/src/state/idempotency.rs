@@ -46,7 +46,7 @@ pub const WINDOW_KEYS: u64 = 65_536;
 const OUTCOME_MAX_BYTES: usize = 4_096;
 
 /// The feature level from which an entry's fingerprint uses SHA-256. An entry of a lower level keeps CRC32C, because
-/// older releases may apply it too, and all members must store the same bytes.
+/// existing logs must replay to the same bytes.
 pub const SHA256_LEVEL: u32 = 2;
 
 /// The first byte of every stored value, except those with [`VERSION_SHA256`].
@@ -190,7 +190,7 @@ pub(super) fn find(read: &impl Read, header: &entry::Header) -> Slot {
     if let Some(caller) = &header.caller {
         let scoped = scoped_key(&caller.user, key);
         // Scoped keys exist only from `SHA256_LEVEL` on. Below it, a match is a plain key that happens to equal the
-        // hash. Older releases do not look for it, so this member must ignore it too.
+        // hash. A log of that level must replay without finding it.
         if let Some(remembered) = lookup(read, &scoped)
             && crate::version::cluster(read).level >= SHA256_LEVEL
         {

@@ -1,8 +1,4 @@
-//! Applies commands for member versions, the cluster version and the feature level.
-//!
-//! The *feature level* numbers Conclave's log and storage formats. The *cluster version* is the etcd version that the
-//! cluster reports to clients. Each member publishes what it supports of both through the log, and the leader proposes
-//! the cluster's values from those.
+//! Applies commands for member versions, the cluster version and the [feature level](crate::version).
 
 use conclave_storage::types::MemberId;
 use conclave_wire::conclave::raft::v1 as entry;
@@ -60,7 +56,7 @@ pub(super) fn cluster_version(work: &mut Work<'_>, r: &entry::ClusterVersion) ->
 /// Raises the feature level. This is irreversible, because the log may then hold entries of that level. Voters are
 /// therefore rechecked: since the leader's check, one may have been downgraded, or an older learner promoted.
 ///
-/// Only the leader checks learners. Released versions ignore them here, and all members must reach the same result.
+/// Only the leader checks learners. Existing logs were applied without that check, and must replay to the same state.
 pub(super) fn level(work: &mut Work<'_>, r: &entry::AgreedLevel) -> Reply {
     let agreed = version::cluster(work.read());
     let is_capable = |id| version::member(work.read(), id).is_some_and(|capabilities| capabilities.level >= r.level);

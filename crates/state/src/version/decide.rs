@@ -1,8 +1,7 @@
 //! The leader's version decisions, based only on the version table.
 //!
-//! The *feature level* numbers Conclave's log and storage formats. The *cluster version* is the etcd version that the
-//! cluster reports to clients. Each member publishes what it supports of both through the log. The leader passes those
-//! capabilities to [`decide`], and proposes the result.
+//! Each member publishes through the log which [feature level](crate::version) and etcd version it supports. The
+//! leader passes those capabilities to [`decide`], and proposes the result.
 
 use super::{AgreedVersions, Capabilities, LAST_AUTOMATIC_LEVEL, Version};
 

@@ -4,7 +4,7 @@
 //!
 //! - The *feature level* is Conclave's own, and increases when the log or state gains a feature. Each member publishes
 //!   the highest level that it supports. A new cluster agrees on the lowest of these. An existing cluster rises above
-//!   [`LAST_AUTOMATIC_LEVEL`] only when an administrator finalizes the upgrade. Until then, its members can return to
+//!   [`LAST_AUTOMATIC_LEVEL`] only when an administrator *finalizes* the upgrade. Until then, its members can return to
 //!   the previous version. No command above the agreed level is proposed. A member below that level does not start,
 //!   because it would stop at the first unsupported entry.
 //! - The *cluster version* is the major and minor of the lowest etcd version that any member serves. Clients use it to
@@ -39,8 +39,8 @@ use std::fmt;
 /// The etcd version whose API is served. Clients use it to select features.
 pub const ETCD: Version = Version { major: 3, minor: 7, patch: 1 };
 
-/// The highest feature level that an existing cluster reaches without being finalized. The releases that introduced the
-/// levels up to this one raised them automatically.
+/// The highest feature level that an existing cluster reaches without being finalized. Data up to this level has no
+/// record of a finalization.
 pub const LAST_AUTOMATIC_LEVEL: u32 = 3;
 
 /// A version of etcd.

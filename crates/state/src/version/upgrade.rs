@@ -1,9 +1,7 @@
 //! The progress of an upgrade, as the version table shows it.
 //!
-//! The *feature level* numbers Conclave's log and storage formats. Each member publishes the highest level that it
-//! supports, and counts as level 1 until then. An existing cluster rises above [`LAST_AUTOMATIC_LEVEL`] only when an
-//! administrator *finalizes* the upgrade, which rules out a rollback. Status responses and metrics use these functions
-//! to show whether that step is pending.
+//! Status responses and metrics use these functions to show whether an administrator has yet to raise the
+//! [feature level](crate::version).
 
 use conclave_storage::engine::View;
 

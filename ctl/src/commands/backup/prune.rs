@@ -13,8 +13,7 @@ use crate::{
     print::{emit, warn},
 };
 
-/// The environment variable with the default of `backup prune --cluster-id`. The Kubernetes operator sets the variable
-/// instead of the flag, because older images would reject the flag.
+/// The environment variable with the default of `backup prune --cluster-id`. The Kubernetes operator sets it.
 const PRUNE_CLUSTER_ID: &str = "CONCLAVE_PRUNE_CLUSTER_ID";
 
 fn cluster_id_from_environment() -> Result<Option<String>, Failure> {

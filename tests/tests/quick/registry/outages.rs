@@ -1,21 +1,43 @@
 //! Health and lookups with a full store, a lagging member and a lost quorum.
 
 use anyhow::Result;
-use conclave_client::registry::Health::{Critical, Maintenance, Passing, Warning};
+use conclave_client::registry::{
+    Health::{Critical, Maintenance, Passing, Warning},
+    InstanceCheck,
+};
 use conclave_tests::{
-    cluster::eventually,
+    cluster::{Cluster, eventually},
     consul::Connection,
     http1,
-    process::{Tracer, wait_for_metric},
+    process::{Kind, Tracer, metric, wait_for_metric},
 };
 use conclave_wire::etcdserverpb::{LeaseGrantRequest, LeaseLeasesRequest};
 
 use super::{ALLOW_PROBES, HOUR_MS, REGISTER, health, passing_ttl, start, start_with_consul, wait_for_health, web};
 
+/// The tests raise the alarm with one oversized write, and it would end while they run.
+const KEEP_ALARM: &str = "--auto-disarm-nospace=false";
+
+#[tokio::test]
+async fn a_cluster_at_level_1_registers_and_checks_instances() -> Result<()> {
+    // A new cluster stays at level 1 while one of its initial members is absent.
+    let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
+    cluster.start_members(&[0, 1])?;
+    let client = cluster.root(0).await?;
+
+    let checks = (0..17).map(|id| InstanceCheck { id: id.to_string(), ..passing_ttl(HOUR_MS) });
+    let instance = client.registry().register(web("a", Vec::from_iter(checks))).await?;
+    assert!(client.get("web/a").await?.is_some());
+    instance.add_check(passing_ttl(100)).await?;
+    wait_for_health(&client, &[Critical]).await?;
+    assert_eq!(metric(cluster.members[0].client, "conclave_feature_level")?, 1.0);
+    Ok(())
+}
+
 #[tokio::test]
 #[ignore = "needs etcdctl"]
 async fn health_stays_current_in_a_full_store() -> Result<()> {
-    let (cluster, client) = start(1, &["--quota-backend-bytes=1000000"]).await?;
+    let (cluster, client) = start(1, &["--quota-backend-bytes=1000000", KEEP_ALARM]).await?;
     let instance = client.registry().register(web("a", [passing_ttl(HOUR_MS)])).await?;
     assert!(cluster.conclavectl(0, "quota set conclave/ --bytes=1")?.output()?.status.success());
     instance.set_check("", Critical, "this note exceeds the prefix quota").await?;
@@ -37,7 +59,7 @@ async fn health_stays_current_in_a_full_store() -> Result<()> {
 #[tokio::test]
 #[ignore = "needs etcdctl"]
 async fn a_plain_record_returns_to_service_in_a_full_store() -> Result<()> {
-    let (cluster, client) = start(1, &["--quota-backend-bytes=1000000", ALLOW_PROBES]).await?;
+    let (cluster, client) = start(1, &["--quota-backend-bytes=1000000", KEEP_ALARM, ALLOW_PROBES]).await?;
     let socket = tokio::net::TcpSocket::new_v4()?;
     socket.bind("127.0.0.1:0".parse()?)?;
     let address = socket.local_addr()?.to_string();

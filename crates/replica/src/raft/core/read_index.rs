@@ -4,8 +4,8 @@
 //! that for the follower, if it names the term. With up to three voters, the follower and the leader are a quorum, so
 //! the leader needs no heartbeats: a later leader would have needed the vote of one of them.
 //!
-//! The term travels in `log_term`, because releases up to 0.2.0 reject a request with a `term`. They ignore
-//! `log_term` and send 0 there, which leads to an ordinary round.
+//! The term travels in `log_term`, because raft-rs expects no `term` in this request. Any other term there leads to an
+//! ordinary round.
 
 use conclave_storage::{fs::LogIo, types::MemberId};
 use raft::{ReadOnlyOption, eraftpb};

@@ -1,7 +1,7 @@
 //! Tells the leader whether a quorum has free disk space.
 //!
 //! A follower that is low on space sets `reject` in its heartbeat responses. Raft does not use that field in this
-//! message, so older members ignore it.
+//! message.
 
 use std::collections::BTreeMap;
 

@@ -27,7 +27,7 @@ impl<Io: LogIo> Driver<Io> {
     pub(super) fn receive_lease_queries(&mut self, now_ms: u64, message: &Message, effects: &mut Effects) {
         let tokens = self.start_lease_queries(message.from, message.lease_queries(), effects);
 
-        // Releases up to 0.2.0 send 0 in `log_term`. They would accept the response even after voting for another leader.
+        // `log_term` is the term in which the peer asked. It counts towards the quorum only if that is this leader's.
         let status = self.core.raft_status();
         if message.log_term == status.term && status.term_committed && self.core.is_quorum_with(message.from) {
             effects.confirm_reads(status.commit, tokens);

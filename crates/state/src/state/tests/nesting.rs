@@ -23,7 +23,7 @@ fn every_decodable_txn_replays() {
         let committed = world.committed(kind, "", world.term);
         let data = Bytes::from(committed.entry.as_ref().expect("an entry").encode_to_vec());
         let may_be_proposed = check_nesting(&txn, usize::MAX, MAX_TXN_DEPTH).is_ok();
-        assert_eq!(Entry::decode(data.clone()).is_ok(), may_be_proposed, "older members read all that is proposed");
+        assert_eq!(Entry::decode(data.clone()).is_ok(), may_be_proposed, "every proposal decodes as a plain entry");
         assert!(decode_entry(data.slice(..data.len() - 1)).is_err());
         assert!(decode_entry(data).ok() == committed.entry, "depth {depth}");
         assert!(world.apply_committed(committed).reply.is_ok());
