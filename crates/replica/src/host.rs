@@ -69,7 +69,8 @@ impl Host {
         self.simulator.as_deref().map_or_else(rand::random, Simulator::random)
     }
 
-    /// Milliseconds since 1970. Only the leader's clock affects the state, through ZooKeeper commands.
+    /// Milliseconds since 1970. Only the leader's clock affects the state, through ZooKeeper commands and
+    /// the revision bump.
     pub fn wall_clock_ms(&self) -> i64 {
         let system = || {
             let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

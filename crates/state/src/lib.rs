@@ -5,6 +5,7 @@
 
 pub mod alarm;
 pub mod auth;
+pub mod bump;
 pub mod error;
 pub mod etcd_file;
 pub mod lease;

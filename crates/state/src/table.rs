@@ -29,6 +29,8 @@ tables! {
     Position,
     /// The progress of an entry that is written in several batches.
     ResumePoint,
+    /// Whether the revision has yet to rise after a restore or recovery.
+    PendingBump,
     Leases,
     /// Current keys, their indexes and large values. Services, locks and recipes are keys.
     Keys,
@@ -58,6 +60,7 @@ impl Table {
         match key {
             Key::Meta(MetaKey::Applied) => Self::Position,
             Key::Meta(MetaKey::Resume) => Self::ResumePoint,
+            Key::Meta(MetaKey::PendingBump) => Self::PendingBump,
             Key::Lease(_) => Self::Leases,
             Key::Cur(_) | Key::Count(_) | Key::LeaseKey { .. } => Self::Keys,
             Key::Val(_) | Key::Superseded { .. } | Key::Meta(MetaKey::Releasing) => Self::Keys,

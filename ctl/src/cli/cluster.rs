@@ -196,11 +196,15 @@ Examples:
   conclavectl snapshot save /backup/monday --endpoints=m1:2379
   conclavectl snapshot verify /backup/monday
 
-The file has etcd's format, so both `snapshot restore` and etcdutl can restore it.")]
+The file has etcd's format, so both `snapshot restore` and etcdutl can restore it. It has every write that was
+acknowledged before the command started, unless you pass --consistency=s.")]
     Save {
         /// Use Conclave's format, which is faster and includes the idempotency records
         #[arg(long)]
         archive: bool,
+        /// l (linearizable) includes every acknowledged write; s (serializable) takes the member's state and needs no quorum
+        #[arg(long, default_value = "l")]
+        consistency: String,
         #[arg(value_name = "FILE")]
         args: Vec<PathBuf>,
     },
@@ -230,9 +234,10 @@ Examples:
 The new cluster's IDs derive from FILE, --initial-cluster, --initial-cluster-token and --bump-revision, so these must be
 the same on every machine. Use a new token to restore the same file again. Then start each member with its usual flags.
 
-The revision rises by --bump-revision and the history is compacted, so watchers of the old cluster get a compaction error
-and list again. With --bump-revision=0, clients that were ahead of the snapshot miss changes silently: use it only for a
-copy that they cannot reach.
+The new cluster takes its first revision from the clock, so fencing tokens rise however often you restore. Data below
+feature level 6 rises by 1000000000 instead. The history is compacted, so watchers of the old cluster get a compaction
+error and list again. With --bump-revision=0, clients that were ahead of the snapshot miss changes silently: use it only
+for a copy that they cannot reach.
 
 Nothing is written until all of FILE is verified. If the command is interrupted, run it again.")]
 pub(crate) struct Restore {
@@ -262,9 +267,9 @@ pub(crate) struct NewMember {
     /// Token from which the cluster and member IDs are derived
     #[arg(long, value_name = "TOKEN", default_value = "etcd-cluster")]
     pub(crate) initial_cluster_token: String,
-    /// Amount added to the revision; 0 keeps revisions and history
-    #[arg(long, value_name = "NUMBER", default_value = "1000000000")]
-    pub(crate) bump_revision: u64,
+    /// Exact amount to add to the revision; 0 keeps revisions and history [default: rise past all earlier restores]
+    #[arg(long, value_name = "NUMBER")]
+    pub(crate) bump_revision: Option<u64>,
     /// Accepted for compatibility with etcdutl; --bump-revision implies it
     #[arg(long)]
     pub(crate) mark_compacted: bool,
@@ -296,9 +301,9 @@ pub(crate) struct Recover {
     /// The data directory of a stopped member
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Amount added to the revision; 0 keeps revisions and history
-    #[arg(long, value_name = "NUMBER", default_value = "1000000000")]
-    pub(crate) bump_revision: u64,
+    /// Exact amount to add to the revision; 0 keeps revisions and history [default: rise past all earlier restores]
+    #[arg(long, value_name = "NUMBER")]
+    pub(crate) bump_revision: Option<u64>,
     /// Confirm that the unreachable members will never return
     #[arg(long)]
     pub(crate) yes_the_others_are_gone: bool,

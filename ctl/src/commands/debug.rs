@@ -50,13 +50,14 @@ fn open(path: &Path) -> Result<StoppedMember, Failure> {
 fn identity(stopped: &StoppedMember) -> Result<(), Failure> {
     let identity = stopped.identity();
     let origin = identity.origin.as_ref().map_or_else(String::new, |origin| {
-        let Origin { how, cluster, index, revision, began, unix_seconds, by, .. } = origin;
+        let Origin { how, cluster, index, revision, began, bumps_to_clock, unix_seconds, by, .. } = origin;
+        let began = if *bumps_to_clock { "the clock's revision".to_owned() } else { format!("revision {began}") };
         let how = match how {
             OriginKind::Restored { snapshot } => format!("restored from a snapshot with SHA-256 {snapshot}"),
             OriginKind::Recovered => "recovered".to_owned(),
         };
         format!(
-            "origin: {how}, of cluster {:x} at entry {index} and revision {revision}, begun at revision {began}, by conclave \
+            "origin: {how}, of cluster {:x} at entry {index} and revision {revision}, begun at {began}, by conclave \
              {by} at Unix time {unix_seconds}\n",
             cluster.0
         )

@@ -7,12 +7,15 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use conclave_node::{datadir::OriginKind, startup::survivors::PeerState};
+use conclave_node::{
+    datadir::{DataDirError, OriginKind},
+    startup::survivors::PeerState,
+};
 use conclave_offline::restore::{RecoverFailed, Recovered, Recovery};
-use conclave_state::members::Member;
+use conclave_state::{bump::Bump, members::Member};
 use conclave_storage::types::{ClusterId, MemberId};
 
-use super::{Invocation, endpoint};
+use super::{Invocation, endpoint, restore};
 use crate::{
     cli::{Globals, Recover},
     client::{Client, Endpoint},
@@ -23,7 +26,7 @@ use crate::{
 /// Timeout for probing another member.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The variable with the old cluster's ID. If the directory was already recovered from that cluster, the command does
-/// nothing. Not a flag, because the operator also sets it for older images, which reject unknown flags.
+/// nothing.
 const LOST_CLUSTER_ID: &str = "CONCLAVECTL_LOST_CLUSTER_ID";
 
 pub(super) async fn run(globals: &Globals, args: &Recover) -> Result<(), Failure> {
@@ -60,7 +63,8 @@ pub(super) async fn run(globals: &Globals, args: &Recover) -> Result<(), Failure
         }
     }
 
-    let recovered = recovery.run(args.bump_revision).map_err(|error| failure(&error))?;
+    let bump = args.bump_revision.map_or(Bump::ToClock, Bump::By);
+    let recovered = recovery.run(bump).map_err(|error| failure(&error))?;
     let Recovered { cluster, member, origin } = &recovered;
     let mut text = format!(
         "member {:x} of cluster {:x} is now member {:x}, the only one of the new cluster {:x}\n",
@@ -74,13 +78,7 @@ pub(super) async fn run(globals: &Globals, args: &Recover) -> Result<(), Failure
             applied.next()
         );
     }
-    // `origin.began` is the new cluster's first revision, and `origin.revision` the old cluster's last. They differ
-    // unless `--bump-revision` is 0.
-    if origin.began == origin.revision {
-        text += &format!("revision {}, with its history\n", origin.began);
-    } else {
-        text += &format!("revision {} (previously {}); earlier history is compacted\n", origin.began, origin.revision);
-    }
+    text += &restore::revision_line(origin, "previously");
     text += "start it as usual, then add each member with `conclavectl member add NAME --peer-urls=URL --learner`, \
              start it with an empty directory, and run `conclavectl member promote ID`\n";
     emit(text.as_bytes())
@@ -94,9 +92,8 @@ fn lost_cluster() -> Result<Option<ClusterId>, Failure> {
 }
 
 fn failure(error: &RecoverFailed) -> Failure {
-    let text = error.to_string();
-    let failure = Failure::new(code::ERROR, text.clone());
-    if text.contains("already in use") {
+    let failure = Failure::new(code::ERROR, error.to_string());
+    if matches!(error, RecoverFailed::Directory(DataDirError::Locked(_))) {
         failure.hint("Stop the member first.")
     } else if matches!(error, RecoverFailed::Start(_)) {
         failure.hint(

@@ -1,16 +1,18 @@
 //! `snapshot restore`, and the options and reports that `backup restore` and `import` share with it.
 //!
-//! A restore creates the data directory of one member of a new cluster. By default it *bumps* the revision: it adds
-//! `--bump-revision` and compacts the history, so that watchers of the old cluster get a compaction error.
+//! A restore creates the data directory of one member of a new cluster. By default it
+//! [bumps](conclave_state::bump) the revision and compacts the history, so that watchers of the old cluster get a
+//! compaction error.
 
 use std::path::Path;
 
 use conclave_net::initial_cluster;
 use conclave_node::{
-    datadir::DataDirError,
+    datadir::{DataDirError, Origin},
     startup::{InitialMember, error::StartError},
 };
 use conclave_offline::restore::{Restore, RestoreFailed, Restored, Source, Stage};
+use conclave_state::bump::Bump;
 
 use super::older_etcd;
 use crate::{
@@ -31,7 +33,7 @@ pub(super) fn run(globals: &Globals, flags: &cli::Restore) -> Result<(), Failure
 /// Builds the restore options that describe the new member. The caller sets the file to restore.
 pub(super) fn member_options(member: &NewMember) -> Result<Restore, Failure> {
     // A bump always compacts, so etcdutl's `--mark-compacted` adds nothing. Without a bump it cannot be honoured.
-    if member.bump_revision == 0 && member.mark_compacted {
+    if member.bump_revision == Some(0) && member.mark_compacted {
         return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0")
             .hint("Set --bump-revision above 0, or omit --mark-compacted to keep the history."));
     }
@@ -40,7 +42,7 @@ pub(super) fn member_options(member: &NewMember) -> Result<Restore, Failure> {
         name: member.name.clone(),
         initial: initial_members(&member.name, &member.initial_cluster, &member.initial_advertise_peer_urls)?,
         token: member.initial_cluster_token.clone(),
-        bump: member.bump_revision,
+        bump: member.bump_revision.map_or(Bump::ToClock, Bump::By),
         ..Restore::default()
     })
 }
@@ -125,9 +127,23 @@ pub(super) fn failure(error: &RestoreFailed) -> Failure {
     }
 }
 
+/// Returns the line of a report that says at which revision the new cluster begins. `old_label` introduces the revision
+/// of its data.
+pub(super) fn revision_line(origin: &Origin, old_label: &str) -> String {
+    let Origin { began, revision, .. } = origin;
+    if origin.bumps_to_clock {
+        format!(
+            "the revision rises to the clock at the first start ({old_label} {revision}); earlier history is compacted\n"
+        )
+    } else if began == revision {
+        format!("revision {began}, with its history\n")
+    } else {
+        format!("revision {began} ({old_label} {revision}); earlier history is compacted\n")
+    }
+}
+
 fn text_report(source: &str, restored: &Restored, options: &Restore) -> String {
-    // `snapshot` describes the file. `origin` has the old cluster's ID and the point that was restored, and
-    // `origin.began` is the new cluster's first revision.
+    // `snapshot` describes the file. `origin` has the old cluster's ID and the point that was restored.
     let Restored { cluster, member, members, origin, held: snapshot, .. } = restored;
     // etcd's format does not record the cluster ID.
     let is_etcd_snapshot = origin.cluster.0 == 0;
@@ -143,13 +159,7 @@ fn text_report(source: &str, restored: &Restored, options: &Restore) -> String {
         cluster.0,
     );
 
-    // The new cluster begins at a higher revision than the backup only after a revision bump.
-    if origin.began == origin.revision {
-        text += &format!("revision {}, with its history\n", origin.began);
-    } else {
-        text +=
-            &format!("revision {} (the backup had {}); earlier history is compacted\n", origin.began, origin.revision);
-    }
+    text += &revision_line(origin, "the backup had");
     // `backup restore` can apply later log entries on top of the snapshot.
     if origin.index > snapshot.point.index {
         text += &format!(
@@ -185,7 +195,7 @@ fn json_report(restored: &Restored) -> String {
     format!(
         "{{\"cluster_id\":{},\"member_id\":{},\"revision\":{},\"compact_revision\":{},\"restored\":{{\"cluster_id\":{},\
          \"revision\":{},\"totalKey\":{},\"totalSize\":{},\"sha256\":{},\"index\":{},\"counts\":{}}},\
-         \"client_warnings\":{}}}\n",
+         \"client_warnings\":{},\"bumps_to_clock\":{}}}\n",
         cluster.0,
         member.0,
         origin.began,
@@ -198,5 +208,6 @@ fn json_report(restored: &Restored) -> String {
         origin.index,
         serde_json::json!(snapshot.counts),
         serde_json::json!(older_etcd::warnings(snapshot.setup)),
+        origin.bumps_to_clock,
     )
 }

@@ -11,14 +11,15 @@ use conclave_node::runtime::thread::lower_priority;
 use conclave_offline::restore::SnapshotSummary;
 use conclave_wire::{
     conclave::admin::v1::admin_client::AdminClient,
-    etcdserverpb::{self as pb, maintenance_client::MaintenanceClient},
+    etcdserverpb::{self as pb, kv_client::KvClient, maintenance_client::MaintenanceClient},
 };
 use ring::digest::{Context, SHA256};
+use tonic::Code;
 
-use super::{Invocation, restore, rpc};
+use super::{Invocation, restore, rpc, serializable};
 use crate::{
     cli::{Globals, Snapshot},
-    client::{Deadline, Repeat},
+    client::{Client, Deadline, Fault, Repeat},
     failure::{Failure, code},
     print::{Format, Progress, draw, emit, humanize},
 };
@@ -32,11 +33,11 @@ const SYNC_BYTES: usize = 1 << 20;
 
 pub(super) async fn run(globals: &Globals, command: Snapshot) -> Result<(), Failure> {
     match command {
-        Snapshot::Save { args, archive } => {
+        Snapshot::Save { args, archive, consistency } => {
             let [path] = args.as_slice() else {
                 return Err(Failure::bad_args("snapshot save expects one argument <filename>"));
             };
-            save(globals, path, archive).await
+            save(globals, path, archive, serializable(&consistency)?).await
         }
         Snapshot::Status { args } => show(globals, &args, false),
         Snapshot::Verify { args } => show(globals, &args, true),
@@ -82,7 +83,7 @@ impl Drop for AtomicFile<'_> {
     }
 }
 
-async fn save(globals: &Globals, path: &Path, as_archive: bool) -> Result<(), Failure> {
+async fn save(globals: &Globals, path: &Path, as_archive: bool, allow_stale: bool) -> Result<(), Failure> {
     let invocation = Invocation::new(globals)?;
     if invocation.config.targets.len() != 1 {
         let endpoints: Vec<_> = invocation.config.targets.iter().map(|target| target.text.as_str()).collect();
@@ -94,7 +95,7 @@ async fn save(globals: &Globals, path: &Path, as_archive: bool) -> Result<(), Fa
     let mut part = AtomicFile::begin(path)?;
     // Yield the CPU: this often runs next to a member, and hashing uses a full core.
     lower_priority();
-    let version = fetch(&invocation, as_archive, &mut part.file).await?;
+    let version = fetch(&invocation, as_archive, allow_stale, &mut part.file).await?;
     part.finish()?;
 
     let mut text = format!("Snapshot saved at {}\n", path.display());
@@ -104,12 +105,40 @@ async fn save(globals: &Globals, path: &Path, as_archive: bool) -> Result<(), Fa
     emit(text.as_bytes())
 }
 
+/// Waits until the member has every write that was acknowledged before. Returns their last revision. A snapshot needs
+/// the root role, which also permits this read.
+pub(super) async fn await_current(client: &mut Client, deadline: Deadline) -> Result<i64, Fault> {
+    let read = pb::RangeRequest { key: "health".into(), count_only: true, ..Default::default() };
+    let reply = rpc!(client, by deadline, Repeat::Yes, KvClient.range, read)?;
+    Ok(reply.header.unwrap_or_default().revision)
+}
+
+/// Reports a failure of [`await_current`].
+fn unconfirmed(fault: Fault) -> Failure {
+    let rejections = [Code::PermissionDenied, Code::Unauthenticated, Code::InvalidArgument];
+    let is_rejected =
+        matches!(&fault, Fault::Status(status) | Fault::Login(status) if rejections.contains(&status.code()));
+    let failure = fault.failure(code::INTERRUPTED);
+    if is_rejected {
+        return failure;
+    }
+    failure.hint("If the cluster has no quorum, --consistency=s saves the member's possibly stale state.")
+}
+
 /// Downloads the snapshot into `file`, checks its digest, and returns the server's version.
-async fn fetch(invocation: &Invocation, as_archive: bool, file: &mut File) -> Result<String, Failure> {
+async fn fetch(
+    invocation: &Invocation,
+    as_archive: bool,
+    allow_stale: bool,
+    file: &mut File,
+) -> Result<String, Failure> {
     let mut client = invocation.client();
     // The command timeout covers connecting, but not the download.
     let deadline = client.deadline();
     client.connected(deadline).await.map_err(|fault| fault.failure(code::INTERRUPTED))?;
+    let acknowledged_revision =
+        if allow_stale { 0 } else { await_current(&mut client, deadline).await.map_err(unconfirmed)? };
+
     let chunks = if as_archive {
         rpc!(client, by Deadline::NEVER, Repeat::Yes, AdminClient.archive, pb::SnapshotRequest {})
     } else {
@@ -126,6 +155,13 @@ async fn fetch(invocation: &Invocation, as_archive: bool, file: &mut File) -> Re
             .await
             .map_err(|status| failed(format!("could not write snapshot: {}", crate::client::status_text(&status))))?;
         let Some(chunk) = chunk else { break };
+        // Behind a load balancer, a new connection may have reached another member.
+        if let Some(header) = chunk.header.filter(|header| header.revision < acknowledged_revision) {
+            let revision = header.revision;
+            return Err(failed(format!(
+                "the snapshot has revision {revision}, but {acknowledged_revision} was acknowledged"
+            )));
+        }
         if version.is_empty() {
             version = chunk.version;
         }

@@ -84,8 +84,8 @@ impl Model {
         self.table = Arc::new(table);
         self.alarms.clear();
 
-        if params.bump > 0 {
-            self.revision += params.bump.cast_signed();
+        if params.bump.amount() > 0 {
+            self.revision += params.bump.amount().cast_signed();
             self.compacted = self.revision;
         }
     }
@@ -248,6 +248,7 @@ impl Model {
             | Kind::RoleDelete(_)
             | Kind::QuotaSet(_)
             | Kind::StorageQuotaSet(_)
+            | Kind::RevisionBump(_)
             | Kind::QuotaCount(_) => unreachable!("the simulator never sends this command"),
         }
     }

@@ -11,6 +11,7 @@ use conclave_replica::{
 };
 use conclave_state::{
     alarm,
+    bump::{Bump, FIXED_AMOUNT},
     members::{self, Member},
     state::{BootstrapParams, LEVEL},
 };
@@ -37,7 +38,6 @@ const FORMER_MEMBER: MemberId = MemberId(u64::MAX);
 const FORMER_TERM: Term = Term(7);
 const MAX_FORMER_WRITES: usize = 100;
 /// Used in half of the runs. The others keep their revision and history.
-const REVISION_BUMP: u64 = 1_000_000_000;
 
 fn former_members() -> Vec<Member> {
     vec![Member::initial(FORMER_MEMBER, vec!["http://former:2380".to_owned()])]
@@ -61,7 +61,7 @@ impl World {
 
         let former_log = self.run_former_cluster();
         let revision = self.oracle.state.read_view().position.revision;
-        let bump = if self.rng.random() { REVISION_BUMP } else { 0 };
+        let bump = if self.rng.random() { Bump::By(FIXED_AMOUNT) } else { Bump::By(0) };
         let params = BootstrapParams { members: self.first.clone(), bump };
         self.oracle.state.rebootstrap(&params);
         self.observe(&Observation::Rebootstrapped(params.clone()));
@@ -76,6 +76,7 @@ impl World {
             revision,
             began: position.revision,
             compacted: position.compacted,
+            bumps_to_clock: false,
             unix_seconds: 0,
             by: String::new(),
         };

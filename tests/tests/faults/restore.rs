@@ -118,7 +118,7 @@ async fn check(url: &str, before: &pb::RangeResponse) -> Result<()> {
     let past = range(&mut client, old.revision).await.err().context("a read at an old revision succeeded")?;
     ensure!(past.message() == "etcdserver: mvcc: required revision has been compacted", "{past}");
 
-    let start_revision = old.revision + BUMP;
+    let start_revision = header.revision;
     for (from, reported) in [(old.revision + 1, start_revision), (start_revision, 0)] {
         let (requests, mut responses) = client.watch_stream();
         let create = pb::WatchCreateRequest {

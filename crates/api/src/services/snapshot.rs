@@ -4,7 +4,10 @@
 use bytes::Bytes;
 use conclave_node::maintenance::backup::BackupFormat;
 use conclave_replica::log::{EntryKind, LogEntry};
-use conclave_state::error::{Code, Error};
+use conclave_state::{
+    bump,
+    error::{Code, Error},
+};
 use conclave_storage::types::LogIndex;
 use conclave_wire::{
     conclave::{
@@ -31,6 +34,8 @@ pub(crate) async fn stream(
 ) -> Result<(), Status> {
     let _: pb::SnapshotRequest = codec::decode_streamed(messages.only().await?)?;
     let kind = if matches!(format, BackupFormat::Etcd) { Kind::EtcdSnapshot } else { Kind::Snapshot };
+    // A new cluster agrees on its level just after its start, and the level decides how a restore raises the revision.
+    api.handle.has_level(bump::LEVEL).await;
     let mut backup = api.handle.backup(format)?;
     // The storage version, as an etcd version number.
     let version = api.handle.agreed_versions().cluster.map_or(String::new(), |version| version.to_string());

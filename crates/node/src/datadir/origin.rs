@@ -17,6 +17,8 @@ pub struct Origin {
     /// The new cluster's initial revision. `compacted` is its initial compacted revision.
     pub began: Revision,
     pub compacted: Revision,
+    /// Whether the first leader raises both of them further, to its clock.
+    pub bumps_to_clock: bool,
     /// When the operation ran, by the local clock. Informational.
     pub unix_seconds: u64,
     /// The version that ran it. Informational.
@@ -39,9 +41,10 @@ impl Origin {
     /// belong to different clusters and reject each other.
     #[must_use]
     pub fn token(&self, token: &str) -> String {
-        let Self { how, began, compacted, .. } = self;
+        let Self { how, began, compacted, bumps_to_clock, .. } = self;
+        let clock = if *bumps_to_clock { "/clock" } else { "" };
         match how {
-            OriginKind::Restored { snapshot } => format!("{token}/{snapshot}/{began}/{compacted}"),
+            OriginKind::Restored { snapshot } => format!("{token}/{snapshot}/{began}/{compacted}{clock}"),
             OriginKind::Recovered => token.to_owned(),
         }
     }
@@ -58,6 +61,8 @@ struct Stored {
     revision: i64,
     began_at_revision: i64,
     compacted_revision: i64,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    bumps_to_clock: bool,
     unix_seconds: u64,
     by: String,
 }
@@ -77,6 +82,7 @@ impl From<Origin> for Stored {
             revision: origin.revision.0,
             began_at_revision: origin.began.0,
             compacted_revision: origin.compacted.0,
+            bumps_to_clock: origin.bumps_to_clock,
             unix_seconds: origin.unix_seconds,
             by: origin.by,
         }
@@ -110,6 +116,7 @@ impl TryFrom<Stored> for Origin {
             revision: Revision(stored.revision),
             began: Revision(stored.began_at_revision),
             compacted: Revision(stored.compacted_revision),
+            bumps_to_clock: stored.bumps_to_clock,
             unix_seconds: stored.unix_seconds,
             by: stored.by,
         })

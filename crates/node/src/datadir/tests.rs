@@ -116,7 +116,7 @@ fn a_damaged_identity_is_rejected() {
     assert!(rejection(temp.path()).contains("has format 3; this version reads up to 2"));
 }
 
-/// Files written by version 0.1 must always stay readable.
+/// Files of the first format must always stay readable.
 #[test]
 fn identity_format_is_stable() {
     let temp = tempfile::tempdir().unwrap();
@@ -176,6 +176,7 @@ fn a_damaged_known_peers_file_is_rejected() {
 /// The marker either reads back intact or is reported as damaged.
 #[test]
 fn the_unfinished_marker_round_trips_or_is_rejected() {
+    use conclave_state::bump::Bump;
     use conclave_storage::fs::LogIo;
     let temp = tempfile::tempdir().unwrap();
     let io = RealIo::new(temp.path());
@@ -183,11 +184,12 @@ fn the_unfinished_marker_round_trips_or_is_rejected() {
         cluster: ClusterId(0xc2),
         member: MemberId(0xa3),
         incarnation: 0x1234_5678_9abc_def0,
-        bump: 1_000,
+        bump: Bump::By(1_000),
         unix_seconds: 1_790_000_000,
     };
     assert_eq!(Unfinished::read(&io).ok().unwrap(), None);
-    for unfinished in [Unfinished::Restore, Unfinished::Recover(successor)] {
+    let to_clock = Unfinished::Recover(Successor { bump: Bump::ToClock, ..successor });
+    for unfinished in [Unfinished::Restore, to_clock, Unfinished::Recover(successor)] {
         unfinished.write(&io).unwrap();
         assert_eq!(Unfinished::read(&io).ok().unwrap(), Some(unfinished));
     }

@@ -6,6 +6,7 @@
 
 use std::io;
 
+use conclave_state::bump::{self, Bump};
 use conclave_storage::{
     fs::LogIo,
     types::{ClusterId, MemberId},
@@ -42,8 +43,8 @@ pub struct Successor {
     pub cluster: ClusterId,
     pub member: MemberId,
     pub incarnation: u64,
-    /// The amount added to the revision.
-    pub bump: u64,
+    /// The requested bump. The rest of the log may yet raise the feature level, which decides how it applies.
+    pub bump: Bump,
     /// When the first attempt of the recovery began.
     pub unix_seconds: u64,
 }
@@ -52,7 +53,15 @@ pub struct Successor {
 #[serde(tag = "what", rename_all = "lowercase")]
 enum Stored {
     Restore,
-    Recover { cluster_id: String, member_id: String, incarnation: String, bump_revision: u64, unix_seconds: u64 },
+    Recover {
+        cluster_id: String,
+        member_id: String,
+        incarnation: String,
+        bump_revision: u64,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        bumps_to_clock: bool,
+        unix_seconds: u64,
+    },
 }
 
 impl Unfinished {
@@ -95,7 +104,11 @@ impl Stored {
                 cluster_id: format!("{:x}", next.cluster.0),
                 member_id: format!("{:x}", next.member.0),
                 incarnation: format!("{:x}", next.incarnation),
-                bump_revision: next.bump,
+                bump_revision: match next.bump {
+                    Bump::By(amount) => amount,
+                    Bump::ToClock => bump::FIXED_AMOUNT,
+                },
+                bumps_to_clock: next.bump == Bump::ToClock,
                 unix_seconds: next.unix_seconds,
             },
         }
@@ -104,12 +117,12 @@ impl Stored {
     fn unfinished(self) -> Result<Unfinished, SealError> {
         match self {
             Self::Restore => Ok(Unfinished::Restore),
-            Self::Recover { cluster_id, member_id, incarnation, bump_revision, unix_seconds } => {
+            Self::Recover { cluster_id, member_id, incarnation, bump_revision, bumps_to_clock, unix_seconds } => {
                 Ok(Unfinished::Recover(Successor {
                     cluster: ClusterId(from_hex(&cluster_id)?),
                     member: MemberId(from_hex(&member_id)?),
                     incarnation: from_hex(&incarnation)?,
-                    bump: bump_revision,
+                    bump: if bumps_to_clock { Bump::ToClock } else { Bump::By(bump_revision) },
                     unix_seconds,
                 }))
             }

@@ -25,6 +25,9 @@ pub enum Integrity {
 pub struct Readiness {
     /// How far the member has caught up since it started.
     pub replay: Replay,
+    /// The revision has yet to [rise](conclave_state::bump) after a restore or recovery. The replay counts as running
+    /// meanwhile, so that not even a status request shows the old revision.
+    pub awaits_bump: bool,
     pub integrity: Integrity,
     /// This read replica may be further behind than its operator allows.
     pub is_stale: bool,
@@ -79,6 +82,9 @@ impl Readiness {
             _ if self.integrity == Integrity::Diverged => Some("the member's data differs from the majority's"),
             _ if self.is_removed => Some("the member was removed from the cluster"),
             _ if self.is_disk_stalled => Some("the member's disk has stalled: it cannot sync its Raft log"),
+            _ if self.awaits_bump => {
+                Some("the member is recovering: waiting for a leader to raise the restored revision")
+            }
             Replay::Done if self.integrity == Integrity::Unverified => {
                 Some("the member is comparing its data with the other members")
             }
@@ -118,10 +124,12 @@ impl ReadinessGate {
         let _ = self.state.subscribe().wait_for(|state| condition(*state)).await;
     }
 
-    pub(crate) fn set_replay(&self, replay: Replay) {
+    pub(crate) fn set_replay(&self, replay: Replay, awaits_bump: impl FnOnce() -> bool) {
         // Every Raft step calls this. An open gate means that the replay is done, so the lock is not needed.
         if !self.is_open() {
-            self.update(|state| state.replay = replay);
+            let awaits_bump = awaits_bump();
+            let replay = if awaits_bump { Replay::Running } else { replay };
+            self.update(|state| *state = Readiness { replay, awaits_bump, ..*state });
         }
     }
 
@@ -196,6 +204,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_gate_opens_only_after_the_revision_bump() {
+        let gate = ReadinessGate::default();
+        gate.set_replay(Replay::Done, || true);
+        assert_eq!((gate.is_open(), gate.get().replay), (false, Replay::Running));
+        gate.set_replay(Replay::Done, || false);
+        assert!(gate.is_open());
+    }
+
+    #[test]
     fn nothing_reopens_the_gate_of_a_diverged_member() {
         let gate = ReadinessGate::default();
         assert!(!gate.is_open());
@@ -206,7 +223,7 @@ mod tests {
             (Integrity::Trusted, false),
         ] {
             gate.set_integrity(integrity);
-            gate.set_replay(Replay::Done);
+            gate.set_replay(Replay::Done, || false);
             assert_eq!(gate.is_open(), open, "{integrity:?}");
         }
     }

@@ -34,7 +34,7 @@ use conclave_replica::{
         turns::Turns,
     },
 };
-use conclave_state::{alarm::Alarm, error::Error, version::LAST_AUTOMATIC_LEVEL};
+use conclave_state::{alarm::Alarm, bump, error::Error, version::LAST_AUTOMATIC_LEVEL};
 use conclave_storage::{
     fs::LogIo,
     sync::lock,
@@ -444,6 +444,14 @@ impl<Io: LogIo> RaftStage<Io> {
         let published = &self.shared.published;
         let leading = self.driver.raft_status().leading;
         let mut leader_commands = self.housekeeping.of_leader(now_ms, published, leading);
+        // After a crash, the bump may be among the entries of earlier terms.
+        if self.shared.readiness.get().awaits_bump && self.driver.has_applied_earlier_terms() {
+            leader_commands.extend(self.housekeeping.revision_bump(
+                now_ms,
+                self.shared.host.wall_clock_ms(),
+                published,
+            ));
+        }
         if self.is_upgraded {
             leader_commands.iter_mut().for_each(limit_to_automatic_level);
         }
@@ -524,7 +532,12 @@ impl<Io: LogIo> RaftStage<Io> {
         // Calls that waited while this member was cut off must not propose. Their clients may have given up and written
         // newer values through another member.
         self.shared.calls_overtaken_before_ms.store(effects.calls_overtaken_before_ms, Relaxed);
-        self.shared.readiness.set_replay(effects.replay);
+        self.shared.readiness.set_replay(effects.replay, || self.awaits_bump());
+        // Note the alarms from before the start at once, or an administrator's next one would pass for one of them.
+        // None is due to be cleared yet.
+        if effects.replay == Replay::Done && self.quota_alarms.as_ref().is_some_and(|seen| !seen.knows_earlier_alarms) {
+            self.clear_quota_alarm(now_ms);
+        }
 
         if status.leader != self.last_leader {
             self.last_leader = status.leader;
@@ -546,6 +559,14 @@ impl<Io: LogIo> RaftStage<Io> {
         }
     }
 
+    /// Returns whether clients could still see the revision from before a restore's bump.
+    fn awaits_bump(&self) -> bool {
+        let view = self.shared.published.load();
+        // Apply publishes its view first, and its index only once the watch hub knows the revision too.
+        let is_being_published = self.shared.readiness.get().awaits_bump && self.shared.applied() < view.applied;
+        is_being_published || bump::is_pending(&view.view)
+    }
+
     /// Records when this leader sends heartbeats, and reports late ones.
     fn track_heartbeats(&mut self, now_ms: u64, send: &[Message]) {
         if !self.is_leading {
@@ -561,7 +582,7 @@ impl<Io: LogIo> RaftStage<Io> {
     }
 }
 
-/// Keeps an upgraded leader from raising the feature level, the version of the log and store formats, so far that the
+/// Keeps an upgraded leader from raising the [feature level](conclave_state::version) so far that the
 /// upgrade is finalized and cannot be rolled back.
 ///
 /// Housekeeping takes a new cluster straight to the highest level. It knows only the replicated state, in which a

@@ -18,9 +18,11 @@ use conclave_node::{
 };
 use conclave_replica::log::{self, LogFailed, LogOptions, LogStore};
 use conclave_state::{
+    bump::Bump,
     members::Member,
     mvcc::Position,
-    state::{BootstrapParams, Point},
+    state::{BootstrapParams, Point, starting_position},
+    version,
 };
 use conclave_storage::{
     engine::{EngineOptions, OpenError},
@@ -44,8 +46,7 @@ pub struct Restore {
     pub name: String,
     pub initial: Vec<InitialMember>,
     pub token: String,
-    /// The amount added to the revision. 0 keeps the revision and history.
-    pub bump: u64,
+    pub bump: Bump,
 }
 
 /// Why nothing was restored.
@@ -136,7 +137,7 @@ impl Restore {
             increments.check(&source.held.meta)?;
         }
         // A trial run, which rejects an invalid member list or revision bump before the file is loaded.
-        self.derive_cluster(&source.held, &source.held.point).map(drop)
+        self.derive_cluster(&source.held, &source.held.point, self.bump).map(drop)
     }
 
     /// Fills and finishes the directory, or abandons it.
@@ -172,7 +173,7 @@ impl Restore {
     ) -> Result<Restored, RestoreFailed> {
         let engine = building.open_store(&conclave_disk::RocksDb, &EngineOptions::default())?;
         // A bump discards the history, but replayed transactions may read past revisions first.
-        let with_history = self.bump == 0 || self.increments.is_some();
+        let with_history = self.bump == Bump::By(0) || self.increments.is_some();
         let total = source.held.bytes;
         let mut state = source.load(engine, with_history, &mut |at| progress(Stage::Writing, at, total))?;
         if let Some(increments) = &self.increments {
@@ -186,8 +187,9 @@ impl Restore {
             source.held.counts = census.counts();
         }
 
-        let (origin, initial) = self.derive_cluster(&source.held, &point)?;
-        state.rebootstrap(&BootstrapParams { members: initial.all.clone(), bump: self.bump });
+        let bump = self.bump.at_level(version::cluster(&state.read_view().view).level);
+        let (origin, initial) = self.derive_cluster(&source.held, &point, bump)?;
+        state.rebootstrap(&BootstrapParams { members: initial.all.clone(), bump });
         drop(state);
         create_log(&building.log_dir(), log_id, (point.index, point.term), point.term)?;
         Ok(Restored {
@@ -207,11 +209,11 @@ impl Restore {
         &self,
         summary: &SnapshotSummary,
         point: &Point,
+        bump: Bump,
     ) -> Result<(Origin, InitialMembers), RestoreFailed> {
         let Point { index, term, revision, compacted, .. } = *point;
-        let bumped =
-            BootstrapParams { members: Vec::new(), bump: self.bump }.position(Position { revision, compacted });
-        let bumped = bumped.ok_or(RestoreFailed::Revision { revision, bump: self.bump })?;
+        let bumped = starting_position(Position { revision, compacted }, bump)
+            .ok_or(RestoreFailed::Revision { revision, bump: bump.amount() })?;
 
         // If increments were replayed, the file's digest no longer identifies the data. Add the index and not the
         // revision, because an entry can change the state without creating a revision.
@@ -225,6 +227,7 @@ impl Restore {
             revision,
             began: bumped.revision,
             compacted: bumped.compacted,
+            bumps_to_clock: bump == Bump::ToClock,
             unix_seconds: unix_seconds_now(),
             by: env!("CARGO_PKG_VERSION").to_owned(),
         };

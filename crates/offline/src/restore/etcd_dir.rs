@@ -17,6 +17,7 @@ use conclave_node::datadir::{Conversion, ConversionSource, Identity, Origin, Ori
 use conclave_replica::log::{LogOptions, LogStore};
 use conclave_state::{
     alarm,
+    bump::Bump,
     etcd_file::{Contents, EtcdFile, InvalidFile, Membership, V2Snapshot, Wal, replay},
     members::{self, Change, Configuration, Joined, Member},
     state::{Point, State},
@@ -134,6 +135,7 @@ impl EtcdDir {
             // The converted cluster's first revision is etcd's last.
             began: revision,
             compacted,
+            bumps_to_clock: false,
             unix_seconds: unix_seconds_now(),
             by,
         };
@@ -269,8 +271,7 @@ impl EtcdDir {
         batch.put(&Key::Meta(MetaKey::Applied), point.into_value());
         // etcd's data holds znodes only if etcdutl restored a snapshot that had them. As after any restore, their zxid
         // must move past those that clients may have seen.
-        let skipped_revisions = 0;
-        conclave_state::znode::mark_restored(&mut batch, skipped_revisions);
+        conclave_state::znode::mark_restored(&mut batch, Bump::By(0));
         engine.write(batch);
         Ok(())
     }

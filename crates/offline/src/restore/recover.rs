@@ -10,8 +10,8 @@
 //!
 //! `conclavectl recover` and the server's `--force-new-cluster` call [`Recovery::open`] and then [`Recovery::run`].
 //!
-//! The new IDs include an *incarnation*, the random number that identifies a data directory. The *bump* is an amount
-//! added to the revision, so that clients of the old cluster cannot resume from a revision that now means different
+//! The new IDs include an *incarnation*, the random number that identifies a data directory. The
+//! [bump](conclave_state::bump) keeps clients of the old cluster from resuming at a revision that now means different
 //! data.
 
 use std::{
@@ -32,9 +32,11 @@ use conclave_node::{
 };
 use conclave_replica::log::ReadError;
 use conclave_state::{
+    bump::Bump,
     members::{self, Member},
     mvcc::Position,
-    state::{BootstrapParams, State, Stop},
+    state::{BootstrapParams, State, Stop, starting_position},
+    version,
 };
 use conclave_storage::{
     engine::EngineOptions,
@@ -98,6 +100,14 @@ struct FinalState {
     last_applied: (LogIndex, Term),
     /// The current and the compacted revision, after the bump.
     position: Position,
+    level: u32,
+}
+
+impl FinalState {
+    fn of(state: &State) -> Self {
+        let view = state.read_view();
+        Self { last_applied: state.applied(), position: view.position, level: version::cluster(&view.view).level }
+    }
 }
 
 /// The result of a recovery.
@@ -207,7 +217,7 @@ impl Recovery {
     /// # Errors
     /// Fails if the old cluster is alive, the member's data had diverged, or `bump` is too large. After a failure or
     /// crash beyond step 2, no member can start in the directory until the recovery is repeated.
-    pub fn run(mut self, bump: u64) -> Result<Recovered, RecoverFailed> {
+    pub fn run(mut self, bump: Bump) -> Result<Recovered, RecoverFailed> {
         if !self.peers_checked {
             self.check_peers(&BTreeMap::new())?;
         }
@@ -223,9 +233,8 @@ impl Recovery {
                     return Err(RecoverFailed::Fenced(diverged_file));
                 }
                 let position = offline.state.read_view().position;
-                let is_bump_too_large = BootstrapParams { members: Vec::new(), bump }.position(position).is_none();
-                if is_bump_too_large {
-                    return Err(RestoreFailed::Revision { revision: position.revision, bump }.into());
+                if starting_position(position, bump).is_none() {
+                    return Err(RestoreFailed::Revision { revision: position.revision, bump: bump.amount() }.into());
                 }
                 offline.dir.begin_recovery(new_ids)?;
                 (*offline, new_ids)
@@ -241,19 +250,18 @@ impl Recovery {
         let urls = peer_urls_of(&self.members, &[self.old.member, successor.member]);
         let params = BootstrapParams { members: vec![Member::initial(successor.member, urls)], bump: successor.bump };
         offline.state.rebootstrap(&params);
-        let base = offline.state.applied();
-        let position = offline.state.read_view().position;
+        let final_state = FinalState::of(&offline.state);
 
         // Close the old log, and start a new one after the applied index.
         let OfflineMember { dir, state, log, term, .. } = offline;
         drop((state, log));
         let log_dir = dir.make_successor_log()?;
-        create_log(&log_dir, successor.incarnation, base, term)?;
-        finish(dir, successor, &self.old, Some(FinalState { last_applied: base, position }))
+        create_log(&log_dir, successor.incarnation, final_state.last_applied, term)?;
+        finish(dir, successor, &self.old, Some(final_state))
     }
 
     /// Generates new random IDs.
-    fn random_successor(&self, bump: u64) -> Successor {
+    fn random_successor(&self, bump: Bump) -> Successor {
         let incarnation = rand::random();
         let urls = peer_urls_of(&self.members, &[self.old.member]);
         let member = members::member_id(&urls, &format!("recovered {incarnation:016x}"));
@@ -299,16 +307,16 @@ fn finish(
         // Only the marker file remains to be removed.
         identity.clone_from(old);
     } else {
-        let FinalState { last_applied: (index, term), position } = match final_state {
+        let FinalState { last_applied: (index, term), position, level } = match final_state {
             Some(known) => known,
             None => {
                 let engine = conclave_disk::open(&dir.kv_dir(), &EngineOptions::default());
-                let state = State::open(engine.map_err(RestoreFailed::Store)?);
-                FinalState { last_applied: state.applied(), position: state.read_view().position }
+                FinalState::of(&State::open(engine.map_err(RestoreFailed::Store)?))
             }
         };
         // The state's revision already includes the bump.
-        let old_revision = i64::try_from(successor.bump).map_or(position.revision.0, |bump| position.revision.0 - bump);
+        let bump = successor.bump.at_level(level);
+        let old_revision = position.revision.0.saturating_sub_unsigned(bump.amount());
         identity.origin = Some(Origin {
             how: OriginKind::Recovered,
             cluster: old.cluster,
@@ -317,6 +325,7 @@ fn finish(
             revision: Revision(old_revision),
             began: position.revision,
             compacted: position.compacted,
+            bumps_to_clock: bump == Bump::ToClock,
             unix_seconds: successor.unix_seconds,
             by: env!("CARGO_PKG_VERSION").to_owned(),
         });

@@ -18,6 +18,7 @@ use conclave_node::{
 use conclave_replica::log::{EntryKind, HardState, LogBatch, LogEntry, LogStore};
 use conclave_state::{
     alarm::{self, Alarm},
+    bump::{self, Bump},
     lease,
     members::{self, Configuration, Member},
     mvcc,
@@ -154,7 +155,7 @@ impl Bench {
                 InitialMember { name: "m2".to_owned(), peer_urls: vec!["http://10.0.0.2:2380".to_owned()] },
             ],
             token: "t".to_owned(),
-            bump: 1_000,
+            bump: Bump::By(1_000),
         }
     }
 }
@@ -245,7 +246,7 @@ fn revisions_of_the_old_cluster_are_compacted() {
 fn a_zero_bump_keeps_revisions_and_history() {
     let bench = Bench::new();
     let old = old_state();
-    let restored = run(&Restore { bump: 0, ..bench.restore("data") }).unwrap();
+    let restored = run(&Restore { bump: Bump::By(0), ..bench.restore("data") }).unwrap();
     let state = state_in(&bench.path("data"));
     assert_eq!(state.read_view().position, old.read_view().position);
     assert_eq!((hash(&state), restored.origin.began), (hash(&old), restored.origin.revision));
@@ -253,6 +254,50 @@ fn a_zero_bump_keeps_revisions_and_history() {
         mvcc::feed(&state.read_view().view, state.read_view().position, Revision(20), 1 << 24).unwrap().changes
     };
     assert_eq!(feed(&state), feed(&old));
+}
+
+/// Restores the old state as if its cluster had this feature level.
+fn restore_at_level(bench: &Bench, level: u32, bump: Bump, data: &str) -> (Restored, State) {
+    let mut old = old_state();
+    let published = |member| Kind::MemberVersion(entry::MemberVersion { member, level, ..Default::default() });
+    for kind in [published(0xa), published(0xb), Kind::AgreedLevel(entry::AgreedLevel { level })] {
+        let mut next = committed(old.applied().0.next().0, kind);
+        next.entry.as_mut().unwrap().header.as_mut().unwrap().proposer_term = next.term.0;
+        old.apply(vec![next]).unwrap();
+    }
+
+    fs::write(bench.path("backup"), snapshot_of(&old).1).unwrap();
+    (run(&Restore { bump, ..bench.restore(data) }).unwrap(), state_in(&bench.path(data)))
+}
+
+#[test]
+fn the_default_bump_is_fixed_below_level_6() {
+    let bench = Bench::new();
+    let (default, state) = restore_at_level(&bench, 5, Bump::ToClock, "default");
+    let (explicit, _) = restore_at_level(&bench, 5, Bump::By(1_000_000_000), "explicit");
+    assert_eq!((default.cluster, default.origin.began), (explicit.cluster, explicit.origin.began));
+    assert!(!bump::is_pending(&state.read_view().view));
+}
+
+#[test]
+fn only_the_first_entry_completes_a_default_bump_and_none_changes_an_explicit_one() {
+    let bench = Bench::new();
+    let (default, mut pending) = restore_at_level(&bench, 6, Bump::ToClock, "default");
+    let (explicit, mut exact) = restore_at_level(&bench, 6, Bump::By(1), "explicit");
+    assert_ne!(default.cluster, explicit.cluster, "members with different states must not form a cluster");
+    assert!(bump::is_pending(&pending.read_view().view));
+
+    for (state, expected) in [(&mut pending, Revision(1 << 42)), (&mut exact, explicit.origin.began)] {
+        for revision in [1 << 42, 1 << 43] {
+            let kind = Kind::RevisionBump(entry::RevisionBump { revision });
+            state.apply(vec![committed(state.applied().0.next().0, kind)]).unwrap();
+        }
+        let view = state.read_view();
+        assert_eq!((view.position.revision, view.position.compacted), (expected, expected));
+        assert!(!bump::is_pending(&view.view));
+        mvcc::check_large_values(&view.view, expected).unwrap();
+        assert_eq!(keys(state), keys(&old_state()));
+    }
 }
 
 #[test]
@@ -276,8 +321,8 @@ fn ids_depend_on_all_restore_inputs() {
     fs::write(bench.path("later"), snapshot_of(&later).1).unwrap();
     let others = [
         Restore { token: "u".to_owned(), ..restore.clone() },
-        Restore { bump: 1_001, ..restore.clone() },
-        Restore { bump: 0, ..restore.clone() },
+        Restore { bump: Bump::By(1_001), ..restore.clone() },
+        Restore { bump: Bump::By(0), ..restore.clone() },
         Restore { file: bench.path("later"), ..restore.clone() },
     ];
     for (n, other) in others.into_iter().enumerate() {
@@ -382,7 +427,7 @@ fn a_non_empty_directory_is_left_untouched() {
     // An unknown member name is rejected before anything is written.
     let error = run(&Restore { name: "m9".to_owned(), ..bench.restore("none") }).unwrap_err();
     assert!(matches!(error, RestoreFailed::Members(_)) && !bench.path("none").exists(), "{error}");
-    let error = run(&Restore { bump: u64::MAX, ..bench.restore("none") }).unwrap_err();
+    let error = run(&Restore { bump: Bump::By(u64::MAX), ..bench.restore("none") }).unwrap_err();
     assert!(matches!(error, RestoreFailed::Revision { .. }) && !bench.path("none").exists(), "{error}");
 }
 
@@ -467,7 +512,7 @@ fn recovery_refuses_a_fenced_member() {
     let mut recovery = Recovery::open(&path).unwrap();
     let unreachable = |member: &Member| (member.id, conclave_node::startup::survivors::PeerState::Unreachable);
     recovery.check_peers(&recovery.members().iter().map(unreachable).collect()).unwrap();
-    assert!(matches!(recovery.run(0), Err(RecoverFailed::Fenced(_))));
+    assert!(matches!(recovery.run(Bump::By(0)), Err(RecoverFailed::Fenced(_))));
     assert!(!Recovery::open(&path).unwrap().is_resumed());
 }
 
@@ -480,7 +525,7 @@ fn recovery_finishes_with_the_largest_bump_that_it_accepts() {
         let mut recovery = Recovery::open(&path).unwrap();
         let unreachable = |member: &Member| (member.id, conclave_node::startup::survivors::PeerState::Unreachable);
         recovery.check_peers(&recovery.members().iter().map(unreachable).collect()).unwrap();
-        recovery.run(bump.unsigned_abs()).ok()
+        recovery.run(Bump::By(bump.unsigned_abs())).ok()
     };
 
     let limit = i64::MAX / 2;
@@ -503,7 +548,7 @@ fn recovery_bootstraps_a_cluster_from_the_survivors_data() {
     let (last, applied) = recovery.indexes().unwrap();
     assert!(!recovery.is_resumed() && last > applied && recovery.members().len() == 2);
     assert!(matches!(Recovery::open(&path), Err(RecoverFailed::Directory(DataDirError::Locked(_)))));
-    let recovered = recovery.run(500).unwrap();
+    let recovered = recovery.run(Bump::By(500)).unwrap();
     assert!(recovered.cluster != OLD && recovered.member != old.member);
     assert_eq!(recovered.origin.began.0, recovered.origin.revision.0 + 500);
 

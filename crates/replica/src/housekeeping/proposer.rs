@@ -1,7 +1,7 @@
 //! Generates housekeeping proposals.
 //!
 //! Every member publishes its name, capabilities and alarms. The leader also proposes compactions, the release
-//! of compacted large values, and version decisions.
+//! of compacted large values, version decisions, and the revision bump after a restore.
 //!
 //! The Raft thread polls this periodically. A leader's proposals are valid only in its term. A member's proposals about
 //! itself are valid under any leader, and are forwarded like a client's.
@@ -9,6 +9,7 @@
 use bytes::Bytes;
 use conclave_state::{
     alarm::{self, Alarm},
+    bump,
     mvcc::{self, Published},
 };
 use conclave_storage::types::MemberId;
@@ -27,6 +28,9 @@ const ALARM_INTERVAL_MS: u64 = 1_000;
 /// A release of large values that has had no effect for this long is proposed again.
 const RELEASE_RETRY_MS: u64 = 1_000;
 
+/// A revision bump that has had no effect for this long is proposed again.
+const BUMP_RETRY_MS: u64 = 1_000;
+
 /// Decides which housekeeping proposals are due.
 pub struct Housekeeping {
     publisher: Publisher,
@@ -38,6 +42,7 @@ pub struct Housekeeping {
     /// The key from which a release was last proposed. Each release deletes some values, and so advances that key.
     last_release_from: Bytes,
     last_release_ms: u64,
+    next_bump_ms: u64,
 }
 
 impl Housekeeping {
@@ -59,6 +64,7 @@ impl Housekeeping {
             corrupt: None,
             last_release_from: Bytes::new(),
             last_release_ms: 0,
+            next_bump_ms: 0,
         }
     }
 
@@ -82,6 +88,19 @@ impl Housekeeping {
             commands.push(raise(alarm));
         }
         commands
+    }
+
+    /// Returns the leader's proposal that completes a restore or recovery, if that is due.
+    pub fn revision_bump(&mut self, now_ms: u64, unix_ms: i64, published: &Published) -> Option<Kind> {
+        let view = published.load();
+        if now_ms < self.next_bump_ms || !bump::is_pending(&view.view) {
+            return None;
+        }
+
+        self.next_bump_ms = now_ms + BUMP_RETRY_MS;
+        let revision = bump::target(view.position.revision, unix_ms).0;
+        tracing::info!(target: "conclave", revision, "raising the revision of the restored or recovered cluster");
+        Some(Kind::RevisionBump(entry::RevisionBump { revision }))
     }
 
     /// Returns the proposals due as leader. Followers must call this too: periodic compaction needs to know which

@@ -75,7 +75,7 @@ fn small_buckets_of(table: Table) -> &'static [Bucket] {
         // These can exceed memory, so `Export::write` streams them.
         Table::Keys | Table::History | Table::Znodes => &[],
         // etcd's format has no equivalent, and a new cluster works without them.
-        Table::ResumePoint | Table::MemberVersions | Table::Outcomes => &[],
+        Table::ResumePoint | Table::PendingBump | Table::MemberVersions | Table::Outcomes => &[],
     }
 }
 

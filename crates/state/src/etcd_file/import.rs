@@ -69,7 +69,7 @@ fn bucket_of(table: Table) -> Option<&'static [u8]> {
         // `EtcdFile` reads these separately, before the import.
         Table::Position | Table::AuthStatus | Table::Members => None,
         // The format has no equivalent.
-        Table::ResumePoint | Table::MemberVersions | Table::Outcomes => None,
+        Table::ResumePoint | Table::PendingBump | Table::MemberVersions | Table::Outcomes => None,
     }
 }
 

@@ -19,6 +19,7 @@ use conclave_wire::{
 use super::{LeaseEffect, Reply, membership, query::header, txn, users, versions, work::Work};
 use crate::{
     alarm::{self, Alarm},
+    bump,
     error::Error,
     lease::{self, MAX_TTL_SECONDS},
     mvcc::{self, KeyRange},
@@ -72,6 +73,7 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: EntryTerms) -> Resu
         Kind::Compact(r) if r.automatic && terms.differ() => Ok(Reply::Done),
         Kind::Compact(r) => compact(work, Revision(r.revision)),
         Kind::ReleaseValues(_) => Ok(release_values(work)),
+        Kind::RevisionBump(r) => Ok(bump_revision(work, Revision(r.revision))),
         Kind::LeaseGrant(r) | Kind::EssentialLeaseGrant(r) => lease_grant(work, r, terms),
         Kind::LeaseRevoke(r) => lease_revoke(work, r),
         Kind::LeaseExpire(r) => Ok(lease_expire(work, r, terms)),
@@ -251,6 +253,20 @@ fn compact(work: &mut Work<'_>, revision: Revision) -> Result<Reply, Error> {
     }
     work.end_op();
     Ok(Reply::Compact(pb::CompactionResponse { header: header(work.position().revision) }))
+}
+
+/// Completes the bump of a restore or recovery. The skipped revisions have no changes, so all history is compacted.
+fn bump_revision(work: &mut Work<'_>, target: Revision) -> Reply {
+    if work.begin_op().is_due() && bump::is_pending(work.read()) {
+        // Leases may have expired since the leader chose the target.
+        let revision = target.max(work.next_revision());
+        bump::clear_pending(work.batch());
+        work.release_values(revision);
+        work.compacted = Some(revision);
+        work.bumped_to = Some(revision);
+    }
+    work.end_op();
+    Reply::Done
 }
 
 /// Deletes more of the large values that compactions have made unreachable. Each entry deletes only a bounded number.

@@ -65,7 +65,8 @@ fn is_hashed(family: Family, key: &[u8], value: &[u8], compacted: Revision) -> b
     match Table::of(&decoded) {
         Table::Position | Table::ResumePoint => false,
         Table::Keys | Table::History => !droppable(family, key, value, compacted),
-        Table::Leases
+        Table::PendingBump
+        | Table::Leases
         | Table::Alarms
         | Table::AgreedVersions
         | Table::MemberVersions

@@ -115,7 +115,7 @@ pub use install::{NextState, Point};
 pub use prefetch::add_keys_to_prefetch;
 pub use properties::{Properties, changes_membership};
 pub use query::{header, prefix_end, query, range_reply};
-pub use rebootstrap::{BootstrapParams, RecordAction, level_of, record_action};
+pub use rebootstrap::{BootstrapParams, RecordAction, level_of, record_action, starting_position};
 pub use reply::Recipients;
 pub use txn::{TxnRead, is_read_only, is_serializable, read_txn};
 pub use versions::check_downgrade;

@@ -13,7 +13,9 @@ use conclave_wire::{
 };
 
 use super::Request as Permission;
-use crate::{alarm::ActiveAlarms, error::Error, members::READ_REPLICA_LEVEL, mvcc::LARGE_VALUE_LEVEL, quotas, znode};
+use crate::{
+    alarm::ActiveAlarms, bump, error::Error, members::READ_REPLICA_LEVEL, mvcc::LARGE_VALUE_LEVEL, quotas, znode,
+};
 
 /// etcd's estimated overhead per key (`kvOverhead`).
 const KEY_COST: u64 = 256;
@@ -66,6 +68,7 @@ impl<'a> Properties<'a> {
             Kind::Txn(txn) => data(Permission::Txn(txn), txn_cost(txn)),
             Kind::Compact(compact) => data(if compact.automatic { Open } else { Root }, 0).urgent(),
             Kind::ReleaseValues(_) => metadata(Open).since_level(LARGE_VALUE_LEVEL),
+            Kind::RevisionBump(_) => metadata(Open).since_level(bump::LEVEL).urgent(),
             Kind::LeaseGrant(_) => data(AnyUser, LEASE_COST),
             Kind::LeaseRevoke(revoke) => data(Permission::WriteLease(LeaseId(revoke.id)), 0).urgent(),
             Kind::LeaseExpire(_) => data(Open, 0),

@@ -5,7 +5,7 @@
 //!
 //! - Every lease restarts with its full TTL.
 //! - ZooKeeper sessions end, which deletes their ephemeral znodes, and the zxid moves to a later epoch.
-//! - If the revision is *bumped* (increased), all history is compacted, so that old clients cannot resume from it. The
+//! - If the revision is [bumped](crate::bump), all history is compacted, so that old clients cannot resume from it. The
 //!   large values that only this history refers to are then deleted, as after any compaction.
 
 use std::sync::Arc;
@@ -19,6 +19,7 @@ use conclave_storage::{
 use super::{apply::State, meta::LastApplied};
 use crate::{
     alarm::ActiveAlarms,
+    bump::{self, Bump},
     lease,
     members::{self, Configuration, Member},
     mvcc::{self, Position, ReadView},
@@ -67,6 +68,8 @@ pub fn record_action(key: &Key<'_>) -> RecordAction {
         Table::AgreedVersions => RecordAction::Replaced,
         // New members determine these again.
         Table::Alarms | Table::MemberVersions => RecordAction::Dropped,
+        // Only the new cluster's own bump counts.
+        Table::PendingBump => RecordAction::Replaced,
         // A resume point marks a partly applied entry, and `rebootstrap` accepts no such state.
         Table::ResumePoint => RecordAction::Dropped,
     }
@@ -80,25 +83,23 @@ const REWRITTEN: [Family; 2] = [Family::Members, Family::Meta];
 pub struct BootstrapParams {
     /// The initial members, all voters.
     pub members: Vec<Member>,
-    /// The amount added to the revision. 0 keeps history readable. Otherwise all history is compacted, because the
-    /// skipped revisions have no events.
-    pub bump: u64,
+    /// Any bump but 0 compacts all history, because the skipped revisions have no events.
+    pub bump: Bump,
 }
 
-impl BootstrapParams {
-    /// Returns the new cluster's starting position, or `None` if the revision would be too large.
-    #[must_use]
-    pub fn position(&self, before: Position) -> Option<Position> {
-        self.bumped(before).filter(|position| position.revision.0 < REVISION_LIMIT)
-    }
+/// Returns the new cluster's starting position, or `None` if the revision would be too large. `bump` must be the one
+/// for the data's level ([`Bump::at_level`]).
+#[must_use]
+pub fn starting_position(before: Position, bump: Bump) -> Option<Position> {
+    bumped(before, bump).filter(|position| position.revision.0 < REVISION_LIMIT)
+}
 
-    /// Adds the bump. Returns `None` only on overflow.
-    fn bumped(&self, before: Position) -> Option<Position> {
-        let bump = i64::try_from(self.bump).ok()?;
-        let revision = Revision(before.revision.0.checked_add(bump)?);
-        let compacted = if bump == 0 { before.compacted } else { revision };
-        Some(Position { revision, compacted })
-    }
+/// Adds the bump. Returns `None` only on overflow.
+fn bumped(before: Position, bump: Bump) -> Option<Position> {
+    let amount = i64::try_from(bump.amount()).ok()?;
+    let revision = Revision(before.revision.0.checked_add(amount)?);
+    let compacted = if amount == 0 { before.compacted } else { revision };
+    Some(Position { revision, compacted })
 }
 
 impl State {
@@ -107,7 +108,7 @@ impl State {
     ///
     /// # Panics
     /// Panics if no entry was applied, an entry is partly applied, or the revision is too large
-    /// ([`BootstrapParams::position`]).
+    /// ([`starting_position`]).
     pub fn rebootstrap(&mut self, params: &BootstrapParams) {
         let is_fully_applied = self.resume_point.is_none() && self.last_applied.index.0 > 0;
         assert!(is_fully_applied, "a new cluster starts from a fully applied state");
@@ -126,13 +127,16 @@ impl State {
 
         self.renew_leases();
         self.end_zookeeper_sessions();
+
+        let view = self.engine.view();
+        let level = version::cluster(&view).level;
+        let bump = params.bump.at_level(level);
         // A recovery checks the limit before it applies the rest of its log, so the result may be slightly above it.
-        let position = params.bumped(self.last_applied.position).expect("checked by the caller");
+        let position = bumped(self.last_applied.position, bump).expect("checked by the caller");
         let conf_state = Configuration::of_voters(&voters).encode();
         let last_applied = LastApplied { position, conf_state, ..self.last_applied.clone() };
 
-        let view = self.engine.view();
-        let agreed = AgreedVersions { level: version::cluster(&view).level, ..AgreedVersions::FIRST };
+        let agreed = AgreedVersions { level, ..AgreedVersions::FIRST };
         let mut batch = Batch::new(view.clone());
         for family in REWRITTEN {
             delete_old_records(&view, family, &mut batch);
@@ -140,7 +144,10 @@ impl State {
         params.members.iter().for_each(|member| members::put(&mut batch, member));
         members::put_initial_members(&mut batch, &initial_members);
         version::put_cluster(&mut batch, &agreed);
-        znode::mark_restored(&mut batch, params.bump);
+        znode::mark_restored(&mut batch, bump);
+        if bump == Bump::ToClock {
+            bump::set_pending(&mut batch);
+        }
         // Start to delete the large values that only the dropped history refers to.
         mvcc::release_values(&mut batch, self.last_applied.position.compacted, position.compacted, MAX_RELEASED_VALUES);
         batch.put(&Key::Meta(MetaKey::Applied), last_applied.encode());

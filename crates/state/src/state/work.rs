@@ -98,6 +98,8 @@ pub(super) struct Work<'w> {
     events: EventBuffer,
     pub(super) leases: Vec<LeaseEffect>,
     pub(super) compacted: Option<Revision>,
+    /// The revision to which the entry skips, without changing a key.
+    pub(super) bumped_to: Option<Revision>,
     /// Whether this is a Raft conf change entry.
     is_conf_change: bool,
     pub(super) members_changed: bool,
@@ -132,6 +134,7 @@ impl<'w> Work<'w> {
             events,
             leases: Vec::new(),
             compacted: None,
+            bumped_to: None,
             is_conf_change: false,
             members_changed: false,
             storage_quota_changed: false,
@@ -436,10 +439,20 @@ impl<'w> Work<'w> {
         }
         self.writer.event_bytes += self.events.bytes();
 
-        let position =
-            Position { compacted: self.compacted.unwrap_or(self.last_applied.position.compacted), ..self.position() };
+        let position = Position {
+            revision: self.bumped_to.unwrap_or(self.position().revision),
+            compacted: self.compacted.unwrap_or(self.last_applied.position.compacted),
+        };
+        let events = if self.has_changed_keys() {
+            self.events.into_events()
+        } else if self.bumped_to.is_some() {
+            // The watch hub must learn the new revision, and skips to it as after a snapshot.
+            Events::TooMany
+        } else {
+            Events::None
+        };
         let effects = Effects {
-            events: if self.has_changed_keys() { self.events.into_events() } else { Events::None },
+            events,
             leases: self.leases,
             compacted: self.compacted,
             members_changed: self.members_changed,

@@ -12,14 +12,16 @@
 //!   [`Summary::clock_lead`].
 //!
 //! The restore itself cannot read the clock, because each member is restored separately and all must get the same
-//! state. The first connection's time comes from its log entry, so it is the same everywhere. For the same reason, a
-//! restore below feature level [`CLOCK_LEVEL`] only skips the epoch: another member may be restored by an older
-//! release, which does no more.
+//! state. The first connection's time comes from its log entry, so it is the same everywhere. Data below feature level
+//! [`CLOCK_LEVEL`] has no such flag, so its restore only skips the epoch.
 
 use conclave_storage::engine::Batch;
 
 use super::{Summary, Zxid};
-use crate::{members, version};
+use crate::{
+    bump::{self, Bump},
+    members, version,
+};
 
 /// ZooKeeper keeps the leader's epoch above this many bits of a zxid.
 const COUNTER_BITS: u32 = 32;
@@ -43,9 +45,25 @@ pub(super) fn start_epoch(batch: &mut Batch, bump: u64) {
     }
 }
 
-/// Moves the zxid of a restored tree past those that clients may have seen. `bump` is the number of revisions that the
-/// restore skips. Every kind of restore must call this, after it has stored the new cluster's initial members.
-pub fn mark_restored(batch: &mut Batch, bump: u64) {
+/// Moves the zxid of a restored tree past those that clients may have seen. Every kind of restore must call this, after
+/// it has stored the new cluster's initial members.
+pub fn mark_restored(batch: &mut Batch, bump: Bump) {
+    let summary = Summary::read(batch);
+    match bump {
+        Bump::By(amount) => skip_ahead(batch, amount),
+        // A lead over the clock would be lost if an older backup were restored next, and zxids would go back.
+        Bump::ToClock if follows_clock(&summary) => Summary { restored: true, ..summary }.write(batch),
+        Bump::ToClock => skip_ahead(batch, bump::FIXED_AMOUNT),
+    }
+}
+
+/// Whether the zxid seems to stem from the clock, through an earlier restore.
+fn follows_clock(summary: &Summary) -> bool {
+    (MIN_CLOCK_ZXID..MAX_CLOCK_ZXID).contains(&summary.zxid)
+}
+
+/// Skips `bump` zxids and at least one epoch, and has the first connection advance the zxid to the clock.
+fn skip_ahead(batch: &mut Batch, bump: u64) {
     start_epoch(batch, bump);
     if version::cluster(batch).level < CLOCK_LEVEL {
         return;
@@ -70,10 +88,19 @@ pub fn mark_restored(batch: &mut Batch, bump: u64) {
 
 /// Raises the zxid of a restored tree to the time of its first connection.
 pub(super) fn advance_to_clock(batch: &mut Batch, now_ms: i64) {
-    let summary = Summary::read(batch);
-    if summary.restored {
-        let clock = now_ms.saturating_mul(ZXIDS_PER_MS).min(MAX_CLOCK_ZXID);
-        let zxid = summary.zxid.max(clock.saturating_add(summary.clock_lead));
-        Summary { zxid, restored: false, ..summary }.write(batch);
+    let mut summary = Summary::read(batch);
+    if !summary.restored {
+        return;
     }
+
+    let clock = now_ms.saturating_mul(ZXIDS_PER_MS).min(MAX_CLOCK_ZXID);
+    let is_clock_behind = clock.saturating_add(summary.clock_lead) <= summary.zxid;
+    // `mark_restored` may have relied on the clock alone.
+    if is_clock_behind && follows_clock(&summary) && version::cluster(batch).level >= bump::LEVEL {
+        skip_ahead(batch, 0);
+        summary = Summary::read(batch);
+    }
+
+    let zxid = summary.zxid.max(clock.saturating_add(summary.clock_lead));
+    Summary { zxid, restored: false, ..summary }.write(batch);
 }

@@ -228,11 +228,20 @@ pub enum MetaKey {
     Releasing,
     /// The storage quota of all members. Absent if each uses its own.
     StorageQuota,
+    /// Present while the revision of a restored or recovered cluster has yet to rise to the clock.
+    PendingBump,
 }
 
 impl MetaKey {
-    const ALL: [Self; 6] =
-        [Self::Applied, Self::Resume, Self::ClusterVersion, Self::Founders, Self::Releasing, Self::StorageQuota];
+    const ALL: [Self; 7] = [
+        Self::Applied,
+        Self::Resume,
+        Self::ClusterVersion,
+        Self::Founders,
+        Self::Releasing,
+        Self::StorageQuota,
+        Self::PendingBump,
+    ];
 
     fn name(self) -> &'static [u8] {
         match self {
@@ -242,6 +251,7 @@ impl MetaKey {
             Self::Founders => b"founders",
             Self::Releasing => b"releasing",
             Self::StorageQuota => b"storage_quota",
+            Self::PendingBump => b"pending_bump",
         }
     }
 }

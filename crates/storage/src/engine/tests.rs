@@ -24,6 +24,7 @@ fn key_encodings_are_stable() {
         (Key::Superseded { revision: Revision(5), value }, b"\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x02\0\0\0\x03\0\0\x10\0"),
         (Key::Meta(MetaKey::Releasing), b"releasing"),
         (Key::Meta(MetaKey::StorageQuota), b"storage_quota"),
+        (Key::Meta(MetaKey::PendingBump), b"pending_bump"),
         (Key::Zk(b"z"), b"z"),
         (Key::Cur(b"k"), b"k"),
         (log(258, 3), &[0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 3]),

@@ -8,10 +8,7 @@ use std::{
 use chrono::Utc;
 use conclave_backup::{BackupUpload, Location, Manifest, Source};
 use conclave_node::maintenance::backup::LINEAGE_HEADER;
-use conclave_wire::{
-    conclave::admin::v1::admin_client::AdminClient,
-    etcdserverpb::{self as pb, kv_client::KvClient},
-};
+use conclave_wire::{conclave::admin::v1::admin_client::AdminClient, etcdserverpb as pb};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tonic::{Code, Streaming};
 
@@ -19,7 +16,7 @@ use super::list;
 use crate::{
     cli,
     client::{Client, Deadline, Endpoint, Fault, Repeat},
-    commands::{Invocation, endpoint, rpc, serializable, stub},
+    commands::{Invocation, endpoint, serializable, snapshot::await_current, stub},
     failure::{Failure, code},
     print::{Progress, humanize},
     server_error::{Kind, ServerError},
@@ -252,17 +249,11 @@ async fn open_on_member(
     let failed = |failure: Failure| failure.within(code::INTERRUPTED, |text| format!("{endpoint}: {text}"));
     client.connected(deadline).await.map_err(|fault| failed(fault.failure(code::INTERRUPTED)))?;
 
-    let mut acknowledged_revision = 0;
-    if !allow_stale {
-        // After a linearizable read, this member has every previously acknowledged write.
-        let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
-        match rpc!(client, by deadline, Repeat::Yes, KvClient.range, request) {
-            Ok(reply) => acknowledged_revision = reply.header.unwrap_or_default().revision,
-            // The user may not read this key, so the snapshot's revision goes unchecked.
-            Err(fault) if fault.is(Kind::PermissionDenied) => {}
-            Err(fault) => return Err(failed(fault.failure(code::INTERRUPTED))),
-        }
-    }
+    let acknowledged_revision = if allow_stale {
+        0
+    } else {
+        await_current(&mut client, deadline).await.map_err(|fault| failed(fault.failure(code::INTERRUPTED)))?
+    };
 
     let requested = request_archive(&mut client, Deadline::NEVER);
     let (mut rest, lineage) = requested.await.map_err(|fault| failed(fault.failure(code::INTERRUPTED)))?;

@@ -80,8 +80,9 @@ pub(super) async fn run(
     if let Some((revision, furthest)) = target.to_revision.zip(furthest) {
         warn_of_later_writes(revision, restored.origin.index.0, &furthest);
     }
-    if options.bump > 0 {
-        warn_of_reused_revisions(location, restored.origin.began, options.bump).await;
+    let origin = &restored.origin;
+    if origin.began > origin.revision && !origin.bumps_to_clock {
+        warn_of_reused_revisions(location, origin.began, origin.began.0.abs_diff(origin.revision.0)).await;
     }
     restore::report(format, &backup.name, &options, &restored)
 }
@@ -164,7 +165,7 @@ fn warn_of_later_writes(revision: i64, index: u64, furthest: &Base) {
 }
 
 /// Warns if a stored backup has already reached `first`, the restored cluster's initial revision. This happens when a
-/// backup is restored twice, because both restores add the same `bump` to the same revision.
+/// backup is restored twice with a fixed `bump`, which is explicit or due to the level of the data.
 ///
 /// The bump is not raised automatically. Members are restored one by one, and must all get the same revision even if
 /// the location changes meanwhile.

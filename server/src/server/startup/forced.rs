@@ -2,14 +2,11 @@
 
 use conclave_node::datadir::{DataDir, DataDirError, has_member};
 use conclave_offline::restore::{RecoverFailed, Recovery};
+use conclave_state::bump::Bump;
 use conclave_storage::failure::Failure;
 use rustix::mm::{MlockAllFlags, mlockall};
 
 use crate::config::Config;
-
-/// The revision bump, as in `conclavectl recover`. It exceeds any revision that an old client can have seen, so that
-/// none silently resumes from lost state.
-const BUMP: u64 = 1_000_000_000;
 
 /// Makes the member the only one of a new cluster, unless its old cluster is alive. The flag has no effect on an empty
 /// directory or on a member that is alone, but it must be removed before the new cluster grows.
@@ -35,12 +32,12 @@ pub(crate) fn new_cluster(config: &Config) -> Result<(), Failure> {
         tracing::warn!("--force-new-cluster has no effect because this is the only member; remove the flag");
         return Ok(());
     }
-    let created = recovery.run(BUMP).map_err(|error| format!("--force-new-cluster: {error}"))?;
+    let created = recovery.run(Bump::ToClock).map_err(|error| format!("--force-new-cluster: {error}"))?;
     tracing::warn!(
         old_cluster = format_args!("{:x}", old.cluster.0),
         cluster = format_args!("{:x}", created.cluster.0),
         member = format_args!("{:x}", created.member.0),
-        revision = created.origin.began.0,
+        old_revision = created.origin.revision.0,
         "--force-new-cluster: created a new cluster of one. Remove the flag, then add members with empty data \
          directories. Never start the old members with their data again"
     );

@@ -128,7 +128,13 @@ async fn advice_about_files_and_directories_works() -> Result<()> {
     shell.prints("conclavectl snapshot verify file", "2 keys")?;
 
     cluster.kill(0)?;
-    let successor = Successor { cluster: ClusterId(1), member: MemberId(2), incarnation: 3, bump: 0, unix_seconds: 0 };
+    let successor = Successor {
+        cluster: ClusterId(1),
+        member: MemberId(2),
+        incarnation: 3,
+        bump: Default::default(),
+        unix_seconds: 0,
+    };
     DataDir::open_to_recover(&cluster.members[0].data_dir)?.0.begin_recovery(successor)?;
     let unfinished = format!("{:?}", cluster.start_members(&[0]));
     shell.prints(&(shell.advice(&unfinished, "recover")? + " --data-dir=$DATA_DIR"), "resuming")?;

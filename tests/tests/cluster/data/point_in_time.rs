@@ -301,7 +301,8 @@ async fn a_second_restore_sees_the_revision_of_the_first() -> Result<()> {
     let created = done(dir, &format!("conclavectl backup create --to=place --endpoints={}", original.url()))?;
     let name = created.split(' ').nth(1).context("missing backup name")?;
     let restore = format!("conclavectl backup restore --from=place {name}");
-    done(dir, &format!("{restore} --data-dir=first"))?;
+    let fixed = "--bump-revision=1000000000";
+    done(dir, &format!("{restore} --data-dir=first {fixed}"))?;
     let (first, _) = serve(Kind::Conclave, &dir.join("first")).await?;
 
     // No key has the raised revision, but etcdutl must find it in a snapshot.
@@ -312,10 +313,12 @@ async fn a_second_restore_sees_the_revision_of_the_first() -> Result<()> {
 
     done(dir, &format!("conclavectl backup create --to=place --endpoints={}", first.url()))?;
     let advice = "--bump-revision=2000000000";
-    let second = typed(dir, &format!("{restore} --data-dir=second"))?;
+    let second = typed(dir, &format!("{restore} --data-dir=second {fixed}"))?;
     ensure!(second.status.success() && second.stderr.contains(advice), "{second:?}");
-    let third = typed(dir, &format!("{restore} --data-dir=third {advice}"))?;
-    ensure!(third.status.success() && !third.stderr.contains("already reached"), "{third:?}");
+    for flags in [&format!("--data-dir=third {advice}"), "--data-dir=by-default"] {
+        let later = typed(dir, &format!("{restore} {flags}"))?;
+        ensure!(later.status.success() && !later.stderr.contains("already reached"), "{later:?}");
+    }
     Ok(())
 }
 

@@ -15,7 +15,7 @@ use tokio::runtime::Runtime;
 
 use super::clients::Clients;
 
-/// A restore or a recovery raises the revision by this much.
+/// A restore or a recovery raises a small revision by at least this much.
 pub(super) const REVISION_BUMP: i64 = 1_000_000_000;
 
 /// A command prefix that kills the program when one of its threads makes one of `calls` for the `nth` time.

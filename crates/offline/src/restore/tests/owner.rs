@@ -68,7 +68,7 @@ fn a_recovery_by_root_keeps_the_owner() {
     let mut recovery = Recovery::open(&data).unwrap();
     let gone = recovery.members().iter().map(|member| (member.id, PeerState::Unreachable)).collect();
     recovery.check_peers(&gone).unwrap();
-    recovery.run(0).unwrap();
+    recovery.run(Default::default()).unwrap();
     assert_owned_by_service(&data);
 }
 

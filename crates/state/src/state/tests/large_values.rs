@@ -137,7 +137,7 @@ fn a_new_cluster_releases_the_values_of_dropped_history() {
     let mut world = World::new(limits());
     (0..5).for_each(|_| put_large(&mut world, 4_000));
     let member = Member::initial(MemberId(1), Vec::new());
-    world.state.rebootstrap(&BootstrapParams { members: vec![member], bump: 10 });
+    world.state.rebootstrap(&BootstrapParams { members: vec![member], bump: crate::bump::Bump::By(10) });
     assert_eq!(values(&world), 1);
 }
 

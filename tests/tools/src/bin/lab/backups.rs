@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::{TestCluster, scenarios::reads, test_cluster::BOUND};
 
-/// The revision bump of a restore.
+/// A restore raises a small revision by at least this much.
 const BUMP: i64 = 1_000_000_000;
 
 /// Creates a volume claim for backups.

@@ -4,6 +4,7 @@ use conclave_storage::{engine::Batch, types::MemberId};
 
 use super::*;
 use crate::{
+    bump::Bump,
     members, version,
     znode::{mark_restored, visit_records},
 };
@@ -31,10 +32,14 @@ impl Fixture {
 
     /// Restores the state into a cluster of one member, and returns the first session's ID.
     fn restore(&mut self, level: u32, member: u64, time_ms: i64) -> i64 {
+        self.restore_with(Bump::By(0), level, member, time_ms)
+    }
+
+    fn restore_with(&mut self, bump: Bump, level: u32, member: u64, time_ms: i64) -> i64 {
         let mut batch = Batch::new(self.world.engine.view());
         version::require_level(&mut batch, level);
         members::put_initial_members(&mut batch, &[(MemberId(member), vec!["http://a:1".to_owned()])]);
-        mark_restored(&mut batch, 0);
+        mark_restored(&mut batch, bump);
         self.world.engine.write(batch);
         self.world.state = State::open(self.world.engine.clone());
 
@@ -59,7 +64,18 @@ fn a_later_restore_has_later_sessions_even_if_the_source_was_just_restored() {
 }
 
 #[test]
-fn a_restore_at_level_3_gives_the_zxid_that_older_releases_give() {
+fn sessions_rise_when_an_older_backup_follows_a_newer_one() {
+    let restore = |fixture: &mut Fixture, time_ms| fixture.restore_with(Bump::ToClock, 6, 1, time_ms);
+    let mut twice_restored = Fixture::new();
+    let first = restore(&mut twice_restored, NOW_MS);
+    let second = restore(&mut twice_restored, NOW_MS + 1_000);
+    let third = restore(&mut Fixture::new(), NOW_MS + 2_000);
+    assert_eq!([second - first, third - second], [1_000_000; 2]);
+    assert!(restore(&mut twice_restored, 0) > second + (1 << 32), "a wrong clock must not repeat zxids");
+}
+
+#[test]
+fn a_restore_at_level_3_only_skips_epochs() {
     for (member, time_ms) in [(1, 0), (2, NOW_MS)] {
         assert_eq!(Fixture::new().restore(3, member, time_ms), 0x2_0000_0001);
     }
