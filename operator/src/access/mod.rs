@@ -276,13 +276,14 @@ fn sync_permissions(changes: &mut Vec<Change>, current: &ObservedAccess, role: &
     }
 
     let granted = current.roles.get(role).cloned().unwrap_or_default();
-    for range in granted.keys().filter(|range| !desired.contains_key(*range)) {
-        changes.push(Change::Forbid { role: role.to_owned(), range: range.clone() });
-    }
     for (range, access) in desired {
         if granted.get(range) != Some(access) {
             changes.push(Change::Permit { role: role.to_owned(), range: range.clone(), access: *access });
         }
+    }
+    // These come last. Replacing a range with a wider one would otherwise cancel the watches within it.
+    for range in granted.keys().filter(|range| !desired.contains_key(*range)) {
+        changes.push(Change::Forbid { role: role.to_owned(), range: range.clone() });
     }
 }
 
