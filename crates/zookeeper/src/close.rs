@@ -47,8 +47,10 @@ pub enum Close {
         "the client is not served until authentication is enabled; see --pre-auth-users and --client-cert-optional"
     )]
     AuthIsOff,
-    #[error("the user of the client's certificate does not exist or lacks the role in --zookeeper-certificate-role")]
+    #[error("the user of the client's certificate was deleted, or lacks the role in --zookeeper-certificate-role")]
     CertificateRejected,
+    #[error("--zookeeper-sasl-users-file no longer has the user and password with which the client logged in")]
+    LoginWithdrawn,
 }
 
 /// Groups the reasons for metrics and logging.
@@ -75,9 +77,11 @@ impl Close {
             }
             Self::HandshakeTimeout | Self::ClientAhead(_) | Self::Malformed | Self::UnknownOpcode => Category::Protocol,
             Self::RequestLength(_) | Self::Limit(_) => Category::Limit,
-            Self::AuthFailed | Self::AuthRequired | Self::AuthIsOff | Self::CertificateRejected => {
-                Category::Authentication
-            }
+            Self::AuthFailed
+            | Self::AuthRequired
+            | Self::AuthIsOff
+            | Self::CertificateRejected
+            | Self::LoginWithdrawn => Category::Authentication,
         }
     }
 }

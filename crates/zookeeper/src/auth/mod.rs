@@ -52,6 +52,8 @@ pub(crate) struct Credentials {
     skips_acls: bool,
     /// The latest verified identity.
     verified: Option<Identity>,
+    /// The `user:password` of each identity that the users file has verified.
+    listed_logins: Vec<Vec<u8>>,
     sasl: sasl::Exchange,
 }
 
@@ -86,6 +88,7 @@ impl Credentials {
             identities: Arc::new(identities.into_iter().flatten().collect()),
             skips_acls: options.skip_acl,
             verified: if options.accepts_scheme("x509") { certificate } else { None },
+            listed_logins: Vec::new(),
             sasl: sasl::Exchange::new(nonce),
         }
     }
@@ -105,6 +108,11 @@ impl Credentials {
 
     pub(crate) fn is_verified(&self) -> bool {
         self.verified.is_some()
+    }
+
+    /// Returns whether the users file has since lost a user of this connection, or has another password for it.
+    pub(crate) fn has_withdrawn_login(&self, frontend: &Frontend) -> bool {
+        self.listed_logins.iter().any(|login| !frontend.services.users.recent().value.accept(login))
     }
 
     pub(crate) fn permit(&self, acl: &[Acl], perms: i32) -> bool {
@@ -127,10 +135,13 @@ impl Credentials {
                 if is_super {
                     self.add_super_identity()?;
                 }
-                let is_valid = is_super || frontend.services.users.current().value.accept(secret);
+                let is_listed = !is_super && frontend.services.users.current().value.accept(secret);
+                if is_listed && !self.identities.contains(&digest) {
+                    self.listed_logins.push(secret.to_vec());
+                }
                 // The client gets the identity in any case. It is verified only if the password is valid, and the
                 // member's required schemes, if there are any, include `digest`.
-                self.add(digest, is_valid && frontend.options.accepts_scheme("digest"))
+                self.add(digest, (is_super || is_listed) && frontend.options.accepts_scheme("digest"))
             }
             // The transport has already established these.
             "ip" | "x509" if self.find(scheme).is_some() => Ok(()),
@@ -140,9 +151,10 @@ impl Credentials {
 
     /// Handles a `sasl` request, and returns the token for the client.
     pub(crate) fn continue_sasl(&mut self, frontend: &Frontend, token: &[u8]) -> Result<String, Code> {
-        let (response, user) =
-            self.sasl.step(&frontend.services.users.current().value, token).ok_or(Code::AuthFailed)?;
+        let users = &frontend.services.users.current().value;
+        let (response, user) = self.sasl.step(users, token).ok_or(Code::AuthFailed)?;
         if let Some(user) = user {
+            self.listed_logins.extend(users.password(&user).map(|password| format!("{user}:{password}").into_bytes()));
             if frontend.options.sasl_super_users.contains(&user) {
                 self.add_super_identity()?;
             }

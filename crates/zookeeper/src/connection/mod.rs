@@ -210,7 +210,9 @@ impl Connection {
 
     /// Makes all possible progress. Once this is ready, the caller sends the remaining output and closes the connection.
     pub fn poll(&mut self, cx: &mut Context<'_>, now_ms: u64) -> Poll<Close> {
-        let Err(reason) = self.advance(cx, now_ms) else { return Poll::Pending };
+        // Access may have been withdrawn while the connection advanced, and the new output may show later changes.
+        let advanced = self.advance(cx, now_ms);
+        let Err(reason) = self.check_credentials().and(advanced) else { return Poll::Pending };
         self.frame_memory = FrameMemory::NotNeeded;
         Poll::Ready(reason)
     }
@@ -348,10 +350,21 @@ impl Connection {
         if must_wait_for_auth(&self.worker, &self.peer) {
             return Err(Close::AuthIsOff);
         }
-        if self.session().is_some() && self.certificate_check.rejects(&self.worker, &self.peer) {
-            return Err(Close::CertificateRejected);
-        }
-        Ok(())
+        self.check_credentials()
+    }
+
+    /// Fails if the session's certificate or login is no longer valid, and then discards the unsent output.
+    fn check_credentials(&mut self) -> Result<(), Close> {
+        let Some(session) = self.session() else { return Ok(()) };
+        let reason = if session.credentials().has_withdrawn_login(&self.worker.frontend) {
+            Close::LoginWithdrawn
+        } else if self.certificate_check.rejects(&self.worker, &self.peer) {
+            Close::CertificateRejected
+        } else {
+            return Ok(());
+        };
+        self.output = Output::default();
+        Err(reason)
     }
 
     /// Handles the first bytes: a four-letter word, or a handshake.

@@ -157,6 +157,10 @@ impl Session {
         (self.registration.client.awaits_login() && self.credentials.is_verified()).then_some(&mut self.credentials)
     }
 
+    pub(super) fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
+
     pub(super) fn has_waiting_request(&self) -> bool {
         self.next_request.is_some()
     }
