@@ -47,6 +47,7 @@ use crate::{
     error::Error,
     failover::{CALL_COPY_DELAY, LastArrival, RecordingChannel},
     router::Link,
+    status::LOGIN_OUTDATED,
     status::server_code,
 };
 
@@ -483,7 +484,7 @@ pub(crate) enum AttemptOutcome {
 /// had no effect also have the code `Unavailable`, which otherwise leaves the outcome open.
 pub(crate) fn classify(status: &Status) -> AttemptOutcome {
     match (server_code(status), status.message()) {
-        (Code::Unauthenticated, _) | (_, "etcdserver: revision of auth store is old") => {
+        (Code::Unauthenticated, _) | (_, "etcdserver: revision of auth store is old" | LOGIN_OUTDATED) => {
             AttemptOutcome::Unauthenticated
         }
         (_, TOO_MANY_REQUESTS | "etcdserver: no leader") => AttemptOutcome::NotDone,

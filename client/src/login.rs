@@ -1,11 +1,11 @@
 //! A client's auth token, which all members accept.
 
-use std::{convert::Infallible, future::ready, time::Duration};
+use std::{convert::Infallible, future::ready, sync::Arc, time::Duration};
 
 use conclave_proto::{etcdserverpb as pb, text};
 use tokio::{
     task::spawn_blocking,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 use tonic::{Code, Request, Status, metadata::AsciiMetadataValue};
 
@@ -16,6 +16,7 @@ use crate::{
     locked,
     options::{Credentials, Password},
     router::Link,
+    status::LOGIN_OUTDATED,
 };
 
 /// A session's token is replaced at this age, or up to one check later. By default, a token lasts five minutes.
@@ -26,6 +27,9 @@ const MAX_REFRESH_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// A token that is never renewed, as in a CI job, is refused for as long as the client runs.
 const TOKEN_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// During one pause after a refused login, the password's source is read at most this often, and this far apart.
+const SOURCE_READS: u32 = 10;
+const MIN_SOURCE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of the last successful login.
 pub(crate) struct Login {
@@ -41,6 +45,8 @@ pub(crate) struct Login {
     is_stale: bool,
     /// Why the cluster has refused a later login.
     refusal: Option<Error>,
+    /// What the password's source returned for the last login, if the cluster refused that.
+    refused_source: Option<String>,
     /// When a refusal was last logged.
     warned_at: Option<Instant>,
 }
@@ -94,7 +100,8 @@ impl Client {
     /// Prepares a new login after a stream was rejected with `status`. Fails if the user supplied the rejected token,
     /// because every reconnect would present it again.
     pub(crate) fn renew_token(&self, status: &Status) -> Result<(), Error> {
-        if matches!(self.options().credentials, Some(Credentials::Token(_))) {
+        // A stream that began before authentication was enabled has not presented its token yet.
+        if matches!(self.options().credentials, Some(Credentials::Token(_))) && status.message() != LOGIN_OUTDATED {
             return Err(Error::rejected(status));
         }
         self.forget_token();
@@ -130,6 +137,7 @@ impl Client {
             refresh_at,
             is_stale: false,
             refusal: None,
+            refused_source: None,
             warned_at: None,
         });
         Ok(())
@@ -144,6 +152,7 @@ impl Client {
         source: Password,
     ) -> Result<(String, Option<String>), Error> {
         let accepted = locked(&self.shared.login).as_ref().and_then(|login| login.password.clone());
+        let mut source_text = None;
         let newest = match source {
             Password::Fixed(password) => vec![password],
             Password::Changing(read) => {
@@ -151,7 +160,7 @@ impl Client {
                 let text = spawn_blocking(move || read())
                     .await
                     .map_err(|error| Error::Login(format!("cannot get the password: {error}")))?;
-                passwords_in(&text, accepted.as_deref())
+                passwords_in(source_text.insert(text), accepted.as_deref())
             }
         };
         let earlier = accepted.filter(|accepted| !newest.contains(accepted));
@@ -169,7 +178,31 @@ impl Client {
                 }
             }
         }
+        if let Some(login) = &mut *locked(&self.shared.login) {
+            login.refused_source = source_text;
+        }
         Err(Error::Login(refusal))
+    }
+
+    /// Waits for the next attempt to log in. After a refused password, that is as soon as its source has another one,
+    /// because a session has only seconds to resume.
+    pub(crate) async fn pause_before_login(&self, until: Instant) {
+        let refused = locked(&self.shared.login).as_mut().and_then(|login| login.refused_source.take());
+        let (Some(refused), Some(Credentials::Password { password: Password::Changing(read), .. })) =
+            (refused, &self.options().credentials)
+        else {
+            return sleep_until(until).await;
+        };
+
+        let interval = (until.saturating_duration_since(Instant::now()) / SOURCE_READS).max(MIN_SOURCE_INTERVAL);
+        while Instant::now() + interval < until {
+            sleep(interval).await;
+            let read = Arc::clone(read);
+            if spawn_blocking(move || read()).await.is_ok_and(|text| text != refused) {
+                return;
+            }
+        }
+        sleep_until(until).await;
     }
 
     /// Records and logs a refused login, except the first, whose error [`Options::connect`](crate::Options::connect) returns.

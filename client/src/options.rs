@@ -80,7 +80,8 @@ impl Options {
         self
     }
 
-    /// Like [`user`](Self::user), for a password that changes. `password` is called for each login, on another thread.
+    /// Like [`user`](Self::user), for a password that changes. `password` is called on another thread: for each login, and
+    /// repeatedly after a refused one.
     /// It may return a file's whole text: the client tries it without a byte order mark and the final line end, and
     /// the exact text if that is refused.
     ///

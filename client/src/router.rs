@@ -101,7 +101,7 @@ impl Client {
         let client = self.clone();
         self.background().spawn(async move {
             if let Some(time) = not_before {
-                sleep_until(time).await;
+                client.pause_before_login(time).await;
             }
             let outcome = client.dial_and_log_in().await;
             locked(&client.shared.dialing).finish_attempt(&outcome, client.has_token_from_file());

@@ -4,6 +4,9 @@ use tonic::{Code, Status};
 
 /// The start of a refused session's error. Each member decides that by its own load and flags.
 pub(crate) const TOO_MANY_LEASES: &str = "conclave: too many leases";
+/// The error that ends a stream whose client must log in again. Its code is `Unavailable`, for etcd's clients.
+pub(crate) const LOGIN_OUTDATED: &str =
+    "conclave: authentication was enabled, or the user was deleted or has a new password; log in again";
 
 /// Returns the code that the server gave `status`. etcd's gRPC proxy replaces the code of etcd's errors with `Unknown`,
 /// so this recovers those that the client acts on from their text.

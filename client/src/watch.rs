@@ -324,5 +324,6 @@ impl Watcher {
 
 /// Infers a status code, because servers give a cancellation reason only as text.
 fn code_of(reason: &str) -> Code {
-    if reason.contains("auth token") { Code::Unauthenticated } else { Code::PermissionDenied }
+    let needs_login = ["auth token", "revision of auth store is old"].iter().any(|text| reason.contains(text));
+    if needs_login { Code::Unauthenticated } else { Code::PermissionDenied }
 }

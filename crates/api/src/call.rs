@@ -27,6 +27,7 @@ use conclave_node::maintenance::backup::{BackupFormat, LINEAGE_HEADER};
 use conclave_state::{
     error::{Code, Error},
     memory::{Pool, UNCHARGED_BYTES},
+    state,
 };
 use futures::Stream;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, header::CONTENT_TYPE, request::Parts};
@@ -306,7 +307,6 @@ impl Api {
     fn check_call(&self, method: Method, parts: &Parts, record: Option<Rc<Record>>) -> Result<Metadata, Status> {
         // This is `None` without TLS. With TLS, it holds the client's verified certificate, if the client sent one.
         let tls_client = parts.extensions.get::<tls::PresentedCertificate>();
-        let certificate = tls_client.and_then(|tls::PresentedCertificate(verified)| verified.clone());
         // The certificate stands for a user only with `--client-cert-auth`.
         let certificate_user = tls_client.and_then(tls::PresentedCertificate::user).map(str::to_owned);
         // The transport adds this extension only to watch requests (`is_watch`).
@@ -320,7 +320,6 @@ impl Api {
             // A unary call counts once towards its user's rate limit, however often it is authorized.
             charges_rate_once: method.shape() == Shape::Unary,
             certificate_user,
-            certificate,
             needs_auth: is_served_only_with_auth,
             watcher_count,
             audit_record: record,
@@ -494,11 +493,14 @@ impl Api {
             Method::WatchMany => {
                 Box::pin(watch::watch(self, messages, &metadata, out, watch::decode_multi_range_request)).await
             }
-            Method::LeaseKeepAlive => Box::pin(keep_alive::serve(self, messages, &metadata, out)).await,
+            Method::LeaseKeepAlive => Box::pin(keep_alive::serve(self, messages, metadata, out)).await,
             Method::LockSession => Box::pin(crate::lock_session::run(self, messages, metadata, out)).await,
-            Method::RangeStream => Box::pin(range_stream::range_stream(self, messages, &metadata, out)).await,
-            Method::Snapshot => Box::pin(snapshot::stream(self, BackupFormat::Etcd, messages, out)).await,
-            Method::AdminArchive => Box::pin(snapshot::stream(self, BackupFormat::Snapshot, messages, out)).await,
+            Method::RangeStream => Box::pin(range_stream::range_stream(self, messages, metadata, out)).await,
+            Method::Snapshot | Method::AdminArchive => {
+                let format = if method == Method::Snapshot { BackupFormat::Etcd } else { BackupFormat::Snapshot };
+                let backup = snapshot::stream(self, format, messages, out);
+                Box::pin(self.while_permitted(&metadata, &state::Request::Root, backup)).await
+            }
             Method::Observe => Box::pin(election::observe(self, messages, &metadata, out)).await,
             Method::Reflection | Method::ReflectionAlpha => {
                 Box::pin(crate::services::reflection::serve(messages, out)).await

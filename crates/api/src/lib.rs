@@ -13,6 +13,7 @@
 //!   memory `budget`. This includes short reads that hit a long run of deleted keys (test `data::deleted`).
 //! - With authentication enabled, no call reveals or changes anything before it is authorized (`authz`; process test
 //!   `auth_matrix` covers every method and kind of user).
+//! - An open stream ends when its user's access is withdrawn (`withdrawal`; process test `withdrawn_access`).
 //! - Passwords are hashed on dedicated threads, and never appear in a response, log or Raft entry.
 //! - Every call reaches the audit log, if it is enabled (`audit`).
 //! - Every call is counted once as started and once as handled, even if its client disconnects
@@ -42,7 +43,7 @@ mod tests;
 pub mod traces;
 mod wait_queue;
 
-use std::{sync::Arc, time::Duration};
+use std::{rc::Rc, sync::Arc, time::Duration};
 
 use conclave_net::tls::Certificates;
 use conclave_node::{handle::Handle, metrics::Calls};
@@ -54,6 +55,7 @@ use tokio::sync::{Semaphore, watch::Receiver};
 
 use self::{
     lock_session::sweepers::Sweepers,
+    policy::auth_changes::AuthChanges,
     services::{inline_reads::InlineReads, session_streams::SessionStreams},
     traces::Traces,
 };
@@ -79,7 +81,7 @@ pub use policy::audit::{Audit, AuditOptions, ForeignCall, Origin};
 pub use policy::consul_rules::{ConsulRules, NameRules};
 pub use policy::fairness::ConnectionState;
 pub use policy::jwt::{Jwt, JwtConfig, JwtError};
-pub use policy::oidc::{Issuer, Oidc, RefreshSchedule, names_issuer};
+pub use policy::oidc::{Issuer, Oidc, RefreshSchedule};
 pub use policy::passwords::Passwords;
 pub use policy::pre_auth::PreAuth;
 pub use policy::prefix_rates::Rates;
@@ -163,6 +165,7 @@ pub struct Api {
     waiter_permits: Arc<Semaphore>,
     wait_queues: wait_queue::registry::WaitQueues,
     session_streams: SessionStreams,
+    auth_changes: Rc<AuthChanges>,
     sweepers: Sweepers,
     queue_watchers: Arc<QueueWatchers>,
     registry: Arc<Registry>,
@@ -205,6 +208,7 @@ impl Api {
         Self {
             cluster: status.cluster,
             member: status.member,
+            auth_changes: AuthChanges::new(handle.published().clone()),
             handle,
             limits: common.limits,
             readers: common.readers,

@@ -154,6 +154,7 @@ errors! {
     AppliedReplyTooLarge => ResourceExhausted, "conclave: the request was applied, but its response exceeds --max-reply-bytes or its share of --max-client-memory-bytes; do not repeat it, and read the keys in pages";
     AppliedReplyTooSlow => ResourceExhausted, "conclave: the transaction was applied, but its ranges took more than 3 seconds to read; do not repeat it, and read the keys separately";
     TxnReplyTooLarge => ResourceExhausted, "conclave: the ranges of this transaction exceed --max-reply-bytes; use fewer or smaller ranges";
+    LoginOutdated => Unavailable, "conclave: authentication was enabled, or the user was deleted or has a new password; log in again";
     LockHeld => FailedPrecondition, "conclave: somebody else has the lock";
     PlaceLost => NotFound, "conclave: the place in the lock's line is gone: its session ended, or it was given back";
     NotAPlace => InvalidArgument, "conclave: place is not provided";

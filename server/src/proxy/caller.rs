@@ -29,10 +29,10 @@ impl CallerKey {
         self.has_leader.as_ref().is_some_and(|value| value.as_bytes() == b"true")
     }
 
-    /// A member's stream outlives such a token and ends with its binding, which limits who may share that stream.
-    pub(super) fn has_issued_token(&self) -> bool {
-        let token = self.token.as_ref().or(self.authorization.as_ref());
-        token.is_some_and(|token| conclave_api::names_issuer(token.as_bytes()))
+    /// Only a member can tell whether a token is still valid. So a caller with a token gets no cached response, no
+    /// renewal stream that is already open, and no watcher that was opened with another token.
+    pub(super) fn has_token(&self) -> bool {
+        self.token.is_some() || self.authorization.is_some()
     }
 
     pub(super) fn headers(&self) -> HeaderMap {

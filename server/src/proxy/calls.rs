@@ -220,9 +220,10 @@ impl Proxy {
         // Both kinds therefore use the cache key of the serializable request.
         let serializable = request.serializable;
         request.serializable = true;
-        let cache_key = (CallerKey::of(headers), Bytes::from(request.encode_to_vec()));
+        let caller = CallerKey::of(headers);
+        let cache_key = (!caller.has_token()).then(|| (caller, Bytes::from(request.encode_to_vec())));
         let range = Range(request.key, request.range_end);
-        if serializable && let Some(response) = self.cache.get(&cache_key, seen) {
+        if serializable && let Some(response) = cache_key.as_ref().and_then(|key| self.cache.get(key, seen)) {
             return Ok(response);
         }
 
@@ -232,7 +233,9 @@ impl Proxy {
         let reply = self.strip_namespace(RANGE, reply)?;
         // A write through this proxy may have completed during the read. `put` compares the revisions, and does not
         // store a response that the write has made outdated.
-        self.cache.put(cache_key, range, reply.clone(), revision);
+        if let Some(key) = cache_key {
+            self.cache.put(key, range, reply.clone(), revision);
+        }
         Ok(reply)
     }
 

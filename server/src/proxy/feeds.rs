@@ -69,7 +69,7 @@ pub(super) struct FeedOptions {
     pub(super) prev_kv: bool,
     pub(super) filters: Vec<i32>,
     pub(super) require_leader: bool,
-    /// Set for a caller with an issuer's token. On another caller's feed, its watcher would outlive its binding.
+    /// Set for a caller with a token. On another caller's feed, its watcher would outlive its access.
     pub(super) only_for: Option<Box<CallerKey>>,
 }
 
@@ -281,16 +281,17 @@ impl Feeds {
                     self.cancel_watcher(&first);
                 }
                 Ended::Canceled(response) => self.handle_cancellation(&feed, &first, &response),
+                // All watchers of a feed have the same credentials, and only their clients can log in again.
+                Ended::Broken(Some(status)) if status == Error::LoginOutdated.into() => {
+                    self.fail_streams(&feed, &status)
+                }
                 // Only the watcher whose credentials were used fails. The next round uses another one's.
                 Ended::Broken(Some(status)) if is_caller_error(&status) => {
                     first.stream.fail(&status);
                     self.cancel_watcher(&first);
                 }
                 Ended::Broken(Some(status)) if feed.options.require_leader && status == Error::NoLeader.into() => {
-                    // Each failed stream cancels its own watchers when its `WatchBody` is dropped.
-                    let watchers = feed.watchers.take();
-                    watchers.iter().for_each(|watcher| watcher.stream.fail(&status));
-                    break;
+                    self.fail_streams(&feed, &status);
                 }
                 Ended::Broken(_) => {
                     backoff = next_backoff(backoff, started.elapsed());
@@ -299,6 +300,14 @@ impl Feeds {
             }
         }
         self.remove_if_main(&feed);
+    }
+
+    /// Ends the stream of each watcher of `feed`.
+    fn fail_streams(&self, feed: &Rc<Feed>, status: &Status) {
+        for watcher in feed.active_watchers() {
+            watcher.stream.fail(status);
+            self.cancel_watcher(&watcher);
+        }
     }
 
     /// Handles an upstream cancellation. A compaction cancels all watchers that need compacted revisions; any other
@@ -496,7 +505,9 @@ const STALE_TOKEN: Status =
 
 /// Returns whether a member refused a watch for a reason that a new login removes.
 fn is_stale_token(cancel_reason: &str) -> bool {
-    [Error::InvalidAuthToken, Error::AuthOldRevision].iter().any(|error| cancel_reason.ends_with(error.text()))
+    [Error::InvalidAuthToken, Error::AuthOldRevision, Error::UserEmpty]
+        .iter()
+        .any(|error| cancel_reason.ends_with(error.text()))
 }
 
 /// Returns whether the error concerns the caller, so that any member would return it.

@@ -10,7 +10,8 @@
 //! - A watcher receives the same events as it would from a member. It starts with its own upstream watcher, using its
 //!   caller's credentials, and joins another feed only from the revision that it has reached (`Feeds::merge_target`).
 //! - A slow client blocks no other client. Events that do not fit its outbox are fetched again later.
-//! - No caller gains access through another's credentials. Each must request cached or shared data itself first.
+//! - No caller gains access through another's credentials. Each must request shared data itself first, and callers with
+//!   different tokens share nothing.
 //! - With a namespace, a call is forwarded unchanged only if it is known to be cluster-wide ([`translation`]).
 //! - A member that is silent or cannot serve gets no traffic while another one serves ([`monitor`]).
 //! - A call is retried only if no member can have received it (`Upstream::send`).

@@ -1,4 +1,4 @@
-//! Coalesces lease renewals. Callers with the same credentials share an upstream stream, and concurrent renewals of a
+//! Coalesces lease renewals. Callers without a token share an upstream stream, and concurrent renewals of a
 //! lease share one request.
 //!
 //! A request that arrives while a renewal is in flight waits for the next renewal. The member may already have executed
@@ -80,7 +80,7 @@ impl Renewals {
             is_token_refused: Cell::new(false),
         });
         // Otherwise, a later caller could use this stream with a token that has expired.
-        if !caller.has_issued_token() {
+        if !caller.has_token() {
             streams.insert(caller.clone(), Rc::downgrade(&stream));
         }
         tokio::task::spawn_local(read_responses(

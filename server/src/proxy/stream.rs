@@ -306,7 +306,7 @@ impl WatchBody {
                 prev_kv,
                 filters,
                 require_leader: self.caller.requires_leader(),
-                only_for: self.caller.has_issued_token().then(|| Box::new(self.caller.clone())),
+                only_for: self.caller.has_token().then(|| Box::new(self.caller.clone())),
             },
             caller: self.caller.clone(),
             progress_notify: create.progress_notify,

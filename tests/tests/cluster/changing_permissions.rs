@@ -1,7 +1,7 @@
 //! Changes users, roles and certificates during watches, renewals and puts, using kubeadm's flags.
 //!
-//! After each change, etcd and Conclave must give the same responses and keep the same streams open. Open streams must
-//! miss no event and reveal no forbidden key.
+//! After each change, etcd and Conclave must give the same responses to new requests. Only Conclave ends the streams that
+//! have lost their access. Open streams must miss no event and reveal no forbidden key.
 
 use std::{fs, time::Duration};
 
@@ -18,7 +18,7 @@ use conclave_tests::{
 use conclave_wire::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Status, Streaming, metadata::MetadataMap};
+use tonic::{Request, Streaming, metadata::MetadataMap};
 
 /// Each user has a role of the same name with access to that prefix. The last one authenticates by certificate only.
 const USERS: [&str; 3] = ["alice", "bob", "carol"];
@@ -45,6 +45,13 @@ const CHANGES: [(&str, &str); 12] = [
     ("user delete carol", ""),
     ("auth disable", ""),
     ("auth enable", ""),
+];
+
+/// The changes that end a watch in Conclave, and its user.
+const WITHDRAWALS: [(&str, &str); 3] = [
+    ("user revoke-role bob bob", "bob"),
+    ("role revoke-permission carol carol/ --prefix", "carol"),
+    ("auth enable", "alice"),
 ];
 
 /// A stream's progress: the rounds seen, and the reason if it has ended.
@@ -159,7 +166,6 @@ async fn write(mut client: Client, rounds: watch::Sender<u64>) -> Result<()> {
 struct Renewal {
     requests: mpsc::Sender<pb::LeaseKeepAliveRequest>,
     responses: Streaming<pb::LeaseKeepAliveResponse>,
-    end: Option<String>,
 }
 
 impl Renewal {
@@ -171,21 +177,14 @@ impl Renewal {
         let mut responses = in_time("lease renewal", opening).await??.into_inner();
         let first = in_time("lease renewal", responses.message()).await??.context("no response")?;
         ensure!(first.ttl > 0, "{first:?}");
-        Ok(Self { requests, responses, end: None })
+        Ok(Self { requests, responses })
     }
 
-    async fn once_more(&mut self) -> Result<String> {
-        if let Some(end) = &self.end {
-            return Ok(format!("renewals ended: {end}"));
-        }
+    /// Returns whether the stream still renews the lease.
+    async fn once_more(&mut self) -> Result<bool> {
         let sent = self.requests.send(pb::LeaseKeepAliveRequest { id: LEASE }).await;
-        let response: Result<_, Status> = in_time("lease renewal", self.responses.message()).await?;
-        match response {
-            Ok(Some(renewed)) if sent.is_ok() => return Ok(format!("renewed: {}", renewed.ttl > 0)),
-            Ok(_) => self.end = Some("without an error".to_owned()),
-            Err(status) => self.end = Some(status.message().to_owned()),
-        }
-        Ok(format!("renewals end: {:?}", self.end))
+        let response = in_time("lease renewal", self.responses.message()).await?;
+        Ok(sent.is_ok() && matches!(response, Ok(Some(renewed)) if renewed.ttl > 0))
     }
 }
 
@@ -236,21 +235,21 @@ impl Scenario {
         Ok(Self { node, server, _program: program, root, rounds, writer, users, renewal })
     }
 
-    /// Waits until every open stream has seen a new round. Returns each stream's state.
-    async fn wait_for_round(&mut self) -> Result<Vec<String>> {
+    /// Waits until every open stream has seen a new round. Returns the users whose watches have ended.
+    async fn wait_for_round(&mut self) -> Result<Vec<&'static str>> {
         let now = *self.rounds.borrow() + 2;
         if in_time("rounds", self.rounds.wait_for(|round| *round >= now)).await?.is_err() {
             (&mut self.writer).await??;
             bail!("the writer has ended");
         }
-        let mut responses = Vec::new();
+        let mut ended = Vec::new();
         for user in &mut self.users {
             let seen = user.progress.wait_for(|seen| seen.rounds >= now || seen.end.is_some());
             let seen = in_time(user.name, seen).await??.clone();
             ensure!(seen.end.as_ref().is_none_or(|end| !end.starts_with(WRONG)), "{seen:?}");
-            responses.push(format!("{} watches on: {:?}", user.name, seen.end));
+            ended.extend(seen.end.map(|_| user.name));
         }
-        Ok(responses)
+        Ok(ended)
     }
 
     /// Runs etcdctl as root without blocking the other tasks.
@@ -266,16 +265,16 @@ impl Scenario {
     async fn change(&mut self, line: &str, typed: &str) -> Result<Vec<String>> {
         let printed = self.operate(line, typed).await?;
         ensure!(printed.success, "{line}: {printed:?}");
-        let mut responses = self.wait_for_round().await?;
+        let mut responses = Vec::new();
         for user in &mut self.users {
             responses.push(user.probe_access().await?);
         }
-        responses.push(self.renewal.once_more().await?);
+        responses.push(format!("renewed: {}", self.renewal.once_more().await?));
         Ok(responses)
     }
 
     /// The server gets another certificate, and that of alice and bob is revoked.
-    async fn exchange_certificates(&mut self) -> Result<Vec<String>> {
+    async fn exchange_certificates(&mut self) -> Result<()> {
         let (address, certs) = (self.node.clients[1], &self.node.certs);
         let displayed = || Ok::<_, anyhow::Error>(pki::get(address, "/health", Some(&self.node.health))?.1);
         let before = displayed()?;
@@ -283,7 +282,7 @@ impl Scenario {
         ensure!(displayed()? != before, "the new certificate was not loaded");
         certs.ca.revoke(&certs.file("revoked.crl"), &[&certs.good])?;
         ensure!(pki::get(address, "/health", Some(&certs.good)).is_err(), "a revoked certificate was accepted");
-        self.wait_for_round().await
+        self.wait_for_round().await.map(drop)
     }
 }
 
@@ -299,17 +298,20 @@ fn prepare(root: &Ctl) -> Result<()> {
 }
 
 #[tokio::test]
-async fn permission_changes_affect_requests_and_streams_as_in_etcd() -> Result<()> {
+async fn permission_changes_affect_requests_as_in_etcd_and_end_watches() -> Result<()> {
     let mut scenarios = [Scenario::begin(Kind::Etcd).await?, Scenario::begin(Kind::Conclave).await?];
+    let mut ended = Vec::new();
     for (line, typed) in CHANGES {
         let etcd = scenarios[0].change(line, typed).await.with_context(|| format!("etcd: {line}"))?;
         let conclave = scenarios[1].change(line, typed).await.with_context(|| format!("conclave: {line}"))?;
         assert_eq!(etcd, conclave, "after {line}");
+
+        ended.extend(WITHDRAWALS.iter().filter(|(change, _)| *change == line).map(|(_, user)| *user));
+        ended.sort_unstable();
+        assert_eq!(scenarios[1].wait_for_round().await?, ended, "after {line}");
     }
     for scenario in &mut scenarios {
-        for response in scenario.exchange_certificates().await? {
-            assert!(response.ends_with("watches on: None"), "{response}");
-        }
+        scenario.exchange_certificates().await?;
     }
     let [_, Scenario { mut server, node, .. }] = scenarios;
     let log = tokio::task::spawn_blocking(move || server.stop().map(|_| server.log())).await??;

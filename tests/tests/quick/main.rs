@@ -14,3 +14,4 @@ mod registry;
 mod retries;
 mod rocksdb_download;
 mod sessions;
+mod withdrawn_access;

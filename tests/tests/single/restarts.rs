@@ -32,6 +32,8 @@ fn watches_resume_with_a_new_token_directly_and_behind_the_proxy() -> Result<()>
     for value in ["second", "third", "fourth"] {
         // Setting a password ends the user's tokens, even if it is the same.
         ensure!(ctl.run(&["--user=root:pw", "user", "passwd", "root", "--interactive=false"], "pw\n")?.success);
+        put_and_observe(&format!("{value} password"))?;
+
         server.stop()?;
         server = Server::start(Kind::Conclave, &options)?;
         put_and_observe(value)?;

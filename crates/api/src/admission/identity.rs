@@ -15,7 +15,7 @@ use conclave_net::tls::PresentedCertificate;
 use conclave_node::handle::Handle;
 use conclave_state::{
     auth::{self, FixedToken},
-    error::Code,
+    error::{Code, Error},
     mvcc::ReadView,
     state::Request,
 };
@@ -110,8 +110,9 @@ impl Identities {
     ///
     /// - If authentication is off now, the caller is unrestricted. But if only some certificates are served in that
     ///   state (`pre_auth`), a former user is rejected, because its certificate is not available here to check.
-    /// - If authentication was enabled during the wait, the caller has no user, and is rejected.
+    /// - If authentication was enabled during the wait, the caller has no user, and must ask again.
     /// - Otherwise its fixed token or binding must still be valid or, without one, its password must be unchanged.
+    ///   After a new password it must ask again too.
     pub(super) fn refresh(&self, principal: &Principal) -> Result<Principal, Status> {
         if !self.api.is_auth_enabled() {
             if principal.caller().is_some() && !self.api.limits.pre_auth.admits_all() {
@@ -123,12 +124,14 @@ impl Identities {
         if principal.is_nobody() {
             return Ok(principal.clone());
         }
-        let caller = principal.caller().ok_or(BAD_CREDENTIALS)?;
-        let current = match &principal.token_role {
-            Some(role) => self.by_token_role(&caller.user, role.clone()),
-            None => self.principal(&caller.user, Some(caller.auth_revision)),
-        };
-        current.ok_or(BAD_CREDENTIALS)
+        let caller = principal.caller().ok_or(Error::LoginOutdated)?;
+        if let Some(role) = &principal.token_role {
+            return self.by_token_role(&caller.user, role.clone()).ok_or(BAD_CREDENTIALS);
+        }
+        self.principal(&caller.user, Some(caller.auth_revision)).ok_or_else(|| {
+            let still_exists = self.principal(&caller.user, None).is_some();
+            if still_exists { Error::LoginOutdated.into() } else { BAD_CREDENTIALS }
+        })
     }
 
     /// Handles a request while authentication is off, when `--pre-auth-users` may still keep its client out.

@@ -54,10 +54,8 @@ pub(crate) struct Metadata {
     pub(crate) caller: Option<Caller>,
     /// Set when the caller is first identified (`policy::identification`).
     pub(crate) credential: OnceCell<Credential>,
-    /// The user name that `certificate` authenticates. Set only with `--client-cert-auth`.
+    /// The user that the client's certificate authenticates. Set only with `--client-cert-auth`.
     pub(crate) certificate_user: Option<String>,
-    /// The client's certificate, if the listener verifies one.
-    pub(crate) certificate: Option<Arc<conclave_net::tls::Caller>>,
     /// The client is served only while authentication is on (`policy::pre_auth`).
     pub(crate) needs_auth: bool,
     /// The sender and the cost of the request. `None` for a check that belongs to no call.

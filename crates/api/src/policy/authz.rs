@@ -14,7 +14,6 @@
 use std::{sync::Arc, time::Instant};
 
 use conclave_state::{
-    auth,
     error::Error,
     mvcc::ReadView,
     state::{self, Request},
@@ -22,7 +21,7 @@ use conclave_state::{
 use conclave_storage::types::LeaseId;
 use conclave_wire::conclave::raft::v1::Caller;
 
-use super::{all_services, identification::Credential};
+use super::all_services;
 use crate::{
     Api, Method,
     admission::activity::{Client, accessed_key},
@@ -237,25 +236,8 @@ impl Api {
     ///
     /// An expired token is accepted. One that is invalid because of a new password or a removed binding is not.
     pub(crate) async fn authorize_session(&self, metadata: &Metadata, session: LeaseId) -> Result<(), Error> {
-        if metadata.certificate.as_ref().is_some_and(|certificate| certificate.is_revoked()) {
-            return Err(Error::PermissionDenied);
-        }
-
         let request = Request::WriteLease(session);
-        let check = |view: Arc<ReadView>| {
-            if view.is_auth_enabled
-                && matches!(metadata.credential.get(), Some(Credential::SimpleToken | Credential::SignedToken))
-                && let Some(caller) = &metadata.caller
-            {
-                let account = auth::account(&view.view, &caller.user);
-                let user = account.user.as_ref().ok_or(Error::InvalidAuthToken)?;
-                // The token predates the user's password, or authentication has been disabled since it was issued.
-                if caller.auth_revision < user.since.max(account.status.tokens_since) {
-                    return Err(Error::InvalidAuthToken);
-                }
-            }
-            self.authorize_in_view(&view, metadata, &request).map(drop)
-        };
+        let check = |view: Arc<ReadView>| self.authorize_in_view(&view, metadata, &request).map(drop);
         if !self.is_auth_enabled() || check(self.handle.read_view()).is_ok() {
             return Ok(());
         }

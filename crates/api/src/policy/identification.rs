@@ -1,11 +1,12 @@
 //! Finds the user behind a call's token or certificate, and remembers which kind of credential it was.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Instant};
 
-use conclave_state::{auth, error::Error, mvcc::ReadView};
+use conclave_state::{
+    auth::{self, Account},
+    error::Error,
+    mvcc::ReadView,
+};
 use conclave_wire::conclave::raft::v1::Caller;
 
 use super::{
@@ -14,9 +15,6 @@ use super::{
     tokens,
 };
 use crate::{Api, pipeline::metadata::Metadata};
-
-/// How soon an idle stream notices that its binding is gone.
-const BINDING_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How a caller has proved who it is.
 #[derive(Clone, Debug)]
@@ -48,8 +46,8 @@ impl Api {
     /// Returns the caller, or `None` if there are no credentials or authentication is disabled.
     ///
     /// A caller identified at the start of the call is reused, because a waiting call may outlive its token.
-    /// Permissions are still checked at the current auth revision.
-    pub(super) fn caller(&self, view: &ReadView, metadata: &Metadata) -> Result<Option<Caller>, Error> {
+    /// Its password and permissions are still checked at the current auth revision.
+    pub(crate) fn caller(&self, view: &ReadView, metadata: &Metadata) -> Result<Option<Caller>, Error> {
         if !view.is_auth_enabled {
             return without_auth(metadata);
         }
@@ -57,7 +55,7 @@ impl Api {
             return bound_caller(view, bound).map(Some);
         }
         if let Some(known) = &metadata.caller {
-            let auth_revision = auth::account(&view.view, &known.user).status.revision;
+            let auth_revision = current_account(view, metadata, known)?.status.revision;
             return Ok(Some(Caller { auth_revision, ..known.clone() }));
         }
 
@@ -98,24 +96,30 @@ impl Api {
         Ok(Some((bound_caller(view, &bound)?, Credential::IssuedToken(bound))))
     }
 
-    /// Fails if the call was admitted through a binding that no longer holds.
-    ///
-    /// This member has already seen the binding, so its absence cannot come from a stale view.
-    pub(crate) fn check_binding(&self, metadata: &Metadata) -> Result<(), Error> {
-        if metadata.bound_user().is_some() { self.caller(&self.handle.read_view(), metadata).map(drop) } else { Ok(()) }
-    }
-
-    /// Completes when [`Self::check_binding`] fails. A stream with another kind of credential sets no timer.
-    pub(crate) async fn until_unbound(&self, metadata: &Metadata) -> Error {
-        // A token that was refused when the stream opened may be accepted for a later request.
-        while metadata.bound_user().is_some() || (metadata.token.is_some() && metadata.credential.get().is_none()) {
-            Box::pin(tokio::time::sleep(BINDING_CHECK_INTERVAL)).await;
-            if let Err(error) = self.check_binding(metadata) {
-                return error;
-            }
+    /// Restarts the TTL of the simple token of a call whose caller is remembered.
+    pub(crate) fn extend_token(&self, metadata: &Metadata) {
+        if matches!(metadata.credential.get(), Some(Credential::SimpleToken))
+            && let Some(token) = &metadata.token
+            && let Some((hash, index)) = tokens::parse(without_scheme(token.as_bytes()))
+        {
+            // The token may have expired already, which ends nothing.
+            let _ = self.handle.use_token(&hash, index);
         }
-        std::future::pending().await
     }
+}
+
+/// Returns the account of a caller that was identified earlier, unless its password or binding has been withdrawn since.
+pub(super) fn current_account(view: &ReadView, metadata: &Metadata, known: &Caller) -> Result<Arc<Account>, Error> {
+    let account = auth::account(&view.view, &known.user);
+    let user = account.user.as_ref();
+    let holds = match metadata.credential.get() {
+        Some(Credential::SimpleToken | Credential::SignedToken) => {
+            user.is_some_and(|user| known.auth_revision >= user.since.max(account.status.tokens_since))
+        }
+        Some(Credential::IssuedToken(bound)) => bound.holds(user),
+        Some(Credential::Certificate) | None => true,
+    };
+    if holds { Ok(account) } else { Err(Error::InvalidAuthToken) }
 }
 
 fn bound_caller(view: &ReadView, bound: &BoundUser) -> Result<Caller, Error> {

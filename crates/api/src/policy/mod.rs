@@ -7,6 +7,7 @@
 pub(crate) mod accepted_passwords;
 pub(crate) mod all_services;
 pub(crate) mod audit;
+pub(crate) mod auth_changes;
 pub(crate) mod authz;
 pub(crate) mod budget;
 pub(crate) mod consul_rules;
@@ -25,3 +26,4 @@ pub(crate) mod request_charge;
 pub(crate) mod stall;
 pub(crate) mod tokens;
 pub(crate) mod user_rates;
+pub(crate) mod withdrawal;

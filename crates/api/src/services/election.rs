@@ -5,7 +5,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use conclave_state::{error::Error, mvcc::KeyRange};
+use conclave_state::{error::Error, mvcc::KeyRange, state::Request};
 use conclave_storage::types::Revision;
 use conclave_wire::{
     etcdserverpb::ResponseHeader,
@@ -89,29 +89,36 @@ pub(crate) async fn observe(
     let message = messages.next().await?.ok_or(Status::new(conclave_state::error::Code::Internal, "EOF"))?;
     let request: LeaderRequest = codec::decode_streamed(message)?;
     let metadata = &reads::authorize_queue(api, metadata.clone(), &request.name).await.map_err(etcd_status)?;
-    tokio::select! {
-        ended = send_leaders(api, metadata, &request.name, out) => ended,
-        error = api.until_unbound(metadata) => Err(etcd_status(error)),
-    }
+    let queue = waiter_key::prefix_range(&waiter_key::queue_prefix(&request.name));
+    let read = Request::Range { key: &queue.key, range_end: &queue.range_end };
+    let leaders = send_leaders(api, metadata, &request.name, &read, out);
+    api.while_permitted(metadata, &read, leaders).await.map_err(etcd_status)
 }
 
-async fn send_leaders(api: &Api, metadata: &Metadata, name: &Bytes, out: &Outgoing) -> Result<(), Status> {
-    let send = async |header, kv| -> Result<(), Status> {
-        api.check_binding(metadata).map_err(etcd_status)?;
+/// `read` is the access that observing the election needs.
+async fn send_leaders(
+    api: &Api,
+    metadata: &Metadata,
+    name: &Bytes,
+    read: &Request<'_>,
+    out: &Outgoing,
+) -> Result<(), Error> {
+    let send = async |header, kv| -> Result<(), Error> {
+        // The value may be newer than the last check of `while_permitted`.
+        api.check_access(metadata, read)?;
         out.send(codec::encode(&LeaderResponse { header: Some(header), kv: Some(kv) })).await;
         Ok(())
     };
     loop {
-        let (header, kv) = wait_for_leader(api, metadata, name).await.map_err(etcd_status)?;
+        let (header, kv) = wait_for_leader(api, metadata, name).await?;
         let key = kv.key.clone();
         let seen = Revision(header.revision);
         send(header, kv).await?;
 
         // Follow this leader's proclamations until its key is deleted. `next` returns `None` if events may have been
         // missed. In both cases, the outer loop looks up the leader again.
-        let mut watcher =
-            InternalWatcher::open(api, KeyRange::One(key), seen, EventFilter::Both).map_err(etcd_status)?;
-        while let Some((header, event)) = watcher.next().await.map_err(etcd_status)? {
+        let mut watcher = InternalWatcher::open(api, KeyRange::One(key), seen, EventFilter::Both)?;
+        while let Some((header, event)) = watcher.next().await? {
             match event.kv {
                 Some(kv) if event.r#type == EventType::Put as i32 => send(header, kv).await?,
                 _ => break,

@@ -42,12 +42,45 @@ type Response = Result<pb::LeaseKeepAliveResponse, Error>;
 pub(crate) async fn serve(
     api: &Api,
     mut messages: Requests,
-    metadata: &Metadata,
+    mut metadata: Box<Metadata>,
     out: &Outgoing,
 ) -> Result<(), Status> {
+    let Some(first) = messages.next().await? else { return Ok(()) };
+    let first = lease_of(first)?;
+    // The caller is remembered, because the stream may outlive its token.
+    metadata.caller = api.permit(&metadata, &Request::WriteLease(first)).await?;
+    if api.check_access(&metadata, &Request::AnyUser).is_err() {
+        // As in etcd, an outdated JWT may renew a lease without keys. Each renewal then counts as a new request.
+        metadata.caller = None;
+        return Box::pin(renew_all(api, messages, &metadata, out, first)).await;
+    }
+
+    let renewals = Box::pin(renew_all(api, messages, &metadata, out, first));
+    api.while_permitted(&metadata, &Request::AnyUser, renewals).await
+}
+
+fn lease_of(message: Bytes) -> Result<LeaseId, Status> {
+    codec::decode_streamed(message).map(|pb::LeaseKeepAliveRequest { id }| LeaseId(id))
+}
+
+async fn authorize(api: &Api, metadata: &Metadata, message: Bytes) -> Result<LeaseId, Status> {
+    let lease = lease_of(message)?;
+    api.extend_token(metadata);
+    api.permit(metadata, &Request::WriteLease(lease)).await?;
+    Ok(lease)
+}
+
+/// Renews `first`, which is already authorized, and then the lease of each further request.
+async fn renew_all(
+    api: &Api,
+    mut messages: Requests,
+    metadata: &Metadata,
+    out: &Outgoing,
+    first: LeaseId,
+) -> Result<(), Status> {
     let connection = metadata.connection_state.clone().unwrap_or_default();
-    let mut is_first = true;
     let mut in_flight = InFlight::default();
+    in_flight.ordered.push_back(Renewal::start(api, connection.renewals(), first, /* is_first */ true));
     // Set when reading stops. It is returned once the renewals in flight are answered.
     let mut final_status = None;
     let mut shed = pin!(api.until_sessions_must_move());
@@ -57,9 +90,9 @@ pub(crate) async fn serve(
         tokio::select! {
             biased;
             message = messages.next(), if may_read => match message {
-                Ok(Some(message)) => match Renewal::start(api, metadata, connection.renewals(), message, is_first).await {
-                    Ok(renewal) => {
-                        is_first = false;
+                Ok(Some(message)) => match authorize(api, metadata, message).await {
+                    Ok(lease) => {
+                        let renewal = Renewal::start(api, connection.renewals(), lease, /* is_first */ false);
                         in_flight.ordered.push_back(renewal);
                     }
                     Err(status) => final_status = Some(Err(status)),
@@ -90,27 +123,12 @@ struct Renewal<'a> {
 }
 
 impl<'a> Renewal<'a> {
-    async fn start(
-        api: &'a Api,
-        metadata: &Metadata,
-        history: &'a RenewalHistory,
-        message: Bytes,
-        is_first: bool,
-    ) -> Result<Self, Status> {
-        let pb::LeaseKeepAliveRequest { id } = codec::decode_streamed(message)?;
-        api.permit(metadata, &Request::WriteLease(LeaseId(id))).await?;
-
+    fn start(api: &'a Api, history: &'a RenewalHistory, LeaseId(id): LeaseId, is_first: bool) -> Self {
         let started = Instant::now();
         let routine_pace = history.begin(LeaseId(id), started.into_std());
         // A caller that opens a stream for each renewal, as `KeepAliveOnce` does, waits for the response.
         let pace = if is_first { Pace::Urgent } else { routine_pace };
-        Ok(Self {
-            id,
-            header: api.current_header(),
-            started,
-            query: api.handle.start_renewal(LeaseId(id), pace),
-            history,
-        })
+        Self { id, header: api.current_header(), started, query: api.handle.start_renewal(LeaseId(id), pace), history }
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Response> {

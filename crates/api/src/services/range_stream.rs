@@ -1,6 +1,6 @@
 //! RangeStream: a range in chunks, all of them at the revision that was current when it began.
 
-use std::ops::ControlFlow;
+use std::{ops::ControlFlow, sync::Arc};
 
 use conclave_state::{
     memory::{Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
@@ -31,15 +31,20 @@ const FIRST_CHUNK_KEYS: usize = 10;
 pub(crate) async fn range_stream(
     api: &Api,
     mut messages: Requests,
-    metadata: &Metadata,
+    mut metadata: Box<Metadata>,
     out: &Outgoing,
 ) -> Result<(), Status> {
     let request: pb::RangeRequest = codec::decode_streamed(messages.only().await?)?;
     state::check_range_stream(&request)?;
     let requested = Request::Range { key: &request.key, range_end: &request.range_end };
-    let view = api.permit_read(metadata, Consistency::serializable_if(request.serializable), &requested).await?;
+    let view = api.permit_read(&metadata, Consistency::serializable_if(request.serializable), &requested).await?;
+    metadata.caller = api.caller(&view, &metadata)?;
+    api.while_permitted(&metadata, &requested, send_range(api, &request, view, out)).await
+}
+
+async fn send_range(api: &Api, request: &pb::RangeRequest, view: Arc<ReadView>, out: &Outgoing) -> Result<(), Status> {
     let header = api.header(view.position.revision, api.handle.status().term);
-    let query = state::query(&request)?;
+    let query = state::query(request)?;
     let published = api.handle.published().clone();
     let max_bytes = api.chunk_bytes();
 

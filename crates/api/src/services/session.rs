@@ -14,6 +14,7 @@ use std::{
 };
 
 use conclave_state::{
+    auth,
     error::{Code, Error},
     lease::Pace,
     session::{Hold, Terms},
@@ -63,6 +64,8 @@ pub(crate) struct HeldSession {
     /// The client numbers a session's streams from 1. Only the end of the newest one starts the grace period.
     pub(crate) stream: u64,
     state: Rc<StreamState>,
+    /// The status at the last check of the caller's access.
+    auth_status: auth::Status,
     /// The renewal in progress. `renew_if_due` only creates it, and it advances only while `run` is polled. It is kept
     /// here so that cancelling `run`, as each incoming message does, does not cancel the renewal.
     renewal: Option<Renewal>,
@@ -80,6 +83,7 @@ impl HeldSession {
             .map_err(|error| Status::with(Code::InvalidArgument, error.to_string()))?;
 
         let started = Instant::now();
+        let auth_status = api.auth_changes.status();
         let is_new = session == 0;
         let access = if is_new { state::Request::AnyUser } else { state::Request::WriteLease(LeaseId(session)) };
         let metadata = api.permit_and_remember(metadata, &access).await?;
@@ -109,8 +113,17 @@ impl HeldSession {
         let state = Rc::new(StreamState::new(SessionStream { session: id.0, stream }, &metadata, started, hold, phase));
         api.session_streams.insert(api, &state);
         api.handle.with_session_load(|load, _| load.add_session());
-        let mut held =
-            Self { api: Rc::clone(api), metadata, id, stream, state, renewal: None, requested_ms, departure };
+        let mut held = Self {
+            api: Rc::clone(api),
+            metadata,
+            id,
+            stream,
+            state,
+            auth_status,
+            renewal: None,
+            requested_ms,
+            departure,
+        };
         held.renew_if_due();
         Ok(held)
     }
@@ -162,6 +175,13 @@ impl HeldSession {
     pub(crate) async fn run(&mut self) -> Result<HoldResponse, Status> {
         loop {
             tokio::select! {
+                () = self.api.auth_changes.until_other_than(self.auth_status) => {
+                    self.auth_status = self.api.auth_changes.status();
+                    // The permissions on the session's keys are checked with each renewal.
+                    if let Err(error) = self.api.check_access(&self.metadata, &state::Request::AnyUser) {
+                        return Err(self.detach(error));
+                    }
+                }
                 () = self.state.attention.notified() => {
                     if self.state.is_revoked.get() {
                         return Ok(self.end());

@@ -7,6 +7,8 @@
 //! directions for a client that stops reading. Its events stay in the bounded outbox, and its watchers start lagging
 //! when that is full.
 
+mod access;
+
 use std::{pin::pin, sync::Arc, task::Poll};
 
 use bytes::Bytes;
@@ -19,10 +21,14 @@ use conclave_state::{
 };
 use conclave_storage::types::Revision;
 use conclave_wire::{
-    conclave::v1::{WatchCreate, WatchRange, WatchRequest, watch_request},
+    conclave::{
+        raft::v1::Caller,
+        v1::{WatchCreate, WatchRange, WatchRequest, watch_request},
+    },
     etcdserverpb::{self as pb, watch_create_request::FilterType, watch_request::RequestUnion},
 };
 
+use self::access::Access;
 use crate::{
     Api,
     pipeline::{
@@ -106,6 +112,8 @@ enum Step {
     Request(Bytes),
     /// The client closed its side. As with etcd, its watchers stay.
     HalfClosed,
+    /// Users or roles have changed.
+    AuthChanged,
 }
 
 /// Serves one stream of etcd's Watch service or of Conclave's multi-range one. They differ only in `decode`.
@@ -127,12 +135,10 @@ pub(crate) async fn watch(
     let _client = api.admission.activity.attribute(stream.id, api.client(metadata));
     let mut frames = Vec::new();
     let mut expects_requests = true;
-    let mut unbound = pin!(api.until_unbound(metadata));
+    let mut access = Access::new(api, metadata);
+    let mut auth_change = pin!(access.next_change());
     loop {
         let step = std::future::poll_fn(|cx| {
-            if let Poll::Ready(error) = unbound.as_mut().poll(cx) {
-                return Poll::Ready(Err(error.into()));
-            }
             // Poll requests first, so that a cancel does not wait behind a backlog. Skip them while the hub is holding
             // frames back for this stream, because their responses would not fit.
             if expects_requests && !stream.outbox.is_held() {
@@ -143,16 +149,20 @@ pub(crate) async fn watch(
                     Poll::Pending => {}
                 }
             }
-            stream.outbox.poll_take(cx, &mut frames).map(|taken| Ok(Step::Frames(taken)))
+            if let Poll::Ready(taken) = stream.outbox.poll_take(cx, &mut frames) {
+                return Poll::Ready(Ok(Step::Frames(taken)));
+            }
+            auth_change.as_mut().poll(cx).map(|()| Ok(Step::AuthChanged))
         })
         .await?;
 
-        // No event that follows the removal of a binding may reach its client.
-        api.check_binding(metadata)?;
+        access.follow_changes(&stream)?;
         match step {
-            Step::Request(message) => handle_request(api, metadata, &stream, decode(message)?).await?,
+            Step::Request(message) => handle_request(api, metadata, &stream, &mut access, decode(message)?).await?,
             Step::HalfClosed => expects_requests = false,
+            Step::AuthChanged => auth_change.set(access.next_change()),
             Step::Frames(taken) => {
+                access.screen(&mut frames);
                 send(api, &stream.outbox, &mut frames, out).await?;
                 match taken {
                     DrainState::All => {}
@@ -170,6 +180,7 @@ async fn handle_request(
     api: &Api,
     metadata: &Metadata,
     stream: &Stream<'_>,
+    access: &mut Access<'_>,
     request: WatchCommand,
 ) -> Result<(), Error> {
     let id = stream.id;
@@ -177,9 +188,16 @@ async fn handle_request(
         WatchCommand::Create { watch, extra_ranges, keys_only } => {
             let first = WatchRange { key: watch.key.clone(), range_end: watch.range_end.clone() };
             let ranges: Vec<_> = [first].into_iter().chain(extra_ranges).collect();
-            let admitted = match rejection(api, metadata, watch.start_revision, &ranges).await {
-                Some(reason) => Err(reason),
-                None => charge_ranges(&api.memory, &ranges).map_err(|full| Status::from(full).text.into_owned()),
+            let caller = match permit(api, metadata, watch.start_revision, &ranges).await {
+                Ok(caller) => caller,
+                Err(reason) => return stream.send(Input::Reject { stream: id, reason }),
+            };
+
+            access.admit(stream, caller)?;
+            let admitted = if ranges.iter().all(|range| access.may_read(start_key(&range.key), &range.range_end)) {
+                charge_ranges(&api.memory, &ranges).map_err(|full| Status::from(full).text.into_owned())
+            } else {
+                Err(cancel_reason(Error::PermissionDenied))
             };
             stream.send(match admitted {
                 Ok(charge) => {
@@ -194,23 +212,32 @@ async fn handle_request(
     }
 }
 
-/// Returns the reason to reject a watch, in the format that etcd clients expect. Ranges are authorized as the client
-/// sent them.
-async fn rejection(api: &Api, metadata: &Metadata, start_revision: i64, ranges: &[WatchRange]) -> Option<String> {
+/// Returns the caller, or the reason to reject a watch. Ranges are authorized as the client sent them.
+async fn permit(
+    api: &Api,
+    metadata: &Metadata,
+    start_revision: i64,
+    ranges: &[WatchRange],
+) -> Result<Option<Caller>, String> {
     // etcd reports a negative revision as compacted, and does so before it checks permissions.
     if start_revision < 0 {
-        return Some(Error::Compacted.text().to_owned());
+        return Err(Error::Compacted.text().to_owned());
     }
     if ranges.len() > MAX_RANGES {
-        return Some(format!("conclave: a watcher has {} ranges; the limit is {MAX_RANGES}", ranges.len()));
+        return Err(format!("conclave: a watcher has {} ranges; the limit is {MAX_RANGES}", ranges.len()));
     }
+
+    let mut caller = None;
     for range in ranges {
         let request = Request::Range { key: start_key(&range.key), range_end: &range.range_end };
-        if let Err(error) = api.permit(metadata, &request).await {
-            return Some(format!("rpc error: code = {:?} desc = {}", error.code(), error.text()));
-        }
+        caller = api.permit(metadata, &request).await.map_err(cancel_reason)?;
     }
-    None
+    Ok(caller)
+}
+
+/// Formats an error as etcd's clients expect it in a cancellation.
+fn cancel_reason(error: Error) -> String {
+    format!("rpc error: code = {:?} desc = {}", error.code(), error.text())
 }
 
 /// An empty key means the smallest key.

@@ -118,6 +118,7 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
         let outcome = match claim(api, metadata, &options, &mut entered).await {
             Ok(true) => tokio::select! {
                 biased;
+                error = entered.waiter.until_withdrawn(api, metadata) => Err(options.kind.status(error)),
                 outcome = wait_for_grant(api, metadata, &options, &entered) => outcome,
                 () = response.closed() => Err(Error::Canceled.into()),
                 () = stopping_or_draining(api, metadata) => Err(Error::Stopped.into()),

@@ -21,6 +21,7 @@
 //! An acquisition that is sent once costs no additional write.
 
 use std::{
+    cell::OnceCell,
     collections::BTreeSet,
     sync::{Mutex, PoisonError},
 };
@@ -113,6 +114,8 @@ impl WaiterKey {
     ///
     /// Retries through outages: the lease may live on, and the key would block every later waiter.
     pub(crate) async fn clean_up(&self, api: &Api, metadata: &Metadata, options: &AcquireOptions) {
+        // This needs the user's permission, but not its password, which may have changed during the wait.
+        let metadata = &Metadata { credential: OnceCell::new(), ..metadata.clone() };
         if let Err(error) = retry_transient(async || self.try_clean_up(api, metadata, options).await).await {
             tracing::debug!(%error, "cannot remove the key of a cancelled waiter; it stays until its lease ends");
         }

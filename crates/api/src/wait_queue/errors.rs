@@ -27,10 +27,10 @@ pub(crate) fn has_unknown_outcome(error: Error) -> bool {
 }
 
 /// Converts an error as etcd's lock and election services do: their internal client keeps the text but loses the code.
-/// Shutdown and deadline errors keep their codes.
+/// The errors of a shutdown, a deadline and an outdated login keep their codes.
 pub(crate) fn etcd_status(error: Error) -> Status {
     match error {
-        Error::Stopped | Error::ContextDeadlineExceeded => error.into(),
+        Error::Stopped | Error::ContextDeadlineExceeded | Error::LoginOutdated => error.into(),
         _ => Status::new(Code::Unknown, error.text()),
     }
 }

@@ -95,6 +95,12 @@ impl WaiterKey {
             .map(|_| ())
     }
 
+    /// Completes when the caller may no longer wait in this queue.
+    pub(super) async fn until_withdrawn(&self, api: &Api, metadata: &Metadata) -> Error {
+        let queue = prefix_range(&self.prefix);
+        api.until_withdrawn(metadata, &state::Request::Range { key: &queue.key, range_end: &queue.range_end }).await
+    }
+
     /// Deletes the key if all `blockers` still exist, so that it cannot have been granted. Returns whether it did.
     pub(crate) async fn delete_if_behind(
         &self,
@@ -195,7 +201,7 @@ pub(crate) fn queue_prefix(name: &[u8]) -> Bytes {
 }
 
 /// All keys that begin with a prefix.
-pub(super) fn prefix_range(prefix: &Bytes) -> pb::RangeRequest {
+pub(crate) fn prefix_range(prefix: &Bytes) -> pb::RangeRequest {
     pb::RangeRequest { key: prefix.clone(), range_end: state::prefix_end(prefix), ..Default::default() }
 }
 

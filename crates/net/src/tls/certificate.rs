@@ -24,17 +24,6 @@ pub struct Caller {
     pub addresses: Vec<IpAddr>,
     /// Set by `--client-cert-auth`: the common name is the user if the client sends no token.
     pub is_user: bool,
-    /// `None` if the listener has no revocation list.
-    pub(super) revocation: Option<super::revoked::RevocationCheck>,
-}
-
-impl Caller {
-    /// Returns whether the certificate has been revoked since the handshake.
-    #[must_use]
-    pub fn is_revoked(&self) -> bool {
-        // While the file is unreadable, the last valid list applies.
-        self.revocation.as_ref().is_some_and(|check| check.list.current().value.check(&check.chain).is_err())
-    }
 }
 
 /// A request extension for TLS connections. Holds the client's identity if client certificates are required.

@@ -165,14 +165,17 @@ impl Dialer {
         let stream = TlsConnector::from(config).connect(name, stream).await.map_err(with_readable_reason)?;
 
         // Auto-TLS trusts any server, so the name and revocation rules do not apply.
-        if !self.flags.auto {
-            let (_, session) = stream.get_ref();
-            let chain = session.peer_certificates().unwrap_or_default();
-            if let Err(reason) = dial_config.rules.check(chain) {
-                return Err(reject_server(stream.into(), reason).await);
-            }
+        if self.flags.auto {
+            return Ok(Stream::new(stream, None));
         }
-        Ok(stream.into())
+
+        let (_, session) = stream.get_ref();
+        let chain = session.peer_certificates().unwrap_or_default();
+        if let Err(reason) = dial_config.rules.check(chain) {
+            return Err(reject_server(Stream::new(stream, None), reason).await);
+        }
+        let revocation = dial_config.rules.revocation_check(chain);
+        Ok(Stream::new(stream, revocation))
     }
 }
 

@@ -1,8 +1,8 @@
 //! TLS configuration, handshakes and peer identity.
 //!
 //! Where client certificates are required, only those certified by a trusted CA are accepted. Changes to certificate,
-//! key, CA and CRL files take effect at the next handshake, without affecting open connections. No handshake lasts
-//! longer than `--tls-handshake-timeout`.
+//! key, CA and CRL files take effect at the next handshake, and only a revocation ends an open connection. No
+//! handshake lasts longer than `--tls-handshake-timeout`.
 //!
 //! # Invariants
 //!
@@ -43,6 +43,7 @@ mod options;
 mod revoked;
 mod self_signed;
 mod server;
+mod stream;
 mod suites;
 mod trust;
 mod verify;
@@ -55,8 +56,6 @@ pub use self::{
     loaded::{Certificate, Certificates, Loaded},
     self_signed::make as make_self_signed,
     server::{HandshakeError, Server},
+    stream::Stream,
 };
 pub use options::{AllowedNames, TlsFlags, TlsVersions};
-
-/// A client or server TLS stream.
-pub type Stream<Wire = tokio::net::TcpStream> = tokio_rustls::TlsStream<Wire>;

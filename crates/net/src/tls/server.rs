@@ -185,7 +185,8 @@ impl Server {
                 Some(Arc::new(caller))
             }
         };
-        Ok((stream.into(), caller))
+        let revocation = session.peer_certificates().and_then(|chain| self.rules.revocation_check(chain));
+        Ok((Stream::new(stream, revocation), caller))
     }
 }
 

@@ -52,8 +52,7 @@ impl CertificateRules {
         })
     }
 
-    /// Checks the allowed names and revocation, and returns the chain's identity. If a revocation list is configured,
-    /// the identity keeps the list and the chain, so that a revocation after the handshake can be detected too.
+    /// Checks the allowed names and revocation, and returns the chain's identity.
     pub(super) fn check(&self, chain: &[CertificateDer<'_>]) -> Result<Caller, InvalidCertificate> {
         let first = chain.first().ok_or(InvalidCertificate::EmptyChain)?;
         let info = CertificateInfo::read(first)?;
@@ -61,7 +60,7 @@ impl CertificateRules {
             self.weak_key_warning.call_once(|| info.warn_of_weak_key());
         }
 
-        let mut caller = Caller { is_user: self.is_user, ..info.caller };
+        let caller = Caller { is_user: self.is_user, ..info.caller };
         let allowed = match &self.allowed {
             AllowedNames::Any => true,
             AllowedNames::CommonNames(names) => names.contains(&caller.common_name),
@@ -78,10 +77,13 @@ impl CertificateRules {
                 return Err(InvalidCertificate::RevocationsUnknown(error.clone()));
             }
             list.value.check(chain)?;
-            let chain = chain.iter().map(|certificate| certificate.clone().into_owned()).collect();
-            caller.revocation = Some(RevocationCheck { list: Arc::clone(revoked), chain });
         }
         Ok(caller)
+    }
+
+    /// Returns the check that detects a revocation after the handshake, if there is a revocation list.
+    pub(super) fn revocation_check(&self, chain: &[CertificateDer<'_>]) -> Option<RevocationCheck> {
+        self.revoked.as_ref().map(|list| RevocationCheck::new(Arc::clone(list), chain))
     }
 }
 

@@ -13,7 +13,7 @@ pub struct Account {
     /// `None` if the user does not exist.
     pub user: Option<User>,
     pub is_root: bool,
-    readable: PermittedRanges,
+    readable: Arc<PermittedRanges>,
     writable: PermittedRanges,
 }
 
@@ -26,7 +26,7 @@ impl Account {
             Some(user) => PermittedRanges::of(read, user, access),
             None => PermittedRanges::default(),
         });
-        Self { status: status(read), user, is_root, readable, writable }
+        Self { status: status(read), user, is_root, readable: Arc::new(readable), writable }
     }
 
     #[must_use]
@@ -35,6 +35,12 @@ impl Account {
             Access::Read => &self.readable,
             Access::Write => &self.writable,
         }
+    }
+
+    /// The readable ranges, for a caller that keeps them.
+    #[must_use]
+    pub fn readable(&self) -> Arc<PermittedRanges> {
+        Arc::clone(&self.readable)
     }
 
     /// Its approximate size in memory.

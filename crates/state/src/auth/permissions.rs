@@ -6,6 +6,7 @@ use conclave_storage::engine::Read;
 use conclave_wire::authpb::{Permission, permission::Type};
 
 use super::{User, role};
+use crate::mvcc::KeyRange;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
@@ -14,7 +15,7 @@ pub enum Access {
 }
 
 /// The ranges that a user may read, or write, with adjacent ranges merged.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PermittedRanges {
     /// The end of each span, by its first key.
     spans: BTreeMap<Vec<u8>, RangeEnd>,
@@ -120,6 +121,16 @@ impl PermittedRanges {
     #[must_use]
     pub fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
         self.end_of_range_containing(key).is_some_and(|end| *end >= RangeEnd::parse(key, range_end))
+    }
+
+    /// Like [`Self::cover`], for a parsed range.
+    #[must_use]
+    pub fn cover_range(&self, range: &KeyRange) -> bool {
+        match range {
+            KeyRange::One(key) => self.cover(key, &[]),
+            KeyRange::Between { from, to } => self.cover(from, to),
+            KeyRange::From(key) => self.cover(key, &[0]),
+        }
     }
 
     /// Returns the exclusive end of the permitted span containing `key`. `Some(None)` means no upper bound, and `None`

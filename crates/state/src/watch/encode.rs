@@ -79,6 +79,11 @@ impl Encoder {
         self.control(WatchResponse { canceled: true, ..self.response(revision) })
     }
 
+    /// Cancels a watcher whose user has lost the permission.
+    pub(super) fn withdrawn(&self, revision: Revision, reason: &str) -> Bytes {
+        self.control(WatchResponse { canceled: true, cancel_reason: reason.to_owned(), ..self.response(revision) })
+    }
+
     /// Cancels a watcher that needs compacted revisions. As in etcd, the header has no revision.
     pub(super) fn compacted(&self, compacted: Revision) -> Bytes {
         let response = self.response(Revision(0));

@@ -267,6 +267,7 @@ impl Hub {
             Input::Create { stream, create } => self.create(stream, create),
             Input::Reject { stream, reason } => self.reject(stream, &reason),
             Input::Cancel { stream, watch_id } => self.cancel(stream, watch_id),
+            Input::Restrict { stream, readable, reason } => self.restrict(stream, &readable, &reason),
             Input::Progress { stream } => self.progress_all(stream),
             Input::Drained { stream } => self.resume(stream),
             // The requester may have given up.
@@ -371,7 +372,7 @@ impl Hub {
     }
 
     /// Removes a watcher. Returns false if the ID is unknown.
-    fn remove(&mut self, id: StreamId, watch_id: i64) -> bool {
+    pub(super) fn remove(&mut self, id: StreamId, watch_id: i64) -> bool {
         let Some(stream) = self.streams.get_mut(&id) else { return false };
         if !stream.watchers.contains_key(&watch_id) {
             return false;
@@ -426,6 +427,14 @@ impl Hub {
     /// Sends a response that must not be lost. A held stream buffers it, to send it before any further events. A stream
     /// that already has [`MAX_HELD_RESPONSES`] is closed instead.
     pub(super) fn respond(&mut self, id: StreamId, frame: Frame) {
+        match self.streams.get(&id).map(|stream| &stream.flow) {
+            Some(Flow::Held { responses }) if responses.len() >= MAX_HELD_RESPONSES => self.close(id),
+            _ => self.queue_response(id, frame),
+        }
+    }
+
+    /// Like [`Self::respond`], without a limit.
+    pub(super) fn queue_response(&mut self, id: StreamId, frame: Frame) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         match &mut stream.flow {
             Flow::Free => {
@@ -438,8 +447,7 @@ impl Hub {
                     self.hold_with_responses(id, VecDeque::from([frame]));
                 }
             }
-            Flow::Held { responses } if responses.len() < MAX_HELD_RESPONSES => responses.push_back(frame),
-            Flow::Held { .. } => self.close(id),
+            Flow::Held { responses } => responses.push_back(frame),
         }
     }
 

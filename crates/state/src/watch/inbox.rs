@@ -127,10 +127,11 @@ impl Inbox {
     }
 
     /// Queues a stream's input. Returns false if `max_inputs` are pending; the stream must then be closed.
+    /// `Drained`, `Restrict` and `Close` are always accepted, because a client cannot send them at will.
     #[must_use]
     pub fn send(&self, input: Input) -> bool {
         let mut inner = self.lock();
-        let is_always_accepted = matches!(input, Input::Drained { .. } | Input::Close { .. });
+        let is_always_accepted = matches!(input, Input::Drained { .. } | Input::Restrict { .. } | Input::Close { .. });
         if !is_always_accepted {
             if inner.inputs >= self.max_inputs {
                 return false;
@@ -180,7 +181,8 @@ impl Inbox {
         for arrival in &*into {
             match arrival {
                 Arrival::Changes { bytes, .. } => inner.publish_bytes -= bytes,
-                Arrival::Input(Input::Drained { .. } | Input::Close { .. }) | Arrival::Missed { .. } => {}
+                Arrival::Input(Input::Drained { .. } | Input::Restrict { .. } | Input::Close { .. })
+                | Arrival::Missed { .. } => {}
                 Arrival::Input(_) => inner.inputs -= 1,
             }
         }

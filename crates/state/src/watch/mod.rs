@@ -58,7 +58,8 @@
 //! 4. Lagging watchers are served from the ring of recent changes or from the store, one batch per step, in `turns`.
 //!    Watchers that need the same batch share it, and it holds only the changes and values that they need. They are
 //!    synced again at the hub's revision.
-//! 5. A watcher ends when its client cancels it, its stream closes, or its next revision is compacted.
+//! 5. A watcher ends when its client cancels it, its stream closes, its next revision is compacted, or its user loses
+//!    the permission.
 //!
 //! If the inbox is full, `publish` drops the changes and records only their revision. All synced watchers then lag from
 //! that revision. If there are no watchers, `publish` also records only the revision, and does not wake the hub.
@@ -88,6 +89,7 @@ mod hub;
 mod lagging;
 mod progress;
 mod response;
+mod restrict;
 mod ring;
 mod stored;
 mod synced;
@@ -103,7 +105,10 @@ use std::sync::{Arc, mpsc::SyncSender};
 
 use conclave_storage::types::Revision;
 
-use crate::mvcc::{Change, KeyRange};
+use crate::{
+    auth::PermittedRanges,
+    mvcc::{Change, KeyRange},
+};
 
 pub use census::WatcherInfo;
 pub use hub::{Hub, HubOptions, MaxWatchers};
@@ -162,6 +167,13 @@ pub enum Input {
     Cancel {
         stream: StreamId,
         watch_id: i64,
+    },
+    /// Cancels the watchers whose ranges are not `readable`. The hub then queues a frame for which
+    /// [`Frame::is_end_of_restriction`] holds. Frames before that one may still have forbidden events.
+    Restrict {
+        stream: StreamId,
+        readable: Arc<PermittedRanges>,
+        reason: String,
     },
     /// A client requests progress for all watchers of its stream.
     Progress {

@@ -17,7 +17,7 @@ use super::{encode, groups::WatchOptions};
 use crate::{
     error::Error,
     memory::{Budget, Charge, Pool},
-    mvcc::{self, Change, Needs, Published, ReadView},
+    mvcc::{self, Change, KeyRange, Needs, Published, ReadView},
 };
 
 /// An event at most this many changes after a span extends it, because skipping them is cheaper than a new seek.
@@ -67,6 +67,12 @@ pub struct EventCursor {
 }
 
 impl StoredEvents {
+    /// The watched ranges, in which all the events lie.
+    #[must_use]
+    pub fn ranges(&self) -> &[KeyRange] {
+        &self.options.ranges
+    }
+
     pub(super) fn new(options: WatchOptions, max_fragment_bytes: usize, memory: &Budget) -> Self {
         let max_compacted = Revision(i64::MAX);
         let charge = memory.empty(Pool::Watches);

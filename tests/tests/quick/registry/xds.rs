@@ -151,6 +151,6 @@ async fn xds_streams_need_valid_credentials_and_are_limited() -> Result<()> {
     assert_eq!(rejection(Some("Basic YXBwOnNlY3JldA==")).await?, Some(Code::ResourceExhausted));
     root.admin().change_password("app", "new").await?;
     assert_eq!(rejection(Some("app:secret")).await?, Some(Code::Unauthenticated));
-    assert_eq!(stream.message().await.err().map(|status| status.code()), Some(Code::Unauthenticated));
+    assert_eq!(stream.message().await.err().map(|status| status.code()), Some(Code::Unavailable));
     Ok(())
 }

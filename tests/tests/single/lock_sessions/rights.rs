@@ -109,7 +109,8 @@ async fn locks_end_with_their_users_rights_but_not_with_its_token() -> Result<()
 
     for (user, (guard, stream)) in LOSERS.into_iter().zip(losers) {
         let code = in_time("end of the stream", stream).await??;
-        ensure!(matches!(code, Code::Unauthenticated | Code::PermissionDenied), "{user}: {code}");
+        let may_log_in_again = matches!(user, "deleted" | "recreated" | "password");
+        ensure!(code == if may_log_in_again { Code::Unavailable } else { Code::PermissionDenied }, "{user}: {code}");
         until_queue_has(&root, user, 0).await?;
         ensure!(!guard.is_protected(), "{user}");
     }

@@ -37,8 +37,11 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use ring::digest::{SHA256, digest};
 use tokio::{sync::Semaphore, time::timeout_at};
 
-pub(crate) use self::{binding::BoundUser, token::without_scheme};
-pub use self::{issuer::Issuer, refresh::RefreshSchedule, token::names_issuer};
+pub(crate) use self::{
+    binding::BoundUser,
+    token::{names_issuer, without_scheme},
+};
+pub use self::{issuer::Issuer, refresh::RefreshSchedule};
 use self::{
     refusal::{Refusal, RefusalLog},
     token::{MAX_TOKEN_BYTES, Verified},

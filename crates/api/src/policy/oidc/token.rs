@@ -49,7 +49,7 @@ pub(crate) fn without_scheme(credential: &[u8]) -> &[u8] {
 
 /// Whether a credential claims to be an issuer's token. This verifies nothing.
 #[must_use]
-pub fn names_issuer(credential: &[u8]) -> bool {
+pub(crate) fn names_issuer(credential: &[u8]) -> bool {
     parse(without_scheme(credential).trim_ascii()).is_ok_and(|(_, claims)| claims.iss.is_some())
 }
 
