@@ -407,7 +407,7 @@ impl Server {
             let prepare = async {
                 // If the initial corruption check is on, compare this member's data with the voters' first.
                 corruption::before_serving(&handle, &self.dialer, &self.config).await?;
-                root_user::enable_auth(&handle, services.passwords(), &self.config.initial_root_password).await
+                root_user::ensure_auth(&handle, services.passwords(), &self.config).await
             };
             tokio::select! {
                 prepared = prepare => prepared?,

@@ -62,7 +62,7 @@ mod tests {
     fn status_is_shared_only_with_peers_and_readers_of_metrics() {
         let plain_peers = "--listen-peer-urls=http://10.0.0.1:2";
         let verified_peers =
-            "--listen-peer-urls=https://10.0.0.1:2 --peer-cert-file=a --peer-key-file=b --peer-client-cert-auth";
+            "--listen-peer-urls=https://10.0.0.1:2 --peer-cert-file=a --peer-key-file=b --peer-trusted-ca-file=c";
         let verified_clients = "--listen-client-urls=https://10.0.0.1:1 --cert-file=a --key-file=b --trusted-ca-file=c";
         for (peers, others, expected) in [
             ("", "", true),

@@ -1,7 +1,8 @@
 //! Reads etcd configuration files: YAML or JSON keyed by flag name, with some flags in sections.
 //!
 //! A file is the whole configuration: flags and environment variables are ignored. As in etcd, an unknown key is not an
-//! error. It causes a warning that suggests the closest key.
+//! error. It causes a warning that suggests the closest key. The exception is a misplaced `client-cert-auth: true`, which
+//! would leave a port open.
 
 use std::{fs, io::Read, path::Path};
 
@@ -87,24 +88,10 @@ fn contents(path: &Path) -> std::io::Result<String> {
         return Err(std::io::Error::other("a configuration file must not be larger than 1 MiB"));
     }
 
-    // A byte order mark selects UTF-16.
-    let text = match &bytes[..] {
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
-        _ => String::from_utf8(bytes).ok(),
-    };
-
     // The YAML parser would take a NUL for the end of the file.
-    text.filter(|text| !text.contains('\0'))
+    Some(conclave_wire::text::decode(&bytes)?)
+        .filter(|text| !text.contains('\0'))
         .ok_or_else(|| std::io::Error::other("the file is not UTF-8 or UTF-16 text"))
-}
-
-fn decode_utf16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> Option<String> {
-    let (pairs, odd_byte) = bytes.as_chunks::<2>();
-    if !odd_byte.is_empty() {
-        return None;
-    }
-    char::decode_utf16(pairs.iter().copied().map(to_code_unit)).collect::<Result<String, _>>().ok()
 }
 
 /// Formats an I/O error as Go does: with a lowercase first letter and without the error number.
@@ -116,12 +103,34 @@ fn reason(error: &std::io::Error) -> String {
 
 pub(super) fn parse_text(text: &str) -> Result<ProvidedValues, String> {
     let mut provided = ProvidedValues::of_a_file();
+    let mut misplaced = Vec::new();
     for Entry { path, value, line } in yaml::entries(text)? {
         // etcd matches keys case-insensitively.
         let path = path.to_lowercase();
+        misplaced.extend(misplaced_cert_auth(&path, &value).map(|key| (line, path.clone(), key)));
         set(&mut provided, &path, value, line).map_err(|reason| format!("line {line}: {path}: {reason}"))?;
     }
+
+    let is_in_effect = |key: &str| find(key).is_some_and(|flag| provided.get(flag.name) == Some("true"));
+    if let Some((line, path, key)) = misplaced.into_iter().find(|(_, _, key)| !is_in_effect(key)) {
+        return Err(format!("line {line}: {path} has no effect here, so strangers could connect: move it to {key}"));
+    }
     Ok(provided)
+}
+
+/// If an unknown key asks for certificates, returns the key that was meant.
+fn misplaced_cert_auth(path: &str, value: &Value) -> Option<&'static str> {
+    let Value::Scalar(text) = value else { return None };
+    let is_true =
+        flag_text(path, Kind::Bool, Value::Scalar(text.clone())).is_ok_and(|text| text.as_deref() == Some("true"));
+    if !is_true || find(path).is_some() || !path.replace('_', "-").ends_with("client-cert-auth") {
+        return None;
+    }
+    Some(if path.contains("peer") {
+        "peer-transport-security.client-cert-auth"
+    } else {
+        "client-transport-security.client-cert-auth"
+    })
 }
 
 /// Applies one entry of the file. `path` is its key, with the names of its sections before it, joined by dots.

@@ -36,6 +36,7 @@ mod limits;
 mod logs;
 mod oidc;
 mod parse;
+mod protection;
 mod raft_log;
 mod registry;
 mod throttle;
@@ -328,6 +329,7 @@ pub fn read(
         return Ok(Invocation::Version);
     }
     let config = check(provided).map_err(StartError::rejected)?;
+    config.check_cert_auth().map_err(StartError::rejected)?;
     if config.dev {
         dev::check_listeners(&config).map_err(StartError::rejected)?;
     }

@@ -10,6 +10,7 @@ use super::{
     gates::Gates,
     legacy::Legacy,
     oidc::{ISSUER_FLAG, ISSUER_SEPARATOR},
+    protection,
 };
 
 /// The field of a log line that names a variable.
@@ -37,6 +38,8 @@ pub(super) struct ProvidedValues {
     pub(super) from_file: bool,
     /// The command line has `--discovery`, which is an error only at the first start.
     pub(super) v2_discovery: bool,
+    /// The flag or variable that gives a root password beside a configuration file.
+    pub(super) ignored_root_password: Option<String>,
 }
 
 /// A message to log once logging is initialized.
@@ -124,11 +127,16 @@ pub(super) fn parse(
 
     let mut from_file = file::read(&path).map_err(StartError::rejected)?;
     from_file.info("loaded the configuration file; flags and environment variables are ignored", "path", path);
-    for (flag, _) in provided.all().filter(|(flag, _)| flag.name != "config-file") {
-        from_file.warn("ignored: the configuration comes from a file", "flag", format!("--{}", flag.name));
+    for (flag, value) in provided.all().filter(|(flag, _)| flag.name != "config-file") {
+        let origin = format!("--{}", flag.name);
+        protection::check_ignored(&mut from_file, flag.name, value, &origin).map_err(StartError::rejected)?;
+        from_file.warn("ignored: the configuration comes from a file", "flag", origin);
     }
     let is_ignored = |(name, _): &&(String, String)| name != "ETCD_CONFIG_FILE" && has_flag_prefix(name);
-    for (variable, _) in environment.iter().filter(is_ignored) {
+    for (variable, value) in environment.iter().filter(is_ignored) {
+        if let Some(flag) = FLAGS.iter().find(|flag| flag.variable() == *variable) {
+            protection::check_ignored(&mut from_file, flag.name, value, variable).map_err(StartError::rejected)?;
+        }
         from_file.warn("ignored: the configuration comes from a file", VARIABLE_FIELD, variable.clone());
     }
     Ok(from_file)

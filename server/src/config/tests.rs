@@ -667,7 +667,7 @@ fn public_listeners_without_tls_are_flagged() {
     rejected(&["--listen-peer-urls=http://10.0.0.1:1"], "give --peer-cert-file and --peer-key-file");
     let peers = ["--listen-peer-urls=https://10.0.0.1:1", "--peer-cert-file=a", "--peer-key-file=b"];
     rejected(&peers, "give --peer-client-cert-auth and --peer-trusted-ca-file");
-    let secure = config(&[&["--secure-by-default", "--peer-client-cert-auth"], &peers[..]].concat());
+    let secure = config(&[&["--secure-by-default", "--peer-trusted-ca-file=c"], &peers[..]].concat());
     assert!(secure.tls.peer.requires_client_cert() && !secure.tls.client.requires_client_cert());
 }
 

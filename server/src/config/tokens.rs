@@ -18,6 +18,8 @@ pub struct TokensConfig {
     pub issuers: Vec<Source>,
     /// The member list and the status need no token.
     pub allow_anonymous_status: bool,
+    /// The flag or variable that gives a root password beside a configuration file, where it has no effect.
+    pub ignored_root_password: Option<String>,
 }
 
 pub(super) fn check(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<TokensConfig, String> {
@@ -25,6 +27,7 @@ pub(super) fn check(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Res
         jwt: parse(&values.text("auth-token"), messages)?,
         issuers: oidc::check(values)?,
         allow_anonymous_status: values.boolean("allow-anonymous-status"),
+        ignored_root_password: values.provided.ignored_root_password.clone(),
     })
 }
 

@@ -26,7 +26,6 @@ const MAX_DEPTH: usize = 32;
 const MAX_ANCHORS: usize = 256;
 /// YAML has a similar bound for plain keys.
 const MAX_KEY_BYTES: usize = 1024;
-const BYTE_ORDER_MARK: char = '\u{feff}';
 /// Bounds the flattened size, which aliases can make exponential in the size of the file.
 const MAX_EXPANDED_BYTES: usize = 4 << 20;
 
@@ -40,8 +39,7 @@ enum Node {
 
 /// Returns the values of the first document in order, or an error with its line.
 pub(super) fn entries(text: &str) -> Result<Vec<Entry>, String> {
-    let mut reader =
-        Reader { parser: Parser::new_from_str(text.trim_start_matches(BYTE_ORDER_MARK)), anchors: BTreeMap::new() };
+    let mut reader = Reader { parser: Parser::new_from_str(text), anchors: BTreeMap::new() };
     let mut flat = Flattened { entries: Vec::new(), bytes: 0 };
     if let Some((root, line)) = reader.node(0)? {
         if !matches!(*root, Node::Null | Node::Mapping(_)) {

@@ -1,6 +1,7 @@
-//! Implements `--initial-root-password`: enables authentication before the member serves its first client.
+//! Enables authentication for `--initial-root-password`, or checks that it is on if other settings rely on it. Both happen
+//! before the member serves its first client.
 //!
-//! Several members may do this at once, or from a stale view. That is harmless, because their commands name no caller,
+//! Several members may enable it at once, or from a stale view. That is harmless, because their commands name no caller,
 //! and apply rejects such commands once authentication is on.
 
 use std::time::Duration;
@@ -18,10 +19,31 @@ use conclave_wire::{
     etcdserverpb as pb,
 };
 
+use crate::config::Config;
+
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
+/// Waits for a quorum only if this member's own data has authentication off, and its configuration needs it on.
+pub(crate) async fn ensure_auth(handle: &Handle, passwords: &Passwords, config: &Config) -> Result<(), Failure> {
+    enable_auth(handle, passwords, &config.initial_root_password).await?;
+    let Some(reason) = config.reason_to_require_auth() else { return Ok(()) };
+
+    // A member that joins, or was down, has not applied everything yet. Only a current view can tell that it is off.
+    while !auth::status(&handle.read_view().view).enabled {
+        match handle.linearizable().await {
+            Ok(current) if auth::status(&current.view).enabled => break,
+            Ok(_) => return Err(reason.into()),
+            Err(error) => {
+                tracing::info!(%error, reason, "waiting for the cluster to confirm that authentication is on")
+            }
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    Ok(())
+}
+
 /// Returns when authentication is on, or at once if `password` is empty. Waits for a quorum if there is none.
-pub(crate) async fn enable_auth(handle: &Handle, passwords: &Passwords, password: &str) -> Result<(), Failure> {
+async fn enable_auth(handle: &Handle, passwords: &Passwords, password: &str) -> Result<(), Failure> {
     let is_enabled = || auth::status(&handle.read_view().view).enabled;
     if password.is_empty() || is_enabled() {
         return Ok(());
