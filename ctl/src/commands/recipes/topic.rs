@@ -1,5 +1,8 @@
 //! `topic`: creates topics, appends records, and shows or moves the offsets of groups.
 
+use std::ffi::OsString;
+
+use bytes::Bytes;
 use conclave_client::{
     Error,
     topic::{Record, Topic, TopicOptions},
@@ -30,19 +33,7 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
                 options.drop_unread == Some(true)
             );
         }
-        Command::Append { name, record_key, value } => {
-            let topic = open(name.clone()).await?;
-            let key = bytes(record_key);
-            let partition = topic.partition_of(&key);
-            each_batch(value, async |values| {
-                let records: Vec<_> = values.into_iter().map(|value| Record::new(key.clone(), value)).collect();
-                let first = topic.append(partition, &records).await.map_err(|error| append_failure(&name, error))?;
-                (first..)
-                    .take(records.len())
-                    .try_for_each(|offset| show!(context, partition = partition, offset = offset))
-            })
-            .await?;
-        }
+        Command::Append { name, record_key, value } => append(context, &name, bytes(record_key), value).await?,
         Command::Consume { name, group, retry_in, at_most_once, program } => {
             if !at_most_once {
                 consume::refuse_pipe(&program)?;
@@ -79,6 +70,17 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
         Command::Trim { name } => open(name).await?.trim().await?,
     }
     Ok(())
+}
+
+async fn append(context: &RecipeContext, name: &str, key: Bytes, value: Option<OsString>) -> Result<(), Failure> {
+    let topic = Topic::open(&context.client, name).await?;
+    let partition = topic.partition_of(&key);
+    each_batch(value, async |values| {
+        let records: Vec<_> = values.into_iter().map(|value| Record::new(key.clone(), value)).collect();
+        let first = topic.append(partition, &records).await.map_err(|error| append_failure(name, error))?;
+        (first..).take(records.len()).try_for_each(|offset| show!(context, partition = partition, offset = offset))
+    })
+    .await
 }
 
 fn append_failure(topic: &str, error: Error) -> Failure {
