@@ -67,7 +67,7 @@ It exits with code 1 if its first backup fails, or after --max-missed consecutiv
         #[arg(long)]
         all: bool,
         /// Also restore the backup and its increments into a temporary directory under DIR
-        #[arg(long, alias = "trial-in", value_name = "DIR")]
+        #[arg(long, value_name = "DIR")]
         test_restore_dir: Option<PathBuf>,
     },
     /// Download a full backup, by default the newest, as a file for `snapshot restore`
@@ -225,10 +225,10 @@ pub(crate) struct Schedule {
     #[arg(long, value_name = "TIME", value_parser = value::duration)]
     pub(crate) increments_every: Option<Duration>,
     /// Periodically restore a backup into a temporary directory under DIR; pruning pauses while this fails
-    #[arg(long, alias = "trial-in", value_name = "DIR")]
+    #[arg(long, value_name = "DIR")]
     pub(crate) test_restore_dir: Option<PathBuf>,
     /// Minimum interval between test restores; each runs after a full backup
-    #[arg(long, alias = "trial-every", value_name = "TIME", default_value = "24h", value_parser = value::duration)]
+    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = value::duration)]
     pub(crate) test_restore_interval: Duration,
     /// Number of retries of a failed backup, with pauses that grow from 5s to 5m
     #[arg(long, default_value = "5", value_parser = value::int64)]

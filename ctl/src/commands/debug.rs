@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use conclave_node::datadir::{Origin, OriginKind};
+use conclave_node::datadir::{DataDirError, Origin, OriginKind};
 use conclave_offline::inspect::{self, StoppedMember};
 use conclave_storage::{
     engine::Family,
@@ -35,7 +35,7 @@ fn failed(error: impl std::fmt::Display) -> Failure {
 fn open(path: &Path) -> Result<StoppedMember, Failure> {
     StoppedMember::open(path).map_err(|error| {
         let failure = failed(&error);
-        if error.to_string().contains("already in use") {
+        if matches!(error, DataDirError::Locked(_) | DataDirError::LogLocked(_)) {
             failure.hint(
                 "Stop the member first. To inspect a running member, use `conclavectl status` or `conclavectl endpoint status`.",
             )

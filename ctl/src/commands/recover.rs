@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use conclave_node::{
     datadir::{DataDirError, OriginKind},
-    startup::survivors::PeerState,
+    startup::{error::StartError, survivors::PeerState},
 };
 use conclave_offline::restore::{RecoverFailed, Recovered, Recovery};
 use conclave_state::{bump::Bump, members::Member};
@@ -93,7 +93,9 @@ fn lost_cluster() -> Result<Option<ClusterId>, Failure> {
 
 fn failure(error: &RecoverFailed) -> Failure {
     let failure = Failure::new(code::ERROR, error.to_string());
-    if matches!(error, RecoverFailed::Directory(DataDirError::Locked(_))) {
+    if let RecoverFailed::Directory(cause) | RecoverFailed::Start(StartError::DataDir(cause)) = error
+        && matches!(cause, DataDirError::Locked(_) | DataDirError::LogLocked(_))
+    {
         failure.hint("Stop the member first.")
     } else if matches!(error, RecoverFailed::Start(_)) {
         failure.hint(

@@ -150,10 +150,9 @@ async fn fetch(
     let mut version = String::new();
     let mut progress = Progress::new();
     loop {
-        let chunk = chunks
-            .message()
-            .await
-            .map_err(|status| failed(format!("could not write snapshot: {}", crate::client::status_text(&status))))?;
+        let chunk = chunks.message().await.map_err(|status| {
+            failed(format!("could not write snapshot: {}", crate::client::status_text(&status))).caused_by(&status)
+        })?;
         let Some(chunk) = chunk else { break };
         // Behind a load balancer, a new connection may have reached another member.
         if let Some(header) = chunk.header.filter(|header| header.revision < acknowledged_revision) {

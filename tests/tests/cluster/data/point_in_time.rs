@@ -172,8 +172,11 @@ async fn a_rebootstrapped_cluster_gets_its_own_chain() -> Result<()> {
 async fn backups_are_test_restored_and_pruned_with_their_increments() -> Result<()> {
     let (dir, cluster) = (prepare()?, Cluster::unproxied(Kind::Conclave, 1, Vec::new())?);
     let (dir, client) = (dir.path(), Client::connect(&cluster.urls()[0]).await?);
-    let running =
-        run(dir, &cluster, &format!("--every=2s --keep-last=2 --trial-every=1s --trial-in={}", dir.display()))?;
+    let running = run(
+        dir,
+        &cluster,
+        &format!("--every=2s --keep-last=2 --test-restore-interval=1s --test-restore-dir={}", dir.display()),
+    )?;
     running.lines.recv_timeout(TIMEOUT)?;
     let first = async || files(dir, "place/increments")?.into_iter().next().context("the directory is empty");
     let oldest = eventually("first increment", first).await?;
