@@ -45,7 +45,7 @@ pub(crate) struct Login {
     is_stale: bool,
     /// Why the cluster has refused a later login.
     refusal: Option<Error>,
-    /// What the password's source returned for the last login, if the cluster refused that.
+    /// The text that the password's source returned for the last login, if the cluster refused that.
     refused_source: Option<String>,
     /// When a refusal was last logged.
     warned_at: Option<Instant>,

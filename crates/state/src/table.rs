@@ -45,6 +45,8 @@ tables! {
     AuthStatus,
     Users,
     Roles,
+    /// The names of users that were deleted and not added again.
+    DeletedUsers,
     PrefixQuotas,
     StorageQuota,
     /// The ZooKeeper tree and its sessions.
@@ -72,6 +74,7 @@ impl Table {
             Key::AuthStatus => Self::AuthStatus,
             Key::User(_) => Self::Users,
             Key::Role(_) => Self::Roles,
+            Key::DeletedUser(_) => Self::DeletedUsers,
             Key::Quota(_) => Self::PrefixQuotas,
             Key::Meta(MetaKey::StorageQuota) => Self::StorageQuota,
             Key::Zk(_) => Self::Znodes,

@@ -424,7 +424,7 @@ flags! {
         "zookeeper-allow-anonymous" Bool, "false", Works,
             "Serve ZooKeeper clients that have no certificate or listed password even while authentication is enabled.";
         "zookeeper-certificate-role" Text, "", Works,
-            "While authentication is enabled, accept a ZooKeeper client's certificate only if its common name is a user with this role or the role root. Empty accepts all.";
+            "While authentication is enabled, accept a ZooKeeper client's certificate only if its common name is a user with this role or the role root. Empty accepts all but those of deleted users.";
         "zookeeper-commands" Text, "conf,envi,isro,mntr,ruok,srvr,stat", Works,
             "Enabled four-letter words, or * for all. The others are cons, crst, dirs, dump, srst, wchc, wchp and wchs.";
         "termination-log" Text, "/dev/termination-log", Works,

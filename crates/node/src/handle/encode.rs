@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use conclave_replica::raft::request::RequestToken;
 use conclave_state::{
+    auth::DELETED_USERS_LEVEL,
     error::Error,
     mvcc::{LARGE_VALUE_BYTES, LARGE_VALUE_LEVEL},
     state::{self, Properties},
@@ -42,6 +43,14 @@ pub(crate) fn fit_to_cluster(
         && is_at_level(state::SHA256_LEVEL)
     {
         header.required_level = header.required_level.max(state::SHA256_LEVEL);
+    }
+
+    // From this level on, apply keeps the name of a deleted user.
+    if let Some(header) = &mut entry.header
+        && matches!(&entry.command, Some(entry::Command { kind: Some(entry::command::Kind::UserDelete(_)) }))
+        && is_at_level(DELETED_USERS_LEVEL)
+    {
+        header.required_level = header.required_level.max(DELETED_USERS_LEVEL);
     }
 
     // From this level on, apply stores a large value once, and its records refer to that copy.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use conclave_storage::engine::Read;
 
-use super::{Access, PermittedRanges, Status, User, status, user};
+use super::{Access, PermittedRanges, Status, User, status, table::is_deleted_user, user};
 
 /// A user's record and merged permissions.
 #[derive(Debug)]
@@ -13,6 +13,8 @@ pub struct Account {
     /// `None` if the user does not exist.
     pub user: Option<User>,
     pub is_root: bool,
+    /// The user once existed. See [`DELETED_USERS_LEVEL`](super::DELETED_USERS_LEVEL).
+    pub is_deleted: bool,
     readable: Arc<PermittedRanges>,
     writable: PermittedRanges,
 }
@@ -21,12 +23,13 @@ impl Account {
     fn load(read: &impl Read, name: &str) -> Self {
         let user = user(read, name);
         let is_root = user.as_ref().is_some_and(User::is_root);
+        let is_deleted = user.is_none() && is_deleted_user(read, name);
         let [readable, writable] = [Access::Read, Access::Write].map(|access| match &user {
             Some(_) if is_root => PermittedRanges::all(),
             Some(user) => PermittedRanges::of(read, user, access),
             None => PermittedRanges::default(),
         });
-        Self { status: status(read), user, is_root, readable: Arc::new(readable), writable }
+        Self { status: status(read), user, is_root, is_deleted, readable: Arc::new(readable), writable }
     }
 
     #[must_use]

@@ -7,8 +7,8 @@ use conclave_storage::engine::{Batch, Key, Read};
 use conclave_wire::authpb::{Permission, permission::Type};
 
 use super::{
-    ROOT, User, role, status,
-    table::{put_role, put_status, put_user},
+    DELETED_USERS_LEVEL, ROOT, User, role, status,
+    table::{is_deleted_user, put_deleted_user, put_role, put_status, put_user},
     user, users,
 };
 use crate::error::Error;
@@ -56,15 +56,22 @@ pub fn add_user(batch: &mut Batch, name: &str, no_password: bool, password_hash:
     let password_hash = if no_password { Bytes::new() } else { password_hash.clone() };
     let since = increment_revision(batch);
     put_user(batch, name, &User { no_password, since, password_hash, roles: Vec::new() });
+    if is_deleted_user(batch, name) {
+        batch.delete(&Key::DeletedUser(name.as_bytes()));
+    }
     Ok(())
 }
 
-pub fn delete_user(batch: &mut Batch, name: &str) -> Result<(), Error> {
+/// `level` is the feature level that the entry requires.
+pub fn delete_user(batch: &mut Batch, name: &str, level: u32) -> Result<(), Error> {
     if name == ROOT && status(batch).enabled {
         return Err(Error::InvalidAuthMgmt);
     }
     user(batch, name).ok_or(Error::UserNotFound)?;
     batch.delete(&Key::User(name.as_bytes()));
+    if level >= DELETED_USERS_LEVEL {
+        put_deleted_user(batch, name);
+    }
     increment_revision(batch);
     Ok(())
 }

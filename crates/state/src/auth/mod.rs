@@ -39,8 +39,14 @@ pub use change::*;
 pub use fixed_token::FixedToken;
 pub(crate) use permissions::RangeEnd;
 pub use permissions::{Access, PermittedRanges};
-pub use table::{Status, User, put_role, put_status, put_user, role, roles, status, user, users};
+pub use table::{
+    Status, User, deleted_users, put_deleted_user, put_role, put_status, put_user, role, roles, status, user, users,
+};
 pub use tokens::{Issued, TokenHash, Tokens};
 
 /// The name of the user required to enable authentication, and of the role with full access.
 pub const ROOT: &str = "root";
+
+/// From this feature level on, the name of a deleted user is kept. ZooKeeper's front end accepts certificates that name
+/// no user, and could not otherwise tell a deleted user's from those.
+pub const DELETED_USERS_LEVEL: u32 = 6;

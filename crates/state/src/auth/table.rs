@@ -1,4 +1,4 @@
-//! The auth records: one status, one per user and one per role.
+//! The auth records: one status, one per user, one per role, and one per deleted user.
 //!
 //! In version 1, integers are varints, and strings and bytes are length-prefixed:
 //!
@@ -6,6 +6,7 @@
 //! - User: a no-password byte (0 or 1), the revision that created the user or its password, the password hash, the role
 //!   count, and the sorted roles.
 //! - Role: the permission count, then each permission's type, key and range end, sorted by key.
+//! - Deleted user: nothing after the version.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use conclave_storage::engine::{self, Batch, Family, Key, Read};
@@ -83,12 +84,22 @@ pub fn roles(read: &impl Read) -> Vec<String> {
     names(read, Key::ROLES)
 }
 
+/// Names of all users that were deleted and not added again, in order.
+#[must_use]
+pub fn deleted_users(read: &impl Read) -> Vec<String> {
+    names(read, Key::DELETED_USERS)
+}
+
+pub(super) fn is_deleted_user(read: &impl Read, name: &str) -> bool {
+    read.get(&Key::DeletedUser(name.as_bytes())).is_some()
+}
+
 fn names(read: &impl Read, prefix: &[u8]) -> Vec<String> {
     let mut found = Vec::new();
     let mut cursor = read.scan(Family::Auth, prefix, None);
     while cursor.valid() && cursor.key().starts_with(prefix) {
         let name = match Key::decode(Family::Auth, cursor.key()) {
-            Ok(Key::User(name) | Key::Role(name)) => String::from_utf8(name.to_vec()).ok(),
+            Ok(Key::User(name) | Key::Role(name) | Key::DeletedUser(name)) => String::from_utf8(name.to_vec()).ok(),
             _ => None,
         };
         found.push(name.unwrap_or_else(|| unreadable("a name")));
@@ -107,6 +118,10 @@ pub fn put_user(batch: &mut Batch, name: &str, user: &User) {
 
 pub fn put_role(batch: &mut Batch, name: &str, permissions: &[Permission]) {
     batch.put(&Key::Role(name.as_bytes()), encode_role(permissions));
+}
+
+pub fn put_deleted_user(batch: &mut Batch, name: &str) {
+    batch.put(&Key::DeletedUser(name.as_bytes()), Bytes::from_static(&[VERSION]));
 }
 
 fn unreadable(description: &str) -> ! {

@@ -70,6 +70,7 @@ fn small_buckets_of(table: Table) -> &'static [Bucket] {
         Table::AuthStatus => &[(schema::AUTH, Export::auth)],
         Table::Users => &[(schema::USERS, Export::users)],
         Table::Roles => &[(schema::ROLES, Export::roles)],
+        Table::DeletedUsers => &[(schema::DELETED_USERS, Export::deleted_users)],
         Table::PrefixQuotas => &[(schema::QUOTAS, Export::quotas)],
         Table::StorageQuota => &[(schema::STORAGE_QUOTA, Export::storage_quota)],
         // These can exceed memory, so `Export::write` streams them.
@@ -286,6 +287,10 @@ impl Export {
             Some((name.clone().into(), authpb::Role { name: name.into(), key_permission }.encode_to_vec()))
         };
         auth::roles(&self.view).into_iter().filter_map(record).collect()
+    }
+
+    fn deleted_users(&self) -> Records {
+        auth::deleted_users(&self.view).into_iter().map(|name| (name.into(), Vec::new())).collect()
     }
 
     fn storage_quota(&self) -> Records {

@@ -61,6 +61,7 @@ fn bucket_of(table: Table) -> Option<&'static [u8]> {
         Table::AgreedVersions => Some(schema::CLUSTER),
         Table::Users => Some(schema::USERS),
         Table::Roles => Some(schema::ROLES),
+        Table::DeletedUsers => Some(schema::DELETED_USERS),
         Table::PrefixQuotas => Some(schema::QUOTAS),
         Table::StorageQuota => Some(schema::STORAGE_QUOTA),
         Table::Znodes => Some(schema::ZNODES),
@@ -119,6 +120,7 @@ enum Item {
     Change(Box<Change>),
     User(String, authpb::User),
     Role(String, Vec<Permission>),
+    DeletedUser(String),
     Alarm(Alarm),
     Quota(QuotaSet),
     StorageQuota(StorageQuotaSet),
@@ -279,7 +281,11 @@ impl<R: Read + Seek> EtcdFile<R> {
                         )));
                     }
                 }
-                Item::Role(..) | Item::Quota(_) | Item::StorageQuota(_) | Item::FeatureLevel(_) => {}
+                Item::Role(..)
+                | Item::DeletedUser(_)
+                | Item::Quota(_)
+                | Item::StorageQuota(_)
+                | Item::FeatureLevel(_) => {}
             }
             Ok(())
         })?;
@@ -332,6 +338,12 @@ impl<R: Read + Seek> EtcdFile<R> {
                     auth::put_user(&mut batch, &name, &auth::User { no_password, since, password_hash, roles });
                 }
                 Item::Role(name, permissions) => auth::put_role(&mut batch, &name, &permissions),
+                // etcd keeps this bucket without reading it, so it may have added the user again.
+                Item::DeletedUser(name) if auth::user(&batch, &name).is_some() => {}
+                Item::DeletedUser(name) => {
+                    auth::put_deleted_user(&mut batch, &name);
+                    version::require_level(&mut batch, auth::DELETED_USERS_LEVEL);
+                }
                 Item::Quota(quota) => set_quota(&mut batch, quota)?,
                 Item::StorageQuota(quota) => {
                     quotas::storage::set(&mut batch, quota.bytes);
@@ -457,6 +469,7 @@ fn decode(bucket: &[u8], key: &Bytes, value: Bytes) -> Option<Item> {
             permissions.retain(|permission| Type::try_from(permission.perm_type).is_ok());
             Some(Item::Role(name()?, permissions))
         }
+        schema::DELETED_USERS => name().map(Item::DeletedUser),
         schema::ALARM => {
             let AlarmMember { member_id, alarm } = AlarmMember::decode(key.clone()).ok()?;
             Some(Item::Alarm(Alarm { kind: alarm::Kind(alarm), member: MemberId(member_id) }))

@@ -22,6 +22,8 @@ pub(super) const AUTH: &[u8] = b"auth";
 /// Name to `authpb.User`, and to `authpb.Role`.
 pub(super) const USERS: &[u8] = b"authUsers";
 pub(super) const ROLES: &[u8] = b"authRoles";
+/// Conclave's own bucket: a name to nothing.
+pub(super) const DELETED_USERS: &[u8] = b"conclaveDeletedUsers";
 /// Conclave's own bucket: a sequence number to `conclave.raft.v1.QuotaSet`.
 pub(super) const QUOTAS: &[u8] = b"conclaveQuotas";
 /// Conclave's own bucket: at most one `conclave.raft.v1.StorageQuotaSet`.

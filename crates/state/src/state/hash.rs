@@ -74,6 +74,7 @@ fn is_hashed(family: Family, key: &[u8], value: &[u8], compacted: Revision) -> b
         | Table::AuthStatus
         | Table::Users
         | Table::Roles
+        | Table::DeletedUsers
         | Table::PrefixQuotas
         | Table::StorageQuota
         | Table::Znodes

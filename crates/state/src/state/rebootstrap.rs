@@ -59,9 +59,12 @@ pub fn record_action(key: &Key<'_>) -> RecordAction {
         // Retried requests still get their recorded outcome.
         Table::Outcomes => RecordAction::Kept,
         // Permissions and limits stay with the keys that they protect.
-        Table::AuthStatus | Table::Users | Table::Roles | Table::PrefixQuotas | Table::StorageQuota => {
-            RecordAction::Kept
-        }
+        Table::AuthStatus
+        | Table::Users
+        | Table::Roles
+        | Table::DeletedUsers
+        | Table::PrefixQuotas
+        | Table::StorageQuota => RecordAction::Kept,
         // The list of removed members' IDs is not carried over, because the new cluster derives its own IDs.
         Table::Members | Table::Position => RecordAction::Replaced,
         // Keep the feature level, which the records may need. The etcd cluster version is negotiated again.

@@ -11,12 +11,13 @@ use crate::{
 /// Applies a command to the auth table.
 pub(super) fn change(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Error> {
     if work.begin_op().is_due() {
+        let level = work.level();
         let batch = work.batch();
         match kind {
             Kind::AuthEnable(_) => auth::enable(batch)?,
             Kind::AuthDisable(_) => auth::disable(batch),
             Kind::UserAdd(r) => auth::add_user(batch, &r.name, r.no_password, &r.password_hash)?,
-            Kind::UserDelete(r) => auth::delete_user(batch, &r.name)?,
+            Kind::UserDelete(r) => auth::delete_user(batch, &r.name, level)?,
             Kind::UserPassword(r) => auth::set_password(batch, &r.name, &r.password_hash)?,
             Kind::UserGrantRole(r) => auth::grant_role(batch, &r.user, &r.role)?,
             Kind::UserRevokeRole(r) => auth::revoke_role(batch, &r.name, &r.role)?,

@@ -194,6 +194,11 @@ impl<'w> Work<'w> {
         self.index
     }
 
+    /// Returns the feature level that the entry requires.
+    pub(super) fn level(&self) -> u32 {
+        self.writer.level
+    }
+
     pub(super) fn read(&self) -> &Batch {
         &self.writer.batch
     }

@@ -43,6 +43,7 @@ fn order(a: &Key<'_>, b: &Key<'_>) -> Option<Ordering> {
         | (Key::Request(a), Key::Request(b))
         | (Key::User(a), Key::User(b))
         | (Key::Role(a), Key::Role(b))
+        | (Key::DeletedUser(a), Key::DeletedUser(b))
         | (Key::Quota(a), Key::Quota(b)) => a.cmp(b),
         _ => return None,
     })

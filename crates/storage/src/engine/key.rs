@@ -170,6 +170,8 @@ pub enum Key<'a> {
     User(&'a [u8]),
     /// By name.
     Role(&'a [u8]),
+    /// By name.
+    DeletedUser(&'a [u8]),
     Member(MemberId),
     Meta(MetaKey),
     /// A member's alarm, with etcd's type number.
@@ -272,6 +274,7 @@ const REQUEST_AGE: u8 = b'a';
 const AUTH_STATUS: u8 = b's';
 const USER: u8 = b'u';
 const ROLE: u8 = b'r';
+const DELETED_USER: u8 = b'd';
 
 // Prefixes of the per-member and per-prefix records in `meta`. No other key starts with them.
 const ALARM: &[u8] = b"alarm/";
@@ -291,7 +294,7 @@ impl<'a> Key<'a> {
             Self::Lease(_) => Family::Leases,
             Self::LeaseKey { .. } => Family::LeaseKeys,
             Self::Request(_) | Self::RequestAge(_) => Family::Requests,
-            Self::AuthStatus | Self::User(_) | Self::Role(_) => Family::Auth,
+            Self::AuthStatus | Self::User(_) | Self::Role(_) | Self::DeletedUser(_) => Family::Auth,
             Self::Member(_) => Family::Members,
             Self::Meta(_) | Self::Alarm { .. } | Self::MemberVersion(_) | Self::Quota(_) => Family::Meta,
             Self::Val(_) => Family::Val,
@@ -323,6 +326,7 @@ impl<'a> Key<'a> {
             Self::AuthStatus => Cow::Borrowed(&[AUTH_STATUS]),
             Self::User(name) => Cow::Owned([&[USER][..], name].concat()),
             Self::Role(name) => Cow::Owned([&[ROLE][..], name].concat()),
+            Self::DeletedUser(name) => Cow::Owned([&[DELETED_USER][..], name].concat()),
             Self::Member(id) => Cow::Owned(id.0.to_be_bytes().to_vec()),
             Self::Meta(key) => Cow::Borrowed(key.name()),
             Self::Alarm { kind, member } => {
@@ -341,6 +345,8 @@ impl<'a> Key<'a> {
     pub const USERS: &'static [u8] = &[USER];
     /// The prefix of all `Role` keys.
     pub const ROLES: &'static [u8] = &[ROLE];
+    /// The prefix of all `DeletedUser` keys.
+    pub const DELETED_USERS: &'static [u8] = &[DELETED_USER];
     /// The prefix of all `Alarm` keys.
     pub const ALARMS: &'static [u8] = ALARM;
     /// The prefix of all `MemberVersion` keys.
@@ -395,6 +401,7 @@ impl<'a> Key<'a> {
                 Some((&AUTH_STATUS, [])) => Some(Self::AuthStatus),
                 Some((&USER, name)) => Some(Self::User(name)),
                 Some((&ROLE, name)) => Some(Self::Role(name)),
+                Some((&DELETED_USER, name)) => Some(Self::DeletedUser(name)),
                 _ => None,
             },
             Family::Members => bytes.try_into().ok().map(|id| Self::Member(MemberId(u64::from_be_bytes(id)))),

@@ -39,6 +39,7 @@ fn key_encodings_are_stable() {
         (Key::AuthStatus, b"s"),
         (Key::User(b"alice"), b"ualice"),
         (Key::Role(b""), b"r"),
+        (Key::DeletedUser(b"bob"), b"dbob"),
         (Key::Member(MemberId(9)), &[0, 0, 0, 0, 0, 0, 0, 9]),
         (Key::Meta(MetaKey::Applied), b"applied"),
         (Key::Meta(MetaKey::Founders), b"founders"),

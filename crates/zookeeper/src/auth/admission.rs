@@ -29,24 +29,31 @@ pub(crate) fn is_certified(worker: &Worker, peer: &Peer) -> bool {
         && !CertificateCheck::default().rejects(worker, peer)
 }
 
-/// Checks one connection's certificate against `--zookeeper-certificate-role`.
+/// Checks one connection's certificate against the cluster's users.
 #[derive(Default)]
 pub(crate) struct CertificateCheck {
-    /// The state in which the certificate was last accepted. The user is read again only after a write.
+    /// The state in which the certificate was last accepted. The user is looked up again only after a write.
     accepted_at: Option<LogIndex>,
 }
 
 impl CertificateCheck {
-    /// Returns whether the client has a certificate whose user is missing or lacks the role.
+    /// Returns whether the client has a certificate whose user was deleted. With `--zookeeper-certificate-role`, the
+    /// user must also exist and have that role.
     pub(crate) fn rejects(&mut self, worker: &Worker, peer: &Peer) -> bool {
-        let (Some(role), Some(_)) = (&worker.options().certificate_role, &peer.subject) else { return false };
+        if peer.subject.is_none() {
+            return false;
+        }
         let state = worker.handle.published().load();
         if !state.is_auth_enabled || self.accepted_at == Some(state.applied) {
             return false;
         }
 
-        let user = peer.common_name.as_ref().and_then(|name| auth::user(&state.view, name));
-        let is_accepted = user.is_some_and(|user| user.is_root() || user.roles.contains(role));
+        // No user can have the empty name.
+        let account = auth::account(&state.view, peer.common_name.as_deref().unwrap_or_default());
+        let is_accepted = match &worker.options().certificate_role {
+            Some(role) => account.is_root || account.user.as_ref().is_some_and(|user| user.roles.contains(role)),
+            None => !account.is_deleted,
+        };
         self.accepted_at = is_accepted.then_some(state.applied);
         !is_accepted
     }

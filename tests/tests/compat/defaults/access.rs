@@ -1,19 +1,35 @@
 //! Streams and connections whose access was not withdrawn.
 
-use std::{fs, time::Duration};
+use std::{
+    fs,
+    io::{Read, Write},
+    net::{SocketAddr, TcpStream},
+    time::Duration,
+};
 
 use anyhow::{Result, ensure};
 use conclave_client::{Keys, Options, Session, SessionOptions};
-use conclave_tests::{client::in_time, cluster::Cluster, delay::delay, etcdctl::Bare, process::Kind};
+use conclave_tests::{
+    client::in_time,
+    cluster::{Cluster, eventually},
+    delay::delay,
+    etcdctl::Bare,
+    pki::{self, Issued},
+    process::{Kind, free_ports},
+    secured::TestCerts,
+};
+use conclave_zookeeper::codec::Writer;
+use rustls::{ClientConnection, StreamOwned};
 
-use super::Origin;
+use super::{Origin, finalize};
 
 /// Its locks are protected for longer than a busy machine needs for a few logins.
 const SESSION: SessionOptions =
     SessionOptions { ttl: Duration::from_secs(10), grace: Duration::from_secs(10), delay: Duration::ZERO };
 
-async fn start(origin: Origin) -> Result<Cluster> {
+async fn start(origin: Origin, flags: Vec<String>) -> Result<Cluster> {
     let mut cluster = Cluster::plan(Kind::Conclave, 1, 1)?;
+    cluster.flags.extend(flags);
     cluster.flags.push("--bcrypt-cost=4".to_owned());
     origin.create(&mut cluster).await?;
     for line in [
@@ -32,7 +48,7 @@ async fn start(origin: Origin) -> Result<Cluster> {
 #[tokio::test]
 async fn clients_with_valid_credentials_resume_their_watches_without_a_gap() -> Result<()> {
     for origin in Origin::ALL {
-        let cluster = start(origin).await?;
+        let cluster = start(origin, Vec::new()).await?;
         let root = Options::new(cluster.urls()).user("root", "pw").connect().await?;
         let app = Options::new(cluster.urls()).user("app", "pw").connect().await?;
         let mut ours = app.watch(Keys::one("key"), 1).start().await?;
@@ -64,7 +80,7 @@ async fn clients_with_valid_credentials_resume_their_watches_without_a_gap() -> 
 
 /// The lock is taken before authentication is enabled. Then the file changes before the password, and after it.
 async fn keep_a_lock(origin: Origin) -> Result<()> {
-    let cluster = start(origin).await?;
+    let cluster = start(origin, Vec::new()).await?;
     let root = Options::new(cluster.urls()).user("root", "pw").connect().await?;
     let file = cluster.dir().join("password");
     fs::write(&file, "pw")?;
@@ -98,6 +114,97 @@ async fn keep_a_lock(origin: Origin) -> Result<()> {
 async fn a_client_with_a_password_file_keeps_its_lock() -> Result<()> {
     for origin in Origin::ALL {
         keep_a_lock(origin).await?;
+    }
+    Ok(())
+}
+
+/// A ZooKeeper session over TLS that has been served at least once.
+struct CertifiedSession(StreamOwned<ClientConnection, TcpStream>);
+
+impl CertifiedSession {
+    fn open(address: SocketAddr, certificate: &Issued) -> Result<Self> {
+        let mut session = Self(pki::open(address, Some(certificate))?);
+        let mut handshake = Vec::new();
+        Writer(&mut handshake).frame(|out| out.i32(0).i64(0).i32(i32::MAX).i64(0).buffer(Some(&[0; 16])).bool(false));
+        session.exchange(&handshake)?;
+        session.read_root()?;
+        Ok(session)
+    }
+
+    fn read_root(&mut self) -> Result<()> {
+        const GET_DATA: i32 = 4;
+        let mut frame = Vec::new();
+        Writer(&mut frame).frame(|out| out.i32(1).i32(GET_DATA).string("/").bool(false));
+        let reply = self.exchange(&frame)?;
+        // The error code follows the request ID and the zxid.
+        ensure!(reply[12..16] == [0; 4], "the read failed: {reply:?}");
+        Ok(())
+    }
+
+    fn exchange(&mut self, frame: &[u8]) -> Result<Vec<u8>> {
+        self.0.write_all(frame)?;
+        let mut length = [0; 4];
+        self.0.read_exact(&mut length)?;
+        let mut reply = vec![0; u32::from_be_bytes(length) as usize];
+        self.0.read_exact(&mut reply)?;
+        Ok(reply)
+    }
+}
+
+/// Replaces the member's data with a restored snapshot of it.
+async fn restore(cluster: &mut Cluster) -> Result<()> {
+    let file = cluster.dir().join("snapshot").display().to_string();
+    cluster.run_conclavectl(0, &["--user=root:pw", "snapshot", "save", &file])?;
+    cluster.stop(0).await?;
+
+    cluster.members[0].data_dir = cluster.dir().join("restored");
+    let member = &cluster.members[0];
+    let flags = [
+        format!("--data-dir={}", member.data_dir.display()),
+        format!("--name={}", member.name),
+        format!("--initial-cluster={}", member.initial_cluster),
+        format!("--initial-advertise-peer-urls={}", member.peer_url()),
+    ];
+    let line = ["snapshot", "restore", &file].into_iter().chain(flags.iter().map(String::as_str));
+    cluster.run_conclavectl(0, &Vec::from_iter(line))?;
+    cluster.start_member(0).await
+}
+
+#[tokio::test]
+async fn only_a_deleted_users_certificate_loses_its_zookeeper_access() -> Result<()> {
+    let certs = TestCerts::new()?;
+    let (former, never_a_user) = (certs.of_user("other")?, certs.of_user("kafka")?);
+    for origin in Origin::ALL {
+        let (address, _) = free_ports()?;
+        let mut flags = certs.flags("zookeeper-", &certs.good, false);
+        flags.push(format!("--zookeeper-trusted-ca-file={}", certs.ca.file.display()));
+        flags.push(format!("--listen-zookeeper-urls=zks://{address}"));
+        let mut cluster = start(origin, flags).await?;
+        let open = async |certificate: &Issued| {
+            eventually("a session", async || CertifiedSession::open(address, certificate)).await
+        };
+        cluster.run_conclavectl(0, &["auth", "enable"])?;
+        let mut kept = open(&never_a_user).await?;
+        let mut withdrawn = open(&former).await?;
+        if origin == Origin::Upgraded {
+            finalize(&cluster, &["--user=root:pw"]).await?;
+        }
+
+        cluster.run_conclavectl(0, &["--user=root:pw", "user", "delete", "other"])?;
+        kept.read_root()?;
+        ensure!(withdrawn.read_root().is_err() && CertifiedSession::open(address, &former).is_err(), "{origin:?}");
+
+        cluster.kill(0)?;
+        cluster.start_member(0).await?;
+        open(&never_a_user).await?;
+        ensure!(CertifiedSession::open(address, &former).is_err(), "{origin:?}: after a restart");
+
+        restore(&mut cluster).await?;
+        open(&never_a_user).await?;
+        ensure!(CertifiedSession::open(address, &former).is_err(), "{origin:?}: after a restore");
+
+        cluster.run_conclavectl(0, &["--user=root:pw", "user", "add", "other", "--no-password"])?;
+        open(&former).await?;
     }
     Ok(())
 }

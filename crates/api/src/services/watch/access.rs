@@ -39,7 +39,7 @@ pub(super) struct Access<'a> {
     /// The status at the last check.
     seen: auth::Status,
     admission: Admission,
-    /// What the user could read at the last check. `None` without a user.
+    /// The ranges that the user could read at the last check. `None` without a user.
     readable: Option<Arc<PermittedRanges>>,
     screen: Screen,
 }
