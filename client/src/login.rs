@@ -160,7 +160,9 @@ impl Client {
                 let text = spawn_blocking(move || read())
                     .await
                     .map_err(|error| Error::Login(format!("cannot get the password: {error}")))?;
-                passwords_in(source_text.insert(text), accepted.as_deref())
+                let passwords = passwords_in(source_text.insert(text.clone()), accepted.as_deref());
+                // A cluster without authentication accepts even an empty password.
+                if passwords.is_empty() { vec![text] } else { passwords }
             }
         };
         let earlier = accepted.filter(|accepted| !newest.contains(accepted));
@@ -257,18 +259,31 @@ impl Client {
 /// Returns the passwords that a file's `exact` text may stand for, in the order to try them. `conclavectl` shares this.
 ///
 /// An editor adds a line end or byte order mark to the file, but a password that was set from the same file includes
-/// them. So the text without them comes before the exact one, unless the cluster has `accepted` that.
+/// them. So the text without them comes before the exact one, unless the cluster has `accepted` that. A file with
+/// nothing else has no password.
 #[doc(hidden)]
 #[must_use]
 pub fn passwords_in(exact: &str, accepted: Option<&str>) -> Vec<String> {
     let decoded = text::decode(exact.as_bytes()).expect("a string is valid UTF-8");
-    let trimmed = decoded.trim_end_matches(['\r', '\n']);
-    if trimmed == exact || trimmed.is_empty() {
+    let trimmed = without_final_line_end(&decoded);
+    if trimmed.is_empty() {
+        return Vec::new();
+    }
+    if trimmed == exact {
         return vec![exact.to_owned()];
     }
 
     let order = if accepted == Some(exact) { [exact, trimmed] } else { [trimmed, exact] };
     order.map(str::to_owned).into()
+}
+
+/// Removes the final line end, and any blank lines after it. Spaces before it belong to the password.
+fn without_final_line_end(text: &str) -> &str {
+    let visible_len = text.trim_end_matches([' ', '\t', '\r', '\n']).len();
+    match text[visible_len..].find(['\r', '\n']) {
+        Some(spaces) => &text[..visible_len + spaces],
+        None => text,
+    }
 }
 
 pub(crate) fn header_value(token: String) -> Result<AsciiMetadataValue, Error> {

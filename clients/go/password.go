@@ -7,8 +7,8 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"os"
+	"regexp"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"unicode/utf8"
 
@@ -90,6 +90,9 @@ type passwordForms struct {
 	trimmed, exact string
 }
 
+// finalLineEnd includes any blank lines after it. Spaces before it belong to the password.
+var finalLineEnd = regexp.MustCompile(`[\r\n][ \t\r\n]*$`)
+
 func readPassword(path string) (passwordForms, error) {
 	content, err := os.ReadFile(path)
 	if err != nil {
@@ -100,7 +103,7 @@ func readPassword(path string) (passwordForms, error) {
 		return passwordForms{}, fmt.Errorf("conclave: the password in %s is not UTF-8", path)
 	}
 
-	trimmed := strings.TrimRight(text, "\r\n")
+	trimmed := finalLineEnd.ReplaceAllString(text, "")
 	if trimmed == "" {
 		return passwordForms{}, fmt.Errorf("conclave: %s contains no password", path)
 	}

@@ -17,7 +17,7 @@ use std::{
     process::Stdio,
 };
 
-use conclave_client::{Encryption, Endpoint};
+use conclave_client::{Encryption, Endpoint, passwords_in};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -132,19 +132,16 @@ impl Secret {
 
         let to_failure = |reason: String| Failure::new(code::ERROR, format!("no password from {from}: {reason}"));
         let contents = contents.map_err(|error| to_failure(error.to_string()))?;
-        let decoded =
-            conclave_wire::text::decode(&contents).map_err(|_| to_failure("it is not UTF-8 text".to_owned()))?;
-        match self {
-            Self::PasswordFile(_) if decoded.lines().all(str::is_empty) => Err(to_failure("it is empty".to_owned())),
-            // The stored password may include the byte order mark, which decoding removes.
-            Self::PasswordFile(_) => {
-                String::from_utf8(contents).map_err(|_| to_failure("it is not UTF-8 text".to_owned()))
-            }
-            Self::PasswordCommand(_) => {
-                let first = decoded.lines().next().filter(|line| !line.is_empty());
-                first.map(str::to_owned).ok_or_else(|| to_failure("the first line is empty".to_owned()))
-            }
+        // The text is not decoded yet, because the stored password may include a byte order mark.
+        let exact = String::from_utf8(contents).map_err(|_| to_failure("it is not UTF-8 text".to_owned()))?;
+        let passwords = passwords_in(&exact, None);
+        let trimmed = passwords.first().ok_or_else(|| to_failure("it is empty".to_owned()))?;
+        if matches!(self, Self::PasswordFile(_)) {
+            return Ok(exact);
         }
+
+        let first_line = trimmed.lines().next().filter(|line| !line.is_empty());
+        first_line.map(str::to_owned).ok_or_else(|| to_failure("the first line is empty".to_owned()))
     }
 }
 
@@ -466,7 +463,7 @@ endpoints = ["https://m1:2379"]
             Secret::PasswordFile(file.path().into()).read()
         };
         for text in ["secret\n", "\u{feff}secret\r\n"] {
-            assert_eq!(conclave_client::passwords_in(&read(text).unwrap(), None), ["secret", text]);
+            assert_eq!(passwords_in(&read(text).unwrap(), None), ["secret", text]);
         }
         assert!(read("").is_err());
         assert!(Secret::PasswordFile("/nowhere".into()).read().is_err());

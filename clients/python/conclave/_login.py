@@ -2,6 +2,7 @@
 
 import math
 import random
+import re
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -22,6 +23,8 @@ MAX_REJOIN_PAUSE_S = 5.0
 _AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
 # By default, a token expires 300 s after its last use.
 _RENEWAL_RANGE_S = (180, 240)
+# It includes any blank lines after it. Spaces before it belong to the password.
+_FINAL_LINE_END = re.compile(r"[\r\n][ \t\r\n]*\Z")
 
 
 def _read_password(file: Path) -> list[str]:
@@ -32,7 +35,7 @@ def _read_password(file: Path) -> list[str]:
     except UnicodeError:
         raise OSError(f"the password in {file} is not UTF-8") from None
 
-    trimmed = decode_text(content).rstrip("\r\n")
+    trimmed = _FINAL_LINE_END.sub("", decode_text(content))
     if not trimmed:
         raise OSError(f"{file} contains no password")
     return [exact] if trimmed == exact else [trimmed, exact]
