@@ -54,11 +54,7 @@ use std::{process::ExitCode, sync::Arc, thread, time::Duration};
 use clap::CommandFactory;
 use conclave_api::{Departures, Signals};
 use conclave_disk::RocksDb;
-use conclave_net::{
-    connection_limits::ConnectionLimits,
-    tls::{self, Dialer},
-    url::Endpoint,
-};
+use conclave_net::{connection_limits::ConnectionLimits, tls, url::Endpoint};
 use conclave_node::{
     datadir::etcd,
     handle::Handle,
@@ -309,8 +305,6 @@ struct Server {
     config: Config,
     sockets: Sockets,
     probes: Probes,
-    /// Connects to other members with TLS.
-    dialer: Arc<Dialer>,
     certificates: Arc<tls::Certificates>,
     /// The main thread's runtime, for signals, accepting and waiting.
     main_runtime: runtime::Runtime,
@@ -335,12 +329,13 @@ impl Server {
         let certificates = tls_setup.certificates();
         let dialer = tls_setup.dialer;
         probes.set_phase("joining the cluster");
-        let joined = main_runtime.block_on(members::join(&config, opening, &dialer, &mut stop_signals))?;
+        let joined =
+            main_runtime.block_on(members::join(&config, opening, &sockets.peer, &dialer, &mut stop_signals))?;
         let Some(opening) = joined else { return Ok(None) };
 
         probes.set_phase("opening the Raft log and the store");
         let prepared = opening.prepare()?;
-        let peers = members::connect(&config, std::mem::take(&mut sockets.peer), Arc::clone(&dialer), &prepared)?;
+        let peers = members::connect(&config, std::mem::take(&mut sockets.peer), dialer, &prepared)?;
         probes.set_phase("waiting for the other members");
         let may_start = main_runtime.block_on(first_start::check(&prepared, &peers, &mut stop_signals))?;
         if !may_start {
@@ -363,7 +358,6 @@ impl Server {
             config,
             sockets,
             probes,
-            dialer,
             certificates,
             main_runtime,
             stop_signals,
@@ -378,7 +372,8 @@ impl Server {
 
     /// Serves until a shutdown signal arrives.
     fn run(self) -> Result<(), Failure> {
-        let services = Services::new(&self.config, self.memory, self.signals.clone(), self.certificates, &self.dialer)?;
+        let services =
+            Services::new(&self.config, self.memory, self.signals.clone(), self.certificates, self.peers.guard())?;
         let mut threads = Threads::new(&self.node, settings(&self.config), self.signals.stopping.clone());
         let clients = threads.start("api", services.for_clients())?;
         // Probes and peer HTTP requests get their own threads, so that client load cannot starve them.
@@ -406,7 +401,7 @@ impl Server {
             handle.readiness().set_catching_up(true);
             let prepare = async {
                 // If the initial corruption check is on, compare this member's data with the voters' first.
-                corruption::before_serving(&handle, &self.dialer, &self.config).await?;
+                corruption::before_serving(&handle, self.peers.guard(), &self.config).await?;
                 root_user::ensure_auth(&handle, services.passwords(), &self.config).await
             };
             tokio::select! {
@@ -431,7 +426,7 @@ impl Server {
 
             // From here on, the workers answer on the member's ports.
             drop(self.probes);
-            corruption::start(&handle, &self.dialer, &self.config);
+            corruption::start(&handle, self.peers.guard(), &self.config);
             spawn_monitors(&self.node, &self.peers, handle, &self.config, self.leader_lost);
             accept_until_stopped(listeners, &self.node, &self.peers, &mut stop_signals).await
         }))?;

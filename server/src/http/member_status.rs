@@ -10,7 +10,6 @@ use std::{pin::Pin, sync::Arc};
 
 use bytes::Bytes;
 use conclave_api::{LockKeyId, MemberProbe, ProbeError, Probed};
-use conclave_net::tls::Dialer;
 use conclave_node::handle::Handle;
 use conclave_state::members::Member;
 use conclave_storage::types::{ClusterId, LeaseId, MemberId, Revision};
@@ -19,7 +18,6 @@ use http::{Response, StatusCode};
 use prost::Message;
 
 use super::{Shared, metrics, not_found, plain, reply};
-use crate::peer::http_get;
 
 pub(super) const PATH: &str = "/members/status";
 pub(super) const LOCK_CLIENTS_PATH: &str = "/members/lockclients";
@@ -36,8 +34,7 @@ pub(super) fn serve(handle: &Handle, shared: &Shared, query: &str) -> Response<B
 /// Describes this member's clients that use the given lock keys. The query names each key as `LEASE.TOKEN`: its lease
 /// ID and its fencing token, which is a revision.
 ///
-/// The page needs no login. Its protection is that the caller must know each key's lease ID, and learning that takes
-/// permission to read the key.
+/// The caller must know each key's lease ID, and learning that takes permission to read the key.
 pub(super) fn serve_lock_clients(handle: &Handle, shared: &Shared, query: &str) -> Response<Bytes> {
     let (query, keys) = query.split_once("&keys=").unwrap_or((query, ""));
     let parse_key = |key: &str| {
@@ -76,7 +73,6 @@ fn local_sample(handle: &Handle, shared: &Shared) -> MemberSample {
 /// Reads this member's status directly, and the others' from their peer ports.
 pub struct StatusProbe {
     pub shared: Arc<Shared>,
-    pub dialer: Arc<Dialer>,
 }
 
 impl MemberProbe for StatusProbe {
@@ -113,7 +109,7 @@ impl StatusProbe {
     async fn get<M: Message + Default>(&self, member: &Member, path: &str) -> Result<Option<M>, String> {
         let mut last_error = "the member has no address".to_owned();
         for url in &member.peer_urls {
-            match http_get(&self.dialer, url, path).await.and_then(|response| parse(&response)) {
+            match self.shared.peer_guard.http_get(member.id, url, path).await.and_then(|response| parse(&response)) {
                 Ok(body) => return Ok(body),
                 Err(error) => last_error = format!("peer URL {url}: {error}"),
             }

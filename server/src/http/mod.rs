@@ -56,7 +56,7 @@ pub use self::{
     access::Access, call_metrics::MethodLabels, member_status::StatusProbe, second_opinion::PeerProber,
     starting::Starting,
 };
-use crate::peer::announcement::Announcement;
+use crate::peer::{Guard, announcement::Announcement};
 
 /// Timeout for a health check's read: etcd's request timeout of 5 s plus two default election timeouts.
 const READ_TIMEOUT: Duration = Duration::from_secs(7);
@@ -78,6 +78,8 @@ pub struct Shared {
     pub profiles: bool,
     /// Whether the peer port serves `/members/status`.
     pub shares_status: bool,
+    /// Keeps the pages that are meant for members from other callers.
+    pub peer_guard: Arc<Guard>,
     pub lock_clients: Arc<conclave_api::LockDirectory>,
     pub health: Checks,
     pub hashing: HashLocks,
@@ -181,6 +183,9 @@ impl Http {
         let Some(page) = pages::find(endpoint_set, path, self.shared.profiles) else { return not_found() };
         if parts.method != Method::GET {
             return not_allowed();
+        }
+        if page.is_for_members() && !Box::pin(self.shared.peer_guard.allows_request(&parts.headers)).await {
+            return plain(StatusCode::FORBIDDEN, "authentication is on, so only members may use this page\n");
         }
         match page.kind {
             pages::Kind::Version => self.version(),

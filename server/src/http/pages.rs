@@ -8,12 +8,14 @@ use super::{EndpointSet, health::Selection, member_status, profile};
 /// An endpoint's access rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AccessRule {
-    /// No authentication: probes, scrapers and peers have no user identity.
+    /// No authentication: probes and scrapers have no user identity.
     Public,
     /// The same, but only with `--enable-pprof`.
     PublicWithPprof,
     /// The handler authenticates the caller.
     Authenticated,
+    /// With authentication, the caller must prove that it is a member.
+    Members,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +48,12 @@ pub(super) struct Page {
     access: AccessRule,
 }
 
+impl Page {
+    pub(super) fn is_for_members(&self) -> bool {
+        self.access == AccessRule::Members
+    }
+}
+
 const CLIENT_AND_METRICS: &[EndpointSet] = &[EndpointSet::Client, EndpointSet::Metrics];
 
 pub(super) const PAGES: [Page; 13] = [
@@ -56,16 +64,21 @@ pub(super) const PAGES: [Page; 13] = [
     page(Kind::Metrics, "/metrics", CLIENT_AND_METRICS),
     page(Kind::Variables, "/debug/vars", &[EndpointSet::Client]),
     Page { access: AccessRule::Authenticated, ..page(Kind::Targets, "/sd/prometheus", &[EndpointSet::Client]) },
-    page(Kind::HashKv, "/members/hashkv", &[EndpointSet::Peer]),
-    page(Kind::MemberStatus, member_status::PATH, &[EndpointSet::Peer]),
-    page(Kind::LockClients, member_status::LOCK_CLIENTS_PATH, &[EndpointSet::Peer]),
-    page(Kind::SecondOpinion, super::second_opinion::PATH, &[EndpointSet::Peer]),
+    members_page(Kind::HashKv, "/members/hashkv"),
+    members_page(Kind::MemberStatus, member_status::PATH),
+    members_page(Kind::LockClients, member_status::LOCK_CLIENTS_PATH),
+    members_page(Kind::SecondOpinion, super::second_opinion::PATH),
+    // Its callers still have etcd's data, and cannot prove themselves. It holds only IDs and log positions.
     page(Kind::Conversion, crate::peer::announcement::PATH, &[EndpointSet::Peer]),
     Page { access: AccessRule::PublicWithPprof, ..page(Kind::Profile, profile::PREFIX, &[EndpointSet::Client]) },
 ];
 
 const fn page(kind: Kind, path: &'static str, endpoint_sets: &'static [EndpointSet]) -> Page {
     Page { kind, path, endpoint_sets, access: AccessRule::Public }
+}
+
+const fn members_page(kind: Kind, path: &'static str) -> Page {
+    Page { kind, path, endpoint_sets: &[EndpointSet::Peer], access: AccessRule::Members }
 }
 
 /// Returns the endpoint at `path`, if this listener serves it.

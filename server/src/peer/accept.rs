@@ -1,38 +1,42 @@
 //! Serves inbound peer connections and passes their messages to Raft.
 //!
-//! A connection starts with a hello. The *gate* (`node::peers::admission`) validates it and records the peer's
-//! *incarnation*, the random number that identifies its data directory. The peer then sends messages and pings, and
-//! this end sends only pongs. Join requests and snapshots have their own exchanges.
+//! A connection starts with a hello. The *guard* (`guard`) checks that it comes from a member. The *gate*
+//! (`node::peers::admission`) then validates it and records the peer's *incarnation*, the random number that identifies
+//! its data directory. The peer sends messages and pings, and this end sends only pongs and the guard's rosters. Join
+//! requests, challenges and snapshots have their own exchanges.
 
 use std::{
+    cell::Cell,
     io,
+    pin::pin,
     rc::Rc,
     time::{Duration, Instant},
 };
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use conclave_net::connection_limits::ConnectionSlot;
 use conclave_node::{
     peers::{
         admission::Admitted,
-        handshake::{self, Purpose},
+        handshake::{Purpose, Rejection},
     },
     runtime::stats::Stats,
-    startup::join::JoinResponse,
 };
 use conclave_replica::raft::message::Message;
-use conclave_storage::types::MemberId;
+use conclave_storage::types::{LogIndex, MemberId};
 use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use tokio::{net::TcpStream, sync::mpsc};
 
 use super::{
     convert::{self, is_valid_route},
+    guard::Verdict,
     join,
     listener::{PeerConnection, Wire},
+    pass::PassKey,
     snapshot,
-    start::{HELLO_OR_JOIN_TIMEOUT, POLL_INTERVAL, PeerContext, poll_ticker},
+    start::{HELLO_OR_JOIN_TIMEOUT, HELLO_TIMEOUT, POLL_INTERVAL, PeerContext, poll_ticker},
     stream::{self, ReadEnd, WriteEnd},
-    wire::{self, MAGIC, NO_PING, Reader, WireError},
+    wire::{self, NO_PING, Reader, WireError},
 };
 
 /// A *control* connection carries heartbeats and votes. It has stalled if it delivers no frame for this long. The peer
@@ -56,18 +60,35 @@ pub(super) async fn serve_all(context: Rc<PeerContext>, mut arrived: mpsc::Recei
     }
 }
 
+/// Answers challenges for a member that has yet to join, and closes all other connections.
+pub(super) async fn serve_challenges(key: PassKey, mut arrived: mpsc::Receiver<PeerConnection>) {
+    while let Some(PeerConnection { wire, slot }) = arrived.recv().await {
+        let key = key.clone();
+        tokio::task::spawn_local(tokio::time::timeout(HELLO_TIMEOUT, async move {
+            let _slot = slot;
+            let mut inbound = Inbound::new(wire)?;
+            let hello = inbound.read_hello().await?;
+            if hello.purpose() == pb::Purpose::Challenge {
+                inbound.reply(&key.answer(&hello)).await?;
+            }
+            Ok::<(), WireError>(())
+        }));
+    }
+}
+
 /// Serves one connection. `slot` counts it against the listener's limit for connections that are not yet admitted.
 async fn serve(mut inbound: Inbound, context: &PeerContext, slot: ConnectionSlot) -> Result<(), WireError> {
     let handshaking = tokio::time::timeout(HELLO_OR_JOIN_TIMEOUT, inbound.handshake(context));
-    let Some((admitted, purpose)) = handshaking.await.map_err(|_| WireError::TimedOut)?? else { return Ok(()) };
+    let Some(caller) = handshaking.await.map_err(|_| WireError::TimedOut)?? else { return Ok(()) };
+    let admitted = caller.admitted;
 
     // The connection is now bounded differently: only the newest per member and purpose is kept.
     drop(slot);
     let outcome = {
         // A member may reconnect before this end has noticed that the old connection is dead.
-        let active = context.connections.register(admitted.member(), purpose);
+        let active = context.connections.register(admitted.member(), caller.purpose);
         tokio::select! {
-            outcome = inbound.receive(context, admitted, purpose) => outcome,
+            outcome = inbound.receive_guarded(context, caller) => outcome,
             () = active.superseded() => Ok(()),
         }
     };
@@ -81,6 +102,14 @@ async fn serve(mut inbound: Inbound, context: &PeerContext, slot: ConnectionSlot
         tracing::warn!(target: "conclave", %member, error = ?outcome, "closed peer connection after invalid input");
     }
     outcome
+}
+
+/// The other end of an admitted connection.
+struct Caller {
+    admitted: Admitted,
+    purpose: Purpose,
+    /// The caller's pass, if it was admitted without proof.
+    unchecked_pass: Option<Bytes>,
 }
 
 /// A connection that another member opened.
@@ -106,26 +135,49 @@ impl Inbound {
         Ok(Self { reader, write })
     }
 
-    /// Reads the hello and replies. Returns `None` if the connection was not admitted.
-    async fn handshake(&mut self, context: &PeerContext) -> Result<Option<(Admitted, Purpose)>, WireError> {
+    async fn read_hello(&mut self) -> Result<pb::Hello, WireError> {
         self.reader.magic().await?;
-        let hello: pb::Hello = self.reader.hello().await?;
-        if hello.purpose() == pb::Purpose::Join {
-            self.handle_join(context, &hello).await?;
-            return Ok(None);
+        self.reader.hello().await
+    }
+
+    async fn reply(&mut self, reply: &pb::HelloReply) -> Result<(), WireError> {
+        Ok(self.write.send(&wire::opening(reply)).await?)
+    }
+
+    /// Reads the hello and replies. Returns `None` if the connection was not admitted.
+    async fn handshake(&mut self, context: &PeerContext) -> Result<Option<Caller>, WireError> {
+        let hello = self.read_hello().await?;
+        let reply = match hello.purpose() {
+            pb::Purpose::Challenge => context.guard.key().answer(&hello),
+            // The cluster decides on the request, and no connection is admitted until the new member runs.
+            pb::Purpose::Join => join::answer(context, hello).await,
+            _ => return self.admit(context, hello).await,
+        };
+        self.reply(&reply).await?;
+        Ok(None)
+    }
+
+    /// Passes a member's hello through the guard and the gate, and replies.
+    async fn admit(&mut self, context: &PeerContext, mut hello: pb::Hello) -> Result<Option<Caller>, WireError> {
+        let verdict = context.guard.check(MemberId(hello.member), &hello.pass).await;
+        if context.guard.is_on() {
+            // Even a real member may advertise an address that it has lost.
+            hello.peer_urls.clear();
         }
 
         let own_last_index = context.transport.last();
-        let decision = match context.gate.validate_hello(&hello, own_last_index) {
+        let decision = match verdict {
+            Verdict::Refused => Ok(context.gate.refuse_unproven(&hello, own_last_index)),
+            Verdict::Proven | Verdict::Tolerated => context.gate.validate_hello(&hello, own_last_index),
+        };
+        let decision = match decision {
             Ok(decision) => decision,
             Err(error) => {
                 tracing::error!(target: "conclave", %error, "rejected peer because its incarnation cannot be saved");
                 return Ok(None);
             }
         };
-        let mut out = BytesMut::from(&MAGIC[..]);
-        wire::put(&mut out, &decision.reply);
-        self.write.send(&out).await?;
+        self.reply(&decision.reply).await?;
 
         match decision.admitted {
             Ok((admitted, purpose, peer_last_index)) => {
@@ -136,7 +188,8 @@ impl Inbound {
                 }
                 // The member is up, so dial it without waiting for the backoff.
                 context.request_redial(admitted.member());
-                Ok(Some((admitted, purpose)))
+                let unchecked_pass = (verdict == Verdict::Tolerated).then_some(hello.pass);
+                Ok(Some(Caller { admitted, purpose, unchecked_pass }))
             }
             Err((member, rejection)) => {
                 context.log_rejection(member, rejection);
@@ -145,31 +198,37 @@ impl Inbound {
         }
     }
 
-    /// Responds to a join request. The cluster decides on it, and no connection is admitted until the new member runs.
-    async fn handle_join(&mut self, context: &PeerContext, hello: &pb::Hello) -> Result<(), WireError> {
-        let decision = handshake::check_program(hello.protocol, hello.level);
-        if let Err(rejection) = decision {
-            context.log_rejection(MemberId(hello.member), rejection);
+    /// Runs [`Self::receive`]. If the guard is turned on meanwhile, reading pauses until the caller's pass is confirmed,
+    /// so that a real member loses no message.
+    async fn receive_guarded(&mut self, context: &PeerContext, caller: Caller) -> Result<(), WireError> {
+        let is_proven = Cell::new(caller.unchecked_pass.is_none());
+        let mut receiving = pin!(self.receive(context, caller.admitted, caller.purpose, &is_proven));
+        if let Some(pass) = caller.unchecked_pass {
+            tokio::select! {
+                biased;
+                () = context.guard.until_on() => {}
+                outcome = &mut receiving => return outcome,
+            }
+            if !context.guard.confirm(caller.admitted.member(), &pass).await {
+                context.log_rejection(caller.admitted.member(), Rejection::Unproven);
+                return Ok(());
+            }
+            is_proven.set(true);
         }
-        let request = hello.join.clone().and_then(join::request_from_proto);
-        let response = match (decision, request, context.join_handler.get()) {
-            (Ok(()), Some(request), Some(handler)) => handler(request).await,
-            _ => JoinResponse::Unavailable,
-        };
-
-        let local = context.gate.identity();
-        let mut out = BytesMut::from(&MAGIC[..]);
-        let reply = handshake::reply(local, context.transport.last(), decision, None);
-        wire::put(&mut out, &pb::HelloReply { join: Some(join::response_to_proto(response)), ..reply });
-        self.write.send(&out).await?;
-        Ok(())
+        receiving.await
     }
 
     /// Forwards incoming messages until the connection ends.
     ///
     /// Two times are tracked. Any byte advances `last_received`, so that a large frame on a slow network does not cause
     /// the idle timeout. Only a complete frame advances `last_frame`, which detects a stall.
-    async fn receive(&mut self, context: &PeerContext, from: Admitted, purpose: Purpose) -> Result<(), WireError> {
+    async fn receive(
+        &mut self,
+        context: &PeerContext,
+        from: Admitted,
+        purpose: Purpose,
+        is_proven: &Cell<bool>,
+    ) -> Result<(), WireError> {
         if purpose == Purpose::Snapshot {
             return snapshot::receive(context, from, &mut self.reader, &mut self.write).await;
         }
@@ -179,6 +238,7 @@ impl Inbound {
         let mut last_received = Instant::now();
         let mut last_frame = Instant::now();
         let mut messages = Vec::new();
+        let mut sent_roster = None;
         loop {
             tokio::select! {
                 frame = self.reader.frame() => {
@@ -209,6 +269,9 @@ impl Inbound {
                     }
                 }
                 _ = ticker.tick() => {
+                    if purpose == Purpose::Control && is_proven.get() {
+                        self.send_roster(context, &mut sent_roster).await?;
+                    }
                     let received = self.reader.take_received_bytes();
                     if received > 0 {
                         last_received = Instant::now();
@@ -221,6 +284,17 @@ impl Inbound {
                 }
             }
         }
+    }
+
+    /// Sends the guard's roster if it is newer than the one whose index is in `sent`.
+    async fn send_roster(&mut self, context: &PeerContext, sent: &mut Option<LogIndex>) -> Result<(), WireError> {
+        let Some(roster) = context.guard.roster().filter(|roster| Some(roster.index) > *sent) else { return Ok(()) };
+        *sent = Some(roster.index);
+
+        let mut out = BytesMut::new();
+        wire::put_kind(&mut out, frame::Kind::Roster(convert::roster_to_proto(roster)));
+        let sending = tokio::time::timeout(context.timing.write, self.write.send(&out));
+        Ok(sending.await.map_err(|_| WireError::TimedOut)??)
     }
 
     /// Answers a ping, or adds the frame's messages to `messages`.

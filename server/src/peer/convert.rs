@@ -12,6 +12,7 @@
 //! | life | boot | How many times the proposer has opened its Raft log |
 //! | stretch | digest range | A range of log entries whose results members compare |
 
+use conclave_node::peers::membership::Roster;
 use conclave_replica::{
     log::{EntryKind, LogEntry},
     raft::{
@@ -223,6 +224,16 @@ fn lease_response_from_proto(response: pb::LeaseAnswer) -> LeaseQueryResponse {
 fn entry_from_proto(entry: pb::Entry) -> Option<LogEntry> {
     let (kind, _) = ENTRY_KINDS.into_iter().find(|(_, kind)| i32::from(*kind) == entry.kind)?;
     Some(LogEntry { index: LogIndex(entry.index), term: Term(entry.term), kind, data: entry.data })
+}
+
+pub(super) fn roster_to_proto(roster: Roster) -> pb::Roster {
+    let members = roster.members.into_iter().map(|(member, peer_urls)| pb::Address { member: member.0, peer_urls });
+    pb::Roster { index: roster.index.0, members: members.collect() }
+}
+
+pub(super) fn roster_from_proto(roster: pb::Roster) -> Roster {
+    let members = roster.members.into_iter().map(|address| (MemberId(address.member), address.peer_urls));
+    Roster { index: LogIndex(roster.index), members: members.collect() }
 }
 
 /// Returns whether the message is from the connected peer and addressed to this member.

@@ -5,7 +5,7 @@
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
-use super::WireError;
+use super::{WireError, wire::MAX_HELLO};
 
 /// Maximum messages, entries and lease queries per frame. `wire` sends frames of about 1 MiB, which hold at most half
 /// this many.
@@ -13,6 +13,7 @@ const MAX_PARTS: usize = 1 << 18;
 
 // Field tags from `peer.proto`, named after their message type and field.
 const FRAME_MESSAGES: u32 = 1;
+const FRAME_ROSTER: u32 = 7;
 const MESSAGE_ENTRIES: u32 = 7;
 const MESSAGE_LEASE_ASKS: u32 = 17;
 const MESSAGE_LEASE_ANSWERS: u32 = 18;
@@ -62,6 +63,10 @@ fn count(mut bytes: &[u8], level: Level, parts: &mut usize) -> Result<(), WireEr
         let len = usize::try_from(decode_varint(&mut bytes)?).unwrap_or(usize::MAX);
         let (inner, rest) = bytes.split_at_checked(len).ok_or(WireError::Unexpected("truncated field"))?;
 
+        // A roster lists the same addresses as a join response.
+        if matches!((level, tag), (Level::Frame, FRAME_ROSTER)) && len > MAX_HELLO {
+            return Err(WireError::TooLong(len));
+        }
         *parts += usize::from(level.is_part(tag));
         if *parts > MAX_PARTS {
             return Err(WireError::Unexpected("too many elements in a frame"));

@@ -32,10 +32,10 @@ use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use rand::RngExt;
 
 use super::{
-    BATCH_BYTES,
+    BATCH_BYTES, convert,
     start::{HELLO_TIMEOUT, POLL_INTERVAL, PeerContext, poll_ticker},
     stream::{self, ReadEnd, WriteEnd},
-    wire::{self, MAGIC, NO_PING, Reader, WireError},
+    wire::{self, NO_PING, Reader, WireError},
 };
 
 /// Minimum and maximum reconnect backoff. A member that returns is dialed within one election timeout (a second).
@@ -73,6 +73,8 @@ pub(super) enum DialError {
     RejectedByPeer(Rejection),
     #[error("this member rejected the peer: {}", .0.text())]
     Rejected(Rejection),
+    #[error("authentication is on, and {0} is not the peer's address in the member list")]
+    Untrusted(String),
     #[error("cannot save the peer's incarnation: {0}")]
     Disk(std::io::Error),
     #[error(transparent)]
@@ -116,7 +118,10 @@ pub(super) async fn keep_connected(context: Rc<PeerContext>, target: Target, lan
     for attempt in 0_usize.. {
         let started = Instant::now();
         let outcome = match target.url(attempt) {
-            Some(url) => connect_and_send(&context, &target, &url, lane, &outbox, &mut logged_error).await,
+            Some(url) => {
+                let sending = connect_and_send(&context, &target, &url, lane, &outbox, &mut logged_error);
+                while_allowed(&context, &target, &url, sending).await
+            }
             None => Err(DialError::Address("the peer has no known address".to_owned())),
         };
         // Without an error, the connection ended only to repeat its handshake, which needs no backoff.
@@ -169,6 +174,20 @@ pub(super) async fn keep_connected(context: Rc<PeerContext>, target: Target, lan
     }
 }
 
+/// Runs a connection to `url` until it ends, or the guard forbids that address.
+pub(super) async fn while_allowed<T>(
+    context: &PeerContext,
+    target: &Target,
+    url: &str,
+    connection: impl Future<Output = Result<T, DialError>>,
+) -> Result<T, DialError> {
+    tokio::select! {
+        biased;
+        () = context.guard.until_forbidden(target.member, url) => Err(DialError::Untrusted(url.to_owned())),
+        outcome = connection => outcome,
+    }
+}
+
 /// Runs one connection to its end. Returns `Ok` if the handshake must be repeated (see [`write_messages`]).
 ///
 /// Clears `logged_error` once connected, so that the next failure is logged even if it repeats the last one.
@@ -190,7 +209,7 @@ async fn connect_and_send(
     logged_error.clear();
 
     outbox.open(lane);
-    let open = OpenLane { context, peer, outbox, lane, opened: Instant::now() };
+    let open = OpenLane { context, peer, outbox, lane, url, opened: Instant::now() };
     tokio::select! {
         outcome = write_messages(&open, &mut write) => outcome?,
         outcome = read_pongs(&open, &mut reader) => outcome?,
@@ -205,9 +224,9 @@ pub(super) async fn connect_and_handshake(
     url: &str,
     purpose: Purpose,
 ) -> Result<(Admitted, Reader<ReadEnd>, WriteEnd), DialError> {
-    let (read, mut write) = connect_stream(&context.tls, url).await?;
+    let (read, mut write) = connect_stream(context.guard.tls(), url).await?;
     let mut reader = Reader::new(read);
-    let admission = handshake(context, target, purpose, &mut reader, &mut write);
+    let admission = handshake(context, target, url, purpose, &mut reader, &mut write);
     let peer = tokio::time::timeout(HELLO_TIMEOUT, admission).await.map_err(|_| WireError::TimedOut)??;
     Ok((peer, reader, write))
 }
@@ -219,6 +238,7 @@ struct OpenLane<'a> {
     peer: Admitted,
     outbox: &'a Arc<Outbox>,
     lane: Lane,
+    url: &'a str,
     /// A ping's number is the microseconds since then. Its pong thus gives the round trip, even after further pings.
     opened: Instant,
 }
@@ -249,18 +269,37 @@ pub(super) async fn connect_stream(tls: &Dialer, url: &str) -> Result<(ReadEnd, 
     }
 }
 
+/// Sends one hello on a connection of its own, and returns the reply or the reason why there is none.
+pub(super) async fn ask(
+    tls: &Dialer,
+    url: &str,
+    hello: &pb::Hello,
+    timeout: Duration,
+) -> Result<pb::HelloReply, String> {
+    let exchange = async {
+        let (read, mut write) = connect_stream(tls, url).await?;
+        write.send(&wire::opening(hello)).await.map_err(WireError::from)?;
+        let mut reader = Reader::new(read);
+        reader.magic().await?;
+        Ok::<pb::HelloReply, DialError>(reader.hello().await?)
+    };
+    let reply = tokio::time::timeout(timeout, exchange).await.map_err(|_| format!("{url} does not respond"))?;
+    reply.map_err(|error| format!("{url}: {error}"))
+}
+
 /// Sends a hello and validates the reply.
 async fn handshake(
     context: &PeerContext,
     target: &Target,
+    url: &str,
     purpose: Purpose,
     reader: &mut Reader<ReadEnd>,
     write: &mut WriteEnd,
 ) -> Result<Admitted, DialError> {
-    let mut out = BytesMut::from(&MAGIC[..]);
     let own_last_index = context.transport.last();
-    wire::put(&mut out, &context.gate.hello(target.member, purpose, own_last_index));
-    write.send(&out).await.map_err(|error| DialError::HungUp(error.into()))?;
+    let pass = context.guard.pass_for(target.member, url);
+    let hello = pb::Hello { pass, ..context.gate.hello(target.member, purpose, own_last_index) };
+    write.send(&wire::opening(&hello)).await.map_err(|error| DialError::HungUp(error.into()))?;
 
     reader.magic().await.map_err(|error| match error {
         WireError::Io(_) | WireError::Closed => DialError::HungUp(error),
@@ -330,16 +369,27 @@ async fn write_messages(open: &OpenLane<'_>, write: &mut WriteEnd) -> Result<(),
     }
 }
 
-/// Reads pongs and records the round-trip time. Fails if no byte arrives within the lane's idle timeout.
+/// Reads pongs and rosters, and records the round-trip time. Fails if no byte arrives within the lane's idle timeout.
 async fn read_pongs(open: &OpenLane<'_>, reader: &mut Reader<ReadEnd>) -> Result<(), WireError> {
     let idle_timeout = open.context.timing.send_idle_timeout(open.lane);
     let mut ticker = poll_ticker();
     let mut last_received = Instant::now();
+    let guard = &open.context.guard;
+    let carries_rosters = open.lane == Lane::Control && guard.trusts(open.peer.member(), open.url);
     loop {
         tokio::select! {
             frame = reader.frame() => match frame? {
-                // The peer sends this for any data. It shows only that the connection is alive.
-                frame::Kind::Pong(pb::Pong { number: NO_PING }) => {}
+                frame::Kind::Roster(roster) => {
+                    if carries_rosters && guard.learn(convert::roster_from_proto(roster)) {
+                        open.context.addresses_changed.notify_one();
+                    }
+                }
+                // The peer sends this for any data, to show that the connection is alive. Any roster precedes it.
+                frame::Kind::Pong(pb::Pong { number: NO_PING }) => {
+                    if carries_rosters {
+                        guard.settle();
+                    }
+                }
                 frame::Kind::Pong(pb::Pong { number }) => {
                     let elapsed = open.opened.elapsed().saturating_sub(Duration::from_micros(number));
                     open.outbox.traffic.round_trip(elapsed);

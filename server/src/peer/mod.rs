@@ -8,12 +8,14 @@
 //! entries.
 //!
 //! The *hello* is the first message of a handshake. It names the connection's *purpose*: one of the lanes, a
-//! snapshot, or a request to join.
+//! snapshot, a request to join, or a challenge.
 //!
 //! # Invariants
 //!
 //! - *Every peer is validated.* Both ends call the pure function `handshake::validate` before reading any frame
 //!   (`tests::handshake` covers every mismatch).
+//! - *With authentication, only members are admitted.* A caller without a peer certificate must be confirmed at its
+//!   address in the member list before anything about it is recorded ([`Guard`]; `tests::guard`).
 //! - *A peer is recorded before it is admitted.* Its incarnation is on disk before the first frame is read or sent.
 //!   Only [`Gate`] creates an [`Admitted`], after the sync (test `an_incarnation_is_persisted_before_admission`).
 //! - *A first start checks with the initial members.* Raft starts in a new data directory only after enough of them
@@ -22,7 +24,8 @@
 //! - *A removed member stays out*, even if it missed its removal. The reply to its hello notifies it, and it exits
 //!   (process test `a_removed_member_cannot_rejoin`).
 //! - *A lagging member can catch up from members that it does not know yet.* They advertise their addresses, and are
-//!   admitted and dialed until the table lists them (`an_unknown_member_needs_an_address_to_be_admitted`).
+//!   admitted and dialed until the table lists them (`an_unknown_member_needs_an_address_to_be_admitted`). With
+//!   authentication, a known member must list them first.
 //! - *Invalid input closes the connection and never panics.* Length and checksum are checked before decoding, and each
 //!   message's sender must be the admitted peer (`tests::frames`, random and crafted bytes).
 //! - *All resources are bounded*: connections by [`MAX_UNAUTHENTICATED`] plus one per member and purpose, frames by
@@ -65,8 +68,10 @@ mod stream;
 mod wire;
 
 mod dial;
-mod http_client;
+mod guard;
 mod join;
+mod pages;
+mod pass;
 mod snapshot;
 
 mod accept;
@@ -80,10 +85,10 @@ pub(crate) mod fuzzing;
 #[allow(clippy::unwrap_used)]
 mod tests;
 
-pub(crate) use self::http_client::http_get;
 pub use self::{
     convert::{message_from_proto, message_to_proto},
-    join::request_join,
+    guard::Guard,
+    join::{request_join, request_join_with_proof},
     socket::connect,
     start::{HttpConnection, Peers, PeersConfig, Timing},
     wire::{MAX_FRAME, WireError},

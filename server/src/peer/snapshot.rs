@@ -50,8 +50,12 @@ async fn run_sender(context: &PeerContext, target: &Target, pipe: ReceiverEnd) -
     let mut last_error = None;
     let urls = target.urls.borrow().clone();
     for url in urls {
-        match dial::connect_and_handshake(context, target, &url, Purpose::Snapshot).await {
-            Ok((_, reader, write)) => return Ok(send(context, target, reader, write, pipe).await?),
+        let connecting = dial::connect_and_handshake(context, target, &url, Purpose::Snapshot);
+        match dial::while_allowed(context, target, &url, connecting).await {
+            Ok((_, reader, write)) => {
+                let sending = async { Ok(send(context, target, reader, write, pipe).await?) };
+                return dial::while_allowed(context, target, &url, sending).await;
+            }
             Err(error) => last_error = Some(error),
         }
     }

@@ -42,6 +42,7 @@ use tokio::{
 use super::{
     MAX_UNAUTHENTICATED, accept,
     dial::{self, Target},
+    guard::{Guard, GuardConfig, SETTLING_TIME},
     listener::{self, PeerConnection, PeerPort},
     snapshot,
 };
@@ -103,6 +104,21 @@ pub struct PeersConfig {
     pub timing: Timing,
     /// Used for `https` peer URLs.
     pub tls: Arc<tls::Dialer>,
+    /// Whether every peer listener requires a certificate from its callers.
+    pub requires_certificates: bool,
+}
+
+impl PeersConfig {
+    fn for_guard(&self, transport: &Transport) -> GuardConfig {
+        GuardConfig {
+            cluster: self.identity.cluster,
+            member: self.identity.member,
+            requires_certificates: self.requires_certificates,
+            tls: Arc::clone(&self.tls),
+            table: transport.member_list(),
+            members_at_join: self.members_at_join.clone(),
+        }
+    }
 }
 
 /// An HTTP connection on the peer port.
@@ -126,10 +142,10 @@ pub(super) struct PeerContext {
     /// The message queues to and from Raft. Each peer has two outgoing *lanes*, for urgent messages and for entries.
     pub(super) transport: Transport,
     pub(super) timing: Timing,
-    pub(super) tls: Arc<tls::Dialer>,
+    pub(super) guard: Arc<Guard>,
     pub(super) join_handler: Arc<OnceLock<JoinHandler>>,
     pub(super) connections: ActiveConnections,
-    /// Notified when a peer advertises new addresses.
+    /// Notified when a peer advertises new addresses or sends a newer roster.
     pub(super) addresses_changed: Notify,
     /// The peers' replies to this member's hellos. `handshake_status` publishes their outcome.
     handshakes: RefCell<Handshakes>,
@@ -164,7 +180,14 @@ impl PeerContext {
             tokio::task::spawn_local(snapshot::connect_all(Rc::clone(&self), opened));
         }
 
+        let guard = Arc::clone(&self.guard);
+        tokio::task::spawn_local(async move {
+            tokio::time::sleep(SETTLING_TIME).await;
+            guard.settle();
+        });
+
         loop {
+            self.follow_guard();
             self.update_dialers();
             tokio::select! {
                 // An error means that all senders were dropped.
@@ -174,6 +197,17 @@ impl PeerContext {
                 }
                 () = self.addresses_changed.notified() => {}
             }
+        }
+    }
+
+    /// Stores the newest roster, and forgets the addresses from hellos while the guard is on.
+    fn follow_guard(&self) {
+        let roster = self.guard.roster().filter(|_| self.guard.is_on());
+        if roster.is_some() {
+            self.gate.confine_to(self.guard.trusted());
+        }
+        if let Err(error) = self.gate.save_roster(roster) {
+            tracing::warn!(target: "conclave", %error, "cannot save the members' addresses in known-peers");
         }
     }
 
@@ -302,6 +336,7 @@ impl ActiveConnection {
 /// The running peer transport.
 pub struct Peers {
     gate: Arc<Gate<RealIo>>,
+    guard: Arc<Guard>,
     transport: Transport,
     threads: [JoinHandle<()>; 2],
     stop: watch::Sender<bool>,
@@ -325,6 +360,7 @@ impl Peers {
         let runtime = new_runtime()?;
         let accept_runtime = new_runtime()?;
 
+        let guard_config = config.for_guard(&transport);
         let local = config.identity.member;
         let others: BTreeSet<_> = config.members.keys().copied().filter(|member| *member != local).collect();
         let handshakes = Handshakes::new(others);
@@ -344,6 +380,8 @@ impl Peers {
                 .block_on(&accept_runtime, listener::run(listeners, to_peer_thread, http_handler, listener_stopped));
         })?;
 
+        let guard = Arc::new(Guard::new(guard_config, known.roster().cloned()));
+        let shared_guard = Arc::clone(&guard);
         let gate = Arc::new(Gate::new(config.identity, config.role, initial_members, config.members_at_join, known));
         let shared_join_handler = Arc::clone(&join_handler);
         let shared_gate = Arc::clone(&gate);
@@ -353,7 +391,7 @@ impl Peers {
                 gate: shared_gate,
                 transport: shared_transport,
                 timing: config.timing,
-                tls: config.tls,
+                guard: shared_guard,
                 join_handler: shared_join_handler,
                 connections: ActiveConnections::default(),
                 addresses_changed: Notify::new(),
@@ -366,6 +404,7 @@ impl Peers {
         })?;
         Ok(Self {
             gate,
+            guard,
             transport,
             threads: [listener, thread],
             stop,
@@ -385,6 +424,12 @@ impl Peers {
     #[must_use]
     pub fn gate(&self) -> &Gate<RealIo> {
         &self.gate
+    }
+
+    /// Returns the guard, through which members request and serve the HTTP pages of the peer port.
+    #[must_use]
+    pub fn guard(&self) -> &Arc<Guard> {
+        &self.guard
     }
 
     /// Returns whether this member's log has ever held an entry.

@@ -34,7 +34,7 @@ const FIELD_HEADER_BYTES: usize = 7;
 /// Largest payload: the largest entry, and the messages that may share its frame.
 pub const MAX_FRAME: usize = conclave_storage::types::MAX_ENTRY_BYTES + (8 << 20);
 /// Maximum hello size. The fixed fields take under 100 bytes, but a join response lists the addresses of all members.
-const MAX_HELLO: usize = 64 << 10;
+pub(super) const MAX_HELLO: usize = 64 << 10;
 /// The least buffer space that is reserved for a read.
 const READ_BYTES: usize = 64 << 10;
 /// A shorter payload is copied out of the read buffer. Long-lived log entries share their payload's memory, so they
@@ -210,6 +210,13 @@ pub(super) fn put(out: &mut BytesMut, message: &impl prost::Message) {
 
     let crc = crc32c::crc32c(&out[start + HEADER_BYTES..]);
     out[start + CRC_OFFSET..start + HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
+}
+
+/// Returns the first bytes of a direction: the magic number, and a `Hello` or `HelloReply`.
+pub(super) fn opening(message: &impl prost::Message) -> BytesMut {
+    let mut out = BytesMut::from(&MAGIC[..]);
+    put(&mut out, message);
+    out
 }
 
 pub(super) fn put_kind(out: &mut BytesMut, kind: frame::Kind) {

@@ -87,9 +87,11 @@ pub(super) fn already_claimed(member: MemberId) -> Failure {
 
 /// The cluster has no member with these peer URLs.
 pub(super) fn unexpected(own: &str, members: &str) -> Failure {
+    // With authentication, the cluster does not list its members to an outsider.
+    let listed = if members.is_empty() { String::new() } else { format!(". The current peer URLs are {members}") };
     let text = format!(
         "no member of the cluster has the peer URLs {own}: add it first (`conclavectl member add NAME \
-         --peer-urls={own} --learner`), and promote it once it has caught up. The current peer URLs are {members}"
+         --peer-urls={own} --learner`), and promote it once it has caught up{listed}"
     );
     Failure { code: EXIT_IDENTITY, cause: "not-a-member", text }
 }

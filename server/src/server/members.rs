@@ -62,6 +62,8 @@ pub(super) fn connect(
         Timing { election: config.election_timeout, read: config.raft_read_timeout, write: config.raft_write_timeout };
     let members = prepared.members();
     warn_of_ignored_peer_urls(config, identity.member, &members);
+    let requires_certificates =
+        config.tls.peer.requires_client_cert() && listeners.iter().all(|(_, tls)| tls.is_some());
     let config = PeersConfig {
         identity: local,
         role: prepared.role(),
@@ -69,6 +71,7 @@ pub(super) fn connect(
         members_at_join: prepared.members_at_join(),
         timing,
         tls,
+        requires_certificates,
     };
     let known = prepared.known_peers()?;
     Peers::start(config, listeners, prepared.transport(), known).map_err(|error| super::thread_failed(error).into())
@@ -167,6 +170,7 @@ pub(super) async fn persist_addresses(
 pub(super) async fn join(
     config: &Config,
     mut opening: Opening,
+    listeners: &[(ListenSocket, Option<Arc<tls::Server>>)],
     tls: &Dialer,
     stop_signals: &mut StopSignals,
 ) -> Result<Option<Opening>, Failure> {
@@ -187,7 +191,7 @@ pub(super) async fn join(
         };
         let request = JoinRequest { peer_urls: own_urls.clone(), claim: claimed };
         let response = tokio::select! {
-            response = peer::request_join(tls, url, &request) => response,
+            response = peer::request_join_with_proof(listeners, tls, url, &request) => response,
             signal = stop_signals.next() => {
                 tracing::info!(signal, "stopping before this member joined a cluster");
                 return Ok(None);

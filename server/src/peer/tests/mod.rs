@@ -2,6 +2,7 @@
 
 mod bootstrap;
 mod frames;
+mod guard;
 mod handshake;
 mod snapshots;
 mod sockets;

@@ -70,6 +70,7 @@ fn start(config: NodeConfig, listener: &TcpListener) -> Running {
         members: others.map(|member| (member.id, member.peer_urls)).collect(),
         timing: Timing { election: Duration::from_secs(1), read: long_timeout, write: long_timeout },
         tls: Default::default(),
+        requires_certificates: false,
     };
     let listener = listener.try_clone().unwrap();
     listener.set_nonblocking(true).unwrap();

@@ -14,6 +14,7 @@ use conclave_node::{
     peers::{
         admission::HandshakeStatus,
         handshake::{LocalIdentity, Purpose, Rejection, hello, reply},
+        membership::MemberList,
         transport::Transport,
     },
     startup::{bootstrap::StartRole, join::JoinRequest},
@@ -40,26 +41,26 @@ use crate::peer::{
 };
 
 /// A timeout that is generous even on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn identity(member: u64) -> LocalIdentity {
+pub(super) fn identity(member: u64) -> LocalIdentity {
     LocalIdentity { cluster: ClusterId(0xc), member: MemberId(member), incarnation: 0x10 + member, level: LEVEL }
 }
 
 /// A member's peer transport and its directory.
-struct TestPeer {
-    transport: Transport,
-    peers: Peers,
-    address: SocketAddr,
+pub(super) struct TestPeer {
+    pub(super) transport: Transport,
+    pub(super) peers: Peers,
+    pub(super) address: SocketAddr,
     seen: Vec<String>,
-    dir: tempfile::TempDir,
+    pub(super) dir: tempfile::TempDir,
 }
 
 /// Returns an address that refuses connections while no listener is bound to it.
 ///
 /// The port stays reserved until the process exits. Members keep dialing a stopped peer, and these tests share member
 /// IDs, so the OS must not assign the port to another test.
-fn reserved_address() -> SocketAddr {
+pub(super) fn reserved_address() -> SocketAddr {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -68,31 +69,45 @@ fn reserved_address() -> SocketAddr {
     address
 }
 
-fn listener() -> (TcpListener, SocketAddr) {
+pub(super) fn listener() -> (TcpListener, SocketAddr) {
     let address = reserved_address();
     (TcpListener::bind(address).unwrap(), address)
 }
 
-fn known(dir: &Path) -> KnownPeers<RealIo> {
+pub(super) fn known(dir: &Path) -> KnownPeers<RealIo> {
     KnownPeers::open(RealIo::new(dir)).unwrap()
 }
 
+pub(super) fn member_list(members: &[(u64, SocketAddr)]) -> MemberList {
+    let members = members.iter().map(|(id, address)| (MemberId(*id), vec![format!("http://{address}")])).collect();
+    MemberList { members, ..MemberList::default() }
+}
+
 impl TestPeer {
-    fn start(member: u64, (listener, address): (TcpListener, SocketAddr), others: &[(u64, SocketAddr)]) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let transport = Transport::in_test(LogIndex(100 + member));
-        let others: BTreeMap<_, _> =
-            others.iter().map(|(id, address)| (MemberId(*id), vec![format!("http://{address}")])).collect();
+    fn start(member: u64, listener: (TcpListener, SocketAddr), others: &[(u64, SocketAddr)]) -> Self {
         let long_timeout = Duration::from_secs(5);
         let timing = Timing { election: Duration::from_millis(100), read: long_timeout, write: long_timeout };
+        Self::start_in(tempfile::tempdir().unwrap(), member, listener, member_list(others), timing)
+    }
+
+    pub(super) fn start_in(
+        dir: tempfile::TempDir,
+        member: u64,
+        (listener, address): (TcpListener, SocketAddr),
+        table: MemberList,
+        timing: Timing,
+    ) -> Self {
+        let transport = Transport::in_test(LogIndex(100 + member));
+        transport.set_member_list(table.clone());
         listener.set_nonblocking(true).unwrap();
         let config = PeersConfig {
             identity: identity(member),
             role: StartRole::Established,
-            members: others,
+            members: table.members,
             members_at_join: BTreeMap::new(),
             timing,
             tls: Default::default(),
+            requires_certificates: false,
         };
         let peers = Peers::start(
             config,
@@ -105,7 +120,7 @@ impl TestPeer {
     }
 
     /// Waits until Raft receives the given event.
-    fn until(&mut self, description: &str) {
+    pub(super) fn until(&mut self, description: &str) {
         let started = Instant::now();
         while !self.seen.iter().any(|seen| seen == description) {
             assert!(started.elapsed() < TIMEOUT, "{description} did not come, but {:?}", self.seen);
@@ -114,7 +129,7 @@ impl TestPeer {
     }
 
     /// Resends a message, as Raft does, until `remote` receives it.
-    fn send_until(&self, message: &Message, remote: &mut Self, description: &str) {
+    pub(super) fn send_until(&self, message: &Message, remote: &mut Self, description: &str) {
         let started = Instant::now();
         while !remote.seen.iter().any(|seen| seen == description) {
             assert!(started.elapsed() < TIMEOUT, "{description} did not come, but {:?}", remote.seen);
@@ -136,7 +151,7 @@ fn wait_for_handshake(peers: &Peers, expected: &HandshakeStatus) {
     assert!(outcome, "{:?}", peers.handshake_status().borrow());
 }
 
-fn message(kind: MessageKind, from: u64, to: u64, index: u64, entries: &[usize]) -> Message {
+pub(super) fn message(kind: MessageKind, from: u64, to: u64, index: u64, entries: &[usize]) -> Message {
     let entries = entries.iter().zip(index + 1..).map(|(len, index)| LogEntry {
         index: LogIndex(index),
         term: Term(1),
@@ -199,6 +214,7 @@ fn two_members_connect_and_exchange_messages() {
         members: [(MemberId(1), vec![format!("http://{at_a}")])].into(),
         timing: Timing { election: Duration::from_millis(100), read: TIMEOUT, write: TIMEOUT },
         tls: Default::default(),
+        requires_certificates: false,
     };
     let untrusted = Peers::start(config, Vec::new(), Transport::in_test(LogIndex(0)), known(dir.path())).unwrap();
     wait_for_handshake(&untrusted, &HandshakeStatus::Emptied { by: MemberId(1), known: 0x12 });
@@ -251,25 +267,25 @@ fn snapshots_use_a_separate_connection() {
 }
 
 /// A peer scripted by the test.
-struct ScriptedPeer {
+pub(super) struct ScriptedPeer {
     stream: TcpStream,
     bytes: BytesMut,
 }
 
 impl ScriptedPeer {
-    fn new(stream: TcpStream) -> Self {
+    pub(super) fn new(stream: TcpStream) -> Self {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self { stream, bytes: BytesMut::new() }
     }
 
-    fn send(&mut self, message: &impl prost::Message) {
+    pub(super) fn send(&mut self, message: &impl prost::Message) {
         let mut out = BytesMut::new();
         wire::put(&mut out, message);
         self.stream.write_all(&out).unwrap();
     }
 
     /// Sends the magic number and the first message.
-    fn begin(&mut self, message: &impl prost::Message) {
+    pub(super) fn begin(&mut self, message: &impl prost::Message) {
         self.stream.write_all(&MAGIC).unwrap();
         self.send(message);
     }
@@ -287,13 +303,13 @@ impl ScriptedPeer {
         true
     }
 
-    fn read_magic(&mut self) {
+    pub(super) fn read_magic(&mut self) {
         assert!(self.need(8));
         assert_eq!(self.bytes.split_to(8), MAGIC[..]);
     }
 
     /// Reads a message. Returns `None` if the connection closed.
-    fn receive<M: prost::Message + Default>(&mut self) -> Option<M> {
+    pub(super) fn receive<M: prost::Message + Default>(&mut self) -> Option<M> {
         if !self.need(8) {
             return None;
         }
@@ -306,7 +322,7 @@ impl ScriptedPeer {
     }
 }
 
-fn accept_scripted(listener: &TcpListener) -> (ScriptedPeer, pb::Hello) {
+pub(super) fn accept_scripted(listener: &TcpListener) -> (ScriptedPeer, pb::Hello) {
     let mut scripted = ScriptedPeer::new(listener.accept().unwrap().0);
     scripted.read_magic();
     let hello = scripted.receive().unwrap();

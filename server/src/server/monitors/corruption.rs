@@ -14,7 +14,6 @@ mod fence;
 
 use std::{sync::Arc, time::Duration};
 
-use conclave_net::tls::Dialer;
 use conclave_node::{handle::Handle, startup::error::EXIT_IDENTITY};
 use conclave_state::alarm::{Alarm, Kind};
 use conclave_storage::{
@@ -23,7 +22,7 @@ use conclave_storage::{
 };
 use tokio::task::JoinHandle;
 
-use crate::config::Config;
+use crate::{config::Config, peer::Guard};
 use comparison::Comparison;
 use decision::Decision;
 
@@ -38,12 +37,12 @@ const CURRENT_REVISION: Revision = Revision(0);
 ///
 /// # Errors
 /// Fails if the data differs at the same revision and this member does not agree with a majority.
-pub(crate) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &Config) -> Result<(), Failure> {
+pub(crate) async fn before_serving(handle: &Handle, guard: &Arc<Guard>, config: &Config) -> Result<(), Failure> {
     if !config.checks.initial {
         return Ok(());
     }
     // There is nothing to compare if this member is alone, or could not compute its own hash.
-    let Some(comparison) = Comparison::with_voters(handle, tls, CURRENT_REVISION, STARTUP_TIMEOUT).await else {
+    let Some(comparison) = Comparison::with_voters(handle, guard, CURRENT_REVISION, STARTUP_TIMEOUT).await else {
         return Ok(());
     };
     let revision = comparison.revision;
@@ -70,19 +69,19 @@ pub(crate) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
 }
 
 /// Starts the periodic checks. Must be called within a `LocalSet`.
-pub(crate) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
+pub(crate) fn start(handle: &Handle, guard: &Arc<Guard>, config: &Config) {
     // This task takes the member out of service if any check finds that its data differs, so it always runs.
-    fence::start(handle, tls, config);
+    fence::start(handle, guard, config);
     if !config.checks.periodic.is_zero() {
-        tokio::task::spawn_local(check_periodically(handle.clone(), Arc::clone(tls), config.checks.periodic));
+        tokio::task::spawn_local(check_periodically(handle.clone(), Arc::clone(guard), config.checks.periodic));
     }
     if let Some(interval) = config.checks.compacted {
-        tokio::task::spawn_local(check_compactions(handle.clone(), Arc::clone(tls), interval));
+        tokio::task::spawn_local(check_compactions(handle.clone(), Arc::clone(guard), interval));
     }
 }
 
 /// While this member leads, compares the members at the current revision.
-async fn check_periodically(handle: Handle, tls: Arc<Dialer>, interval: Duration) {
+async fn check_periodically(handle: Handle, guard: Arc<Guard>, interval: Duration) {
     let mut non_voter_check = None;
     loop {
         tokio::time::sleep(interval).await;
@@ -90,7 +89,7 @@ async fn check_periodically(handle: Handle, tls: Arc<Dialer>, interval: Duration
             continue;
         }
 
-        let is_conclusive = compare_members(&handle, &tls, CURRENT_REVISION, &mut non_voter_check).await;
+        let is_conclusive = compare_members(&handle, &guard, CURRENT_REVISION, &mut non_voter_check).await;
         if is_conclusive {
             tracing::info!("finished peer corruption check");
         }
@@ -98,7 +97,7 @@ async fn check_periodically(handle: Handle, tls: Arc<Dialer>, interval: Duration
 }
 
 /// While this member leads, compares the members once at each new compacted revision.
-async fn check_compactions(handle: Handle, tls: Arc<Dialer>, interval: Duration) {
+async fn check_compactions(handle: Handle, guard: Arc<Guard>, interval: Duration) {
     let mut non_voter_check = None;
     let mut checked = Revision::NEVER;
     loop {
@@ -109,7 +108,7 @@ async fn check_compactions(handle: Handle, tls: Arc<Dialer>, interval: Duration)
             continue;
         }
 
-        let is_conclusive = compare_members(&handle, &tls, compacted, &mut non_voter_check).await;
+        let is_conclusive = compare_members(&handle, &guard, compacted, &mut non_voter_check).await;
         if is_conclusive {
             tracing::info!(revision = compacted.0, "finished compaction hash check");
             checked = compacted;
@@ -129,14 +128,16 @@ fn is_leader(handle: &Handle) -> bool {
 /// alarm nor the next check.
 async fn compare_members(
     handle: &Handle,
-    tls: &Arc<Dialer>,
+    guard: &Arc<Guard>,
     revision: Revision,
     non_voter_check: &mut Option<JoinHandle<()>>,
 ) -> bool {
     // A member clears its alarm when it exits to repair itself, which may happen during the comparison.
     // That alarm must not be raised again.
     let earlier_alarms = handle.alarms();
-    let Some(comparison) = Comparison::with_voters(handle, tls, revision, REQUEST_TIMEOUT).await else { return false };
+    let Some(comparison) = Comparison::with_voters(handle, guard, revision, REQUEST_TIMEOUT).await else {
+        return false;
+    };
     let revision = comparison.revision;
     let result = comparison.decision();
     if non_voter_check.as_ref().is_none_or(JoinHandle::is_finished) {

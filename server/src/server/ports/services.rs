@@ -13,7 +13,7 @@ use conclave_api::{
     Admission, Api, Audit, Busy, Common, Gate, Inspector, Jwt, Limits, Method, Passwords, Readers, Signals, ZnodeRules,
     traces::Traces, waiter_permits,
 };
-use conclave_net::tls::{Certificates, Dialer};
+use conclave_net::tls::Certificates;
 use conclave_node::{
     handle::Handle,
     metrics::{AuditCounters, Calls, CheckCounters},
@@ -107,7 +107,7 @@ impl Services {
         memory: Budget,
         signals: Signals,
         certificates: Arc<Certificates>,
-        dialer: &Arc<Dialer>,
+        peer_guard: &Arc<crate::peer::Guard>,
     ) -> Result<Self, String> {
         let new_call_metrics = || Arc::new(Calls::new(Method::ALL.len()).timed(config.http.extensive_metrics));
         let calls: Vec<_> = (0..crate::server::api_threads(config)).map(|_| new_call_metrics()).collect();
@@ -127,6 +127,7 @@ impl Services {
             feature_gates: config.gates.all.clone(),
             profiles: config.http.profiles,
             shares_status: config.shares_status(),
+            peer_guard: Arc::clone(peer_guard),
             lock_clients: Arc::default(),
             health: Checks::default(),
             hashing: Default::default(),
@@ -136,7 +137,7 @@ impl Services {
             audit_counters,
             zookeeper: Default::default(),
             check_counters: (!config.health_checks.is_empty()).then(Arc::default),
-            registry: front_ends::registry(config, dialer)?,
+            registry: front_ends::registry(config, peer_guard)?,
             front_ends: front_ends::metrics(config),
             issuers: crate::oidc::start(&config.tokens.issuers, &config.data_dir)?,
         });
@@ -158,7 +159,7 @@ impl Services {
             signals,
             busy: Busy::new(config.gates.stop_on_defragment),
             inspector: Arc::new(Inspector::new(
-                Box::new(StatusProbe { shared: Arc::clone(&http), dialer: Arc::clone(dialer) }),
+                Box::new(StatusProbe { shared: Arc::clone(&http) }),
                 Arc::clone(&http.lock_clients),
             )),
             waiter_permits: waiter_permits(),

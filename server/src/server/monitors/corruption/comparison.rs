@@ -6,7 +6,6 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use conclave_net::tls::Dialer;
 use conclave_node::handle::Handle;
 use conclave_state::{
     members::{self, Member, Members, Voters},
@@ -16,7 +15,7 @@ use conclave_storage::types::{ClusterId, MemberId, Revision};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::decision::{Decision, Sample, decide};
-use crate::peer::http_get;
+use crate::peer::Guard;
 
 /// This member's hash at a revision, and the hashes that other members have supplied so far.
 pub(super) struct Comparison {
@@ -27,7 +26,7 @@ pub(super) struct Comparison {
     voters: Voters,
     own: Sample,
     samples: BTreeMap<MemberId, Sample>,
-    tls: Arc<Dialer>,
+    guard: Arc<Guard>,
     timeout: Duration,
 }
 
@@ -36,7 +35,7 @@ impl Comparison {
     /// other member or no local hash.
     pub(super) async fn with_voters(
         handle: &Handle,
-        tls: &Arc<Dialer>,
+        guard: &Arc<Guard>,
         revision: Revision,
         timeout: Duration,
     ) -> Option<Self> {
@@ -57,7 +56,7 @@ impl Comparison {
             members,
             own,
             samples: [(status.member, own)].into(),
-            tls: Arc::clone(tls),
+            guard: Arc::clone(guard),
             timeout,
         };
         comparison.collect(Voters::contains).await;
@@ -78,7 +77,7 @@ impl Comparison {
             let id = format!("{:x}", member.id.0);
             tracing::error!(member = %id, revision = self.revision.0, "a member's data differs from the voters'");
             let accepted = |response: &str| body(response).map(drop);
-            if let Err(reason) = get(&self.tls, member, "/members/hashkv?verify", self.timeout, accepted).await {
+            if let Err(reason) = get(&self.guard, member, "/members/hashkv?verify", self.timeout, accepted).await {
                 tracing::error!(member = %id, reason, "cannot ask the member to verify its data; stop or replace it");
             }
         }
@@ -94,11 +93,11 @@ impl Comparison {
         for member in self.members.iter().filter(|member| member.id != self.local && is_wanted(&self.voters, member.id))
         {
             let member = member.clone();
-            let tls = Arc::clone(&self.tls);
+            let guard = Arc::clone(&self.guard);
             calls.spawn(async move {
                 let path = format!("/members/hashkv?revision={revision}{role}");
                 let parse = |response: &str| parse_sample(response, cluster.0, member.id, revision);
-                (member.id, get(&tls, &member, &path, timeout, parse).await)
+                (member.id, get(&guard, &member, &path, timeout, parse).await)
             });
         }
 
@@ -117,7 +116,7 @@ impl Comparison {
 
 /// Requests `path` from each of the member's addresses until `parse` accepts a response.
 async fn get<T>(
-    tls: &Dialer,
+    guard: &Guard,
     member: &Member,
     path: &str,
     timeout: Duration,
@@ -126,7 +125,11 @@ async fn get<T>(
     let attempts = async {
         let mut last_error = "the member has no address".to_owned();
         for url in &member.peer_urls {
-            match http_get(tls, url, path).await.and_then(|response| parse(&String::from_utf8_lossy(&response))) {
+            match guard
+                .http_get(member.id, url, path)
+                .await
+                .and_then(|response| parse(&String::from_utf8_lossy(&response)))
+            {
                 Ok(parsed) => return Ok(parsed),
                 Err(error) => last_error = format!("{url}: {error}"),
             }

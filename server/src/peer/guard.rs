@@ -1,0 +1,258 @@
+//! Keeps outsiders off the peer port of a cluster that has authentication and no peer certificates.
+//!
+//! The guard is *on* while the cluster has authentication and feature level 6. It then admits only callers whose pass
+//! (`pass`) is confirmed at a *trusted* address, and this member dials no other address. Trusted addresses come from
+//! three places, and never from a hello:
+//!
+//! - this member's own member table;
+//! - the response to its join request;
+//! - the newest *roster*, which is the member table of a guarded cluster at some log index.
+//!
+//! Rosters serve a member that lags. For example, A is down while D is added to A, B and C, and D becomes the leader.
+//! A restarts and refuses D, which it does not know. But it dials B, whose address it trusts, and B sends a roster that
+//! lists D. That roster also turns the guard on, if A has missed the start of authentication.
+//!
+//! # Invariants
+//!
+//! - A pass is sent only to a trusted address, even while the guard is off. An outsider therefore never holds one.
+//! - A roster is accepted only on a connection that this member opened to a trusted address.
+//! - A starting member admits no caller without proof until it has heard from another member, or for [`SETTLING_TIME`].
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use conclave_net::tls::Dialer;
+use conclave_node::peers::membership::{Addresses, MemberList, Roster};
+use conclave_storage::{
+    sync::lock,
+    types::{ClusterId, MemberId},
+};
+use ring::digest;
+use tokio::sync::watch;
+
+use super::pass::{self, PassKey, Route};
+
+/// How long a starting member waits to hear whether the guard was turned on while it was down.
+pub(super) const SETTLING_TIME: Duration = Duration::from_secs(1);
+
+/// The guard's decision on a caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// The caller has a peer certificate or a confirmed pass.
+    Proven,
+    /// The caller needs no proof until the guard is turned on.
+    Tolerated,
+    Refused,
+}
+
+/// What a starting member knows about itself and its peers.
+pub(super) struct GuardConfig {
+    pub(super) cluster: ClusterId,
+    pub(super) member: MemberId,
+    /// Every peer listener requires a certificate, which is proof enough.
+    pub(super) requires_certificates: bool,
+    pub(super) tls: Arc<Dialer>,
+    pub(super) table: watch::Receiver<MemberList>,
+    pub(super) members_at_join: Addresses,
+}
+
+/// Decides who may use the peer port, and which addresses belong to members.
+pub struct Guard {
+    config: GuardConfig,
+    key: PassKey,
+    /// The newest roster that a peer has sent or an earlier process has stored.
+    learned: watch::Sender<Option<Roster>>,
+    /// Whether this member has had the chance to learn a roster since it started.
+    is_settled: watch::Sender<bool>,
+    /// The hash of each member's last confirmed pass. Comparing hashes takes no time that depends on the pass.
+    confirmed: Mutex<BTreeMap<MemberId, Vec<u8>>>,
+}
+
+impl Guard {
+    pub(super) fn new(config: GuardConfig, stored: Option<Roster>) -> Self {
+        let guard = Self {
+            config,
+            key: PassKey::random(),
+            learned: watch::Sender::new(stored),
+            is_settled: watch::Sender::new(false),
+            confirmed: Mutex::default(),
+        };
+        if guard.trusted().keys().all(|member| *member == guard.config.member) {
+            guard.settle();
+        }
+        guard
+    }
+
+    /// Returns a guard that refuses nobody.
+    #[cfg(test)]
+    pub(crate) fn in_test() -> Self {
+        let config = GuardConfig {
+            cluster: ClusterId(1),
+            member: MemberId(1),
+            requires_certificates: false,
+            tls: Arc::default(),
+            table: watch::channel(MemberList::default()).1,
+            members_at_join: Addresses::new(),
+        };
+        Self::new(config, None)
+    }
+
+    pub(super) fn tls(&self) -> &Dialer {
+        &self.config.tls
+    }
+
+    pub(super) fn key(&self) -> &PassKey {
+        &self.key
+    }
+
+    pub(super) fn member(&self) -> MemberId {
+        self.config.member
+    }
+
+    /// Returns the newest roster, or `None` if the newest known state of the cluster is not guarded.
+    pub(super) fn roster(&self) -> Option<Roster> {
+        let table = self.config.table.borrow();
+        let learned = self.learned.borrow();
+        learned.as_ref().filter(|learned| learned.index > table.index).cloned().or_else(|| table.roster())
+    }
+
+    pub(super) fn is_on(&self) -> bool {
+        !self.config.requires_certificates && self.roster().is_some()
+    }
+
+    /// Takes in a roster from a trusted address. Returns whether it is newer than all earlier ones.
+    pub(super) fn learn(&self, roster: Roster) -> bool {
+        self.learned.send_if_modified(|learned| {
+            let is_newer = learned.as_ref().is_none_or(|learned| roster.index > learned.index);
+            if is_newer {
+                *learned = Some(roster);
+            }
+            is_newer
+        })
+    }
+
+    /// Records that a member has had the chance to send its roster.
+    pub(super) fn settle(&self) {
+        self.is_settled.send_if_modified(|is_settled| !std::mem::replace(is_settled, true));
+    }
+
+    /// Returns the trusted addresses of each member.
+    pub(super) fn trusted(&self) -> Addresses {
+        let table = self.config.table.borrow();
+        let mut trusted = match &*self.learned.borrow() {
+            Some(learned) if learned.index > table.index => learned.members.clone(),
+            Some(_) => Addresses::new(),
+            None => self.config.members_at_join.clone(),
+        };
+        for (member, urls) in &table.members {
+            let known = trusted.entry(*member).or_default();
+            known.retain(|url| !urls.contains(url));
+            known.extend(urls.iter().cloned());
+        }
+        trusted.retain(|member, _| !table.removed.contains(member));
+        trusted
+    }
+
+    /// With peer certificates, even an address from a hello was named by a member.
+    pub(super) fn trusts(&self, member: MemberId, url: &str) -> bool {
+        let is_listed = |urls: &Vec<String>| urls.iter().any(|listed| listed == url);
+        self.config.requires_certificates || self.trusted().get(&member).is_some_and(is_listed)
+    }
+
+    /// Returns the pass to send to a member at `url`. It is empty if that address is not trusted.
+    pub(super) fn pass_for(&self, member: MemberId, url: &str) -> Bytes {
+        let route = Route { cluster: self.config.cluster, from: self.config.member, to: member };
+        if self.trusts(member, url) { self.key.issue(route) } else { Bytes::new() }
+    }
+
+    /// Decides on a caller that claims to be `member`.
+    pub(super) async fn check(&self, member: MemberId, pass: &Bytes) -> Verdict {
+        if self.config.requires_certificates {
+            return Verdict::Proven;
+        }
+
+        let until_known_to_be_off = async {
+            self.until_settled().await;
+            self.until(|| !self.is_on()).await;
+        };
+        tokio::select! {
+            biased;
+            () = until_known_to_be_off => {}
+            is_confirmed = self.confirm(member, pass) => if is_confirmed {
+                return Verdict::Proven;
+            }
+        }
+
+        if self.demands_proof().await { Verdict::Refused } else { Verdict::Tolerated }
+    }
+
+    /// Returns whether the guard is on, once a starting member can know.
+    pub(super) async fn demands_proof(&self) -> bool {
+        if !self.config.requires_certificates && !self.is_on() {
+            self.until_settled().await;
+        }
+        self.is_on()
+    }
+
+    /// Returns whether `member` confirms at a trusted address that it issued `pass` for this member.
+    pub(super) async fn confirm(&self, member: MemberId, pass: &Bytes) -> bool {
+        let trusted = self.trusted();
+        let Some(urls) = trusted.get(&member) else { return false };
+        let hash = digest::digest(&digest::SHA256, pass).as_ref().to_vec();
+        if lock(&self.confirmed).get(&member) == Some(&hash) {
+            return true;
+        }
+
+        let route = Route { cluster: self.config.cluster, from: member, to: self.config.member };
+        if !pass::challenge(self.tls(), urls, route, pass).await {
+            return false;
+        }
+        let mut confirmed = lock(&self.confirmed);
+        confirmed.retain(|member, _| trusted.contains_key(member));
+        confirmed.insert(member, hash);
+        true
+    }
+
+    /// Returns whether the pass of a join request is confirmed at one of the trusted addresses that `is_candidate`
+    /// selects.
+    pub(super) async fn confirm_join(&self, pass: &Bytes, is_candidate: impl Fn(&String) -> bool) -> bool {
+        let urls: Vec<_> = self.trusted().into_values().flatten().filter(is_candidate).collect();
+        pass::challenge(self.tls(), &urls, Route::JOIN, pass).await
+    }
+
+    pub(super) async fn until_on(&self) {
+        self.until(|| self.is_on()).await;
+    }
+
+    /// Completes when a connection that this member is about to open to `url` must end.
+    ///
+    /// If the address is trusted now, that never happens: the connection still leads to the member after it has been
+    /// given another address.
+    pub(super) async fn until_forbidden(&self, member: MemberId, url: &str) {
+        self.until(|| self.is_on() || self.trusts(member, url)).await;
+        if self.trusts(member, url) {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    async fn until_settled(&self) {
+        // `self` holds the sender, so the wait cannot fail.
+        let _ = self.is_settled.subscribe().wait_for(|is_settled| *is_settled).await;
+    }
+
+    /// Waits for a condition that depends only on the table and the learned roster.
+    async fn until(&self, condition: impl Fn() -> bool) {
+        let mut table = self.config.table.clone();
+        let mut learned = self.learned.subscribe();
+        while !condition() {
+            tokio::select! {
+                Ok(()) = table.changed() => {}
+                _ = learned.changed() => {}
+            }
+        }
+    }
+}
