@@ -2,7 +2,7 @@
 //!
 //! A gateway has no certificate, and does not know the protocol of the port that it relays. So every TCP port for
 //! clients, except that for DNS, recognizes [`REQUEST`] as a connection's first bytes, before any TLS. The member then
-//! sends one byte per [`REPORT_INTERVAL`]. etcd and older members answer with an error or close the connection.
+//! sends one byte per [`REPORT_INTERVAL`]. etcd answers with an error or closes the connection.
 //!
 //! # Invariants
 //!

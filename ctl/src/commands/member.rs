@@ -41,7 +41,7 @@ pub(super) async fn list(
     rpc!(client, by deadline, Repeat::Yes, ClusterClient.member_list, pb::MemberListRequest { linearizable })
 }
 
-/// The IDs of the read replicas. etcd and older versions of Conclave have none.
+/// The IDs of the read replicas. etcd has none.
 pub(super) async fn read_replicas(client: &mut Client) -> Result<Vec<u64>, Fault> {
     match rpc!(*client, Repeat::Yes, AdminClient.read_replicas, admin::ReadReplicasRequest::default()) {
         Err(Fault::Status(status)) if status.code() == tonic::Code::Unimplemented => Ok(Vec::new()),

@@ -57,9 +57,8 @@ pub(super) enum Holding<'a> {
 
 impl OpenSession {
     async fn begin(config: &Config, client: conclave_client::Client, ttl: Duration) -> Result<Self, Failure> {
-        // `grace` is how long after a heartbeat this process may rely on the session. A member of 0.2.0 renews the lease
-        // only once a third of its TTL has passed. With a TTL of 9 s, it may thus confirm a heartbeat when only 6 s are
-        // left, so `grace` can be at most two thirds of the TTL.
+        // `grace` is how long after a heartbeat this process may rely on the session. A member does not renew the
+        // lease for every heartbeat, so it may confirm one when less than the TTL is left. Clients count on two thirds.
         let options = SessionOptions { ttl, grace: ttl * 2 / 3, delay: Duration::ZERO };
         let session = conclave_client::Session::begin(&client, options).await?;
         Ok(Self { client, session, ttl, config: config.clone() })

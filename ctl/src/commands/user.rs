@@ -114,7 +114,7 @@ async fn ensure_accepts_password(client: &mut Client, name: &str) -> Result<(), 
             let text = format!("user {name:?} was added with --no-password, so it cannot have a password");
             Err(Failure::new(code::ERROR, text).hint("Add another user with a password, and grant it the same roles."))
         }
-        // etcd and older members lack this call. The change itself reports any other rejection.
+        // etcd lacks this call. The change itself reports any other rejection.
         Ok(_) | Err(Fault::Status(_)) => Ok(()),
         Err(fault) => Err(fault.into()),
     }

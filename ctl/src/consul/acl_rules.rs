@@ -145,8 +145,8 @@ impl Rules {
         permissions
     }
 
-    /// Repeats rules as permissions on `NAME/`, `*/` and `_nodes/`, as far as those allow no more. Members of release
-    /// 0.2.0 know only these, and client libraries read the keys below `NAME/` themselves.
+    /// Repeats rules as permissions on `NAME/`, `*/` and `_nodes/`, as far as those allow no more. Client libraries
+    /// need these, because they read the keys below `NAME/` themselves.
     fn service_prefix_permissions(&self) -> impl Iterator<Item = Permission> {
         let on_all_nodes = self.nodes.access_to_every_name();
         // The permission on all services includes the nodes.

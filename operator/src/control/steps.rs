@@ -181,7 +181,7 @@ impl Observation {
     /// Builds the patch that records a member's identity and location on its claim.
     fn disk_marks(&self, serial: Serial, cluster_id: ClusterId, member: MemberId) -> Value {
         let cluster = &self.objects.cluster;
-        // Earlier releases set `INSTANCE`. A null removes it, unless the user asks for it.
+        // Old claims have the label `INSTANCE`. A null removes it, unless the user asks for it.
         let instance = cluster.spec.storage.labels.get(INSTANCE);
         let labels = json!({
             MEMBER: write_id(member.0), CLUSTER_ID: write_id(cluster_id.0), INSTANCE: instance, SEED: null,

@@ -102,7 +102,7 @@ pub(super) fn max_learners_argument(cluster: &ConclaveCluster) -> Option<String>
     (!is_set).then(|| "--max-learners=2".to_owned())
 }
 
-/// Reads the limit on learners from a Pod's arguments. Pods of earlier releases have the server's default.
+/// Reads the limit on learners from a Pod's arguments. A Pod without the flag has the server's default.
 #[must_use]
 pub fn max_learners_of(pod: &Pod) -> u32 {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);

@@ -428,7 +428,7 @@ fn volumes(names: Names<'_>, serial: Serial) -> Vec<Volume> {
     volumes
 }
 
-/// Returns whether the user mounts the volume `tmp` without defining it, as earlier releases allowed. Other Pods get no
+/// Returns whether the user mounts the volume `tmp` without defining it, as old resources may do. Other Pods get no
 /// such volume, because a plain `kubectl drain` refuses to evict a Pod with an `emptyDir`.
 fn needs_tmp_volume(pod: &PodSpecPart) -> bool {
     let of_sidecars = pod.sidecars.iter().flat_map(|sidecar| sidecar.volume_mounts.iter().flatten());

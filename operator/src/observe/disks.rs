@@ -63,7 +63,7 @@ pub(super) fn check_origin(cluster: &ConclaveCluster, claims: &[PersistentVolume
 }
 
 fn is_seed(claim: &PersistentVolumeClaim) -> bool {
-    // An older operator labels the member without removing `SEED`.
+    // An old claim can still have `SEED` beside the label of its member.
     claim.labels().contains_key(SEED) && !claim.labels().contains_key(MEMBER)
 }
 

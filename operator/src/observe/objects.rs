@@ -95,7 +95,7 @@ impl Objects {
 
         let status = status(&self.cluster)?;
         let mut disks = disks(&self.cluster, &self.claims)?;
-        // A new resource adopts the claims of an earlier cluster. Older operators did not label them with the cluster
+        // A new resource adopts the claims of an earlier cluster. Old claims have no label with the cluster
         // ID, so take it from the member that runs on the claim.
         if status.stage == Stage::New && responses.clusters.len() == 1 {
             for disk in

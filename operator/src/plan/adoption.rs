@@ -49,7 +49,7 @@ pub(super) fn adopt(observed: &Observed) -> Plan {
     }
 
     let Some(&cluster) = ids.first() else {
-        // Older operators did not label disks with the cluster ID. Start the members, so that a later observation gets
+        // Old disks have no label with the cluster ID. Start the members, so that a later observation gets
         // the ID from them. That is safe, because their Pods refuse an empty disk and another member's disk.
         let wait = || Plan::wait("the members on the existing disks to report their cluster ID");
         // Without a member list, every usable disk gets a Pod, except those of read replicas.

@@ -82,7 +82,7 @@ pub struct Desired {
     /// Hash of the settings whose change requires a new Pod. It excludes the operator's version, so that operator
     /// upgrades restart no cluster.
     pub template: u64,
-    /// Hash of a Pod's CPU and memory. It is separate because the Pods of earlier releases record it separately.
+    /// Hash of a Pod's CPU and memory. It is separate because existing Pods record it separately.
     pub resources_hash: u64,
     /// Whether members may move to this template and these resources now.
     pub rollout: Rollout,
@@ -254,7 +254,7 @@ pub struct Disk {
     pub stamp: Stamp,
     /// The member that has run on the disk, from its label. No other member will use it.
     pub member: Option<MemberId>,
-    /// The cluster of that member. Older operators did not record it.
+    /// The cluster of that member. Old claims lack this label.
     pub cluster: Option<ClusterId>,
     /// The requested size. The provisioner is responsible for growing the file system.
     pub bytes: u64,

@@ -1,7 +1,7 @@
 //! Decides whether the cluster's data came from its `bootstrap`.
 //!
 //! A resource that adopts existing disks records `restoreSkipped` in the same write as the adoption. Any other running
-//! cluster was started from the `bootstrap` that it had then. Operators before 0.6.0 recorded no adoption, so their
+//! cluster was started from the `bootstrap` that it had then. An old status does not record an adoption, so its
 //! `restored` is believed.
 
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
     resource::ConclaveCluster,
 };
 
-/// Stands for the hash of a `bootstrap` that an older operator restored, and that was removed before the upgrade.
+/// Stands for the hash of a `bootstrap` that an old status calls restored, and that the spec no longer has.
 const UNKNOWN_SOURCE: &str = "unknown";
 
 pub(super) struct RestoreOutcome {

@@ -18,7 +18,7 @@ use crate::availability::Availability;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Condition {
     Reported(Availability),
-    /// The server answers, but sends no reports. It is etcd or an older member.
+    /// The server answers, but sends no reports. It is etcd.
     Reachable,
     /// No report has arrived recently.
     Silent,

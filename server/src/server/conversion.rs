@@ -150,7 +150,7 @@ async fn take_over(config: &mut Config, paths: EtcdPaths, ports: Ports<'_>) -> R
 
 /// Prepares a later start of a converted member.
 fn resume(config: &mut Config, paths: &EtcdPaths) -> Result<(), Box<dyn Error>> {
-    // Version 0.1.0 did not block etcd.
+    // An old converted directory may lack the file that blocks etcd.
     etcd::block(&paths.data_dir)?;
     if let Ok(Some(conversion)) = Conversion::read(&paths.data_dir) {
         config.log_dir = config.log_dir.as_deref().map(|wal_dir| conversion.log_dir(wal_dir));

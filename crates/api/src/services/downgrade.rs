@@ -1,7 +1,7 @@
 //! Maintenance.Downgrade: etcd's downgrade by one minor version.
 //!
-//! It is refused, because Conclave cannot prepare its data for an earlier etcd or lower its feature level. Version 0.1.0
-//! accepted it and changed only the reported version, so such a downgrade can still be cancelled.
+//! It is refused, because Conclave cannot prepare its data for an earlier etcd or lower its feature level. The state
+//! may still hold a downgrade from an old `Downgrade` entry. That changes only the reported version, and can be cancelled.
 
 use bytes::Bytes;
 use conclave_state::{

@@ -109,7 +109,7 @@ fn rejection(action: Action, code: znode::Code) -> Status {
         znode::Code::NoAuth => {
             (Code::PermissionDenied, "the parent's ACL does not permit this change; give credentials that it names")
         }
-        // The tree reports a full store with this code, because older clients do not know `QuotaExceeded`.
+        // The tree reports a full store with this code, because old ZooKeeper clients do not know `QuotaExceeded`.
         znode::Code::SystemError => return Error::NoSpace.into(),
         znode::Code::NodeExists => (Code::AlreadyExists, "this znode already exists"),
         znode::Code::NotEmpty => (Code::FailedPrecondition, "the znode has children; delete them first"),

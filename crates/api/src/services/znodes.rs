@@ -38,7 +38,7 @@ pub(crate) async fn import(api: &Api, message: Bytes, metadata: Metadata) -> Res
     // A staged import collects its znodes beside the tree, and changes the tree only in its last step. That needs a
     // feature level that all members support.
     let can_stage = api.handle.has_level(STAGED_IMPORT_LEVEL).await;
-    // Older members do not know this step, and nothing is staged below that level.
+    // The log has no such step below that level, where nothing is staged.
     if !can_stage && matches!(request.step, Some(Step::Abort(_))) {
         return Err(Error::ZnodeImportInvalid.into());
     }

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::text::{humanize, shell_word};
 
-/// Tolerated lag in entries, for servers that do not report which entries are due: etcd, and Conclave before 0.3.
+/// Tolerated lag in entries, for etcd, which does not report which entries are due.
 const FALLBACK_MAX_LAG: u64 = 1_000;
 /// Quota usage, in percent, that requires action.
 const QUOTA_WARNING_PERCENT: i64 = 80;

@@ -58,7 +58,7 @@ pub(super) struct Checkpoint {
     run: u32,
     /// The number of that run's transactions. It makes each value differ from the last, even at the same revision.
     writes: u64,
-    /// Absent until a key has been copied, and in checkpoints of version 0.1.0.
+    /// Absent until a key has been copied, and in old checkpoints, which have no such field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) witness: Option<Witness>,
 }

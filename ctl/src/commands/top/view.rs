@@ -198,7 +198,7 @@ impl Interval<'_> {
     /// Returns the calls per second, summed over these gRPC methods.
     fn calls(&self, methods: &[&str]) -> Option<f64> {
         let rates = methods.iter().map(|method| self.rate_of("grpc_server_handled_total", &[("grpc_method", method)]));
-        // An older server does not know all methods.
+        // etcd does not know all methods.
         rates.flatten().reduce(|sum, rate| sum + rate)
     }
 

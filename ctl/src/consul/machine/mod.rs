@@ -218,7 +218,7 @@ impl Machine {
             let label = definition.label();
             match Spec::parse(definition, Runnable::FOR_PROGRAMS) {
                 Ok(spec) => self.insert(&Entry::start(spec, token, &self.link)),
-                // An older release validated less.
+                // A saved definition may predate a check that it fails.
                 Err(error) => warn(format_args!("dropping the saved {label}: {error}")),
             }
         }

@@ -26,7 +26,7 @@ pub(super) struct Saved {
     pub(super) check_owners: BTreeMap<String, String>,
     pub(super) from_programs: Vec<Registration>,
     pub(super) maintenance: BTreeMap<String, Maintenance>,
-    /// Older releases neither write nor need this.
+    /// Absent in old files, which do not record the agent's node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) identity: Option<Identity>,
 }

@@ -47,7 +47,7 @@ pub(super) enum Outcome {
     /// Start as a voter without data.
     Follow(ConversionSource),
     /// Ask this running member to admit the local one under its existing etcd ID. Learners do so, and all members of a
-    /// cluster that version 0.1.0 converted.
+    /// cluster whose running members have no record of their conversion's source.
     Join(MemberId),
 }
 
@@ -148,7 +148,7 @@ impl Election<'_> {
             sees_majority: false,
             vote: self.conversion.vote,
         };
-        // Repeat a stored vote, because version 0.1.0 voted without blocking etcd.
+        // Repeat a stored vote, because an old directory may hold one without the file that blocks etcd.
         if let Some(member) = own.vote {
             self.vote(member)?;
         }
