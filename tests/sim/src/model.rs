@@ -183,7 +183,7 @@ impl Model {
 
     fn execute(&mut self, command: &Kind, slot: Slot, own_term: bool) -> Result<Reply, Error> {
         match command {
-            Kind::ReleaseValues(_) => Ok(Reply::Done),
+            Kind::ReleaseValues(_) | Kind::LeaseCheckpoint(_) => Ok(Reply::Done),
             Kind::Compact(compact) if compact.automatic && !own_term => Ok(Reply::Done),
             Kind::Put(put) => {
                 self.check_put(put)?;
@@ -221,7 +221,6 @@ impl Model {
                 Ok(Reply::LeaseRevoke(pb::LeaseRevokeResponse { header: self.header() }))
             }
             Kind::Alarm(alarm) => Ok(self.alarm(alarm)),
-            Kind::LeaseCheckpoint(_) => Ok(Reply::Done),
             Kind::Zookeeper(command) => Ok(self.apply_zookeeper(command, slot, own_term)),
             Kind::MemberPublish(_)
             | Kind::MemberVersion(_)

@@ -40,7 +40,7 @@ use super::{
 use crate::{
     datadir::diverged_marker,
     handle::{Handle, Limits, ReadLog},
-    maintenance::{compare::DigestComparison, quota_compactor::QuotaCompactor, scrub, space::SpaceMonitor},
+    maintenance::{compare::DigestComparison, scrub, space::SpaceMonitor},
     peers::transport::Transport,
     snapshot::{endpoint::SnapshotEndpoint, sessions::Outgoing, transfer},
     stages::{
@@ -229,17 +229,7 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, RaftS
         truncate_below: Arc::clone(&truncate_below),
         truncated_below: LogIndex(0),
     };
-    let NodeConfig { keep_log, reclaim_throttle, .. } = config;
-    let compactor = config.compacts_near_quota.then(|| QuotaCompactor::new(&config.data_dir, identity.cluster));
-    let reclaim = Reclaim::new(
-        Arc::clone(&shared),
-        engine.clone(),
-        reader.clone(),
-        truncate_below,
-        keep_log,
-        reclaim_throttle,
-        compactor,
-    );
+    let reclaim = Reclaim::new(Arc::clone(&shared), engine.clone(), reader.clone(), truncate_below, &config);
     let throttle = Arc::clone(&shared.throttle);
     let catch_up_reader = CatchUpReader { reader: reader.clone(), fetches, raft: Arc::clone(&events), throttle };
     Ok(Replica {

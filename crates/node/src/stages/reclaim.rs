@@ -37,11 +37,9 @@ use conclave_storage::{
 
 use super::log::TruncationIndex;
 use crate::{
-    maintenance::{
-        history::{ReclaimThrottle, ReclaimWork},
-        quota_compactor::QuotaCompactor,
-    },
+    maintenance::{history::ReclaimWork, quota_compactor::QuotaCompactor},
     runtime::shared::Shared,
+    startup::config::NodeConfig,
 };
 
 pub use super::log_retention::{KeepLog, NeededEntries};
@@ -145,18 +143,18 @@ impl<Io: LogIo> Reclaim<Io> {
         engine: Engine,
         reader: LogReader<Io>,
         truncate_below: Arc<TruncationIndex>,
-        keep: KeepLog,
-        throttle: ReclaimThrottle,
-        quota_compactor: Option<QuotaCompactor>,
+        config: &NodeConfig,
     ) -> Self {
+        let quota_compactor =
+            config.compacts_near_quota.then(|| QuotaCompactor::new(&config.data_dir, shared.identity.cluster));
         Self {
-            history_rewrite: ReclaimWork::new(&engine, throttle),
+            history_rewrite: ReclaimWork::new(&engine, config.reclaim_throttle),
             store_bytes: engine.logical_bytes(),
             shared,
             engine,
             reader,
             truncate_below,
-            keep,
+            keep: config.keep_log,
             compacted: None,
             awaited: None,
             flush_wanted_since: None,
