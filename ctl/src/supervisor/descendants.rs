@@ -150,8 +150,8 @@ mod tests {
         let mut command = Command::new("sh");
         let mut root =
             command.args(["-c", script, script, "1"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let lines = BufReader::new(root.stdout.take().unwrap()).lines();
-        let chain: Vec<i32> = lines.take(4).map(|line| line.unwrap().parse().unwrap()).collect();
+        let lines = BufReader::new(root.stdout.take().expect("a pipe")).lines();
+        let chain: Vec<i32> = lines.take(4).map(|line| line.expect("a line").parse().expect("a process ID")).collect();
 
         let mut found = Vec::new();
         for_each(Pid::from_child(&root), |pid| found.push(pid));

@@ -37,7 +37,6 @@ use super::{
 const FORMER_MEMBER: MemberId = MemberId(u64::MAX);
 const FORMER_TERM: Term = Term(7);
 const MAX_FORMER_WRITES: usize = 100;
-/// Used in half of the runs. The others keep their revision and history.
 
 fn former_members() -> Vec<Member> {
     vec![Member::initial(FORMER_MEMBER, vec!["http://former:2380".to_owned()])]

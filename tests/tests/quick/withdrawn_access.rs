@@ -218,7 +218,7 @@ async fn a_new_password_or_a_deletion_ends_every_stream_and_wait() -> Result<()>
             }
             expect_error(renewals.responses.message(), Error::LoginOutdated).await?;
             expect_error(leaders.message(), Error::LoginOutdated).await?;
-            expect_error(async { waiter.await.unwrap() }, Error::LoginOutdated).await?;
+            expect_error(async { waiter.await.expect("the waiter does not panic") }, Error::LoginOutdated).await?;
             if user == "password" {
                 wait_for_keys(&member.root, "a/lock/", 1).await?;
             }

@@ -183,12 +183,12 @@ mod tests {
 
     #[test]
     fn ages_add_up_across_restarts() {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let mut old_revisions = Vec::new();
         for first in [100, 200, 300, 400] {
             let QuotaCompactor { data_dir, ages, .. } = QuotaCompactor::new(dir.path(), ClusterId(1));
             let ages = run(ages.samples, first, 100);
-            save_ages(&data_dir, ClusterId(1), &ages.samples).unwrap();
+            save_ages(&data_dir, ClusterId(1), &ages.samples).expect("the ages are saved");
             old_revisions.push(ages.old_revision());
         }
         assert_eq!(old_revisions, [None, None, Some(Revision(100)), Some(Revision(200))]);

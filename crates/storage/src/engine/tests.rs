@@ -19,7 +19,7 @@ use crate::types::{LeaseId, MemberId, Revision, Sub};
 #[test]
 fn key_encodings_are_stable() {
     let value = super::ValueId { revision: Revision(2), sub: Sub(3), bytes: 4096 };
-    let golden: [(Key<'_>, &[u8]); 25] = [
+    let golden: [(Key<'_>, &[u8]); 27] = [
         (Key::Val(value), b"\0\0\0\0\0\0\0\x02\0\0\0\x03\0\0\x10\0"),
         (Key::Superseded { revision: Revision(5), value }, b"\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x02\0\0\0\x03\0\0\x10\0"),
         (Key::Meta(MetaKey::Releasing), b"releasing"),
