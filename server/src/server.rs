@@ -270,7 +270,7 @@ impl Opened {
         if makes_certificates && etcd::has_data(&config.data_dir) {
             tls_setup = Some(TlsSetup::generate(&mut config)?);
         }
-        let mut probes = Probes::start(&bound, tls_setup.as_ref(), settings(&config))?;
+        let mut probes = Probes::start(&bound, tls_setup.as_ref(), &config)?;
 
         let ports = conversion::Ports { peer: &bound.peer, tls: tls_setup.as_ref(), probes: &probes };
         let Some(config) = main_runtime.block_on(conversion::run(config, ports, stop_signals))? else {
@@ -292,7 +292,7 @@ impl Opened {
             None => {
                 // Restart the probe responder, which could not serve the TLS ports without certificates.
                 let generated = TlsSetup::generate(&mut config)?;
-                probes = Probes::start(&bound, Some(&generated), settings(&config))?;
+                probes = Probes::start(&bound, Some(&generated), &config)?;
                 generated
             }
         };

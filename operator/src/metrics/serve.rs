@@ -2,6 +2,7 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
+use conclave_net::sites::SitePolicy;
 use http_body_util::Full;
 use hyper::{Response, body::Bytes, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -30,7 +31,7 @@ pub async fn serve(
         let is_ready = is_ready.clone();
         tokio::spawn(async move {
             let _permit = permit;
-            let response = service_fn(|request| std::future::ready(respond(&request, &*metrics, is_ready())));
+            let response = service_fn(|request| std::future::ready(respond(request, &*metrics, is_ready())));
             let mut connection = http1::Builder::new();
             connection.timer(TokioTimer::new()).header_read_timeout(TIMEOUT);
             // A client that disconnects is not an error for the operator.
@@ -40,11 +41,16 @@ pub async fn serve(
 }
 
 fn respond<B>(
-    request: &hyper::Request<B>,
+    request: hyper::Request<B>,
     metrics: impl Fn() -> prometheus::Result<String>,
     is_ready: bool,
 ) -> Result<Response<Full<Bytes>>, hyper::http::Error> {
-    let (status, body) = match request.uri().path() {
+    let (request, _) = request.into_parts();
+    if let Err(refusal) = SitePolicy::default().check(&request) {
+        return Ok(refusal.response().map(Full::from));
+    }
+
+    let (status, body) = match request.uri.path() {
         "/metrics" => metrics().map_or_else(|error| (500, error.to_string()), |text| (200, text)),
         "/readyz" if !is_ready => (503, "not ready; the log names the cause\n".to_owned()),
         // A standby is as healthy as the leader.

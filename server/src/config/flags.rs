@@ -212,10 +212,11 @@ flags! {
             "TLS 1.2 cipher suites, by their Go names. Defaults to all ECDHE suites with AES-GCM or ChaCha20.";
         "tls-min-version" Choice(&["TLS1.2", "TLS1.3"]), "TLS1.2", Works, "Minimum TLS version.";
         "tls-max-version" Choice(&["", "TLS1.2", "TLS1.3"]), "", Works, "Maximum TLS version.";
-        "cors" Origins, "*", Works,
-            "Origins from which browsers may call the HTTP API, as http://a:8080,https://b. * allows all.";
-        "host-whitelist" Text, "*", Works,
-            "Host names accepted in HTTP requests without TLS, which prevents DNS rebinding. * allows all.";
+        "cors" Origins, "", Works,
+            "Other origins whose pages may call the client port, as http://a:8080,https://b. * allows all. None by default.";
+        "host-whitelist" Text, "", Works,
+            "Host names accepted in HTTP requests without TLS. * allows all. By default, programs may use any name, and \
+             browsers only IP addresses, localhost and the advertised names, which prevents DNS rebinding.";
     }
     "Auth" {
         "auth-token" Text, "simple", Works,
@@ -311,8 +312,8 @@ flags! {
             "Disarm the NOSPACE alarm of the quota once an eighth of the quota has been free for 5 seconds.";
         "max-open-files" Number, "1024", Works, "Maximum number of store files kept open. 0 means no limit.";
         "api-threads" Number, "0", Works, "Number of threads that serve clients, at most 192. 0 means one per core.";
-        "http2" Choice(&["own", "hyper", "tonic"]), "own", Works,
-            "HTTP/2 implementation for clients. hyper (alias: tonic) has no fast path for key-value calls.";
+        "http2" Choice(&["own", "hyper"]), "own", Works,
+            "HTTP/2 implementation for clients. hyper has no fast path for key-value calls.";
         "console" Choice(&["", "on", "read-only", "off"]), "", Works,
             "Serve the web console at /ui/ on the client port. Defaults to on, or off with --enable-grpc-gateway=false.";
         "reader-threads" Number, "0", Works, "Number of threads for long reads. 0 means half the cores, and at least 2.";
@@ -414,7 +415,8 @@ flags! {
         "zookeeper-x509-super-user" Text, "", Works, "The certificate subject that bypasses znode ACLs, such as CN=admin,O=Example.";
         "zookeeper-skip-acl" Bool, "false", Works, "Let every ZooKeeper client bypass znode ACLs. They are still stored.";
         "zookeeper-require-auth" Text, "", Works,
-            "Schemes of which every ZooKeeper client must use one, even while authentication is off: sasl, digest, x509. None by default.";
+            "Schemes of which every ZooKeeper client must use one, even while authentication is off: sasl, digest, x509. None by \
+             default. The client port must then need credentials too, or be on loopback.";
         "zookeeper-cert-file" Text, "", Works, "Certificate of zks:// listeners. If empty, they use the client TLS flags.";
         "zookeeper-key-file" Text, "", Works, "Private key of --zookeeper-cert-file.";
         "zookeeper-trusted-ca-file" Text, "", Works, "With --zookeeper-cert-file, require client certificates from these CAs.";

@@ -94,7 +94,6 @@ pub enum Http2 {
     /// The built-in implementation.
     Own,
     /// The hyper library, which uses more CPU.
-    #[value(alias = "tonic")]
     Hyper,
 }
 
@@ -202,9 +201,9 @@ pub struct ForcedConfig {
 /// Plain HTTP beside gRPC.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HttpConfig {
-    /// The origins that CORS allows. Empty allows all.
+    /// The other origins whose pages may call the client port, or `*`.
     pub origins: BTreeSet<String>,
-    /// The accepted values of the Host header. Empty allows all.
+    /// The accepted values of the Host header, or `*`. If it is empty, only browsers are restricted.
     pub hosts: BTreeSet<String>,
     /// The JSON gateway is served.
     pub gateway: bool,

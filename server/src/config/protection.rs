@@ -34,6 +34,11 @@ impl Config {
         check_listeners(&self.tls.peer, &Vec::from_iter(&self.listen_peer), false)
     }
 
+    /// Returns whether the configuration asks for protection that only authentication provides.
+    pub(crate) fn expects_auth(&self) -> bool {
+        !self.initial_root_password.is_empty() || self.reason_to_require_auth().is_some()
+    }
+
     /// Returns why this member must not serve clients while authentication is off. Only the cluster can tell whether it is.
     pub(crate) fn reason_to_require_auth(&self) -> Option<String> {
         if let Some(origin) = &self.tokens.ignored_root_password {

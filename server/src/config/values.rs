@@ -40,12 +40,9 @@ impl Values<'_> {
         usize::try_from(number).map_err(|_| format!("--{name}[{number}] is more than this machine can address"))
     }
 
-    /// Parses a comma-separated list. Returns an empty set if it contains `*`.
+    /// Parses a comma-separated list.
     pub(super) fn words(&self, name: &str) -> BTreeSet<String> {
-        let text = self.text(name);
-        let words: BTreeSet<_> =
-            text.split(',').map(str::trim).filter(|word| !word.is_empty()).map(str::to_owned).collect();
-        if words.contains("*") { BTreeSet::new() } else { words }
+        self.text(name).split(',').map(str::trim).filter(|word| !word.is_empty()).map(str::to_owned).collect()
     }
 
     /// Parses a hexadecimal ID.

@@ -32,7 +32,7 @@ impl ZooKeeperConfig {
 }
 
 pub(super) fn check(values: &Values<'_>) -> Result<ZooKeeperConfig, String> {
-    let urls = list(values, "listen-zookeeper-urls");
+    let urls = values.words("listen-zookeeper-urls");
     let urls =
         urls.iter().map(|text| url(values, text).map_err(|reason| format!("--listen-zookeeper-urls={text}: {reason}")));
     let urls = urls.collect::<Result<BTreeSet<_>, _>>()?;
@@ -51,7 +51,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<ZooKeeperConfig, String> {
         allow_anonymous: values.boolean("zookeeper-allow-anonymous"),
         certificate_role: Some(values.text("zookeeper-certificate-role")).filter(|role| !role.is_empty()),
         super_digest: super_digest(values)?,
-        sasl_super_users: list(values, "zookeeper-sasl-super-users"),
+        sasl_super_users: values.words("zookeeper-sasl-super-users"),
         x509_super_user: Some(values.text("zookeeper-x509-super-user")).filter(|subject| !subject.is_empty()),
         skip_acl: values.boolean("zookeeper-skip-acl"),
         required_schemes: required_schemes(values, tls_port.is_some())?,
@@ -71,10 +71,6 @@ pub(super) fn check(values: &Values<'_>) -> Result<ZooKeeperConfig, String> {
         users_file: Some(values.text("zookeeper-sasl-users-file")).filter(|path| !path.is_empty()).map(PathBuf::from),
         reap_interval: Duration::from_millis(milliseconds(values, "zookeeper-reap-interval")?.into()),
     })
-}
-
-fn list(values: &Values<'_>, name: &str) -> BTreeSet<String> {
-    values.text(name).split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
 fn url(values: &Values<'_>, text: &str) -> Result<Url, &'static str> {
@@ -131,7 +127,7 @@ fn super_digest(values: &Values<'_>) -> Result<Option<String>, String> {
 
 /// Splits the enabled four-letter words, ZooKeeper's admin commands, into the supported and the unknown ones.
 fn commands(values: &Values<'_>) -> (BTreeSet<String>, BTreeSet<String>) {
-    let words = list(values, "zookeeper-commands");
+    let words = values.words("zookeeper-commands");
     if words.contains("*") {
         return (COMMANDS.map(str::to_owned).into(), BTreeSet::new());
     }
@@ -139,7 +135,7 @@ fn commands(values: &Values<'_>) -> (BTreeSet<String>, BTreeSet<String>) {
 }
 
 fn required_schemes(values: &Values<'_>, has_tls: bool) -> Result<BTreeSet<String>, String> {
-    let schemes = list(values, "zookeeper-require-auth");
+    let schemes = values.words("zookeeper-require-auth");
     if !schemes.is_empty() && values.boolean("zookeeper-allow-anonymous") {
         return Err("--zookeeper-require-auth cannot be combined with --zookeeper-allow-anonymous".to_owned());
     }

@@ -20,18 +20,17 @@ use conclave_node::handle::Handle;
 use conclave_state::{error::Code, members, memory::Budget};
 use http::{HeaderValue, Method, Response, StatusCode, header, request::Parts};
 
-use self::guard::Hosts;
 use crate::{
     config::{Config, ConsoleMode},
     gateway::{Gateway, Routes, reject},
-    http::{not_allowed, plain, reply},
+    http::{Access, not_allowed, plain, reply},
     transport::{Body, Incoming},
 };
 
 /// The console's settings, shared by all runtimes.
 pub struct ConsoleSettings {
     read_only: bool,
-    hosts: Hosts,
+    access: Access,
     routes: Arc<Routes>,
 }
 
@@ -46,7 +45,7 @@ impl ConsoleSettings {
         };
         Some(Self {
             read_only,
-            hosts: Hosts::new(config),
+            access: Access::new(config),
             routes: Arc::new(Routes::of(&[methods::READS, writes].concat())),
         })
     }
@@ -91,8 +90,8 @@ impl Console {
 
     pub async fn serve(&self, parts: &Parts, body: Incoming) -> Response<Body> {
         let path = parts.uri.path();
-        let mut response = if let Err(reason) = self.settings.hosts.check(parts) {
-            plain(StatusCode::MISDIRECTED_REQUEST, reason).map(Body::full)
+        let mut response = if let Some(refusal) = self.settings.access.refuse_console_host(parts) {
+            refusal.map(Body::full)
         } else if let Some(name) = path.strip_prefix("/ui/api/") {
             self.call(name, parts, body).await
         } else if !matches!(parts.method, Method::GET | Method::HEAD) {

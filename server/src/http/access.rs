@@ -1,77 +1,110 @@
-//! Enforces the allowed CORS origins and host names.
+//! Applies `--cors` and `--host-whitelist` to the rule of [`conclave_net::sites`].
 //!
-//! The host list prevents DNS rebinding (CVE-2018-5702), in which another site points its own name at this address.
-//! Both lists are etcd's, and allow everything by default.
+//! | Port | Pages of the origins in `--cors` | Programs under a name that `--host-whitelist` lacks |
+//! |---|---|---|
+//! | Client | Served | Refused |
+//! | Consul | Refused | Refused |
+//! | Metrics and peer | Refused | Served |
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use conclave_net::tls;
+use conclave_net::{
+    sites::{self, ANY, Refusal, SitePolicy},
+    url::Endpoint,
+};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header, request::Parts};
 
 use super::{plain, reply};
+use crate::config::Config;
 
-/// An empty list allows everything.
+/// Each `refuse_*` method returns the response to a request that it does not allow.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    pub origins: BTreeSet<String>,
-    pub hosts: BTreeSet<String>,
+    client_port: SitePolicy,
+    other_ports: SitePolicy,
+    /// This has no [`ANY`], so that no flag exposes the console to DNS rebinding.
+    console: SitePolicy,
+    /// The only host names for requests without TLS. If it is empty, programs may use any.
+    whitelist: BTreeSet<String>,
 }
 
 impl Access {
-    /// Runs `response` only if the request is allowed, and adds the CORS headers.
+    #[must_use]
+    pub fn new(config: &Config) -> Self {
+        let listed = &config.http.hosts;
+        let advertised = config.advertise_client.iter().chain(&config.advertise_peer).map(Endpoint::server_name);
+        let other_ports = SitePolicy { origins: BTreeSet::new(), hosts: advertised.chain(listed.clone()).collect() };
+        let mut console = other_ports.clone();
+        console.hosts.remove(ANY);
+
+        Self {
+            client_port: SitePolicy { origins: config.http.origins.clone(), ..other_ports.clone() },
+            other_ports,
+            console,
+            whitelist: listed.iter().filter(|_| !listed.contains(ANY)).map(|name| name.to_ascii_lowercase()).collect(),
+        }
+    }
+
+    /// Runs `response` only if the client port allows the request, and adds the CORS headers.
     pub async fn serve_if_allowed<T: From<Bytes>>(
         &self,
         parts: &Parts,
         response: impl Future<Output = Response<T>>,
     ) -> Response<T> {
-        if let Some(rejected) = self.reject_host(parts) {
-            return rejected.map(T::from);
+        if let Some(refusal) = self.refuse_unlisted_host(parts).or_else(|| self.refuse_page_on_client_port(parts)) {
+            return refusal.map(T::from);
         }
-        let mut response = match self.intercept_cors(parts) {
-            Some(instead) => instead.map(T::from),
-            None => response.await,
+
+        let is_preflight = parts.method == Method::OPTIONS;
+        let mut response = if is_preflight {
+            reply(StatusCode::OK, "text/plain; charset=utf-8", "").map(T::from)
+        } else {
+            response.await
         };
-        self.add_cors_headers(parts.headers.get(header::ORIGIN), response.headers_mut());
+        self.add_cors_headers(parts, response.headers_mut());
         response
     }
 
-    /// Returns the response for a request whose host name is not allowed.
     #[must_use]
-    pub fn reject_host(&self, parts: &Parts) -> Option<Response<Bytes>> {
-        let host = authority(parts);
-        let host = without_port(&host);
-        // With TLS, the certificate already restricts the host names. Every TLS request has this extension.
-        let plain_text = parts.extensions.get::<tls::PresentedCertificate>().is_none();
-        if plain_text && !self.hosts.is_empty() && !self.hosts.contains(host) {
-            tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
-            return Some(plain(StatusCode::MISDIRECTED_REQUEST, unknown_host(host)));
+    pub fn refuse_page_on_client_port(&self, parts: &Parts) -> Option<Response<Bytes>> {
+        self.client_port.check(parts).err().map(explain)
+    }
+
+    /// For the ports to which `--cors` does not apply.
+    #[must_use]
+    pub fn refuse_page(&self, parts: &Parts) -> Option<Response<Bytes>> {
+        self.other_ports.check(parts).err().map(explain)
+    }
+
+    /// Only browsers use the console, so it takes every request for a browser's.
+    #[must_use]
+    pub fn refuse_console_host(&self, parts: &Parts) -> Option<Response<Bytes>> {
+        self.refuse_unlisted_host(parts).or_else(|| self.console.check_host(parts).err().map(explain))
+    }
+
+    #[must_use]
+    pub fn refuse_unlisted_host(&self, parts: &Parts) -> Option<Response<Bytes>> {
+        if self.whitelist.is_empty() || sites::uses_tls(parts) {
+            return None;
         }
-        None
-    }
-
-    /// Returns the response for a rejected origin or a preflight request.
-    fn intercept_cors(&self, Parts { method, headers, .. }: &Parts) -> Option<Response<Bytes>> {
-        // Browsers only restrict reading the response. The server must block cross-origin side effects and WebSockets
-        // (CVE-2018-1098).
-        let has_side_effects = method == Method::POST || headers.contains_key(header::SEC_WEBSOCKET_KEY);
-        let origin = headers.get(header::ORIGIN);
-        if has_side_effects && origin.is_some_and(|origin| !self.origins.is_empty() && !self.lists_origin(origin)) {
-            return Some(plain(StatusCode::FORBIDDEN, "This origin is not allowed by --cors.\n"));
+        let host = sites::host(parts);
+        if self.whitelist.contains(&host) {
+            return None;
         }
-        // A CORS preflight request.
-        (method == Method::OPTIONS).then(|| reply(StatusCode::OK, "text/plain; charset=utf-8", ""))
+
+        tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
+        let text = format!(
+            "\nThe Host header {host:?} is not in --host-whitelist, which protects against DNS rebinding (CVE-2018-5702).\n\n\
+             Add it with --host-whitelist={host}, or use TLS.\n\n"
+        );
+        Some(plain(StatusCode::MISDIRECTED_REQUEST, text))
     }
 
-    fn lists_origin(&self, origin: &HeaderValue) -> bool {
-        origin.to_str().is_ok_and(|origin| self.origins.contains(origin))
-    }
-
-    /// Adds the CORS headers if the origin is allowed.
-    fn add_cors_headers(&self, origin: Option<&HeaderValue>, response: &mut HeaderMap) {
-        let origin = match origin {
-            _ if self.origins.is_empty() => HeaderValue::from_static("*"),
-            Some(origin) if self.lists_origin(origin) => origin.clone(),
+    fn add_cors_headers(&self, request: &Parts, response: &mut HeaderMap) {
+        let origin = match request.headers.get(header::ORIGIN) {
+            _ if self.client_port.origins.contains(ANY) => HeaderValue::from_static(ANY),
+            Some(origin) if self.client_port.lists_origin(request) => origin.clone(),
             _ => return,
         };
         response.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
@@ -82,44 +115,11 @@ impl Access {
     }
 }
 
-/// Returns the host and port that a request names.
-pub(crate) fn authority(parts: &Parts) -> String {
-    let host = parts.headers.get(header::HOST).map(|host| String::from_utf8_lossy(host.as_bytes()).into_owned());
-    host.or_else(|| parts.uri.authority().map(ToString::to_string)).unwrap_or_default()
-}
-
-/// Strips the port, if there is one, as Go's `SplitHostPort` does.
-pub(crate) fn without_port(host: &str) -> &str {
-    match host.rsplit_once(':') {
-        Some((name, _)) if name.starts_with('[') && name.ends_with(']') => &name[1..name.len() - 1],
-        Some((name, _)) if !name.contains(':') => name,
-        _ => host,
-    }
-}
-
-fn unknown_host(host: &str) -> String {
-    format!(
-        "\nThe Host header {host:?} is not in --host-whitelist, which protects against DNS rebinding (CVE-2018-5702).\n\n\
-         Add it with --host-whitelist={host}, or use TLS.\n\n"
-    )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ports_are_stripped_from_hosts() {
-        for (host, name) in [
-            ("a:1", "a"),
-            ("a", "a"),
-            ("[::1]:2", "::1"),
-            ("::1", "::1"),
-            ("a:::", "a:::"),
-            ("", ""),
-            ("1.2.3.4:5", "1.2.3.4"),
-        ] {
-            assert_eq!(without_port(host), name, "{host}");
-        }
-    }
+/// Adds the flag that would allow the request.
+fn explain(refusal: Refusal) -> Response<Bytes> {
+    let remedy = match refusal {
+        Refusal::OtherOrigin => "The client port serves the origins that --cors lists.",
+        Refusal::UnknownHost(_) => "You can also add the name to --host-whitelist, or use TLS.",
+    };
+    plain(refusal.status(), format!("{refusal}\n{remedy}\n"))
 }

@@ -41,6 +41,7 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     sessions(&mut text, handle);
     health(&mut text, &shared.health);
     certificates(&mut text, &shared.certificates);
+    missing_auth(&mut text, handle, shared);
     shared.issuers.write_metrics(&mut text);
     text.collect(&CallCollector(shared));
     handle.stats().applied.write(&mut text, shared.calls.iter().map(|calls| calls.reads.get()).sum());
@@ -76,6 +77,7 @@ pub(super) fn render_summary(handle: &Handle, shared: &Shared) -> String {
     store(&mut text, handle, shared);
     watchers(&mut text, handle);
     certificates(&mut text, &shared.certificates);
+    missing_auth(&mut text, handle, shared);
     shared.issuers.write_metrics(&mut text);
     call_metrics::durations(&mut text, shared);
     contents(&mut text, handle);
@@ -138,6 +140,12 @@ fn member(text: &mut Text, handle: &Handle) {
         let kind = alarm.kind.name().map_or_else(|| alarm.kind.0.to_string(), str::to_owned);
         text.sample(&[("server_id", &format!("{:x}", alarm.member.0)), ("alarm_type", &kind)], 1);
     }
+}
+
+fn missing_auth(text: &mut Text, handle: &Handle, shared: &Shared) {
+    let is_missing = shared.expects_auth && !handle.read_view().is_auth_enabled;
+    let help = "1 if authentication is off although this member has a root password or requires ZooKeeper logins.";
+    text.single("conclave_auth_missing", Kind::Gauge, help, u64::from(is_missing));
 }
 
 fn integrity(text: &mut Text, handle: &Handle) {

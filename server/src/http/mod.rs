@@ -51,7 +51,6 @@ use conclave_state::{error::Error, mvcc, version};
 use conclave_storage::types::Revision;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 
-pub(crate) use self::access::{authority, without_port};
 pub use self::{
     access::Access, call_metrics::MethodLabels, member_status::StatusProbe, second_opinion::PeerProber,
     starting::Starting,
@@ -72,12 +71,14 @@ pub struct Shared {
     pub quota_bytes: i64,
     /// Each gate's name, its stage of maturity, and whether it is enabled.
     pub feature_gates: Vec<(&'static str, &'static str, bool)>,
-    /// The origin and host checks for client ports.
+    /// The origin and host checks.
     pub access: Access,
     /// Whether `/debug/pprof/` is enabled.
     pub profiles: bool,
     /// Whether the peer port serves `/members/status`.
     pub shares_status: bool,
+    /// The configuration asks for protection that only authentication provides.
+    pub expects_auth: bool,
     /// Keeps the pages that are meant for members from other callers.
     pub peer_guard: Arc<Guard>,
     pub lock_clients: Arc<conclave_api::LockDirectory>,
@@ -138,7 +139,7 @@ pub struct Http {
 /// Which endpoints a listener has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EndpointSet {
-    /// The client port, subject to the origin and host checks.
+    /// The client port.
     Client,
     /// A client port without HTTP endpoints, used when HTTP has its own port.
     Grpc,
@@ -166,12 +167,13 @@ impl Http {
         let response = self.respond(endpoint_set, &parts);
         if endpoint_set == EndpointSet::Client {
             self.access().serve_if_allowed(&parts, response).await
+        } else if let Some(refusal) = self.access().refuse_page(&parts) {
+            refusal
         } else {
             response.await
         }
     }
 
-    /// Returns the origin and host checks for all HTTP on the client port.
     #[must_use]
     pub fn access(&self) -> &Access {
         &self.shared.access

@@ -147,12 +147,19 @@ impl Wire {
         settings: &Settings,
         shutdown: ShutdownSignal,
     ) -> Ended {
-        let (mut stream, _) = self.accept(settings.header_timeout, Version::HTTP_11).await?;
+        let (mut stream, presented) = self.accept(settings.header_timeout, Version::HTTP_11).await?;
         let (first, is_http2) = tokio::time::timeout(settings.header_timeout, first_bytes(&mut stream)).await??;
         if is_http2 {
             return Ok(tokio::time::timeout(settings.header_timeout, refuse_http2(stream, reason)).await??);
         }
-        http1::serve(Prefixed { prefix: first, stream }, handler, settings, shutdown).await
+
+        let handler_with_extension = |mut request: Request<Incoming>| {
+            if let Some(presented) = &presented {
+                request.extensions_mut().insert(presented.clone());
+            }
+            handler(request)
+        };
+        http1::serve(Prefixed { prefix: first, stream }, &handler_with_extension, settings, shutdown).await
     }
 
     /// Completes the TLS handshake, if there is one. Every TLS connection gets a `PresentedCertificate`, which is empty

@@ -224,13 +224,13 @@ impl Threads<'_> {
         options: conclave_consul::Options,
     ) -> Result<(), String> {
         let Some(metrics) = self.services.http().front_ends.consul.clone() else { return Ok(()) };
-        let hosts = self.services.http().access.clone();
+        let access = self.services.http().access.clone();
         let settings = Settings { accepts_raw_targets: true, ..self.settings };
         self.serve_http("consul", settings, sockets, move |gate| {
             let consul = Rc::new(conclave_consul::Frontend::new(gate, options, metrics));
             move |request: Request<Incoming>| {
                 let (mut parts, mut body) = request.into_parts();
-                if let Some(rejection) = hosts.reject_host(&parts) {
+                if let Some(rejection) = access.refuse_unlisted_host(&parts).or_else(|| access.refuse_page(&parts)) {
                     return std::future::ready(rejection.map(Body::full)).left_future();
                 }
                 let consul = Rc::clone(&consul);

@@ -18,7 +18,7 @@ fn put(bytes: usize) -> pb::PutRequest {
 
 #[tokio::test]
 async fn small_and_large_messages_arrive_intact_and_in_order() -> Result<()> {
-    for flag in ["--http2=own", "--http2=tonic"] {
+    for flag in ["--http2=own", "--http2=hyper"] {
         let server = Server::start(Kind::Conclave, &Options { flags: vec![flag.into()], ..Options::default() })?;
         let mut client = Client::connect(&server.url()).await?;
         let create = pb::WatchCreateRequest { key: "key".into(), watch_id: 7, ..Default::default() };

@@ -5,6 +5,7 @@
 //! - Each rule is a pure function of the cluster report, and ignores missing data.
 //! - A remedy works in the state that it is shown for. `tests/tests/cluster/advice` runs each of its commands.
 
+mod auth;
 mod cluster;
 mod data;
 mod issuers;
@@ -38,6 +39,7 @@ const RULES: &[Rule] = &[
     data::large,
     data::hot,
     data::users,
+    auth::missing,
 ];
 
 /// Returns all findings, most severe first.

@@ -17,8 +17,9 @@ use tokio::{
 
 use super::{notify, tls_setup::TlsSetup};
 use crate::{
+    config::Config,
     gateway,
-    http::Starting,
+    http::{Access, Starting},
     listener::ListenSocket,
     server::{
         Bound,
@@ -51,7 +52,7 @@ pub(crate) struct Probes {
 
 impl Probes {
     /// Without `tls`, only the ports that need no certificate are served.
-    pub(crate) fn start(bound: &Bound, tls: Option<&TlsSetup>, settings: Settings) -> Result<Self, String> {
+    pub(crate) fn start(bound: &Bound, tls: Option<&TlsSetup>, config: &Config) -> Result<Self, String> {
         notify::extend_start_timeout();
         let client_tls = tls.and_then(|tls| tls.client.clone());
         let metrics_tls = tls.and_then(|tls| tls.metrics.clone());
@@ -61,6 +62,8 @@ impl Probes {
             (PortRole::Metrics, share(&bound.metrics, &metrics_tls)?),
         ];
 
+        let settings = crate::server::settings(config);
+        let access = Arc::new(Access::new(config));
         let (state, states) = watch::channel(Starting::Phase("opening the data directory"));
         let (stop, stop_request) = oneshot::channel();
         let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(thread_failed)?;
@@ -69,7 +72,14 @@ impl Probes {
             let (stopping, stopped) = watch::channel(false);
             for (role, listeners) in ports {
                 for listener in listeners {
-                    tasks.spawn_local(serve(role, listener, settings, states.clone(), stopped.clone()));
+                    tasks.spawn_local(serve(
+                        role,
+                        listener,
+                        settings,
+                        Arc::clone(&access),
+                        states.clone(),
+                        stopped.clone(),
+                    ));
                 }
             }
 
@@ -117,6 +127,7 @@ async fn serve(
     role: PortRole,
     listener: Port,
     settings: Settings,
+    access: Arc<Access>,
     mut state: watch::Receiver<Starting>,
     mut stopped: watch::Receiver<bool>,
 ) {
@@ -135,14 +146,29 @@ async fn serve(
     };
     let handler = move || {
         let state = state.clone();
-        move |request: http::Request<Incoming>| std::future::ready(respond(role, &state.borrow(), &request))
+        let access = Arc::clone(&access);
+        move |request: http::Request<Incoming>| std::future::ready(respond(role, &access, &state.borrow(), request))
     };
     serve_on_this_thread(listener, settings, non_client_limits(), owner, stopped, handler).await;
 }
 
-fn respond(role: PortRole, state: &Starting, request: &http::Request<Incoming>) -> http::Response<Body> {
-    if role != PortRole::Metrics && gateway::is_path(request.uri().path()) {
+fn respond(
+    role: PortRole,
+    access: &Access,
+    state: &Starting,
+    request: http::Request<Incoming>,
+) -> http::Response<Body> {
+    let (parts, _) = request.into_parts();
+    let refusal = match role {
+        PortRole::Client => access.refuse_page_on_client_port(&parts),
+        PortRole::Metrics => access.refuse_page(&parts),
+    };
+    if let Some(refusal) = refusal {
+        return refusal.map(Body::full);
+    }
+
+    if role != PortRole::Metrics && gateway::is_path(parts.uri.path()) {
         return gateway::unavailable(&state.reason());
     }
-    state.call(request).map(Body::full)
+    state.call(&http::Request::from_parts(parts, ())).map(Body::full)
 }

@@ -1,1 +1,4 @@
-//! HTTP clients, logs and the protection that flags ask for.
+//! HTTP clients, and the protection that flags ask for.
+
+mod pages;
+mod requested;
