@@ -324,9 +324,11 @@ fn responder(proxy: &Rc<Proxy>, role: PortRole) -> impl Fn(Request<Incoming>) ->
     let proxy = Rc::clone(proxy);
     let highest_seen_revision = HighestRevision::default();
     move |request| {
+        let is_call = role == PortRole::Client && for_grpc(&request);
         let (parts, body) = request.into_parts();
-        // A page cannot send gRPC's content type, but a gRPC-Web proxy may forward a page's headers with it.
-        if !conclave_api::is_grpc(&parts.headers)
+        // A gRPC-Web proxy may forward a page's headers with a call. A page itself can send gRPC's content type only to
+        // its own origin, as after DNS rebinding, and never uses HTTP/2 without TLS.
+        if !(is_call && conclave_api::is_grpc(&parts.headers))
             && let Err(refusal) = SitePolicy::default().check(&parts)
         {
             return Box::pin(std::future::ready(refusal.response().map(Body::full)));
@@ -334,7 +336,7 @@ fn responder(proxy: &Rc<Proxy>, role: PortRole) -> impl Fn(Request<Incoming>) ->
         let request = Request::from_parts(parts, body);
 
         let proxy = Rc::clone(&proxy);
-        if role == PortRole::Client && for_grpc(&request) {
+        if is_call {
             return Box::pin(proxy.call(request, highest_seen_revision.clone()));
         }
         Box::pin(async move { proxy.page(request.method(), request.uri().path()).await })

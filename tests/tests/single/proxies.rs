@@ -2,7 +2,10 @@
 
 mod failover;
 
-use std::{net::SocketAddr, process::Command};
+use std::{
+    net::{SocketAddr, TcpStream},
+    process::Command,
+};
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
@@ -10,7 +13,7 @@ use conclave_tests::{
     cluster::{Cluster, eventually},
     drop_in::{Program, Started},
     etcdctl::Bare,
-    http1::get,
+    http1::{Connection, get},
     names::Names,
     pki::CertOptions,
     process::{Kind, Options, Server, free_ports, peers, run_to_end},
@@ -46,6 +49,18 @@ fn run(program: Program, mut line: Command, command: &str, flags: &[&str]) -> Re
     let mut process = Started::new(line)?;
     process.until(if command == "gateway" { READY_GATEWAY } else { READY_PROXY })?;
     Ok(ProxyProcess { process, address, _program: program })
+}
+
+#[test]
+fn a_rebound_page_cannot_pose_as_a_grpc_client() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let proxy = start(Kind::Conclave, "grpc-proxy", &server.client.to_string(), &[])?;
+    for (host, status) in [("localhost", 200), ("site.example", 421)] {
+        let headers = [("Host", host), ("User-Agent", "Mozilla/5.0"), ("Content-Type", "application/grpc")];
+        let response = Connection::new(TcpStream::connect(proxy.address)?).call("GET", "/metrics", &headers, "")?;
+        ensure!(response.status == status, "{host}: {}", response.status);
+    }
+    Ok(())
 }
 
 #[tokio::test]
