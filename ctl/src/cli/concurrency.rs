@@ -66,7 +66,7 @@ Examples:
   conclavectl locks                            all locks, each with its first holder
   conclavectl locks deploy                     the first 50 holders and waiters of one lock
 
-Host, process, user and time are known for connected Conclave clients of version 0.2.0 or later. Others show only their lease.")]
+Host, process, user and time are known for connected Conclave clients. Others show only their lease.")]
 pub(crate) struct Locks {
     /// The lock or election whose queue to show
     pub(crate) name: Option<OsString>,

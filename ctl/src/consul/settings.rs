@@ -13,7 +13,7 @@ use super::{definitions::normalized_name, hcl::as_list, interfaces::evaluate_tem
 use crate::print::warn;
 
 const DEFAULT_HTTP_PORT: u16 = 8500;
-pub(super) const DEFAULT_DNS_PORT: u16 = 8600;
+const DEFAULT_DNS_PORT: u16 = 8600;
 
 /// An empty text means that no file has the setting.
 #[derive(Debug, Default)]

@@ -268,8 +268,8 @@ impl Api {
         self.origins.iter().map(|origin| host(origin).unwrap_or_default()).collect()
     }
 
-    /// Asks a member for its DNS port, which is 0 if it has none. Returns `None` if it is too old to tell.
-    pub(super) async fn dns_port(&self, member: usize) -> Result<Option<u16>, ApiError> {
+    /// Asks a member for its DNS port, which is 0 if it has none.
+    pub(super) async fn dns_port(&self, member: usize) -> Result<u16, ApiError> {
         let path = "status/leader".to_owned();
         let request =
             Request { method: Method::GET, path, token: None, password_file: None, node: None, body: Bytes::new() };
@@ -282,7 +282,7 @@ impl Api {
                 body,
             });
         }
-        Ok(response.headers().get(DNS_PORT_HEADER).and_then(|port| port.to_str().ok()?.parse().ok()))
+        Ok(response.headers().get(DNS_PORT_HEADER).and_then(|port| port.to_str().ok()?.parse().ok()).unwrap_or(0))
     }
 
     /// Moves all requests to the next member, unless they have left this one already.

@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use crate::{
-    consul::{interfaces, machine::Link, settings::DEFAULT_DNS_PORT},
+    consul::{interfaces, machine::Link},
     print::warn,
 };
 
@@ -49,10 +49,8 @@ impl Upstreams {
 
         let found = join_all(hosts.iter().map(|host| resolve(host, 0))).await;
         let has_local_member = found.iter().flatten().flatten().any(is_local);
-        // Older members do not announce their port. On their machines, a guess could lead from agent to agent in a loop.
-        let assumed_port = if has_local_member { 0 } else { DEFAULT_DNS_PORT };
         for (index, host) in hosts.into_iter().enumerate() {
-            spawn_local(Rc::clone(&upstreams).follow_member(index, host, assumed_port));
+            spawn_local(Rc::clone(&upstreams).follow_member(index, host));
         }
         if has_local_member {
             upstreams.local_member_answered.notified().await;
@@ -70,14 +68,14 @@ impl Upstreams {
         }
     }
 
-    async fn follow_member(self: Rc<Self>, index: usize, host: String, assumed_port: u16) {
+    async fn follow_member(self: Rc<Self>, index: usize, host: String) {
         loop {
             let (Ok(announced), Ok(mut addresses)) = (self.link.api.dns_port(index).await, resolve(&host, 0).await)
             else {
                 sleep(MIN_REFRESH_INTERVAL).await;
                 continue;
             };
-            match announced.unwrap_or(assumed_port) {
+            match announced {
                 0 => addresses.clear(),
                 port => addresses.iter_mut().for_each(|address| address.set_port(port)),
             }
