@@ -74,10 +74,10 @@ const ON_ANY_DATA: &[Scenario] = scenarios! {
     members::lost_leader, Always: "A member that has not heard";
     members::emptied_members, Always: "A member whose data directory was emptied";
     members::needless_recovery, WithQuorum: "Forced recovery is refused";
-    members::rolling_upgrade, Upgraded: "A rolling upgrade loses", "The previous release's data", "Its commands, flags";
+    members::rolling_upgrade, Upgraded: "A rolling upgrade loses", "Every release's data", "The previous release's";
     disks::full_disks, WithQuorum: "A minority of full disks";
     disks::failing_disk, WithQuorum: "A failed write or sync";
-    backups::restore, Always: "A restored cluster has";
+    backups::restore, Always: "A restored cluster has", "Tokens also rise";
     backups::interruptions, Always: "An interrupted restore or recovery", "An upload that is interrupted";
     backups::increments, Always: "A restore without a name", "Pruning never lowers";
     backups::damaged_backup, Always: "If newer data is stored but unusable";
