@@ -38,8 +38,8 @@ pub(super) struct ProvidedValues {
     pub(super) from_file: bool,
     /// The command line has `--discovery`, which is an error only at the first start.
     pub(super) v2_discovery: bool,
-    /// The flag or variable that gives a root password beside a configuration file.
-    pub(super) ignored_root_password: Option<String>,
+    /// The flag or variable that would require logins, but is given beside a configuration file.
+    pub(super) ignored_login_setting: Option<protection::IgnoredSetting>,
 }
 
 /// A message to log once logging is initialized.

@@ -7,6 +7,16 @@ use super::{Config, ConsoleMode, parse::ProvidedValues};
 /// The flags that make a port ask for certificates.
 const CERT_AUTH_FLAGS: [&str; 2] = ["client-cert-auth", "peer-client-cert-auth"];
 const ROOT_PASSWORD_FLAG: &str = "initial-root-password";
+/// The flags that keep strangers out of a cluster whose authentication is off.
+const LOGIN_FLAGS: [&str; 3] = [ROOT_PASSWORD_FLAG, "pre-auth-users", "zookeeper-require-auth"];
+
+/// A flag or variable that has no effect beside a configuration file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct IgnoredSetting {
+    origin: String,
+    /// The file's key for the same setting.
+    key: String,
+}
 
 /// Checks a setting that the member ignores, because it is outside the configuration file. `origin` names its flag or
 /// variable.
@@ -15,8 +25,8 @@ pub(super) fn check_ignored(file: &mut ProvidedValues, flag: &str, text: &str, o
     if CERT_AUTH_FLAGS.contains(&flag) && is_on(text) && !file.get(flag).is_some_and(is_on) {
         return Err(format!("{origin} is ignored beside a configuration file: move it into the file, or remove it"));
     }
-    if flag == ROOT_PASSWORD_FLAG && !text.is_empty() {
-        file.ignored_root_password = Some(origin.to_owned());
+    if LOGIN_FLAGS.contains(&flag) && !text.is_empty() && file.get(flag).is_none_or(str::is_empty) {
+        file.ignored_login_setting = Some(IgnoredSetting { origin: origin.to_owned(), key: flag.to_owned() });
     }
     Ok(())
 }
@@ -41,10 +51,10 @@ impl Config {
 
     /// Returns why this member must not serve clients while authentication is off. Only the cluster can tell whether it is.
     pub(crate) fn reason_to_require_auth(&self) -> Option<String> {
-        if let Some(origin) = &self.tokens.ignored_root_password {
+        if let Some(IgnoredSetting { origin, key }) = &self.tokens.ignored_login_setting {
             return Some(format!(
-                "{origin} is ignored beside a configuration file, and authentication is off: move the password into the \
-                 file as {ROOT_PASSWORD_FLAG}, or remove it"
+                "{origin} is ignored beside a configuration file, and authentication is off: move it into the file as \
+                 {key}, or remove it"
             ));
         }
 
@@ -161,6 +171,21 @@ mod tests {
         assert!(parse_file("", "", &variable("secret"))?.reason_to_require_auth().is_some());
         assert!(parse_file("", "--initial-root-password=secret", &[])?.reason_to_require_auth().is_some());
         assert_eq!(parse_file("", "", &variable(""))?.reason_to_require_auth(), None);
+        Ok(())
+    }
+
+    #[test]
+    fn other_login_settings_beside_a_file_require_authentication_unless_it_repeats_them() -> Result<(), String> {
+        for (variable, key) in [
+            (("CONCLAVE_PRE_AUTH_USERS", "root"), "pre-auth-users"),
+            (("CONCLAVE_ZOOKEEPER_REQUIRE_AUTH", "sasl"), "zookeeper-require-auth"),
+        ] {
+            let reason = parse_file("", "", &[variable])?.reason_to_require_auth();
+            assert!(reason.is_some_and(|reason| reason.contains(variable.0) && reason.contains(key)), "{key}");
+        }
+
+        let repeated = parse_file("initial-root-password: secret", "--initial-root-password=secret", &[])?;
+        assert_eq!(repeated.reason_to_require_auth(), None);
         Ok(())
     }
 

@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use conclave_api::JwtConfig;
 use conclave_net::value;
 
-use super::{DeferredLog, oidc, values::Values};
+use super::{DeferredLog, oidc, protection::IgnoredSetting, values::Values};
 use crate::oidc::Source;
 
 /// etcd's `auth.DefaultTTL`.
@@ -18,8 +18,8 @@ pub struct TokensConfig {
     pub issuers: Vec<Source>,
     /// The member list and the status need no token.
     pub allow_anonymous_status: bool,
-    /// The flag or variable that gives a root password beside a configuration file, where it has no effect.
-    pub ignored_root_password: Option<String>,
+    /// The flag or variable that would require logins, but is given beside a configuration file.
+    pub(super) ignored_login_setting: Option<IgnoredSetting>,
 }
 
 pub(super) fn check(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<TokensConfig, String> {
@@ -27,7 +27,7 @@ pub(super) fn check(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Res
         jwt: parse(&values.text("auth-token"), messages)?,
         issuers: oidc::check(values)?,
         allow_anonymous_status: values.boolean("allow-anonymous-status"),
-        ignored_root_password: values.provided.ignored_root_password.clone(),
+        ignored_login_setting: values.provided.ignored_login_setting.clone(),
     })
 }
 
