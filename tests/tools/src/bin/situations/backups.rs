@@ -4,7 +4,7 @@ use std::{fs, os::unix::process::ExitStatusExt, path::PathBuf, process::Command}
 
 use anyhow::{Context, Result, ensure};
 use conclave_client::Keys;
-use conclave_sim::situation::Condition;
+use conclave_sim::situation::{Condition, Origin};
 use conclave_tests::{
     cluster::Cluster,
     drop_in::Started,
@@ -13,13 +13,16 @@ use conclave_tests::{
 
 use crate::members::{disturb_writes, mount, unmount, voter_under_test};
 
+/// A member that is stuck can save only its own, possibly stale state.
+fn consistency(cluster: &Cluster) -> &'static str {
+    let is_stuck = matches!(cluster.situation().condition, Condition::NoQuorum | Condition::ApplyBehind);
+    if is_stuck { "--consistency=s" } else { "--consistency=l" }
+}
+
 /// Returns the command that backs up a disturbed cluster into a directory, which it creates.
 fn backup(cluster: &Cluster, location: &str) -> Result<Command> {
     fs::create_dir_all(cluster.dir().join(location))?;
-    let is_stuck = matches!(cluster.situation().condition, Condition::NoQuorum | Condition::ApplyBehind);
-    let consistency = if is_stuck { "s" } else { "l" };
-    cluster
-        .conclavectl(cluster.subject(), &format!("backup create --to={location} --verify --consistency={consistency}"))
+    cluster.conclavectl(cluster.subject(), &format!("backup create --to={location} --verify {}", consistency(cluster)))
 }
 
 /// Takes a backup and returns the path of its snapshot.
@@ -63,9 +66,12 @@ async fn interrupt(cluster: &Cluster, command: &Command, sync: usize) -> Result<
 pub(crate) async fn restore(cluster: &mut Cluster) -> Result<()> {
     disturb_writes(cluster).await?;
     take_backup(cluster, "restore").await?;
-    succeed(cluster.conclavectl(cluster.subject(), "snapshot save saved")?).await?;
+    succeed(cluster.conclavectl(cluster.subject(), &format!("snapshot save saved {}", consistency(cluster)))?).await?;
 
     let old = cluster.status(cluster.subject()).await?.header.context("missing header")?;
+    // An upgraded cluster is not finalized, so each restore of its data adds the same number to the revision.
+    let has_rising_revisions = cluster.situation().origin != Origin::Upgraded;
+    let mut last_revision = old.revision;
     for line in ["backup restore --from=restore", "snapshot restore saved"] {
         let mut target = cluster.plan_restore_target()?;
         restore_into(cluster, &mut target, line).await?;
@@ -73,6 +79,10 @@ pub(crate) async fn restore(cluster: &mut Cluster) -> Result<()> {
         let new = status.header.context("missing header")?;
         ensure!(new.cluster_id != old.cluster_id && new.member_id != old.member_id, "{line} kept an ID");
         ensure!(status.errors.is_empty() && target.table(0).await?.len() == 1, "{line} kept an alarm or a member");
+        ensure!(new.revision > last_revision, "{line} repeats the revisions up to {last_revision}");
+        if has_rising_revisions {
+            last_revision = new.revision;
+        }
     }
     Ok(())
 }
