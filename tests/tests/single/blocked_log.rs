@@ -14,7 +14,7 @@ use conclave_tests::{
     client::TIMEOUT,
     cluster::eventually,
     http1::post,
-    process::{Kind, Options, Process, Server, basic_flags, ctl, free_ports},
+    process::{Kind, Options, Process, Server, basic_flags, conclavectl, ctl, free_ports},
 };
 use rustix::{
     fs::{CWD, Mode, OFlags, mkfifoat},
@@ -46,8 +46,12 @@ impl FullPipe {
 
     /// Starts `conclave` with this pipe as both of its outputs.
     fn spawn(&self, arguments: &[String]) -> Result<Process> {
+        self.spawn_command(Command::new(Kind::Conclave.program()?).args(arguments))
+    }
+
+    fn spawn_command(&self, command: &mut Command) -> Result<Process> {
         let pipe = File::options().write(true).open(self.path())?;
-        Process::spawn(Command::new(Kind::Conclave.program()?).args(arguments).stdout(pipe.try_clone()?).stderr(pipe))
+        Process::spawn(command.stdout(pipe.try_clone()?).stderr(pipe))
     }
 
     fn spawn_member(&self, (client, peer): (SocketAddr, SocketAddr), flags: &[&str]) -> Result<Process> {
@@ -158,6 +162,30 @@ async fn the_proxies_serve_and_stop_while_their_log_is_blocked() -> Result<()> {
 
         eventually("a write", async || ctl(pipe.dir.path(), &format!("--endpoints={address} put k v"))).await?;
         ensure!(proxy.stop(3 * TIMEOUT)?.success(), "{command}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn scheduled_backups_continue_while_their_log_is_blocked() -> Result<()> {
+    let member = Server::start(Kind::Conclave, &Options::default())?;
+    let pipe = FullPipe::new()?;
+    fs::create_dir(pipe.dir.path().join("backups"))?;
+    let line = format!("--endpoints={} backup run --to=backups --every=1s --status-file=status", member.client);
+    let mut command = Command::new(conclavectl()?);
+    // An unknown ETCDCTL_ variable would cause a warning before the command starts.
+    command.args(line.split(' ')).current_dir(pipe.dir.path()).env_clear();
+    let _schedule = pipe.spawn_command(&mut command)?;
+
+    // The second write can only be in a backup that follows the report of another.
+    for revision in [2, 3] {
+        ctl(pipe.dir.path(), &format!("--endpoints={} put k v", member.client))?;
+        eventually("backup of the write", async || {
+            let status = fs::read_to_string(pipe.dir.path().join("status"))?;
+            ensure!(status.contains(&format!("_revision {revision}\n")), "{status}");
+            Ok(())
+        })
+        .await?;
     }
     Ok(())
 }

@@ -27,7 +27,7 @@ use crate::{
     cli::{Schedule, SnapshotArgs},
     commands::{Invocation, serializable},
     failure::{Failure, code},
-    print::emit,
+    print::notices::{announce, notice, write_in_background},
 };
 
 /// Maximum sleep, so that a clock change or suspend is noticed.
@@ -41,7 +41,7 @@ const INCREMENT_INTERVALS: RangeInclusive<Duration> = Duration::from_secs(1)..=D
 const STATUS_FILE_MODE: u32 = 0o644;
 
 fn log(text: &str) {
-    eprintln!("{} {text}", format_time(Utc::now()));
+    notice(format_args!("{} {text}", format_time(Utc::now())));
 }
 
 /// Formats a failure on one line.
@@ -103,6 +103,8 @@ pub(super) async fn run(
     rules: Option<Rules>,
 ) -> Result<(), Failure> {
     check_flags(snapshot_args, schedule)?;
+    // A log that nobody reads must not stop the backups.
+    write_in_background()?;
     let mut stop = Stop::new()?;
     let progress = Progress::publish().await?;
 
@@ -287,7 +289,7 @@ impl Runner<'_> {
                 Ok(created) => {
                     has_succeeded = true;
                     self.record_backup(&created.manifest, created.elapsed);
-                    emit(created.text(self.location).as_bytes())?;
+                    announce(created.text(self.location).trim_end());
                     // Test the previous backup of the same chain, because restoring it also applies the increments
                     // since then. If there is none, test the new backup.
                     let previous = newest.replace(created.manifest.clone());
