@@ -46,7 +46,7 @@ impl Queue {
     ) -> io::Result<Arc<Self>> {
         let queue = Arc::new(Self::default());
         let shared = Arc::clone(&queue);
-        thread::Builder::new().name("log".to_owned()).spawn(move || {
+        thread::Builder::new().name("log-output".to_owned()).spawn(move || {
             loop {
                 let (gap, line) = shared.next();
                 if gap > 0 {
