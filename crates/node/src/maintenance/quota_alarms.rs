@@ -71,7 +71,8 @@ impl QuotaAlarms {
             let observed = self.observed.entry(alarm.member).or_default();
             observed.refused_cost = observed.refused_cost.max(recent_refusal.unwrap_or(0));
             let has_room = quota.has_room_to_resume(observed.refused_cost);
-            observed.is_for_quota |= !has_room || recent_refusal.is_some() || !self.knows_earlier_alarms;
+            let was_found_short = !has_room && quota.measured().is_some();
+            observed.is_for_quota |= was_found_short || recent_refusal.is_some() || !self.knows_earlier_alarms;
 
             let is_clearable = has_caught_up && alarm.may_clear && observed.is_for_quota && has_room;
             let since_ms = observed.clearable_since_ms.filter(|_| new_refusal.is_none()).unwrap_or(now_ms);
@@ -171,6 +172,14 @@ mod tests {
         }
         member.now_ms = HOLD_MS;
         assert!(member.clears_within(6, 0, &[OWN]));
+    }
+
+    #[test]
+    fn an_administrators_alarm_stays_if_it_precedes_the_first_measurement() {
+        let mut member = Member::started();
+        assert_eq!(member.alarms.poll(0, &member.quota, &[], true), None);
+        assert_eq!(member.alarms.poll(0, &member.quota, &[OWN], true), None);
+        assert!(!member.clears_within(60, 0, &[OWN]));
     }
 
     #[test]
