@@ -61,7 +61,7 @@ pub struct TopicOptions {
     /// fails with [`Error::TopicFull`].
     ///
     /// The default, `None`, keeps the setting of an existing topic. A new one then drops such records only if one of its
-    /// limits differs from the default.
+    /// limits is below the default.
     #[serde(default = "drops_unread", skip_serializing_if = "is_drop_unread")]
     pub drop_unread: Option<bool>,
 }
@@ -76,8 +76,12 @@ fn is_drop_unread(setting: &Option<bool>) -> bool {
 }
 
 impl TopicOptions {
-    fn has_default_limits(self) -> bool {
-        self == Self { partitions: self.partitions, drop_unread: self.drop_unread, ..Self::default() }
+    /// A user who only raises a limit wants to keep more, and has not chosen to lose records to the other limits.
+    fn has_lowered_limit(self) -> bool {
+        let default = Self::default();
+        self.keep_records < default.keep_records
+            || self.keep_bytes < default.keep_bytes
+            || self.keep_ms < default.keep_ms
     }
 }
 
@@ -131,7 +135,7 @@ impl Topic {
         let change_and_check = move |options: &mut TopicOptions| {
             let stored_setting = options.drop_unread;
             change(options);
-            options.drop_unread = options.drop_unread.or(stored_setting).or(Some(!options.has_default_limits()));
+            options.drop_unread = options.drop_unread.or(stored_setting).or(Some(options.has_lowered_limit()));
             check_slots("partitions", options.partitions)?;
             let lowest_limit = options.keep_records.min(options.keep_bytes).min(options.keep_ms);
             require(lowest_limit > 0, "retention limits must be above 0")

@@ -123,7 +123,7 @@ async fn a_backup_from_before_an_upgrade_or_a_restore_reverts_keys() -> Result<(
 async fn a_new_topic_keeps_records_until_each_group_has_committed_them() -> Result<()> {
     for origin in Origin::ALL {
         let shell = Shell::start(origin, "true").await?;
-        shell.run("ctl topic create t --partitions=1; ctl topic create t --keep-records=4")?;
+        shell.run("ctl topic create t --partitions=1 --keep-for=720h; ctl topic create t --keep-records=4")?;
         let offsets = || shell.run("ctl topic status t");
 
         // Without a group, the limits apply.
