@@ -20,8 +20,13 @@ impl Inventory {
             _ => return Ok(()),
         };
         let found: Vec<_> = newest.iter().map(|(id, name)| format!("{id} (newest: {name})")).collect();
-        Err(BackupError::new(format!("the location holds {problem}; found [{}]", found.join(", ")))
-            .hint("Name a backup, or choose a cluster with --cluster-id (`restore.clusterId` on Kubernetes)."))
+        let hint = if cluster.is_some() {
+            "Check the location, because the data in it is another cluster's. If you mean that data, as after a restore, choose it with \
+             --cluster-id (`restore.clusterId` on Kubernetes)."
+        } else {
+            "Name a backup, or choose a cluster with --cluster-id (`restore.clusterId` on Kubernetes)."
+        };
+        Err(BackupError::new(format!("the location holds {problem}; found [{}]", found.join(", "))).hint(hint))
     }
 }
 
