@@ -156,13 +156,14 @@ prove_dependencies() {
   fi
 }
 
-# Lists what no longer compiles against the previous release's Rust libraries. Cargo would allow a break between any two 0.x versions.
+# The Rust libraries break no program by accident. Cargo would allow a break between any two 0.x versions.
 prove_semver() {
-  local checker
+  # The previous release, or a later commit that includes all the breaks that the changelog lists.
+  local checker baseline=a755f7b3
   checker=$(scripts/setup.sh semver)
   # Otherwise each version of each library would compile the same dependencies again.
   CARGO_BUILD_BUILD_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}/semver-build") \
-    "$checker" semver-checks --baseline-rev "$(scripts/release-commit.sh latest)" --release-type minor -p conclave-client -p conclave-proto
+    "$checker" semver-checks --baseline-rev "$baseline" --release-type minor -p conclave-client -p conclave-proto
 }
 
 # A short run must notice a planted leak. Then nothing may grow in an hour without it.
