@@ -23,10 +23,7 @@ const SHARED: &[&[(&str, &str)]] = &[
         ("clients/go/turns.go", "maxResuming"),
         ("clients/python/conclave/_turns.py", "_MAX_RESUMING"),
     ],
-    &[
-        ("crates/api/src/lock_session/context.rs", "PLACE_BITS"),
-        ("client/src/session/adapter/mod.rs", "PLACE_BITS"),
-    ],
+    &[("crates/api/src/lock_session/context.rs", "PLACE_BITS"), ("client/src/session/adapter/mod.rs", "PLACE_BITS")],
     &[
         ("crates/registry/src/record.rs", "MAX_BYTES"),
         ("client/src/service/record.rs", "MAX_BYTES"),
