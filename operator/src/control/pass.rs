@@ -80,9 +80,7 @@ impl Operator {
             outcome.failures.extend(self.sync_ca_owner(&mut objects).await.err());
         }
         if is_too_old {
-            let error = ReconcileError::TooOld(cluster.oldest_version().to_owned());
-            self.report_invalid(&cluster.metadata, &error).await?;
-            return Ok(Some(IDLE_INTERVAL));
+            return self.refuse_old_version(cluster).await;
         }
 
         let observation = self.observe(cluster, objects, memory).await?;
@@ -120,6 +118,13 @@ impl Operator {
             return Ok(Some(STEP_DELAY));
         }
         self.finish_pass(&observation, &plan, outcome, memory).await
+    }
+
+    /// Reports that the cluster is stalled, and returns when to look at it again.
+    async fn refuse_old_version(&self, cluster: &ConclaveCluster) -> Result<Option<Duration>, ReconcileError> {
+        let error = ReconcileError::TooOld(cluster.oldest_version().to_owned());
+        self.report_invalid(&cluster.metadata, &error).await?;
+        Ok(Some(IDLE_INTERVAL))
     }
 
     /// Updates operations, users and the cluster's status, and returns when to reconcile again.
