@@ -60,13 +60,6 @@ export async function populate(cluster) {
     "config/checkout/routing.bin",
     Array.from({ length: 90 }, (_, index) => index * 37),
   );
-  for (const index of [0, 1, 2]) {
-    const process = { host: `node-${index}.example`, pid: 4100 + index, program: "scheduler" };
-    const member = cluster.members[index % cluster.members.length];
-    await lockAs(member, "elections/scheduler", process, `scheduler-${index}.example:7000`);
-  }
-  await enqueue(cluster, "locks/nightly-report", "");
-  await lockAs(cluster.member, "locks/nightly-report", { host: MARKUP, pid: 1, program: MARKUP });
   const services = {
     checkout: ["PASSING", "PASSING", "WARNING", "CRITICAL"],
     inventory: ["PASSING", "PASSING"],
@@ -83,6 +76,15 @@ export async function populate(cluster) {
     { key: encode("jobs/queued/1000") },
   );
   await cluster.enableAuth();
+
+  // Enabling authentication would end these sessions' streams.
+  for (const index of [0, 1, 2]) {
+    const process = { host: `node-${index}.example`, pid: 4100 + index, program: "scheduler" };
+    const member = cluster.members[index % cluster.members.length];
+    await lockAs(member, cluster.token, "elections/scheduler", process, `scheduler-${index}.example:7000`);
+  }
+  await enqueue(cluster, "locks/nightly-report", "");
+  await lockAs(cluster.member, cluster.token, "locks/nightly-report", { host: MARKUP, pid: 1, program: MARKUP });
   await cluster.hold("locks/schema-migration/", ["lock", "--ttl=600", "locks/schema-migration"]);
 }
 

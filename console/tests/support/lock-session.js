@@ -20,11 +20,11 @@ function grpcFrame(message) {
 }
 
 /** Holds or waits for a lock, as Conclave's clients do, until the member stops. */
-export async function lockAs(member, name, { host, pid, program }, value = "") {
+export async function lockAs(member, token, name, { host, pid, program }, value = "") {
   const ignore = () => {};
   const stream = connect(member.url, { rejectUnauthorized: false })
     .on("error", ignore)
-    .request({ ":method": "POST", ":path": "/conclave.v1.LockSession/Run", "content-type": "application/grpc" })
+    .request({ ":method": "POST", ":path": "/conclave.v1.LockSession/Run", "content-type": "application/grpc", token })
     .on("error", ignore);
   let responses = "";
   stream.on("data", (chunk) => {
