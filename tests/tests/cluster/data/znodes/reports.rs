@@ -70,6 +70,9 @@ async fn the_previous_release_restores_backups_until_the_upgrade_is_finalized() 
     let released = Some(Release::LATEST.programs()?.join("conclave"));
     let endpoints = format!("--endpoints={} --command-timeout=30s", cluster.members[0].url());
     cluster.members[0].flags.push(format!("--listen-zookeeper-urls=zk://{address}"));
+    // At this data's feature level, an import replaces the tree in place. Some of its znodes have another user's ACL.
+    cluster.restore_data_of(Release::V0_1)?;
+    cluster.members[0].flags.push("--zookeeper-skip-acl".to_owned());
     cluster.members[0].program = released.clone();
     cluster.start_members(&[0])?;
     eventually("session", async || Session::open(address).await).await?;
