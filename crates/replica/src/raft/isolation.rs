@@ -10,7 +10,7 @@
 //! had stalled. TCP then delivers the request when the partition ends, perhaps long after the election.
 //!
 //! The Raft driver reports each of its steps, each message, and each connection that is refused or resumes after a
-//! stall. The module `proposals` asks two questions:
+//! stall. The module `proposals` asks two main questions:
 //!
 //! - [`Isolation::may_be_overtaken`]: did a proposal wait while this member was suspended or heard from no leader?
 //! - [`Isolation::may_resubmit_in`]: did this member *witness* the start of a term? It did if it won the election, or
@@ -41,6 +41,10 @@ pub(crate) struct Isolation {
     /// True from when this member leads until it hears from a successor. False for a member that never led.
     has_no_successor_yet: bool,
     last_leader: Option<MemberId>,
+    /// When `last_leader` was last heard from.
+    last_leader_ms: u64,
+    /// Until this time, a message of the leader before `last_leader` may be on its way over a working network.
+    handover_ends_ms: u64,
     /// `last_leader` has refused a connection since its last message.
     leader_has_exited: bool,
     /// Until this time, a message may be an old one that a stalled connection held up.
@@ -60,6 +64,8 @@ impl Isolation {
             deposed_ms: 0,
             has_no_successor_yet: false,
             last_leader: None,
+            last_leader_ms: 0,
+            handover_ends_ms: 0,
             leader_has_exited: false,
             late_messages_until_ms: 0,
             witnessed_term: Term(0),
@@ -98,6 +104,8 @@ impl Isolation {
                 if self.has_no_successor_yet {
                     self.has_no_successor_yet = false;
                     self.deposed_ms = now_ms;
+                } else if self.last_leader != Some(message.from) {
+                    self.handover_ends_ms = self.last_leader_ms + self.tolerance_ms;
                 }
                 self.record_leader(now_ms, Some(message.from));
             }
@@ -137,6 +145,7 @@ impl Isolation {
     fn record_leader(&mut self, now_ms: u64, leader: Option<MemberId>) {
         self.contact_ms = Some(now_ms);
         self.last_leader = leader;
+        self.last_leader_ms = now_ms;
         self.leader_has_exited = false;
     }
 
@@ -157,6 +166,11 @@ impl Isolation {
         // at once, and `may_resubmit_in` covers those that are then lost.
         let cut_off_until_ms = if self.is_out_of_contact(now_ms) { now_ms } else { self.deposed_ms };
         self.overtaken_before_ms.max(cut_off_until_ms.saturating_sub(self.tolerance_ms))
+    }
+
+    /// Returns until when the previous leader may still return proposals. After a silent leader, that time has passed.
+    pub(crate) fn handover_ends_ms(&self) -> u64 {
+        self.handover_ends_ms
     }
 
     /// Returns whether proposals that were lost with an earlier leader may go to the leader of `term`.

@@ -44,8 +44,10 @@ struct HeaderId {
 struct Submitted {
     proposal: Proposal,
     term: Term,
-    /// The end of the request timeout, or of a membership change's grace period if that is sooner.
+    /// The end of the request timeout, or of a shorter wait: a membership change's grace period, or `awaits_return`.
     deadline_ms: u64,
+    /// It is lost, and fails unless its leader returns it before the deadline.
+    awaits_return: bool,
 }
 
 #[derive(Debug)]
@@ -78,7 +80,8 @@ impl Outstanding {
             // Before retrying a rejected or lost proposal, `proposals` checks whether this member was cut off during
             // the delay. That delay begins now, unless the proposal is already marked.
             proposal.mark_delayed(now_ms);
-            self.submitted.insert(proposal.token, Submitted { proposal, term, deadline_ms: now_ms + self.timeout_ms });
+            let deadline_ms = now_ms + self.timeout_ms;
+            self.submitted.insert(proposal.token, Submitted { proposal, term, deadline_ms, awaits_return: false });
         }
     }
 
@@ -97,10 +100,11 @@ impl Outstanding {
     }
 
     /// Must be called with every committed entry, in order. Removes and returns the proposals that are now lost.
-    pub(crate) fn committed(&mut self, now_ms: u64, entries: &[LogEntry]) -> Vec<Proposal> {
+    /// If `await_return_until_ms` is still ahead, they stay until then instead, so that their leader can return them.
+    pub(crate) fn committed(&mut self, now_ms: u64, entries: &[LogEntry], await_return_until_ms: u64) -> Vec<Proposal> {
         self.forget_committed(entries);
         let term = entries.last().map_or(self.committed_term, |last| last.term);
-        self.take_lost_before(now_ms, term)
+        self.take_lost_before(now_ms, term, await_return_until_ms)
     }
 
     fn forget_committed(&mut self, entries: &[LogEntry]) {
@@ -121,17 +125,22 @@ impl Outstanding {
 
     /// Records that an entry of `term` has committed, and takes the proposals of earlier terms, which are thus lost.
     /// Membership changes stay, and begin their grace period.
-    fn take_lost_before(&mut self, now_ms: u64, term: Term) -> Vec<Proposal> {
+    fn take_lost_before(&mut self, now_ms: u64, term: Term, await_return_until_ms: u64) -> Vec<Proposal> {
         let mut lost = Vec::new();
         if term > self.committed_term {
             self.committed_term = term;
             let grace_ends_ms = now_ms + self.timeout_ms / GRACE_DIVISOR;
             self.submitted.retain(|_, submitted| {
-                if submitted.term >= term {
+                if submitted.term >= term || submitted.awaits_return {
                     return true;
                 }
                 if conf_changes::is_change(&submitted.proposal.data) {
                     submitted.deadline_ms = submitted.deadline_ms.min(grace_ends_ms);
+                    return true;
+                }
+                if now_ms < await_return_until_ms && await_return_until_ms <= submitted.deadline_ms {
+                    submitted.deadline_ms = await_return_until_ms;
+                    submitted.awaits_return = true;
                     return true;
                 }
                 // After the deadline, the request has timed out and needs no retry.
@@ -151,14 +160,16 @@ impl Outstanding {
         failed.extend(covered.map(|(token, _)| (token, Error::TimeoutDueToConnectionLost)));
     }
 
-    /// Fails membership changes whose grace period is over, and forgets requests that the mailbox has timed out.
+    /// Fails proposals of earlier terms whose wait is over, and forgets requests that the mailbox has timed out.
     pub(crate) fn expire(&mut self, now_ms: u64, failed: &mut Vec<(RequestToken, Error)>) {
         if now_ms >= self.next_sweep_ms {
             self.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS;
             let expired = self.submitted.extract_if(.., |_, submitted| now_ms >= submitted.deadline_ms);
-            // Of the proposals from earlier terms, `take_lost_before` has kept only membership changes.
-            let changes = expired.filter(|(_, submitted)| submitted.term < self.committed_term);
-            failed.extend(changes.map(|(token, _)| (token, Error::TimeoutDueToLeaderFail)));
+            for (token, submitted) in expired.filter(|(_, submitted)| submitted.term < self.committed_term) {
+                // The others that `take_lost_before` has kept are membership changes, whose outcome is unknown.
+                let error = if submitted.awaits_return { Error::LeaderChanged } else { Error::TimeoutDueToLeaderFail };
+                failed.push((token, error));
+            }
         }
     }
 }

@@ -203,12 +203,16 @@ impl Proposals {
         entries: &[LogEntry],
         rejected: &mut Rejected,
     ) -> Vec<Proposal> {
-        let lost = self.outstanding.committed(now_ms, entries);
-        self.outstanding.expire(now_ms, rejected);
-
         // If this member did not witness the election, a client may have written through the new leader already.
         // Submitting its lost proposal again could undo that write.
-        if entries.last().is_some_and(|last| !self.isolation.may_resubmit_in(last.term)) {
+        let is_retry_unsafe = entries.last().is_some_and(|last| !self.isolation.may_resubmit_in(last.term));
+
+        // A leader that hands over returns what it did not append, but its successor's first commit can arrive sooner.
+        let await_return_until_ms = if is_retry_unsafe { self.isolation.handover_ends_ms() } else { 0 };
+        let lost = self.outstanding.committed(now_ms, entries, await_return_until_ms);
+        self.outstanding.expire(now_ms, rejected);
+
+        if is_retry_unsafe {
             rejected.extend(lost.iter().map(|proposal| (proposal.token, Error::LeaderChanged)));
             return Vec::new();
         }

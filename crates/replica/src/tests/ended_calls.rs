@@ -147,6 +147,19 @@ fn a_follower_that_missed_a_transfer_does_not_resubmit() {
 }
 
 #[test]
+fn a_write_that_the_old_leader_returns_after_its_successors_first_commit_is_retried() {
+    let mut group = Group::with_leader();
+    call(&mut group, 2, Interest::Waiting);
+    let forwarded = group.network.pop().unwrap();
+    group.drive(1, vec![Input::TransferLeader(MemberId(3))]);
+    group.wait(100);
+    assert!(group.running(3).driver.raft_status().leading);
+
+    group.network.push(forwarded);
+    assert_eq!(outcome(group), Ok(()));
+}
+
+#[test]
 fn a_member_that_was_suspended_fails_the_writes_that_it_held() {
     let mut group = Group::with_leader();
     parked_without_a_quorum(&mut group);

@@ -95,7 +95,7 @@ fn a_write_that_a_snapshot_may_hold_fails_and_is_not_resubmitted() {
     outstanding.fail_covered_by_snapshot(Term(1), &mut failed);
     assert_eq!(failed, [(RequestToken(1), Error::TimeoutDueToConnectionLost)]);
     let later = LogEntry { index: LogIndex(9), term: Term(3), kind: EntryKind::Normal, data: Default::default() };
-    let lost: Vec<_> = outstanding.committed(1, &[later]).iter().map(|lost| lost.token).collect();
+    let lost: Vec<_> = outstanding.committed(1, &[later], 0).iter().map(|lost| lost.token).collect();
     assert_eq!(lost, [RequestToken(2)]);
 }
 
