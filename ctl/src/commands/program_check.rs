@@ -92,7 +92,7 @@ impl ProgramCheck {
 
     async fn probe(&self) -> (Health, String) {
         let ProbeSpec { probe, options, timeout_ms, .. } = &*self.0;
-        Box::pin(probe.run_locally(options, Duration::from_millis(*timeout_ms))).await
+        Box::pin(probe.run_on_one_host(options, Duration::from_millis(*timeout_ms))).await
     }
 
     fn interval(&self) -> Duration {

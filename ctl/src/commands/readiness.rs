@@ -4,11 +4,21 @@ use std::{convert::Infallible, future::pending};
 
 use conclave_backup::status_port;
 use conclave_client::{Backoff, Client, Session, State};
-use conclave_net::url::Url;
+use conclave_net::{systemd, url::Url};
 use http::{Response, StatusCode};
 use tokio::sync::watch;
 
-use crate::failure::{Failure, code};
+use crate::{
+    failure::{Failure, code},
+    print::warn,
+};
+
+/// Completes the start of a unit of `Type=notify`. Does nothing elsewhere.
+pub(super) fn tell_systemd() {
+    if let Err(error) = systemd::notify("READY=1") {
+        warn(format_args!("cannot notify systemd that this command is ready: {error}"));
+    }
+}
 
 #[derive(Default)]
 pub(super) struct Readiness {

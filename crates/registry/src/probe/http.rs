@@ -162,10 +162,17 @@ pub(super) async fn probe(
                 "the target of a redirect is unreachable, or not among --health-checks-targets".to_owned(),
             )
         };
-        let stream = opened.map_err(|outcome| if is_instance { outcome } else { redirect_failed() })?;
+        let stream = opened
+            .map_err(|outcome| if is_instance || !attempt.may_leave_host { outcome } else { redirect_failed() })?;
 
         let response = exchange(attempt, stream, request).await?;
         let is_redirected = if options.disable_redirects { false } else { hop.follow(&response) };
+        if is_redirected
+            && !attempt.may_leave_host
+            && ![request_url.host(), machine_url.host()].contains(&hop.url.host())
+        {
+            return Err(Outcome::Warned("a redirect to another host is not followed".to_owned()));
+        }
         if !is_redirected {
             attempt.http_status.get_or_init(|| response.status);
             return match response.status {

@@ -243,6 +243,8 @@ struct Attempt<'a> {
     time_limit: Duration,
     deadline: Instant,
     user_agent: &'static str,
+    /// Whether a redirect to another host is followed. If not, it ends the probe with a warning.
+    may_leave_host: bool,
     /// The status that ended an HTTP probe.
     http_status: OnceLock<::http::StatusCode>,
 }
@@ -250,7 +252,15 @@ struct Attempt<'a> {
 impl<'a> Attempt<'a> {
     fn new(options: &'a ProbeOptions, guard: &'a Guard<'a>, time_limit: Duration) -> Self {
         let deadline = Instant::now() + time_limit;
-        Self { options, guard, time_limit, deadline, user_agent: "conclave", http_status: OnceLock::new() }
+        Self {
+            options,
+            guard,
+            time_limit,
+            deadline,
+            user_agent: "conclave",
+            may_leave_host: true,
+            http_status: OnceLock::new(),
+        }
     }
 
     fn timed_out(&self) -> ExchangeError {
