@@ -22,9 +22,9 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::{Client, Error, Keys, call::Repeat};
+use crate::{Client, Error, Keys, Record, call::Repeat};
 
-pub use pb::{Health, InstanceCheck, ServiceInstance, ServiceSummary};
+pub use pb::{Absence, Health, InstanceCheck, ServiceInstance, ServiceSummary};
 
 /// Under this prefix, one key per service names an additional prefix from which the servers read its records.
 const EXPOSED_PREFIX: &str = "conclave/services/";
@@ -42,6 +42,35 @@ impl Client {
     #[must_use]
     pub fn registry(&self) -> Registry {
         Registry { client: self.without_namespace() }
+    }
+
+    /// Shows operators for 10 seconds why an instance has no [`Registration`](crate::Registration). It gets no traffic.
+    /// [`Absence::Unspecified`] removes the report. The client's namespace applies, as it does to a registration.
+    ///
+    /// Returns the reason for maintenance, if an operator wants the instance to stay unregistered. Pass it to the next
+    /// call as `maintenance`, so that it outlasts an outage.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] with [`Code::NotFound`] if the registry serves no such records, and with
+    /// [`Code::Unimplemented`] if the server is etcd or older than 0.7.0.
+    pub async fn report_absence(
+        &self,
+        service: &str,
+        record: &Record,
+        absence: Absence,
+        reason: &str,
+        maintenance: Option<String>,
+    ) -> Result<Option<String>, Error> {
+        let request = pb::ReportAbsenceRequest {
+            key: self.namespace.name(&format!("{service}/{}", record.address)).into(),
+            record: record.encode().into(),
+            absence: absence.into(),
+            reason: reason.into(),
+            maintenance_reason: maintenance,
+        };
+        let response: pb::ReportAbsenceResponse =
+            self.without_namespace().call("/conclave.v1.Registry/ReportAbsence", Repeat::Yes, request).await?;
+        Ok(response.maintenance_reason)
     }
 }
 

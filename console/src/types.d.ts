@@ -178,6 +178,8 @@ interface Permission {
 }
 
 type Health = "PASSING" | "WARNING" | "CRITICAL" | "MAINTENANCE";
+/** What the pages show. The API calls a starting instance critical. */
+type InstanceState = Health | "STARTING";
 
 interface ServiceSummary {
   name: string;
@@ -185,6 +187,7 @@ interface ServiceSummary {
   warning?: number;
   critical?: number;
   maintenance?: number;
+  starting?: number;
 }
 
 interface ServiceInstance {
@@ -200,6 +203,7 @@ interface ServiceInstance {
   health: Health;
   maintenance_reason?: string;
   managed?: boolean;
+  absence?: "STARTING" | "FAILING";
   mod_revision: Int64;
 }
 

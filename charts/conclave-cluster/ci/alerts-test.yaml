@@ -175,6 +175,22 @@ tests:
               summary: A certificate of trial/orders-0 expires soon
               description: The certificate for client expires in 2d 0h 0m 0s, and was not renewed.
               runbook_url: https://wiki.example.com/conclave#conclavecertificateends
+  - name: instances start, one fails briefly, and then two fail between their restarts
+    interval: 1m
+    input_series:
+      - {series: 'conclave_registry_instances{namespace="trial", cluster="orders", pod="orders-0", health="starting"}', values: 3x60}
+      - series: 'conclave_registry_instances{namespace="trial", cluster="orders", pod="orders-0", health="critical"}'
+        values: 0x14 1 0x33 2 0 2 0 2 0 2 0 2 0 2
+    alert_rule_test:
+      - {eval_time: 20m, alertname: ConclaveInstancesCritical}
+      - eval_time: 1h
+        alertname: ConclaveInstancesCritical
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: trial, cluster: orders}
+            exp_annotations:
+              summary: Service instances in trial/orders fail their checks
+              description: 2 of the registered instances are critical, and get no traffic.
+              runbook_url: https://wiki.example.com/conclave#conclaveinstancescritical
   - name: one source of token keys is refreshed, one has stopped, and one is ignored
     interval: 1m
     input_series:

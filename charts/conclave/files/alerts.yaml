@@ -138,3 +138,13 @@ rules:
     annotations:
       summary: $namespace/$cluster ignores the keys of a token issuer
       description: Another source than {{ $labels.source }} has the same issuer name, or has not answered yet.
+  # The window bridges the time in which a program that is restarted again and again counts as starting.
+  - alert: ConclaveInstancesCritical
+    expr: |
+      max by (namespace, cluster)
+        (max_over_time(conclave_registry_instances{namespace="$namespace", cluster="$cluster", health="critical"}[2m])) > 0
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: Service instances in $namespace/$cluster fail their checks
+      description: '{{ $value }} of the registered instances are critical, and get no traffic.'

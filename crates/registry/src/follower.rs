@@ -37,7 +37,7 @@ use crate::{
 
 /// How often the idle task checks whether the need for the catalog has begun or ended.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Without `preload` or managed instances, the catalog is unloaded when it has been unused for this long.
+/// Without `preload`, and without managed or absent instances, the catalog is unloaded when it has been unused for this long.
 const UNLOAD_AFTER: Duration = Duration::from_secs(60);
 /// The pause after writes that changed no instance, so that a busy store is read in batches.
 const BATCH_PAUSE: Duration = Duration::from_millis(5);
@@ -58,12 +58,13 @@ pub(crate) async fn run(registry: &Registry, handle: &Handle) {
     }
 }
 
-/// Returns once a front end or a request needs the catalog, or the store has managed instances, whose checks need it.
+/// Returns once a front end or a request needs the catalog. The checks of managed instances need it too, and so do the
+/// metrics while an instance is absent.
 async fn wait_until_needed(registry: &Registry, handle: &Handle) {
     let mut checked_revision = Revision(0);
     while !registry.options.preload && !registry.used.load(Relaxed) {
         let revision = handle.read_view().position.revision;
-        if revision != checked_revision && store::has_registrations(&handle.read_view()) {
+        if revision != checked_revision && store::is_registry_in_use(&handle.read_view()) {
             return;
         }
         checked_revision = revision;
@@ -81,7 +82,10 @@ async fn follow(registry: &Registry, handle: &Handle) {
         if is_in_demand || catalog.totals().managed > 0 {
             last_needed = Instant::now();
         } else if last_needed.elapsed() > UNLOAD_AFTER {
-            return;
+            if !store::is_registry_in_use(&handle.read_view()) {
+                return;
+            }
+            last_needed = Instant::now();
         }
 
         if handle.read_view().position.revision.0 == catalog.revision() {

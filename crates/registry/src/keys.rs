@@ -7,6 +7,7 @@
 //! | `conclave/registry/SERVICE/SUFFIX` | The registration of a managed instance |
 //! | `conclave/registry/_nodes/NAME` | The record of a node, under its name in lower case |
 //! | `conclave/heartbeats/SERVICE/SUFFIX/CHECK` | Empty. Attached to the lease of a TTL check |
+//! | `conclave/absent/SERVICE/SUFFIX` | A supervised program that has no endpoint record. Attached to its own lease |
 //! | `conclave/services/SERVICE` | A further prefix that holds endpoint records of the service |
 //! | `conclave/checks/SERVICE/SUFFIX` | A check that a client defined directly |
 //!
@@ -22,6 +23,7 @@ use crate::record;
 
 pub(crate) const REGISTRATIONS: &[u8] = b"conclave/registry/";
 const HEARTBEATS: &[u8] = b"conclave/heartbeats/";
+pub(crate) const ABSENT: &[u8] = b"conclave/absent/";
 pub(crate) const EXPOSED: &[u8] = b"conclave/services/";
 /// Each key under this prefix defines a health check. The rest of the key is the key of its record.
 pub const CHECKS_PREFIX: &[u8] = b"conclave/checks/";
@@ -38,7 +40,9 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/').add(b'@');
 /// Whether only the root role may write `key` directly, because the server acts on its value.
 #[must_use]
 pub fn is_reserved(key: &[u8]) -> bool {
-    [REGISTRATIONS, HEARTBEATS, EXPOSED, crate::consul_records::RECORDS].iter().any(|prefix| key.starts_with(prefix))
+    [REGISTRATIONS, HEARTBEATS, ABSENT, EXPOSED, crate::consul_records::RECORDS]
+        .iter()
+        .any(|prefix| key.starts_with(prefix))
 }
 
 /// Returns the service that a stored key registers, exposes or gives an endpoint.

@@ -17,9 +17,11 @@
 //!   its instances. If a client deletes a record, the instance's checks count as critical until they pass again. If the
 //!   instance has no checks, the leader writes the record again.
 //! - A catalog is served only when it is complete. It stays readable without a leader.
+//! - The catalog has no absent instance (`absence`), so no front end can send it traffic.
 //! - Time without a leader never counts against an instance.
 //! - A cluster that does not use the registry has no catalog, and the registry writes nothing to it.
 
+mod absence;
 mod alias;
 mod catalog;
 mod change;
@@ -62,6 +64,7 @@ use conclave_node::{handle::Handle, metrics::CheckCounters};
 use conclave_storage::types::Revision;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
+pub use absence::AbsentInstances;
 pub use alias::Alias;
 pub use catalog::{Catalog, Service};
 pub use change::{Change, MAX_CHECKS};
@@ -72,7 +75,7 @@ pub use heartbeat::HEARTBEAT_VIEW_TIMEOUT;
 pub use host::Host;
 pub use keys::{CHECKS_PREFIX, InstanceKey, NODES, is_reserved, service_of, service_prefix};
 pub use members::{MEMBERS_INTERVAL, MEMBERS_SERVICE, Voter};
-pub use model::{Check, CheckKind, ConsulFields, Health, Instance, ProbeSpec, TaggedAddress, UUID_BYTES};
+pub use model::{Absence, Check, CheckKind, ConsulFields, Health, Instance, ProbeSpec, TaggedAddress, UUID_BYTES};
 pub use monitor::thresholds::{Streak, Thresholds};
 pub use record::checked_record;
 pub use second_opinion::{Opinion, PeerClient, Question};

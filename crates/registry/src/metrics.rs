@@ -3,8 +3,9 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use conclave_node::metrics::{Kind, Text};
+use conclave_state::mvcc::ReadView;
 
-use crate::{Health, Registry};
+use crate::{AbsentInstances, Health, Registry};
 
 #[derive(Default)]
 pub(crate) struct Counters {
@@ -16,16 +17,19 @@ pub(crate) struct Counters {
 
 impl Registry {
     /// Writes nothing while the registry is not in use.
-    pub fn write_metrics(&self, text: &mut Text) {
+    pub fn write_metrics(&self, text: &mut Text, view: &ReadView) {
         if !self.options.preload && !self.catalog.is_loaded() {
             return;
         }
-        let services = self.catalog.services();
-        text.family("conclave_registry_instances", Kind::Gauge, "Service instances in the catalog, by health.");
+        let services = AbsentInstances::of_all(view, &self.catalog).join(self.catalog.services());
+        text.family("conclave_registry_instances", Kind::Gauge, "Service instances, by health.");
         for health in Health::ALL {
             let count: u64 = services.iter().map(|service| u64::from(service.count(health))).sum();
             text.sample(&[("health", health.as_str())], count);
         }
+        let starting: u64 = services.iter().map(|service| u64::from(service.starting())).sum();
+        text.sample(&[("health", "starting")], starting);
+
         let mut gauge = |name, help, value: usize| text.single(name, Kind::Gauge, help, value as u64);
         gauge("conclave_registry_services", "Services in the catalog.", services.len());
         gauge(

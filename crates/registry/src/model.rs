@@ -49,6 +49,14 @@ impl Health {
     }
 }
 
+/// Why a supervised program has no endpoint record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Absence {
+    Starting,
+    Failing,
+}
+
 /// Names and values, sorted by name.
 pub(crate) type Pairs = Box<[(Box<str>, Box<str>)]>;
 
@@ -121,6 +129,8 @@ pub struct Instance {
     pub maintenance: Option<Box<str>>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub consul: Option<Box<ConsulFields>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub absence: Option<Absence>,
     /// The record of the instance's node, whose checks and maintenance apply to the instance too.
     #[serde(skip)]
     pub node_record: Option<Arc<Instance>>,

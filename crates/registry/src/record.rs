@@ -98,6 +98,7 @@ pub(crate) fn decode(key: &InstanceKey, value: &[u8]) -> Option<Instance> {
         checks: if metadata.healthy { Box::default() } else { failing("the instance reports that it is unhealthy") },
         maintenance: None,
         consul: None,
+        absence: None,
         node_record: None,
         published_node_health: None,
         withdrawn: false,

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Health, Instance, InstanceKey,
-    keys::{self, CHECKS_PREFIX, EXPOSED, REGISTRATIONS},
+    keys::{self, ABSENT, CHECKS_PREFIX, EXPOSED, REGISTRATIONS},
     record,
 };
 
@@ -114,13 +114,16 @@ pub(crate) fn node_of(view: &ReadView, instance: &Instance) -> Option<Arc<Instan
     registration(view, &InstanceKey::of_node(&instance.node_name())).map(Arc::new)
 }
 
-pub(crate) fn has_registrations(view: &ReadView) -> bool {
+/// Whether the store has a managed or an absent instance.
+pub(crate) fn is_registry_in_use(view: &ReadView) -> bool {
     let mut found = false;
-    scan(view, prefix_range(REGISTRATIONS), /* limit */ 1, &mut |_| found = true);
+    for prefix in [REGISTRATIONS, ABSENT] {
+        scan(view, prefix_range(prefix), /* limit */ 1, &mut |_| found = true);
+    }
     found
 }
 
-fn prefix_range(prefix: &[u8]) -> KeyRange {
+pub(crate) fn prefix_range(prefix: &[u8]) -> KeyRange {
     KeyRange::parse(&Bytes::copy_from_slice(prefix), &prefix_end(prefix))
 }
 

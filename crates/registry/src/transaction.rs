@@ -32,10 +32,15 @@ use conclave_wire::{
     mvccpb::KeyValue,
 };
 
-use crate::{Change, Instance, InstanceKey, RegistryError, heartbeat, propose_essential, record, store, system_caller};
+use crate::{
+    Change, Instance, InstanceKey, RegistryError, heartbeat, keys::ABSENT, propose_essential, record, store,
+    system_caller,
+};
 
 /// The state machine raises a shorter TTL to this, and a renewal reports the raised value.
 const MIN_LEASE_TTL_MS: i64 = 1_000;
+/// How long an absent instance stays visible after its last report.
+const ABSENCE_TTL_MS: i64 = 10_000;
 const NO_LEASE: i64 = 0;
 
 pub(crate) struct Transaction<'a> {
@@ -92,6 +97,25 @@ impl<'a> Transaction<'a> {
         self.read_and_guard(&self.key.registration());
         self.set_endpoint(None);
         self.set_heartbeats(&Change::Deregister, current, None).await?;
+        self.commit().await
+    }
+
+    /// Stores the report of an absent instance and restarts its timer, or removes it.
+    pub(crate) async fn store_absent(mut self, next: Option<&Instance>) -> Result<Revision, RegistryError> {
+        let key = self.key.under(ABSENT);
+        let stored = self.read_and_guard(&key);
+        let former = stored.as_ref().map(|kv| LeaseId(kv.lease));
+
+        let lease = match (next, former) {
+            (None, _) => {
+                self.freed.extend(former);
+                NO_LEASE
+            }
+            (Some(_), Some(former)) if self.handle.lease_renew(former).await?.is_some() => former.0,
+            _ if self.handle.stats().leases.load(Relaxed) >= self.max_leases => return Err(Error::TooManyLeases.into()),
+            _ => self.grant(None, ABSENCE_TTL_MS).await?.0,
+        };
+        self.set(key, stored, next.map(store::encode), lease);
         self.commit().await
     }
 

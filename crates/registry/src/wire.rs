@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 use conclave_wire::conclave::v1 as pb;
 
 use crate::{
-    Alias, Change, Check, CheckKind, Health, Host, Instance, InstanceKey, NODES, ProbeSpec, RegistryError,
+    Absence, Alias, Change, Check, CheckKind, Health, Host, Instance, InstanceKey, NODES, ProbeSpec, RegistryError,
     change::{MAX_CHECKS, MAX_TEXT_BYTES},
     error::invalid,
     keys::{self, MAX_SERVICE_BYTES},
@@ -129,6 +129,7 @@ impl TryFrom<pb::ServiceInstance> for Instance {
             checks: build_checks(&given.checks)?,
             maintenance: None,
             consul: None,
+            absence: None,
             node_record: None,
             published_node_health: None,
             withdrawn: false,
@@ -367,6 +368,11 @@ impl From<&Instance> for pb::ServiceInstance {
             maintenance_reason: maintenance.unwrap_or_default().to_owned(),
             managed: instance.managed,
             mod_revision: instance.mod_revision,
+            absence: match instance.absence {
+                None => pb::Absence::Unspecified.into(),
+                Some(Absence::Starting) => pb::Absence::Starting.into(),
+                Some(Absence::Failing) => pb::Absence::Failing.into(),
+            },
         }
     }
 }

@@ -14,7 +14,7 @@ use conclave_storage::types::Revision;
 use conclave_wire::conclave::raft::v1::Caller;
 
 use crate::{
-    Change, Check, Instance, Registry, RegistryError, Write, catalog::Totals, probe::Guard, store,
+    Change, Check, Instance, Registry, RegistryError, Write, absence, catalog::Totals, probe::Guard, store,
     transaction::Transaction,
 };
 
@@ -37,6 +37,29 @@ pub struct Transition {
 pub fn system_caller(view: &ReadView) -> Option<Caller> {
     view.is_auth_enabled
         .then(|| Caller { user: auth::ROOT.to_owned(), auth_revision: auth::status(&view.view).revision })
+}
+
+/// Runs `attempt` on a current view that `authorize` accepts, and again while concurrent changes conflict with it.
+pub(crate) async fn retry_conflicts<T>(
+    handle: &Handle,
+    authorize: &dyn Fn(&ReadView) -> Result<(), Error>,
+    attempt: impl AsyncFn(&ReadView) -> Result<T, RegistryError>,
+) -> Result<T, RegistryError> {
+    for _ in 0..MAX_ATTEMPTS {
+        let view = handle.linearizable().await?;
+        authorize(&view)?;
+        match attempt(&view).await {
+            // Something changed after `view`, so try again: a compared key (`Conflict`), a permission
+            // (`AuthOldRevision`), or a lease that has ended (`LeaseNotFound`). `UserEmpty` means that
+            // authentication was enabled after `system_caller` had returned no user.
+            Err(
+                RegistryError::Conflict
+                | RegistryError::Store(Error::AuthOldRevision | Error::UserEmpty | Error::LeaseNotFound),
+            ) => {}
+            outcome => return outcome,
+        }
+    }
+    Err(RegistryError::Conflict)
 }
 
 impl Registry {
@@ -66,21 +89,7 @@ impl Registry {
         authorize: &dyn Fn(&ReadView) -> Result<(), Error>,
     ) -> Result<Revision, RegistryError> {
         let started = Instant::now();
-        for _ in 0..MAX_ATTEMPTS {
-            let view = handle.linearizable().await?;
-            authorize(&view)?;
-            match self.attempt(handle, &view, write, started).await {
-                // Something changed after `view`, so try again: a compared key (`Conflict`), a permission
-                // (`AuthOldRevision`), or a lease that has ended (`LeaseNotFound`). `UserEmpty` means that
-                // authentication was enabled after `system_caller` had returned no user.
-                Err(
-                    RegistryError::Conflict
-                    | RegistryError::Store(Error::AuthOldRevision | Error::UserEmpty | Error::LeaseNotFound),
-                ) => {}
-                outcome => return outcome,
-            }
-        }
-        Err(RegistryError::Conflict)
+        retry_conflicts(handle, authorize, async |view| self.attempt(handle, view, write, started).await).await
     }
 
     /// Computes the effect of `write` without storing it. A request of several writes first calls this for each.
@@ -120,6 +129,13 @@ impl Registry {
         started: Instant,
     ) -> Result<Revision, RegistryError> {
         let Write { key, change } = write;
+        if let Change::Maintenance(reason) = change
+            && let Some(absent) = absence::without_record(view, key)
+        {
+            let next = Instance { maintenance: reason.clone(), ..absent };
+            return self.store_absent(handle, view, key, Some(&next), started).await;
+        }
+
         let Transition { current, mut next } = self.plan(view, write).await?;
         let current = current.as_ref();
         if let (Change::Heartbeat { .. }, Some(current), Some(next)) = (change, current, &mut next) {

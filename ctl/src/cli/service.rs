@@ -21,11 +21,12 @@ Examples:
 
 With a program, the instance is registered once the program listens, and removed before the program is told to stop.
 With --check too, this command probes the program, and the instance is registered only while the check passes.
+At other times, `service health` shows it as starting or critical, with the reason.
 
 Without a program, --check makes the command exit after the first pass, and the cluster keeps probing until `service
 deregister`. The address must be within the members' --health-checks-targets. With --detach, --id, --ttl, or an option
 of the check such as --interval, the command creates a managed instance and exits at once. Only a managed instance can
-warn or be in maintenance.")]
+warn, or enter maintenance while it is healthy.")]
     Register(Box<ServiceInstance>),
     /// Remove a managed instance, or one that was registered with --check
     Deregister(InstanceName),
@@ -50,7 +51,7 @@ warn or be in maintenance.")]
         #[arg(long)]
         check_id: Option<String>,
     },
-    /// Take a managed instance out of service, or put it back
+    /// Keep a managed instance, or a supervised program that is starting or failing, out of service; or put it back
     Maintenance {
         #[command(flatten)]
         instance: InstanceName,
@@ -146,6 +147,12 @@ pub(crate) struct ServiceProgram {
     /// Register at once, without waiting until ADDRESS accepts connections
     #[arg(long, requires = "words")]
     pub(crate) no_wait: bool,
+    /// Time for which a program that cannot serve yet is shown as starting; after that, it is critical
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = value::duration, requires = "words")]
+    pub(crate) start_period: Duration,
+    /// Stop the program and exit with 75 when it has been critical for this long, so that its service manager restarts it [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = value::duration, requires = "words")]
+    pub(crate) stop_after: Option<Duration>,
     #[command(flatten)]
     pub(crate) supervision: Supervision,
     /// Program that serves ADDRESS, with its arguments

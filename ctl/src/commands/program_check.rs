@@ -1,6 +1,6 @@
 //! `--check` with a program: this process probes the program itself, so the check needs nothing from the cluster.
 
-use std::time::Duration;
+use std::{cell::RefCell, time::Duration};
 
 use conclave_client::Check;
 use conclave_registry::{CheckKind, Health, ProbeSpec, Streak};
@@ -18,7 +18,7 @@ const MAX_START_PAUSE: Duration = Duration::from_secs(1);
 /// The time after which a program that has not passed yet is reported.
 const NOTICE_DELAY: Duration = Duration::from_secs(3);
 
-pub(super) struct ProgramCheck(Box<ProbeSpec>);
+pub(super) struct ProgramCheck(Box<ProbeSpec>, RefCell<Option<String>>);
 
 impl ProgramCheck {
     /// Applies the defaults and limits that the members have for their own probes.
@@ -26,7 +26,7 @@ impl ProgramCheck {
         let invalid = |reason: String| Failure::bad_args(format!("invalid --check: {reason}"));
         let check = conclave_registry::Check::try_from(&options.define(target));
         match check.map_err(|error| invalid(error.to_string()))?.kind {
-            CheckKind::Probe(spec) => Ok(Self(spec)),
+            CheckKind::Probe(spec) => Ok(Self(spec, RefCell::default())),
             _ => Err(invalid("it has no target".to_owned())),
         }
     }
@@ -92,7 +92,16 @@ impl ProgramCheck {
 
     async fn probe(&self) -> (Health, String) {
         let ProbeSpec { probe, options, timeout_ms, .. } = &*self.0;
-        Box::pin(probe.run_on_one_host(options, Duration::from_millis(*timeout_ms))).await
+        let (result, output) = Box::pin(probe.run_on_one_host(options, Duration::from_millis(*timeout_ms))).await;
+        if !result.is_healthy() {
+            self.1.replace(Some(output.clone()));
+        }
+        (result, output)
+    }
+
+    /// Returns the output of the latest probe that failed.
+    pub(super) fn last_failure(&self) -> Option<String> {
+        self.1.borrow().clone()
     }
 
     fn interval(&self) -> Duration {

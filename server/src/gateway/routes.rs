@@ -73,6 +73,7 @@ const PATHS: &[(&str, Method)] = &[
     ("conclave/registry/setmaintenance", Method::RegistrySetMaintenance),
     ("conclave/registry/addcheck", Method::RegistryAddCheck),
     ("conclave/registry/removecheck", Method::RegistryRemoveCheck),
+    ("conclave/registry/reportabsence", Method::RegistryReportAbsence),
     ("conclave/registry/services", Method::RegistryListServices),
     ("conclave/registry/instances", Method::RegistryListInstances),
 ];

@@ -57,7 +57,7 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     if let Some(counts) = &shared.check_counters {
         service_health_checks(&mut text, counts);
     }
-    shared.registry.write_metrics(&mut text);
+    shared.registry.write_metrics(&mut text, &handle.read_view());
     if let Some(frontend) = shared.zookeeper.get() {
         frontend.write_metrics(&mut text);
     }

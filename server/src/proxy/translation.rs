@@ -102,6 +102,10 @@ fn rewrites(method: Method, max_request_bytes: u64) -> Option<(Rewrite, Rewrite)
             rewrite(|namespace, request: &mut v1::PutNumberedRequest| namespace.prefix_key(&mut request.prefix)),
             rewrite(|namespace, response: &mut v1::PutNumberedResponse| namespace.strip(&mut response.key)),
         ),
+        Method::RegistryReportAbsence => (
+            rewrite(|namespace, request: &mut v1::ReportAbsenceRequest| namespace.prefix_key(&mut request.key)),
+            unchanged(),
+        ),
         Method::WatchMany => (
             rewrite(Namespace::prefix_watch_many),
             rewrite(|namespace, response: &mut pb::WatchResponse| namespace.strip_events(&mut response.events)),

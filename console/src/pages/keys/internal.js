@@ -7,6 +7,7 @@ const INTERNAL_PREFIXES = [
   "/consul/~state/",
   "conclave/registry/",
   "conclave/heartbeats/",
+  "conclave/absent/",
   "conclave/services/",
   "conclave/checks/",
 ];

@@ -13,8 +13,14 @@ const PAGE_ROWS = 50;
 const SEARCH_CALLS = 10;
 const SEARCH_CALL_ROWS = 250;
 
-/** @type {Record<Health, Tone>} */
-export const TONES = { PASSING: "good", WARNING: "warning", CRITICAL: "bad", MAINTENANCE: "neutral" };
+/** @type {Record<InstanceState, Tone>} */
+export const TONES = {
+  PASSING: "good",
+  WARNING: "warning",
+  STARTING: "accent",
+  CRITICAL: "bad",
+  MAINTENANCE: "neutral",
+};
 
 /** @param {Params} params */
 export const isFiltered = ({ search, health }) => Boolean(search || health);
@@ -24,7 +30,7 @@ export const isFiltered = ({ search, health }) => Boolean(search || health);
  * @template Row
  * @param {Params} params
  * @param {(request: object) => Promise<{rows?: Row[], next?: string}>} list
- * @param {(row: Row) => {texts: string[], states: Health[]}} describe
+ * @param {(row: Row) => {texts: string[], states: InstanceState[]}} describe
  */
 export async function loadMatches(params, list, describe) {
   const search = toText(params.search ?? "")?.toLowerCase() ?? "";

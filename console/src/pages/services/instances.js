@@ -28,6 +28,10 @@ const labelsOf = ({ tags = [], meta = {} }) => [
     .sort(),
 ];
 
+/** @type {(instance: ServiceInstance, health?: Health) => InstanceState} */
+const stateOf = (instance, health = instance.health) =>
+  health === "CRITICAL" && instance.absence === "STARTING" ? "STARTING" : health;
+
 /** @param {Params} params */
 const loadInstances = (params) =>
   loadMatches(
@@ -38,7 +42,7 @@ const loadInstances = (params) =>
     },
     (instance) => ({
       texts: [instance.id, addressOf(instance), instance.node ?? "", instance.zone ?? "", ...labelsOf(instance)],
-      states: [instance.health],
+      states: [stateOf(instance)],
     }),
   );
 
@@ -53,13 +57,13 @@ export function ServicePage({ params }) {
   /** @param {ServiceInstance} instance */
   const actions = (instance) => html`
     <div class="actions">
-      ${instance.managed && maintenanceButton(instance, query.reload)}
-      <${DeregisterButton} instance=${instance} onDone=${query.reload} />
+      ${(instance.managed || instance.absence) && maintenanceButton(instance, query.reload)}
+      ${!instance.absence && html`<${DeregisterButton} instance=${instance} onDone=${query.reload} />`}
     </div>`;
   /** @type {import("../../components/table.js").Column<ServiceInstance>[]} */
   const columns = [
     { title: "Instance", cell: identity },
-    { title: "Health", cell: ({ health }) => badge(TONES[health], capitalize(health.toLowerCase())) },
+    { title: "Health", cell: (instance) => stateBadge(stateOf(instance)) },
     { title: "Checks", kind: "wide", cell: checkList },
     { title: "Tags", kind: "wide", cell: tagList },
   ];
@@ -86,15 +90,23 @@ function identity(instance) {
   return html`<strong>${showText(id)}</strong><div class="muted small">${showText(details)}</div>`;
 }
 
+/** @param {InstanceState} state */
+const stateBadge = (state) => badge(TONES[state], capitalize(state.toLowerCase()));
+
 /** @param {ServiceInstance} instance */
-const checkList = ({ checks, maintenance_reason }) => html`
-  ${!checks && html`<span class="muted">None</span>`}
-  ${checks?.map(
-    ({ id, name, status, output = "" }) => html`
-    <div>${showText(name ?? id)}: ${status.toLowerCase()}</div>
-    <div class="muted small">${showText(output)}</div>`,
-  )}
-  ${maintenance_reason && html`<div class="muted small">Maintenance: ${showText(maintenance_reason)}</div>`}`;
+function checkList(instance) {
+  const { checks, managed, maintenance_reason } = instance;
+  // The process that wrote a plain record may run checks of its own.
+  const none = managed ? "None" : "None reported";
+  return html`
+    ${!checks && html`<span class="muted">${none}</span>`}
+    ${checks?.map(
+      ({ id, name, status, output = "" }) => html`
+      <div>${showText(name ?? id)}: ${stateOf(instance, status).toLowerCase()}</div>
+      <div class="muted small">${showText(output)}</div>`,
+    )}
+    ${maintenance_reason && html`<div class="muted small">Maintenance: ${showText(maintenance_reason)}</div>`}`;
+}
 
 /** @param {ServiceInstance} instance */
 function tagList(instance) {

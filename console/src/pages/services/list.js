@@ -14,11 +14,12 @@ import { link } from "../../lib/router.js";
 import { filterBar, isFiltered, loadMatches, noMatch, TONES } from "./filter.js";
 
 /** @param {ServiceSummary} service */
-function healthCounts({ passing = 0, warning = 0, critical = 0, maintenance = 0 }) {
-  /** @type {[Health, number][]} */
+function healthCounts({ passing = 0, warning = 0, starting = 0, critical = 0, maintenance = 0 }) {
+  /** @type {[InstanceState, number][]} */
   const counts = [
     ["PASSING", passing],
     ["WARNING", warning],
+    ["STARTING", starting],
     ["CRITICAL", critical],
     ["MAINTENANCE", maintenance],
   ];

@@ -119,6 +119,7 @@ methods! {
         RegistrySetMaintenance = "SetMaintenance" Unary,
         RegistryAddCheck = "AddCheck" Unary,
         RegistryRemoveCheck = "RemoveCheck" Unary,
+        RegistryReportAbsence = "ReportAbsence" Unary,
         RegistryListServices = "ListServices" Unary,
         RegistryListInstances = "ListInstances" Unary,
     }

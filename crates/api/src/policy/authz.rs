@@ -75,6 +75,7 @@ pub(crate) fn requirement(method: Method) -> Requirement {
         | RegistrySetMaintenance
         | RegistryAddCheck
         | RegistryRemoveCheck
+        | RegistryReportAbsence
         | RegistryListServices
         | RegistryListInstances => Requirement::ByMessage,
         Compact | HashKv | Hash | Defragment | Snapshot | MoveLeader | Downgrade | InspectActivity | MemberAdd

@@ -1,7 +1,7 @@
 //! `conclave.v1.Registry`: authorizes calls and passes them to `conclave-registry`.
 
 use bytes::Bytes;
-use conclave_registry::{Health, Write, check_service_name, service_prefix};
+use conclave_registry::{AbsentInstances, Health, Write, check_service_name, service_prefix};
 use conclave_state::{
     mvcc::ReadView,
     state::{Request, prefix_end},
@@ -38,6 +38,7 @@ pub(crate) async fn call(api: &Api, method: Method, message: Bytes, metadata: Me
     match method {
         Method::RegistryListServices => list_services(api, decode(message)?, &metadata).await,
         Method::RegistryListInstances => list_instances(api, decode(message)?, &metadata).await,
+        Method::RegistryReportAbsence => report_absence(api, message, metadata).await,
         _ => write(api, method, message, metadata).await,
     }
 }
@@ -64,6 +65,21 @@ async fn write(api: &Api, method: Method, message: Bytes, mut metadata: Metadata
     Ok(codec::encode(&pb::RegistryResponse { header: Some(api.header(revision, api.handle.status().term)) }))
 }
 
+async fn report_absence(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let _in_flight = metadata.admit_write(api, message.len())?;
+    let request: pb::ReportAbsenceRequest = decode(message)?;
+
+    // Whoever may write the record may say why it is missing.
+    let record = PutRequest { key: request.key.clone(), ..Default::default() };
+    let permission = Request::Put(&record);
+    let metadata = api.permit_and_remember(metadata, &permission).await?;
+    let authorize = |view: &ReadView| api.authorize_in_view(view, &metadata, &permission).map(drop);
+
+    let (revision, maintenance) = api.registry.report_absence(&api.handle, &request, &authorize).await?;
+    let header = Some(api.header(revision, api.handle.status().term));
+    Ok(codec::encode(&pb::ReportAbsenceResponse { header, maintenance_reason: maintenance.map(String::from) }))
+}
+
 fn page_size(limit: u32) -> usize {
     usize::try_from(limit).ok().filter(|limit| (1..MAX_PAGE_ITEMS).contains(limit)).unwrap_or(MAX_PAGE_ITEMS)
 }
@@ -85,7 +101,7 @@ async fn list_services(api: &Api, request: pb::ListServicesRequest, metadata: &M
     let header = Some(api.header(Revision(catalog.revision()), api.handle.status().term));
 
     // A page token is the name of the page's first service.
-    let all = catalog.services();
+    let all = AbsentInstances::of_all(&view, catalog).join(catalog.services());
     let readable =
         all.into_iter().filter(|service| *service.name() >= *request.page_token && reader.may_read(service.name()));
     let mut rest = readable.filter_map(|service| reader.visible_part(service));
@@ -95,6 +111,7 @@ async fn list_services(api: &Api, request: pb::ListServicesRequest, metadata: &M
         warning: service.count(Health::Warning),
         critical: service.count(Health::Critical),
         maintenance: service.count(Health::Maintenance),
+        starting: service.starting(),
     });
     let services = services.collect();
     let next_page_token = rest.next().map(|service| service.name().to_owned()).unwrap_or_default();
@@ -120,7 +137,11 @@ async fn list_instances(
     let header = Some(api.header(Revision(catalog.revision()), api.handle.status().term));
 
     // Instances are sorted by the suffix of their key, and a page token is the suffix of the page's first instance.
-    let service = catalog.service(&request.service).and_then(|service| reader.visible_part(service));
+    let mut service = catalog.service(&request.service);
+    if !request.healthy_only {
+        service = AbsentInstances::of(&view, catalog, &request.service).join(service).pop();
+    }
+    let service = service.and_then(|service| reader.visible_part(service));
     let all = service.as_ref().map_or(&[][..], |service| service.instances());
     let rest = all[all.partition_point(|instance| *instance.suffix < *request.page_token)..].iter();
     let rest = rest.filter(|instance| !request.healthy_only || instance.health().is_healthy());

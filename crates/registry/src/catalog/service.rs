@@ -10,7 +10,7 @@ use conclave_storage::sync::lock;
 use tokio::sync::Notify;
 
 use super::chunks::Chunks;
-use crate::{Health, Instance};
+use crate::{Absence, Health, Instance};
 
 /// Up to this size, a whole list is cheap enough to build after every change.
 const MAX_SMALL_INSTANCES: usize = 250;
@@ -44,6 +44,12 @@ impl Cache {
     }
 }
 
+#[derive(Default)]
+struct Counts {
+    by_health: [u32; Health::ALL.len()],
+    starting: u32,
+}
+
 /// A service with at least one instance. Each change replaces the snapshot.
 pub struct Service {
     name: Box<str>,
@@ -52,7 +58,7 @@ pub struct Service {
     /// The instances of all chunks, if there are several.
     joined: OnceLock<Box<[Arc<Instance>]>>,
     tags: OnceLock<Box<[Box<str>]>>,
-    counts: OnceLock<[u32; Health::ALL.len()]>,
+    counts: OnceLock<Counts>,
     cache: Cache,
     /// The results of [`Self::shared_part`]. They have their own cache, so that they displace no other values.
     parts: Cache,
@@ -161,15 +167,29 @@ impl Service {
         })
     }
 
-    /// The number of instances in a state.
+    /// The number of instances in a state, without those that are [starting](Self::starting).
     #[must_use]
     pub fn count(&self, health: Health) -> u32 {
-        let counts = self.counts.get_or_init(|| {
-            let mut counts = [0; Health::ALL.len()];
-            self.chunks.iter().for_each(|instance| counts[instance.health() as usize] += 1);
+        self.counts().by_health[health as usize]
+    }
+
+    /// The number of supervised programs that are critical only because they are starting.
+    #[must_use]
+    pub fn starting(&self) -> u32 {
+        self.counts().starting
+    }
+
+    fn counts(&self) -> &Counts {
+        self.counts.get_or_init(|| {
+            let mut counts = Counts::default();
+            for instance in self.chunks.iter() {
+                match (instance.health(), instance.absence) {
+                    (Health::Critical, Some(Absence::Starting)) => counts.starting += 1,
+                    (health, _) => counts.by_health[health as usize] += 1,
+                }
+            }
             counts
-        });
-        counts[health as usize]
+        })
     }
 
     /// Returns the cached value of type `T` for `key`, or builds it. Only the newest few values are kept.

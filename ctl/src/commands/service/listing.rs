@@ -8,6 +8,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
+use super::absence::Reporter;
 use crate::{
     cli::ServiceInstance,
     client::Config,
@@ -35,6 +36,7 @@ pub(super) struct Listing<'a> {
     client: &'a Client,
     args: &'a ServiceInstance,
     record: &'a Record,
+    pub(super) absence: &'a Reporter<'a>,
     registration: Option<Registration>,
     /// The removal of the record, while it is not confirmed.
     removal: Option<JoinHandle<()>>,
@@ -42,24 +44,36 @@ pub(super) struct Listing<'a> {
 }
 
 impl<'a> Listing<'a> {
-    pub(super) fn new(config: &'a Config, client: &'a Client, args: &'a ServiceInstance, record: &'a Record) -> Self {
-        Self { config, client, args, record, registration: None, removal: None, withdrawn_at: None }
+    pub(super) fn new(
+        config: &'a Config,
+        client: &'a Client,
+        args: &'a ServiceInstance,
+        record: &'a Record,
+        absence: &'a Reporter<'a>,
+    ) -> Self {
+        Self { config, client, args, record, absence, registration: None, removal: None, withdrawn_at: None }
     }
 
-    /// Registers the instance. Retries through outages, password changes and quota errors.
+    /// Registers the instance once it is out of maintenance. Retries through outages, password changes and quota errors.
     ///
     /// Only the first registration can fail. A later refusal is retried too, because it must not stop a running program.
     pub(super) async fn publish(&mut self) -> Result<(), Failure> {
         let is_first = self.withdrawn_at.is_none();
         let mut backoff = Backoff::default();
+        let mut refusal = None;
         loop {
+            self.absence.until_admitted(refusal.take()).await;
             match begin(self.client, self.args, self.record).await {
                 Ok(registration) => break self.registration = Some(registration),
                 Err(error) if is_first && !self.is_temporary(&error) => return Err(error.into()),
-                Err(error) => warn(format_args!("cannot register the instance: {error}; retrying")),
+                Err(error) => {
+                    warn(format_args!("cannot register the instance: {error}; retrying"));
+                    refusal = Some(format!("cannot register the instance: {error}"));
+                }
             }
             backoff.wait().await;
         }
+        self.absence.registered();
 
         // Standard output belongs to the program.
         notice(escaped(&format!("Registered {} as an instance of {}", self.record.address, self.args.service)));

@@ -5,7 +5,7 @@
 
 use conclave_client::{
     Client, Code, Error,
-    registry::{self, Health, InstanceCheck, ManagedInstance, ServiceSummary},
+    registry::{self, Absence, Health, InstanceCheck, ManagedInstance, ServiceSummary},
 };
 use serde_json::{Value, json};
 
@@ -13,6 +13,7 @@ use super::print_line;
 use crate::{
     cli::{CheckStatus, InstanceName, ServiceInstance, millis},
     failure::{Failure, code},
+    print::{escaped, warn},
     server_error::ServerError,
 };
 
@@ -94,7 +95,8 @@ pub(super) async fn explain_if_plain(
         if listed.iter().any(|instance| !instance.managed && instance.id == name.id) {
             let text = format!("{:?} of service {:?} is a plain record, not a managed instance", name.id, name.service);
             return Err(Failure::new(code::ERROR, text).hint(
-                "Stop its process to take it out of service, or register it with --detach or --ttl to manage it.",
+                "Stop its process to take it out of service, or register it with --detach or --ttl to manage it. \
+                 A supervised program can be put in maintenance only while it is starting or failing.",
             ));
         }
     }
@@ -139,12 +141,19 @@ impl From<CheckStatus> for Health {
 }
 
 pub(super) async fn list_services(client: &Client, is_json: bool) -> Result<(), Failure> {
-    for ServiceSummary { name, passing, warning, critical, maintenance } in client.registry().services().await? {
+    for summary in client.registry().services().await? {
+        let ServiceSummary { name, passing, warning, critical, maintenance, starting } = summary;
         let line = if is_json {
-            json!({ "name": name, "passing": passing, "warning": warning, "critical": critical, "maintenance": maintenance })
-                .to_string()
+            json!({
+                "name": name, "passing": passing, "warning": warning, "critical": critical, "maintenance": maintenance,
+                "starting": starting,
+            })
+            .to_string()
         } else {
-            format!("{name} passing={passing} warning={warning} critical={critical} maintenance={maintenance}")
+            let starting = if starting > 0 { format!(" starting={starting}") } else { String::new() };
+            format!(
+                "{name} passing={passing} warning={warning} critical={critical} maintenance={maintenance}{starting}"
+            )
         };
         print_line(&line, is_json)?;
     }
@@ -159,17 +168,30 @@ pub(super) async fn show_health(client: &Client, service: &str, is_json: bool) -
     Ok(())
 }
 
-fn health_name(health: Health) -> String {
-    health.as_str_name().to_lowercase()
+/// Names the supervised programs that clients do not discover. Standard output has only instances that they do.
+pub(super) async fn warn_of_absent(client: &Client, service: &str) {
+    // etcd and a proxy with a namespace have no Registry API, and the listing has succeeded without it.
+    let instances = client.registry().instances(service).await.unwrap_or_default();
+    for instance in instances.iter().filter(|instance| instance.absence() != Absence::Unspecified) {
+        let state = state_name(instance, instance.health());
+        let reason = instance.checks.first().map_or("", |check| &check.output);
+        warn(escaped(&format!("{} gets no traffic ({state}): {reason}", instance.id)));
+    }
+}
+
+/// Returns the name of the health of `instance`, or of one of its checks. Starting is no failure.
+fn state_name(instance: &registry::ServiceInstance, health: Health) -> String {
+    let is_starting = health == Health::Critical && instance.absence() == Absence::Starting;
+    if is_starting { "starting".to_owned() } else { health.as_str_name().to_lowercase() }
 }
 
 fn as_json(instance: &registry::ServiceInstance) -> Value {
-    let check = |check: &InstanceCheck| json!({ "id": check.id, "status": health_name(check.status()), "output": check.output });
+    let check = |check: &InstanceCheck| json!({ "id": check.id, "status": state_name(instance, check.status()), "output": check.output });
     json!({
         "id": instance.id,
         "node": instance.node,
         "address": registry::address(instance),
-        "health": health_name(instance.health()),
+        "health": state_name(instance, instance.health()),
         "weight": instance.weight,
         "zone": instance.zone,
         "tags": instance.tags,
@@ -186,10 +208,10 @@ fn as_lines(instance: &registry::ServiceInstance) -> Vec<String> {
     let id = if instance.id == address { "" } else { &instance.id };
     let fields = [("id", id), ("node", &instance.node), ("tags", &tags), ("reason", &instance.maintenance_reason)];
     let fields = fields.iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| format!("{name}={value}"));
-    let words: Vec<_> = [address, health_name(instance.health())].into_iter().chain(fields).collect();
+    let words: Vec<_> = [address, state_name(instance, instance.health())].into_iter().chain(fields).collect();
     let checks = instance.checks.iter().map(|check| {
         let separator = if check.output.is_empty() { "" } else { ": " };
-        format!("  {} {}{separator}{}", check.id, health_name(check.status()), check.output)
+        format!("  {} {}{separator}{}", check.id, state_name(instance, check.status()), check.output)
     });
     [words.join(" ")].into_iter().chain(checks).collect()
 }

@@ -3,10 +3,11 @@
 //! An instance has one of two lifetimes:
 //!
 //! - It exists while this process runs (`listing`), optionally with a program (`serving`). It is then a *plain record*: a
-//!   key with its address.
+//!   key with its address. While the program cannot serve, the record is missing, and `absence` reports why.
 //! - It stays until it is deregistered. With any flag of `ManagedOptions` or `Probing`, it is a *managed* instance, which
 //!   goes through the Registry API (`managed`). With only `--check`, it is a plain record that the cluster probes.
 
+mod absence;
 mod listing;
 mod managed;
 mod serving;
@@ -64,10 +65,11 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
         }
         Service::List { service: None } => managed::list_services(&client, is_json).await?,
         Service::List { service: Some(service) } => {
-            let service = Discovery::begin(&client, &service).await.map_err(Fault::from)?;
-            for instance in instances(&service).values() {
+            let discovery = Discovery::begin(&client, &service).await.map_err(Fault::from)?;
+            for instance in instances(&discovery).values() {
                 show("", instance, is_json)?;
             }
+            managed::warn_of_absent(&client, &service).await;
         }
         Service::Watch { service } => {
             let service = Discovery::begin(&client, &service).await.map_err(Fault::from)?;
@@ -177,8 +179,11 @@ async fn register(
 
     warning.iter().for_each(warn);
     if args.has_program() {
-        let listing = listing::Listing::new(config, client, &args, &instance.record);
-        return serving::run(&args, listing, program_check(&args)?, stop).await;
+        let absence = absence::Reporter::new(client, &args, &instance.record);
+        let listing = listing::Listing::new(config, client, &args, &instance.record, &absence);
+        let outcome = serving::run(&args, listing, program_check(&args)?, stop).await;
+        absence.end().await;
+        return outcome;
     }
     if let Some(check) = &args.check {
         managed::check_target(client, &args).await?;

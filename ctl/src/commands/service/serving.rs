@@ -40,13 +40,19 @@ pub(super) async fn run(
     // If the cluster refuses the instance, there must be a program to stop.
     running.tree.started().await;
 
+    let absence = listing.absence;
     let mut refusal = None;
     let event = tokio::select! {
         event = serve(&mut running, &mut signals) => event,
         // After a success, the pattern does not match, so only `serve` continues.
-        Err(failure) = publish(args, &mut listing, check) => {
+        Err(failure) = publish(args, &mut listing, check.as_ref()) => {
             refusal = Some(failure);
             Some(Event::StopSignal(Signal::TERM))
+        }
+        failure = absence.run(check.as_ref()) => {
+            refusal = Some(failure);
+            running.stop_unhealthy();
+            None
         }
     };
 
@@ -90,7 +96,7 @@ async fn finish(running: &mut Running, signals: &mut Stop, mut event: Option<Eve
 async fn publish(
     args: &ServiceInstance,
     listing: &mut Listing<'_>,
-    check: Option<ProgramCheck>,
+    check: Option<&ProgramCheck>,
 ) -> Result<(), Failure> {
     if !args.program.no_wait {
         wait_until_listening(&args.address).await;
@@ -106,6 +112,7 @@ async fn publish(
         };
 
         warn(format_args!("the health check failed: {reason}; the instance is withdrawn until it passes"));
+        listing.absence.failed();
         listing.withdraw().await;
         check.recovery().await;
     }

@@ -507,6 +507,7 @@ fn registry() -> Vec<Call> {
         v1::ServiceInstance { service: "c".into(), host: "h".into(), checks: vec![check], ..Default::default() };
     let register = v1::RegisterRequest { instance: Some(instance), ..Default::default() };
     let list = v1::ListInstancesRequest { service: "c".into(), ..Default::default() };
+    let absence = v1::ReportAbsenceRequest { key: "c".into(), ..Default::default() };
     let missing = "instance c/i is not registered";
     let disabled = "HTTP, TCP and gRPC checks are disabled; set --health-checks-targets or use a TTL check";
     vec![
@@ -516,6 +517,10 @@ fn registry() -> Vec<Call> {
         write(Method::RegistrySetMaintenance, &named, missing),
         write(Method::RegistryAddCheck, &add, disabled),
         write(Method::RegistryRemoveCheck, &named, missing),
+        Call {
+            then: Some("conclave: the key and record describe no instance of a service".into()),
+            ..Call::keys_of(Method::RegistryReportAbsence, &absence, vec![need(Write, b"c", b"")])
+        },
         Call::keys_of(Method::RegistryListInstances, &list, vec![need(Read, b"c/", b"c0")]),
         Call::new("RegistryListServices".into(), Method::RegistryListServices, &(), Requirement::AnyUser),
     ]

@@ -7,7 +7,7 @@ use conclave_state::state::{self, Request};
 use conclave_wire::{
     conclave::{
         admin::v1 as admin,
-        v1::{AcquireRequest, ListInstancesRequest, PutNumberedRequest, ReleaseRequest},
+        v1::{AcquireRequest, ListInstancesRequest, PutNumberedRequest, ReleaseRequest, ReportAbsenceRequest},
     },
     etcdserverpb::{self as pb, alarm_request::AlarmAction, request_op},
     v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
@@ -181,6 +181,7 @@ fn fields(method: Method, body: Bytes) -> Result<Fields, Status> {
         Method::RegistryListInstances => {
             vec![("service", Value::Text(registry_request::decode::<ListInstancesRequest>(body)?.service))]
         }
+        Method::RegistryReportAbsence => pick!(body, ReportAbsenceRequest, "key" Name key),
         _ if method.is_registry() => {
             vec![("instance", Value::Text(registry_request::instance_of(method, body)?.to_string()))]
         }

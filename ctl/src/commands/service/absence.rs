@@ -1,0 +1,212 @@
+//! Tells the cluster why a program's instance has no record, and decides when the program has failed for too long.
+//!
+//! A report is only for operators. If the cluster does not take it, the instance is still registered and withdrawn.
+
+use std::{
+    cell::{Cell, RefCell},
+    future::pending,
+    time::Duration,
+};
+
+use conclave_client::{Client, Code, Error, Record, registry::Absence};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+
+use crate::{
+    cli::ServiceInstance,
+    commands::program_check::ProgramCheck,
+    failure::{Failure, code},
+    print::{escaped, notice, quote, warn},
+};
+
+/// A program that is ready by then is registered without any report.
+const FIRST_REPORT_DELAY: Duration = Duration::from_secs(1);
+/// The cluster keeps a report for 10 s.
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Limits how long an unreachable cluster delays the exit. The report then expires.
+const END_TIMEOUT: Duration = Duration::from_secs(1);
+/// Each new reason is a write, and a check's output may differ every time. So the reason is updated ever more rarely,
+/// down to once in this time.
+const MAX_REASON_AGE: Duration = Duration::from_secs(30);
+/// A check's output may be longer than the cluster's limit for a request.
+const MAX_REASON_BYTES: usize = 1_024;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Phase {
+    Starting,
+    Failing,
+    /// The program can serve, but may be in maintenance. It has the error of the last attempt to register.
+    Ready(Option<String>),
+    /// The program can serve, and is not in maintenance.
+    Admitted,
+    Registered,
+}
+
+pub(super) struct Reporter<'a> {
+    client: &'a Client,
+    args: &'a ServiceInstance,
+    record: &'a Record,
+    phase: watch::Sender<Phase>,
+    /// The reason for maintenance, as the cluster last gave it.
+    maintenance: RefCell<Option<String>>,
+    /// The cluster may have a report.
+    is_reported: Cell<bool>,
+    has_warned: Cell<bool>,
+}
+
+impl<'a> Reporter<'a> {
+    pub(super) fn new(client: &'a Client, args: &'a ServiceInstance, record: &'a Record) -> Self {
+        Self {
+            client,
+            args,
+            record,
+            phase: watch::Sender::new(Phase::Starting),
+            maintenance: RefCell::default(),
+            is_reported: Cell::default(),
+            has_warned: Cell::default(),
+        }
+    }
+
+    /// Waits until a program that can serve is not in maintenance. [`Self::run`] must be polled meanwhile.
+    pub(super) async fn until_admitted(&self, refusal: Option<String>) {
+        self.phase.send_replace(Phase::Ready(refusal));
+        // This cannot fail, because `self` holds the sender.
+        let _ = self.phase.subscribe().wait_for(|phase| *phase == Phase::Admitted).await;
+    }
+
+    pub(super) fn registered(&self) {
+        self.phase.send_replace(Phase::Registered);
+    }
+
+    pub(super) fn failed(&self) {
+        self.phase.send_replace(Phase::Failing);
+    }
+
+    /// Removes the report after the program has ended.
+    pub(super) async fn end(&self) {
+        let _ = timeout(END_TIMEOUT, self.remove()).await;
+    }
+
+    /// Keeps the cluster informed. Returns only when the program must be stopped because of `--stop-after`.
+    pub(super) async fn run(&self, check: Option<&ProgramCheck>) -> Failure {
+        let mut changes = self.phase.subscribe();
+        loop {
+            let phase = changes.borrow_and_update().clone();
+            // A change cancels a slow report, so that it delays no registration.
+            tokio::select! {
+                biased;
+                _ = changes.changed() => {}
+                failure = self.follow(phase, check) => return failure,
+            }
+        }
+    }
+
+    /// Reports one phase for as long as it lasts.
+    async fn follow(&self, phase: Phase, check: Option<&ProgramCheck>) -> Failure {
+        match phase {
+            Phase::Starting => {
+                let start = async {
+                    sleep(FIRST_REPORT_DELAY).await;
+                    self.report_probes(Absence::Starting, check, None).await
+                };
+                // Without a limit, the reports end only with the start period.
+                let _ = timeout(self.args.program.start_period, start).await;
+                self.fail(check).await
+            }
+            Phase::Failing => self.fail(check).await,
+            Phase::Ready(refusal) => {
+                while (self.is_reported.get() || refusal.is_some()) && self.report_ready(refusal.as_deref()).await {
+                    sleep(REPORT_INTERVAL).await;
+                }
+                self.phase.send_replace(Phase::Admitted);
+                pending().await
+            }
+            Phase::Admitted => pending().await,
+            Phase::Registered => {
+                let _ = timeout(REPORT_TIMEOUT, self.remove()).await;
+                pending().await
+            }
+        }
+    }
+
+    async fn fail(&self, check: Option<&ProgramCheck>) -> Failure {
+        let limit = self.args.program.stop_after.filter(|limit| !limit.is_zero());
+        let reason = self.report_probes(Absence::Failing, check, limit).await;
+
+        warn(escaped(&format!("the program has failed for longer than --stop-after: {reason}; stopping it")));
+        let name = quote(self.args.program.words[0].as_encoded_bytes());
+        Failure::new(code::UNPROTECTED, format!("{name} was stopped, because it failed for longer than --stop-after"))
+    }
+
+    /// Reports why the program cannot serve. Returns the reason after `limit`, but not during maintenance, in which an
+    /// operator may be examining the program.
+    async fn report_probes(&self, absence: Absence, check: Option<&ProgramCheck>, limit: Option<Duration>) -> String {
+        let latest_reason = || {
+            let failure = check.and_then(ProgramCheck::last_failure);
+            failure.unwrap_or_else(|| format!("the program does not serve {} yet", self.record.address))
+        };
+        let began = Instant::now();
+        let (mut reason, mut reason_at) = (latest_reason(), began);
+
+        loop {
+            if reason_at.elapsed() >= (began.elapsed() / 4).min(MAX_REASON_AGE) {
+                (reason, reason_at) = (latest_reason(), Instant::now());
+            }
+            let is_in_maintenance = self.report(absence, &reason).await;
+
+            let remaining = limit.filter(|_| !is_in_maintenance).map(|limit| limit.saturating_sub(began.elapsed()));
+            if remaining == Some(Duration::ZERO) {
+                return latest_reason();
+            }
+            sleep(remaining.unwrap_or(REPORT_INTERVAL).min(REPORT_INTERVAL)).await;
+        }
+    }
+
+    /// Like [`Self::report`], for a program that can serve.
+    async fn report_ready(&self, refusal: Option<&str>) -> bool {
+        match refusal {
+            Some(refusal) => self.report(Absence::Failing, refusal).await,
+            None => self.report(Absence::Starting, "the program is ready to be registered").await,
+        }
+    }
+
+    /// Sends one report, and returns whether the instance is in maintenance, as far as that is known.
+    async fn report(&self, absence: Absence, reason: &str) -> bool {
+        let reason = &reason[..reason.floor_char_boundary(MAX_REASON_BYTES)];
+        let known = self.maintenance.borrow().clone();
+        self.is_reported.set(true);
+
+        let sent = self.client.report_absence(&self.args.service, self.record, absence, reason, known);
+        match timeout(REPORT_TIMEOUT, sent).await {
+            Ok(Ok(maintenance)) => self.set_maintenance(maintenance),
+            // The server is older, or the registry does not list this service anyway.
+            Ok(Err(Error::Refused { code: Code::Unimplemented | Code::NotFound, .. })) | Err(_) => {}
+            Ok(Err(error)) => {
+                if !self.has_warned.replace(true) {
+                    warn(format_args!("cannot tell the cluster why the instance is not registered: {error}"));
+                }
+            }
+        }
+        self.maintenance.borrow().is_some()
+    }
+
+    fn set_maintenance(&self, maintenance: Option<String>) {
+        let is_on = maintenance.is_some();
+        match (self.maintenance.replace(maintenance).is_some(), is_on) {
+            (false, true) => notice("The instance is in maintenance, and is not registered until that ends"),
+            (true, false) => notice("The instance's maintenance has ended"),
+            _ => {}
+        }
+    }
+
+    /// Removes the report. If that fails, it expires.
+    async fn remove(&self) {
+        if self.is_reported.get() {
+            let _ = self.client.report_absence(&self.args.service, self.record, Absence::Unspecified, "", None).await;
+            self.is_reported.set(false);
+        }
+    }
+}
