@@ -78,6 +78,57 @@ func (Health) EnumDescriptor() ([]byte, []int) {
 	return file_conclave_v1_registry_proto_rawDescGZIP(), []int{0}
 }
 
+// Why a supervised program has no endpoint record, and therefore receives no traffic.
+type Absence int32
+
+const (
+	// The instance is not absent.
+	Absence_ABSENCE_UNSPECIFIED Absence = 0
+	Absence_STARTING            Absence = 1
+	Absence_FAILING             Absence = 2
+)
+
+// Enum value maps for Absence.
+var (
+	Absence_name = map[int32]string{
+		0: "ABSENCE_UNSPECIFIED",
+		1: "STARTING",
+		2: "FAILING",
+	}
+	Absence_value = map[string]int32{
+		"ABSENCE_UNSPECIFIED": 0,
+		"STARTING":            1,
+		"FAILING":             2,
+	}
+)
+
+func (x Absence) Enum() *Absence {
+	p := new(Absence)
+	*p = x
+	return p
+}
+
+func (x Absence) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Absence) Descriptor() protoreflect.EnumDescriptor {
+	return file_conclave_v1_registry_proto_enumTypes[1].Descriptor()
+}
+
+func (Absence) Type() protoreflect.EnumType {
+	return &file_conclave_v1_registry_proto_enumTypes[1]
+}
+
+func (x Absence) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Absence.Descriptor instead.
+func (Absence) EnumDescriptor() ([]byte, []int) {
+	return file_conclave_v1_registry_proto_rawDescGZIP(), []int{1}
+}
+
 type ServiceInstance struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Up to 128 letters, digits, `-`, `_` and `.`, starting with a letter or digit.
@@ -104,7 +155,9 @@ type ServiceInstance struct {
 	// Output only. False for a plain endpoint record, which this API lists but does not change.
 	Managed bool `protobuf:"varint,14,opt,name=managed,proto3" json:"managed,omitempty"`
 	// Output only. The revision of the last change.
-	ModRevision   int64 `protobuf:"varint,15,opt,name=mod_revision,json=modRevision,proto3" json:"mod_revision,omitempty"`
+	ModRevision int64 `protobuf:"varint,15,opt,name=mod_revision,json=modRevision,proto3" json:"mod_revision,omitempty"`
+	// Output only. An absent instance is critical, unless `SetMaintenance` has put it in maintenance.
+	Absence       Absence `protobuf:"varint,16,opt,name=absence,proto3,enum=conclave.v1.Absence" json:"absence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -242,6 +295,13 @@ func (x *ServiceInstance) GetModRevision() int64 {
 		return x.ModRevision
 	}
 	return 0
+}
+
+func (x *ServiceInstance) GetAbsence() Absence {
+	if x != nil {
+		return x.Absence
+	}
+	return Absence_ABSENCE_UNSPECIFIED
 }
 
 // A health check. Set exactly one of `ttl_ms`, `http`, `tcp` and `grpc`.
@@ -906,6 +966,140 @@ func (x *RemoveCheckRequest) GetCheckId() string {
 	return ""
 }
 
+type ReportAbsenceRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key that the endpoint record would have.
+	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The value that it would have.
+	Record []byte `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"`
+	// Leave it unspecified to remove the report.
+	Absence Absence `protobuf:"varint,3,opt,name=absence,proto3,enum=conclave.v1.Absence" json:"absence,omitempty"`
+	// Truncated to 1,024 bytes.
+	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
+	// The value of the previous response. It restores the maintenance if the report has expired meanwhile.
+	MaintenanceReason *string `protobuf:"bytes,5,opt,name=maintenance_reason,json=maintenanceReason,proto3,oneof" json:"maintenance_reason,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *ReportAbsenceRequest) Reset() {
+	*x = ReportAbsenceRequest{}
+	mi := &file_conclave_v1_registry_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportAbsenceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportAbsenceRequest) ProtoMessage() {}
+
+func (x *ReportAbsenceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_conclave_v1_registry_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportAbsenceRequest.ProtoReflect.Descriptor instead.
+func (*ReportAbsenceRequest) Descriptor() ([]byte, []int) {
+	return file_conclave_v1_registry_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ReportAbsenceRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *ReportAbsenceRequest) GetRecord() []byte {
+	if x != nil {
+		return x.Record
+	}
+	return nil
+}
+
+func (x *ReportAbsenceRequest) GetAbsence() Absence {
+	if x != nil {
+		return x.Absence
+	}
+	return Absence_ABSENCE_UNSPECIFIED
+}
+
+func (x *ReportAbsenceRequest) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *ReportAbsenceRequest) GetMaintenanceReason() string {
+	if x != nil && x.MaintenanceReason != nil {
+		return *x.MaintenanceReason
+	}
+	return ""
+}
+
+type ReportAbsenceResponse struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Header *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	// Set while the instance is in maintenance. The caller must not write the record then.
+	MaintenanceReason *string `protobuf:"bytes,2,opt,name=maintenance_reason,json=maintenanceReason,proto3,oneof" json:"maintenance_reason,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *ReportAbsenceResponse) Reset() {
+	*x = ReportAbsenceResponse{}
+	mi := &file_conclave_v1_registry_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportAbsenceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportAbsenceResponse) ProtoMessage() {}
+
+func (x *ReportAbsenceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_conclave_v1_registry_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportAbsenceResponse.ProtoReflect.Descriptor instead.
+func (*ReportAbsenceResponse) Descriptor() ([]byte, []int) {
+	return file_conclave_v1_registry_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ReportAbsenceResponse) GetHeader() *ResponseHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *ReportAbsenceResponse) GetMaintenanceReason() string {
+	if x != nil && x.MaintenanceReason != nil {
+		return *x.MaintenanceReason
+	}
+	return ""
+}
+
 type ListServicesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The most services to return. The default and maximum is 1,000.
@@ -920,7 +1114,7 @@ type ListServicesRequest struct {
 
 func (x *ListServicesRequest) Reset() {
 	*x = ListServicesRequest{}
-	mi := &file_conclave_v1_registry_proto_msgTypes[9]
+	mi := &file_conclave_v1_registry_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -932,7 +1126,7 @@ func (x *ListServicesRequest) String() string {
 func (*ListServicesRequest) ProtoMessage() {}
 
 func (x *ListServicesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_registry_proto_msgTypes[9]
+	mi := &file_conclave_v1_registry_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -945,7 +1139,7 @@ func (x *ListServicesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServicesRequest.ProtoReflect.Descriptor instead.
 func (*ListServicesRequest) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_registry_proto_rawDescGZIP(), []int{9}
+	return file_conclave_v1_registry_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListServicesRequest) GetLimit() uint32 {
@@ -971,19 +1165,21 @@ func (x *ListServicesRequest) GetSerializable() bool {
 
 // The number of a service's instances in each state.
 type ServiceSummary struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Passing       uint32                 `protobuf:"varint,2,opt,name=passing,proto3" json:"passing,omitempty"`
-	Warning       uint32                 `protobuf:"varint,3,opt,name=warning,proto3" json:"warning,omitempty"`
-	Critical      uint32                 `protobuf:"varint,4,opt,name=critical,proto3" json:"critical,omitempty"`
-	Maintenance   uint32                 `protobuf:"varint,5,opt,name=maintenance,proto3" json:"maintenance,omitempty"`
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Name        string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Passing     uint32                 `protobuf:"varint,2,opt,name=passing,proto3" json:"passing,omitempty"`
+	Warning     uint32                 `protobuf:"varint,3,opt,name=warning,proto3" json:"warning,omitempty"`
+	Critical    uint32                 `protobuf:"varint,4,opt,name=critical,proto3" json:"critical,omitempty"`
+	Maintenance uint32                 `protobuf:"varint,5,opt,name=maintenance,proto3" json:"maintenance,omitempty"`
+	// Supervised programs that are starting. They do not count as critical.
+	Starting      uint32 `protobuf:"varint,6,opt,name=starting,proto3" json:"starting,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ServiceSummary) Reset() {
 	*x = ServiceSummary{}
-	mi := &file_conclave_v1_registry_proto_msgTypes[10]
+	mi := &file_conclave_v1_registry_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -995,7 +1191,7 @@ func (x *ServiceSummary) String() string {
 func (*ServiceSummary) ProtoMessage() {}
 
 func (x *ServiceSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_registry_proto_msgTypes[10]
+	mi := &file_conclave_v1_registry_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1008,7 +1204,7 @@ func (x *ServiceSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServiceSummary.ProtoReflect.Descriptor instead.
 func (*ServiceSummary) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_registry_proto_rawDescGZIP(), []int{10}
+	return file_conclave_v1_registry_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ServiceSummary) GetName() string {
@@ -1046,6 +1242,13 @@ func (x *ServiceSummary) GetMaintenance() uint32 {
 	return 0
 }
 
+func (x *ServiceSummary) GetStarting() uint32 {
+	if x != nil {
+		return x.Starting
+	}
+	return 0
+}
+
 type ListServicesResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Header   *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
@@ -1058,7 +1261,7 @@ type ListServicesResponse struct {
 
 func (x *ListServicesResponse) Reset() {
 	*x = ListServicesResponse{}
-	mi := &file_conclave_v1_registry_proto_msgTypes[11]
+	mi := &file_conclave_v1_registry_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1070,7 +1273,7 @@ func (x *ListServicesResponse) String() string {
 func (*ListServicesResponse) ProtoMessage() {}
 
 func (x *ListServicesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_registry_proto_msgTypes[11]
+	mi := &file_conclave_v1_registry_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1083,7 +1286,7 @@ func (x *ListServicesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServicesResponse.ProtoReflect.Descriptor instead.
 func (*ListServicesResponse) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_registry_proto_rawDescGZIP(), []int{11}
+	return file_conclave_v1_registry_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListServicesResponse) GetHeader() *ResponseHeader {
@@ -1126,7 +1329,7 @@ type ListInstancesRequest struct {
 
 func (x *ListInstancesRequest) Reset() {
 	*x = ListInstancesRequest{}
-	mi := &file_conclave_v1_registry_proto_msgTypes[12]
+	mi := &file_conclave_v1_registry_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1138,7 +1341,7 @@ func (x *ListInstancesRequest) String() string {
 func (*ListInstancesRequest) ProtoMessage() {}
 
 func (x *ListInstancesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_registry_proto_msgTypes[12]
+	mi := &file_conclave_v1_registry_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1151,7 +1354,7 @@ func (x *ListInstancesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListInstancesRequest.ProtoReflect.Descriptor instead.
 func (*ListInstancesRequest) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_registry_proto_rawDescGZIP(), []int{12}
+	return file_conclave_v1_registry_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListInstancesRequest) GetService() string {
@@ -1208,7 +1411,7 @@ type ListInstancesResponse struct {
 
 func (x *ListInstancesResponse) Reset() {
 	*x = ListInstancesResponse{}
-	mi := &file_conclave_v1_registry_proto_msgTypes[13]
+	mi := &file_conclave_v1_registry_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1220,7 +1423,7 @@ func (x *ListInstancesResponse) String() string {
 func (*ListInstancesResponse) ProtoMessage() {}
 
 func (x *ListInstancesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_registry_proto_msgTypes[13]
+	mi := &file_conclave_v1_registry_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1233,7 +1436,7 @@ func (x *ListInstancesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListInstancesResponse.ProtoReflect.Descriptor instead.
 func (*ListInstancesResponse) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_registry_proto_rawDescGZIP(), []int{13}
+	return file_conclave_v1_registry_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListInstancesResponse) GetHeader() *ResponseHeader {
@@ -1261,7 +1464,7 @@ var File_conclave_v1_registry_proto protoreflect.FileDescriptor
 
 const file_conclave_v1_registry_proto_rawDesc = "" +
 	"\n" +
-	"\x1aconclave/v1/registry.proto\x12\vconclave.v1\x1a\x18conclave/v1/header.proto\"\xc8\x04\n" +
+	"\x1aconclave/v1/registry.proto\x12\vconclave.v1\x1a\x18conclave/v1/header.proto\"\xf8\x04\n" +
 	"\x0fServiceInstance\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x12\n" +
@@ -1278,7 +1481,8 @@ const file_conclave_v1_registry_proto_rawDesc = "" +
 	"\x06health\x18\f \x01(\x0e2\x13.conclave.v1.HealthR\x06health\x12-\n" +
 	"\x12maintenance_reason\x18\r \x01(\tR\x11maintenanceReason\x12\x18\n" +
 	"\amanaged\x18\x0e \x01(\bR\amanaged\x12!\n" +
-	"\fmod_revision\x18\x0f \x01(\x03R\vmodRevision\x1a7\n" +
+	"\fmod_revision\x18\x0f \x01(\x03R\vmodRevision\x12.\n" +
+	"\aabsence\x18\x10 \x01(\x0e2\x14.conclave.v1.AbsenceR\aabsence\x1a7\n" +
 	"\tMetaEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\t\n" +
@@ -1342,18 +1546,30 @@ const file_conclave_v1_registry_proto_rawDesc = "" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x12\n" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12\x19\n" +
-	"\bcheck_id\x18\x04 \x01(\tR\acheckId\"n\n" +
+	"\bcheck_id\x18\x04 \x01(\tR\acheckId\"\xd3\x01\n" +
+	"\x14ReportAbsenceRequest\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x16\n" +
+	"\x06record\x18\x02 \x01(\fR\x06record\x12.\n" +
+	"\aabsence\x18\x03 \x01(\x0e2\x14.conclave.v1.AbsenceR\aabsence\x12\x16\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\x122\n" +
+	"\x12maintenance_reason\x18\x05 \x01(\tH\x00R\x11maintenanceReason\x88\x01\x01B\x15\n" +
+	"\x13_maintenance_reason\"\x97\x01\n" +
+	"\x15ReportAbsenceResponse\x123\n" +
+	"\x06header\x18\x01 \x01(\v2\x1b.conclave.v1.ResponseHeaderR\x06header\x122\n" +
+	"\x12maintenance_reason\x18\x02 \x01(\tH\x00R\x11maintenanceReason\x88\x01\x01B\x15\n" +
+	"\x13_maintenance_reason\"n\n" +
 	"\x13ListServicesRequest\x12\x14\n" +
 	"\x05limit\x18\x01 \x01(\rR\x05limit\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x02 \x01(\tR\tpageToken\x12\"\n" +
-	"\fserializable\x18\x03 \x01(\bR\fserializable\"\x96\x01\n" +
+	"\fserializable\x18\x03 \x01(\bR\fserializable\"\xb2\x01\n" +
 	"\x0eServiceSummary\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\apassing\x18\x02 \x01(\rR\apassing\x12\x18\n" +
 	"\awarning\x18\x03 \x01(\rR\awarning\x12\x1a\n" +
 	"\bcritical\x18\x04 \x01(\rR\bcritical\x12 \n" +
-	"\vmaintenance\x18\x05 \x01(\rR\vmaintenance\"\xac\x01\n" +
+	"\vmaintenance\x18\x05 \x01(\rR\vmaintenance\x12\x1a\n" +
+	"\bstarting\x18\x06 \x01(\rR\bstarting\"\xac\x01\n" +
 	"\x14ListServicesResponse\x123\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.conclave.v1.ResponseHeaderR\x06header\x127\n" +
 	"\bservices\x18\x02 \x03(\v2\x1b.conclave.v1.ServiceSummaryR\bservices\x12&\n" +
@@ -1375,7 +1591,11 @@ const file_conclave_v1_registry_proto_rawDesc = "" +
 	"\aPASSING\x10\x01\x12\v\n" +
 	"\aWARNING\x10\x02\x12\f\n" +
 	"\bCRITICAL\x10\x03\x12\x0f\n" +
-	"\vMAINTENANCE\x10\x042\x83\x05\n" +
+	"\vMAINTENANCE\x10\x04*=\n" +
+	"\aAbsence\x12\x17\n" +
+	"\x13ABSENCE_UNSPECIFIED\x10\x00\x12\f\n" +
+	"\bSTARTING\x10\x01\x12\v\n" +
+	"\aFAILING\x10\x022\xdb\x05\n" +
 	"\bRegistry\x12G\n" +
 	"\bRegister\x12\x1c.conclave.v1.RegisterRequest\x1a\x1d.conclave.v1.RegistryResponse\x12K\n" +
 	"\n" +
@@ -1383,7 +1603,8 @@ const file_conclave_v1_registry_proto_rawDesc = "" +
 	"\bSetCheck\x12\x1c.conclave.v1.SetCheckRequest\x1a\x1d.conclave.v1.RegistryResponse\x12S\n" +
 	"\x0eSetMaintenance\x12\".conclave.v1.SetMaintenanceRequest\x1a\x1d.conclave.v1.RegistryResponse\x12G\n" +
 	"\bAddCheck\x12\x1c.conclave.v1.AddCheckRequest\x1a\x1d.conclave.v1.RegistryResponse\x12M\n" +
-	"\vRemoveCheck\x12\x1f.conclave.v1.RemoveCheckRequest\x1a\x1d.conclave.v1.RegistryResponse\x12S\n" +
+	"\vRemoveCheck\x12\x1f.conclave.v1.RemoveCheckRequest\x1a\x1d.conclave.v1.RegistryResponse\x12V\n" +
+	"\rReportAbsence\x12!.conclave.v1.ReportAbsenceRequest\x1a\".conclave.v1.ReportAbsenceResponse\x12S\n" +
 	"\fListServices\x12 .conclave.v1.ListServicesRequest\x1a!.conclave.v1.ListServicesResponse\x12V\n" +
 	"\rListInstances\x12!.conclave.v1.ListInstancesRequest\x1a\".conclave.v1.ListInstancesResponseBh\n" +
 	"\x0fdev.conclave.v1B\rRegistryProtoP\x01Z6github.com/conclave-dev/conclave/clients/go/conclavev1\xaa\x02\vConclave.V1b\x06proto3"
@@ -1400,63 +1621,71 @@ func file_conclave_v1_registry_proto_rawDescGZIP() []byte {
 	return file_conclave_v1_registry_proto_rawDescData
 }
 
-var file_conclave_v1_registry_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_conclave_v1_registry_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_conclave_v1_registry_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_conclave_v1_registry_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_conclave_v1_registry_proto_goTypes = []any{
 	(Health)(0),                   // 0: conclave.v1.Health
-	(*ServiceInstance)(nil),       // 1: conclave.v1.ServiceInstance
-	(*InstanceCheck)(nil),         // 2: conclave.v1.InstanceCheck
-	(*RegistryResponse)(nil),      // 3: conclave.v1.RegistryResponse
-	(*RegisterRequest)(nil),       // 4: conclave.v1.RegisterRequest
-	(*DeregisterRequest)(nil),     // 5: conclave.v1.DeregisterRequest
-	(*SetCheckRequest)(nil),       // 6: conclave.v1.SetCheckRequest
-	(*SetMaintenanceRequest)(nil), // 7: conclave.v1.SetMaintenanceRequest
-	(*AddCheckRequest)(nil),       // 8: conclave.v1.AddCheckRequest
-	(*RemoveCheckRequest)(nil),    // 9: conclave.v1.RemoveCheckRequest
-	(*ListServicesRequest)(nil),   // 10: conclave.v1.ListServicesRequest
-	(*ServiceSummary)(nil),        // 11: conclave.v1.ServiceSummary
-	(*ListServicesResponse)(nil),  // 12: conclave.v1.ListServicesResponse
-	(*ListInstancesRequest)(nil),  // 13: conclave.v1.ListInstancesRequest
-	(*ListInstancesResponse)(nil), // 14: conclave.v1.ListInstancesResponse
-	nil,                           // 15: conclave.v1.ServiceInstance.MetaEntry
-	nil,                           // 16: conclave.v1.InstanceCheck.HeadersEntry
-	(*ResponseHeader)(nil),        // 17: conclave.v1.ResponseHeader
+	(Absence)(0),                  // 1: conclave.v1.Absence
+	(*ServiceInstance)(nil),       // 2: conclave.v1.ServiceInstance
+	(*InstanceCheck)(nil),         // 3: conclave.v1.InstanceCheck
+	(*RegistryResponse)(nil),      // 4: conclave.v1.RegistryResponse
+	(*RegisterRequest)(nil),       // 5: conclave.v1.RegisterRequest
+	(*DeregisterRequest)(nil),     // 6: conclave.v1.DeregisterRequest
+	(*SetCheckRequest)(nil),       // 7: conclave.v1.SetCheckRequest
+	(*SetMaintenanceRequest)(nil), // 8: conclave.v1.SetMaintenanceRequest
+	(*AddCheckRequest)(nil),       // 9: conclave.v1.AddCheckRequest
+	(*RemoveCheckRequest)(nil),    // 10: conclave.v1.RemoveCheckRequest
+	(*ReportAbsenceRequest)(nil),  // 11: conclave.v1.ReportAbsenceRequest
+	(*ReportAbsenceResponse)(nil), // 12: conclave.v1.ReportAbsenceResponse
+	(*ListServicesRequest)(nil),   // 13: conclave.v1.ListServicesRequest
+	(*ServiceSummary)(nil),        // 14: conclave.v1.ServiceSummary
+	(*ListServicesResponse)(nil),  // 15: conclave.v1.ListServicesResponse
+	(*ListInstancesRequest)(nil),  // 16: conclave.v1.ListInstancesRequest
+	(*ListInstancesResponse)(nil), // 17: conclave.v1.ListInstancesResponse
+	nil,                           // 18: conclave.v1.ServiceInstance.MetaEntry
+	nil,                           // 19: conclave.v1.InstanceCheck.HeadersEntry
+	(*ResponseHeader)(nil),        // 20: conclave.v1.ResponseHeader
 }
 var file_conclave_v1_registry_proto_depIdxs = []int32{
-	15, // 0: conclave.v1.ServiceInstance.meta:type_name -> conclave.v1.ServiceInstance.MetaEntry
-	2,  // 1: conclave.v1.ServiceInstance.checks:type_name -> conclave.v1.InstanceCheck
+	18, // 0: conclave.v1.ServiceInstance.meta:type_name -> conclave.v1.ServiceInstance.MetaEntry
+	3,  // 1: conclave.v1.ServiceInstance.checks:type_name -> conclave.v1.InstanceCheck
 	0,  // 2: conclave.v1.ServiceInstance.health:type_name -> conclave.v1.Health
-	16, // 3: conclave.v1.InstanceCheck.headers:type_name -> conclave.v1.InstanceCheck.HeadersEntry
-	0,  // 4: conclave.v1.InstanceCheck.status:type_name -> conclave.v1.Health
-	17, // 5: conclave.v1.RegistryResponse.header:type_name -> conclave.v1.ResponseHeader
-	1,  // 6: conclave.v1.RegisterRequest.instance:type_name -> conclave.v1.ServiceInstance
-	0,  // 7: conclave.v1.SetCheckRequest.status:type_name -> conclave.v1.Health
-	2,  // 8: conclave.v1.AddCheckRequest.check:type_name -> conclave.v1.InstanceCheck
-	17, // 9: conclave.v1.ListServicesResponse.header:type_name -> conclave.v1.ResponseHeader
-	11, // 10: conclave.v1.ListServicesResponse.services:type_name -> conclave.v1.ServiceSummary
-	17, // 11: conclave.v1.ListInstancesResponse.header:type_name -> conclave.v1.ResponseHeader
-	1,  // 12: conclave.v1.ListInstancesResponse.instances:type_name -> conclave.v1.ServiceInstance
-	4,  // 13: conclave.v1.Registry.Register:input_type -> conclave.v1.RegisterRequest
-	5,  // 14: conclave.v1.Registry.Deregister:input_type -> conclave.v1.DeregisterRequest
-	6,  // 15: conclave.v1.Registry.SetCheck:input_type -> conclave.v1.SetCheckRequest
-	7,  // 16: conclave.v1.Registry.SetMaintenance:input_type -> conclave.v1.SetMaintenanceRequest
-	8,  // 17: conclave.v1.Registry.AddCheck:input_type -> conclave.v1.AddCheckRequest
-	9,  // 18: conclave.v1.Registry.RemoveCheck:input_type -> conclave.v1.RemoveCheckRequest
-	10, // 19: conclave.v1.Registry.ListServices:input_type -> conclave.v1.ListServicesRequest
-	13, // 20: conclave.v1.Registry.ListInstances:input_type -> conclave.v1.ListInstancesRequest
-	3,  // 21: conclave.v1.Registry.Register:output_type -> conclave.v1.RegistryResponse
-	3,  // 22: conclave.v1.Registry.Deregister:output_type -> conclave.v1.RegistryResponse
-	3,  // 23: conclave.v1.Registry.SetCheck:output_type -> conclave.v1.RegistryResponse
-	3,  // 24: conclave.v1.Registry.SetMaintenance:output_type -> conclave.v1.RegistryResponse
-	3,  // 25: conclave.v1.Registry.AddCheck:output_type -> conclave.v1.RegistryResponse
-	3,  // 26: conclave.v1.Registry.RemoveCheck:output_type -> conclave.v1.RegistryResponse
-	12, // 27: conclave.v1.Registry.ListServices:output_type -> conclave.v1.ListServicesResponse
-	14, // 28: conclave.v1.Registry.ListInstances:output_type -> conclave.v1.ListInstancesResponse
-	21, // [21:29] is the sub-list for method output_type
-	13, // [13:21] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	1,  // 3: conclave.v1.ServiceInstance.absence:type_name -> conclave.v1.Absence
+	19, // 4: conclave.v1.InstanceCheck.headers:type_name -> conclave.v1.InstanceCheck.HeadersEntry
+	0,  // 5: conclave.v1.InstanceCheck.status:type_name -> conclave.v1.Health
+	20, // 6: conclave.v1.RegistryResponse.header:type_name -> conclave.v1.ResponseHeader
+	2,  // 7: conclave.v1.RegisterRequest.instance:type_name -> conclave.v1.ServiceInstance
+	0,  // 8: conclave.v1.SetCheckRequest.status:type_name -> conclave.v1.Health
+	3,  // 9: conclave.v1.AddCheckRequest.check:type_name -> conclave.v1.InstanceCheck
+	1,  // 10: conclave.v1.ReportAbsenceRequest.absence:type_name -> conclave.v1.Absence
+	20, // 11: conclave.v1.ReportAbsenceResponse.header:type_name -> conclave.v1.ResponseHeader
+	20, // 12: conclave.v1.ListServicesResponse.header:type_name -> conclave.v1.ResponseHeader
+	14, // 13: conclave.v1.ListServicesResponse.services:type_name -> conclave.v1.ServiceSummary
+	20, // 14: conclave.v1.ListInstancesResponse.header:type_name -> conclave.v1.ResponseHeader
+	2,  // 15: conclave.v1.ListInstancesResponse.instances:type_name -> conclave.v1.ServiceInstance
+	5,  // 16: conclave.v1.Registry.Register:input_type -> conclave.v1.RegisterRequest
+	6,  // 17: conclave.v1.Registry.Deregister:input_type -> conclave.v1.DeregisterRequest
+	7,  // 18: conclave.v1.Registry.SetCheck:input_type -> conclave.v1.SetCheckRequest
+	8,  // 19: conclave.v1.Registry.SetMaintenance:input_type -> conclave.v1.SetMaintenanceRequest
+	9,  // 20: conclave.v1.Registry.AddCheck:input_type -> conclave.v1.AddCheckRequest
+	10, // 21: conclave.v1.Registry.RemoveCheck:input_type -> conclave.v1.RemoveCheckRequest
+	11, // 22: conclave.v1.Registry.ReportAbsence:input_type -> conclave.v1.ReportAbsenceRequest
+	13, // 23: conclave.v1.Registry.ListServices:input_type -> conclave.v1.ListServicesRequest
+	16, // 24: conclave.v1.Registry.ListInstances:input_type -> conclave.v1.ListInstancesRequest
+	4,  // 25: conclave.v1.Registry.Register:output_type -> conclave.v1.RegistryResponse
+	4,  // 26: conclave.v1.Registry.Deregister:output_type -> conclave.v1.RegistryResponse
+	4,  // 27: conclave.v1.Registry.SetCheck:output_type -> conclave.v1.RegistryResponse
+	4,  // 28: conclave.v1.Registry.SetMaintenance:output_type -> conclave.v1.RegistryResponse
+	4,  // 29: conclave.v1.Registry.AddCheck:output_type -> conclave.v1.RegistryResponse
+	4,  // 30: conclave.v1.Registry.RemoveCheck:output_type -> conclave.v1.RegistryResponse
+	12, // 31: conclave.v1.Registry.ReportAbsence:output_type -> conclave.v1.ReportAbsenceResponse
+	15, // 32: conclave.v1.Registry.ListServices:output_type -> conclave.v1.ListServicesResponse
+	17, // 33: conclave.v1.Registry.ListInstances:output_type -> conclave.v1.ListInstancesResponse
+	25, // [25:34] is the sub-list for method output_type
+	16, // [16:25] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_conclave_v1_registry_proto_init() }
@@ -1467,13 +1696,15 @@ func file_conclave_v1_registry_proto_init() {
 	file_conclave_v1_header_proto_init()
 	file_conclave_v1_registry_proto_msgTypes[0].OneofWrappers = []any{}
 	file_conclave_v1_registry_proto_msgTypes[1].OneofWrappers = []any{}
+	file_conclave_v1_registry_proto_msgTypes[9].OneofWrappers = []any{}
+	file_conclave_v1_registry_proto_msgTypes[10].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_conclave_v1_registry_proto_rawDesc), len(file_conclave_v1_registry_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   16,
+			NumEnums:      2,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -25,6 +25,7 @@ const (
 	Registry_SetMaintenance_FullMethodName = "/conclave.v1.Registry/SetMaintenance"
 	Registry_AddCheck_FullMethodName       = "/conclave.v1.Registry/AddCheck"
 	Registry_RemoveCheck_FullMethodName    = "/conclave.v1.Registry/RemoveCheck"
+	Registry_ReportAbsence_FullMethodName  = "/conclave.v1.Registry/ReportAbsence"
 	Registry_ListServices_FullMethodName   = "/conclave.v1.Registry/ListServices"
 	Registry_ListInstances_FullMethodName  = "/conclave.v1.Registry/ListInstances"
 )
@@ -48,6 +49,9 @@ type RegistryClient interface {
 	AddCheck(ctx context.Context, in *AddCheckRequest, opts ...grpc.CallOption) (*RegistryResponse, error)
 	// Removes one check of an instance.
 	RemoveCheck(ctx context.Context, in *RemoveCheckRequest, opts ...grpc.CallOption) (*RegistryResponse, error)
+	// Shows for 10 seconds why a supervised program has no endpoint record. Only this API lists such an instance. The caller
+	// needs write permission on the record's key. Fails with NOT_FOUND if that key belongs to no service.
+	ReportAbsence(ctx context.Context, in *ReportAbsenceRequest, opts ...grpc.CallOption) (*ReportAbsenceResponse, error)
 	// Lists the services that the caller may read, ordered by name.
 	ListServices(ctx context.Context, in *ListServicesRequest, opts ...grpc.CallOption) (*ListServicesResponse, error)
 	// Lists the instances of a service. An unknown service has none.
@@ -122,6 +126,16 @@ func (c *registryClient) RemoveCheck(ctx context.Context, in *RemoveCheckRequest
 	return out, nil
 }
 
+func (c *registryClient) ReportAbsence(ctx context.Context, in *ReportAbsenceRequest, opts ...grpc.CallOption) (*ReportAbsenceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportAbsenceResponse)
+	err := c.cc.Invoke(ctx, Registry_ReportAbsence_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *registryClient) ListServices(ctx context.Context, in *ListServicesRequest, opts ...grpc.CallOption) (*ListServicesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListServicesResponse)
@@ -161,6 +175,9 @@ type RegistryServer interface {
 	AddCheck(context.Context, *AddCheckRequest) (*RegistryResponse, error)
 	// Removes one check of an instance.
 	RemoveCheck(context.Context, *RemoveCheckRequest) (*RegistryResponse, error)
+	// Shows for 10 seconds why a supervised program has no endpoint record. Only this API lists such an instance. The caller
+	// needs write permission on the record's key. Fails with NOT_FOUND if that key belongs to no service.
+	ReportAbsence(context.Context, *ReportAbsenceRequest) (*ReportAbsenceResponse, error)
 	// Lists the services that the caller may read, ordered by name.
 	ListServices(context.Context, *ListServicesRequest) (*ListServicesResponse, error)
 	// Lists the instances of a service. An unknown service has none.
@@ -192,6 +209,9 @@ func (UnimplementedRegistryServer) AddCheck(context.Context, *AddCheckRequest) (
 }
 func (UnimplementedRegistryServer) RemoveCheck(context.Context, *RemoveCheckRequest) (*RegistryResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RemoveCheck not implemented")
+}
+func (UnimplementedRegistryServer) ReportAbsence(context.Context, *ReportAbsenceRequest) (*ReportAbsenceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportAbsence not implemented")
 }
 func (UnimplementedRegistryServer) ListServices(context.Context, *ListServicesRequest) (*ListServicesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListServices not implemented")
@@ -328,6 +348,24 @@ func _Registry_RemoveCheck_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Registry_ReportAbsence_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportAbsenceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RegistryServer).ReportAbsence(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Registry_ReportAbsence_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RegistryServer).ReportAbsence(ctx, req.(*ReportAbsenceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Registry_ListServices_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListServicesRequest)
 	if err := dec(in); err != nil {
@@ -394,6 +432,10 @@ var Registry_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RemoveCheck",
 			Handler:    _Registry_RemoveCheck_Handler,
+		},
+		{
+			MethodName: "ReportAbsence",
+			Handler:    _Registry_ReportAbsence_Handler,
 		},
 		{
 			MethodName: "ListServices",

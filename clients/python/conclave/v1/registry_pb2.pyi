@@ -14,14 +14,23 @@ class Health(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     WARNING: _ClassVar[Health]
     CRITICAL: _ClassVar[Health]
     MAINTENANCE: _ClassVar[Health]
+
+class Absence(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    ABSENCE_UNSPECIFIED: _ClassVar[Absence]
+    STARTING: _ClassVar[Absence]
+    FAILING: _ClassVar[Absence]
 HEALTH_UNSPECIFIED: Health
 PASSING: Health
 WARNING: Health
 CRITICAL: Health
 MAINTENANCE: Health
+ABSENCE_UNSPECIFIED: Absence
+STARTING: Absence
+FAILING: Absence
 
 class ServiceInstance(_message.Message):
-    __slots__ = ("service", "id", "node", "host", "port", "tags", "meta", "zone", "weight", "warning_weight", "checks", "health", "maintenance_reason", "managed", "mod_revision")
+    __slots__ = ("service", "id", "node", "host", "port", "tags", "meta", "zone", "weight", "warning_weight", "checks", "health", "maintenance_reason", "managed", "mod_revision", "absence")
     class MetaEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -44,6 +53,7 @@ class ServiceInstance(_message.Message):
     MAINTENANCE_REASON_FIELD_NUMBER: _ClassVar[int]
     MANAGED_FIELD_NUMBER: _ClassVar[int]
     MOD_REVISION_FIELD_NUMBER: _ClassVar[int]
+    ABSENCE_FIELD_NUMBER: _ClassVar[int]
     service: str
     id: str
     node: str
@@ -59,7 +69,8 @@ class ServiceInstance(_message.Message):
     maintenance_reason: str
     managed: bool
     mod_revision: int
-    def __init__(self, service: _Optional[str] = ..., id: _Optional[str] = ..., node: _Optional[str] = ..., host: _Optional[str] = ..., port: _Optional[int] = ..., tags: _Optional[_Iterable[str]] = ..., meta: _Optional[_Mapping[str, str]] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., warning_weight: _Optional[int] = ..., checks: _Optional[_Iterable[_Union[InstanceCheck, _Mapping]]] = ..., health: _Optional[_Union[Health, str]] = ..., maintenance_reason: _Optional[str] = ..., managed: bool = ..., mod_revision: _Optional[int] = ...) -> None: ...
+    absence: Absence
+    def __init__(self, service: _Optional[str] = ..., id: _Optional[str] = ..., node: _Optional[str] = ..., host: _Optional[str] = ..., port: _Optional[int] = ..., tags: _Optional[_Iterable[str]] = ..., meta: _Optional[_Mapping[str, str]] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., warning_weight: _Optional[int] = ..., checks: _Optional[_Iterable[_Union[InstanceCheck, _Mapping]]] = ..., health: _Optional[_Union[Health, str]] = ..., maintenance_reason: _Optional[str] = ..., managed: bool = ..., mod_revision: _Optional[int] = ..., absence: _Optional[_Union[Absence, str]] = ...) -> None: ...
 
 class InstanceCheck(_message.Message):
     __slots__ = ("id", "name", "notes", "ttl_ms", "http", "tcp", "grpc", "method", "headers", "grpc_tls", "tls_skip_verify", "interval_ms", "timeout_ms", "success_before_passing", "failures_before_warning", "failures_before_critical", "deregister_after_ms", "status", "output")
@@ -188,6 +199,28 @@ class RemoveCheckRequest(_message.Message):
     check_id: str
     def __init__(self, service: _Optional[str] = ..., id: _Optional[str] = ..., node: _Optional[str] = ..., check_id: _Optional[str] = ...) -> None: ...
 
+class ReportAbsenceRequest(_message.Message):
+    __slots__ = ("key", "record", "absence", "reason", "maintenance_reason")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    RECORD_FIELD_NUMBER: _ClassVar[int]
+    ABSENCE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    MAINTENANCE_REASON_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    record: bytes
+    absence: Absence
+    reason: str
+    maintenance_reason: str
+    def __init__(self, key: _Optional[bytes] = ..., record: _Optional[bytes] = ..., absence: _Optional[_Union[Absence, str]] = ..., reason: _Optional[str] = ..., maintenance_reason: _Optional[str] = ...) -> None: ...
+
+class ReportAbsenceResponse(_message.Message):
+    __slots__ = ("header", "maintenance_reason")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    MAINTENANCE_REASON_FIELD_NUMBER: _ClassVar[int]
+    header: _header_pb2.ResponseHeader
+    maintenance_reason: str
+    def __init__(self, header: _Optional[_Union[_header_pb2.ResponseHeader, _Mapping]] = ..., maintenance_reason: _Optional[str] = ...) -> None: ...
+
 class ListServicesRequest(_message.Message):
     __slots__ = ("limit", "page_token", "serializable")
     LIMIT_FIELD_NUMBER: _ClassVar[int]
@@ -199,18 +232,20 @@ class ListServicesRequest(_message.Message):
     def __init__(self, limit: _Optional[int] = ..., page_token: _Optional[str] = ..., serializable: bool = ...) -> None: ...
 
 class ServiceSummary(_message.Message):
-    __slots__ = ("name", "passing", "warning", "critical", "maintenance")
+    __slots__ = ("name", "passing", "warning", "critical", "maintenance", "starting")
     NAME_FIELD_NUMBER: _ClassVar[int]
     PASSING_FIELD_NUMBER: _ClassVar[int]
     WARNING_FIELD_NUMBER: _ClassVar[int]
     CRITICAL_FIELD_NUMBER: _ClassVar[int]
     MAINTENANCE_FIELD_NUMBER: _ClassVar[int]
+    STARTING_FIELD_NUMBER: _ClassVar[int]
     name: str
     passing: int
     warning: int
     critical: int
     maintenance: int
-    def __init__(self, name: _Optional[str] = ..., passing: _Optional[int] = ..., warning: _Optional[int] = ..., critical: _Optional[int] = ..., maintenance: _Optional[int] = ...) -> None: ...
+    starting: int
+    def __init__(self, name: _Optional[str] = ..., passing: _Optional[int] = ..., warning: _Optional[int] = ..., critical: _Optional[int] = ..., maintenance: _Optional[int] = ..., starting: _Optional[int] = ...) -> None: ...
 
 class ListServicesResponse(_message.Message):
     __slots__ = ("header", "services", "next_page_token")
