@@ -102,7 +102,7 @@ def quoted(*files):
     return {name for file in files for name in re.findall('"([a-z_]+)"', open(file).read())}
 
 told = quoted(*glob.glob("server/src/http/*.rs"), *glob.glob("crates/node/src/metrics/*.rs"), "operator/src/metrics/mod.rs")
-told |= quoted("server/src/oidc/trust.rs", *glob.glob("operator/src/sync/*.rs"))
+told |= quoted("server/src/oidc/trust.rs", "crates/registry/src/metrics.rs", *glob.glob("operator/src/sync/*.rs"))
 told |= {"conclave_backup_" + name for name in quoted("crates/backup/src/schedule.rs")}
 alerts, wrong = set(), []
 for folder in glob.glob(sys.argv[1] + "/conclave*"):

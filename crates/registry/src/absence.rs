@@ -3,7 +3,7 @@
 //! Callers take every key under `SERVICE/` for an address, and the supervisor may have no permission outside that prefix.
 //! So the server stores the supervisor's report under its own prefix, on a lease that each report renews.
 //!
-//! The catalog never has these instances. Only what operators read joins them to it: the Registry API and the metrics.
+//! The catalog never has these instances. Only the Registry API and the metrics add them, for operators.
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
@@ -25,7 +25,7 @@ use crate::{
     writer::retry_conflicts,
 };
 
-/// A listing decodes the reports anew, so their number and size are limited.
+/// A listing decodes all its reports, so their number and size are limited.
 const MAX_INSTANCES: usize = 10_000;
 /// A larger instance is stored without its zone, tags and labels.
 const MAX_TEXT_BYTES: usize = 2 << 10;

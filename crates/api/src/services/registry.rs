@@ -69,7 +69,7 @@ async fn report_absence(api: &Api, message: Bytes, metadata: Metadata) -> Result
     let _in_flight = metadata.admit_write(api, message.len())?;
     let request: pb::ReportAbsenceRequest = decode(message)?;
 
-    // Whoever may write the record may say why it is missing.
+    // A user who may write the record may say why it is missing.
     let record = PutRequest { key: request.key.clone(), ..Default::default() };
     let permission = Request::Put(&record);
     let metadata = api.permit_and_remember(metadata, &permission).await?;
