@@ -29,7 +29,7 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-use super::{SessionOptions, SessionShared, Turns, stream::Stream, timing::Timing};
+use super::{Kind, SessionOptions, SessionShared, Turns, stream::Stream, timing::Timing};
 use crate::{
     Client, Error,
     call::{AttemptOutcome, Repeat, TOO_MANY_REQUESTS, classify, is_broken, unavailable_on},
@@ -62,6 +62,7 @@ static PROCESS: LazyLock<ClientProcess> = LazyLock::new(|| {
 /// State of the keep-alive task.
 struct KeepAliveTask {
     client: Client,
+    kind: Kind,
     options: SessionOptions,
     shared: Arc<SessionShared>,
     /// The session's ID, or 0 until the server has assigned one.
@@ -89,12 +90,14 @@ enum StreamEnd {
 /// Opens a session and keeps it alive until dropped or closed. Returns its ID. It must run on the background thread.
 pub(super) async fn begin(
     client: Client,
+    kind: Kind,
     options: SessionOptions,
     shared: Arc<SessionShared>,
     closing: Arc<Notify>,
     dropped: oneshot::Receiver<()>,
 ) -> Result<i64, Error> {
-    let mut task = KeepAliveTask { client: client.clone(), options, shared, session: 0, stream_number: 0, closing };
+    let session = if let Kind::Attached(lease) = kind { lease } else { 0 };
+    let mut task = KeepAliveTask { client: client.clone(), kind, options, shared, session, stream_number: 0, closing };
     let (stream, link) = task.create().await?;
 
     let id = task.session;
@@ -125,7 +128,7 @@ impl KeepAliveTask {
 
             match classify(&status) {
                 // The server has no sessions. The next attempt uses a lease.
-                _ if status.code() == Code::Unimplemented && !self.is_lease() => self.fall_back_to_lease().await?,
+                _ if status.code() == Code::Unimplemented && self.session == 0 => self.fall_back_to_lease().await?,
                 AttemptOutcome::Rejected if status.message().starts_with(TOO_MANY_LEASES) && members_left > 1 => {
                     members_left -= 1;
                     error_at_deadline = Error::rejected(&status);
@@ -145,6 +148,10 @@ impl KeepAliveTask {
 
     fn is_lease(&self) -> bool {
         self.shared.is_emulated.load(Relaxed)
+    }
+
+    fn is_attached(&self) -> bool {
+        matches!(self.kind, Kind::Attached(_))
     }
 
     /// Makes the session a plain lease, and adopts the TTL that the server granted.
@@ -217,6 +224,7 @@ impl KeepAliveTask {
             ttl_ms: millis(self.options.ttl),
             grace_ms: millis(self.options.grace),
             delay_ms: millis(self.options.delay),
+            ends_with_promise: self.kind != Kind::Ordinary,
         };
         let key_prefix = self.client.namespace.name("").into();
         let start = StartSession { open: Some(open), key_prefix, process: Some(PROCESS.clone()), resumed: 0 };
@@ -259,6 +267,7 @@ impl KeepAliveTask {
         loop {
             let opened = Instant::now();
             let failure = match self.send_heartbeats(&mut stream, &link, &mut dropped).await {
+                StreamEnd::Closed | StreamEnd::Lost if self.is_attached() => return,
                 StreamEnd::Closed => return self.close(stream, &link).await,
                 StreamEnd::Lost => break,
                 StreamEnd::Broken(status) => Some((link, status)),
@@ -270,12 +279,11 @@ impl KeepAliveTask {
             // Keep the old stream open until it is replaced: closing it would make the session expire sooner.
             let closing = Arc::clone(&self.closing);
             let closed_by_application = either(closing.notified(), &mut dropped);
-            let Some(resumed) = cancel_on(closed_by_application, self.resume(failure)).await else {
-                return self.revoke().await;
-            };
-            match resumed {
-                Some(next) => (stream, link) = next,
-                None => break,
+            match cancel_on(closed_by_application, self.resume(failure)).await {
+                Some(Some(next)) => (stream, link) = next,
+                _ if self.is_attached() => return,
+                Some(None) => break,
+                None => return self.revoke().await,
             }
         }
         tracing::warn!(session = self.session, "session lost");
@@ -298,7 +306,7 @@ impl KeepAliveTask {
         link: &Link,
         dropped: &mut oneshot::Receiver<()>,
     ) -> StreamEnd {
-        let timing = Timing::new(self.options, self.is_lease());
+        let timing = Timing::new(self.kind, self.options, self.is_lease());
 
         // The start of the stream counts as the first heartbeat.
         let since_start = self.silence();
@@ -371,7 +379,7 @@ impl KeepAliveTask {
     /// Opens a stream on any healthy member. `failure` says how the last stream broke, if it did. Returns `None` if the
     /// session ended or its TTL passed without a response.
     async fn resume(&mut self, mut failure: Option<(Link, Status)>) -> Option<(Stream, Link)> {
-        let Timing { interval, response_timeout, .. } = Timing::new(self.options, self.is_lease());
+        let Timing { interval, response_timeout, .. } = Timing::new(self.kind, self.options, self.is_lease());
         // Resuming waits for the leader. While the member is healthy, starting again elsewhere would only add load.
         let resume_timeout = response_timeout.max(self.options.ttl / 3);
         let until = self.expiry();

@@ -79,6 +79,17 @@ impl SessionOptions {
     }
 }
 
+/// How a session begins and ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// It can recover after it was unprotected, until its TTL has passed.
+    Ordinary,
+    /// The cluster ends it as soon as it is unprotected, unless it only waits for locks.
+    EndsWithPromise,
+    /// The same for this existing lease. The session never revokes it, because its ID may have a new owner by then.
+    Attached(i64),
+}
+
 /// A session, alive until it is closed or its last clone is dropped.
 ///
 /// A background thread sends heartbeats to one member, even while the application blocks. If their stream breaks, it has
@@ -164,6 +175,30 @@ impl Session {
     /// # Errors
     /// [`Error::Refused`] if a timeout is out of range or every member is full, or any request error.
     pub async fn begin(client: &Client, options: SessionOptions) -> Result<Self, Error> {
+        Self::begin_as(Kind::Ordinary, client, options).await
+    }
+
+    /// Opens a session that ends `delay` after it becomes unprotected, unless it only waits for locks. For
+    /// `conclavectl`, which has killed its program by then.
+    ///
+    /// # Errors
+    /// As for [`Session::begin`].
+    #[doc(hidden)]
+    pub async fn begin_ending_with_promise(client: &Client, options: SessionOptions) -> Result<Self, Error> {
+        Self::begin_as(Kind::EndsWithPromise, client, options).await
+    }
+
+    /// Holds an existing lease in the same way. Closing or dropping the result only ends its stream. For the run marker
+    /// of `conclavectl`.
+    ///
+    /// # Errors
+    /// [`Error::SessionLost`] if the lease has ended, [`Error::Refused`] on etcd, or any request error.
+    #[doc(hidden)]
+    pub async fn attach(client: &Client, lease: i64, options: SessionOptions) -> Result<Self, Error> {
+        Self::begin_as(Kind::Attached(lease), client, options).await
+    }
+
+    async fn begin_as(kind: Kind, client: &Client, options: SessionOptions) -> Result<Self, Error> {
         let shared = Arc::new(SessionShared {
             heartbeat: StdMutex::default(),
             locks: StdMutex::default(),
@@ -173,8 +208,9 @@ impl Session {
         });
         let (close_on_drop, dropped) = tokio::sync::oneshot::channel();
         let closing = Arc::<Notify>::default();
+        let options = options.effective();
         let opening =
-            keep_alive::begin(client.clone(), options.effective(), Arc::clone(&shared), Arc::clone(&closing), dropped);
+            keep_alive::begin(client.clone(), kind, options, Arc::clone(&shared), Arc::clone(&closing), dropped);
         let id = client.in_background(Box::pin(opening)).await?;
 
         let inner = Arc::new(Inner {

@@ -34,9 +34,12 @@ type Open struct {
 	// How long the session outlives a broken stream: 100 ms to `ttl_ms`. 0 means 600 ms.
 	GraceMs int64 `protobuf:"varint,4,opt,name=grace_ms,json=graceMs,proto3" json:"grace_ms,omitempty"`
 	// Additional time, up to an hour, before the keys of an expired session are deleted. It does not apply after Close.
-	DelayMs       int64 `protobuf:"varint,5,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	DelayMs int64 `protobuf:"varint,5,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
+	// The client gives up once its last `safe_ms` has run out, so the grace period counts from its last heartbeat, whether the stream
+	// breaks or falls silent. It has no effect while the stream only waits for locks, or on members before 0.7.
+	EndsWithPromise bool `protobuf:"varint,6,opt,name=ends_with_promise,json=endsWithPromise,proto3" json:"ends_with_promise,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Open) Reset() {
@@ -102,6 +105,13 @@ func (x *Open) GetDelayMs() int64 {
 		return x.DelayMs
 	}
 	return 0
+}
+
+func (x *Open) GetEndsWithPromise() bool {
+	if x != nil {
+		return x.EndsWithPromise
+	}
+	return false
 }
 
 // A heartbeat.
@@ -273,13 +283,14 @@ var File_conclave_v1_session_proto protoreflect.FileDescriptor
 
 const file_conclave_v1_session_proto_rawDesc = "" +
 	"\n" +
-	"\x19conclave/v1/session.proto\x12\vconclave.v1\x1a\x18conclave/v1/header.proto\"\x85\x01\n" +
+	"\x19conclave/v1/session.proto\x12\vconclave.v1\x1a\x18conclave/v1/header.proto\"\xb1\x01\n" +
 	"\x04Open\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x03R\asession\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\x04R\x06stream\x12\x15\n" +
 	"\x06ttl_ms\x18\x03 \x01(\x03R\x05ttlMs\x12\x19\n" +
 	"\bgrace_ms\x18\x04 \x01(\x03R\agraceMs\x12\x19\n" +
-	"\bdelay_ms\x18\x05 \x01(\x03R\adelayMs\"\x1e\n" +
+	"\bdelay_ms\x18\x05 \x01(\x03R\adelayMs\x12*\n" +
+	"\x11ends_with_promise\x18\x06 \x01(\bR\x0fendsWithPromise\"\x1e\n" +
 	"\x04Beat\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\"\a\n" +
 	"\x05Close\"\xa0\x01\n" +

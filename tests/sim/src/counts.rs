@@ -161,6 +161,7 @@ counts! {
     sessions: "sessions begun", rare;
     sessions_moved: "sessions resumed on another stream", rare;
     streams_broken: "broken session streams reported to the leader", rare;
+    promises_run_out: "silent session streams that ended with their last promise", rare;
     locks_held: "lock acquisitions", rare;
     locks_early: "lock acquisitions before the release was logged", rarely;
     jobs_repeated: "jobs that were claimed again", with_recipes;

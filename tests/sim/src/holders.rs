@@ -9,7 +9,7 @@ use conclave_replica::raft::message::LeaseOp;
 use conclave_state::{
     mvcc::KeyRange,
     session::{
-        Hold, Rule, Terms, WaitMode, WaitOutcome, Waiters, leases_written,
+        Hold, Promises, Rule, Terms, WaitMode, WaitOutcome, Waiters, leases_written,
         requests::{Enter, created_at, leave, ops},
         suffix,
     },
@@ -43,6 +43,10 @@ pub(super) const GRACE_MS: u64 = 300;
 const HEARTBEAT_US: u64 = 100_000;
 /// Long sessions are renewed less often, but would outlast a run. A clock this much faster makes a short one look long.
 const LONG_SESSION_SPEED: u64 = 10;
+/// This holder's session ends with its last promise, like that of `conclavectl`.
+const ENDS_WITH_PROMISE: usize = 2;
+/// That holder alternates between this many heartbeats of its own, and as many of another stream that name it.
+const SHARED_HEARTBEATS: u64 = 8;
 /// The first session ID, above all other lease IDs.
 const FIRST_SESSION: u64 = 1 << 40;
 
@@ -87,6 +91,10 @@ pub(super) struct Holder {
     /// A renewal is in flight to the leader.
     renewing: bool,
     hold: Option<Hold>,
+    /// Valid while there is a `hold`.
+    promises: Promises,
+    /// Until this true time, the client sends nothing and does not notice the end of its stream.
+    cut_off_until_ms: u64,
     heartbeat: Heartbeat,
     lock: Lock,
     /// Sequence number of the waiter key.
@@ -110,6 +118,8 @@ impl Holder {
             requested_ms,
             renewing,
             hold,
+            promises: Promises::new(terms(), false, 0),
+            cut_off_until_ms: 0,
             heartbeat,
             lock,
             waiter_id,
@@ -171,16 +181,17 @@ impl World {
         if self.healing && self.holders[at].required == 0 && self.tenants.are_done() {
             return self.abandon(at);
         }
+        self.end_silent_stream(at);
         let (now_ms, holder) = (self.true_ms(), &self.holders[at]);
         let is_silent = holder.heartbeat.silent_ms(now_ms) > 2_000;
         match (holder.session, &holder.hold) {
             (None, _) if holder.busy => {}
             (None, _) => self.begin_session(at),
             (Some(session), _) if self.tenants.is_paused(session.0, now_ms) => {}
+            (Some(_), _) if now_ms < holder.cut_off_until_ms => {}
             (Some(_), _) if is_silent || (!self.healing && self.rng.random_ratio(1, 200)) => self.abandon(at),
             (Some(_), None) => self.reopen(at),
-            // Its link is cut.
-            (Some(_), Some(_)) if !self.healing && self.rng.random_ratio(1, 50) => self.break_stream(at),
+            (Some(_), Some(_)) if !self.healing && self.rng.random_ratio(1, 50) => self.cut_link(at),
             (Some(_), Some(_)) => {
                 self.send_heartbeat(at);
                 self.run_steps(at);
@@ -243,7 +254,7 @@ impl World {
                 holder.stream = 1;
                 holder.hold = Some(Hold::granted(terms_at(speed), holder.requested_ms * speed));
                 self.counts.sessions += 1;
-                self.promise(at, 0);
+                self.answer_start(at);
             }
             (Reply::Txn(_), Lock::Enters) => self.holders[at].lock = Lock::Waits(*revision),
             _ => {}
@@ -275,10 +286,23 @@ impl World {
         let Some(hold) = holder.hold.filter(|_| (holder.generation, holder.stream) == (generation, stream)) else {
             return;
         };
+        let (now_ms, holder) = (self.local_ms(member), &mut self.holders[at]);
+        if at == ENDS_WITH_PROMISE && number / SHARED_HEARTBEATS % 2 == 1 {
+            assert!(holder.promises.record_shared_heartbeat(now_ms), "no lost lock was reported");
+        } else {
+            holder.promises.record_heartbeat(now_ms);
+        }
         self.promise(at, number);
         if self.local_ms(member) * self.speed(at) >= hold.renew_ms() && !self.holders[at].renewing {
             self.renew_session(at);
         }
+    }
+
+    /// The member responds to the start of a stream.
+    fn answer_start(&mut self, at: usize) {
+        let now_ms = self.local_ms(self.holders[at].member);
+        self.holders[at].promises = Promises::new(terms(), at == ENDS_WITH_PROMISE, now_ms);
+        self.promise(at, 0);
     }
 
     fn promise(&mut self, at: usize, number: u64) {
@@ -333,7 +357,7 @@ impl World {
         holder.hold = Some(Hold::renewed(terms_at(speed), requested_ms * speed, ttl_ms * speed.cast_signed()));
         if is_new {
             self.counts.sessions_moved += 1;
-            self.promise(at, 0);
+            self.answer_start(at);
         }
         true
     }
@@ -359,23 +383,52 @@ impl World {
         self.renew_session(at);
     }
 
+    /// Closes the stream. For a session that ends with its promise, the link may also fall silent, or close on one side.
+    fn cut_link(&mut self, at: usize) {
+        if at == ENDS_WITH_PROMISE {
+            self.holders[at].cut_off_until_ms = self.true_ms() + self.rng.random_range(0..GRACE_MS * 2);
+            if self.rng.random() {
+                return;
+            }
+        }
+        self.break_stream(at);
+    }
+
+    /// The member ends a stream whose last promise has run out. The client does not hear of that while it is protected.
+    fn end_silent_stream(&mut self, at: usize) {
+        let member = self.holders[at].member;
+        if self.holders[at].hold.is_none() || self.is_paused(member) {
+            return;
+        }
+
+        let (now_ms, holder) = (self.local_ms(member), &mut self.holders[at]);
+        holder.promises.set_standby(matches!(holder.lock, Lock::Enters | Lock::Waits(_)), now_ms);
+        if holder.promises.deadline_ms().is_some_and(|deadline_ms| deadline_ms <= now_ms) {
+            holder.cut_off_until_ms = holder.cut_off_until_ms.max(holder.heartbeat.safe_until_ms());
+            self.counts.promises_run_out += 1;
+            self.break_stream(at);
+        }
+    }
+
     /// Closes the stream. The member then notifies the leader.
     fn break_stream(&mut self, at: usize) {
+        let now_ms = self.local_ms(self.holders[at].member);
         let holder = &mut self.holders[at];
         let (member, stream) = (holder.member, holder.stream);
         // Discard the old stream's pending responses.
         (holder.stream, holder.renewing) = (stream + 1, false);
         if let (Some(_), Some(lease)) = (holder.hold.take(), holder.session) {
+            let remaining_ms = holder.promises.remaining_after_break_ms(now_ms);
             let (generation, delay) = (self.machines[member].boot, self.stream_us());
-            self.schedule.after(delay, Task::StreamBroke { member, generation, lease, stream });
+            self.schedule.after(delay, Task::StreamBroke { member, generation, lease, stream, remaining_ms });
         }
     }
 
-    pub(super) fn stream_broke(&mut self, member: usize, lease: LeaseId, stream: u64) {
+    pub(super) fn stream_broke(&mut self, member: usize, lease: LeaseId, stream: u64, remaining_ms: u64) {
         if !self.serving().contains(&member) {
             return;
         }
-        let (remaining_ms, called) = (terms().remaining_after_break_ms(), self.clocks());
+        let called = self.clocks();
         self.counts.streams_broken += 1;
         self.trace(format_args!("m{} reports that stream {stream} of lease {lease} broke", member + 1));
         self.observe(&Observation::Shortened { lease, remaining_ms, called: called.clone() });

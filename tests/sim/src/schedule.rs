@@ -91,12 +91,13 @@ pub(super) enum Task {
         number: u64,
         safe_ms: u64,
     },
-    /// The member notices that a stream of a session is closed.
+    /// The member reports that a stream of a session has ended.
     StreamBroke {
         member: usize,
         generation: u64,
         lease: LeaseId,
         stream: u64,
+        remaining_ms: u64,
     },
     /// Advances a snapshot transfer.
     Snapshot(u64),

@@ -271,7 +271,9 @@ impl World {
             Task::Promise { at, generation: boot, stream, number, safe_ms } => {
                 self.promise_arrives(at, (boot, stream), number, safe_ms);
             }
-            Task::StreamBroke { member, lease, stream, .. } => self.stream_broke(member, lease, stream),
+            Task::StreamBroke { member, lease, stream, remaining_ms, .. } => {
+                self.stream_broke(member, lease, stream, remaining_ms);
+            }
             Task::PastRead => self.past_read(),
             Task::Fault => self.inject_fault(),
             Task::ClearFault(fault) => self.clear_fault(fault),

@@ -38,7 +38,7 @@ impl RestingSession {
     async fn resume_at(cluster: &Cluster, member: usize) -> Result<Self> {
         let grant = pb::LeaseGrantRequest { ttl: 900, id: 0 };
         let id = cluster.client(VOTER).await?.lease.lease_grant(grant).await?.into_inner().id;
-        let open = Open { session: id, stream: 2, ttl_ms: 900_000, grace_ms: 600_000, delay_ms: 0 };
+        let open = Open { session: id, stream: 2, ttl_ms: 900_000, grace_ms: 600_000, ..Default::default() };
         eventually("resumed session", async || {
             let start = Request::Start(StartSession { open: Some(open), ..Default::default() });
             let requests = stream::iter([LockSessionRequest { request: Some(start), ..Default::default() }])

@@ -6,18 +6,20 @@ from typing import ClassVar as _ClassVar, Mapping as _Mapping, Optional as _Opti
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Open(_message.Message):
-    __slots__ = ("session", "stream", "ttl_ms", "grace_ms", "delay_ms")
+    __slots__ = ("session", "stream", "ttl_ms", "grace_ms", "delay_ms", "ends_with_promise")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     GRACE_MS_FIELD_NUMBER: _ClassVar[int]
     DELAY_MS_FIELD_NUMBER: _ClassVar[int]
+    ENDS_WITH_PROMISE_FIELD_NUMBER: _ClassVar[int]
     session: int
     stream: int
     ttl_ms: int
     grace_ms: int
     delay_ms: int
-    def __init__(self, session: _Optional[int] = ..., stream: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., grace_ms: _Optional[int] = ..., delay_ms: _Optional[int] = ...) -> None: ...
+    ends_with_promise: bool
+    def __init__(self, session: _Optional[int] = ..., stream: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., grace_ms: _Optional[int] = ..., delay_ms: _Optional[int] = ..., ends_with_promise: bool = ...) -> None: ...
 
 class Beat(_message.Message):
     __slots__ = ("number",)

@@ -79,6 +79,7 @@ pub(crate) async fn run(
     };
 
     while !session.has_ended() {
+        session.set_standby(locks.only_waits());
         let response = tokio::select! {
             biased;
             // Drives the lease's renewals, and completes only if the session ends or fails.
@@ -171,6 +172,10 @@ impl Locks {
             Self::Unused(_) => true,
             Self::Used(table) => table.is_empty(),
         }
+    }
+
+    fn only_waits(&self) -> bool {
+        matches!(self, Self::Used(table) if table.only_waits())
     }
 
     async fn next_event(&mut self) -> Result<LockEvent, Error> {

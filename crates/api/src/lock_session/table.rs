@@ -4,7 +4,12 @@
 //! entry here until its *final* event, such as released or lost. A client that lost its stream *resumes* on a new
 //! one by sending its acquisitions again. A *sweep* then deletes the session's other lock keys.
 
-use std::{collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
 
 use conclave_state::{
     error::{Code, Error},
@@ -57,6 +62,8 @@ pub(super) struct Table {
     context: Rc<Context>,
     /// By the ID that the client gave the acquisition.
     entries: BTreeMap<u64, Entry>,
+    /// The IDs of the entries whose locks were granted.
+    held: BTreeSet<u64>,
     bytes: usize,
     /// The number of the latest release. Releases are numbered in order of arrival. The first sweep also deletes keys,
     /// so it counts as the release with the lowest number, [`FIRST_SWEEP`].
@@ -73,11 +80,24 @@ impl Table {
         let context = Rc::new(Context::new(api, session, start, sender));
         let mut tasks = JoinSet::new();
         tasks.spawn_local(fail_if_stale(Rc::clone(&context), session.lease_ttl()));
-        Self { context, entries: BTreeMap::new(), bytes: 0, last_release: FIRST_SWEEP, tasks, progress }
+        Self {
+            context,
+            entries: BTreeMap::new(),
+            held: BTreeSet::new(),
+            bytes: 0,
+            last_release: FIRST_SWEEP,
+            tasks,
+            progress,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
+    }
+
+    /// Whether the stream waits for locks and holds none.
+    pub(super) fn only_waits(&self) -> bool {
+        !self.is_empty() && self.held.is_empty()
     }
 
     /// Takes over the acquisitions that the client had on its previous stream, and returns the final events of those
@@ -100,6 +120,7 @@ impl Table {
                 let memory =
                     self.bytes_to_charge(&request).map(|bytes| self.context.api.memory.force(Pool::Watches, bytes));
                 self.insert(&request, release_tx, memory);
+                self.record_if_held(request.id, &last_event);
                 self.tasks.spawn_local(acquisition.resume(waiter, last_event));
             } else {
                 events.push(final_event(request.id, State::Lost));
@@ -176,9 +197,13 @@ impl Table {
         let event = tokio::select! {
             // An acquisition's final event must follow its others.
             biased;
-            Some(event) = self.progress.recv() => return Ok(*event),
+            Some(event) = self.progress.recv() => {
+                self.record_if_held(event.id, &event);
+                return Ok(*event);
+            }
             Some(ended) = self.tasks.join_next() => ended.unwrap_or(Err(Error::Stopped))?,
         };
+        self.held.remove(&event.id);
         if let Some(entry) = self.entries.remove(&event.id) {
             self.bytes -= entry.bytes;
             if let Release::Pending(number) = entry.release {
@@ -192,6 +217,12 @@ impl Table {
     /// their tasks record the hold times in the metrics.
     pub(super) fn end_with_session(self) {
         self.context.has_session_ended.set(true);
+    }
+
+    fn record_if_held(&mut self, id: u64, event: &LockEvent) {
+        if event.state() == State::Held {
+            self.held.insert(id);
+        }
     }
 
     fn check_id(&self, id: u64) -> Result<(), Status> {

@@ -2,7 +2,8 @@
 //!
 //! A session is a lease. If the client falls silent, the session ends after its TTL. If the stream breaks, the session
 //! ends after the shorter *grace period*, unless the client resumes it on a new stream. Each response has `safe_ms`:
-//! the time for which no other client can get the session's locks.
+//! the time for which no other client can get the session's locks. A client can ask that the grace period counts from
+//! its last heartbeat instead, also if it only falls silent (`state::session::Promises`).
 //!
 //! While renewals are late (`state::session::SessionLoad`), the member creates no session, and still resumes any.
 
@@ -49,6 +50,9 @@ const FULL: Status = Status::new(
     "conclave: too many leases: renewals are late, so this member accepts no new session; try again later",
 );
 
+const SILENT: Status =
+    Status::new(Code::Unavailable, "conclave: no heartbeat arrived within the session's grace period");
+
 /// The `beat` of a response that answers no heartbeat.
 const NO_BEAT: u64 = 0;
 
@@ -78,7 +82,7 @@ pub(crate) struct HeldSession {
 impl HeldSession {
     /// Creates a session if `open.session` is 0. Otherwise attaches the stream to that session, which may have ended.
     pub(crate) async fn open(api: &Rc<Api>, metadata: Metadata, open: Open) -> Result<Self, Status> {
-        let Open { session, stream, ttl_ms, grace_ms, delay_ms } = open;
+        let Open { session, stream, ttl_ms, grace_ms, delay_ms, ends_with_promise } = open;
         let terms = Terms::new(ttl_ms, grace_ms, delay_ms)
             .map_err(|error| Status::with(Code::InvalidArgument, error.to_string()))?;
 
@@ -110,7 +114,8 @@ impl HeldSession {
         let password_user = metadata.caller.as_ref().filter(|_| has_simple_token);
         let departure = password_user.map(|caller| api.signals.departures.join(&caller.user));
 
-        let state = Rc::new(StreamState::new(SessionStream { session: id.0, stream }, &metadata, started, hold, phase));
+        let name = SessionStream { session: id.0, stream };
+        let state = Rc::new(StreamState::new(name, &metadata, started, hold, phase, ends_with_promise));
         api.session_streams.insert(api, &state);
         api.handle.with_session_load(|load, _| load.add_session());
         let mut held = Self {
@@ -145,14 +150,19 @@ impl HeldSession {
 
     /// Responds to a heartbeat. Only heartbeats renew the session, because a suspended client may keep its stream open.
     pub(crate) fn heartbeat(&mut self, number: u64) -> HoldResponse {
-        self.state.has_reported_loss.set(false);
+        self.state.promises.borrow_mut().record_heartbeat(self.state.now_ms());
         self.renew_if_due();
         self.status(number)
     }
 
     /// Makes the session's next promise follow the report of a lost lock on this stream.
     pub(crate) fn record_lost_lock(&self) {
-        self.state.has_reported_loss.set(true);
+        self.state.promises.borrow_mut().record_lost_lock();
+    }
+
+    /// Records whether the stream waits for locks and holds none.
+    pub(crate) fn set_standby(&self, is_standby: bool) {
+        self.state.promises.borrow_mut().set_standby(is_standby, self.state.now_ms());
     }
 
     /// Counts a heartbeat for the other streams that it names, and returns the `safe_ms` of each.
@@ -188,6 +198,8 @@ impl HeldSession {
                     }
                     self.renew_if_due();
                 }
+                // The stream is not detached, so dropping it reports the break.
+                () = self.state.promise_runs_out() => return Err(SILENT),
                 Some(()) = OptionFuture::from(self.departure.as_mut().map(Turn::begins)) => {
                     return Err(self.detach(Error::Stopped));
                 }
@@ -255,10 +267,10 @@ impl Drop for HeldSession {
         }
 
         let Self { id, stream, .. } = *self;
-        let hold = self.state.hold.get();
+        let remaining_ms = self.state.promises.borrow().remaining_after_break_ms(self.state.now_ms());
         let api = Rc::clone(&self.api);
         tokio::task::spawn_local(async move {
-            if let Err(error) = api.handle.session_broke(id, stream, hold.terms().remaining_after_break_ms()).await {
+            if let Err(error) = api.handle.session_broke(id, stream, remaining_ms).await {
                 tracing::debug!(%error, session = id.0, "cannot report a broken session stream; the session lasts until its lease expires");
             }
         });

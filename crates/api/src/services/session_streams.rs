@@ -6,12 +6,16 @@
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
+    future::pending,
     rc::{Rc, Weak},
     time::{Duration, Instant},
 };
 
 use conclave_node::runtime::revocations::{Revocations, Revoked};
-use conclave_state::{lease, session::Hold};
+use conclave_state::{
+    lease,
+    session::{Hold, Promises},
+};
 use conclave_storage::types::LeaseId;
 use conclave_wire::conclave::v1::SessionStream;
 use tokio::sync::Notify;
@@ -41,14 +45,20 @@ pub(super) struct StreamState {
     /// A lease that is missing from the local store has ended only if this member has applied its grant.
     is_grant_applied: Cell<bool>,
     pub(super) is_revoked: Cell<bool>,
-    /// The stream has reported a lost lock since its last heartbeat. A promise on another stream could overtake that.
-    pub(super) has_reported_loss: Cell<bool>,
+    pub(super) promises: RefCell<Promises>,
     /// Wakes the stream when its lease was revoked, or another stream's heartbeat found its renewal due.
     pub(super) attention: Notify,
 }
 
 impl StreamState {
-    pub(super) fn new(name: SessionStream, metadata: &Metadata, started: Instant, hold: Hold, phase: Phase) -> Self {
+    pub(super) fn new(
+        name: SessionStream,
+        metadata: &Metadata,
+        started: Instant,
+        hold: Hold,
+        phase: Phase,
+        ends_with_promise: bool,
+    ) -> Self {
         Self {
             name,
             connection: metadata.connection_state.clone(),
@@ -58,13 +68,27 @@ impl StreamState {
             phase: Cell::new(phase),
             is_grant_applied: Cell::new(false),
             is_revoked: Cell::new(false),
-            has_reported_loss: Cell::new(false),
+            promises: RefCell::new(Promises::new(hold.terms(), ends_with_promise, elapsed_ms(started))),
             attention: Notify::new(),
         }
     }
 
     pub(super) fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).expect("a stream's age in milliseconds fits in u64")
+        elapsed_ms(self.started)
+    }
+
+    /// Completes when the last promise has run out, if the session ends with it. It is safe to cancel.
+    pub(super) async fn promise_runs_out(&self) {
+        // Other streams' heartbeats move the deadline without waking this task.
+        loop {
+            let Some(deadline_ms) = self.promises.borrow().deadline_ms() else { return pending().await };
+            let left_ms = deadline_ms.saturating_sub(self.now_ms());
+            if left_ms == 0 {
+                return;
+            }
+            // The timer is boxed, so that other sessions keep no memory for it.
+            Box::pin(tokio::time::sleep(Duration::from_millis(left_ms))).await;
+        }
     }
 
     pub(super) fn safe_ms(&self) -> i64 {
@@ -89,6 +113,10 @@ impl StreamState {
             self.attention.notify_one();
         }
     }
+}
+
+fn elapsed_ms(started: Instant) -> u64 {
+    u64::try_from(started.elapsed().as_millis()).expect("a stream's age in milliseconds fits in u64")
 }
 
 type OrderedName = (i64, u64);
@@ -138,7 +166,10 @@ impl SessionStreams {
     pub(super) fn share_heartbeat(&self, sender: &StreamState, name: SessionStream) -> i64 {
         let by_name = self.by_name.borrow();
         let Some([stream]) = by_name.get(&ordered(name)).map(Vec::as_slice) else { return 0 };
-        if !sender.may_speak_for(stream) || stream.is_revoked.get() || stream.has_reported_loss.get() {
+        if !sender.may_speak_for(stream) || stream.is_revoked.get() {
+            return 0;
+        }
+        if !stream.promises.borrow_mut().record_shared_heartbeat(stream.now_ms()) {
             return 0;
         }
 

@@ -68,13 +68,16 @@ impl Terms {
         i64::try_from(self.ttl_ms + self.delay_ms).expect("both are bounded")
     }
 
-    /// Returns the time to which the leader shortens the lease when the stream breaks.
+    pub(super) fn grace_ms(&self) -> u64 {
+        self.grace_ms
+    }
+
+    /// Returns how long the lease must outlast the last promise of a broken stream.
     ///
-    /// Just before the break, the client may have been promised one grace period, which it measures on its own clock.
-    /// So add the possible drift of that clock, rounded up, and then the lock delay.
-    #[must_use]
-    pub fn remaining_after_break_ms(&self) -> u64 {
-        self.grace_ms + self.grace_ms / DRIFT + 1 + self.delay_ms
+    /// The client measures a promise on its own clock. So this is the possible drift of that clock, rounded up, and
+    /// then the lock delay.
+    pub(super) fn margin_ms(&self) -> u64 {
+        self.grace_ms / DRIFT + 1 + self.delay_ms
     }
 }
 
@@ -204,6 +207,6 @@ mod tests {
         assert_eq!(hold.safe_ms(15_000), 0);
         let renewed = Hold::renewed(terms, 11_000, terms.lease_ttl_ms());
         assert_eq!((renewed.renew_ms(), renewed.safe_ms(15_000)), (11_833, 600));
-        assert!(terms.remaining_after_break_ms() > 600 + 200);
+        assert!(terms.margin_ms() > 200);
     }
 }

@@ -10,7 +10,7 @@
 //! # Invariants
 //!
 //! - The leader never expires a session before the last guarantee to its holder ends, regardless of the member and
-//!   stream that gave it (`hold::tests`, simulator X2).
+//!   stream that gave it (`hold::tests`, `promises::tests`, simulator X2).
 //! - A broken stream shortens its session only if no later stream holds it (`lease::Expiry::shorten`).
 //! - Locks are granted in queue order. A shared waiter waits only for older exclusive keys (`wait_queue::tests`).
 //! - A release takes effect as soon as the holder reports it, if all the holder's writes were acknowledged: the next
@@ -24,6 +24,7 @@
 
 mod hold;
 mod load;
+mod promises;
 pub mod requests;
 mod wait_queue;
 mod waiters;
@@ -31,6 +32,7 @@ mod written;
 
 pub use hold::{Hold, Terms, TermsError};
 pub use load::{MIN_SESSIONS, SessionLoad};
+pub use promises::Promises;
 pub use wait_queue::{Rule, is_shared, queue_prefix, suffix};
 pub use waiters::{WaitMode, WaitOutcome, WaiterId, Waiters};
 pub use written::leases_written;

@@ -19,8 +19,8 @@ pub(super) struct NeverEarly {
 struct Lease {
     ttl_ms: i64,
     since: Clocks,
-    /// A later shortening: the remaining time and when it was requested.
-    shortened: Option<(u64, Clocks)>,
+    /// The later shortenings: the remaining time of each, and when it was requested.
+    shortened: Vec<(u64, Clocks)>,
     /// The leader and time of each checkpoint.
     checkpoints: Vec<(MemberId, Clocks)>,
     expired: Option<(MemberId, LogIndex, Clocks)>,
@@ -71,15 +71,14 @@ impl Invariant for NeverEarly {
                         let newer = |(member, at): &(MemberId, u64)| *at >= reading(&lease.since, *member);
                         if renewed.called.iter().all(newer) {
                             lease.since.clone_from(&renewed.called);
-                            lease.shortened =
-                                lease.shortened.take().filter(|(_, called)| !is_before(called, &renewed.called));
+                            lease.shortened.retain(|(_, called)| !is_before(called, &renewed.called));
                         }
                     }
                 }
             }
             Observation::Shortened { lease, remaining_ms, called } => {
                 if let Some(lease) = self.leases.get_mut(lease).filter(|lease| lease.expired.is_none()) {
-                    lease.shortened.get_or_insert_with(|| (*remaining_ms, called.clone()));
+                    lease.shortened.push((*remaining_ms, called.clone()));
                 }
             }
             Observation::Decided(decided) => {
@@ -87,7 +86,7 @@ impl Invariant for NeverEarly {
                     let (ttl_ms, since) = (grant.ttl * 1_000, decided.clocks.clone());
                     self.leases.insert(
                         LeaseId(grant.id),
-                        Lease { ttl_ms, since, shortened: None, checkpoints: Vec::new(), expired: None },
+                        Lease { ttl_ms, since, shortened: Vec::new(), checkpoints: Vec::new(), expired: None },
                     );
                 }
                 let entry = committed.at(decided.slot.index).and_then(|known| known.entry.as_ref());
@@ -104,19 +103,14 @@ impl Invariant for NeverEarly {
                 let expired = (MemberId(leader), decided.slot.index, decided.clocks.clone());
                 for id in ids {
                     let Some(lease) = self.leases.get_mut(id) else { continue };
-                    let by_time = in_time(*id, lease.ttl_ms, &lease.since, &lease.checkpoints, &expired);
-                    if let (Err(early), Some((remaining_ms, called))) = (&by_time, &lease.shortened) {
-                        in_time(
-                            *id,
-                            i64::try_from(*remaining_ms).unwrap_or(i64::MAX),
-                            called,
-                            &lease.checkpoints,
-                            &expired,
-                        )
-                        .map_err(|reason| format!("{early}; and {reason}"))?;
-                    } else {
-                        by_time?;
+                    let mut verdict = in_time(*id, lease.ttl_ms, &lease.since, &lease.checkpoints, &expired);
+                    for (remaining_ms, called) in &lease.shortened {
+                        verdict = verdict.or_else(|early| {
+                            in_time(*id, remaining_ms.cast_signed(), called, &lease.checkpoints, &expired)
+                                .map_err(|reason| format!("{early}; and {reason}"))
+                        });
                     }
+                    verdict?;
                     lease.expired = Some(expired.clone());
                 }
             }

@@ -48,7 +48,8 @@ struct Stream {
 impl Stream {
     /// Resumes `session`, or creates one if that is 0.
     async fn open(channel: &Channel, session: i64, ttl_ms: i64) -> Result<Self> {
-        let open = Open { session, stream: if session == 0 { 1 } else { 2 }, ttl_ms, grace_ms: ttl_ms, delay_ms: 0 };
+        let open =
+            Open { session, stream: if session == 0 { 1 } else { 2 }, ttl_ms, grace_ms: ttl_ms, ..Default::default() };
         let (requests, mut receiver) = mpsc::unbounded_channel();
         requests.send(Request::Start(StartSession { open: Some(open), ..Default::default() }))?;
         let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx))

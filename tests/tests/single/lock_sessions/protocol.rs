@@ -19,7 +19,7 @@ struct Stream {
 }
 
 fn start_request(session: i64, stream: u64, resumed: u32) -> Request {
-    let open = Open { session, stream, ttl_ms: 900_000, grace_ms: 600_000, delay_ms: 0 };
+    let open = Open { session, stream, ttl_ms: 900_000, grace_ms: 600_000, ..Default::default() };
     Request::Start(StartSession { open: Some(open), key_prefix: "team/".into(), resumed, process: None })
 }
 

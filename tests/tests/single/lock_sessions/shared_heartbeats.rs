@@ -57,7 +57,7 @@ impl Stream {
     }
 
     async fn open_as(channel: &Channel, user: Option<&str>) -> Result<Self> {
-        let open = Open { session: 0, stream: 1, ttl_ms: 900_000, grace_ms: 600_000, delay_ms: 0 };
+        let open = Open { session: 0, stream: 1, ttl_ms: 900_000, grace_ms: 600_000, ..Default::default() };
         let start = Request::Start(StartSession { open: Some(open), ..Default::default() });
         let (requests, mut receiver) = mpsc::unbounded_channel();
         requests.send(LockSessionRequest { request: Some(start), others: Vec::new() })?;
