@@ -1,5 +1,6 @@
 //! Tests the PostgreSQL example of two-phase commit, with two databases on one real server.
 
+mod fencing;
 #[path = "../../../client/examples/postgres/participant.rs"]
 mod participant;
 
