@@ -1,39 +1,50 @@
-// Two services want to lead. The leader loses its lease and stops, and the other one, which waited, takes over.
+// Two services want to lead. The leader loses its lease and stops, and the other one takes over.
 
-import { on, once } from "node:events";
-import { connect, standInLine } from "./store.js";
+import { once } from "node:events";
+import { lead } from "./lead.js";
+import { connect } from "./store.js";
 
+const ELECTION = "election/reports";
 const client = connect();
 
 /** Does the leader's work. The store itself looks whether the key is still there by which this candidate leads. */
-async function write({ name, key, revision }) {
+async function write(name, { key, token }) {
   const { succeeded } = await client
-    .if(key, "Create", "==", revision)
+    .if(key, "Create", "==", token)
     .then(client.put("reports/latest").value(`by ${name}`))
     .commit();
   console.log(name, "writes:", succeeded ? "accepted" : "refused");
 }
 
-// Emits `change` with the name of each new leader.
-const observer = await client.election("reports").observe();
-const leaders = on(observer, "change");
-const showLeader = async () => console.log(...(await leaders.next()).value, "leads");
+/** Any client can find the leader like this. Between two leaders, there may be no key. */
+async function showLeader() {
+  const { kvs } = await client.getAll().prefix(`${ELECTION}/`).sort("Create", "Ascend").limit(1).exec();
+  console.log(kvs[0]?.value.toString() ?? "nobody", "leads");
+}
 
-const alpha = await standInLine(client, "reports", "alpha");
-await showLeader();
-// This waits for as long as somebody else leads.
-const elected = standInLine(client, "reports", "beta");
-await write(alpha);
+const stopAlpha = new AbortController();
+let beta;
 
-// Nobody renews the lease of a service that stands still, and it ends. Revoking it saves the wait.
-await client.leaseClient.leaseRevoke({ ID: alpha.lease });
-// Give this signal to all that only the leader does.
-if (!alpha.lost.aborted) await once(alpha.lost, "abort");
-console.log("alpha stops");
-const beta = await elected;
-await showLeader();
-await write(beta);
-await write(alpha);
-await beta.leave();
-await observer.cancel();
+async function workAsAlpha(term) {
+  await showLeader();
+  // This waits for as long as somebody else leads.
+  beta = lead(client, ELECTION, "beta", (next) => workAsBeta(next, term));
+  await write("alpha", term);
+
+  // Nobody renews the lease of a service that stands still, and it ends. Revoking it saves the wait.
+  await client.leaseClient.leaseRevoke({ ID: term.lease });
+  if (!term.signal.aborted) await once(term.signal, "abort");
+  console.log("alpha stops");
+  // Otherwise, alpha would stand by again.
+  stopAlpha.abort();
+}
+
+async function workAsBeta(term, alphasTerm) {
+  await showLeader();
+  await write("beta", term);
+  await write("alpha", alphasTerm);
+}
+
+await lead(client, ELECTION, "alpha", workAsAlpha, stopAlpha.signal);
+await beta;
 client.close();

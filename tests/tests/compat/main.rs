@@ -10,6 +10,7 @@ mod differential;
 mod drop_in;
 mod errors;
 mod etcdctl;
+mod example_leaders;
 mod gateway;
 mod listeners;
 mod maintenance;

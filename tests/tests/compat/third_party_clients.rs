@@ -28,7 +28,7 @@ const USERS: &[&str] = &[
 ];
 
 /// Returns the program's path, or `None` if it cannot be installed.
-fn foreign(client: &str) -> Result<Option<PathBuf>> {
+pub(super) fn foreign(client: &str) -> Result<Option<PathBuf>> {
     let output = Command::new(root().join("scripts/foreign.sh")).arg(client).output()?;
     let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     match output.status.code() {

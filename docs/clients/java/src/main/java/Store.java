@@ -12,7 +12,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import javax.net.ssl.SSLException;
 
-/** What the three programs share: a connection, and leases that are renewed. */
+/** What the programs share: a connection, and leases that are renewed. */
 final class Store {
     private Store() {}
 
@@ -24,7 +24,8 @@ final class Store {
             // Without pings, a watch never learns that the member's machine is gone.
             .keepaliveTime(Duration.ofSeconds(10))
             .keepaliveTimeout(Duration.ofSeconds(5))
-            .keepaliveWithoutCalls(false);
+            .keepaliveWithoutCalls(false)
+            .interceptor(RunMarker.GRANT_WITH_ID);
         String authority = environment.get("ETCDCTL_CACERT");
         String certificate = environment.get("ETCDCTL_CERT");
         if (authority != null) {
@@ -41,7 +42,7 @@ final class Store {
     /** A lease that is renewed until the session is closed. What hangs on it goes with it. */
     static final class Session implements AutoCloseable {
         final long lease;
-        /** Completes when the lease is lost, because this process stood still or reached no member for too long. */
+        /** Completes some time after the lease is lost. That is too late to stop a leader, which needs {@link Leader}. */
         final CompletableFuture<Void> lost = new CompletableFuture<>();
         private final Client client;
         private final CloseableClient renewals;
