@@ -109,6 +109,12 @@ impl Failure {
         Self { hints: vec![hint], ..self }
     }
 
+    /// Changes the message and each hint.
+    pub(crate) fn reworded(self, change: impl Fn(&str) -> String) -> Self {
+        let hints = self.hints.iter().map(|hint| change(hint)).collect();
+        Self { text: self.text.as_deref().map(change), hints, ..self }
+    }
+
     /// Wraps the message in context and replaces the exit code.
     pub(crate) fn within(self, code: i32, wrap: impl FnOnce(String) -> String) -> Self {
         Self { code, text: self.text.map(wrap), ..self }

@@ -41,10 +41,15 @@ Examples:
   conclavectl history greeting                 newest first, back to the last compaction
   conclavectl history greeting --limit=5 -w json
   conclavectl get greeting --rev=17            one version in full
-  conclavectl revert greeting --rev=17 --yes   return to that version")]
+  conclavectl revert greeting --rev=17 --yes   return to that version
+  conclavectl history --prefix /app/           one line for each revision, such as \"112: 3,000 deleted\"
+  conclavectl revert --prefix=/app/ --undo=112 --yes")]
 pub(crate) struct History {
     #[arg(value_name = "KEY")]
     pub(crate) args: Vec<OsString>,
+    /// Count what each revision did to the keys with this prefix; without a value, KEY is the prefix
+    #[arg(long, num_args = 0..=1, require_equals = true)]
+    pub(crate) prefix: Option<Option<OsString>>,
     /// Maximum number of revisions
     #[arg(long, default_value = "100")]
     pub(crate) limit: usize,

@@ -108,7 +108,7 @@ pub(crate) enum Command {
     Del(Del),
     /// Show keys as a tree
     Tree(Tree),
-    /// Show the past values of a key
+    /// Show the past values of a key, or the revisions that wrote under a prefix
     History(History),
     /// Show the changes between two revisions
     Diff(Diff),

@@ -10,15 +10,18 @@ use super::{RestoreTarget, backup, value};
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 Examples:
-  conclavectl revert --prefix=/app/ --rev=1200             show what would change
-  conclavectl revert --prefix=/app/ --rev=1200 --yes
+  conclavectl history --prefix /app/                       find the revision of the mistake
+  conclavectl revert --prefix=/app/ --undo=112             show what would change
+  conclavectl revert --prefix=/app/ --undo=112..115 --yes  undo these revisions, and keep later writes
+  conclavectl revert --prefix=/app/ --rev=100 --yes        undo everything after a revision
   conclavectl revert /app/motd --snapshot=monday.db --yes
   conclavectl revert --prefix=/app/ --from=s3://bucket/prod --to-time=2026-12-24T17:29:59Z --only-deleted --yes
 
-It leaves, and names, keys that change after it began, keys with a lease or a Consul holder, service records and
-Conclave's own keys. It refuses the recipes that it recognizes. Znodes and users are not reverted.
+It leaves, and names, keys that change after it began, keys with a lease or a Consul holder, service records,
+the recipes that it recognizes and Conclave's own keys. Znodes and users are not reverted.
 A backup or snapshot is restored into a private directory under $TMPDIR, which is removed afterwards.")]
 #[command(mut_arg("snapshot", |flag| flag.help("Use this snapshot file; with --from, it is a file in that location")))]
+#[command(mut_arg("to_time", |flag| flag.help("Use the last stored state up to this time, such as 2026-12-24T17:29:59Z")))]
 #[command(mut_arg("cluster_id", |flag| flag.help("Use a backup of this cluster instead of the connected one")))]
 pub(crate) struct Revert {
     #[arg(value_name = "KEY")]
@@ -29,6 +32,9 @@ pub(crate) struct Revert {
     /// Revert every key of the store
     #[arg(long, conflicts_with_all = ["args", "prefix"])]
     pub(crate) all: bool,
+    /// Undo this revision, or the revisions FIRST..LAST with both ends; keys that changed again later are left
+    #[arg(long, value_name = "REVISION", value_parser = revisions, conflicts_with_all = ["rev", "began_at", "point"])]
+    pub(crate) undo: Option<(i64, i64)>,
     /// The revision to return to; it is read from the cluster's history, unless --from or --snapshot is given
     #[arg(long, value_name = "REVISION", value_parser = value::int64, conflicts_with = "point")]
     pub(crate) rev: Option<i64>,
@@ -57,4 +63,14 @@ pub(crate) struct Revert {
     pub(crate) namespace: Option<OsString>,
     #[command(flatten)]
     pub(crate) point: RestoreTarget,
+}
+
+/// Returns the first and the last revision.
+fn revisions(text: &str) -> Result<(i64, i64), &'static str> {
+    let (first, last) = text.split_once("..").unwrap_or((text, text));
+    match (first.parse::<i64>(), last.parse::<i64>()) {
+        (Ok(first), Ok(last)) if first > last => Err("the older revision comes first"),
+        (Ok(first @ 1..), Ok(last)) => Ok((first, last)),
+        _ => Err("expected a revision such as 112, or a range such as 112..115"),
+    }
 }

@@ -1,10 +1,14 @@
 //! `del`: deletes a key or a range.
 
-use std::{os::unix::ffi::OsStrExt, time::Duration};
+use std::{io::IsTerminal, os::unix::ffi::OsStrExt, time::Duration};
 
 use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient};
 
-use super::{Invocation, Span, rpc};
+use super::{
+    Invocation, Span, ZERO_BYTE,
+    revert::{Commands, Scope},
+    rpc,
+};
 use crate::{
     cli::{Del, Globals},
     client::Repeat,
@@ -16,10 +20,37 @@ use crate::{
 const PAUSE: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(globals: &Globals, args: Del) -> Result<(), Failure> {
+    let is_prefix = args.prefix;
     let request = request(args)?;
+    let scope = enclosing_scope(&request, is_prefix);
     let invocation = Invocation::new(globals)?;
     let response = rpc!(invocation.client(), Repeat::No, KvClient.delete_range, request)?;
-    invocation.print(&Printable::Del(response))
+    let revision = response.header.unwrap_or_default().revision;
+    let has_deleted = response.deleted > 0;
+    invocation.print(&Printable::Del(response))?;
+
+    // Scripts get only etcdctl's output.
+    if has_deleted && std::io::stderr().is_terminal() {
+        let undo = Commands::new(globals, scope).undo(revision, revision, /* is_exact */ true);
+        eprintln!("Deleted at revision {revision}. To undo it:\n  {undo}");
+    }
+    Ok(())
+}
+
+/// Returns the key or the longest prefix that covers the deleted range.
+fn enclosing_scope(request: &pb::DeleteRangeRequest, is_prefix: bool) -> Scope {
+    let pb::DeleteRangeRequest { key, range_end, .. } = request;
+    if range_end.is_empty() {
+        return Scope::Key(key.clone());
+    }
+    let length = if is_prefix {
+        key.len()
+    } else if range_end == ZERO_BYTE {
+        0
+    } else {
+        key.iter().zip(range_end.iter()).take_while(|(first, end)| first == end).count()
+    };
+    Scope::Prefix(key.slice(..length))
 }
 
 /// Builds the request, validating arguments in etcdctl's order.

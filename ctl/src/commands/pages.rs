@@ -2,29 +2,47 @@
 //!
 //! All pages are read at the same revision, so concurrent writes do not affect the result.
 
-use std::vec;
+use std::{sync::Arc, time::Duration, vec};
 
 use bytes::Bytes;
 use conclave_wire::{
     etcdserverpb::{self as pb, kv_client::KvClient},
     mvccpb::KeyValue,
 };
+use tonic::Code;
 
 use super::rpc;
 use crate::{
-    client::{Client, Repeat},
+    cli::Globals,
+    client::{Client, Fault, Repeat},
     failure::Failure,
+    server_error::{Kind, ServerError},
 };
 
-/// The most keys in any page. A keys-only read always asks for this many.
+/// The most keys in any page. A keys-only read begins with this many.
 pub(super) const MAX_PAGE_KEYS: usize = 1_000;
 /// The keys in the first page of a read with values. It is small because a single value can exceed a megabyte.
 const FIRST_PAGE_KEYS: usize = 16;
-/// Target size of a page with values.
+/// Target size of a page.
 pub(super) const PAGE_BYTES: usize = 1 << 20;
+/// A larger page of several keys is dropped at its first bytes, and requested again with fewer keys.
+const MAX_PAGE_BYTES: usize = 8 << 20;
+/// The member builds each dropped page in vain, so the number of keys shrinks fast.
+const SHRINK_FACTOR: i64 = 8;
+/// A member counts all keys of a range for its first page, which takes seconds for a million.
+const LONG_READ_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Raises the default timeout. Call it after the first response, so that an unreachable cluster still fails soon.
+pub(super) fn allow_long_reads(globals: &Globals, client: &mut Client) {
+    if !globals.sources.contains_key("command-timeout") {
+        Arc::make_mut(&mut client.config).command_timeout = LONG_READ_TIMEOUT;
+    }
+}
 
 pub(super) struct Pages {
     client: Client,
+    /// The value of `--max-recv-bytes`.
+    max_recv: usize,
     /// The request for the next page.
     request: pb::RangeRequest,
     /// The keys of the current page that have not been returned yet.
@@ -38,7 +56,7 @@ impl Pages {
         let limit = if keys_only { MAX_PAGE_KEYS } else { FIRST_PAGE_KEYS };
         let request =
             pb::RangeRequest { key, range_end, revision, keys_only, limit: limit as i64, ..Default::default() };
-        Self { client, request, page: Vec::new().into_iter(), is_last: false }
+        Self { max_recv: client.config.max_recv, client, request, page: Vec::new().into_iter(), is_last: false }
     }
 
     /// Returns the revision being read, or 0 if not yet known.
@@ -56,7 +74,7 @@ impl Pages {
                 return Ok(None);
             }
 
-            let response = rpc!(self.client, Repeat::Yes, KvClient.range, self.request.clone())?;
+            let response = self.read_page().await?;
             if self.request.revision == 0 {
                 self.request.revision = response.header.unwrap_or_default().revision;
             }
@@ -64,14 +82,32 @@ impl Pages {
                 // Appending a zero byte gives the smallest key after `last`.
                 self.request.key = last.key.iter().copied().chain([0]).collect();
             }
-            if !self.request.keys_only {
-                let bytes = response.kvs.iter().map(|kv| kv.value.len()).sum();
-                self.request.limit = next_limit(response.kvs.len(), bytes) as i64;
-            }
+            let bytes = response.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+            self.request.limit = next_limit(response.kvs.len(), bytes) as i64;
             self.is_last = !response.more;
             self.page = response.kvs.into_iter();
         }
     }
+
+    /// A request can limit only the number of keys, so the limit for responses bounds the bytes.
+    async fn read_page(&mut self) -> Result<pb::RangeResponse, Fault> {
+        loop {
+            let can_shrink = self.request.limit > 1;
+            Arc::make_mut(&mut self.client.config).max_recv =
+                if can_shrink { self.max_recv.min(MAX_PAGE_BYTES) } else { self.max_recv };
+            match rpc!(self.client, Repeat::Yes, KvClient.range, self.request.clone()) {
+                Err(fault) if can_shrink && is_oversized(&fault) => {
+                    self.request.limit = (self.request.limit / SHRINK_FACTOR).max(1)
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+}
+
+/// tonic reports a response above its limit with the code that members use for a missing revision.
+fn is_oversized(fault: &Fault) -> bool {
+    fault.is_too_large() || (fault.has_code(Code::OutOfRange) && !fault.is_any(&[Kind::Compacted, Kind::FutureRev]))
 }
 
 /// Sizes the next page from the last one. It at most doubles, because later values may be larger.

@@ -99,6 +99,7 @@ impl Scratch {
             (prepare(&mut options, location, Input::SnapshotFile(snapshot)).await?, Vec::new())
         } else {
             let (choice, until) = choose(location, name, target, /* unattended */ true).await?;
+            eprintln!("Using the backup {}.", choice.backup.name);
             (prepare(&mut options, location, Input::Backup(&choice.backup, until)).await?, choice.backup.lineage)
         };
         Ok(Provenance::of(&run_until_dropped(options, restore_dir).await?, lineage))

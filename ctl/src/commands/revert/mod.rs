@@ -4,13 +4,17 @@
 //! at which the revert *began*. `plan` turns each difference into a step, or into a reason to leave the key. `writer`
 //! applies the steps in transactions, and `report` prints the outcome.
 //!
+//! To undo the revisions `FIRST..LAST`, the target is the revision before `FIRST`, and the revert counts as begun at `LAST`.
+//!
 //! *Invariants*
 //!
 //! - A key that changed after the revert began keeps that change (`writer`, `deletions`).
 //! - A backup or snapshot file is used only if it holds the keys that the connection sees (`origin`).
-//! - The whole plan is read once before the first write, so a recipe or a missing read permission changes nothing.
+//! - The whole plan is read once before the first write, so a missing permission changes nothing.
 //! - Memory does not grow with the number of keys.
 
+mod backups;
+mod commands;
 mod deletions;
 mod origin;
 mod plan;
@@ -23,23 +27,26 @@ use bytes::Bytes;
 use conclave_client::Keys;
 use conclave_wire::etcdserverpb::{RangeRequest, ResponseHeader, kv_client::KvClient};
 
+pub(super) use self::commands::Commands;
 use self::{
-    plan::{Decision, Plan},
+    plan::{Decision, Plan, Reason},
+    recipes::Recipes,
     report::Report,
     state::State,
-    writer::Writer,
+    writer::{PermissionCheck, Writer},
 };
-use super::{Invocation, Span, bytes, rpc, session::Stop};
+use super::{Invocation, Span, bytes, history::replay, pages::allow_long_reads, rpc, session::Stop};
 use crate::{
     cli::{Globals, Revert},
     client::{Client, Fault, Repeat},
     failure::{Failure, code},
+    print::quote,
     server_error::{Kind, ServerError},
 };
 
 /// The keys to revert.
 #[derive(Clone)]
-enum Scope {
+pub(super) enum Scope {
     Key(Bytes),
     Prefix(Bytes),
 }
@@ -92,21 +99,36 @@ struct Job {
     args: Revert,
     scope: Scope,
     client: Client,
+    commands: Commands,
     /// The revision at which the revert began, in this run or in the one that it resumes.
     began: i64,
 }
 
-pub(super) async fn run(globals: &Globals, args: Revert) -> Result<(), Failure> {
-    let scope = Scope::of(&args)?;
-    state::check_source(&args)?;
-    let invocation = Invocation::new(globals)?;
-    let mut report = Report::new(globals, &invocation, &args, &scope)?;
+/// The size of a plan.
+#[derive(Default)]
+struct Totals {
+    steps: u64,
+    operations: usize,
+    left: u64,
+    first_recipe_key: Option<Bytes>,
+}
 
-    let mut job = Job { began: args.began_at.unwrap_or(0), args, scope, client: invocation.client() };
-    if let Err(failure) = job.begin().await {
-        return Err(job.with_advice(failure).await);
+pub(super) async fn run(globals: &Globals, mut args: Revert) -> Result<(), Failure> {
+    let scope = Scope::of(&args)?;
+    let commands = Commands::new(globals, scope.clone());
+    if let Some((first, _)) = args.undo {
+        // Revision 1 is the empty store.
+        args.rev = Some((first - 1).max(1));
     }
-    report.begin(job.began)?;
+    state::check_source(&args, &commands)?;
+    let invocation = Invocation::new(globals)?;
+    let mut report = Report::new(&invocation, &args, commands.clone())?;
+
+    let mut job = Job { args, scope, client: invocation.client(), commands, began: 0 };
+    match job.begin(globals).await {
+        Ok(current) => report.begin(job.began, current)?,
+        Err(failure) => return Err(job.with_advice(failure).await),
+    }
 
     // A signal drops the work, which removes its temporary directory.
     let mut stop = Stop::new()?;
@@ -122,28 +144,34 @@ pub(super) async fn run(globals: &Globals, args: Revert) -> Result<(), Failure> 
 }
 
 impl Job {
-    /// Checks that the keys can be read at `revision`, where 0 means now. Returns the response's header.
+    /// Checks that the cluster has `revision`, where 0 means now. Returns the response's header.
     async fn try_read_at(&self, revision: i64) -> Result<ResponseHeader, Fault> {
-        let (key, range_end) = self.scope.range();
-        let request = RangeRequest { key, range_end, revision, limit: 1, keys_only: true, ..Default::default() };
+        // A read of the whole range would count all its keys.
+        let (key, _) = self.scope.range();
+        let request = RangeRequest { key, revision, keys_only: true, ..Default::default() };
         let response = rpc!(self.client.clone(), Repeat::Yes, KvClient.range, request)?;
         Ok(response.header.unwrap_or_default())
     }
 
-    async fn begin(&mut self) -> Result<(), Failure> {
+    /// Returns the current revision.
+    async fn begin(&mut self, globals: &Globals) -> Result<i64, Failure> {
         // All later requests use copies of the client, which then share one connection and login.
         let deadline = self.client.deadline();
         self.client.connected(deadline).await?;
 
-        let current = self.try_read_at(self.began).await?.revision;
-        self.began = self.args.began_at.unwrap_or(current);
-        match self.args.rev {
-            Some(revision) if revision > self.began && !state::is_stored(&self.args) => {
-                let text = format!("--rev={revision} is after revision {}, at which the revert begins", self.began);
-                Err(Failure::new(code::ERROR, text).hint("`conclavectl history KEY` shows the revisions of a key."))
+        let current = self.try_read_at(/* revision */ 0).await?.revision;
+        allow_long_reads(globals, &mut self.client);
+
+        let last_undone = self.args.undo.map(|(_, last)| last);
+        self.began = last_undone.or(self.args.began_at).unwrap_or(current);
+        let text = match (last_undone, self.args.rev) {
+            (Some(last), _) if last > current => format!("cannot undo revision {last}: the newest one is {current}"),
+            (_, Some(revision)) if revision > self.began && !state::is_stored(&self.args) => {
+                format!("--rev={revision} is after revision {}, at which the revert begins", self.began)
             }
-            _ => Ok(()),
-        }
+            _ => return Ok(self.try_read_at(self.began).await.map(|_| current)?),
+        };
+        Err(Failure::new(code::ERROR, text).hint(self.commands.history_hint()))
     }
 
     async fn revert(&self, report: &mut Report) -> Result<(), Failure> {
@@ -155,21 +183,23 @@ impl Job {
         if state::is_stored(&self.args) {
             origin::refuse_to_empty(self, &start, &target).await?;
         }
-        recipes::refuse_above(&self.scope, [&start, &target]).await?;
-
-        let mut steps = 0;
-        let mut operations = 0;
-        let mut trial = Plan::new(self, &start, &target).await?;
-        while let Some(decision) = trial.next().await? {
-            if let Decision::Revert(step) = decision {
-                steps += 1;
-                operations += step.operation_count();
-            }
+        let states = [&start, &target];
+        let mut recipes = Recipes::above(&self.scope, states).await?;
+        if recipes.contain(self.scope.name()) {
+            return Err(recipes::refusal(self.scope.name()));
         }
-        report.expect(steps);
 
-        let mut writer = Writer::connect(self, operations).await?;
-        let mut plan = Plan::new(self, &start, &target).await?;
+        let mut totals = self.try_plan(states, &mut recipes, &PermissionCheck::NONE).await?;
+        let permissions = PermissionCheck::new(self).await?;
+        // Only now are all keys of the recipes known.
+        if !recipes.is_empty() || permissions.is_needed() {
+            totals = self.try_plan(states, &mut recipes, &permissions).await?;
+        }
+        self.check_effect(&totals)?;
+        report.expect(totals.steps);
+
+        let mut writer = Writer::connect(self, totals.operations).await?;
+        let mut plan = Plan::new(self, states, &mut recipes).await?;
         while let Some(decision) = plan.next().await? {
             match decision {
                 Decision::Revert(step) => writer.add(*step, report).await?,
@@ -179,20 +209,87 @@ impl Job {
         writer.finish(report).await
     }
 
+    /// Reads the whole plan, and writes nothing.
+    async fn try_plan(
+        &self,
+        states: [&State; 2],
+        recipes: &mut Recipes,
+        permissions: &PermissionCheck,
+    ) -> Result<Totals, Failure> {
+        let mut totals = Totals::default();
+        let mut plan = Plan::new(self, states, recipes).await?;
+        while let Some(decision) = plan.next().await? {
+            match decision {
+                Decision::Revert(step) => {
+                    permissions.check(step.change.key()).await?;
+                    totals.steps += 1;
+                    totals.operations += step.operation_count();
+                }
+                Decision::Leave(key, Reason::Recipe) if totals.first_recipe_key.is_none() => {
+                    totals.first_recipe_key = Some(key)
+                }
+                Decision::Leave(..) => totals.left += 1,
+            }
+        }
+        Ok(totals)
+    }
+
+    /// Explains a plan without steps. It fails if only recipes differ, or if the revisions to undo changed nothing.
+    fn check_effect(&self, totals: &Totals) -> Result<(), Failure> {
+        match totals {
+            Totals { steps: 0, first_recipe_key: Some(key), .. } => return Err(recipes::refusal(key)),
+            Totals { steps: 0, left: 0, .. } => {}
+            _ => return Ok(()),
+        }
+
+        let name = self.scope.name();
+        let mut advice = self.commands.history_hint();
+        if matches!(self.scope, Scope::Key(_)) {
+            advice += " For the keys that begin with that name, add --prefix.";
+        }
+        if name.first().is_some_and(|first| *first != b'/') {
+            advice += " Consul's keys are under /consul/kv/.";
+        }
+        let Some((first, last)) = self.args.undo else {
+            eprintln!("There is nothing to revert. {advice}");
+            return Ok(());
+        };
+        let revisions =
+            if first == last { format!("revision {first}") } else { format!("revisions {first} to {last}") };
+        let verb = if self.args.only_deleted { "deleted" } else { "changed" };
+        let place = if matches!(self.scope, Scope::Key(_)) { "at" } else { "under" };
+        Err(Failure::new(code::ERROR, format!("{revisions} {verb} nothing {place} {}", quote(name))).hint(advice))
+    }
+
+    /// Says what can still be done once a revision that the revert needs is compacted.
+    async fn advice_after_compaction(&self) -> String {
+        let began = self.began;
+        let compacted = replay(&mut self.client.clone(), self.scope.range(), 1..=began, |_, _| {}).await.ok().flatten();
+        let remedy = match (compacted.is_some_and(|oldest| oldest > began), self.args.undo) {
+            (true, Some((first, _))) => format!(
+                "It no longer shows which keys changed after revision {began}. Replace --undo with --rev={}, take that \
+                 state from a backup (--from=LOCATION), and check the preview: it includes the later changes.",
+                (first - 1).max(1)
+            ),
+            (true, None) => format!(
+                "It no longer shows which keys changed after revision {began}. Start again without --began-at, from a \
+                 backup (--from=LOCATION), and check the preview: it includes those changes."
+            ),
+            (false, _) => {
+                "The state that you asked for is older. Take it from a backup with --from=LOCATION, or from a \
+                           snapshot file with --snapshot=FILE."
+                    .to_owned()
+            }
+        };
+        let extent = compacted.map_or("is compacted".to_owned(), |oldest| format!("begins at revision {oldest}"));
+        format!("The history {extent}. {remedy} {}", self.commands.history_hint())
+    }
+
     /// Replaces the general hints, some of which would destroy the history that a revert needs.
     async fn with_advice(&self, failure: Failure) -> Failure {
         let began = self.began;
         let advice = if failure.is(Kind::Compacted) {
-            if self.try_read_at(began).await.is_err_and(|fault| fault.is(Kind::Compacted)) {
-                format!(
-                    "The history no longer shows which keys changed after revision {began}. Start again without \
-                     --began-at, from a backup (--from=LOCATION), and check the preview: it includes those changes."
-                )
-            } else {
-                "That state is no longer in the history. Take it from a backup with --from=LOCATION, or from a \
-                 snapshot file with --snapshot=FILE."
-                    .to_owned()
-            }
+            self.advice_after_compaction().await
         } else if failure.is_quota_error() {
             let oldest_needed = self.args.rev.filter(|_| !state::is_stored(&self.args)).unwrap_or(began);
             format!(

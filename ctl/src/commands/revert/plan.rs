@@ -16,7 +16,7 @@ use tonic::Code;
 
 use super::{
     Job, Scope,
-    recipes::Recognizer,
+    recipes::Recipes,
     state::{Listing, State},
 };
 use crate::{
@@ -43,6 +43,8 @@ pub(super) enum Reason {
     ConsulHolder,
     ConsulFlags,
     ServiceRecord,
+    Recipe,
+    TooLarge,
     Internal,
 }
 
@@ -134,7 +136,6 @@ fn with_permission_advice(failure: Failure) -> Failure {
 
 /// What the plan learns about one of the two states.
 struct Side {
-    recipes: Recognizer,
     metas: Records,
     holders: Records,
 }
@@ -149,13 +150,12 @@ struct ConsulFields {
 impl Side {
     fn new(state: &State, scope: &Scope) -> Self {
         let [metas, holders] = [Table::Meta, Table::Holders].map(|table| Records::new(table, state, scope));
-        Self { recipes: Recognizer::default(), metas, holders }
+        Self { metas, holders }
     }
 
-    /// Takes this state's version of the next key. Fails if it belongs to a recipe.
+    /// Takes this state's version of the next key.
     async fn examine(&mut self, kv: Option<&KeyValue>) -> Result<ConsulFields, Failure> {
         let Some(kv) = kv else { return Ok(ConsulFields::default()) };
-        self.recipes.refuse(kv)?;
         if !kv.key.starts_with(Table::Values.prefix()) {
             return Ok(ConsulFields::default());
         }
@@ -167,6 +167,7 @@ impl Side {
 
 pub(super) struct Plan<'a> {
     job: &'a Job,
+    recipes: &'a mut Recipes,
     keys: Sides<Listing>,
     start: Side,
     target: Side,
@@ -175,10 +176,14 @@ pub(super) struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    pub(super) async fn new(job: &'a Job, start: &State, target: &State) -> Result<Self, Failure> {
+    pub(super) async fn new(
+        job: &'a Job,
+        [start, target]: [&State; 2],
+        recipes: &'a mut Recipes,
+    ) -> Result<Self, Failure> {
         let scope = &job.scope;
         let keys = Sides::new(start.list(scope), target.list(scope)).await?;
-        Ok(Self { job, keys, start: Side::new(start, scope), target: Side::new(target, scope), is_root: None })
+        Ok(Self { job, recipes, keys, start: Side::new(start, scope), target: Side::new(target, scope), is_root: None })
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Decision>, Failure> {
@@ -192,6 +197,7 @@ impl<'a> Plan<'a> {
 
     /// Returns `None` if the key needs no change.
     async fn decide(&mut self, change: Change) -> Result<Option<Decision>, Failure> {
+        change.old.iter().chain(&change.new).try_for_each(|kv| self.recipes.examine(kv))?;
         let start = self.start.examine(change.old.as_ref()).await?;
         let target = self.target.examine(change.new.as_ref()).await?;
         let key = change.key().clone();
@@ -207,6 +213,8 @@ impl<'a> Plan<'a> {
         let versions = || change.old.iter().chain(&change.new);
         let reason = if is_reserved(&key) || OWN_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
             Some(Reason::Internal)
+        } else if self.recipes.contain(&key) {
+            Some(Reason::Recipe)
         } else if versions().any(|kv| kv.lease != 0) {
             Some(Reason::Lease)
         } else if start.is_held || target.is_held {
@@ -245,7 +253,7 @@ impl<'a> Plan<'a> {
 }
 
 /// Only root may list the roles, or everybody if authentication is off.
-async fn may_list_roles(mut client: Client) -> Result<bool, Fault> {
+pub(super) async fn may_list_roles(mut client: Client) -> Result<bool, Fault> {
     match rpc!(client, Repeat::Yes, AuthClient.role_list, AuthRoleListRequest::default()) {
         Ok(_) => Ok(true),
         Err(Fault::Status(status)) if status.code() == Code::PermissionDenied => Ok(false),

@@ -11,14 +11,14 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 
 use super::{
-    Scope,
+    Commands,
     plan::{Reason, Step},
 };
 use crate::{
-    cli::{FlagSource, Globals, Revert},
+    cli::Revert,
     commands::{Invocation, diff::Style},
     failure::Failure,
-    print::{display, emit, shell_word},
+    print::{display, emit},
 };
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,30 +33,10 @@ fn describe(reason: Reason) -> (&'static str, &'static str) {
         Reason::ConsulHolder => ("consul_holder", "is or was held by a Consul session"),
         Reason::ConsulFlags => ("consul_flags", "had other Consul flags, which only root may write"),
         Reason::ServiceRecord => ("service_record", "is or was a service record"),
+        Reason::Recipe => ("recipe", "belongs to a recipe"),
+        Reason::TooLarge => ("too_large", "is too large for a transaction"),
         Reason::Internal => ("internal", "belongs to Conclave"),
     }
-}
-
-/// Returns the typed flags that choose the cluster and the user, each after a space. Secrets are omitted.
-fn connection_flags(globals: &Globals) -> String {
-    let user = if globals.password.is_empty() { globals.user.split(':').next() } else { Some(globals.user.as_str()) };
-    let flags = [
-        ("context", globals.context.clone()),
-        ("endpoints", globals.endpoints.join(",")),
-        ("discovery-srv", globals.discovery_srv.clone()),
-        ("discovery-srv-name", globals.discovery_srv_name.clone()),
-        ("insecure-discovery", globals.insecure_discovery.to_string()),
-        ("insecure-transport", globals.insecure_transport.to_string()),
-        ("insecure-skip-tls-verify", globals.insecure_skip_tls_verify.to_string()),
-        ("cacert", globals.cacert.clone()),
-        ("cert", globals.cert.clone()),
-        ("key", globals.key.clone()),
-        ("user", user.unwrap_or_default().to_owned()),
-        ("password-file", globals.password_file.clone()),
-        ("token-file", globals.token_file.clone()),
-    ];
-    let typed = flags.iter().filter(|(name, _)| globals.sources.get(*name) == Some(&FlagSource::CommandLine));
-    typed.map(|(name, value)| format!(" --{name}={}", shell_word(value.as_bytes()))).collect()
 }
 
 #[derive(Default)]
@@ -73,9 +53,12 @@ struct Counts {
 pub(super) struct Report {
     style: Style,
     is_preview: bool,
-    scope: Scope,
-    connection_flags: String,
+    /// Whether it undoes given revisions. The same command then resumes it.
+    is_undo: bool,
+    commands: Commands,
     began: i64,
+    /// The revert has written nothing up to this revision.
+    unwritten_until: i64,
     /// The flag that selects the same target again, after a space. It is empty if the arguments already do.
     target_flag: String,
     expected_steps: u64,
@@ -86,18 +69,14 @@ pub(super) struct Report {
 }
 
 impl Report {
-    pub(super) fn new(
-        globals: &Globals,
-        invocation: &Invocation,
-        args: &Revert,
-        scope: &Scope,
-    ) -> Result<Self, Failure> {
+    pub(super) fn new(invocation: &Invocation, args: &Revert, commands: Commands) -> Result<Self, Failure> {
         Ok(Self {
             style: Style::new(invocation, args.keys_only)?,
             is_preview: !args.yes,
-            scope: scope.clone(),
-            connection_flags: connection_flags(globals),
+            is_undo: args.undo.is_some(),
+            commands,
             began: 0,
+            unwritten_until: 0,
             target_flag: String::new(),
             expected_steps: 0,
             counts: Counts::default(),
@@ -114,9 +93,10 @@ impl Report {
         emit(if self.style.is_json { format!("{json}\n") } else { format!("{text}\n") }.as_bytes())
     }
 
-    pub(super) fn begin(&mut self, began: i64) -> Result<(), Failure> {
+    pub(super) fn begin(&mut self, began: i64, current: i64) -> Result<(), Failure> {
         self.began = began;
-        if self.is_preview {
+        self.unwritten_until = if self.is_undo { current } else { began };
+        if self.is_preview || self.is_undo {
             return Ok(());
         }
         let text = format!("Began at revision {began}. To resume after an interruption, add --began-at={began}.");
@@ -137,7 +117,12 @@ impl Report {
     pub(super) fn leave(&mut self, key: &[u8], reason: Reason) -> Result<(), Failure> {
         *self.counts.left.entry(reason).or_default() += 1;
         let (name, explanation) = describe(reason);
-        let text = format!("Left {}: it {explanation}", display(key, self.style.hex));
+        let key_text = display(key, self.style.hex);
+        let text = if self.is_undo && reason == Reason::ChangedSince {
+            format!("Left {key_text}: it changed again after revision {}", self.began)
+        } else {
+            format!("Left {key_text}: it {explanation}")
+        };
         self.print(&text, &json!({ "key": STANDARD.encode(key), "left": name }))
     }
 
@@ -159,10 +144,12 @@ impl Report {
         }
     }
 
-    /// Counts a key that was reverted at some time up to `revision`.
-    pub(super) fn found_reverted(&mut self, revision: i64) {
+    /// Counts a key that has its target value at `revision`.
+    pub(super) fn found_reverted(&mut self, revision: i64, may_have_written: bool) {
         self.counts.already_reverted += 1;
-        self.written = Some((self.began, revision));
+        if may_have_written {
+            self.written = Some((self.unwritten_until, revision));
+        }
     }
 
     /// Corrects the counts for a key that was restored and then deleted again.
@@ -181,21 +168,6 @@ impl Report {
         }
     }
 
-    /// The undoing is a revert too. It begins at the last write, so it leaves the keys that change later.
-    ///
-    /// Unless it `is_exact`, it could also undo other clients' writes, so it only shows its changes.
-    fn undo_command(&self, (before, last): (i64, i64), is_exact: bool) -> String {
-        let name = shell_word(self.scope.name());
-        let scope = match &self.scope {
-            Scope::Prefix(prefix) if prefix.is_empty() => "--all".to_owned(),
-            Scope::Prefix(_) => format!("--prefix={name}"),
-            Scope::Key(key) if key.starts_with(b"-") => format!("-- {name}"),
-            Scope::Key(_) => name,
-        };
-        let yes = if is_exact { " --yes" } else { "" };
-        format!("conclavectl revert{} --rev={before} --began-at={last}{yes} {scope}", self.connection_flags)
-    }
-
     pub(super) fn end(&self, is_complete: bool) -> Result<(), Failure> {
         let Counts { restored, changed, deleted, already_reverted, left, transactions } = &self.counts;
         if !is_complete && (self.is_preview || self.written.is_none()) {
@@ -205,26 +177,28 @@ impl Report {
         let began = self.began;
         let repeat_flags = format!("--began-at={began}{}", self.target_flag);
         let left_total: u64 = left.values().sum();
-        if self.expected_steps == 0 && left_total == 0 {
-            let other_keys = if matches!(self.scope, Scope::Key(_)) { ", or add --prefix" } else { "" };
-            eprintln!("There is nothing to revert. Choose an earlier state{other_keys}.");
-        }
 
         let mut text = format!("{restored} restored, {changed} changed, {deleted} deleted, {left_total} left");
         if *already_reverted > 0 {
             text += &format!(", {already_reverted} already reverted");
         }
         if self.is_preview {
-            let advice = format!("To apply exactly this, add --yes {repeat_flags}");
+            let advice = if self.is_undo {
+                "To apply this, add --yes".to_owned()
+            } else {
+                format!("To apply exactly this, add --yes {repeat_flags}")
+            };
             return self.print(&format!("Preview: {text}. Nothing was written. {advice}"), &Value::Null);
         }
 
         text = format!("Keys: {text}. Transactions: {transactions}.");
-        if !is_complete {
+        if !is_complete && self.is_undo {
+            text += "\nThe revert is incomplete. To resume it, run the same command again.";
+        } else if !is_complete {
             text += &format!("\nThe revert is incomplete. To resume it, add {repeat_flags}.");
         }
         let is_undo_exact = self.written.is_none_or(|(before, last)| last - before == *transactions);
-        let undo = self.written.map(|written| self.undo_command(written, is_undo_exact));
+        let undo = self.written.map(|(before, last)| self.commands.undo(before + 1, last, is_undo_exact));
         if let Some(undo) = &undo {
             let heading = if is_undo_exact { "To undo it:" } else { INEXACT_UNDO };
             text += &format!("\n{heading}\n  {undo}");

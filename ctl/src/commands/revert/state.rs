@@ -20,12 +20,12 @@ use conclave_storage::{
 };
 use conclave_wire::mvccpb::KeyValue;
 
-use super::{Job, Scope, origin};
+use super::{Commands, Job, Scope, backups, origin};
 use crate::{
     cli::{RestoreTarget, Revert},
     client::{Client, Fault},
     commands::{
-        backup::{Scratch, open_location},
+        backup::Scratch,
         bytes,
         diff::Keys,
         mirror::within_rate_quota,
@@ -52,7 +52,7 @@ fn local_file(args: &Revert) -> Option<PathBuf> {
 }
 
 /// Checks that the arguments name exactly one target.
-pub(super) fn check_source(args: &Revert) -> Result<(), Failure> {
+pub(super) fn check_source(args: &Revert, commands: &Commands) -> Result<(), Failure> {
     let RestoreTarget { cluster_id, to_index, to_end, to_revision, to_time, .. } = &args.point;
     let has_point = to_index.is_some() || *to_end || to_revision.is_some() || to_time.is_some();
     let needs_backups = has_point || args.backup.is_some() || cluster_id.is_some();
@@ -60,8 +60,8 @@ pub(super) fn check_source(args: &Revert) -> Result<(), Failure> {
         return Err(Failure::bad_args("--backup, --cluster-id and the --to-* flags need a backup location in --from"));
     }
     if args.rev.is_none() && !is_stored(args) {
-        return Err(Failure::bad_args("revert needs --rev=REVISION, --from=LOCATION or --snapshot=FILE")
-            .hint("`conclavectl history KEY` shows the revisions of a key. Use one before the mistake."));
+        let text = "revert needs --undo=REVISION, --rev=REVISION, --from=LOCATION or --snapshot=FILE";
+        return Err(Failure::bad_args(text).hint(format!("{} Give the wrong one to --undo.", commands.history_hint())));
     }
     if (args.other_cluster || args.namespace.is_some()) && !is_stored(args) {
         return Err(Failure::bad_args("--other-cluster and --namespace need --from=LOCATION or --snapshot=FILE"));
@@ -70,16 +70,6 @@ pub(super) fn check_source(args: &Revert) -> Result<(), Failure> {
         return Err(Failure::bad_args("revisions begin with 1"));
     }
     Ok(())
-}
-
-/// Returns the cluster and point to restore from a backup location. Several clusters can share one, so the connected one is the default.
-async fn point_in_location(job: &Job) -> Result<RestoreTarget, Failure> {
-    let args = &job.args;
-    let mut point = RestoreTarget { to_revision: args.point.to_revision.or(args.rev), ..args.point.clone() };
-    if point.cluster_id.is_none() && args.backup.is_none() && !args.other_cluster {
-        point.cluster_id = Some(origin::cluster_name(job.try_read_at(/* revision */ 0).await?.cluster_id));
-    }
-    Ok(point)
 }
 
 pub(super) enum State {
@@ -96,13 +86,12 @@ impl State {
         }
 
         let scratch = Scratch::create(&std::env::temp_dir())?;
-        let provenance = if let Some(file) = local_file(args) {
-            scratch.restore_file(file).await?
-        } else {
-            let location = open_location("restore", "--from", &args.from.from, &args.from.store)?;
-            scratch.restore_backup(&location, args.backup.as_deref(), &point_in_location(job).await?).await?
+        let (provenance, earlier_backup) = match local_file(args) {
+            Some(file) => (scratch.restore_file(file).await?, None),
+            None => backups::restore(job, &scratch).await?,
         };
-        let store = Store::open(scratch, args.rev, args.namespace.clone().map(bytes).unwrap_or_default())?;
+        let namespace = args.namespace.clone().map(bytes).unwrap_or_default();
+        let store = Store::open(scratch, args.rev.or(args.point.to_revision), namespace, earlier_backup.as_deref())?;
 
         let revision = store.revision.0;
         let target = Self::Restored(Rc::new(store));
@@ -148,14 +137,25 @@ pub(super) struct Store {
 }
 
 impl Store {
-    fn open(scratch: Scratch, revision: Option<i64>, namespace: Bytes) -> Result<Self, Failure> {
+    fn open(
+        scratch: Scratch,
+        revision: Option<i64>,
+        namespace: Bytes,
+        earlier_backup: Option<&str>,
+    ) -> Result<Self, Failure> {
         let (engine, point) = open_engine(&scratch.data_dir())
             .map_err(|error| Failure::new(code::ERROR, format!("cannot read the restored state: {error}")))?;
         let revision = revision.map_or(point.revision, Revision);
         if !(point.compacted..=point.revision).contains(&revision) {
             let oldest = point.compacted.max(Revision::FIRST);
             let text = format!("the snapshot holds the revisions {oldest} to {}, but not {revision}", point.revision);
-            return Err(Failure::new(code::ERROR, text).hint("Omit --rev to use its latest state."));
+            let hint = match earlier_backup {
+                Some(name) => {
+                    format!("To use the last backup before it, give `--backup={name}` instead of a revision.")
+                }
+                None => "Give no revision to use its latest state.".to_owned(),
+            };
+            return Err(Failure::new(code::ERROR, text).hint(hint));
         }
         let position = Position { revision: point.revision, compacted: point.compacted };
         Ok(Self { engine, position, revision, namespace, _scratch: scratch })

@@ -6,16 +6,17 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use conclave_client::{Client, Error, Field, Get};
+use conclave_client::{Client, Delete, Error, Field, Get};
 use conclave_wire::{
     etcdserverpb::{Compare, RequestOp, ResponseOp, TxnRequest, TxnResponse, response_op::Response},
     mvccpb::KeyValue,
 };
 
 use super::{
-    Job,
+    Job, Scope,
     deletions::Deletions,
-    plan::{Reason, Step, write},
+    plan::{Reason, Step, may_list_roles, write},
+    recipes::configuration_copy,
     report::Report,
 };
 use crate::{
@@ -23,7 +24,7 @@ use crate::{
     commands::mirror::within_rate_quota,
     failure::{Failure, code},
     print::quote,
-    server_error::ServerError,
+    server_error::{Kind, ServerError},
 };
 
 /// These two bound the memory of a transaction, even if the members would accept a larger one.
@@ -79,6 +80,49 @@ async fn operation_limit(client: &Client, key: &Bytes, wanted: usize) -> Result<
     Ok(accepted)
 }
 
+/// Finds a missing write permission before the first write. Members check the permissions of a transaction even if its
+/// condition fails.
+pub(super) struct PermissionCheck {
+    /// `None` if no key needs a check.
+    client: Option<Client>,
+}
+
+impl PermissionCheck {
+    pub(super) const NONE: Self = Self { client: None };
+
+    pub(super) fn is_needed(&self) -> bool {
+        self.client.is_some()
+    }
+
+    pub(super) async fn new(job: &Job) -> Result<Self, Fault> {
+        if !job.args.yes || may_list_roles(job.client.clone()).await? {
+            return Ok(Self::NONE);
+        }
+        let client = job.client.config.connect().await?;
+        let may_write_all = pretend_to_delete(&client, &job.scope).await.is_ok();
+        Ok(Self { client: (!may_write_all).then_some(client) })
+    }
+
+    pub(super) async fn check(&self, key: &Bytes) -> Result<(), Failure> {
+        let Some(client) = &self.client else { return Ok(()) };
+        match pretend_to_delete(client, &Scope::Key(key.clone())).await {
+            Err(error) if error.is(Kind::PermissionDenied) => Err(naming(key, Fault::from(error).into())),
+            outcome => Ok(outcome.map_err(Fault::from)?),
+        }
+    }
+}
+
+async fn pretend_to_delete(client: &Client, scope: &Scope) -> Result<(), Error> {
+    let never = is_modified_at(&scope.range().0, -1);
+    let request =
+        TxnRequest { compare: vec![never], success: vec![Delete::range(scope.keys()).into()], failure: Vec::new() };
+    send(client, request).await.map(drop)
+}
+
+fn naming(key: &[u8], failure: Failure) -> Failure {
+    failure.within(code::ERROR, |text| format!("cannot revert {}: {text}", quote(key)))
+}
+
 #[derive(Clone, Copy, Default)]
 struct Size {
     operations: usize,
@@ -103,6 +147,8 @@ pub(super) struct Writer<'a> {
     limit: Size,
     pending: VecDeque<Step>,
     pending_size: Size,
+    /// The error of the first key that was too large. It ends the command once the other keys are done.
+    too_large: Option<Failure>,
 }
 
 impl<'a> Writer<'a> {
@@ -112,10 +158,21 @@ impl<'a> Writer<'a> {
         let (first_key, _) = job.scope.range();
         let limit = Size { operations: operation_limit(&client, &first_key, operations).await?, bytes: MAX_BYTES };
         let deletions = Deletions::connect(job).await?;
-        Ok(Self { job, client, deletions, limit, pending: VecDeque::new(), pending_size: Size::default() })
+        Ok(Self {
+            job,
+            client,
+            deletions,
+            limit,
+            pending: VecDeque::new(),
+            pending_size: Size::default(),
+            too_large: None,
+        })
     }
 
     pub(super) async fn add(&mut self, step: Step, report: &mut Report) -> Result<(), Failure> {
+        while self.would_resemble_configuration(&step) {
+            self.apply_next_batch(report).await?;
+        }
         self.pending_size = self.pending_size.with(&step);
         self.pending.push_back(step);
         while !self.pending_size.fits(self.limit) {
@@ -128,7 +185,14 @@ impl<'a> Writer<'a> {
         while !self.pending.is_empty() {
             self.apply_next_batch(report).await?;
         }
-        Ok(())
+        self.too_large.map_or(Ok(()), Err)
+    }
+
+    /// Whether `step` and a pending one would look like a configuration if they shared a transaction.
+    fn would_resemble_configuration(&self, step: &Step) -> bool {
+        let (Some(copy), Some(new)) = (configuration_copy(step.change.key()), &step.change.new) else { return false };
+        let found = self.pending.binary_search_by(|pending| pending.change.key().cmp(&copy));
+        found.is_ok_and(|at| self.pending[at].change.new.as_ref().is_some_and(|kv| kv.value == new.value))
     }
 
     /// Takes as many steps as fit in a transaction, and at least one.
@@ -145,11 +209,12 @@ impl<'a> Writer<'a> {
         match self.apply(&mut batch, report).await {
             Err(failure) if failure.is_too_large() => {
                 if let [step] = batch.as_slice() {
-                    let key = quote(step.change.key());
-                    return Err(failure.within(code::ERROR, |text| format!("cannot revert {key}: {text}")));
+                    report.leave(step.change.key(), Reason::TooLarge)?;
+                    self.too_large.get_or_insert_with(|| naming(step.change.key(), failure));
+                } else {
+                    self.limit.bytes = size.bytes / 2;
+                    batch.into_iter().rev().for_each(|step| self.pending.push_front(step));
                 }
-                self.limit.bytes = size.bytes / 2;
-                batch.into_iter().rev().for_each(|step| self.pending.push_front(step));
             }
             outcome => outcome?,
         }
@@ -204,8 +269,8 @@ impl<'a> Writer<'a> {
             let has_target_value = current.as_ref().map(|kv| &kv.value) == step.change.new.as_ref().map(|kv| &kv.value);
             if has_same_revision && !self.deletions.contains(key) {
                 batch.push(step);
-            } else if has_target_value && may_have_written {
-                report.found_reverted(revision);
+            } else if has_target_value && (may_have_written || self.job.args.undo.is_some()) {
+                report.found_reverted(revision, may_have_written);
             } else {
                 report.leave(key, Reason::ChangedSince)?;
             }

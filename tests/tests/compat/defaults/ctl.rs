@@ -95,6 +95,10 @@ async fn a_backup_from_before_an_upgrade_or_a_restore_reverts_keys() -> Result<(
             assert_eq!(shell.run(&revert(source))?, "good", "{origin:?}");
         }
 
+        let undo = "ctl del --prefix app/ >&2; ctl revert --prefix=app/ --yes \
+                    --undo=$(ctl history --prefix app/ --limit=1 | cut -d: -f1) >&2; ctl get app/k --print-value-only";
+        assert_eq!(shell.run(undo)?, "good", "{origin:?}");
+
         let old_id = shell.cluster.status(0).await?.header.unwrap_or_default().cluster_id;
         shell.cluster.stop(0).await?;
         let member = &shell.cluster.members[0];
@@ -115,6 +119,7 @@ async fn a_backup_from_before_an_upgrade_or_a_restore_reverts_keys() -> Result<(
         for flags in [&by_id, "--from=backups --other-cluster", "--snapshot=etcd.db --other-cluster"] {
             assert_eq!(shell.run(&revert(flags))?, "good", "{origin:?}");
         }
+        assert_eq!(shell.run(undo)?, "good", "{origin:?}");
     }
     Ok(())
 }

@@ -90,3 +90,31 @@ async fn a_compaction_during_the_run_stops_it_with_advice() -> Result<()> {
     assert_eq!(site.keys("").await?.len(), 128);
     Ok(())
 }
+
+#[tokio::test]
+async fn a_value_that_fits_no_transaction_does_not_block_later_keys() -> Result<()> {
+    let site = Site::start(&["--max-request-bytes=4096"]).await?;
+    // A transaction names the key twice.
+    let large = format!("/app/-{}", "k".repeat(1_000));
+    site.client.put(large, "v".repeat(2_800)).await?;
+    let earlier = site.fill("/app/", 3, 6).await?;
+    site.delete("/app/").await?;
+
+    site.refuse(&format!("revert --prefix=/app/ --rev={earlier} --yes"), "cannot revert \"/app/-kkk").await?;
+    assert_eq!(site.keys("/app/").await?.len(), 3);
+    Ok(())
+}
+
+#[tokio::test]
+async fn pages_shrink_when_large_values_follow_small_ones() -> Result<()> {
+    let site = Site::start(&[]).await?;
+    site.fill("/app/a/", 100, 6).await?;
+    let earlier = site.fill("/app/b/", 12, 900_000).await?;
+    let values = site.values("/app/").await?;
+    site.delete("/app/").await?;
+
+    // The first page with large values exceeds this limit, as it does the command's own.
+    site.revert(&format!("--prefix=/app/ --rev={earlier} --max-recv-bytes=3000000")).await?;
+    assert!(site.values("/app/").await? == values);
+    Ok(())
+}

@@ -5,6 +5,7 @@ mod origins;
 mod safety;
 mod scale;
 mod sources;
+mod undo;
 
 use std::{collections::BTreeMap, path::PathBuf, process::Command};
 
@@ -76,12 +77,17 @@ impl Site {
 
     /// Runs a summary's command for undoing in a shell.
     async fn undo(&self, summary: &Value) -> Result<()> {
-        let line = summary["undo"].as_str().context("no command")?;
+        self.shell(summary["undo"].as_str().context("no command")?).await.map(drop)
+    }
+
+    /// Runs a printed command as it is, and returns its standard output.
+    async fn shell(&self, line: &str) -> Result<String> {
         let mut shell = Command::new("bash");
         shell.arg("-c").arg(format!("conclavectl() {{ \"$0\" \"$@\"; }}; {line}")).arg(conclavectl()?);
+        shell.current_dir(self.dir.path());
         let output = run_async(shell).await?;
         ensure!(output.status.success(), "{line}: {output:?}");
-        Ok(())
+        Ok(output.stdout)
     }
 
     async fn revision(&self) -> Result<i64> {
@@ -222,7 +228,7 @@ async fn the_directions_lead_to_the_earlier_value() -> Result<()> {
     site.client.put("k", "wrong").await?;
 
     for line in ["revert k", "revert k --rev=99"] {
-        site.refuse(line, "`conclavectl history KEY`").await?;
+        site.refuse(line, "`conclavectl history ").await?;
     }
     let history = site.run("history k").await?.stdout;
     ensure!(
@@ -250,7 +256,7 @@ async fn guesses_and_mistakes_get_directions() -> Result<()> {
         ("restore /app/ --prefix", "`conclavectl revert`"),
         ("revert --rev=1 --prefix", "either one key or --prefix"),
         ("revert --rev=1 --prefix=", "--all"),
-        ("revert k", "needs --rev"),
+        ("revert k", "needs --undo"),
         ("revert k --rev=0", "revisions begin with 1"),
         ("revert k --rev=99", "is after revision 1"),
         ("revert k --rev=1 --began-at=99", "future revision"),

@@ -28,7 +28,7 @@ async fn compact(site: &Site) -> Result<()> {
 }
 
 /// Runs a command in the directory of `site`, but connects to `endpoint`.
-async fn run_at(site: &Site, endpoint: &str, line: &str) -> Result<CommandOutput> {
+pub(super) async fn run_at(site: &Site, endpoint: &str, line: &str) -> Result<CommandOutput> {
     let mut command = Command::new(conclavectl()?);
     command.arg(format!("--endpoints={endpoint}")).args(line.split(' ')).current_dir(site.dir.path());
     run_async(command).await

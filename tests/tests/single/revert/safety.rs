@@ -114,9 +114,12 @@ async fn a_user_needs_permissions_only_on_the_prefix() -> Result<()> {
     for prefix in ["/team/", "/team/other/"] {
         site.refuse(&format!("revert {flags} --prefix={prefix} --yes"), "role grant-permission").await?;
     }
+    // The writable keys come first, and fill more than one transaction.
+    site.run("--user=root:r role grant-permission app read /team/ --prefix").await?;
+    site.refuse(&format!("revert {flags} --prefix=/team/ --yes"), "/team/other/000000").await?;
     let summary = site.revert(&format!("{flags} --prefix=/team/app/")).await?;
     assert_eq!(summary["restored"], 200);
-    ensure!(summary["undo"].to_string().contains(" --user=ann --rev"), "{summary}");
+    ensure!(summary["undo"].to_string().contains(" --user=ann --undo"), "{summary}");
     Ok(())
 }
 

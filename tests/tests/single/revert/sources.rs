@@ -2,14 +2,14 @@
 
 use std::{
     os::unix::{fs::PermissionsExt, process::ExitStatusExt},
-    process::Stdio,
+    process::{Command, Stdio},
     time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     cluster::eventually,
-    process::{Process, succeed},
+    process::{Process, run_async, succeed},
     stores::{Cloud, Store},
 };
 use rustix::process::Signal;
@@ -80,6 +80,52 @@ async fn a_backup_is_read_at_the_chosen_point() -> Result<()> {
     }
     site.refuse("revert k --from=backups", "--encryption-key-file").await?;
     assert!(site.temporary_files()?.is_empty());
+    Ok(())
+}
+
+async fn utc_time(offset: &str) -> Result<String> {
+    let mut date = Command::new("date");
+    date.args(["--utc", "--date", offset, "+%FT%TZ"]);
+    Ok(run_async(date).await?.stdout.trim().to_owned())
+}
+
+#[tokio::test]
+async fn backups_without_increments_are_chosen_by_time_or_revision() -> Result<()> {
+    let site = Site::start(&[]).await?;
+    let too_old = site.client.put("k", "stored").await? + 1;
+    site.run("backup create --to=backups").await?;
+    let time = utc_time("+1 second").await?;
+    site.client.put("other", "").await?;
+    let good = site.client.put("k", "good").await?;
+    site.run(&format!("compaction {good}")).await?;
+    eventually("that time has come", async || {
+        ensure!(utc_time("now").await? >= time);
+        Ok(())
+    })
+    .await?;
+    let mistake = site.client.put("k", "wrong").await?;
+    site.run("backup create --to=backups").await?;
+    site.run(&format!("compaction {mistake}")).await?;
+
+    let listed = site.run("backup list --from=backups").await?.stdout;
+    for (point, expected) in [
+        (format!("--undo={mistake}"), "good"),
+        (format!("--to-time={time}"), "stored"),
+        (format!("--rev={good}"), "good"),
+    ] {
+        let errors = site.run(&format!("revert k --from=backups {point} --yes")).await?.stderr;
+        assert_eq!(site.value("k").await?, Some(expected.into()), "{point}");
+        let name = errors.lines().find_map(|line| line.strip_prefix("Using the backup ")?.strip_suffix('.'));
+        ensure!(listed.contains(name.context("no name")?), "{errors}");
+    }
+    site.refuse(&format!("backup restore --from=backups --data-dir=new --to-time={time}"), "ends at").await?;
+
+    for (point, expected) in [(format!("--rev={too_old}"), "stored"), ("--to-index=9999".to_owned(), "wrong")] {
+        let refused = run_async(site.command(&format!("revert k --from=backups {point}"))?).await?;
+        let advice = refused.stderr.split('`').nth(1).with_context(|| format!("{refused:?}"))?;
+        site.revert(&format!("k --from=backups {advice}")).await?;
+        assert_eq!(site.value("k").await?, Some(expected.into()), "{advice}");
+    }
     Ok(())
 }
 

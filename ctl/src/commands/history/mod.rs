@@ -1,41 +1,41 @@
-//! `history`: shows a key's past values, back to the last compaction.
+//! `history`: shows a key's past values, back to the last compaction. `prefix` does the same for many keys.
 //!
-//! It works in two phases. Take a key that was put at revision 2, deleted at 4, and put at 6 and 9:
+//! For one key, it works in two phases. Take a key that was put at revision 2, deleted at 4, and put at 6 and 9:
 //!
 //! 1. Reads walk back to the key's latest creation. The current value is that of revision 9. A read at 8 finds that of
 //!    revision 6, which has version 1.
 //! 2. A read at 5 would find nothing, and not say when the key last existed. So a watch replays revisions 1 to 5.
 
-use std::{collections::VecDeque, time::Duration};
+mod prefix;
+mod replay;
+
+use std::collections::VecDeque;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use conclave_wire::{
-    etcdserverpb::{self as pb, kv_client::KvClient, watch_client::WatchClient, watch_request::RequestUnion},
+    etcdserverpb::{self as pb, kv_client::KvClient},
     mvccpb::{KeyValue, event::EventType},
 };
 use serde_json::json;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
 
-use super::{Invocation, bytes, rpc, stub};
+pub(super) use self::replay::replay;
+use super::{Invocation, Span, bytes, pages::allow_long_reads, rpc};
 use crate::{
     cli::{Globals, History},
-    client::{Client, Deadline, Fault, Repeat},
+    client::{Client, Fault, Repeat},
     failure::Failure,
     print::{Format, Paint, Palette, display, emit, humanize},
     server_error::{Kind, ServerError},
 };
 
-/// Interval between watch progress requests.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum bytes of a value in text output.
 const MAX_DISPLAY_BYTES: usize = 100;
 
 pub(super) async fn run(globals: &Globals, args: History) -> Result<(), Failure> {
-    let Ok([key]) = <[_; 1]>::try_from(args.args) else {
-        return Err(Failure::bad_args("history takes one argument: the key"));
+    let name = match (args.args.as_slice(), &args.prefix) {
+        ([name], None | Some(None)) | ([], Some(Some(name))) => bytes(name.clone()),
+        _ => return Err(Failure::bad_args("history takes either one key or --prefix=PREFIX")),
     };
     if args.limit == 0 {
         return Err(Failure::bad_args("--limit must be at least 1"));
@@ -47,27 +47,31 @@ pub(super) async fn run(globals: &Globals, args: History) -> Result<(), Failure>
     }
 
     let style = Style { is_json: format == Format::Json, hex: invocation.printer.hex, palette: Palette::new() };
-    let mut reader = HistoryReader { client: invocation.client(), key: bytes(key), remaining: args.limit };
-    let end = match reader.print_since_creation(&style).await? {
-        Reached::End(end) => end,
-        Reached::Absent { until } => {
-            let mut entries = VecDeque::new();
-            let end = reader.collect_earlier(until, &mut entries).await?;
-            entries.iter().rev().try_for_each(|entry| style.show(entry))?;
-            let is_empty = entries.is_empty() && reader.remaining == args.limit;
-            if is_empty && end == End::Complete { End::NeverExisted } else { end }
-        }
+    let end = if args.prefix.is_some() {
+        let (key, _) = Span::prefix_range(name.clone());
+        let mut reader = HistoryReader { client: invocation.client(), key, remaining: args.limit };
+        let (_, newest) = reader.read_at(0).await?;
+        allow_long_reads(globals, &mut reader.client);
+        prefix::print(&mut reader.client, name, newest, args.limit, &style).await?
+    } else {
+        HistoryReader { client: invocation.client(), key: name, remaining: args.limit }.print(&style).await?
     };
 
-    eprintln!(
-        "{}",
-        match end {
-            End::Limit => "There may be more versions; raise --limit to see them.",
-            End::Compacted => "Earlier history is compacted.",
-            End::NeverExisted => "The key has never existed.",
-            End::Complete => "This is the key's complete history.",
+    match end {
+        End::Limit => eprintln!("There may be more versions; raise --limit to see them."),
+        End::Compacted => {
+            eprintln!("Earlier history is compacted. For the keys that begin with this name, add --prefix.")
         }
-    );
+        End::CompactedAt(revision) => {
+            eprintln!("Earlier history is compacted. Only revisions after {revision} can be undone without a backup.");
+        }
+        End::NeverExisted => {
+            eprintln!("The key has never existed. For the keys that begin with this name, add --prefix.")
+        }
+        End::NoKeyUnderPrefix => eprintln!("No key has ever had this prefix. Consul's keys are under /consul/kv/."),
+        End::Complete if args.prefix.is_some() => eprintln!("This is the prefix's complete history."),
+        End::Complete => eprintln!("This is the key's complete history."),
+    }
     Ok(())
 }
 
@@ -83,8 +87,11 @@ enum HistoryEntry {
 enum End {
     Limit,
     Compacted,
+    /// The history of a prefix begins at this revision.
+    CompactedAt(i64),
     Complete,
     NeverExisted,
+    NoKeyUnderPrefix,
 }
 
 /// Where the walk back through a key's versions stopped.
@@ -99,12 +106,25 @@ enum Reached {
 struct HistoryReader {
     client: Client,
     key: Bytes,
-    /// `--limit` minus the entries that phase 1 has printed. Phase 2 only reads it, so `run` can tell from it whether
+    /// `--limit` minus the entries that phase 1 has printed. Phase 2 only reads it, so `print` can tell from it whether
     /// phase 1 found the key.
     remaining: usize,
 }
 
 impl HistoryReader {
+    async fn print(mut self, style: &Style) -> Result<End, Failure> {
+        let limit = self.remaining;
+        let until = match self.print_since_creation(style).await? {
+            Reached::End(end) => return Ok(end),
+            Reached::Absent { until } => until,
+        };
+        let mut entries = VecDeque::new();
+        let end = self.collect_earlier(until, &mut entries).await?;
+        entries.iter().rev().try_for_each(|entry| style.show(entry))?;
+        let is_empty = entries.is_empty() && self.remaining == limit;
+        Ok(if is_empty && end == End::Complete { End::NeverExisted } else { end })
+    }
+
     /// Reads the key at `revision`, where 0 means the latest. Returns the key if it existed then, and the store's
     /// current revision.
     async fn read_at(&mut self, revision: i64) -> Result<(Option<KeyValue>, i64), Fault> {
@@ -163,81 +183,24 @@ impl HistoryReader {
 
     /// Appends the key's events in the revisions `from..=until` to `entries`. Returns `None` once it has them all, or
     /// the compaction revision if `from` was compacted.
-    ///
-    /// A watch does not say when it has replayed the past. So this keeps requesting progress notifications, and ends
-    /// with one that has reached `until`, or with an event after `until`.
     async fn collect_events(
         &mut self,
         from: i64,
         until: i64,
         entries: &mut VecDeque<HistoryEntry>,
     ) -> Result<Option<i64>, Failure> {
-        let timed_out = Fault::Deadline { connect_error: None };
-        let (requests, mut responses) = self.watch(from).await?;
-        let mut ticker = tokio::time::interval(PROGRESS_INTERVAL);
-        let limit = self.client.config.command_timeout;
-        let mut timeout = Box::pin(tokio::time::sleep(limit));
-
-        loop {
-            let response = tokio::select! {
-                response = responses.message() => response.map_err(Fault::Status)?,
-                _ = ticker.tick() => {
-                    // If the queue is full, the next tick retries.
-                    let query = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                    let _ = requests.try_send(pb::WatchRequest { request_union: Some(query) });
-                    continue;
-                }
-                () = &mut timeout => return Err(timed_out.into()),
-            };
-            let Some(response) = response else { return Err(timed_out.into()) };
-            timeout.as_mut().reset(tokio::time::Instant::now() + limit);
-
-            if response.canceled {
-                return match response.compact_revision {
-                    0 => Err(Fault::Rejected(response.cancel_reason).into()),
-                    compacted => Ok(Some(compacted)),
-                };
+        let remaining = self.remaining;
+        let collect = |kind, kv: KeyValue| {
+            // Keep one extra entry to detect truncation.
+            if entries.len() > remaining {
+                entries.pop_front();
             }
-
-            // A progress notification shows that all events up to its revision have arrived.
-            let reached = response.header.unwrap_or_default().revision;
-            if response.events.is_empty() && !response.created && reached >= until {
-                return Ok(None);
-            }
-
-            for event in response.events {
-                let is_put = event.r#type == EventType::Put as i32;
-                let kv = event.kv.unwrap_or_default();
-                if kv.mod_revision > until {
-                    return Ok(None);
-                }
-                // Keep one extra entry to detect truncation.
-                if entries.len() > self.remaining {
-                    entries.pop_front();
-                }
-                entries.push_back(if is_put {
-                    HistoryEntry::Put(kv)
-                } else {
-                    HistoryEntry::Deleted { revision: kv.mod_revision }
-                });
-            }
-        }
-    }
-
-    async fn watch(
-        &mut self,
-        from: i64,
-    ) -> Result<(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>), Fault> {
-        let deadline = self.client.deadline();
-        let channel = self.client.connected(deadline).await?;
-        let (requests, queue) = mpsc::channel(1);
-        let create = pb::WatchCreateRequest { key: self.key.clone(), start_revision: from, ..Default::default() };
-        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        requests.try_send(create).expect("the queue is new");
-        let request = self.client.request(ReceiverStream::new(queue), Deadline::NEVER);
-        let mut stub = stub!(WatchClient, channel, self.client.config.max_recv);
-        let opened = deadline.limit(stub.watch(request)).await.ok_or(Fault::Deadline { connect_error: None })?;
-        Ok((requests, opened.map_err(Fault::Status)?.into_inner()))
+            entries.push_back(match kind {
+                EventType::Put => HistoryEntry::Put(kv),
+                EventType::Delete => HistoryEntry::Deleted { revision: kv.mod_revision },
+            });
+        };
+        Ok(replay(&mut self.client, (self.key.clone(), Bytes::new()), from..=until, collect).await?)
     }
 }
 
