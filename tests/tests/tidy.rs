@@ -235,6 +235,13 @@ fn only_one_module_uses_raft_rs() {
     none("raft-rs types outside raft::core", &broken);
 }
 
+/// Git for Windows would otherwise check out scripts with line endings that their interpreter refuses.
+#[test]
+fn a_clone_converts_no_line_endings() {
+    let attributes = fs::read_to_string(root().join(".gitattributes")).expect(".gitattributes exists");
+    assert!(attributes.lines().any(|line| line == "* -text"), "{attributes}");
+}
+
 /// The workspace forbids unsafe code, but only in crates that inherit its lints.
 #[test]
 fn nothing_is_unsafe() {
