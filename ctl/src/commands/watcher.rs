@@ -6,12 +6,16 @@
 //! `conclavectl watch` calls [`run_until_cancelled`] with a channel of commands. Watches are created one at a time,
 //! because a create response does not say which request it belongs to. If the stream breaks with a transient error,
 //! every watch is created again on a new stream, from its `next_revision`.
+//!
+//! Each stream regularly requests progress, which advances `next_revision` while the keys are quiet. Otherwise that
+//! revision would be compacted, and the watch could not resume. Only progress that the user asked for is printed.
 
 use std::{
     collections::VecDeque,
     ffi::OsString,
     os::unix::ffi::OsStrExt,
     process::{Command, Stdio},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -37,6 +41,8 @@ const REQUEST_QUEUE_CAPACITY: usize = 16;
 const ALL_WATCHES: i64 = -1;
 /// The start revision that asks only for changes after the watch is created.
 const FROM_NOW: i64 = 0;
+/// A server's own notifications come every ten minutes by default, which can be longer than it keeps history.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A watch's options, and the command to run for each event.
 pub(super) struct WatchOptions {
@@ -109,7 +115,7 @@ struct WatchSession<'a> {
     watches: Vec<Watch>,
     stream: Option<Stream>,
     backoff: Backoff,
-    /// The streams that were given up for their silence since a ping was last answered.
+    /// The streams that were given up for their silence since a ping or a request for progress was last answered.
     timeouts: u32,
 }
 
@@ -129,6 +135,8 @@ struct Stream {
     pending_creates: VecDeque<usize>,
     /// The next create response belongs to a ping instead.
     is_pinged: bool,
+    /// The user's requests for progress that have no response yet.
+    unanswered_progress: usize,
 }
 
 impl Watch {
@@ -166,9 +174,14 @@ impl WatchSession<'_> {
             };
             match opened {
                 Ok(responses) => {
-                    let pending_creates = (0..self.watches.len()).collect();
-                    self.stream =
-                        Some(Stream { requests, responses: responses.into_inner(), pending_creates, is_pinged: false });
+                    tokio::spawn(keep_requesting_progress(requests.downgrade()));
+                    self.stream = Some(Stream {
+                        requests,
+                        responses: responses.into_inner(),
+                        pending_creates: (0..self.watches.len()).collect(),
+                        is_pinged: false,
+                        unanswered_progress: 0,
+                    });
                     return Ok(());
                 }
                 Err(status) => {
@@ -197,9 +210,30 @@ impl WatchSession<'_> {
     }
 
     async fn request_progress(&mut self) {
-        if let Some(stream) = &self.stream {
-            let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-            let _ = stream.requests.send(pb::WatchRequest { request_union: Some(request) }).await;
+        if let Some(stream) = &mut self.stream {
+            stream.unanswered_progress += 1;
+            let _ = stream.requests.send(progress_request()).await;
+        }
+    }
+
+    /// Advances the watches that a progress notification covers. Returns whether the user asked for it.
+    fn on_progress(&mut self, watch_id: i64, revision: i64) -> bool {
+        self.timeouts = 0;
+        // A notification for the whole stream covers only the watches that the server has created. Advancing a watch
+        // that still awaits creation would skip events that it has not received.
+        let is_covered = |watch: &&mut Watch| watch.id.is_some_and(|id| watch_id == ALL_WATCHES || watch_id == id);
+        let mut is_subscribed = false;
+        for watch in self.watches.iter_mut().filter(is_covered) {
+            watch.next_revision = watch.next_revision.max(revision + 1);
+            is_subscribed |= watch.options.progress_notify && watch_id != ALL_WATCHES;
+        }
+
+        match &mut self.stream {
+            Some(stream) if !is_subscribed && stream.unanswered_progress > 0 => {
+                stream.unanswered_progress -= 1;
+                true
+            }
+            _ => is_subscribed,
         }
     }
 
@@ -249,17 +283,15 @@ impl WatchSession<'_> {
         let last_revision = response.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
         let after_last_event = last_revision.map_or(0, |revision| revision + 1);
         let is_progress = response.events.is_empty() && !response.canceled && response.compact_revision == 0;
+        if is_progress && !self.on_progress(response.watch_id, header.revision) {
+            return Ok(());
+        }
 
         // Iterate in reverse, because removing a cancelled watch shifts later indices.
         for index in affected.into_iter().rev() {
             let watch = &mut self.watches[index];
             watch.next_revision = watch.next_revision.max(after_last_event);
             if is_progress {
-                // A notification for the whole stream covers only the watches that the server has created. Advancing a
-                // watch that still awaits creation would skip events that it has not received.
-                if watch.id.is_some() {
-                    watch.next_revision = watch.next_revision.max(header.revision + 1);
-                }
                 emit(format!("progress notify: {}\n", header.revision).as_bytes())?;
             }
 
@@ -328,6 +360,22 @@ impl WatchSession<'_> {
             self.remove_cancelled(0, &fault.text(), &Watched { canceled: true, ..Default::default() })?;
         }
         Ok(())
+    }
+}
+
+fn progress_request() -> pb::WatchRequest {
+    pb::WatchRequest { request_union: Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})) }
+}
+
+/// Runs until the stream is dropped. It is a task of its own, because a timer in the main loop would restart the waits
+/// that detect a silent member.
+async fn keep_requesting_progress(requests: mpsc::WeakSender<pb::WatchRequest>) {
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        let Some(requests) = requests.upgrade() else { return };
+        if requests.capacity() == REQUEST_QUEUE_CAPACITY {
+            let _ = requests.try_send(progress_request());
+        }
     }
 }
 

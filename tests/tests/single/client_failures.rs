@@ -1,15 +1,20 @@
 //! Checks that the client library loses nothing during failures, and reports clear errors when it cannot continue.
 
-use std::{sync::atomic::Ordering::SeqCst, time::Duration};
+use std::{
+    io::Write,
+    process::{Command, Stdio},
+    sync::atomic::Ordering::SeqCst,
+    time::Duration,
+};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use conclave_client::{Check, Code, Discovery, Error, Keys, Options as ClientOptions, Record};
 use conclave_net::tls::{self, File, TlsFlags, TrustPolicy};
 use conclave_tests::{
     client::{Client as Stubs, in_time},
     cluster::eventually,
     etcdctl::Bare,
-    process::{Kind, Options, Server},
+    process::{Kind, Options, Process, Server, conclavectl, metric},
     proxy::Proxy,
     secured::{TestCerts, secure},
 };
@@ -168,6 +173,58 @@ async fn the_watch_command_logs_in_again_after_a_restart() -> Result<()> {
     cluster.start_members(&[0])?;
     ctl.run(&["--user=root:secret", "put", "k", "after"], "")?;
     watch.until("after").map(drop)
+}
+
+#[tokio::test]
+async fn the_watch_command_resumes_a_quiet_key_after_a_compaction_and_a_crash() -> Result<()> {
+    const SENT: &str =
+        r#"grpc_server_msg_sent_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"}"#;
+    let mut cluster = conclave_tests::cluster::Cluster::unproxied(Kind::Conclave, 1, Vec::new())?;
+    let address = cluster.members[0].client;
+    let ctl = Bare::conclavectl(address)?;
+    let watch = ctl.follow(&["watch", "k", "--rev=1"])?;
+    ctl.succeed(["put", "k", "before"], "")?;
+    watch.until("before")?;
+
+    for _ in 0..3 {
+        ctl.succeed(["put", "other", "value"], "")?;
+    }
+    let sent = metric(address, SENT)?;
+    eventually("progress beyond the other key's writes", async || {
+        // The first response may be older than the writes, and the last may still be on its way.
+        ensure!(metric(address, SENT)? >= sent + 3.0);
+        Ok(())
+    })
+    .await?;
+    ctl.succeed(["compaction", "5"], "")?;
+
+    cluster.kill(0)?;
+    cluster.start_members(&[0])?;
+    ctl.succeed(["put", "k", "after"], "")?;
+    assert_eq!(watch.until("after")?, ["PUT", "k", "after"], "progress must not be printed");
+    Ok(())
+}
+
+#[test]
+fn the_watch_command_prints_the_progress_that_its_user_asks_for() -> Result<()> {
+    let flags = vec!["--watch-progress-notify-interval=100ms".to_owned()];
+    let server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    let ctl = Bare::conclavectl(server.client)?;
+    ctl.succeed(["put", "k", "v"], "")?;
+    ctl.follow(&["watch", "k", "--progress-notify"])?.until("progress notify: 2")?;
+
+    let mut command = Command::new(conclavectl()?);
+    command.args(["watch", "-i", "--endpoints", &server.url()]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut interactive = Process::spawn(&mut command)?;
+    let lines = interactive.lines()?;
+    let mut input = interactive.stdin.take().context("no standard input")?;
+    for (request, expected) in [("watch k --rev=1", &["PUT", "k", "v"][..]), ("progress", &["progress notify: 2"])] {
+        writeln!(input, "{request}")?;
+        for line in expected {
+            assert_eq!(lines.recv_timeout(Duration::from_secs(30))?, *line);
+        }
+    }
+    Ok(())
 }
 
 const SERVICES: usize = 1_000;
