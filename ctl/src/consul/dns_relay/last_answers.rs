@@ -4,7 +4,7 @@ use std::{collections::HashMap, mem, time::Duration};
 
 use hickory_proto::{
     ProtoError,
-    op::{Edns, Header, Message, OpCode, Query, ResponseCode},
+    op::{Edns, Header, Message, MessageType, OpCode, Query, ResponseCode},
     serialize::binary::{BinDecodable, BinDecoder, BinEncodable, BinEncoder},
 };
 use rand::seq::SliceRandom;
@@ -73,6 +73,16 @@ impl LastAnswers {
         let max_bytes = if transport == Transport::Udp { request.max_payload() } else { u16::MAX };
         encode(response, max_bytes).ok()
     }
+}
+
+/// Returns SERVFAIL for a request that has no last answer. A response gets none, or two servers could loop.
+pub(super) fn server_failure(request: &[u8]) -> Option<Vec<u8>> {
+    let request =
+        Message::from_vec(request).ok().filter(|request| request.metadata.message_type == MessageType::Query)?;
+    let [question] = &request.queries[..] else { return None };
+    let mut response = Message::error_msg(request.metadata.id, request.metadata.op_code, ResponseCode::ServFail);
+    address_to(&mut response, &request, question);
+    response.to_vec().ok()
 }
 
 fn answered_question(response: &[u8]) -> Option<Query> {

@@ -1,5 +1,5 @@
 //! The DNS port of `consul agent`. It passes each query to a member unchanged, and returns that member's response.
-//! While no member answers, it repeats their last answer.
+//! While no member answers, it repeats their last answer, or responds with SERVFAIL if it has none.
 //!
 //! # Invariants
 //!

@@ -1,4 +1,4 @@
-//! Decides whether a query gets a member's response or the last answer.
+//! Decides whether a query gets a member's response, the last answer or SERVFAIL.
 //!
 //! Every query goes to the members, also during an outage, so the first member that returns ends it.
 
@@ -15,7 +15,7 @@ use tokio::{sync::Semaphore, task::spawn_local, time::timeout};
 
 use super::{
     Transport,
-    last_answers::LastAnswers,
+    last_answers::{LastAnswers, server_failure},
     upstreams::{Upstreams, is_server_failure},
 };
 
@@ -48,7 +48,12 @@ impl Relay {
         })
     }
 
+    /// Fails only for a message that is no valid query. Without a response, a resolver would wait for its own timeout.
     pub(super) async fn respond(self: &Rc<Self>, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
+        self.find_response(query, transport).await.or_else(|error| server_failure(query).ok_or(error))
+    }
+
+    async fn find_response(self: &Rc<Self>, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
         let answer_timeout = if self.is_in_outage.get() { OUTAGE_ANSWER_TIMEOUT } else { ANSWER_TIMEOUT };
         let mut asking = Box::pin(Rc::clone(self).ask_members(query.to_vec(), transport));
         let failure = match timeout(answer_timeout, &mut asking).await {

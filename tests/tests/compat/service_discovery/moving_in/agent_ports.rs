@@ -98,6 +98,7 @@ fn dns_repeats_the_last_answers_while_no_member_answers() -> Result<()> {
     member.server.pause(true)?;
     expect_prompt_answers(&machine, "DB.service.conclave", "192.0.2.7")?;
     expect_prompt_answers(&machine, "db.service.conclave AAAA", "NOERROR")?;
+    retry_until_ok(|| expect_dig(machine.ports.dns, "+time=10 unknown.service.conclave", "SERVFAIL"))?;
 
     member.server.pause(false)?;
     member.register("db", "192.0.2.8")?;
@@ -105,6 +106,7 @@ fn dns_repeats_the_last_answers_while_no_member_answers() -> Result<()> {
 
     member.server.kill()?;
     expect_prompt_answers(&machine, "db.service.conclave", "192.0.2.8")?;
+    expect_prompt_answers(&machine, "unknown.service.conclave", "SERVFAIL")?;
 
     // A member that is starting responds like this.
     let starting = UdpSocket::bind(member.ports.dns)?;
