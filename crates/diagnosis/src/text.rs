@@ -79,11 +79,16 @@ pub fn escaped_json(json: &str) -> String {
 
 /// Go's `unicode.IsPrint`, except that `"` and `\` count as not printable.
 fn printable(c: char) -> bool {
+    // The general check allocates, which a large table would repeat millions of times.
+    if c.is_ascii() {
+        return !c.is_ascii_control() && !matches!(c, '"' | '\\');
+    }
+
     // `escape_debug` leaves printable characters alone, but is stricter with a string's first one. So put `c` after a
-    // letter, and check that two characters come out. Rust also escapes the apostrophe, which Go does not.
+    // letter, and check that two characters come out.
     let mut text = String::from("a");
     text.push(c);
-    text.escape_debug().count() == 2 || c == '\''
+    text.escape_debug().count() == 2
 }
 
 /// Sizes in powers of a thousand, with one decimal below ten.
