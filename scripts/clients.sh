@@ -129,15 +129,17 @@ case ${1:-} in
     endpoint=${3:?examples needs the address of a member}
     mkdir -p "$out/app"
     sed "s/127.0.0.1:2379/$endpoint/" docs/clients/{go,python}.md | awk -v app="$out/app" '
-      /^```/ { file = $0 == "```go" ? app "/main.go" : $0 == "```python" ? app "/guide" NR ".py" : ""; next }
+      /^```/ { file = $0 == "```go" ? app "/guide" NR ".go" : $0 == "```python" ? app "/guide" NR ".py" : ""; next }
       file { print > file }'
     cd "$out/app"
 
     "$go" mod init example.test/app
     "$go" mod edit -replace "github.com/conclave-dev/conclave/clients/go=$out/source/go"
     "$go" mod tidy
-    "$go" build -trimpath -o bin/ .
-    timeout 120 bin/app
+    for example in guide*.go; do
+      "$go" build -trimpath -o bin/app "$example"
+      timeout 120 bin/app
+    done
 
     export PYTHONPATH=$out/python
     for example in guide*.py; do

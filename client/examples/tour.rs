@@ -2,12 +2,14 @@
 //!
 //! ```sh
 //! cargo run -p conclave-client --example tour
+//! cargo run -p conclave-client --example tour -- follow  # Then follows /app/ until it is interrupted.
 //! ```
 
-use std::{env, time::Duration};
+use std::env;
 
 use conclave_client::{
-    Client, Discovery, Error, Isolation, Keys, Options, Record, Registration, Session, SessionOptions, Stm, copied,
+    Cache, CacheOptions, Client, Discovery, Error, Isolation, Keys, Options, Record, Registration, Session,
+    SessionOptions, Stm, copied,
 };
 use tokio::task::spawn_blocking;
 
@@ -24,6 +26,10 @@ async fn main() -> Result<(), AppError> {
     write_and_watch(&client, &key).await?;
     tokio::spawn(publish(client.clone(), key)).await??;
     register(&client).await?;
+
+    if env::args().any(|word| word == "follow") {
+        follow_settings(&client).await?;
+    }
     Ok(())
 }
 
@@ -72,6 +78,15 @@ async fn write_and_watch(client: &Client, key: &str) -> Result<(), Error> {
     Ok(())
 }
 
+async fn follow_settings(client: &Client) -> Result<(), Error> {
+    let settings = Cache::fill(client, Keys::prefix("/app/"), CacheOptions::default()).await?;
+    let mut changes = settings.subscribe();
+    loop {
+        println!("{} settings", settings.list().kvs.len()); // Apply them here.
+        changes.next().await?;
+    }
+}
+
 async fn publish(client: Client, key: String) -> Result<(), Error> {
     let transaction = Stm::run(&client, Isolation::Serializable, async move |stm| {
         let draft = stm.get(copied(&key)).await?.unwrap_or_default();
@@ -84,7 +99,7 @@ async fn publish(client: Client, key: String) -> Result<(), Error> {
 
 async fn register(client: &Client) -> Result<(), Error> {
     let record = Record::new("127.0.0.1:8080");
-    let registration = Registration::begin(client, "web", record).await?.drain(Duration::from_secs(2));
+    let registration = Registration::begin(client, "web", record).await?;
 
     let (instances, _invalid) = Discovery::begin(client, "web").await?.instances();
     for instance in instances {

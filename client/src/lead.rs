@@ -190,13 +190,23 @@ impl LeaderLatch {
     }
 }
 
+tokio::task_local! {
+    /// Set while a leader's work is polled.
+    static LEADING: ();
+}
+
+/// Returns whether the caller is part of a leader's work, in the same task.
+pub(crate) fn is_leading() -> bool {
+    LEADING.try_with(|()| ()).is_ok()
+}
+
 /// Runs `work` for one term, and then resigns.
 async fn serve<T, F>(leader: Leader, work: &impl Fn(Arc<Leader>) -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {
     let leader = Arc::new(leader);
-    let outcome = leader.run(async { Box::pin(work(Arc::clone(&leader))).await }).await;
+    let outcome = leader.run(async { LEADING.scope((), Box::pin(work(Arc::clone(&leader)))).await }).await;
     // This resigns even if `work` kept a clone of the leader.
     leader.guard().session().clone().close().await;
     // The outer error reports lost leadership. The inner result is that of `work`.

@@ -131,7 +131,7 @@ func TestANewcomerPassesASilentMemberBehindAGRPCBalancer(t *testing.T) {
 	client := connectTo(t, front.address)
 
 	front.silence(map[string]int{"Authenticate": 2, "Run": 2, "Txn": 2, "Range": 3})
-	defer must(NewRegistration(ctx, client, t.Name(), Instance{Address: "a:1"}, Options{TTL: time.Minute})).Close()
+	defer must(NewRegistration(ctx, client, t.Name(), Instance{Address: "a:1"}, Options{TTL: time.Minute})).Drain(0)
 	if found := must(Instances(ctx, client, t.Name())); len(found) != 1 {
 		t.Fatal(found)
 	}

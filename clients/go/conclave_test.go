@@ -324,12 +324,12 @@ func TestWorkersShareAnAddressAndAreNoLeader(t *testing.T) {
 	defer stop()
 	expectNext(t, next, []Instance{instance})
 
-	must(0, workers[2].Close())
-	must(0, workers[0].Close())
+	must(0, workers[2].Drain(0))
+	must(0, workers[0].Drain(0))
 	instance.Weight = 2
 	must(0, workers[1].Update(ctx, instance))
 	expectNext(t, next, []Instance{instance})
-	must(0, workers[1].Close())
+	must(0, workers[1].Drain(0))
 	expectNext(t, next, nil)
 }
 

@@ -26,8 +26,16 @@ func (c *holderContext) Done() <-chan struct{} {
 // Value is the only method that every derived context passes on. gRPC and net/http call it before they send a request.
 func (c *holderContext) Value(key any) any {
 	c.refresh()
+	if _, ok := key.(holderKey); ok {
+		return true
+	}
 	return c.Context.Value(key)
 }
+
+type holderKey struct{}
+
+// isUnderLock reports whether ctx is a holderContext, or derives from one.
+func isUnderLock(ctx context.Context) bool { return ctx.Value(holderKey{}) != nil }
 
 // refresh takes no mutex while the lock is protected, so that frequent checks cannot hold up a heartbeat.
 func (c *holderContext) refresh() {

@@ -67,7 +67,7 @@ func TestEveryCheckConsultsTheClock(t *testing.T) {
 			rejoins, err := leadOnce(withinAMinute(t), client, t.Name(), "", session.options, func(ctx context.Context, _ *Lock) error {
 				check(t, ctx, suspend)
 				return client.Close()
-			})
+			}, new(*Session))
 			if !rejoins || client.Ctx().Err() == nil {
 				t.Fatal(err)
 			}
@@ -97,7 +97,7 @@ func TestALeadersContextEndsWithItsLock(t *testing.T) {
 		lock.session.end(errSilent)
 		cause = context.Cause(ctx)
 		return nil
-	})
+	}, new(*Session))
 	if cause != ErrLost {
 		t.Fatal(cause, err)
 	}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"iter"
 	"slices"
-	"sync"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
@@ -64,41 +63,9 @@ func cloneInstances(instances []*Instance) []Instance {
 }
 
 // watchRoster yields the first result of read, and then each one that read reports as new.
-// A goroutine keeps the roster current, so that no events queue up behind a slow reader.
 func watchRoster[T any](ctx context.Context, keys keyRange, service string, read func(*roster) (T, bool)) iter.Seq2[T, error] {
 	return func(yield func(T, error) bool) {
-		ctx, cancel := context.WithCancel(ctx)
-		defer cancel()
-		var mutex sync.Mutex // guards current
 		current := newRoster(service)
-		changed := make(chan struct{}, 1)
-		var err error // set before changed is closed
-		go func() {
-			defer close(changed)
-			err = keys.follow(ctx, func(found snapshot, events []*clientv3.Event) bool {
-				mutex.Lock()
-				defer mutex.Unlock()
-				if events == nil {
-					current.replace(found)
-				} else {
-					current.apply(events)
-				}
-				notify(changed)
-				return true
-			})
-		}()
-
-		isFirst := true
-		for range changed {
-			mutex.Lock()
-			value, isNew := read(current)
-			mutex.Unlock()
-			if (isFirst || isNew) && ctx.Err() == nil && !yield(value, nil) {
-				return
-			}
-			isFirst = false
-		}
-		var none T
-		yield(none, err)
+		watchNewest(ctx, keys, current, func() (T, bool) { return read(current) }, yield)
 	}
 }

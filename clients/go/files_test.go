@@ -109,7 +109,7 @@ func TestASessionAWatchAndARegistrationWaitForANewPassword(t *testing.T) {
 	stop()
 
 	refuseNextLogin()
-	must(0, must(NewRegistration(ctx, client, t.Name(), Instance{Address: "a:1"}, Options{TTL: time.Minute})).Close())
+	must(0, must(NewRegistration(ctx, client, t.Name(), Instance{Address: "a:1"}, Options{TTL: time.Minute})).Drain(0))
 }
 
 func TestASessionResumesWhileItsPasswordFileIsAheadOfTheCluster(t *testing.T) {

@@ -21,9 +21,10 @@ const maxRejoinPause = 5 * time.Second
 //
 // To stop a leader, cancel ctx and wait for Lead. It keeps the leadership until work has returned, and then hands over.
 func Lead(ctx context.Context, client *clientv3.Client, name, value string, options Options, work func(context.Context, *Lock) error) error {
+	var unrevoked *Session
 	for wait := retryPause; ; wait = min(2*wait, maxRejoinPause) {
 		began := time.Now()
-		rejoins, err := leadOnce(ctx, client, name, value, options, work)
+		rejoins, err := leadOnce(ctx, client, name, value, options, work, &unrevoked)
 		if awaitNewPassword(ctx, client, err) {
 			wait = retryPause
 		} else if !rejoins {
@@ -41,7 +42,8 @@ func Lead(ctx context.Context, client *clientv3.Client, name, value string, opti
 	}
 }
 
-func leadOnce(ctx context.Context, client *clientv3.Client, name, value string, options Options, work func(context.Context, *Lock) error) (rejoins bool, err error) {
+// leadOnce serves one term. *unrevoked is the previous term's session, if closing that has failed.
+func leadOnce(ctx context.Context, client *clientv3.Client, name, value string, options Options, work func(context.Context, *Lock) error, unrevoked **Session) (rejoins bool, err error) {
 	// The limit gets the cause of a long outage into the log.
 	opening, stop := context.WithTimeout(ctx, maxAttemptTimeout)
 	defer stop()
@@ -49,8 +51,16 @@ func leadOnce(ctx context.Context, client *clientv3.Client, name, value string, 
 	if err != nil {
 		return opening.Err() != nil || canPass(err), err
 	}
-	// If this fails, the session expires.
-	defer session.Close()
+	// An outage renews all leases, so the former key would block the election for another TTL.
+	if former := *unrevoked; former != nil {
+		*unrevoked = nil
+		go former.Close()
+	}
+	defer func() {
+		if session.Close() != nil {
+			*unrevoked = session
+		}
+	}()
 	lock, err := session.Campaign(ctx, name, value)
 	if err != nil {
 		// The password may have changed since the session was opened.

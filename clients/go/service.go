@@ -15,7 +15,11 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-const registerPause = time.Second
+const (
+	registerPause = time.Second
+	// This covers the TTL of a DNS answer, and a proxy's next lookup.
+	defaultDrain = 2 * time.Second
+)
 
 var (
 	serviceNamePattern = regexp.MustCompile(`^[A-Za-z0-9][\w.-]{0,127}$`)
@@ -35,6 +39,9 @@ type Registration struct {
 	workers sync.WaitGroup
 	// stale asks for the record to be written again.
 	stale chan struct{}
+	// drain is the period that Close uses.
+	drain    time.Duration
+	draining sync.Once
 
 	// writing is a mutex that guards session, and keeps an older record from overtaking a newer one.
 	// It is a channel so that a caller can stop waiting: a send locks it, and a receive unlocks it.
@@ -44,8 +51,8 @@ type Registration struct {
 	hasUsedSpare bool
 }
 
-// Register keeps an instance registered until ctx ends, and then returns nil.
-// It returns early if NewRegistration fails or the client is closed. To stop without failed calls, see Registration.Drain.
+// Register keeps an instance registered until ctx ends, drains it as Registration.Close does, and then returns nil.
+// It returns early if NewRegistration fails or the client is closed.
 func Register(ctx context.Context, client *clientv3.Client, service string, instance Instance, options Options) error {
 	registration, err := NewRegistration(ctx, client, service, instance, options)
 	if err == nil {
@@ -53,6 +60,8 @@ func Register(ctx context.Context, client *clientv3.Client, service string, inst
 		case <-ctx.Done():
 		case <-registration.ctx.Done():
 			err = client.Ctx().Err()
+			// A closed client cannot remove the record, so callers have nothing to learn.
+			registration.drain = 0
 		}
 		// If this fails, the record expires.
 		_ = registration.Close()
@@ -81,13 +90,17 @@ func NewRegistration(ctx context.Context, client *clientv3.Client, service strin
 		client: client, options: options, key: service + "/" + instance.Address, address: instance.Address,
 		stale: make(chan struct{}, 1), writing: make(chan struct{}, 1),
 	}
+	// A leader must stop serving when it loses its lock, and a drain would keep its successor waiting.
+	if !isUnderLock(ctx) {
+		r.drain = defaultDrain
+	}
 	r.record.Store(&record)
 	r.ctx, r.stop = context.WithCancel(client.Ctx())
 	for err := r.publish(ctx); err != nil; err = r.publish(ctx) {
 		retries := awaitNewPassword(ctx, client, err) || canPass(err) && r.backOff(ctx, err)
 		if !retries {
 			// If this fails, the session expires.
-			_ = r.Close()
+			_ = r.remove()
 			return nil, err
 		}
 	}
@@ -114,8 +127,20 @@ func (r *Registration) Update(ctx context.Context, instance Instance) error {
 	return err
 }
 
-// Close removes the instance. If it fails, the instance expires instead.
+// Close is Drain with a period of 2 s. It does not wait if NewRegistration got the context of Lead or of a lock.
 func (r *Registration) Close() error {
+	return r.Drain(r.drain)
+}
+
+// Drain removes the instance, and then waits for period, in which callers learn of the removal. The program should
+// serve until it returns. If the removal fails, the instance expires instead. Later calls start no second wait.
+func (r *Registration) Drain(period time.Duration) error {
+	err := r.remove()
+	r.draining.Do(func() { time.Sleep(period) })
+	return err
+}
+
+func (r *Registration) remove() error {
 	r.stop()
 	r.workers.Wait()
 	r.writing <- struct{}{}
@@ -124,14 +149,6 @@ func (r *Registration) Close() error {
 		return nil
 	}
 	return r.session.Close()
-}
-
-// Drain closes the registration, and then waits for period, in which callers learn of the removal.
-// The program should serve until it returns. It also waits if Close fails.
-func (r *Registration) Drain(period time.Duration) error {
-	err := r.Close()
-	time.Sleep(period)
-	return err
 }
 
 // publish writes the latest record. It first opens a session if there is no live one.

@@ -233,6 +233,57 @@ func TestADrainRemovesTheInstanceBeforeItWaits(t *testing.T) {
 	}
 }
 
+func TestARegistrationDrainsByDefaultUnlessItIsUnderALock(t *testing.T) {
+	t.Parallel()
+	ctx := withinAMinute(t)
+	client, session := connect(t)
+	register := func(ctx context.Context) *Registration {
+		return must(NewRegistration(ctx, client, t.Name(), Instance{Address: "a:1"}, Options{TTL: time.Minute}))
+	}
+	expectNoDrain := func(holding context.Context, _ *Lock) error {
+		derived, cancel := context.WithCancel(holding)
+		defer cancel()
+		registration := register(derived)
+		if registration.drain != 0 {
+			t.Error("a holder drains for", registration.drain)
+		}
+		return registration.Close()
+	}
+	must(0, Lead(ctx, client, t.Name()+"-leader", "a", Options{TTL: time.Minute}, expectNoDrain))
+	must(0, expectNoDrain(must(session.Lock(ctx, t.Name()+"-lock")).Context(), nil))
+
+	registration := register(ctx)
+	began := time.Now()
+	if err := registration.Close(); err != nil || time.Since(began) < 2*time.Second {
+		t.Fatal(time.Since(began), err)
+	}
+	// A second wait would outlast the test's time limit.
+	must(0, registration.Drain(time.Hour))
+}
+
+func TestLeadRevokesTheSessionThatItCouldNotClose(t *testing.T) {
+	t.Parallel()
+	var hasFailed atomic.Bool
+	failOnce := func(ctx context.Context, method string, request, response any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+		if strings.HasSuffix(method, "/LeaseRevoke") && !hasFailed.Swap(true) {
+			return status.Error(codes.InvalidArgument, "the revocation fails")
+		}
+		return invoke(ctx, method, request, response, conn, options...)
+	}
+	client := connectTo(t, strings.Split(os.Getenv("CONCLAVE_ENDPOINTS"), ",")[1], grpc.WithChainUnaryInterceptor(failOnce))
+
+	terms := 0
+	work := func(context.Context, *Lock) error {
+		if terms++; terms == 1 {
+			return ErrLost
+		}
+		return nil
+	}
+	if err := Lead(withinAMinute(t), client, t.Name(), "a", Options{TTL: time.Hour}, work); err != nil || !hasFailed.Load() {
+		t.Fatal(terms, err)
+	}
+}
+
 func TestASessionFailsAtOnceOnAServerWithoutSessions(t *testing.T) {
 	t.Parallel()
 	members := startRefusingMembers(t)

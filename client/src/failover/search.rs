@@ -16,7 +16,7 @@ use crate::{Error, dial::STAGGER};
 
 /// The usual interval between repeated dials. The members may only be overloaded, and dials add to that.
 const SLOW_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause after a dial that failed at once. Several must fit in a registration's grace period of 0.6 s.
+/// The pause after a dial that failed at once. Several must fit in the 0.6 s of `FAST_TAKEOVER`'s grace period.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(70);
 /// While dials go unanswered, the interval grows up to this, so that overloaded members can recover.
 const MAX_INTERVAL: Duration = Duration::from_secs(3);

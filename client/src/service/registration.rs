@@ -13,8 +13,13 @@ use tokio::{
 };
 
 use super::Record;
-use crate::{Client, Code, Delete, Error, Field, Put, Session, SessionOptions, store::until_lost};
+use crate::{Client, Code, Delete, Error, Field, Put, Session, SessionOptions, lead::is_leading, store::until_lost};
 
+/// The grace period covers the restart of a gateway or balancer.
+const DEFAULT_SESSION: SessionOptions =
+    SessionOptions { ttl: Duration::from_secs(5), grace: Duration::from_secs(5), delay: Duration::ZERO };
+/// Covers the TTL of a DNS answer, and a proxy's next lookup.
+const DEFAULT_DRAIN: Duration = Duration::from_secs(2);
 /// Delay before retrying a failed write.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// An instance that cannot register again logs the cause this often.
@@ -37,7 +42,7 @@ pub struct Registration {
     drain: Duration,
 }
 
-debug_fields!(Registration { service: service });
+debug_fields!(Registration { service: service, drain: drain });
 
 struct RegistrationTask {
     client: Client,
@@ -50,13 +55,13 @@ struct RegistrationTask {
 }
 
 impl Registration {
-    /// Registers an instance, and returns once it is discoverable. Its session has the times of
-    /// [`SessionOptions::FAST_TAKEOVER`], so that callers soon stop using a crashed instance.
+    /// Registers an instance, and returns once it is discoverable. Its session has a TTL and a grace period of 5 s, so a
+    /// crashed instance stays listed for about that long.
     ///
     /// # Errors
     /// Fails if the record is [invalid](Record::validate) or the request fails.
     pub async fn begin(client: &Client, service: &str, record: Record) -> Result<Self, Error> {
-        Self::begin_with(client, service, record, SessionOptions::FAST_TAKEOVER).await
+        Self::begin_with(client, service, record, DEFAULT_SESSION).await
     }
 
     /// Registers an instance with custom session timeouts.
@@ -93,12 +98,14 @@ impl Registration {
             published: published_receiver,
             leave: Some(leave),
             deregistered,
-            drain: Duration::ZERO,
+            // A leader's drain would keep its successor waiting, while no instance is listed.
+            drain: if is_leading() { Duration::ZERO } else { DEFAULT_DRAIN },
         })
     }
 
     /// Makes [`Registration::leave`] wait for `time` after the instance is removed, so that callers notice the removal
-    /// while the program still serves. The default is no wait. Dropping the registration never waits.
+    /// while the program still serves. The default is 2 s, or no wait for a registration that was begun in the work of
+    /// [`Client::lead`]. Dropping the registration never waits.
     pub fn drain(mut self, time: Duration) -> Self {
         self.drain = time;
         self
@@ -133,7 +140,7 @@ impl Registration {
     }
 
     /// Deregisters the instance, and waits until it is removed and its [drain](Registration::drain) is over. Keep
-    /// serving until this returns. Without a drain, calls may still arrive afterwards.
+    /// serving until this returns.
     pub async fn leave(mut self) {
         self.leave = None;
         let _ = (&mut self.deregistered).await;

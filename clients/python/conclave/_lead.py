@@ -87,12 +87,15 @@ def lead(
         raise TypeError("conclave.lead cannot await its work; conclave.aio has `lead` for asyncio")
 
     backoff = Backoff()
+    former: Session | None = None
     with _as_signal(stop) as stopped:
         while not stopped.is_set():
             try:
                 session = _open_unless(stopped, lambda: Session(client, ttl=ttl, grace=grace))
                 if session is None:
                     break
+                revoke_again(former)
+                former = session
                 try:
                     return _lead_once(Lock(session, election, value=value), work, stopped)
                 except (KeyboardInterrupt, SystemExit):
@@ -130,6 +133,15 @@ def resign(session: Session) -> tuple[Signal, float]:
     timeout = _RESIGNATION_WAIT_S if session._is_connected else _RESIGNATION_WAIT_S / 4
     session._end()
     return Job("resign", session.close).done, timeout
+
+
+def revoke_again(former: Session | None) -> None:
+    """Repeat the previous term's resignation, once the cluster responds again.
+
+    An outage makes it fail, and renews all leases. The former key would then block the election for another TTL.
+    """
+    if former:
+        resign(former)
 
 
 @contextmanager

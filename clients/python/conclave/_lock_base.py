@@ -22,6 +22,7 @@ changes the value, and the owner acquires the lock again. With the new token, th
 
 import math
 import threading
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextvars import ContextVar
@@ -41,6 +42,15 @@ Changes = Mapping[str, str | bytes | None] | Mapping[bytes, str | bytes | None]
 _COMPARE_CREATE_REVISION = 1
 # The ID of the thread that has last asked for a lock in this context.
 _acquiring_thread: ContextVar[int | None] = ContextVar("conclave_acquiring_thread", default=None)
+# The first of the locks that the current thread or task holds.
+_outermost: ContextVar[weakref.ref[Acquisition]] = ContextVar("conclave_outermost")
+
+
+def is_under_lock() -> bool:
+    """Return whether the caller holds a lock or leads, or is a task that such a caller started."""
+    reference = _outermost.get(None)
+    entry = reference() if reference else None
+    return entry is not None and entry.error is None
 
 
 def _is_lent_thread() -> bool:
@@ -186,6 +196,8 @@ class LockBase(ABC):
             raise entry.error
         if not self._session._is_protected:
             raise LostError(f"lock {self._name!r} may have expired since it was granted")
+        if not is_under_lock():
+            _outermost.set(weakref.ref(entry))
 
     def _prepare(self, timeout: float | None) -> tuple[Acquisition, float | None]:
         """Return a new acquisition, and the time to wait for it."""

@@ -11,6 +11,7 @@ from . import _etcd_pb2 as etcd
 from ._client import Client, Closable, core_of
 from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, log
 from ._lead import Backoff
+from ._lock_base import is_under_lock
 from ._record import Instance, encode
 from ._session import Session
 from ._threads import Signal, sleep, spawn_beside_caller
@@ -18,6 +19,8 @@ from ._watch import Mirror
 
 _LOGIN_PAUSE_S = 1.0
 _COMPARE_LEASE = 4
+# This covers the TTL of a DNS answer, and a proxy's next lookup.
+_DEFAULT_DRAIN_S = 2.0
 
 
 class InstanceChanges(TypedDict, total=False):
@@ -27,16 +30,24 @@ class InstanceChanges(TypedDict, total=False):
     labels: dict[str, str]
 
 
+def choose_drain(requested: float | None) -> float:
+    if requested is not None:
+        return requested
+    # A leader must stop serving when it loses its lock, and a drain would keep its successor waiting.
+    return 0.0 if is_under_lock() else _DEFAULT_DRAIN_S
+
+
 class Registration(Closable):
     """Keeps an instance registered until it is closed, also after a lost session or a deleted key.
 
     Closing removes the instance, and then waits for `drain` seconds, in which callers learn of the removal. The program
-    should serve until then.
+    should serve until then. The default is 2 s, or 0 if the caller leads or holds a lock when it registers.
     """
 
     def __init__(
-        self, client: Client, service: str, instance: Instance, *, ttl: float = 10.0, drain: float = 0.0
+        self, client: Client, service: str, instance: Instance, *, ttl: float = 10.0, drain: float | None = None
     ) -> None:
+        drain = choose_drain(drain)
         if not 0 <= drain <= 86400:
             raise ValueError("drain must be 0 to 86400 seconds")
         if not service or not isinstance(service, str):

@@ -20,7 +20,7 @@ from ._client import core_of
 from ._core import Core, as_bytes, task_cancelled
 from ._errors import ClosedError, log
 from ._interruption import PASSING_ERRORS, raise_interruption
-from ._lead import Backoff, LeadOptions, log_last_error, log_rejoining, resign
+from ._lead import Backoff, LeadOptions, log_last_error, log_rejoining, resign, revoke_again
 from ._lock_base import Changes, LockBase
 from ._record import Instance
 from ._table import Acquisition
@@ -184,8 +184,9 @@ class Registration(_Opened[_service.Registration]):
     """See `conclave.Registration`."""
 
     def __init__(
-        self, client: _client.Client, service: str, instance: Instance, *, ttl: float = 10.0, drain: float = 0.0
+        self, client: _client.Client, service: str, instance: Instance, *, ttl: float = 10.0, drain: float | None = None
     ) -> None:
+        drain = _service.choose_drain(drain)  # The default depends on the calling task.
         super().__init__(lambda: _service.Registration(client, service, instance, ttl=ttl, drain=drain))
 
     async def update(self, **changes: Unpack[_service.InstanceChanges]) -> None:
@@ -386,6 +387,7 @@ async def lead(
     stop = stop or asyncio.Event()
     backoff = Backoff()
     pause = 0.0
+    former: _session.Session | None = None
     task = asyncio.current_task()
     assert task is not None
     earlier_cancellations = task.cancelling()
@@ -400,6 +402,8 @@ async def lead(
                     await asyncio.sleep(pause)
                     session = await Session(client, ttl=ttl, grace=grace)
                     term.push_async_callback(_resign, session._inner, stop, is_cancelled)
+                    revoke_again(former)
+                    former = session._inner
                     guard = await Lock(session, election, value=value).acquire()
                 if not stop.is_set():
                     return await _run_until_lost(work, guard, stop, is_cancelled)

@@ -39,7 +39,7 @@ class ClientTest(SessionTestCase):
             subprocess.run([sys.executable, script, case], env=os.environ | settings, check=True, timeout=2 * TIMEOUT_S)
 
     def test_only_reads_and_large_writes_need_a_second_connection(self) -> None:
-        with Registration(self.client, "web", Instance("a:1"), ttl=60):
+        with Registration(self.client, "web", Instance("a:1"), ttl=60, drain=0):
             self.writer.put("small", "")
         self.assertIsNone(self.client._core._bulk_router._current)
 

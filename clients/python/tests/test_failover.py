@@ -73,7 +73,7 @@ class FailoverTest(unittest.TestCase):
 
             balancer.planned = {"Run": [1] * 4, "Txn": [1]}
             balancer.silent.add(1)
-            with Registration(client, name, Instance("b:1"), ttl=60), Lock(session, f"{name}-new"):
+            with Registration(client, name, Instance("b:1"), ttl=60, drain=0), Lock(session, f"{name}-new"):
                 self.assertEqual(len(found.next(TIMEOUT_S)), 2)
                 self.assertFalse(guard.lost.is_set())
                 balancer.silent.clear()

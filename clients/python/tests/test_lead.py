@@ -14,6 +14,7 @@ from conclave import (
     DeniedError,
     Guard,
     LostError,
+    Session,
     UnavailableError,
     aio,
     get,
@@ -24,6 +25,20 @@ from conclave._errors import OutdatedLoginError
 
 
 class LeadTest(SessionTestCase):
+    async def test_lead_revokes_the_session_that_it_could_not_close(self) -> None:
+        revoke = Session._revoke
+        attempted: set[int] = set()
+
+        def fail_once(session: Session) -> None:
+            if session.id in attempted:
+                revoke(session)
+            attempted.add(session.id)
+
+        with patch.object(Session, "_revoke", fail_once), self.assertLogs("conclave"):
+            terms = [LostError("an outage"), "second"]
+            self.assertEqual(lead(self.client, "threads", Mock(side_effect=terms), ttl=3600), "second")
+            self.assertEqual(await aio.lead(self.client, "tasks", AsyncMock(side_effect=terms), ttl=3600), "second")
+
     async def test_async_work_takes_no_step_after_a_lapse_that_nobody_reported(self) -> None:
         stop = asyncio.Event()
 

@@ -33,7 +33,10 @@ class RegistrationTest(SessionTestCase):
 
     def test_an_updated_registration_is_restored(self) -> None:
         instance = Instance("a:1", weight=3, labels={"version": "2"})
-        with self.assertLogs("conclave") as logs, Registration(self.client, "py/web", instance, ttl=60) as registration:
+        with (
+            self.assertLogs("conclave") as logs,
+            Registration(self.client, "py/web", instance, ttl=60, drain=0) as registration,
+        ):
             self.assertIn("service expose", logs.output[0])
             with watch_instances(self.client, "py/web") as watch:
                 self.assertEqual(next(watch).pop(), instance)
@@ -53,7 +56,7 @@ class RegistrationTest(SessionTestCase):
 
     def test_workers_share_an_address_and_are_no_leader(self) -> None:
         instance = Instance("http://a:1/x")
-        oldest, middle, newest = (Registration(self.client, "web", instance, ttl=60) for _ in range(3))
+        oldest, middle, newest = (Registration(self.client, "web", instance, ttl=60, drain=0) for _ in range(3))
         newest.update(healthy=False)
         self.assertIsNone(leader(self.client, "web"))
         for worker in newest, oldest:
@@ -97,7 +100,7 @@ class RegistrationTest(SessionTestCase):
                     await lock.lost.wait()
         self.assertEqual([value async for value in leaders], [])
 
-        async with aio.Registration(self.client, "web", Instance("a:1"), ttl=60) as registration:
+        async with aio.Registration(self.client, "web", Instance("a:1"), ttl=60, drain=0) as registration:
             await registration.update(weight=0)
             self.assertEqual(await anext(aio.watch_instances(self.client, "web")), [Instance("a:1", weight=0)])
         self.assertEqual(await aio.instances(self.client, "web"), [])

@@ -120,7 +120,7 @@ class RetryTest(unittest.TestCase):
     def test_a_refused_registration_backs_off(self) -> None:
         refusals = [UnavailableError("conclave: too many leases")] * 10
         with patch("conclave._service.spawn_beside_caller"), patch("conclave._service.Mirror"):
-            registration = self.enterContext(Registration(self.client_of(Mock()), "web", Instance("app.test:1")))
+            registration = self.enterContext(Registration(self.client_of(Mock()), "web", Instance("a:1"), drain=0))
         registration._wake.set()
         with (
             patch.object(registration, "_restore", side_effect=[*refusals, ClosedError("the end")]),

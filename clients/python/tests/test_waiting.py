@@ -34,6 +34,7 @@ from conclave import (
     aio,
     get,
     instances,
+    lead,
 )
 from conclave._etcd_pb2 import AuthenticateRequest
 from conclave._wait_log import WaitLog
@@ -213,8 +214,28 @@ class DrainTest(unittest.IsolatedAsyncioTestCase):
                 pass
             async with aio.Registration(client, "web", Instance("app.test:1"), drain=600):
                 pass
-            Registration(client, "web", Instance("app.test:1")).close()
+            Registration(client, "web", Instance("app.test:1"), drain=0).close()
         self.assertEqual([(round(seconds / 600), found) for seconds, found in waits], [(1, []), (1, [])])
+
+    async def test_the_default_drain_is_two_seconds_unless_the_caller_holds_a_lock(self) -> None:
+        client = connect(self)
+
+        def drain_of_thread(*_: object) -> float:
+            with Registration(client, "web", Instance("app.test:1")) as registration:
+                return registration._drain
+
+        async def drain_of_task(*_: object) -> float:
+            async with aio.Registration(client, "web", Instance("app.test:1")) as registration:
+                return registration._inner._drain
+
+        with patch("conclave._service.sleep"), Session(client, ttl=60) as session:
+            self.assertEqual([lead(client, "leader", drain_of_thread, ttl=60), drain_of_thread()], [0, 2])
+            self.assertEqual([await aio.lead(client, "leader", drain_of_task, ttl=60), await drain_of_task()], [0, 2])
+            with Lock(session, "outer"):
+                with Lock(session, "inner"):
+                    pass
+                self.assertEqual(drain_of_thread(), 0)
+            self.assertEqual(drain_of_thread(), 2)
 
     def test_closing_again_starts_no_second_drain(self) -> None:
         registration = Registration(connect(self), "web", Instance("app.test:1"), drain=0.5)

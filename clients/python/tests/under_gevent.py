@@ -48,7 +48,7 @@ class GeventTest(unittest.TestCase):
         with watch_instances(self.client, "web") as found:
             self.assertEqual(next(found), [])
             waiters = [gevent.spawn(next, found), gevent.spawn(Lock(self.session, "lock").acquire)]
-            self.enterContext(Registration(self.client, "web", Instance("a:1"), ttl=60))
+            self.enterContext(Registration(self.client, "web", Instance("a:1"), ttl=60, drain=0))
             gevent.spawn(delete, self.client, self.guard.key)
 
             self.assertTrue(gevent.wait([self.guard.lost], TIMEOUT_S))

@@ -237,7 +237,7 @@ async fn a_rolling_restart_with_passwords_keeps_locks_and_registrations() -> Res
             cluster.stop(member).await?;
             cluster.start_member(member).await?;
         }
-        delay(SessionOptions::FAST_TAKEOVER.ttl, "a session that has not resumed would expire").await;
+        delay(SessionOptions::default().grace, "a session that has not resumed would expire").await;
         anyhow::Ok(())
     };
     tokio::select! {

@@ -85,11 +85,13 @@ fn the_leader_example_resigns_on_sigterm() -> Result<()> {
 #[test]
 fn the_tour_example_completes_each_step() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
-    let mut tour = Example::start("tour", &server, &[])?;
-    ensure!(tour.process.wait_within(TIMEOUT)?.success());
+    let tour = Example::start("tour", &server, &["follow"])?;
+    for expected in ["exporting users", "exporting orders", "Put draft", "found 127.0.0.1:8080", "0 settings"] {
+        assert_eq!(tour.line()?, expected);
+    }
 
-    let lines: Vec<_> = tour.lines.iter().collect();
-    assert_eq!(lines, ["exporting users", "exporting orders", "Put draft", "found 127.0.0.1:8080"]);
+    conclave_tests::etcdctl::Bare::conclavectl(server.client)?.succeed(["put", "/app/limit", "10"], "")?;
+    assert_eq!(tour.line()?, "1 settings");
     Ok(())
 }
 

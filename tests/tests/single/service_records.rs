@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     process::Command,
+    sync::atomic::Ordering::SeqCst,
     time::{Duration, Instant},
 };
 
@@ -11,9 +12,11 @@ use conclave_client::{Discovery, Error, Keys, Record, Registration, Session, Ses
 use conclave_tests::{
     client::{in_time, wait_for_keys},
     cluster::eventually,
+    delay::delay,
     drop_in::Started,
     etcdctl::Bare,
     process::{Kind, Options, Server, conclavectl},
+    proxy::Proxy,
 };
 use conclave_wire::conclave::v1::Health;
 use serde::Deserialize;
@@ -78,7 +81,7 @@ async fn workers_that_share_an_address_are_one_instance_until_the_last_leaves() 
         for mut worker in [newest, oldest] {
             worker.try_update(|record| record.healthy = false).await?;
             is_one_healthy_instance().await?;
-            worker.leave().await;
+            worker.drain(Duration::ZERO).leave().await;
             is_one_healthy_instance().await?;
         }
         eventually("the move to the main key", async || {
@@ -92,7 +95,7 @@ async fn workers_that_share_an_address_are_one_instance_until_the_last_leaves() 
             ensure!(client.range(conclave_client::RangeRequest { revision, ..all }).await?.count > 0);
         }
 
-        staying.leave().await;
+        staying.drain(Duration::ZERO).leave().await;
         ensure!(client.registry().instances("web").await?.is_empty());
     }
     Ok(())
@@ -175,5 +178,38 @@ async fn a_draining_instance_is_withdrawn_before_the_wait() -> Result<()> {
         assert!(began.elapsed() >= drain);
         assert_eq!(client.list(&Keys::prefix("web/")).await?.kvs, []);
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_registration_drains_by_default_unless_a_leader_made_it() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let client = conclave_client::Options::new([server.url()]).connect().await?;
+    let register = || Registration::begin(&client, "web", Record::new("a:1"));
+
+    let leaders = client.lead("web-leader", "a", |_| register()).await?;
+    assert!(format!("{leaders:?}").contains("drain: 0ns"), "{leaders:?}");
+    leaders.leave().await;
+
+    let registration = register().await?;
+    let began = Instant::now();
+    registration.leave().await;
+    assert!(began.elapsed() >= Duration::from_secs(2));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_registration_outlasts_the_restart_of_a_gateway() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let gateway = Proxy::start(1)?;
+    gateway.set_target(server.client);
+    let client = conclave_client::Options::new([format!("http://{}", gateway.address)]).connect().await?;
+    let _registration = Registration::begin(&client, "web", Record::new("a:1")).await?;
+    let registered = client.get("web/a:1").await?;
+
+    gateway.faults.cut_one_in.store(1, SeqCst);
+    delay(Duration::from_millis(1_500), "a heartbeat is cut, and a short grace period would end").await;
+    gateway.faults.heal();
+    assert_eq!(client.get("web/a:1").await?, registered);
     Ok(())
 }

@@ -27,7 +27,8 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn begin(client: &Client, args: &ServiceInstance, record: &Record) -> Result<Registration, Error> {
     let ttl = args.session_ttl.unwrap_or(DEFAULT_SESSION_TTL);
     let options = SessionOptions { ttl, grace: GRACE_PERIOD.min(ttl), delay: Duration::ZERO };
-    Registration::begin_with(client, &args.service, record.clone(), options).await
+    // The command has its own drain, which only a program needs.
+    Ok(Registration::begin_with(client, &args.service, record.clone(), options).await?.drain(Duration::ZERO))
 }
 
 /// The record of a program, which may be published and withdrawn many times. All methods are cancel safe.

@@ -21,7 +21,7 @@ async fn plain_records_are_served_and_other_keys_are_left_alone() -> Result<()> 
 
     let registration = Registration::begin(&client, "web", Record { healthy: false, ..Record::new("a:1") }).await?;
     wait_for_health(&client, &[Health::Critical, Health::Passing]).await?;
-    registration.leave().await;
+    registration.drain(std::time::Duration::ZERO).leave().await;
     wait_for_health(&client, &[Health::Passing]).await?;
     assert_rejected(
         client.registry().register(web("settings", [])).await,

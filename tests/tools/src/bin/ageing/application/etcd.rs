@@ -101,7 +101,8 @@ impl Etcd {
     pub(super) async fn registrations(&self, round: u64) -> Result<()> {
         let register = async |n| -> Result<(), Error> {
             let service = format!("library-{round}-{n}");
-            Registration::begin(&self.client, &service, Record::new("127.0.0.1:80")).await?.leave().await;
+            let registration = Registration::begin(&self.client, &service, Record::new("127.0.0.1:80")).await?;
+            registration.drain(Duration::ZERO).leave().await;
             Ok(())
         };
         try_join_all((0..REGISTRATIONS).map(register)).await?;
