@@ -88,12 +88,14 @@ lab: ## Run the operator on a real Kubernetes of three nodes
 
 profile: ## Show where a member spends its CPU time
 availability: ## Measure the time without service after failures
-locks: ## Measure the handover of locks
+locks: ## Measure the handover of locks, and a standby's takeover (needs root)
+	@scripts/measure.sh locks
+	@scripts/measure.sh takeover
 queues: ## Measure queues and topics
 apiserver: ## Run Kubernetes' API server on Conclave and on etcd
 scale: ## Measure a store with many keys
 size: ## Measure a large store
-profile availability locks queues apiserver scale size:
+profile availability queues apiserver scale size:
 	@scripts/measure.sh $@
 
 sync: ## Measure the sync of Kubernetes Services

@@ -57,6 +57,7 @@ mod store;
 mod storms;
 mod summary;
 mod tails;
+mod takeover;
 mod threads;
 mod three;
 mod zookeeper;

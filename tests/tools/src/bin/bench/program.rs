@@ -8,7 +8,7 @@ use conclave_tests::{holder, process::ETCD_STAND_IN};
 
 use super::{
     PAGES, Plan, agents, apiserver, availability, catch_up, changes, deployment, discovery, fan_out, leases, locks,
-    profile, queues, report, results, rust_client, scale, sessions, size,
+    profile, queues, report, results, rust_client, scale, sessions, size, takeover,
 };
 
 /// The pages in which there is no etcd for another build to stand in for.
@@ -65,6 +65,11 @@ enum Command {
     Sessions(sessions::Plan),
     /// Memory, restart, reads, backup and member addition at each store size
     Size(size::Plan),
+    /// The time until a standby works after its leader fails, beside ZooKeeper, etcd and Consul
+    Takeover(takeover::Plan),
+    /// The program that the takeover benchmark runs under a lock
+    #[command(hide = true)]
+    Lead(takeover::Work),
     /// A lock holder, which a benchmark or test kills
     #[command(hide = true)]
     Hold { url: String, lock: String },
@@ -117,7 +122,8 @@ pub(crate) fn run() -> Result<()> {
 
     // Servers are built with this program's profile, unless one is named.
     let is_measurable = !cfg!(debug_assertions) || std::env::var_os("CONCLAVE_BIN").is_some();
-    let is_child = matches!(command, Command::Hold { .. } | Command::RustClient(_) | Command::Work { .. });
+    let is_child =
+        matches!(command, Command::Lead(_) | Command::Hold { .. } | Command::RustClient(_) | Command::Work { .. });
     ensure!(is_measurable || is_child, "build with --release: a debug build measures nothing");
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -139,6 +145,8 @@ pub(crate) fn run() -> Result<()> {
         Command::Scale(plan) => runtime.block_on(scale::report(plan)),
         Command::Sessions(plan) => runtime.block_on(sessions::report(&plan)),
         Command::Size(plan) => runtime.block_on(size::report(&plan)),
+        Command::Takeover(plan) => runtime.block_on(takeover::report(&plan)),
+        Command::Lead(work) => runtime.block_on(work.run()),
         Command::Hold { url, lock } => holder::hold(&url, &lock),
         Command::RustClient(options) => runtime.block_on(rust_client::run(&options)),
         Command::Work { url, batch } => runtime.block_on(queues::work(&url, batch)),
