@@ -27,6 +27,8 @@ pub struct Faults {
     pub bytes_per_second: AtomicU64,
     /// Cuts the connection in one of this many chunks; 0 disables.
     pub cut_one_in: AtomicU64,
+    /// A connection that ends is closed only towards the target. The client's side stays open and silent.
+    pub leaves_client_open: AtomicBool,
     /// Flips a bit in one of this many chunks; 0 disables.
     pub flip_one_in: AtomicU64,
     /// Silently drops all data. Clearing it closes the connections that lost any, since a TCP stream has no gaps.
@@ -41,6 +43,7 @@ impl Faults {
         self.delay_ms.store(0, SeqCst);
         self.bytes_per_second.store(0, SeqCst);
         self.cut_one_in.store(0, SeqCst);
+        self.leaves_client_open.store(false, SeqCst);
         self.flip_one_in.store(0, SeqCst);
         self.black_hole.store(false, SeqCst);
     }
@@ -71,14 +74,18 @@ impl Proxy {
                 let to = *to.lock().expect("the lock is not poisoned");
                 // Without a reachable target, close immediately, like an unused port.
                 let Some(to) = to.and_then(|to| TcpStream::connect(to).ok()) else { continue };
-                for (from, to, busy_until) in [(&from, &to, Arc::clone(&uplink)), (&to, &from, Arc::clone(&downlink))] {
-                    let (Ok(from), Ok(to)) = (from.try_clone(), to.try_clone()) else { continue };
-                    let _ = to.set_nodelay(true);
+                for (is_uplink, busy_until) in [(true, Arc::clone(&uplink)), (false, Arc::clone(&downlink))] {
+                    let (Ok(client), Ok(target)) = (from.try_clone(), to.try_clone()) else { continue };
                     let (faults, seed) = (Arc::clone(&shared), seeds.random());
                     thread::spawn(move || {
-                        let _ = pass(&from, &to, &faults, &busy_until, seed);
-                        let _ = from.shutdown(Shutdown::Both);
-                        let _ = to.shutdown(Shutdown::Both);
+                        let (from, to) = if is_uplink { (&client, &target) } else { (&target, &client) };
+                        let _ = to.set_nodelay(true);
+                        let _ = pass(from, to, &faults, &busy_until, seed);
+                        let _ = target.shutdown(Shutdown::Both);
+                        if faults.leaves_client_open.load(SeqCst) {
+                            let _ = std::io::copy(&mut &client, &mut std::io::sink());
+                        }
+                        let _ = client.shutdown(Shutdown::Both);
                     });
                 }
             }

@@ -4,21 +4,28 @@
 //! its program. So while a program runs, its command also keeps a *marker*: a lease whose ID is a hash of the lock's
 //! name. Only one lease can have that ID, so the next command waits until the marker is revoked or no longer renewed.
 //!
+//! A dead holder's marker should be abandoned as soon as its session ends. So the marker is held on a stream of its own,
+//! which shares the session's heartbeats. When that stream ends, the cluster shortens the lease, which makes its last
+//! renewal look older. Without such a stream, as on etcd, the command renews the lease itself.
+//!
 //! Unlike a key, a lease needs no permission, uses no revision, and is not deleted with the lock's prefix. It does need a
 //! valid login, so a command whose token has expired runs its program without a marker.
 
 use std::{convert::Infallible, time::Duration};
 
-use conclave_client::{Client, Error};
+use conclave_client::{Client, Error, Session, SessionOptions, State};
 use ring::digest::{SHA256, digest};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::session::session_options;
 use crate::{client::Config, print::warn};
 
 /// Limits the wait for a holder that is dead or unreachable, which is the usual reason to force a release.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The least TTL that a member accepts for a stream.
+const MIN_STREAM_TTL: Duration = Duration::from_secs(1);
 /// Distinguishes markers in `lease list`.
 const ID_PREFIX: i64 = 0x7fff << 48;
 
@@ -27,7 +34,17 @@ pub(super) struct RunMarker {
     config: Config,
     id: i64,
     ttl: Duration,
+    session: SessionOptions,
     is_owned: bool,
+    stream: Option<Session>,
+    /// False once it is known that the marker can have no stream.
+    may_attach: bool,
+}
+
+/// Returns the ID of the marker for `name`, which includes the session's key prefix.
+pub(super) fn lease_id(name: &[u8]) -> i64 {
+    // Six bytes of the digest fill the 48 bits below `ID_PREFIX`.
+    ID_PREFIX | digest(&SHA256, name).as_ref()[..6].iter().fold(0, |hash, byte| hash << 8 | i64::from(*byte))
 }
 
 /// Returns how long a marker with this TTL may go without a renewal before another command revokes it.
@@ -39,13 +56,31 @@ fn abandoned_after(ttl: Duration) -> Duration {
     (ttl / 2).min(MAX_WAIT)
 }
 
+/// Returns the times of a stream that leaves a marker abandoned when `session` ends, or `None` if it is abandoned sooner
+/// anyway. `ttl` is the marker's granted TTL.
+fn stream_options(session: SessionOptions, ttl: Duration) -> Option<SessionOptions> {
+    // A waiting command, also of an older release, revokes a marker that has fewer whole seconds left than this. The
+    // lease must have them left until the session ends, or a forced release would not wait for the program.
+    let reserve = Duration::from_secs_f64(ttl.saturating_sub(abandoned_after(ttl)).as_secs_f64().ceil());
+    let delay = reserve + session.delay;
+    let ttl = ttl.saturating_sub(delay);
+    (session.grace <= ttl).then_some(SessionOptions { ttl: ttl.max(MIN_STREAM_TTL), grace: session.grace, delay })
+}
+
 impl RunMarker {
     pub(super) fn new(client: &Client, config: &Config, name: &[u8], session_ttl: Duration) -> Self {
-        // Six bytes of the digest fill the 48 bits below `ID_PREFIX`.
-        let hash = digest(&SHA256, name).as_ref()[..6].iter().fold(0, |hash, byte| hash << 8 | i64::from(*byte));
         // The marker outlasts the session, so that `lease list`, which sorts by expiry, shows the session first.
         let ttl = session_ttl + session_ttl.min(MAX_WAIT);
-        Self { client: client.clone(), config: config.clone(), id: ID_PREFIX | hash, ttl, is_owned: false }
+        Self {
+            client: client.clone(),
+            config: config.clone(),
+            id: lease_id(name),
+            ttl,
+            session: session_options(session_ttl),
+            is_owned: false,
+            stream: None,
+            may_attach: true,
+        }
     }
 
     /// Waits for the previous program to end, for at most [`MAX_WAIT`].
@@ -71,23 +106,54 @@ impl RunMarker {
 
     /// Renews the marker. Errors are ignored, because the session alone decides when the program must stop.
     pub(super) async fn keep(&mut self) -> Infallible {
+        let interval = abandoned_after(self.ttl) / 5;
         loop {
-            sleep(abandoned_after(self.ttl) / 5).await;
+            // A slow attempt must not delay the renewals.
+            let _ = tokio::join!(timeout(interval, self.attach()), sleep(interval));
+
             if self.config.is_token_expiring() {
                 // Later, the marker could not be revoked, and the next program would wait until it is abandoned.
                 self.release().await;
-            } else {
+            } else if !self.is_renewed_by_stream() {
                 let _ = self.refresh().await;
             }
         }
     }
 
-    /// Renews the marker, or tries to create it. An abandoned one is revoked, so that the next call succeeds.
+    /// Opens the marker's stream, unless it has one or can have none.
+    async fn attach(&mut self) {
+        self.stream.take_if(|stream| stream.state() == State::Lost);
+        if !self.is_owned || !self.may_attach || self.stream.is_some() {
+            return;
+        }
+
+        // A cluster with a long election timeout grants more than the requested TTL.
+        let Ok(granted) = self.client.renew_lease(self.id).await else { return };
+        let Some(options) = stream_options(self.session, granted) else {
+            self.may_attach = false;
+            return;
+        };
+        match Session::attach(&self.client, self.id, options).await {
+            Ok(stream) => self.stream = Some(stream),
+            Err(Error::Refused { .. }) => self.may_attach = false,
+            Err(_) => {}
+        }
+    }
+
+    /// Whether a member has recently answered the stream's heartbeats, and so renews the marker.
+    fn is_renewed_by_stream(&self) -> bool {
+        let recent_promise = Instant::now() + self.session.grace * 3 / 4;
+        self.stream
+            .as_ref()
+            .is_some_and(|stream| stream.state() == State::Alive && stream.protected_until() > recent_promise)
+    }
+
+    /// Renews the marker, or tries to create it. An abandoned one is revoked first.
     async fn refresh(&mut self) -> Result<(), Error> {
         if self.is_owned {
             match self.client.renew_lease(self.id).await {
                 // The marker has expired or was revoked, so create it again below.
-                Err(Error::SessionLost) => self.is_owned = false,
+                Err(Error::SessionLost) => (self.is_owned, self.stream) = (false, None),
                 renewed => return renewed.map(drop),
             }
         }
@@ -103,6 +169,7 @@ impl RunMarker {
         let since_renewal = granted.saturating_sub(remaining);
         if since_renewal > abandoned_after(granted) {
             self.client.revoke_lease(self.id).await?;
+            self.is_owned = self.client.grant_lease_with_id(self.id, self.ttl).await?;
         }
         Ok(())
     }
@@ -111,7 +178,28 @@ impl RunMarker {
     pub(super) async fn release(&mut self) {
         if self.is_owned {
             let _ = timeout(RELEASE_TIMEOUT, self.client.revoke_lease(self.id)).await;
-            self.is_owned = false;
+            (self.is_owned, self.stream) = (false, None);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_marker_counts_as_abandoned_exactly_when_the_lock_delay_has_passed() {
+        for (session_s, marker_s) in [(1, 2), (1, 3), (4, 8), (10, 20), (16, 26)] {
+            let session = session_options(Duration::from_secs(session_s));
+            let granted = Duration::from_secs(marker_s);
+            let stream = stream_options(session, granted).expect("a stream shortens the wait");
+            let is_abandoned =
+                |left: Duration| granted.saturating_sub(Duration::from_secs(left.as_secs())) > abandoned_after(granted);
+
+            let left = stream.delay.saturating_sub(session.delay);
+            assert!(!is_abandoned(left) && is_abandoned(left.saturating_sub(Duration::from_millis(1))), "{session_s}");
+            assert!(stream.grace == session.grace && stream.grace <= stream.ttl, "{session_s}");
+        }
+        assert!(stream_options(session_options(Duration::from_secs(60)), Duration::from_secs(70)).is_none());
     }
 }

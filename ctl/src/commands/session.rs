@@ -23,6 +23,15 @@ use crate::{
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
 /// The server's limit.
 const MAX_TTL: Duration = Duration::from_secs(24 * 3_600);
+/// The grace period with the usual TTL of 10 s. A program gets SIGTERM after 3.6 s of silence at the earliest, so it
+/// outlasts an outage of a third of the TTL and the next dial. With the lock delay, a takeover needs less than 6 s.
+const USUAL_GRACE: Duration = Duration::from_millis(5_100);
+/// A longer grace period is this much shorter than two thirds of the TTL.
+const GRACE_REDUCTION: Duration = Duration::from_millis(1_600);
+/// With the usual TTL, SIGKILL comes a third of a second early. This completes the second before the next program.
+const MAX_LOCK_DELAY: Duration = Duration::from_millis(700);
+/// A shorter TTL has a shorter delay.
+const LOCK_DELAY_PERCENT: u32 = 7;
 /// Delay before a waiter reports the key that blocks it.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// The number of keys in a lock's queue that `explain_wait` reads, to find any that is not a lock key.
@@ -55,12 +64,23 @@ pub(super) enum Holding<'a> {
     Shard(&'a Shard),
 }
 
+/// Returns the times of the session for `--ttl`.
+pub(super) fn session_options(ttl: Duration) -> SessionOptions {
+    // `grace` is how long after a heartbeat this process may rely on the session. A member does not renew the lease
+    // for every heartbeat, so it can promise only two thirds of the TTL. A short TTL needs all of that for an election.
+    let longest_grace = ttl * 2 / 3;
+    let grace = longest_grace.saturating_sub(GRACE_REDUCTION).max(USUAL_GRACE).min(longest_grace);
+    let delay = MAX_LOCK_DELAY.min(ttl * LOCK_DELAY_PERCENT / 100);
+
+    // The lease lasts for the session's TTL and the delay. Where there is room, the two add up to `--ttl`.
+    let has_room = grace * 3 / 2 + delay <= ttl;
+    SessionOptions { ttl: if has_room { ttl.saturating_sub(delay) } else { ttl }, grace, delay }
+}
+
 impl OpenSession {
     async fn begin(config: &Config, client: conclave_client::Client, ttl: Duration) -> Result<Self, Failure> {
-        // `grace` is how long after a heartbeat this process may rely on the session. A member does not renew the
-        // lease for every heartbeat, so it may confirm one when less than the TTL is left. Clients count on two thirds.
-        let options = SessionOptions { ttl, grace: ttl * 2 / 3, delay: Duration::ZERO };
-        let session = conclave_client::Session::begin(&client, options).await?;
+        // A command gives up what it holds once it is unprotected, so a longer session would only delay the next holder.
+        let session = conclave_client::Session::begin_ending_with_promise(&client, session_options(ttl)).await?;
         Ok(Self { client, session, ttl, config: config.clone() })
     }
 
@@ -235,7 +255,7 @@ fn session_lost() -> Failure {
 }
 
 impl Holder {
-    /// Opens a session that ends at most `ttl` seconds after this process. Zero or less means [`DEFAULT_TTL`].
+    /// Opens a session that ends about `ttl` seconds, at the latest, after this process. Zero or less means [`DEFAULT_TTL`].
     pub(super) async fn new(invocation: &Invocation, ttl: i64) -> Result<Self, Failure> {
         Self::with_stop(invocation, ttl, Stop::new()?, Deadline::NEVER).await
     }

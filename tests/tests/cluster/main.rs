@@ -35,6 +35,7 @@ mod revoked_sessions;
 mod signs_of_life;
 mod skip_entry;
 mod storage_quota;
+mod takeover;
 mod testing_guide;
 mod tls_members;
 mod write_turns;

@@ -57,7 +57,11 @@ impl Stream {
     }
 
     async fn open_as(channel: &Channel, user: Option<&str>) -> Result<Self> {
-        let open = Open { session: 0, stream: 1, ttl_ms: 900_000, grace_ms: 600_000, ..Default::default() };
+        let open = Open { stream: 1, ttl_ms: 900_000, grace_ms: 600_000, ..Default::default() };
+        Self::open_with(channel, user, open).await
+    }
+
+    async fn open_with(channel: &Channel, user: Option<&str>, open: Open) -> Result<Self> {
         let start = Request::Start(StartSession { open: Some(open), ..Default::default() });
         let (requests, mut receiver) = mpsc::unbounded_channel();
         requests.send(LockSessionRequest { request: Some(start), others: Vec::new() })?;
@@ -115,6 +119,39 @@ async fn a_heartbeat_counts_only_for_open_streams_of_its_connection() -> Result<
 
     let refusal = sender.promises_for(&[name; MAX_OTHERS + 1]).await.err().context("too many were accepted")?;
     ensure!(refusal.to_string().contains("at most 256"), "{refusal}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_session_ends_with_its_last_promise_unless_it_only_waits() -> Result<()> {
+    let (server, client) = start(&[]).await?;
+    let channel = Channel::from_shared(server.url())?.connect().await?;
+    let open = async |ends_with_promise, name: &'static str, state| {
+        let open = Open { stream: 1, ttl_ms: 900_000, grace_ms: 3_000, ends_with_promise, ..Default::default() };
+        let mut stream = Stream::open_with(&channel, None, open).await?;
+        let acquire = Request::Acquire(AcquireLock { id: 1, name: name.into(), ..Default::default() });
+        stream.requests.send(LockSessionRequest { request: Some(acquire), others: Vec::new() })?;
+        stream.wait_for_event(state).await.map(|_| stream)
+    };
+    let mut sender = Stream::open(&channel).await?;
+    let ordinary = open(false, "a", lock_event::State::Held).await?;
+    let standby = open(true, "a", lock_event::State::Waiting).await?;
+    let named = open(true, "b", lock_event::State::Held).await?;
+    // This one opens last, so the others would end before it.
+    let mut silent = open(true, "c", lock_event::State::Held).await?;
+
+    let exists = async |stream: &Stream| anyhow::Ok(client.lease_time_to_live(stream.name.session).await?.is_some());
+    in_time("the end of the silent session", async {
+        while exists(&silent).await? {
+            ensure!(sender.promises_for(&[named.name]).await? == [3_000]);
+            delay(Duration::from_millis(100), "the heartbeat interval").await;
+        }
+        Ok(())
+    })
+    .await??;
+    ensure!(exists(&ordinary).await? && exists(&standby).await? && exists(&named).await?);
+    let ending = silent.responses.message().await.err().context("the stream continues")?;
+    ensure!(ending.message().contains("no heartbeat arrived"), "{ending}");
     Ok(())
 }
 
